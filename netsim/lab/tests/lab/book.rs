@@ -108,7 +108,7 @@ fn book_leads_from_fresh_machines_to_https_upgrade_and_restore() {
     };
     assert!(are_all_ready(1));
 
-    let output = run_page(&machines, "guides/https.md");
+    let output = run_page(&machines, "guides/traefik.md");
     for expected in ["Hostname: ", "https://app.example.com/"] {
         assert!(output.contains(expected), "no `{expected}` in:\n{output}");
     }
