@@ -108,6 +108,10 @@ fn book_leads_from_fresh_machines_to_https_upgrade_and_restore() {
     };
     assert!(are_all_ready(1));
 
+    // This page removes its route again, which leaves ports 80 and 443 to Traefik.
+    let output = run_page(&machines, "guides/https.md");
+    assert!(output.contains("Hostname: "), "{output}");
+
     let output = run_page(&machines, "guides/traefik.md");
     for expected in ["Hostname: ", "https://app.example.com/"] {
         assert!(output.contains(expected), "no `{expected}` in:\n{output}");
