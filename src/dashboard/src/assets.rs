@@ -45,6 +45,7 @@ const FILES: &[(&str, &str)] = embed![
     "js/views/networks.js",
     "js/views/node.js",
     "js/views/rollout.js",
+    "js/views/routes.js",
     "js/views/service.js",
     "js/views/stacks.js",
     "js/views/tasks.js",

@@ -10,8 +10,8 @@
 //! worker serves only `/metrics`.
 //!
 //! - `auth` enforces these rules.
-//! - `snapshot` and `stream` send the cluster state to the web UI in `assets`. `details`, `logs`
-//!   and `usage` serve data on demand, and `actions` applies changes.
+//! - `snapshot` and `stream` send the cluster state to the web UI in `assets`. `details`, `logs`,
+//!   `routes` and `usage` serve data on demand, and `actions` applies changes.
 //! - `metrics` serves Prometheus metrics. It shares `address_use` with `snapshot`.
 //! - [`node_stats`] reads resource usage and reachability from any node.
 
@@ -29,6 +29,7 @@ mod details;
 mod logs;
 mod metrics;
 pub mod node_stats;
+mod routes;
 mod snapshot;
 mod stream;
 mod usage;
@@ -212,6 +213,8 @@ fn routes(state: Arc<DashboardState>) -> Router {
         .route("/usage/nodes/{node}", get(usage::node))
         .route("/usage/services/{service}", get(usage::service))
         .route("/network/{node}", get(details::network))
+        .route("/routes", get(routes::list))
+        .route("/routes/dns", get(routes::dns))
         .layer(middleware::from_fn_with_state(
             state.clone(),
             restrict_worker,

@@ -75,6 +75,8 @@ async fn metrics_token_reads_only_metrics_on_every_node_until_rotated() {
         "/logs/ID/follow",
         "/history/ID",
         "/network/ID",
+        "/routes",
+        "/routes/dns",
         "/canary/ID",
         "/usage/nodes/ID",
     ] {

@@ -2,7 +2,7 @@
 
 use super::{Browser, TAB, card_count, dashboard_link};
 use crate::support::cluster::{deploy, start_cluster};
-use crate::support::{http, require_env_var};
+use crate::support::{free_port, http, require_env_var};
 use serde_json::json;
 
 /// A JavaScript function body that returns the violations in the current document.
@@ -239,12 +239,29 @@ async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
         "Image": "demo/greeter:1",
         "Mounts": [{"Type": "volume", "Source": "data", "Target": "/data"}],
     });
-    let labels = json!({"com.docker.stack.namespace": "shop"});
+    let mut labels = json!({"com.docker.stack.namespace": "shop"});
     let network = json!({"Name": "back", "Driver": "overlay", "Labels": labels});
     http::post("/networks/create", &network)
         .send(&demo.socket(0))
         .await
         .expect_json(201);
+
+    // The route must not open the machine's ports 80 and 443.
+    let http_port = free_port();
+    let https_port = std::iter::repeat_with(free_port).find(|port| *port != http_port);
+    let change = peer_model::edge::EdgeSettingsChange {
+        http_port: Some(http_port),
+        https_port,
+        ..Default::default()
+    };
+    demo.agent(0)
+        .unwrap()
+        .handle
+        .request(peer_core::io::Request::UpdateEdgeSettings(change))
+        .await
+        .unwrap();
+    labels["peer.route.www"] = json!("host=www.shop.test,redirect=shop.test");
+
     let template = json!({"ContainerSpec": container, "Networks": [{"Target": "back"}]});
     let spec_json = json!({"Name": "db", "Labels": labels, "TaskTemplate": template}).to_string();
     demo.agent(0)
@@ -290,6 +307,11 @@ async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
             "node/node2",
             "main",
             r"Used\s[\d.]+ [MG]iB[^]*node1\s+ready",
+        ),
+        (
+            "routes",
+            "main",
+            r"www\.shop\.test\s+db\s+redirect to shop\.test[^]*acme\s+missing",
         ),
         ("networks", "[data-part=networks]", r"ingress\s+10\."),
         (

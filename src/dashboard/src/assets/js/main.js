@@ -16,6 +16,7 @@ import { clusterView } from "./views/cluster.js";
 import { eventsView } from "./views/events.js";
 import { networksView } from "./views/networks.js";
 import { nodeView, votersView } from "./views/node.js";
+import { routesView } from "./views/routes.js";
 import { serviceView, servicesView } from "./views/service.js";
 import { stackView, stacksView } from "./views/stacks.js";
 import { volumesView } from "./views/volumes.js";
@@ -28,6 +29,7 @@ const ROUTES = new Map([
   ["service", [serviceView, "services"]],
   ["stacks", [stacksView, "stacks"]],
   ["stack", [stackView, "stacks"]],
+  ["routes", [routesView, "routes"]],
   ["networks", [networksView, "networks"]],
   ["volumes", [volumesView, "volumes"]],
   ["voters", [votersView, "voters"]],
