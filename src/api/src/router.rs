@@ -211,7 +211,7 @@ async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedReq
         ("POST", ["peer", "network", "settings"]) => {
             cluster_network::update_settings(api, call).await
         }
-        ("GET", ["peer", "routes"]) => tls::routes(api).await,
+        ("GET", ["peer", "routes"]) => tls::routes(api, call).await,
         ("GET", ["peer", "tls", "certificates"]) => tls::certificates(api).await,
         ("PUT", ["peer", "tls", "certificates", name]) => tls::add(api, name, call).await,
         ("DELETE", ["peer", "tls", "certificates", name]) => tls::remove(api, name).await,

@@ -1,5 +1,7 @@
 //! Handlers for `/peer/routes` and `/peer/tls`: routes, their certificates and their settings.
 
+use crate::backend::SnapshotScope;
+use crate::doctor::hosts::{check_dns, node_addresses};
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, render};
@@ -16,9 +18,24 @@ use peer_model::tls::{AcmeSettingsChange, SecretText, UnsealedExternalAccount};
 use std::net::IpAddr;
 
 /// Handles `GET /peer/routes`.
-pub async fn routes(api: &Api) -> ApiResult {
+pub async fn routes(api: &Api, call: &ParsedRequest) -> ApiResult {
     let https = api.backend.https().await?;
-    let routes = render::routes::routes(&https.routes, &https.host_certificates);
+    let mut routes = render::routes::routes(&https.routes, &https.host_certificates);
+
+    if call.query.flag("check") {
+        let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
+        let hosts = https
+            .routes
+            .into_iter()
+            .map(|view| view.route.host)
+            .collect();
+        let findings = check_dns(hosts, node_addresses(&snapshot.nodes)).await;
+
+        for route in &mut routes {
+            let finding = findings.get(route.host.as_str());
+            route.dns = finding.cloned().unwrap_or_default();
+        }
+    }
 
     response::ok(&routes)
 }
