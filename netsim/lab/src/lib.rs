@@ -39,6 +39,7 @@ mod network;
 mod network_bench;
 mod process;
 mod sandbox;
+pub mod self_signed;
 pub mod scale;
 mod state;
 pub mod swarm_bench;
@@ -325,8 +326,8 @@ impl Lab {
     }
 
     /// Returns a command with the lab's marker in its environment. Child processes inherit the
-    /// marker.
-    fn marked_command(&self, program: &str) -> Command {
+    /// marker, and the teardown kills every process that has it.
+    pub fn marked_command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
         command
             .env(MARKER_ENV, &self.config.dir)
@@ -367,6 +368,11 @@ impl Drop for Lab {
 /// Returns the IPv4 address of a node.
 pub fn address(node: usize) -> String {
     format!("{SUBNET}.{node}")
+}
+
+/// Returns the IPv4 address of the host on the lab's bridge.
+pub fn host_address() -> String {
+    format!("{SUBNET}.254")
 }
 
 /// Returns the name of a node's network namespace.
