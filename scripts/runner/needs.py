@@ -372,6 +372,11 @@ NEEDS = [
         programs={"strip": "binutils"},
         set_up=build_application_images,
     ),
+    Need(
+        "Pebble and h2load",
+        tests=["*/https::*"],
+        programs={"pebble": "pebble", "h2load": "nghttp2-client", "openssl": "openssl"},
+    ),
     Need("Traefik", tests=["lab/book::*", "lab/examples::traefik_*"], set_up=build_traefik_image),
     Need(
         "machines with systemd",

@@ -67,6 +67,10 @@ RULES = [
         ],
     ),
     Rule(
+        paths=["src/acme", "src/mesh/src/edge"],
+        tests=["lab/https::*"],
+    ),
+    Rule(
         paths=["src/engine", "src/executor", "src/api/src/volumes", "src/api/src/images"],
         tests=[
             "lab/engine_conformance::*",

@@ -27,6 +27,7 @@ mod examples;
 mod exec;
 mod faults;
 mod held_ports;
+mod https;
 mod images;
 mod install;
 mod lifecycle;
