@@ -64,6 +64,7 @@ SUITES = [
         binaries=(LAB,),
         names=(
             "applications::*",
+            "https::*::*",
             "mesh::no_avoidable_failure_when_replicas_exit_immediately",
             "network::one_node_runs_200_networks",
             "examples::prometheus_discovers_same_targets_as_on_swarm",

@@ -2,9 +2,11 @@
 //!
 //! The test in this file is short. The tests in the submodules belong to the tier `long`.
 
+mod orders;
 mod pebble;
 mod programs;
 mod site;
+mod wildcard;
 
 use crate::support::output_text;
 use netsim_lab::image;
