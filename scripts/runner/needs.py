@@ -116,17 +116,43 @@ def fetch_axe():
     os.environ["PEER_TEST_AXE"] = str(script)
 
 
-def fetch_promtool():
-    directory = download_dir("promtool")
-    program = shutil.which("promtool") or directory / "usr/bin/promtool"
+def unpack_program(package: str, path: str) -> str:
+    """Returns a program from PATH, or from a Debian package whose installation would start a daemon."""
+    name = os.path.basename(path)
+    directory = download_dir(name)
+    program = shutil.which(name) or directory / path
 
-    # The package is only unpacked, because installing it would start a daemon.
     if not os.path.exists(program):
         update_package_lists()
-        download = "timeout 120 apt-get download -qq prometheus && dpkg-deb -x prometheus_*.deb ."
-        require(run("sh", "-c", download, cwd=directory), "cannot download Debian's prometheus")
+        download = f"timeout 120 apt-get download -qq {package} && dpkg-deb -x {package}_*.deb ."
+        require(run("sh", "-c", download, cwd=directory), f"cannot download Debian's {package}")
 
-    os.environ["PROMTOOL"] = str(program)
+    return str(program)
+
+
+def fetch_promtool():
+    os.environ["PROMTOOL"] = unpack_program("prometheus", "usr/bin/promtool")
+
+
+def fetch_knot():
+    program = unpack_program("knot", "usr/sbin/knotd")
+
+    # knot-dnsutils has installed the other libraries.
+    if not succeeds(program, "--version"):
+        install_packages(["libcap-ng0", "liblmdb0", "liburcu8", "libzscanner4"])
+    require(succeeds(program, "--version"), "install the libraries of Debian's knot")
+
+    os.environ["PEER_TEST_KNOTD"] = program
+
+
+def install_stream_libraries():
+    # Debian's packages are only for its own interpreter, which may not be the one in PATH.
+    check = ["sh", "-c", "/usr/bin/python3 -c 'import grpc, websockets'"]
+    packages = ["python3-grpcio", "python3-websockets"]
+
+    if not succeeds(*check):
+        install_packages(packages)
+    require(succeeds(*check), f"install these Debian packages: {' '.join(packages)}")
 
 
 def create_python_environment(name: str, requirements):
@@ -376,6 +402,23 @@ NEEDS = [
         "Pebble and h2load",
         tests=["*/https::*"],
         programs={"pebble": "pebble", "h2load": "nghttp2-client", "openssl": "openssl"},
+    ),
+    Need(
+        "WebSocket and gRPC for Python",
+        tests=["long/https::attacks::*", "long/https::connections::streams_*"],
+        set_up=install_stream_libraries,
+    ),
+    Need(
+        "slowhttptest",
+        tests=["long/https::attacks::slow_clients_*"],
+        programs={"slowhttptest": "slowhttptest"},
+    ),
+    Need("testssl", tests=["long/https::attacks::testssl_*"], programs={"testssl": "testssl.sh"}),
+    Need(
+        "Knot DNS",
+        tests=["long/https::wildcard::*"],
+        programs={"knsupdate": "knot-dnsutils", "kdig": "knot-dnsutils"},
+        set_up=fetch_knot,
     ),
     Need("Traefik", tests=["lab/book::*", "lab/examples::traefik_*"], set_up=build_traefik_image),
     Need(

@@ -2,6 +2,9 @@
 //!
 //! The test in this file is short. The tests in the submodules belong to the tier `long`.
 
+mod attacks;
+mod backend;
+mod connections;
 mod orders;
 mod pebble;
 mod programs;

@@ -7,6 +7,7 @@ use netsim_lab::{Lab, wait_until};
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::{Command, Output};
+use std::time::Duration;
 
 /// Builds the command for a simple shell command line. The program replaces the shell, so a signal
 /// to the child process reaches the program.
@@ -31,7 +32,7 @@ pub fn run(lab: &Lab, line: &str) -> String {
 
 /// A program in the background, which is killed when this value is dropped.
 pub struct Background {
-    _process: KillOnDrop,
+    process: KillOnDrop,
     log_file: PathBuf,
 }
 
@@ -47,7 +48,7 @@ impl Background {
             .spawn()
             .unwrap();
         Self {
-            _process: KillOnDrop(child),
+            process: KillOnDrop(child),
             log_file,
         }
     }
@@ -63,5 +64,20 @@ impl Background {
         if let Err(error) = wait_until(description, TIMEOUT, condition) {
             panic!("{error}\n{}", self.log());
         }
+    }
+
+    /// Returns whether the program has yet to exit.
+    pub fn is_running(&mut self) -> bool {
+        self.process.0.try_wait().unwrap().is_none()
+    }
+
+    /// Waits until the program exits. Panics with its output if it fails or takes too long.
+    pub fn finish(mut self, timeout: Duration) {
+        if let Err(error) = wait_until("the program has exited", timeout, || !self.is_running()) {
+            panic!("{error}\n{}", self.log());
+        }
+
+        let status = self.process.0.wait().unwrap();
+        assert!(status.success(), "{status}\n{}", self.log());
     }
 }
