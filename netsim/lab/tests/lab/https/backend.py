@@ -30,6 +30,8 @@ class Handler(BaseHTTPRequestHandler):
 
     def respond(self, body):
         self.send_response(200)
+        # testssl reports an application that sends no security header.
+        self.send_header("X-Frame-Options", "DENY")
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
