@@ -7,6 +7,7 @@ use super::bench::{self, BenchConfig};
 use super::chaos::{self, ChaosConfig};
 use super::consistency::{self, ConsistencyConfig};
 use super::faults::{self, FaultsConfig, Scenario};
+use super::http_bench;
 use super::load::faults::{self as mesh_faults, Fault};
 use super::load::scenarios::{self, LoadScenario, ScenarioConfig};
 use super::load::{self, Load, LoadConfig, Mode};
@@ -129,6 +130,9 @@ pub enum LabCommand {
     /// Compare a published port with a direct connection and with Docker's own port (starts its own
     /// labs; needs ab and wrk)
     MeshBench(MeshBenchArgs),
+    /// Compare a route with nginx, HAProxy, Traefik and Caddy (starts its own lab; needs wrk, nginx
+    /// and haproxy)
+    HttpBench(HttpBenchArgs),
     /// Compare the cluster network, plain and encrypted, with Swarm's overlay (starts its own lab)
     NetworkBench(NetworkBenchArgs),
     /// Inject random faults under load, heal them, and check the simulator's invariants (starts its
@@ -366,6 +370,20 @@ pub struct MeshBenchArgs {
     json: Option<PathBuf>,
 }
 
+/// Arguments of `lab http-bench`.
+#[derive(Debug, clap::Args)]
+pub struct HttpBenchArgs {
+    /// Number of measured rounds
+    #[arg(long, default_value_t = 5)]
+    rounds: usize,
+    /// Duration of each measurement
+    #[arg(long, default_value_t = 3)]
+    seconds: u64,
+    /// Path of the peer binary (default: next to this program)
+    #[arg(long, env = "PEER_BIN")]
+    peer: Option<PathBuf>,
+}
+
 /// Arguments of `lab network-bench`.
 #[derive(Debug, clap::Args)]
 pub struct NetworkBenchArgs {
@@ -484,6 +502,7 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         LabCommand::Scenarios(args) => run_scenarios(dir, args),
         LabCommand::MeshFaults(args) => run_mesh_faults(dir, args),
         LabCommand::MeshBench(args) => run_mesh_bench(&dir, args),
+        LabCommand::HttpBench(args) => run_http_bench(dir, args),
         LabCommand::NetworkBench(args) => run_network_bench(dir, args),
         LabCommand::Chaos(args) => run_chaos(dir, args),
         LabCommand::Faults(args) => run_faults(dir, args),
@@ -811,6 +830,13 @@ fn run_mesh_bench(dir: &Path, args: MeshBenchArgs) -> Result<()> {
     if let Some(path) = args.json {
         write_json(&path, &reports)?;
     }
+    Ok(())
+}
+
+fn run_http_bench(dir: PathBuf, args: HttpBenchArgs) -> Result<()> {
+    let peer = peer_binary(args.peer)?;
+    let report = http_bench::run(dir, peer, args.rounds, args.seconds)?;
+    print!("{report}");
     Ok(())
 }
 

@@ -31,6 +31,7 @@ mod engine_choice;
 pub mod example_images;
 pub mod faults;
 pub mod http;
+mod http_bench;
 mod images;
 pub mod load;
 pub mod machines;

@@ -508,7 +508,7 @@ fn keep_alive_connections(
 }
 
 /// Returns the number of socket errors and error responses in the output of `wrk`.
-fn wrk_failures(output: &str) -> u64 {
+pub(super) fn wrk_failures(output: &str) -> u64 {
     // wrk prints each of these lines only if it counted such a failure.
     let mut failures = 0;
     for key in ["Socket errors:", "Non-2xx or 3xx responses:"] {
@@ -533,14 +533,14 @@ fn word_after<'t>(text: &'t str, key: &str) -> Result<&'t str> {
         .with_context(|| format!("no {key:?} in: {text}"))
 }
 
-fn number_after(text: &str, key: &str) -> Result<f64> {
+pub(super) fn number_after(text: &str, key: &str) -> Result<f64> {
     let word = word_after(text, key)?;
     word.parse().with_context(|| format!("{key} {word}"))
 }
 
 /// Parses the duration after `key` in wrk's format (`317.00us`, `12.34ms`, `1.02s`) as
 /// milliseconds.
-fn milliseconds_after(text: &str, key: &str) -> Result<f64> {
+pub(super) fn milliseconds_after(text: &str, key: &str) -> Result<f64> {
     let word = word_after(text, key)?;
     let unit_start = word
         .find(|c: char| c.is_ascii_alphabetic())
