@@ -1,0 +1,269 @@
+//! The HTTPS client with which one job connects to the CA.
+//!
+//! It bounds the time and the size of every response, and sends nothing once the job is cancelled.
+//! A request that is under way still completes, because its response may confirm a new account key.
+
+use crate::error::{Error, Refusal};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http_body_util::{BodyExt, Limited};
+use hyper::header::{HeaderValue, RETRY_AFTER, USER_AGENT};
+use hyper::{Method, Request, Response, Uri};
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::proxy::Tunnel;
+use hyper_util::client::proxy::matcher::Matcher;
+use hyper_util::rt::TokioExecutor;
+use instant_acme::{Account, AccountBuilder, BodyWrapper, BytesResponse, HttpClient};
+use peer_model::tls::AcmeServer;
+use rustls::{CertificateError, ClientConfig, RootCertStore};
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject;
+use std::error::Error as StdError;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use tokio_util::sync::CancellationToken;
+
+/// How long a request may take, from its connection to the end of the response.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a TCP connection may take. The CA's addresses share this time.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// An older idle connection is not used again, because the CA may be about to close it.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Maximum size of a response's body.
+pub const MAX_RESPONSE_BYTES: usize = 256 * 1024;
+/// A longer `Retry-After` is shortened to this.
+pub const MAX_RETRY_AFTER: Duration = Duration::from_secs(365 * 24 * 3600);
+/// The `Retry-After` of a renewal window that has none (RFC 9773, section 4.3.3).
+const DEFAULT_WINDOW_RETRY_AFTER: Duration = Duration::from_secs(6 * 3600);
+/// RFC 8555, section 6.1, requires the name and the version of the client.
+const CLIENT_NAME: &str = concat!("peer/", env!("CARGO_PKG_VERSION"), " instant-acme");
+
+type Body = BodyWrapper<Bytes>;
+
+/// The connections to the CA.
+#[derive(Clone)]
+enum Pool {
+    Direct(Client<HttpsConnector<HttpConnector>, Body>),
+    Proxied(Client<HttpsConnector<Tunnel<HttpConnector>>, Body>),
+}
+
+/// One job's client of the CA. Cheap to clone.
+#[derive(Clone)]
+pub struct CaClient {
+    pool: Pool,
+    directory: String,
+    /// The HTTP proxy without its credentials, for error messages.
+    proxy: Option<String>,
+    cancel: CancellationToken,
+}
+
+impl CaClient {
+    /// Creates a client that trusts the machine's roots and those in the settings.
+    pub async fn new(
+        server: &AcmeServer,
+        proxies: &Matcher,
+        cancel: CancellationToken,
+    ) -> Result<Self, Error> {
+        let directory = server.directory.parse::<Uri>();
+        let directory = directory.map_err(|error| Error::unusable("ACME directory", error))?;
+
+        // Each job reads the roots, so installing them needs no restart of the agent.
+        let native = tokio::task::spawn_blocking(rustls_native_certs::load_native_certs).await;
+        let native = native.unwrap_or_default().certs;
+        let https = HttpsConnectorBuilder::new()
+            .with_tls_config(tls_config(native, server.ca_pem.as_deref())?)
+            .https_only()
+            .enable_http1();
+
+        let mut tcp = HttpConnector::new();
+        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
+        let mut builder = Client::builder(TokioExecutor::new());
+        builder.pool_idle_timeout(IDLE_TIMEOUT);
+
+        let proxy = proxies.intercept(&directory);
+        let pool = match &proxy {
+            Some(proxy) => {
+                let mut tunnel = Tunnel::new(proxy.uri().clone(), tcp);
+                if let Some(credentials) = proxy.basic_auth() {
+                    tunnel = tunnel.with_auth(credentials.clone());
+                }
+                Pool::Proxied(builder.build(https.wrap_connector(tunnel)))
+            }
+            None => {
+                tcp.enforce_http(false);
+                Pool::Direct(builder.build(https.wrap_connector(tcp)))
+            }
+        };
+
+        Ok(Self {
+            pool,
+            directory: server.directory.clone(),
+            proxy: proxy.map(|proxy| proxy.uri().to_string()),
+            cancel,
+        })
+    }
+
+    /// Returns the URL of the CA's directory.
+    pub fn directory(&self) -> String {
+        self.directory.clone()
+    }
+
+    /// Returns the builder of an account that uses this client.
+    pub fn account_builder(&self) -> AccountBuilder {
+        Account::builder_with_http(Box::new(self.clone()))
+    }
+
+    /// Sends a request. Every status other than success is an error, except for a rejected nonce,
+    /// after which instant-acme repeats the request.
+    pub async fn send(&self, mut request: Request<Body>) -> Result<Response<Bytes>, Error> {
+        if self.cancel.is_cancelled() {
+            return Err(Error::Cancelled);
+        }
+
+        let is_get = request.method() == Method::GET;
+        let server = self.describe_server(request.uri());
+        let name = HeaderValue::from_static(CLIENT_NAME);
+        request.headers_mut().insert(USER_AGENT, name);
+
+        let exchange = tokio::time::timeout(REQUEST_TIMEOUT, self.exchange(request));
+        let mut response = match exchange.await {
+            Ok(Ok(response)) => response,
+            Ok(Err(error)) => return Err(connection_error(server, &*error)),
+            Err(_) => {
+                let reason = format!("no response within {} s", REQUEST_TIMEOUT.as_secs());
+                return Err(Error::Unreachable { server, reason });
+            }
+        };
+
+        let header = response.headers_mut().remove(RETRY_AFTER);
+        let retry_after = header.and_then(|value| parse_retry_after(&value, SystemTime::now()));
+        if !response.status().is_success() {
+            let refusal = Refusal::new(response.status(), retry_after, response.body());
+            if refusal.kind() != "badNonce" {
+                return Err(Error::Refused(refusal));
+            }
+        }
+
+        // instant-acme needs this header for a renewal window, and panics if its value is huge.
+        if is_get {
+            let seconds = retry_after.unwrap_or(DEFAULT_WINDOW_RETRY_AFTER).as_secs();
+            let value = HeaderValue::from(seconds);
+            response.headers_mut().insert(RETRY_AFTER, value);
+        }
+        Ok(response)
+    }
+
+    async fn exchange(
+        &self,
+        request: Request<Body>,
+    ) -> Result<Response<Bytes>, Box<dyn StdError + Send + Sync>> {
+        let response = match &self.pool {
+            Pool::Direct(client) => client.request(request),
+            Pool::Proxied(client) => client.request(request),
+        };
+        let (parts, body) = response.await?.into_parts();
+
+        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await?;
+        Ok(Response::from_parts(parts, body.to_bytes()))
+    }
+
+    fn describe_server(&self, uri: &Uri) -> String {
+        let server = uri.authority().map_or("", |authority| authority.as_str());
+        match &self.proxy {
+            Some(proxy) => format!("{server} (through the proxy {proxy})"),
+            None => server.to_owned(),
+        }
+    }
+}
+
+impl HttpClient for CaClient {
+    fn request(
+        &self,
+        request: Request<Body>,
+    ) -> BoxFuture<'static, Result<BytesResponse, instant_acme::Error>> {
+        let client = self.clone();
+        Box::pin(async move {
+            let response = match client.send(request).await {
+                Ok(response) => response,
+                Err(error) => return Err(instant_acme::Error::Other(Box::new(error))),
+            };
+
+            let (parts, body) = response.into_parts();
+            Ok(BytesResponse {
+                parts,
+                body: Box::new(body),
+            })
+        })
+    }
+}
+
+/// Returns a configuration that trusts both kinds of roots. Either kind may be missing.
+pub fn tls_config(
+    native: Vec<CertificateDer<'static>>,
+    ca_pem: Option<&str>,
+) -> Result<ClientConfig, Error> {
+    const SUBJECT: &str = "ACME CA file";
+
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(native);
+    for root in CertificateDer::pem_slice_iter(ca_pem.unwrap_or_default().as_bytes()) {
+        let root = root.map_err(|error| Error::unusable(SUBJECT, error))?;
+        roots
+            .add(root)
+            .map_err(|error| Error::unusable(SUBJECT, error))?;
+    }
+    if roots.is_empty() {
+        return Err(Error::NoRoots);
+    }
+
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(|error| Error::unusable("TLS library", error))?;
+    Ok(builder.with_root_certificates(roots).with_no_client_auth())
+}
+
+/// Parses a number of seconds or a date (RFC 9110, section 10.2.3).
+pub fn parse_retry_after(value: &HeaderValue, now: SystemTime) -> Option<Duration> {
+    let text = value.to_str().ok()?.trim();
+    let wait = match text.parse::<u64>() {
+        Ok(seconds) => Duration::from_secs(seconds),
+        Err(_) => {
+            let date = httpdate::parse_http_date(text).ok()?;
+            date.duration_since(now).unwrap_or_default()
+        }
+    };
+
+    Some(wait.min(MAX_RETRY_AFTER))
+}
+
+fn connection_error(server: String, error: &(dyn StdError + 'static)) -> Error {
+    if is_unknown_issuer(error) {
+        return Error::Untrusted { server };
+    }
+
+    // The outermost text is only "client error (Connect)".
+    let first = error.source().unwrap_or(error);
+    let causes: Vec<String> = std::iter::successors(Some(first), |cause| (*cause).source())
+        .map(ToString::to_string)
+        .collect();
+    Error::Unreachable {
+        server,
+        reason: causes.join(": "),
+    }
+}
+
+fn is_unknown_issuer(error: &(dyn StdError + 'static)) -> bool {
+    if let Some(rustls::Error::InvalidCertificate(reason)) = error.downcast_ref::<rustls::Error>() {
+        return matches!(reason, CertificateError::UnknownIssuer);
+    }
+
+    // The `source` of an I/O error skips the error that it wraps.
+    let io_error = error.downcast_ref::<std::io::Error>();
+    if let Some(wrapped) = io_error.and_then(std::io::Error::get_ref) {
+        return is_unknown_issuer(wrapped);
+    }
+    error.source().is_some_and(is_unknown_issuer)
+}
