@@ -1,0 +1,306 @@
+//! The order of one certificate (RFC 8555, section 7.4).
+//!
+//! Each step depends only on the order's status at the CA, so a job can continue from wherever an
+//! earlier leader has stopped. That leader's last request may still arrive during the job.
+
+use crate::client::CaClient;
+use crate::error::{Error, describe, problem_kind};
+use crate::hook::DnsRecord;
+use crate::report::{Cluster, deliver};
+use crate::{account, renewal};
+use instant_acme::{
+    Account, AuthorizationStatus, ChallengeStatus, ChallengeType, Identifier, NewOrder, Order,
+    OrderStatus, Problem,
+};
+use peer_identity::site_certs;
+use peer_model::tls::{
+    AcmeReport, CHALLENGE_DELAY, Challenge, OrderJob, SecretText, UnsealedCertificate,
+    UnsealedOrder,
+};
+use rcgen::{CertificateParams, DistinguishedName, KeyPair};
+use std::time::Duration;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// How long the CA may take to validate the host, and then to issue the certificate.
+const STEP_TIMEOUT: Duration = Duration::from_secs(2 * 60);
+/// The first pause between two requests for the order's status. It doubles each time.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The longest such pause.
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// One run of an [`OrderJob`].
+pub struct Attempt<'a> {
+    pub job: &'a OrderJob,
+    pub client: &'a CaClient,
+    pub cluster: &'a dyn Cluster,
+    pub cancel: &'a CancellationToken,
+    pub started: Instant,
+}
+
+impl Attempt<'_> {
+    /// Gets the certificate.
+    pub async fn run(&self) -> Result<UnsealedCertificate, Error> {
+        let account = account::open(self.client, &self.job.account).await?;
+        let (mut order, key) = match self.resume(&account).await? {
+            Some(resumed) => resumed,
+            None => self.start(&account).await?,
+        };
+
+        // A CA that has validated the host recently skips this status.
+        if order.state().status == OrderStatus::Pending {
+            self.authorize(&mut order).await?;
+        }
+        if order.state().status == OrderStatus::Ready {
+            self.finalize(&mut order, &key).await?;
+        }
+
+        let step = "issued the certificate";
+        self.wait_while(&mut order, OrderStatus::Processing, step)
+            .await?;
+        if order.state().status == OrderStatus::Invalid {
+            return Err(self.explain_invalid(&mut order).await);
+        }
+
+        let chain = order.certificate().await?.unwrap_or_default();
+        Ok(site_certs::read(&chain, &key.0)?)
+    }
+
+    /// Returns the pending order and its key, if that order can still succeed.
+    async fn resume(&self, account: &Account) -> Result<Option<(Order, SecretText)>, Error> {
+        let Some(pending) = &self.job.pending else {
+            return Ok(None);
+        };
+
+        let fetched = account.order(pending.url.clone()).await;
+        let mut order = match fetched.map_err(Error::from) {
+            Ok(order) => order,
+            // A CA deletes the orders that have expired.
+            Err(error) if error.is_permanent() => return Ok(None),
+            Err(error) => return Err(error),
+        };
+        if order.state().status == OrderStatus::Invalid {
+            return Ok(None);
+        }
+
+        tracing::info!(host = %self.job.host, order = order.url(), "resuming a certificate order");
+        Ok(Some((order, pending.key.clone())))
+    }
+
+    /// Creates an order and its key, and waits until the cluster has stored both.
+    async fn start(&self, account: &Account) -> Result<(Order, SecretText), Error> {
+        let key = KeyPair::generate().map_err(|error| Error::unusable("new key", error))?;
+        let key = SecretText(key.serialize_pem());
+        let order = self.create(account).await?;
+        tracing::info!(host = %self.job.host, order = order.url(), "ordering a certificate");
+
+        let report = AcmeReport::OrderStarted {
+            ticket: self.job.ticket.clone(),
+            host: self.job.host.clone(),
+            order: UnsealedOrder {
+                url: order.url().to_owned(),
+                key: key.clone(),
+            },
+        };
+        deliver(self.cluster, report, self.cancel).await?;
+        Ok((order, key))
+    }
+
+    async fn create(&self, account: &Account) -> Result<Order, Error> {
+        let names = [Identifier::Dns(self.job.host.to_string())];
+        let replaced = self.job.replaces_pem.as_deref();
+
+        // `replaces` exempts a renewal from rate limits, but the renewal must not depend on it.
+        if let Some(id) = replaced.and_then(renewal::certificate_id) {
+            let request = NewOrder::new(&names).replaces(id);
+            match account.new_order(&request).await.map_err(Error::from) {
+                Ok(order) => return Ok(order),
+                Err(error) if may_be_caused_by_replaces(&error) => {
+                    tracing::debug!(host = %self.job.host, %error, "ordering without `replaces`");
+                }
+                Err(error) => return Err(error),
+            }
+        }
+
+        let request = NewOrder::new(&names);
+        Ok(account.new_order(&request).await?)
+    }
+
+    /// Proves control of the host, and waits until the order is no longer pending.
+    async fn authorize(&self, order: &mut Order) -> Result<(), Error> {
+        let Challenge::Dns { hook } = &self.job.challenge else {
+            self.sleep_until(self.started + CHALLENGE_DELAY).await?;
+            return self.validate(order).await;
+        };
+        let Some(value) = self.dns_value(order).await? else {
+            return self.validate(order).await;
+        };
+
+        let record = DnsRecord::new(hook, &self.job.host, value);
+        let result = match record.present(self.cancel).await {
+            Ok(()) => self.validate(order).await,
+            Err(error) => Err(error),
+        };
+        record.clean_up().await;
+        result
+    }
+
+    /// Returns the value of the TXT record, or `None` if the CA needs none.
+    async fn dns_value(&self, order: &mut Order) -> Result<Option<String>, Error> {
+        // The order has one name, and therefore one authorization.
+        let mut authorizations = order.authorizations();
+        let Some(mut authorization) = authorizations.next().await.transpose()? else {
+            return Ok(None);
+        };
+        if authorization.status != AuthorizationStatus::Pending {
+            return Ok(None);
+        }
+
+        let Some(challenge) = authorization.challenge(ChallengeType::Dns01) else {
+            return Err(Error::NoChallenge("DNS-01"));
+        };
+        Ok(Some(challenge.key_authorization().dns_value()))
+    }
+
+    async fn validate(&self, order: &mut Order) -> Result<(), Error> {
+        // The CA refuses to start a challenge that has just ended.
+        if let Err(error) = self.start_challenge(order).await
+            && matches!(
+                fetch_status(order, &error).await,
+                None | Some(OrderStatus::Pending)
+            )
+        {
+            return Err(error);
+        }
+
+        self.wait_while(order, OrderStatus::Pending, "validated the host")
+            .await
+    }
+
+    /// Starts the challenge, unless an earlier attempt has done so.
+    async fn start_challenge(&self, order: &mut Order) -> Result<(), Error> {
+        let mut authorizations = order.authorizations();
+        let Some(mut authorization) = authorizations.next().await.transpose()? else {
+            return Ok(());
+        };
+        if authorization.status != AuthorizationStatus::Pending {
+            return Ok(());
+        }
+
+        let (kind, name) = match self.job.challenge {
+            Challenge::Http => (ChallengeType::Http01, "HTTP-01"),
+            Challenge::Dns { .. } => (ChallengeType::Dns01, "DNS-01"),
+        };
+        let Some(mut challenge) = authorization.challenge(kind) else {
+            return Err(Error::NoChallenge(name));
+        };
+        if challenge.status == ChallengeStatus::Pending {
+            challenge.set_ready().await?;
+        }
+        Ok(())
+    }
+
+    async fn finalize(&self, order: &mut Order, key: &SecretText) -> Result<(), Error> {
+        let request = signing_request(self.job.host.as_str(), key)
+            .map_err(|error| Error::unusable("key of the order", error))?;
+        let Err(error) = order.finalize_csr(&request).await.map_err(Error::from) else {
+            return Ok(());
+        };
+
+        // The response may have been lost, or an earlier leader has finalized with the same key.
+        match fetch_status(order, &error).await {
+            Some(OrderStatus::Processing | OrderStatus::Valid) => Ok(()),
+            _ => Err(error),
+        }
+    }
+
+    /// Polls the order until it has another status. `step` describes what the CA does meanwhile.
+    async fn wait_while(
+        &self,
+        order: &mut Order,
+        status: OrderStatus,
+        step: &'static str,
+    ) -> Result<(), Error> {
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        let mut interval = MIN_POLL_INTERVAL;
+
+        while order.state().status == status {
+            if Instant::now() >= deadline {
+                let waited = STEP_TIMEOUT;
+                return Err(Error::Stalled { step, waited });
+            }
+
+            self.sleep_until(Instant::now() + interval).await?;
+            interval = MAX_POLL_INTERVAL.min(interval * 2);
+            order.refresh().await?;
+        }
+        Ok(())
+    }
+
+    async fn sleep_until(&self, deadline: Instant) -> Result<(), Error> {
+        let sleep = tokio::time::sleep_until(deadline);
+        let result = self.cancel.run_until_cancelled(sleep).await;
+        result.ok_or(Error::Cancelled)
+    }
+
+    /// Returns the CA's reason for an invalid order.
+    async fn explain_invalid(&self, order: &mut Order) -> Error {
+        let problem = match challenge_problem(order).await {
+            Some(problem) => Some(problem),
+            None => order.state().error.clone(),
+        };
+        let Some(problem) = problem else {
+            return Error::OrderInvalid("it has given no reason".to_owned());
+        };
+
+        let has_wrong_response = matches!(
+            problem_kind(&problem),
+            "connection" | "dns" | "incorrectResponse" | "unauthorized"
+        );
+        let advice = match self.job.challenge {
+            _ if !has_wrong_response => "",
+            Challenge::Http => ": check that the host's DNS records lead to port 80 of the nodes",
+            Challenge::Dns { .. } => ": check that the DNS hook waits until the record is visible",
+        };
+        Error::OrderInvalid(describe(&problem) + advice)
+    }
+}
+
+/// Returns true if an order without `replaces` may succeed. CAs differ in how they refuse it.
+fn may_be_caused_by_replaces(error: &Error) -> bool {
+    match error {
+        Error::Refused(refusal) => !refusal.is_rate_limit(),
+        // The CA lacks ARI, or has ignored the field.
+        Error::Protocol(_) => true,
+        _ => false,
+    }
+}
+
+/// Returns the order's status after a request has failed with `error`, if the CA provides it.
+async fn fetch_status(order: &mut Order, error: &Error) -> Option<OrderStatus> {
+    if error.retry_after().is_some() {
+        return None;
+    }
+
+    let state = order.refresh().await.ok()?;
+    Some(state.status)
+}
+
+/// Returns the problem of the failed challenge. The order itself often has none.
+async fn challenge_problem(order: &mut Order) -> Option<Problem> {
+    let mut authorizations = order.authorizations();
+    let authorization = authorizations.next().await?.ok()?;
+
+    let mut challenges = authorization.challenges.iter();
+    challenges.find_map(|challenge| challenge.error.clone())
+}
+
+/// Returns the certificate signing request as DER.
+fn signing_request(host: &str, key: &SecretText) -> Result<Vec<u8>, rcgen::Error> {
+    let mut params = CertificateParams::new(vec![host.to_owned()])?;
+    // The CA would take rcgen's default common name for a further host.
+    params.distinguished_name = DistinguishedName::new();
+
+    let request = params.serialize_request(&KeyPair::from_pem(&key.0)?)?;
+    Ok(request.der().to_vec())
+}
