@@ -1,0 +1,153 @@
+//! The run of one job, from its start to its last report.
+
+use crate::client::CaClient;
+use crate::error::Error;
+use crate::order::Attempt;
+use crate::renewal::RenewalInfo;
+use crate::report::{Cluster, deliver};
+use crate::{account, renewal};
+use hyper_util::client::proxy::matcher::Matcher;
+use peer_model::tls::{
+    AccountJob, AcmeJob, AcmeReport, AcmeServer, FailureKind, OrderJob, RenewalInfoJob,
+};
+use std::sync::Arc;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// Runs one job.
+pub struct JobRunner {
+    pub cluster: Arc<dyn Cluster>,
+    pub proxies: Arc<Matcher>,
+    /// Cancelled when the job leaves the set, and when the issuer stops.
+    pub cancel: CancellationToken,
+    /// Cancelled when the issuer stops. A new key or certificate is reported until then.
+    pub stop: CancellationToken,
+}
+
+impl JobRunner {
+    /// Runs the job and reports its result.
+    pub async fn run(self, job: AcmeJob) {
+        let last_report = match &job {
+            AcmeJob::Account(job) => self.run_account(job).await,
+            AcmeJob::Order(job) => self.run_order(job).await,
+            AcmeJob::RenewalInfo(job) => self.run_renewal_info(job).await,
+        };
+        let Some(report) = last_report else {
+            return;
+        };
+
+        match deliver(&*self.cluster, report, &self.cancel).await {
+            Ok(()) | Err(Error::Cancelled) => {}
+            Err(error) => tracing::warn!(job = ?job.id(), %error, "cannot end an ACME job"),
+        }
+    }
+
+    async fn client(&self, server: &AcmeServer) -> Result<CaClient, Error> {
+        CaClient::new(server, &self.proxies, self.cancel.clone()).await
+    }
+
+    /// Returns the report of a failure.
+    async fn run_account(&self, job: &AccountJob) -> Option<AcmeReport> {
+        let error = match self.update_account(job).await {
+            Ok(()) | Err(Error::Cancelled) => return None,
+            Err(error) => error,
+        };
+
+        tracing::warn!(%error, "cannot set up the ACME account");
+        Some(AcmeReport::AccountFailed {
+            ticket: job.ticket.clone(),
+            failure: error.to_failure(),
+        })
+    }
+
+    async fn update_account(&self, job: &AccountJob) -> Result<(), Error> {
+        let client = self.client(&job.server).await?;
+        let account = account::run(&client, job).await?;
+        tracing::info!(account = %account.url, "the CA has accepted the ACME account");
+
+        let report = AcmeReport::Account {
+            ticket: job.ticket.clone(),
+            previous_thumbprint: job.account.as_ref().map(|old| old.thumbprint.clone()),
+            account,
+            email: job.email.clone(),
+        };
+        deliver(&*self.cluster, report, &self.stop).await
+    }
+
+    /// Returns the report of a failure.
+    async fn run_order(&self, job: &OrderJob) -> Option<AcmeReport> {
+        let client = match self.client(&job.server).await {
+            Ok(client) => client,
+            Err(error) => return Some(order_failed(job, &error, false)),
+        };
+        let error = match self.get_certificate(&client, job).await {
+            Ok(()) | Err(Error::Cancelled) => return None,
+            Err(error) => error,
+        };
+
+        let is_account_rejected = account::is_rejected(&client, &job.account, &error).await;
+        Some(order_failed(job, &error, is_account_rejected))
+    }
+
+    async fn get_certificate(&self, client: &CaClient, job: &OrderJob) -> Result<(), Error> {
+        let attempt = Attempt {
+            job,
+            client,
+            cluster: &*self.cluster,
+            cancel: &self.cancel,
+            started: Instant::now(),
+        };
+        let certificate = attempt.run().await?;
+        tracing::info!(
+            host = %job.host,
+            serial = %certificate.chain.serial,
+            not_after = %certificate.chain.not_after.rfc3339_seconds(),
+            "the CA has issued a certificate"
+        );
+
+        let report = AcmeReport::Issued {
+            ticket: job.ticket.clone(),
+            host: job.host.clone(),
+            certificate,
+        };
+        deliver(&*self.cluster, report, &self.stop).await
+    }
+
+    /// Returns the report of the window, or of its absence.
+    async fn run_renewal_info(&self, job: &RenewalInfoJob) -> Option<AcmeReport> {
+        let result = match self.client(&job.server).await {
+            Ok(client) => renewal::run(&client, job).await,
+            Err(error) => Err(error),
+        };
+        let info = match result {
+            Ok(info) => info,
+            Err(Error::Cancelled) => return None,
+            Err(error) => {
+                tracing::warn!(host = %job.host, %error, "cannot get a renewal window");
+                RenewalInfo::after_failure(&error)
+            }
+        };
+
+        Some(AcmeReport::RenewalInfo {
+            host: job.host.clone(),
+            serial: job.serial.clone(),
+            window: info.window,
+            poll_after: info.poll_after,
+        })
+    }
+}
+
+/// Logs a failed order, and returns its report.
+fn order_failed(job: &OrderJob, error: &Error, is_account_rejected: bool) -> AcmeReport {
+    tracing::warn!(host = %job.host, %error, "cannot get a certificate");
+
+    let mut failure = error.to_failure();
+    if is_account_rejected {
+        failure.kind = FailureKind::AccountRejected;
+    }
+    AcmeReport::OrderFailed {
+        ticket: job.ticket.clone(),
+        host: job.host.clone(),
+        failure,
+    }
+}
