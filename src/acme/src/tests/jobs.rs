@@ -1,0 +1,321 @@
+//! Tests of whole jobs, from the set of jobs to the reports.
+
+use super::FakeCa;
+use crate::hook::tests::Script;
+use crate::{Cluster, Issuer, SubmitError, renewal};
+use futures_util::future::BoxFuture;
+use hyper_util::client::proxy::matcher::Matcher;
+use peer_model::host::HostName;
+use peer_model::record::Term;
+use peer_model::time::WallTime;
+use peer_model::tls::{
+    AccountCredentials, AccountJob, AcmeJob, AcmeReport, Challenge, Failure, FailureKind,
+    JobTicket, OrderJob, RenewalInfoJob, RenewalWindow, SecretText, UnsealedOrder,
+};
+use rcgen::{CertificateParams, KeyPair};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::runtime::Handle;
+
+const HOST: &str = "*.example.com";
+
+/// Records every report, and gives the same reply to all.
+struct FakeCluster {
+    reply: Result<(), SubmitError>,
+    reports: Mutex<Vec<AcmeReport>>,
+}
+
+impl Cluster for FakeCluster {
+    fn submit(&self, report: AcmeReport) -> BoxFuture<'_, Result<(), SubmitError>> {
+        self.reports.lock().unwrap().push(report);
+        Box::pin(std::future::ready(self.reply.clone()))
+    }
+}
+
+/// Passes the sets to an issuer before any job can start, and returns the reports of all jobs.
+async fn run_sets(sets: Vec<Vec<AcmeJob>>, reply: Result<(), SubmitError>) -> Vec<AcmeReport> {
+    let cluster = Arc::new(FakeCluster {
+        reply,
+        reports: Mutex::default(),
+    });
+    let mut issuer = Issuer::new(cluster.clone(), Handle::current());
+    issuer.proxies = Arc::new(Matcher::builder().build());
+
+    for jobs in sets {
+        issuer.update(jobs);
+    }
+    issuer.tasks.close();
+    let ended = tokio::time::timeout(Duration::from_secs(60), issuer.tasks.wait());
+    ended.await.unwrap();
+
+    cluster.reports.lock().unwrap().clone()
+}
+
+async fn run(job: AcmeJob) -> Vec<AcmeReport> {
+    run_sets(vec![vec![job]], Ok(())).await
+}
+
+async fn run_failing(job: OrderJob) -> Failure {
+    match run(AcmeJob::Order(Box::new(job))).await.pop() {
+        Some(AcmeReport::OrderFailed { failure, .. }) => failure,
+        other => panic!("expected a failure: {other:?}"),
+    }
+}
+
+async fn run_account(job: AccountJob) -> AccountCredentials {
+    match run(AcmeJob::Account(Box::new(job))).await.pop() {
+        Some(AcmeReport::Account { account, .. }) => account,
+        other => panic!("expected an account: {other:?}"),
+    }
+}
+
+fn ticket(ca: &FakeCa) -> JobTicket {
+    JobTicket {
+        term: Term::ZERO,
+        index: 1,
+        directory: ca.server().directory,
+        settings_version: 1,
+        key_generation: 0,
+    }
+}
+
+fn account(ca: &FakeCa) -> AccountCredentials {
+    AccountCredentials {
+        url: format!("{}/account", ca.base),
+        thumbprint: "old".to_owned(),
+        key: SecretText(KeyPair::generate().unwrap().serialize_pem()),
+    }
+}
+
+fn account_job(ca: &FakeCa) -> AccountJob {
+    AccountJob {
+        ticket: ticket(ca),
+        server: Arc::new(ca.server()),
+        email: "ops@example.com".to_owned(),
+        eab: None,
+        account: Some(account(ca)),
+        replaces_key: true,
+    }
+}
+
+fn order_job(ca: &FakeCa) -> OrderJob {
+    OrderJob {
+        ticket: ticket(ca),
+        server: Arc::new(ca.server()),
+        account: account(ca),
+        host: HostName::parse(HOST).unwrap(),
+        challenge: Challenge::Http,
+        pending: None,
+        replaces_pem: None,
+    }
+}
+
+/// Returns a certificate for [`HOST`] as PEM, and its key.
+fn certificate() -> (String, SecretText) {
+    let key = KeyPair::generate().unwrap();
+    let mut params = CertificateParams::new(vec![HOST.to_owned()]).unwrap();
+    params.use_authority_key_identifier_extension = true;
+
+    let pem = params.self_signed(&key).unwrap().pem();
+    (pem, SecretText(key.serialize_pem()))
+}
+
+fn script_order(ca: &FakeCa, path: &str, status: &str) {
+    let body = format!(
+        r#"{{"status": "{status}", "authorizations": ["@/authz"], "finalize": "@/finalize",
+            "certificate": "@/certificate"}}"#
+    );
+    ca.script(path, 200, &[("location", "@/order")], &body);
+}
+
+fn script_authorization(ca: &FakeCa, status: &str, error: &str) {
+    let body = format!(
+        r#"{{"identifier": {{"type": "dns", "value": "example.com"}}, "status": "{status}",
+            "challenges": [{{"type": "dns-01", "url": "@/challenge", "token": "token",
+                "status": "{status}", "error": {error}}}]}}"#
+    );
+    ca.script("/authz", 200, &[], &body);
+}
+
+fn dns_job(ca: &FakeCa, hook: &Script) -> OrderJob {
+    script_order(ca, "/new-order", "pending");
+    script_authorization(ca, "pending", "null");
+
+    let hook = hook.path.clone();
+    OrderJob {
+        challenge: Challenge::Dns { hook },
+        ..order_job(ca)
+    }
+}
+
+#[tokio::test]
+async fn job_starts_once_and_not_after_leaving_the_set() {
+    let ca = FakeCa::start().await;
+    let kept = AcmeJob::Order(Box::new(order_job(&ca)));
+    let removed = AcmeJob::Account(Box::new(account_job(&ca)));
+
+    let sets = vec![vec![kept.clone(), removed], vec![kept]];
+    let reports = run_sets(sets, Ok(())).await;
+
+    assert!(matches!(reports[..], [AcmeReport::OrderFailed { .. }]));
+    assert_eq!(ca.paths(), ["/new-order"]);
+}
+
+#[tokio::test]
+async fn key_rollover_keeps_account_despite_rejected_nonce() {
+    let ca = FakeCa::start().await;
+    ca.script_problem("/account", 400, "badNonce");
+    ca.script("/account", 200, &[], r#"{"status": "valid"}"#);
+    ca.script("/key-change", 200, &[], "");
+
+    let job = account_job(&ca);
+    let old = job.account.clone().unwrap();
+    let new = run_account(job).await;
+
+    assert_eq!(new.url, old.url);
+    assert_ne!(new.key, old.key);
+    assert_eq!(ca.paths(), ["/account", "/account", "/key-change"]);
+}
+
+#[tokio::test]
+async fn account_is_replaced_when_ca_does_not_know_its_key() {
+    let ca = FakeCa::start().await;
+    ca.script_problem("/account", 400, "malformed");
+    ca.script_problem("/new-account", 400, "accountDoesNotExist");
+    ca.script("/new-account", 201, &[("location", "@/second")], "{}");
+
+    let account = run_account(account_job(&ca)).await;
+    assert!(account.url.ends_with("/second"));
+}
+
+#[tokio::test]
+async fn account_is_kept_when_ca_knows_its_key() {
+    let ca = FakeCa::start().await;
+    ca.script_problem("/account", 400, "malformed");
+    ca.script("/new-account", 200, &[("location", "@/account")], "{}");
+
+    let reports = run(AcmeJob::Account(Box::new(account_job(&ca)))).await;
+    assert!(matches!(reports[..], [AcmeReport::AccountFailed { .. }]));
+    assert_eq!(ca.paths(), ["/account", "/new-account"]);
+}
+
+#[tokio::test]
+async fn pending_order_is_resumed_in_every_status() {
+    for status in ["ready", "processing", "valid"] {
+        let ca = FakeCa::start().await;
+        let (chain, key) = certificate();
+        script_order(&ca, "/order", status);
+        // An earlier leader finalizes at the same time.
+        ca.script_problem("/finalize", 403, "orderNotReady");
+        script_order(&ca, "/order", "valid");
+        ca.script("/certificate", 200, &[], &chain);
+
+        let url = format!("{}/order", ca.base);
+        let job = OrderJob {
+            pending: Some(UnsealedOrder { url, key }),
+            ..order_job(&ca)
+        };
+        let reports = run(AcmeJob::Order(Box::new(job))).await;
+
+        let is_issued = matches!(reports[..], [AcmeReport::Issued { .. }]);
+        assert!(is_issued, "{status}: {reports:?}");
+    }
+}
+
+#[tokio::test]
+async fn order_that_cluster_has_not_stored_is_not_finalized() {
+    let ca = FakeCa::start().await;
+    script_order(&ca, "/new-order", "ready");
+
+    let job = AcmeJob::Order(Box::new(order_job(&ca)));
+    let reports = run_sets(vec![vec![job]], Err(SubmitError::Outdated)).await;
+
+    assert!(matches!(reports[..], [AcmeReport::OrderStarted { .. }]));
+    assert_eq!(ca.paths(), ["/new-order"]);
+}
+
+#[tokio::test]
+async fn unknown_order_and_refused_replaces_lead_to_plain_order() {
+    let ca = FakeCa::start().await;
+    ca.script_problem("/new-order", 409, "alreadyReplaced");
+    ca.script("/new-order", 429, &[("retry-after", "90")], "");
+
+    let (chain, key) = certificate();
+    let url = format!("{}/expired", ca.base);
+    let job = OrderJob {
+        pending: Some(UnsealedOrder { url, key }),
+        replaces_pem: Some(chain),
+        ..order_job(&ca)
+    };
+    let failure = run_failing(job).await;
+
+    assert_eq!(failure.retry_after, Some(Duration::from_secs(90)));
+    assert_eq!(ca.paths(), ["/expired", "/new-order", "/new-order"]);
+}
+
+#[tokio::test]
+async fn order_reports_unknown_account() {
+    let ca = FakeCa::start().await;
+    ca.script_problem("/new-order", 400, "accountDoesNotExist");
+
+    let failure = run_failing(order_job(&ca)).await;
+    assert_eq!(failure.kind, FailureKind::AccountRejected);
+}
+
+#[tokio::test]
+async fn failed_validation_reports_detail_and_removes_record() {
+    let ca = FakeCa::start().await;
+    let hook = Script::new("");
+    let job = dns_job(&ca, &hook);
+
+    let challenge = r#"{"type": "dns-01", "url": "@/challenge", "status": "processing"}"#;
+    ca.script("/challenge", 200, &[], challenge);
+    script_order(&ca, "/order", "invalid");
+    let problem = r#"{"type": "urn:ietf:params:acme:error:dns", "detail": "NXDOMAIN"}"#;
+    script_authorization(&ca, "invalid", problem);
+
+    let failure = run_failing(job).await;
+    assert_eq!(failure.kind, FailureKind::OrderInvalid);
+    assert!(failure.reason.contains("NXDOMAIN (dns)"), "{failure:?}");
+    assert!(hook.log().contains("cleanup"));
+}
+
+#[tokio::test]
+async fn failed_hook_is_cleaned_up_and_starts_no_challenge() {
+    let ca = FakeCa::start().await;
+    let hook = Script::new("exit 1");
+
+    let failure = run_failing(dns_job(&ca, &hook)).await;
+    assert_eq!(failure.kind, FailureKind::Temporary);
+    assert_eq!(ca.paths(), ["/new-order", "/authz"]);
+    assert!(hook.log().contains("cleanup"));
+}
+
+#[tokio::test]
+async fn renewal_window_needs_no_retry_after() {
+    let ca = FakeCa::start().await;
+    let (chain_pem, _) = certificate();
+    let path = format!("/ari/{}", renewal::certificate_id(&chain_pem).unwrap());
+    let body =
+        r#"{"suggestedWindow": {"start": "1970-01-01T00:00:01Z", "end": "1970-01-01T00:00:02Z"}}"#;
+    ca.script(&path, 200, &[], body);
+
+    let job = RenewalInfoJob {
+        server: Arc::new(ca.server()),
+        account: account(&ca),
+        host: HostName::parse(HOST).unwrap(),
+        serial: "01".to_owned(),
+        chain_pem,
+        due: WallTime(0),
+    };
+    let report = run(AcmeJob::RenewalInfo(Box::new(job))).await.pop();
+
+    let Some(AcmeReport::RenewalInfo { window, .. }) = report else {
+        panic!("expected a window");
+    };
+    let expected = RenewalWindow {
+        start: WallTime(1000),
+        end: WallTime(2000),
+    };
+    assert_eq!(window, Some(expected));
+}
