@@ -13,6 +13,7 @@ use crate::duplicate::{self, RefusedAgent};
 use crate::inbox::Inbox;
 use crate::trace::TraceWriter;
 use crate::{ExitReason, bootstrap, cluster_network};
+use peer_acme::Issuer;
 use peer_api::agent_handle::{AgentCondition, Command};
 use peer_api::containers::ContainerService;
 use peer_api::events::EventLog;
@@ -66,6 +67,7 @@ pub struct Drivers {
     pub net: Net,
     pub disk: Disk,
     pub engine: EngineHandle,
+    pub issuer: Issuer,
     pub mesh: Arc<dyn DataPlane>,
     /// `None` if this node does not take part in the cluster network.
     pub router: Option<RouterHandle>,
@@ -196,6 +198,7 @@ impl EventLoop {
             let condition = &self.observers.condition;
             let refused = RefusedAgent::new(&self.core, me, refusal, is_admitted, condition);
             self.end_pending_requests();
+            self.drivers.issuer.update(Vec::new());
             refused.run(&mut self.drivers, &mut inputs, &stop).await;
         }
 
@@ -281,6 +284,7 @@ impl EventLoop {
             self.close_mesh(&mut inputs.net).await;
         }
         self.drivers.net.close().await;
+        self.drivers.issuer.stop().await;
 
         if self.removed {
             if let Some(bridges) = &self.drivers.bridges {
@@ -657,8 +661,9 @@ impl EventLoop {
                     .in_scope(|| self.drivers.engine.submit(op, operation));
             }
             Effect::UpdateRoutes { version, table } => self.drivers.mesh.apply(version, table),
-            // The agent serves no TLS and orders no certificate.
-            Effect::UpdateCertificates(_) | Effect::UpdateAcmeJobs(_) => {}
+            // The agent serves no TLS.
+            Effect::UpdateCertificates(_) => {}
+            Effect::UpdateAcmeJobs(jobs) => self.drivers.issuer.update(jobs),
             Effect::AwaitMeshDrained {
                 task,
                 deregistered_everywhere,

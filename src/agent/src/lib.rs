@@ -12,6 +12,7 @@
 //! - `event_loop` passes events to the core and executes its effects. `inbox` orders the
 //!   transport's events for it.
 //! - `admission` handles other nodes' requests to join.
+//! - `issuer` passes the results of certificate orders to the core.
 //! - `seed` finds the cluster of a member through `--join`.
 //! - `address` follows changes of the machine's address, and `duplicate` handles a copied data
 //!   directory.
@@ -41,6 +42,7 @@ mod doctor;
 mod duplicate;
 mod event_loop;
 mod inbox;
+mod issuer;
 mod leftovers;
 mod open_files;
 mod options;

@@ -528,6 +528,7 @@ impl Startup {
             net: net.clone(),
             disk: parts.disk,
             engine,
+            issuer: crate::issuer::start(handle.clone()),
             mesh,
             router: parts.router,
             bridges,
