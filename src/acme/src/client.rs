@@ -1,7 +1,7 @@
 //! The HTTPS client with which one job connects to the CA.
 //!
 //! It bounds the time and the size of every response, and sends nothing once the job is cancelled.
-//! A request that is under way still completes, because its response may confirm a new account key.
+//! A request in progress still completes, because its response may confirm a new account key.
 
 use crate::error::{Error, Refusal};
 use bytes::Bytes;
