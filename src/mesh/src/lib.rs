@@ -26,6 +26,7 @@
 //!
 //! - The **route table** lists the **backends** of each published port: the replicas that are
 //!   **routable**, so that they may receive new connections.
+//! - A **frontend** is a published port, or the destination of HTTP routes. It selects backends.
 //! - A **target** is the port inside a container, or the address at which this node reaches that
 //!   port.
 //! - A **deregistered** replica has left the route table. It **drains** until its open connections

@@ -9,7 +9,7 @@ use peer_model::spec::PortOptions;
 use peer_routing::{Backend, BackendAddress, Backends, Split, SplitCursor};
 use std::net::IpAddr;
 
-/// The selection state of one port.
+/// The selection state of one frontend.
 #[derive(Default)]
 pub struct LoadBalancer {
     split_cursor: SplitCursor,

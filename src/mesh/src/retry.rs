@@ -4,7 +4,7 @@
 
 use super::routing::{RoutingState, Selection};
 use peer_model::ids::TaskId;
-use peer_routing::Port;
+use peer_routing::Frontend;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,14 +49,25 @@ impl Attempts {
     pub async fn next(
         &mut self,
         routing: &Arc<RoutingState>,
-        port: Port,
+        frontend: impl Into<Frontend>,
         client: IpAddr,
+    ) -> Option<Selection> {
+        let frontend: Frontend = frontend.into();
+        self.next_with(routing, |tried| routing.select(frontend, client, tried))
+            .await
+    }
+
+    /// Like [`Self::next`], but calls `select` with the failed replicas to make each selection.
+    pub async fn next_with(
+        &mut self,
+        routing: &RoutingState,
+        mut select: impl FnMut(&[TaskId]) -> Option<Selection>,
     ) -> Option<Selection> {
         loop {
             // Subscribe before reading the table, so that no update is missed.
             let table_changed = routing.next_table_change();
             if self.failed.len() < MAX_ATTEMPTS
-                && let Some(selection) = routing.select(port, client, &self.failed)
+                && let Some(selection) = select(&self.failed)
             {
                 return Some(selection);
             }

@@ -5,14 +5,14 @@
 //! is not stopped while the connection is in use.
 //!
 //! The [crate's documentation](crate#terms) defines *route table*, *backend*, *target*,
-//! *deregistered*, *drain*, *tunnel*, *split* and *blocked*.
+//! *deregistered*, *drain*, *tunnel*, *split*, *frontend* and *blocked*.
 
 use super::load_balancer::LoadBalancer;
 use super::traffic::TaskCounters;
 use super::view::{MeshView, PortTotals, PortView, ReplicaState, ReplicaView};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::PortOptions;
-use peer_routing::{Backend, BackendAddress, Backends, Port, RouteTable};
+use peer_routing::{Backend, BackendAddress, Backends, Frontend, Port, RouteTable};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -43,18 +43,18 @@ struct Inner {
     connect_guard: ConnectGuard,
     /// Closes when `connect_guard` and all its clones are dropped.
     connects: mpsc::Receiver<()>,
-    balancers: BTreeMap<Port, LoadBalancer>,
-    /// The counters of the replicas on ports that have a split. See
+    balancers: BTreeMap<Frontend, LoadBalancer>,
+    /// The counters of the replicas on frontends that have a split. See
     /// [`RoutingState::traffic_counters`].
-    traffic: BTreeMap<(Port, TaskId), Arc<TaskCounters>>,
+    traffic: BTreeMap<(Frontend, TaskId), Arc<TaskCounters>>,
     /// The open connections to each task, by their id.
     open: BTreeMap<TaskId, BTreeMap<u64, Arc<ConnectionActivity>>>,
     /// The id of the newest connection.
     last_id: u64,
-    /// Counters of each port, kept while the port is in the table.
-    totals: BTreeMap<Port, Arc<PortCounters>>,
+    /// Counters of each frontend, kept while the frontend is in the table.
+    totals: BTreeMap<Frontend, Arc<PortCounters>>,
     /// Statistics of routable replicas, and of deregistered replicas that still have connections.
-    replicas: BTreeMap<(Port, TaskId), ReplicaStats>,
+    replicas: BTreeMap<(Frontend, TaskId), ReplicaStats>,
     /// Ports that cannot be bound on this node, with the error.
     blocked: BTreeMap<Port, String>,
     /// The addresses on which another program listens, for the ports that are open on the others.
@@ -111,28 +111,28 @@ pub struct TrackedConnection {
     task: TaskId,
     id: u64,
     activity: Arc<ConnectionActivity>,
-    /// The published port and its counters. `None` for a tunnel from another node.
-    port: Option<(Port, Arc<PortCounters>)>,
+    /// The frontend and its counters. `None` for a tunnel from another node.
+    frontend: Option<(Frontend, Arc<PortCounters>)>,
 }
 
 impl TrackedConnection {
     /// Counts bytes sent to the replica.
     pub fn record_sent(&self, bytes: usize) {
-        if let Some((_, counters)) = &self.port {
+        if let Some((_, counters)) = &self.frontend {
             counters.sent.fetch_add(bytes as u64, Ordering::Relaxed);
         }
     }
 
     /// Counts bytes received from the replica.
     pub fn record_received(&self, bytes: usize) {
-        if let Some((_, counters)) = &self.port {
+        if let Some((_, counters)) = &self.frontend {
             counters.received.fetch_add(bytes as u64, Ordering::Relaxed);
         }
     }
 
     /// Returns a handle that counts sent bytes, for a request body that is owned separately.
     pub fn byte_counter(&self) -> ByteCounter {
-        ByteCounter(self.port.as_ref().map(|(_, counters)| counters.clone()))
+        ByteCounter(self.frontend.as_ref().map(|(_, counters)| counters.clone()))
     }
 
     /// Sets whether this connection delays its replica's stop until it is dropped, as an HTTP
@@ -157,7 +157,7 @@ impl TrackedConnection {
     }
 }
 
-/// Counts the bytes that are sent to replicas through one port.
+/// Counts the bytes that are sent to replicas through one frontend.
 pub struct ByteCounter(Option<Arc<PortCounters>>);
 
 impl ByteCounter {
@@ -173,13 +173,13 @@ impl ByteCounter {
 pub struct Selection {
     /// The selected replica.
     pub backend: Backend,
-    /// The options of the published port.
+    /// The options of the frontend.
     pub options: PortOptions,
     /// Counts the connection as open until it is dropped.
     pub connection: TrackedConnection,
     /// Must be dropped once the connection is established or has failed.
     pub connect_guard: ConnectGuard,
-    /// The replica's counters, if the port has a split.
+    /// The replica's counters, if the frontend has a split.
     pub traffic: Option<Arc<TaskCounters>>,
 }
 
@@ -226,16 +226,16 @@ impl RoutingState {
         let has_new_access = inner.table.access != table.access;
         inner.table = table.clone();
 
-        // Forget the ports and the unused replicas that have left the table.
-        inner
-            .replicas
-            .retain(|(port, task), replica| replica.open > 0 || is_routable(&table, *port, *task));
+        // Forget the frontends and the unused replicas that have left the table.
+        inner.replicas.retain(|(frontend, task), replica| {
+            replica.open > 0 || is_routable(&table, *frontend, *task)
+        });
         inner
             .totals
-            .retain(|port, _| table.ports.contains_key(port));
+            .retain(|frontend, _| table.backends(*frontend).is_some());
         inner
             .balancers
-            .retain(|port, _| table.ports.contains_key(port));
+            .retain(|frontend, _| table.backends(*frontend).is_some());
 
         // The previous guard is dropped here, so only its clones keep the previous channel open.
         let (connect_guard, connects) = mpsc::channel(1);
@@ -301,21 +301,22 @@ impl RoutingState {
         }
     }
 
-    /// Selects a replica for a connection from `client` to `port`, and starts tracking the
+    /// Selects a replica for a connection from `client` to `frontend`, and starts tracking the
     /// connection. Returns `None` if every replica is in `tried`.
     pub fn select(
         self: &Arc<Self>,
-        port: Port,
+        frontend: impl Into<Frontend>,
         client: IpAddr,
         tried: &[TaskId],
     ) -> Option<Selection> {
+        let frontend: Frontend = frontend.into();
         let mut inner = self.lock();
         let table = inner.table.clone();
-        let backends = table.ports.get(&port)?;
-        let options = table.options(port);
-        let split = table.splits.get(&port);
+        let backends = table.backends(frontend)?;
+        let options = table.options(frontend);
+        let split = table.split(frontend);
 
-        let balancer = inner.balancers.entry(port).or_default();
+        let balancer = inner.balancers.entry(frontend).or_default();
         let backend = balancer
             .select((backends, split), &options, client, tried)?
             .clone();
@@ -324,13 +325,13 @@ impl RoutingState {
         if split.is_some() {
             let counters = inner
                 .traffic
-                .entry((port, backend.task))
+                .entry((frontend, backend.task))
                 .or_insert_with(|| Arc::new(TaskCounters::new(&backend)));
             traffic = Some(counters.clone());
         }
 
-        let counters = inner.count_connection(port, &backend);
-        let connection = self.track(&mut inner, backend.task, Some((port, counters)));
+        let counters = inner.count_connection(frontend, &backend);
+        let connection = self.track(&mut inner, backend.task, Some((frontend, counters)));
         Some(Selection {
             backend,
             options,
@@ -342,26 +343,26 @@ impl RoutingState {
 
     /// Returns all traffic counters. Those that can no longer change are also removed, so they are
     /// returned for the last time.
-    pub fn traffic_counters(&self) -> Vec<((Port, TaskId), Arc<TaskCounters>)> {
+    pub fn traffic_counters(&self) -> Vec<((Frontend, TaskId), Arc<TaskCounters>)> {
         let mut inner = self.lock();
         let mut all = Vec::with_capacity(inner.traffic.len());
 
-        for ((port, task), counters) in std::mem::take(&mut inner.traffic) {
+        for ((frontend, task), counters) in std::mem::take(&mut inner.traffic) {
             // A request or connection that is in progress holds another reference.
             let is_in_use = Arc::strong_count(&counters) > 1;
-            if is_in_use || is_in_split(&inner.table, port, task) {
-                inner.traffic.insert((port, task), counters.clone());
+            if is_in_use || is_in_split(&inner.table, frontend, task) {
+                inner.traffic.insert((frontend, task), counters.clone());
             }
-            all.push(((port, task), counters));
+            all.push(((frontend, task), counters));
         }
 
         all
     }
 
-    /// Returns true if a port has a split, or if counters of an earlier split are left.
+    /// Returns true if a frontend has a split, or if counters of an earlier split are left.
     pub fn is_counting(&self) -> bool {
         let inner = self.lock();
-        !inner.table.splits.is_empty() || !inner.traffic.is_empty()
+        inner.table.has_splits() || !inner.traffic.is_empty()
     }
 
     /// Looks up a local replica for an incoming tunnel, and starts tracking the connection under
@@ -381,7 +382,7 @@ impl RoutingState {
         self: &Arc<Self>,
         inner: &mut Inner,
         task: TaskId,
-        port: Option<(Port, Arc<PortCounters>)>,
+        frontend: Option<(Frontend, Arc<PortCounters>)>,
     ) -> TrackedConnection {
         inner.last_id += 1;
         let id = inner.last_id;
@@ -401,25 +402,27 @@ impl RoutingState {
             task,
             id,
             activity,
-            port,
+            frontend,
         }
     }
 
     /// Records that a replica refused a connection or did not respond, which causes a retry.
-    pub fn record_replica_failure(&self, port: Port, task: TaskId) {
+    pub fn record_replica_failure(&self, frontend: impl Into<Frontend>, task: TaskId) {
+        let frontend: Frontend = frontend.into();
         let mut inner = self.lock();
-        if let Some(replica) = inner.replicas.get_mut(&(port, task)) {
+        if let Some(replica) = inner.replicas.get_mut(&(frontend, task)) {
             replica.failures += 1;
         }
 
-        let counters = inner.totals.entry(port).or_default();
+        let counters = inner.totals.entry(frontend).or_default();
         counters.retries.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records that a client could not be served.
-    pub fn record_client_failure(&self, port: Port) {
+    pub fn record_client_failure(&self, frontend: impl Into<Frontend>) {
+        let frontend: Frontend = frontend.into();
         let mut inner = self.lock();
-        let counters = inner.totals.entry(port).or_default();
+        let counters = inner.totals.entry(frontend).or_default();
         counters.failures.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -450,14 +453,14 @@ impl RoutingState {
         self.lock().table.options(port)
     }
 
-    /// Returns true if new connections on `port` may go to `task`.
-    pub fn is_routable(&self, port: Port, task: TaskId) -> bool {
-        is_routable(&self.lock().table, port, task)
+    /// Returns true if new connections on `frontend` may go to `task`.
+    pub fn is_routable(&self, frontend: impl Into<Frontend>, task: TaskId) -> bool {
+        is_routable(&self.lock().table, frontend.into(), task)
     }
 
-    /// Returns true if a pooled connection to this target of `task` may be kept for `port`.
-    pub fn may_pool(&self, port: Port, task: TaskId, target: u16) -> bool {
-        self.lock().table.allows_keep_alive(port, task, target)
+    /// Returns true if a pooled connection to this target of `task` may be kept for `frontend`.
+    pub fn may_pool(&self, frontend: Frontend, task: TaskId, target: u16) -> bool {
+        self.lock().table.allows_keep_alive(frontend, task, target)
     }
 
     /// Replaces the set of ports that cannot be bound, each with its error.
@@ -507,30 +510,34 @@ impl RoutingState {
 }
 
 impl Inner {
-    /// Counts a new connection through `port` to `backend`. Returns the port's counters.
-    fn count_connection(&mut self, port: Port, backend: &Backend) -> Arc<PortCounters> {
+    /// Counts a new connection through `frontend` to `backend`. Returns the frontend's counters.
+    fn count_connection(&mut self, frontend: Frontend, backend: &Backend) -> Arc<PortCounters> {
         let replica = self
             .replicas
-            .entry((port, backend.task))
+            .entry((frontend, backend.task))
             .or_insert_with(|| ReplicaStats::new(backend));
         replica.open += 1;
         replica.total += 1;
 
-        let counters = self.totals.entry(port).or_default();
+        let counters = self.totals.entry(frontend).or_default();
         counters.open.fetch_add(1, Ordering::Relaxed);
         counters.connections.fetch_add(1, Ordering::Relaxed);
         counters.clone()
     }
 
     fn port_view(&self, port: Port, backends: &Backends) -> PortView {
+        let frontend = Frontend::Port(port);
         let mut replicas = Vec::new();
         for backend in backends.iter() {
             let unused = ReplicaStats::new(backend);
-            let stats = self.replicas.get(&(port, backend.task)).unwrap_or(&unused);
+            let stats = self
+                .replicas
+                .get(&(frontend, backend.task))
+                .unwrap_or(&unused);
             replicas.push(stats.view(backend.task, ReplicaState::Routable));
         }
 
-        let all_tasks = (port, TaskId::from_u128(0))..=(port, TaskId::from_u128(u128::MAX));
+        let all_tasks = (frontend, TaskId::from_u128(0))..=(frontend, TaskId::from_u128(u128::MAX));
         for ((_, task), stats) in self.replicas.range(all_tasks) {
             if stats.open > 0 && !backends.contains(*task) {
                 replicas.push(stats.view(*task, ReplicaState::Draining));
@@ -538,7 +545,7 @@ impl Inner {
         }
 
         let (protocol, number) = port;
-        let totals = self.totals.get(&port).map(|counters| counters.totals());
+        let totals = self.totals.get(&frontend).map(|counters| counters.totals());
         PortView {
             protocol,
             port: number,
@@ -554,15 +561,15 @@ impl Inner {
     }
 }
 
-/// Returns true if `table` sends new connections on `port` to `task`.
-fn is_routable(table: &RouteTable, port: Port, task: TaskId) -> bool {
-    let backends = table.ports.get(&port);
+/// Returns true if `table` sends new connections on `frontend` to `task`.
+fn is_routable(table: &RouteTable, frontend: Frontend, task: TaskId) -> bool {
+    let backends = table.backends(frontend);
     backends.is_some_and(|backends| backends.contains(task))
 }
 
-/// Returns true if `port` has a split, and `task` is in one of its groups.
-fn is_in_split(table: &RouteTable, port: Port, task: TaskId) -> bool {
-    let split = table.splits.get(&port);
+/// Returns true if `frontend` has a split, and `task` is in one of its groups.
+fn is_in_split(table: &RouteTable, frontend: Frontend, task: TaskId) -> bool {
+    let split = table.split(frontend);
     split.is_some_and(|split| split.stable.contains(task) || split.canary.contains(task))
 }
 
@@ -617,19 +624,19 @@ impl Drop for TrackedConnection {
             }
         }
 
-        let Some((port, counters)) = &self.port else {
+        let Some((frontend, counters)) = &self.frontend else {
             return;
         };
         counters.open.fetch_sub(1, Ordering::Relaxed);
 
-        let key = (*port, self.task);
+        let key = (*frontend, self.task);
         let Some(replica) = inner.replicas.get_mut(&key) else {
             return;
         };
         replica.open = replica.open.saturating_sub(1);
 
         // A deregistered replica is remembered only until its last connection ends.
-        if replica.open == 0 && !is_routable(&inner.table, *port, self.task) {
+        if replica.open == 0 && !is_routable(&inner.table, *frontend, self.task) {
             inner.replicas.remove(&key);
         }
     }

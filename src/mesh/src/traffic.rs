@@ -1,4 +1,4 @@
-//! Counters of each task's traffic on ports that have a [`peer_routing::Split`].
+//! Counters of each task's traffic on frontends that have a [`peer_routing::Split`].
 //!
 //! An [`Attempt`] measures one request or connection, and adds it with one atomic operation.
 //! [`report`] sends the increments as [`MeshEvent::Traffic`].
@@ -17,7 +17,7 @@ use super::MeshEventSender;
 use super::routing::RoutingState;
 use peer_model::ids::TaskId;
 use peer_model::traffic::{LATENCY_BUCKETS, LatencyHistogram, TrafficCounts};
-use peer_routing::{Backend, BackendAddress, MeshEvent, Port};
+use peer_routing::{Backend, BackendAddress, Frontend, MeshEvent};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::pin::Pin;
@@ -34,7 +34,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// normally suspects a dead node sooner.
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(4);
 
-/// The counters of one task on one port.
+/// The counters of one task on one frontend.
 #[derive(Default)]
 pub struct TaskCounters {
     /// True if the task runs on another node, so that a timeout may be the fault of the path.
@@ -333,7 +333,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WatchedReplica<S> {
 /// Requests to a remote task that got no response, and are withheld from the reports.
 struct UnconfirmedCounts {
     report_at: Instant,
-    port: Port,
+    frontend: Frontend,
     task: TaskId,
     counts: TrafficCounts,
 }
@@ -349,7 +349,7 @@ impl Reporter {
     /// Returns the counts of each task since the previous call.
     fn collect(&mut self, routing: &RoutingState, now: Instant) -> Vec<(TaskId, TrafficCounts)> {
         let mut by_task = BTreeMap::<TaskId, TrafficCounts>::new();
-        for ((port, task), counters) in routing.traffic_counters() {
+        for ((frontend, task), counters) in routing.traffic_counters() {
             by_task
                 .entry(task)
                 .or_default()
@@ -359,7 +359,7 @@ impl Reporter {
             if counts.requests > 0 {
                 self.unconfirmed.push_back(UnconfirmedCounts {
                     report_at: now + CONFIRMATION_DELAY,
-                    port,
+                    frontend,
                     task,
                     counts,
                 });
@@ -368,7 +368,7 @@ impl Reporter {
 
         for withheld in std::mem::take(&mut self.unconfirmed) {
             // The task has left the table, so its node may have caused the failures.
-            if !routing.is_routable(withheld.port, withheld.task) {
+            if !routing.is_routable(withheld.frontend, withheld.task) {
                 continue;
             }
 
@@ -417,6 +417,7 @@ mod tests {
     use super::*;
     use crate::tests::{LOCALHOST, table, with_split};
     use peer_model::spec::Protocol;
+    use peer_routing::Port;
     use std::net::SocketAddr;
 
     const PORT: Port = (Protocol::Tcp, 80);

@@ -344,7 +344,7 @@ impl OutgoingRequest<'_> {
             pool, connector, ..
         } = self.context;
         let port = self.client_info.port;
-        if let Some(pooled) = pool.take(port, backend, self.h2).await {
+        if let Some(pooled) = pool.take(port.into(), backend, self.h2).await {
             return Ok(pooled);
         }
 
@@ -356,7 +356,7 @@ impl OutgoingRequest<'_> {
             }
         };
 
-        let pooled = with_handshake_timeout(pool.open(port, backend, self.h2, stream)).await;
+        let pooled = with_handshake_timeout(pool.open(port.into(), backend, self.h2, stream)).await;
         pooled.ok_or_else(|| {
             io::Error::other(
                 "HTTP handshake failed: the replica does not support the port's protocol",
@@ -377,7 +377,9 @@ impl OutgoingRequest<'_> {
 
     /// Handles the loss of the replica's node while a replayable request waits for its response.
     fn on_node_down(&mut self, backend: &Backend) -> NextStep {
-        self.context.pool.evict(self.client_info.port, backend.task);
+        self.context
+            .pool
+            .evict(self.client_info.port.into(), backend.task);
         self.set_error(StatusCode::BAD_GATEWAY, "the replica's node is down");
         self.record_failure(backend);
         self.failed_sends += 1;
@@ -403,7 +405,9 @@ impl OutgoingRequest<'_> {
             self.set_error(StatusCode::BAD_GATEWAY, reason);
             return NextStep::GiveUp;
         }
-        self.context.pool.evict(self.client_info.port, backend.task);
+        self.context
+            .pool
+            .evict(self.client_info.port.into(), backend.task);
 
         let can_retry = match error.take_message() {
             Some(unsent) => {

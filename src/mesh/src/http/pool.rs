@@ -1,6 +1,6 @@
 //! Pool of reusable HTTP connections to replicas.
 //!
-//! An idle connection stays in the pool only while its replica is routable for its port. The route
+//! An idle connection stays in the pool only while its replica is routable for its frontend. The
 //! check and the insertion happen under the pool's lock, and the pool is pruned after every route
 //! table change. No connection to a deregistered replica can therefore remain.
 //!
@@ -16,7 +16,7 @@ use hyper::client::conn::{TrySendError, http1, http2};
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use peer_model::ids::TaskId;
-use peer_routing::{Backend, BackendAddress, Port, RouteTable};
+use peer_routing::{Backend, BackendAddress, Frontend, RouteTable};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -63,17 +63,16 @@ pub fn read_ahead_bytes(backend: &Backend, h2: bool) -> usize {
 /// Identifies the connections that can serve the same requests.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct PoolKey {
-    /// The published port.
-    port: Port,
+    frontend: Frontend,
     task: TaskId,
     /// The port inside the container.
     target: u16,
 }
 
 impl PoolKey {
-    fn new(port: Port, backend: &Backend) -> Self {
+    fn new(frontend: Frontend, backend: &Backend) -> Self {
         Self {
-            port,
+            frontend,
             task: backend.task,
             target: backend.target,
         }
@@ -114,7 +113,7 @@ impl H2Connection {
     }
 }
 
-/// Reusable HTTP/1.1 and h2c connections, by port and replica.
+/// Reusable HTTP/1.1 and h2c connections, by frontend and replica.
 pub struct Pool {
     routing: Arc<RoutingState>,
     connections: Mutex<Connections>,
@@ -230,11 +229,11 @@ impl Pool {
     /// instead of HTTP/1.1.
     pub async fn take(
         self: &Arc<Self>,
-        port: Port,
+        frontend: Frontend,
         backend: &Backend,
         h2: bool,
     ) -> Option<PooledConnection> {
-        let key = PoolKey::new(port, backend);
+        let key = PoolKey::new(frontend, backend);
         let sender = if h2 {
             self.share_h2(key)?
         } else {
@@ -287,12 +286,12 @@ impl Pool {
     /// instead of HTTP/1.1.
     pub async fn open(
         self: &Arc<Self>,
-        port: Port,
+        frontend: Frontend,
         backend: &Backend,
         h2: bool,
         stream: ReplicaStream,
     ) -> Result<PooledConnection, hyper::Error> {
-        let key = PoolKey::new(port, backend);
+        let key = PoolKey::new(frontend, backend);
 
         let sender = if h2 {
             let mut client = http2::Builder::new(TokioExecutor::new());
@@ -338,7 +337,7 @@ impl Pool {
 
     fn insert_h1(&self, key: PoolKey, sender: http1::SendRequest<RequestBody>, end: ReplicaEnd) {
         let mut connections = self.lock();
-        if !self.routing.may_pool(key.port, key.task, key.target) {
+        if !self.routing.may_pool(key.frontend, key.task, key.target) {
             return;
         }
 
@@ -355,7 +354,7 @@ impl Pool {
 
     fn insert_h2(&self, key: PoolKey, sender: http2::SendRequest<RequestBody>, in_use: Arc<()>) {
         let mut connections = self.lock();
-        if !self.routing.may_pool(key.port, key.task, key.target) {
+        if !self.routing.may_pool(key.frontend, key.task, key.target) {
             return;
         }
 
@@ -367,10 +366,10 @@ impl Pool {
         self.inserted.notify_one();
     }
 
-    /// Removes all connections to `task` for `port`, so that the next request opens a new one.
+    /// Removes all connections to `task` for `frontend`, so that the next request opens a new one.
     /// Called after a connection or protocol error.
-    pub fn evict(&self, port: Port, task: TaskId) {
-        let matches_task = |key: &PoolKey| key.port == port && key.task == task;
+    pub fn evict(&self, frontend: Frontend, task: TaskId) {
+        let matches_task = |key: &PoolKey| key.frontend == frontend && key.task == task;
         let mut connections = self.lock();
         connections.idle.retain(|key, _| !matches_task(key));
         connections.h2.retain(|key, _| !matches_task(key));
@@ -379,7 +378,8 @@ impl Pool {
     /// Removes the connections that `table` does not allow to stay open, such as those to replicas
     /// that have left it. Called after every route table change.
     pub fn retain_routable(&self, table: &RouteTable) {
-        let is_routable = |key: &PoolKey| table.allows_keep_alive(key.port, key.task, key.target);
+        let is_routable =
+            |key: &PoolKey| table.allows_keep_alive(key.frontend, key.task, key.target);
         let mut connections = self.lock();
         connections.idle.retain(|key, _| is_routable(key));
 
