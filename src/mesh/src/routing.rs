@@ -10,6 +10,7 @@
 use super::load_balancer::LoadBalancer;
 use super::traffic::TaskCounters;
 use super::view::{MeshView, PortTotals, PortView, ReplicaState, ReplicaView};
+use arc_swap::ArcSwap;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::PortOptions;
 use peer_routing::{Backend, BackendAddress, Backends, Frontend, Port, RouteTable};
@@ -32,6 +33,9 @@ pub type ConnectGuard = mpsc::Sender<()>;
 pub struct RoutingState {
     started: Instant,
     inner: Mutex<Inner>,
+    /// The table in `inner`, for readers that track no connection. A request thus takes the lock
+    /// only to select its replica and to release it.
+    table: ArcSwap<RouteTable>,
     table_changed: Notify,
     /// Every connection waits for this, so it is separate from the frequent `table_changed`.
     access_changed: Notify,
@@ -205,6 +209,7 @@ impl RoutingState {
         Arc::new(Self {
             started: Instant::now(),
             inner: Mutex::new(inner),
+            table: ArcSwap::default(),
             table_changed: Notify::new(),
             access_changed: Notify::new(),
         })
@@ -225,6 +230,7 @@ impl RoutingState {
         let mut inner = self.lock();
         let has_new_access = inner.table.access != table.access;
         inner.table = table.clone();
+        self.table.store(table.clone());
 
         // Forget the frontends and the unused replicas that have left the table.
         inner.replicas.retain(|(frontend, task), replica| {
@@ -258,10 +264,15 @@ impl RoutingState {
     /// Completes when the node of a remote `backend` is considered down. Never completes for a
     /// local backend.
     pub async fn wait_for_node_down(&self, backend: &Backend) {
+        // A subscription takes a lock that all requests share.
+        if matches!(backend.address, BackendAddress::Local(_)) {
+            return std::future::pending().await;
+        }
+
         loop {
             // Subscribe before reading the table, so that no update is missed.
             let table_changed = self.next_table_change();
-            if self.lock().table.down_nodes.contains(&backend.node) {
+            if self.table.load().down_nodes.contains(&backend.node) {
                 return;
             }
             table_changed.await;
@@ -445,12 +456,12 @@ impl RoutingState {
 
     /// Returns the active route table.
     pub fn table(&self) -> Arc<RouteTable> {
-        self.lock().table.clone()
+        self.table.load_full()
     }
 
     /// Returns the options of `port`.
     pub fn options(&self, port: Port) -> PortOptions {
-        self.lock().table.options(port)
+        self.table.load().options(port)
     }
 
     /// Returns true if new connections on `frontend` may go to `task`.
@@ -460,7 +471,7 @@ impl RoutingState {
 
     /// Returns true if a pooled connection to this target of `task` may be kept for `frontend`.
     pub fn may_pool(&self, frontend: Frontend, task: TaskId, target: u16) -> bool {
-        self.lock().table.allows_keep_alive(frontend, task, target)
+        self.table.load().allows_keep_alive(frontend, task, target)
     }
 
     /// Replaces the set of ports that cannot be bound, each with its error.

@@ -192,7 +192,7 @@ async fn forward(
         attempts: Attempts::new(),
         failed_sends: 0,
         stale_retries: 0,
-        last_error: error(StatusCode::SERVICE_UNAVAILABLE, "no replica is ready"),
+        last_error: None,
     };
     match request.send().await {
         Some(response) => Ok(proxy_response(
@@ -202,7 +202,10 @@ async fn forward(
             usage,
             client_upgrade,
         )),
-        None => Err(request.last_error),
+        None => {
+            let no_replica = || error(StatusCode::SERVICE_UNAVAILABLE, "no replica is ready");
+            Err(request.last_error.unwrap_or_else(no_replica))
+        }
     }
 }
 
@@ -221,8 +224,8 @@ struct OutgoingRequest<'a> {
     failed_sends: usize,
     /// The number of retries because a pooled connection was closing.
     stale_retries: usize,
-    /// The error that the client receives if no further attempt succeeds.
-    last_error: ProxyError,
+    /// The error that the client receives if no further attempt succeeds. `None` until one fails.
+    last_error: Option<ProxyError>,
 }
 
 /// The head of a replica's response, with the resources that its body needs.
@@ -449,7 +452,7 @@ impl OutgoingRequest<'_> {
     }
 
     fn set_error(&mut self, status: StatusCode, reason: &str) {
-        self.last_error = ProxyError::on_port(self.client_info, status, reason);
+        self.last_error = Some(ProxyError::on_port(self.client_info, status, reason));
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Removes hop-by-hop headers (RFC 9110, 7.6.1) and adds `X-Forwarded-*` headers.
 
+use bytes::Bytes;
 use hyper::header::{
     CONNECTION, CONTENT_LENGTH, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, TE,
     TRANSFER_ENCODING, UPGRADE,
@@ -97,6 +98,8 @@ pub fn requested_upgrade(parts: &Parts) -> Option<HeaderValue> {
 /// Removes the standard hop-by-hop headers and those that `Connection` lists.
 fn remove_hop_by_hop(headers: &mut HeaderMap) {
     let listed: Vec<HeaderName> = tokens(headers, &CONNECTION)
+        // Most messages list only this, which is removed below. An empty list allocates nothing.
+        .filter(|item| !item.eq_ignore_ascii_case("keep-alive"))
         .filter_map(|item| item.parse::<HeaderName>().ok())
         // The replica must receive the host that was validated.
         .filter(|name| *name != HOST)
@@ -141,8 +144,8 @@ pub fn rewrite_request(
     }
 
     merge_cookies(&mut parts.headers);
-    let authority = resolve_authority(parts, local_addr)?;
-    add_forwarded_headers(&mut parts.headers, client_ip, &authority);
+    let host = resolve_host(parts, local_addr)?;
+    add_forwarded_headers(&mut parts.headers, client_ip, &host);
 
     // HTTP/2 has the authority in the URI. HTTP/1.1 has it in the `Host` header.
     let path = parts
@@ -151,7 +154,9 @@ pub fn rewrite_request(
         .cloned()
         .unwrap_or_else(|| PathAndQuery::from_static("/"));
     if h2 {
+        let authority = Authority::try_from(host.as_bytes()).map_err(|_| InvalidRequest::Host)?;
         parts.headers.remove(HOST);
+
         let mut uri = hyper::http::uri::Parts::default();
         uri.scheme = Some(Scheme::HTTP);
         uri.authority = Some(authority);
@@ -159,11 +164,7 @@ pub fn rewrite_request(
         parts.uri = Uri::from_parts(uri).map_err(|_| InvalidRequest::Target)?;
         parts.version = Version::HTTP_2;
     } else {
-        if !parts.headers.contains_key(HOST) {
-            let host =
-                HeaderValue::from_str(authority.as_str()).map_err(|_| InvalidRequest::Authority)?;
-            parts.headers.insert(HOST, host);
-        }
+        parts.headers.insert(HOST, host);
         parts.uri = Uri::from(path);
         parts.version = Version::HTTP_11;
     }
@@ -172,27 +173,15 @@ pub fn rewrite_request(
 }
 
 /// Returns the request's authority. Uses the URI's authority, then the `Host` header, then the
-/// address to which the client connected. The URI's authority also replaces the `Host` header.
-fn resolve_authority(
-    parts: &mut Parts,
-    local_addr: SocketAddr,
-) -> Result<Authority, InvalidRequest> {
+/// address to which the client connected. [`super::validate`] has checked the first two.
+fn resolve_host(parts: &Parts, local_addr: SocketAddr) -> Result<HeaderValue, InvalidRequest> {
     if let Some(authority) = parts.uri.authority() {
-        let host =
-            HeaderValue::from_str(authority.as_str()).map_err(|_| InvalidRequest::Authority)?;
-        parts.headers.insert(HOST, host);
-        return Ok(authority.clone());
+        return HeaderValue::from_str(authority.as_str()).map_err(|_| InvalidRequest::Authority);
     }
 
     match parts.headers.get(HOST).filter(|host| !host.is_empty()) {
-        Some(host) => {
-            let parsed = host.to_str().ok().and_then(|host| host.parse().ok());
-            parsed.ok_or(InvalidRequest::Host)
-        }
-        None => local_addr
-            .to_string()
-            .parse()
-            .map_err(|_| InvalidRequest::NoHost),
+        Some(host) => Ok(host.clone()),
+        None => HeaderValue::try_from(local_addr.to_string()).map_err(|_| InvalidRequest::NoHost),
     }
 }
 
@@ -215,23 +204,29 @@ fn merge_cookies(headers: &mut HeaderMap) {
 
 /// Appends the client's address to `X-Forwarded-For`. Sets `X-Forwarded-Proto` and
 /// `X-Forwarded-Host` unless an earlier proxy, such as a TLS terminator, has set them.
-fn add_forwarded_headers(headers: &mut HeaderMap, client_ip: IpAddr, authority: &Authority) {
+fn add_forwarded_headers(headers: &mut HeaderMap, client_ip: IpAddr, host: &HeaderValue) {
     let mut chain: Vec<u8> = Vec::new();
     for existing in headers.get_all(FORWARDED_FOR) {
         chain.extend(existing.as_bytes());
         chain.extend(b", ");
     }
-    chain.extend(client_ip.to_canonical().to_string().bytes());
-    if let Ok(chain) = HeaderValue::from_bytes(&chain) {
+
+    let address = client_ip.to_canonical().to_string().into_bytes();
+    if chain.is_empty() {
+        chain = address;
+    } else {
+        chain.extend(address);
+    }
+    if let Ok(chain) = HeaderValue::from_maybe_shared(Bytes::from(chain)) {
         headers.insert(FORWARDED_FOR, chain);
     }
 
     headers
         .entry(FORWARDED_PROTO)
         .or_insert(HeaderValue::from_static("http"));
-    if let Ok(host) = HeaderValue::from_str(authority.as_str()) {
-        headers.entry(FORWARDED_HOST).or_insert(host);
-    }
+    headers
+        .entry(FORWARDED_HOST)
+        .or_insert_with(|| host.clone());
 }
 
 /// Rewrites response headers for the client. Keeps the upgrade headers only if `upgraded` is set.
@@ -378,7 +373,7 @@ mod tests {
                 &mut invalid,
                 IpAddr::from([1, 2, 3, 4]),
                 LOCAL_ADDR.parse().unwrap(),
-                false,
+                true,
                 None
             )
             .is_err()
