@@ -289,8 +289,12 @@ impl OutgoingRequest<'_> {
             end.attach(self.client_info.end.clone(), pooled.all_sent());
         }
 
+        let usage = self.usage;
+        let is_upload_alive = || usage.is_upload_alive();
         let result = tokio::select! {
-            result = await_response(pooled.sender.send(request), &mut attempt) => result,
+            result = await_response(pooled.sender.send(request), &mut attempt, is_upload_alive) => {
+                result
+            }
             // A tunnel is slow to detect a dead node, so also watch the membership state.
             () = context.routing.wait_for_node_down(&backend), if self.body.is_replayable() => {
                 attempt.discard();

@@ -25,10 +25,12 @@ use tokio::time::{Sleep, sleep, timeout};
 const OVERDUE_AFTER: Duration = Duration::from_secs(10);
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
-/// Waits at most [`IDLE_TIMEOUT`] for `response`.
+/// Waits for `response`. Gives up after each [`IDLE_TIMEOUT`] unless `is_upload_alive` returns
+/// true, because a replica usually responds only when it has the whole request.
 pub async fn await_response<T>(
     response: impl Future<Output = T>,
     attempt: &mut Attempt,
+    mut is_upload_alive: impl FnMut() -> bool,
 ) -> Result<T, Elapsed> {
     let mut response = pin!(response);
     let mut remaining = IDLE_TIMEOUT;
@@ -42,7 +44,13 @@ pub async fn await_response<T>(
         remaining = remaining.saturating_sub(OVERDUE_AFTER);
     }
 
-    timeout(remaining, response).await
+    loop {
+        let result = timeout(remaining, &mut response).await;
+        if result.is_ok() || !is_upload_alive() {
+            return result;
+        }
+        remaining = IDLE_TIMEOUT;
+    }
 }
 
 /// Counts a response whose headers report an error. Any other attempt stays pending, because its
@@ -252,6 +260,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn wait_for_response_outlasts_the_timeout_only_during_an_upload() {
+        for is_alive in [true, false] {
+            let mut attempt = Attempt::default();
+            let result = await_response(sleep(IDLE_TIMEOUT * 3), &mut attempt, || is_alive).await;
+            assert_eq!(result.is_ok(), is_alive);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn hanging_request_counts_as_error_while_its_client_waits() {
         let routing = RoutingState::new();
         let (sender, mut events) = tokio::sync::mpsc::channel(1);
@@ -264,7 +281,7 @@ mod tests {
                 .traffic,
         );
         let event = tokio::select! {
-            _ = await_response(std::future::pending::<()>(), &mut attempt) => None,
+            _ = await_response(std::future::pending::<()>(), &mut attempt, || false) => None,
             event = events.recv() => event,
         };
         let Some(MeshEvent::Traffic(report)) = event else {

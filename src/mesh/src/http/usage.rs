@@ -100,6 +100,8 @@ struct RequestState {
     /// How much of the response can pile up between the replica and the proxy.
     read_ahead_bytes: usize,
     uploaded_bytes: usize,
+    /// The value of `uploaded_bytes` at the last [`RequestUsage::is_upload_alive`].
+    checked_upload_bytes: usize,
     download: Progress,
     upload: Progress,
     upload_state: UploadState,
@@ -510,6 +512,21 @@ impl RequestUsage {
                 request.upload.clear_stall();
             }
         });
+    }
+
+    /// Returns true if the request body has moved since the previous call, or is a stream of
+    /// messages that is pausing.
+    pub fn is_upload_alive(&self) -> bool {
+        let mut state = self.connection.lock();
+        let Some(request) = state.requests.get_mut(&self.id) else {
+            return false;
+        };
+
+        let has_moved = request.uploaded_bytes > request.checked_upload_bytes;
+        request.checked_upload_bytes = request.uploaded_bytes;
+
+        let awaits_client = request.upload_state == UploadState::AwaitingClient;
+        has_moved || (awaits_client && request.may_pause_upload())
     }
 
     /// Records how much of the response can pile up between the replica and the proxy.
