@@ -80,7 +80,7 @@ mod view;
 pub use copy::{configure_socket, limit_unsent_bytes};
 pub use tunnel::{TUNNEL_TIMEOUT, TunnelFuture, TunnelKind, TunnelOpener};
 pub use userspace::UserspaceDataPlane;
-pub use view::{MeshView, PortTotals, PortView, ReplicaState, ReplicaView};
+pub use view::{MeshView, PortTotals, PortView, ReplicaState, ReplicaView, RouteStats};
 
 use futures_util::future::BoxFuture;
 use peer_model::ids::TaskId;

@@ -7,12 +7,14 @@
 //! The [crate's documentation](crate#terms) defines *route table*, *backend*, *target*,
 //! *deregistered*, *drain*, *tunnel*, *split*, *frontend* and *blocked*.
 
+use super::edge::stats::ActiveRoutes;
 use super::load_balancer::LoadBalancer;
 use super::traffic::TaskCounters;
 use super::view::{MeshView, PortTotals, PortView, ReplicaState, ReplicaView};
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, Guard};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::PortOptions;
+use peer_model::tls::CertificateTable;
 use peer_routing::{Backend, BackendAddress, Backends, Frontend, Port, RouteTable};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -36,6 +38,8 @@ pub struct RoutingState {
     /// The table in `inner`, for readers that track no connection. A request thus takes the lock
     /// only to select its replica and to release it.
     table: ArcSwap<RouteTable>,
+    routes: ArcSwap<ActiveRoutes>,
+    certificates: ArcSwap<CertificateTable>,
     table_changed: Notify,
     /// Every connection waits for this, so it is separate from the frequent `table_changed`.
     access_changed: Notify,
@@ -210,6 +214,8 @@ impl RoutingState {
             started: Instant::now(),
             inner: Mutex::new(inner),
             table: ArcSwap::default(),
+            routes: ArcSwap::default(),
+            certificates: ArcSwap::default(),
             table_changed: Notify::new(),
             access_changed: Notify::new(),
         })
@@ -248,6 +254,11 @@ impl RoutingState {
         inner.connect_guard = connect_guard;
         let earlier_connects = std::mem::replace(&mut inner.connects, connects);
         drop(inner);
+
+        // A request that finds a new route can thus select its backends at once.
+        if let Some(routes) = self.routes().updated(&table) {
+            self.routes.store(Arc::new(routes));
+        }
 
         self.table_changed.notify_waiters();
         if has_new_access {
@@ -459,6 +470,21 @@ impl RoutingState {
         self.table.load_full()
     }
 
+    /// Returns the active routes. Do not hold the guard across an `await`.
+    pub fn routes(&self) -> Guard<Arc<ActiveRoutes>> {
+        self.routes.load()
+    }
+
+    /// Replaces the certificates and the ACME challenges that the edge serves.
+    pub fn set_certificates(&self, certificates: Arc<CertificateTable>) {
+        self.certificates.store(certificates);
+    }
+
+    /// Returns the value of the last [`Self::set_certificates`].
+    pub fn certificates(&self) -> Arc<CertificateTable> {
+        self.certificates.load_full()
+    }
+
     /// Returns the options of `port`.
     pub fn options(&self, port: Port) -> PortOptions {
         self.table.load().options(port)
@@ -509,6 +535,7 @@ impl RoutingState {
 
     /// Returns the current ports, replicas and counters.
     pub fn view(&self) -> MeshView {
+        let routes = self.routes().stats();
         let inner = self.lock();
         let ports = inner.table.ports.iter();
         MeshView {
@@ -516,6 +543,7 @@ impl RoutingState {
             ports: ports
                 .map(|(port, backends)| inner.port_view(*port, backends))
                 .collect(),
+            routes,
         }
     }
 }

@@ -5,6 +5,8 @@
 
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::{PortAccess, PortOptions, Protocol};
+use peer_model::traffic::LatencyHistogram;
+use std::time::Duration;
 
 /// The current state of this node's data plane.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -14,6 +16,26 @@ pub struct MeshView {
     pub plane: &'static str,
     /// The published ports.
     pub ports: Vec<PortView>,
+    /// The routes that are in effect.
+    pub routes: Vec<RouteStats>,
+}
+
+/// The requests that this node has served on one route, since it has had the route.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct RouteStats {
+    /// The name of the route's service.
+    pub service: String,
+    /// The route's host, which may be a wildcard.
+    pub host: String,
+    /// The route's path.
+    pub path: String,
+    /// The number of responses by class, from 1xx to 5xx. A request whose client left before the
+    /// response counts as 4xx.
+    pub responses: [u64; 5],
+    /// The time from the head of each request to the head of its response.
+    pub latency: LatencyHistogram,
+    /// The sum of those times.
+    pub latency_sum: Duration,
 }
 
 /// The state of one published port on this node.

@@ -121,6 +121,7 @@ impl DataPlane for FakeDataPlane {
         MeshView {
             plane: "userspace",
             ports: vec![port],
+            routes: Vec::new(),
         }
     }
 }

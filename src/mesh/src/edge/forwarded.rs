@@ -1,0 +1,79 @@
+//! The headers with which proxies describe a request's origin.
+//!
+//! Anyone can send them to the edge, so they count only if the sender is a trusted proxy.
+
+use crate::http::{FORWARDED_FOR, FORWARDED_PROTO};
+use hyper::header::{HeaderMap, HeaderName};
+use peer_model::edge::EdgeSettings;
+use std::net::{IpAddr, SocketAddr};
+
+/// Removes the forwarding headers that a replica must not believe.
+///
+/// CGI and WSGI servers read `X_Real_IP` as `X-Real-IP`. A proxy passes such a spelling on from its
+/// client, so it is removed even if the sender is trusted.
+pub fn remove_forged(headers: &mut HeaderMap, is_trusted_proxy: bool) {
+    let forged: Vec<HeaderName> = headers
+        .keys()
+        .filter(|name| is_forwarding_header(name.as_str()))
+        .filter(|name| !is_trusted_proxy || name.as_str().contains('_'))
+        .cloned()
+        .collect();
+
+    for name in forged {
+        headers.remove(name);
+    }
+}
+
+/// Returns true for `Forwarded`, `X-Real-IP` and `X-Forwarded-*`, with hyphens or underscores.
+fn is_forwarding_header(name: &str) -> bool {
+    let mut words = name.split(['-', '_']);
+    match words.next() {
+        Some("forwarded") => words.next().is_none(),
+        Some("x") => match words.next() {
+            Some("forwarded") => true,
+            Some("real") => words.eq(["ip"]),
+            _ => false,
+        },
+        _ => false,
+    }
+}
+
+/// Returns the client of a request from the trusted proxy `sender`.
+///
+/// Each proxy appends its peer to `X-Forwarded-For`. The client is the last entry that is not a
+/// trusted proxy, because it could have written all earlier ones.
+pub fn client_address(headers: &HeaderMap, sender: IpAddr, settings: &EdgeSettings) -> IpAddr {
+    let lines = headers.get_all(FORWARDED_FOR).into_iter().rev();
+    let entries = lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','));
+
+    let mut client = sender;
+    for entry in entries {
+        let Some(address) = parse_address(entry) else {
+            break;
+        };
+
+        client = address;
+        if !settings.is_trusted_proxy(address) {
+            break;
+        }
+    }
+    client
+}
+
+/// Parses an address. Some load balancers add the port.
+fn parse_address(entry: &[u8]) -> Option<IpAddr> {
+    let text = std::str::from_utf8(entry.trim_ascii()).ok()?;
+    if let Ok(address) = text.parse::<IpAddr>() {
+        return Some(address);
+    }
+
+    text.parse::<SocketAddr>().ok().map(|address| address.ip())
+}
+
+/// Returns whether the client of a trusted proxy has used TLS, if the proxy reports it.
+pub fn reports_tls(headers: &HeaderMap) -> Option<bool> {
+    let line = headers.get(FORWARDED_PROTO)?.as_bytes();
+    let scheme = line.split(|byte| *byte == b',').next()?.trim_ascii();
+
+    Some(scheme.eq_ignore_ascii_case(b"https") || scheme.eq_ignore_ascii_case(b"wss"))
+}

@@ -1,0 +1,132 @@
+//! The active routes, each with the counters of its responses.
+//!
+//! A request reads one [`ActiveRoutes`] and updates atomic counters, so it takes no lock. A route
+//! keeps its counters for as long as its service, its host and its path stay the same.
+
+use crate::view::RouteStats;
+use hyper::StatusCode;
+use hyper::header::HeaderValue;
+use peer_model::edge::EdgeSettings;
+use peer_model::host::HostName;
+use peer_model::traffic::{LATENCY_BUCKETS, LatencyHistogram};
+use peer_routing::{Hosts, RouteTable, ServedRoute};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+/// The routes and the settings of one route table.
+#[derive(Default)]
+pub struct ActiveRoutes {
+    /// The settings of the edge.
+    pub settings: Arc<EdgeSettings>,
+    hosts: Hosts,
+    /// One entry for each route in `hosts`.
+    by_host: HashMap<HostName, Vec<Arc<ActiveRoute>>>,
+}
+
+/// A route, and what the requests on it share.
+pub struct ActiveRoute {
+    /// The route and its service.
+    pub served: Arc<ServedRoute>,
+    /// The value of `Strict-Transport-Security`, if the route has one.
+    pub hsts: Option<HeaderValue>,
+    counters: Arc<RouteCounters>,
+}
+
+/// The live counters behind [`RouteStats`].
+#[derive(Default)]
+struct RouteCounters {
+    responses: [AtomicU64; 5],
+    latency: [AtomicU64; LATENCY_BUCKETS],
+    latency_sum_us: AtomicU64,
+}
+
+impl ActiveRoutes {
+    /// Returns the routes of `table` with the counters so far, or `None` if nothing has changed.
+    pub fn updated(&self, table: &RouteTable) -> Option<Self> {
+        if self.hosts == table.hosts && self.settings == table.edge {
+            return None;
+        }
+
+        let mut by_host = HashMap::<HostName, Vec<Arc<ActiveRoute>>>::new();
+        for served in table.hosts.iter() {
+            let counters = self
+                .at_address_of(served)
+                .filter(|previous| previous.served.service == served.service)
+                .map(|previous| previous.counters.clone());
+
+            let route = ActiveRoute::new(served.clone(), counters.unwrap_or_default());
+            let routes = by_host.entry(served.route.host.clone()).or_default();
+            routes.push(Arc::new(route));
+        }
+
+        Some(Self {
+            settings: table.edge.clone(),
+            hosts: table.hosts.clone(),
+            by_host,
+        })
+    }
+
+    /// Returns the route for a request. See [`Hosts::find`].
+    pub fn find(&self, host: &str, path: &str) -> Option<&Arc<ActiveRoute>> {
+        self.at_address_of(self.hosts.find(host, path)?)
+    }
+
+    /// Returns the route that has the host and the path of `served`.
+    fn at_address_of(&self, served: &ServedRoute) -> Option<&Arc<ActiveRoute>> {
+        let routes = self.by_host.get(&served.route.host)?;
+        routes
+            .iter()
+            .find(|active| active.served.route.path == served.route.path)
+    }
+
+    /// Returns the counters of all routes, in the order of [`Hosts::iter`].
+    pub fn stats(&self) -> Vec<RouteStats> {
+        self.hosts
+            .iter()
+            .filter_map(|served| self.at_address_of(served))
+            .map(|active| active.stats())
+            .collect()
+    }
+}
+
+impl ActiveRoute {
+    fn new(served: Arc<ServedRoute>, counters: Arc<RouteCounters>) -> Self {
+        let hsts = served
+            .route
+            .hsts
+            .and_then(|age| HeaderValue::try_from(format!("max-age={}", age.as_secs())).ok());
+
+        Self {
+            served,
+            hsts,
+            counters,
+        }
+    }
+
+    /// Counts a response whose head was ready after `latency`.
+    pub fn record(&self, status: StatusCode, latency: Duration) {
+        let counters = &self.counters;
+
+        // A replica may send any status up to 999.
+        let class = usize::from(status.as_u16() / 100).clamp(1, 5);
+        counters.responses[class - 1].fetch_add(1, Ordering::Relaxed);
+
+        let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
+        counters.latency[LatencyHistogram::bucket(latency)].fetch_add(1, Ordering::Relaxed);
+        counters.latency_sum_us.fetch_add(micros, Ordering::Relaxed);
+    }
+
+    fn stats(&self) -> RouteStats {
+        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        RouteStats {
+            service: self.served.service_name.clone(),
+            host: self.served.route.host.to_string(),
+            path: self.served.route.path.clone(),
+            responses: self.counters.responses.each_ref().map(read),
+            latency: LatencyHistogram(self.counters.latency.each_ref().map(read)),
+            latency_sum: Duration::from_micros(read(&self.counters.latency_sum_us)),
+        }
+    }
+}
