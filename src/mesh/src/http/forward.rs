@@ -9,6 +9,8 @@
 //!
 //! Any other failure is returned to the client as a one-line error response.
 //!
+//! On a port of the edge, an [`EdgeRequest`] first decides whether and where the request goes.
+//!
 //! A request is *replayable* if its method is idempotent and its whole body is buffered.
 //! [`Attempts`] is the state of its retries. An [`Attempt`] counts the result of one of them for
 //! the analysis of a canary release.
@@ -16,16 +18,19 @@
 //! The [crate's documentation](crate#terms) defines *backend*, *tunnel* and *drain*.
 
 use super::body::{InFlight, ProxiedBody, RequestBody, ResponseBody};
+use super::destination::Destination;
 use super::headers::{
     InvalidRequest, is_idempotent, requested_upgrade, rewrite_request, rewrite_response,
 };
 use super::metered::{Download, Upload, UploadError};
 use super::outcome::{BodyJudge, await_response, is_caused_by_client_or_tunnel, record_response};
 use super::pool::{PooledConnection, read_ahead_bytes, with_handshake_timeout};
+use super::reply::{self, ProxyError};
 use super::usage::RequestUsage;
 use super::validate::{has_unsupported_coding, validate_request};
 use super::{ClientInfo, ProxyContext};
 use crate::copy::{IDLE_TIMEOUT, copy};
+use crate::edge::request::{Action, EdgeRequest, Refusal};
 use crate::retry::{Attempts, MAX_ATTEMPTS};
 use crate::routing::{Selection, TrackedConnection};
 use crate::traffic::{Attempt, RequestOutcome};
@@ -34,12 +39,12 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use hyper::client::conn::TrySendError;
-use hyper::header::{CONTENT_TYPE, EXPECT, HeaderValue, TRANSFER_ENCODING};
+use hyper::header::{EXPECT, HeaderValue, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
 use hyper::upgrade::OnUpgrade;
-use hyper::{Method, Request, Response, StatusCode, Version};
+use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use peer_model::spec::AppProtocol;
+use peer_model::ids::TaskId;
 use peer_routing::Backend;
 use std::io;
 use std::sync::Arc;
@@ -53,92 +58,66 @@ const MAX_BUFFERED_BODY_BYTES: u64 = 64 * 1024;
 /// Maximum number of bodies that are buffered at once. Further bodies are streamed and cannot be
 /// replayed.
 pub const MAX_BUFFERED_BODIES: usize = 256;
-/// Time limit for receiving a body that is being buffered.
+/// Time limit for receiving a body that is being buffered, on a published port.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A failure that is returned to the client as an HTTP error response.
-struct ProxyError {
-    status: StatusCode,
-    reason: String,
-}
-
-impl ProxyError {
-    fn new(status: StatusCode, reason: impl Into<String>) -> Self {
-        Self {
-            status,
-            reason: reason.into(),
-        }
-    }
-
-    /// Creates an error whose text starts with the published port.
-    fn on_port(client_info: &ClientInfo, status: StatusCode, reason: &str) -> Self {
-        let (_, port) = client_info.port;
-        Self::new(status, format!("port {port}: {reason}"))
-    }
-
-    fn into_response(self) -> Response<ResponseBody> {
-        let text = Bytes::from(format!("{}\n", self.reason));
-        let mut response = Response::new(ResponseBody::Generated(Some(text)));
-        *response.status_mut() = self.status;
-        response.headers_mut().insert(
-            CONTENT_TYPE,
-            HeaderValue::from_static("text/plain; charset=utf-8"),
-        );
-        response
-    }
-}
-
-/// Forwards `request` and returns the replica's response, or a plain-text error response. `usage`
-/// is `None` if the request was not admitted.
+/// Forwards `request` and returns the replica's response, or one of the proxy's own. `usage` is
+/// `None` if the request was not admitted.
 pub async fn handle_request(
     context: Arc<ProxyContext>,
     client_info: Arc<ClientInfo>,
     request: Request<Incoming>,
     usage: Option<Arc<RequestUsage>>,
 ) -> Response<Download> {
-    let Some(usage) = usage else {
+    let sender = client_info.remote_addr.ip();
+    let edge = client_info
+        .edge
+        .as_ref()
+        .map(|client| EdgeRequest::new(&context.routing, client, sender, &request));
+
+    let mut response = if let Some(usage) = &usage {
+        // The future is large. Without the box, every stream's task would have its size, even that
+        // of a refused request or of a response that only waits for its client.
+        let forwarding = Box::pin(forward(
+            &context,
+            &client_info,
+            request,
+            usage,
+            edge.as_ref(),
+        ));
+        let result = forwarding.await;
+        let response = result.unwrap_or_else(|error| report_error(&context, &client_info, error));
+
+        usage.record_response(response.status() == StatusCode::SWITCHING_PROTOCOLS);
+        response
+    } else {
         context.routing.record_client_failure(client_info.port);
-        let response = overload_response(&client_info, request.version());
-        return response.map(|body| Download { body, usage: None });
+        reply::overload(&client_info, request.version())
     };
 
-    // The future is large. Without the box, every stream's task would have its size, even that of a
-    // refused request or of a response that only waits for its client.
-    let forwarding = Box::pin(forward(&context, &client_info, request, &usage));
-    let response = match forwarding.await {
-        Ok(response) => response,
-        Err(error) => {
-            tracing::debug!(
-                port = client_info.port.1,
-                status = error.status.as_u16(),
-                reason = error.reason,
-                "failed to forward request"
-            );
-            if error.status.is_server_error() {
-                context.routing.record_client_failure(client_info.port);
-            }
-            error.into_response()
-        }
-    };
-
-    usage.record_response(response.status() == StatusCode::SWITCHING_PROTOCOLS);
-    response.map(|body| Download {
-        body,
-        usage: Some(usage),
-    })
+    if let Some(edge) = edge {
+        edge.finish(&mut response);
+    }
+    response.map(|body| Download { body, usage })
 }
 
-/// Returns the response to a request for which the port has no memory left.
-fn overload_response(client_info: &ClientInfo, version: Version) -> Response<ResponseBody> {
-    let status = StatusCode::SERVICE_UNAVAILABLE;
-    let error = ProxyError::on_port(client_info, status, "too many requests at once");
-    let mut response = error.into_response();
+/// Logs and counts `error`, and returns its response.
+fn report_error(
+    context: &ProxyContext,
+    client_info: &ClientInfo,
+    error: ProxyError,
+) -> Response<ResponseBody> {
+    tracing::debug!(
+        port = client_info.port.1,
+        status = error.status.as_u16(),
+        reason = error.reason,
+        "failed to forward request"
+    );
 
-    // A body would keep the stream in memory for as long as the client's window is closed.
-    if version == Version::HTTP_2 {
-        *response.body_mut() = ResponseBody::Generated(None);
+    if error.status.is_server_error() {
+        context.routing.record_client_failure(client_info.port);
     }
-    response
+    error.into_response()
 }
 
 async fn forward(
@@ -146,6 +125,7 @@ async fn forward(
     client_info: &Arc<ClientInfo>,
     mut request: Request<Incoming>,
     usage: &Arc<RequestUsage>,
+    edge: Option<&EdgeRequest>,
 ) -> Result<Response<ResponseBody>, ProxyError> {
     let error = |status, reason: &str| ProxyError::on_port(client_info, status, reason);
     let invalid =
@@ -156,13 +136,26 @@ async fn forward(
         return Err(error(StatusCode::NOT_IMPLEMENTED, reason));
     }
 
-    // HTTP/2 has no protocol upgrades.
-    let h2 = context.routing.options(client_info.port).protocol == AppProtocol::H2c;
     let on_upgrade = hyper::upgrade::on(&mut request);
     let (mut parts, body) = request.into_parts();
     validate_request(&parts).map_err(invalid)?;
 
-    let body = Upload::new(body, parts.version, usage);
+    let destination = match edge {
+        None => Destination::of_port(&context.routing, client_info),
+        Some(edge) => match &edge.action {
+            Action::Forward(forward) => {
+                edge.sanitize(&mut parts)?;
+                Destination::of_route(edge, forward)
+            }
+            Action::Redirect(location) => return Ok(reply::redirect(location.clone())),
+            Action::Challenge(answer) => return Ok(reply::challenge(answer.clone())),
+            Action::Refuse(refusal) => return Err(ProxyError::from(*refusal)),
+        },
+    };
+    let h2 = destination.h2;
+    let body = Upload::new(body, parts.version, destination.max_body, usage);
+
+    // HTTP/2 has no protocol upgrades.
     let requested_protocol = if h2 { None } else { requested_upgrade(&parts) };
     let client_upgrade = requested_protocol.is_some().then_some(on_upgrade);
 
@@ -174,19 +167,29 @@ async fn forward(
         requested_protocol,
     )
     .map_err(invalid)?;
+    if let Some(edge) = edge {
+        edge.add_headers(&mut parts.headers);
+    }
 
     // Without this header, hyper would drop a GET or HEAD request's body of unknown length.
     if !h2 && !body.is_end_stream() && body.size_hint().exact().is_none() {
         let chunked = HeaderValue::from_static("chunked");
         parts.headers.insert(TRANSFER_ENCODING, chunked);
     }
-    let body = ClientBody::read(context, &mut parts, body).await?;
+
+    // On a route, a body times out only if it stalls.
+    let time_limit = if edge.is_some() {
+        Duration::MAX
+    } else {
+        BODY_TIMEOUT
+    };
+    let body = ClientBody::read(context, &mut parts, body, time_limit).await?;
 
     let mut request = OutgoingRequest {
         context,
         client_info,
         usage,
-        h2,
+        destination,
         parts,
         body,
         attempts: Attempts::new(),
@@ -214,8 +217,7 @@ struct OutgoingRequest<'a> {
     context: &'a ProxyContext,
     client_info: &'a ClientInfo,
     usage: &'a RequestUsage,
-    /// True if the replicas use h2c.
-    h2: bool,
+    destination: Destination<'a>,
     parts: Parts,
     body: ClientBody,
     attempts: Attempts,
@@ -246,11 +248,12 @@ impl OutgoingRequest<'_> {
     /// Tries replicas until one responds. If it returns `None`, `last_error` has the reason.
     async fn send(&mut self) -> Option<ReplicaResponse> {
         let routing = &self.context.routing;
-        let port = self.client_info.port;
-        let client_ip = self.client_info.remote_addr.ip();
 
         while self.failed_sends < MAX_ATTEMPTS {
-            let selection = self.attempts.next(routing, port, client_ip).await?;
+            let destination = &mut self.destination;
+            let select = |tried: &[TaskId]| destination.select(routing, tried);
+            let selection = self.attempts.next_with(routing, select).await?;
+
             match self.send_to(selection).await {
                 Ok(response) => return Some(response),
                 Err(NextStep::Retry) => {}
@@ -331,7 +334,7 @@ impl OutgoingRequest<'_> {
 
     /// Records how much of `response` the agent holds if the client does not read it.
     fn record_read_ahead(&self, backend: &Backend, response: &Response<Incoming>) {
-        let mut bytes = read_ahead_bytes(backend, self.h2);
+        let mut bytes = read_ahead_bytes(backend, self.destination.h2);
         if response.status() != StatusCode::SWITCHING_PROTOCOLS
             && let Some(length) = response.body().size_hint().exact()
         {
@@ -350,8 +353,8 @@ impl OutgoingRequest<'_> {
         let ProxyContext {
             pool, connector, ..
         } = self.context;
-        let port = self.client_info.port;
-        if let Some(pooled) = pool.take(port.into(), backend, self.h2).await {
+        let Destination { frontend, h2, .. } = self.destination;
+        if let Some(pooled) = pool.take(frontend, backend, h2).await {
             return Ok(pooled);
         }
 
@@ -363,7 +366,7 @@ impl OutgoingRequest<'_> {
             }
         };
 
-        let pooled = with_handshake_timeout(pool.open(port.into(), backend, self.h2, stream)).await;
+        let pooled = with_handshake_timeout(pool.open(frontend, backend, h2, stream)).await;
         pooled.ok_or_else(|| {
             io::Error::other(
                 "HTTP handshake failed: the replica does not support the port's protocol",
@@ -386,7 +389,7 @@ impl OutgoingRequest<'_> {
     fn on_node_down(&mut self, backend: &Backend) -> NextStep {
         self.context
             .pool
-            .evict(self.client_info.port.into(), backend.task);
+            .evict(self.destination.frontend, backend.task);
         self.set_error(StatusCode::BAD_GATEWAY, "the replica's node is down");
         self.record_failure(backend);
         self.failed_sends += 1;
@@ -401,6 +404,12 @@ impl OutgoingRequest<'_> {
         attempt: &mut Attempt,
         mut error: TrySendError<Request<RequestBody>>,
     ) -> NextStep {
+        if self.usage.is_too_large() {
+            attempt.discard();
+            self.last_error = Some(Refusal::BodyTooLarge.into());
+            return NextStep::GiveUp;
+        }
+
         if is_caused_by_client_or_tunnel(error.error()) {
             attempt.discard();
         }
@@ -414,7 +423,7 @@ impl OutgoingRequest<'_> {
         }
         self.context
             .pool
-            .evict(self.client_info.port.into(), backend.task);
+            .evict(self.destination.frontend, backend.task);
 
         let can_retry = match error.take_message() {
             Some(unsent) => {
@@ -448,10 +457,10 @@ impl OutgoingRequest<'_> {
 
     /// Counts a failure of `backend`, and excludes it from the next selections.
     fn record_failure(&mut self, backend: &Backend) {
-        let port = self.client_info.port;
+        let frontend = self.destination.frontend;
         self.context
             .routing
-            .record_replica_failure(port, backend.task);
+            .record_replica_failure(frontend, backend.task);
         self.attempts.record_failure(backend.task);
     }
 
@@ -493,6 +502,7 @@ impl ClientBody {
         context: &ProxyContext,
         parts: &mut Parts,
         body: Upload,
+        time_limit: Duration,
     ) -> Result<Self, ProxyError> {
         let is_small = body
             .size_hint()
@@ -511,7 +521,7 @@ impl ClientBody {
         // Reading the body sends "100 Continue" to the client, so the replica must not send it
         // again.
         parts.headers.remove(EXPECT);
-        match timeout(BODY_TIMEOUT, read_to_end(body)).await {
+        match timeout(time_limit, read_to_end(body)).await {
             Ok(Ok(bytes)) => {
                 if bytes.is_empty() {
                     Ok(Self::Buffered(None))

@@ -33,22 +33,32 @@ pub enum UploadError {
     Read(#[from] hyper::Error),
     #[error("the client reset the stream before the end of the request body")]
     Truncated,
+    #[error("the request body exceeds its limit")]
+    TooLarge,
 }
 
 /// A client's request body.
 pub struct Upload {
     body: Incoming,
     is_h2: bool,
+    /// How many more bytes the body may have.
+    remaining_bytes: u64,
     /// `None` once the body has ended.
     usage: Option<Arc<RequestUsage>>,
 }
 
 impl Upload {
-    /// Wraps the `body` of a request that arrived with `version`.
-    pub fn new(body: Incoming, version: Version, usage: &Arc<RequestUsage>) -> Self {
+    /// Wraps the `body` of a request that arrived with `version`. It fails after `max_bytes`.
+    pub fn new(
+        body: Incoming,
+        version: Version,
+        max_bytes: Option<u64>,
+        usage: &Arc<RequestUsage>,
+    ) -> Self {
         let mut upload = Self {
             body,
             is_h2: version == Version::HTTP_2,
+            remaining_bytes: max_bytes.unwrap_or(u64::MAX),
             usage: None,
         };
 
@@ -85,6 +95,15 @@ impl Body for Upload {
 
         if let Some(Ok(frame)) = &frame {
             let bytes = frame.data_ref().map_or(0, Bytes::len);
+            let Some(remaining_bytes) = this.remaining_bytes.checked_sub(bytes as u64) else {
+                if let Some(usage) = &this.usage {
+                    usage.record_too_large();
+                }
+                this.record(bytes, UploadState::Done);
+                return Poll::Ready(Some(Err(UploadError::TooLarge)));
+            };
+            this.remaining_bytes = remaining_bytes;
+
             let next = if this.body.is_end_stream() {
                 UploadState::Done
             } else {

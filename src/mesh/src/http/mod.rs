@@ -18,6 +18,7 @@ mod body;
 mod budget;
 #[cfg(test)]
 mod canary_tests;
+mod destination;
 mod forward;
 mod headers;
 #[cfg(test)]
@@ -25,6 +26,9 @@ mod hostile_tests;
 mod metered;
 mod outcome;
 mod pool;
+mod reply;
+#[cfg(test)]
+mod route_tests;
 mod stall;
 mod stream_end;
 #[cfg(test)]
@@ -34,12 +38,14 @@ mod validate;
 
 pub use budget::{NodeBudget, PortBudget};
 pub use forward::MAX_BUFFERED_BODIES;
+pub use headers::{FORWARDED_FOR, FORWARDED_PREFIX, FORWARDED_PROTO};
 pub use pool::Pool;
 pub use stream_end::ClientEnd;
 pub use usage::ConnectionUsage;
 
 use super::connector::Connector;
 use super::copy::{IDLE_TIMEOUT, close_gracefully, limit_unsent_bytes, reset_on_close};
+use super::edge::request::EdgeClient;
 use super::listeners::ConnectionPermits;
 use super::routing::RoutingState;
 use futures_util::FutureExt;
@@ -101,8 +107,10 @@ pub struct ProxyContext {
 
 /// Describes the client connection on which a request arrived.
 pub struct ClientInfo {
-    /// The published port.
+    /// The listening port.
     pub port: Port,
+    /// Present on a port of the edge, where each request selects a route.
+    pub edge: Option<EdgeClient>,
     /// The client's address.
     pub remote_addr: SocketAddr,
     /// The local address to which the client connected.

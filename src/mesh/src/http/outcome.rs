@@ -3,7 +3,7 @@
 //! Those counters compare the two revisions of a canary release. An [`Attempt`] is *pending* until
 //! it has been counted.
 
-use super::headers::{FORWARDED_HOST, FORWARDED_PROTO};
+use super::headers::{FORWARDED_HOST, FORWARDED_PREFIX, FORWARDED_PROTO};
 use crate::copy::IDLE_TIMEOUT;
 use crate::traffic::{Attempt, RequestOutcome};
 use bytes::Bytes;
@@ -84,10 +84,13 @@ fn redirects_to_itself<B>(request: &Parts, response: &Response<B>) -> bool {
     }
 
     let location = header_text(response.headers(), &LOCATION);
-    let path = request
+    let prefix = header_text(&request.headers, &FORWARDED_PREFIX);
+    let rest = request
         .uri
         .path_and_query()
         .map_or("/", PathAndQuery::as_str);
+    let path = format!("{prefix}{rest}");
+
     let scheme = header_text(&request.headers, &FORWARDED_PROTO);
     let host = header_text(&request.headers, &FORWARDED_HOST);
     location == path || location == format!("{scheme}://{host}{path}")

@@ -1,0 +1,84 @@
+//! The responses that the proxy generates itself.
+
+use super::ClientInfo;
+use super::body::ResponseBody;
+use crate::edge::request::Refusal;
+use bytes::Bytes;
+use hyper::header::{CONTENT_TYPE, HeaderValue, LOCATION, X_CONTENT_TYPE_OPTIONS};
+use hyper::{Response, StatusCode, Version};
+
+/// A failure that is returned to the client as an HTTP error response.
+pub struct ProxyError {
+    /// The status of the response.
+    pub status: StatusCode,
+    /// The text of the response.
+    pub reason: String,
+}
+
+impl ProxyError {
+    /// Creates an error.
+    pub fn new(status: StatusCode, reason: impl Into<String>) -> Self {
+        Self {
+            status,
+            reason: reason.into(),
+        }
+    }
+
+    /// Creates an error whose text starts with the listening port.
+    pub fn on_port(client_info: &ClientInfo, status: StatusCode, reason: &str) -> Self {
+        let (_, port) = client_info.port;
+        Self::new(status, format!("port {port}: {reason}"))
+    }
+
+    /// Returns a response with one line of text.
+    pub fn into_response(self) -> Response<ResponseBody> {
+        let text = format!("{}\n", self.reason);
+        generated(self.status, "text/plain; charset=utf-8", text)
+    }
+}
+
+impl From<Refusal> for ProxyError {
+    fn from(refusal: Refusal) -> Self {
+        Self::new(refusal.status(), refusal.to_string())
+    }
+}
+
+fn generated(
+    status: StatusCode,
+    content_type: &'static str,
+    text: String,
+) -> Response<ResponseBody> {
+    let mut response = Response::new(ResponseBody::Generated(Some(Bytes::from(text))));
+    *response.status_mut() = status;
+
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
+}
+
+/// Returns the response to a request for which the port has no memory left.
+pub fn overload(client_info: &ClientInfo, version: Version) -> Response<ResponseBody> {
+    let status = StatusCode::SERVICE_UNAVAILABLE;
+    let error = ProxyError::on_port(client_info, status, "too many requests at once");
+    let mut response = error.into_response();
+
+    // A body would keep the stream in memory for as long as the client's window is closed.
+    if version == Version::HTTP_2 {
+        *response.body_mut() = ResponseBody::Generated(None);
+    }
+    response
+}
+
+/// Returns a permanent redirect, after which the client keeps its method and its body.
+pub fn redirect(location: HeaderValue) -> Response<ResponseBody> {
+    let mut response = Response::new(ResponseBody::Generated(None));
+    *response.status_mut() = StatusCode::PERMANENT_REDIRECT;
+    response.headers_mut().insert(LOCATION, location);
+    response
+}
+
+/// Returns the response to an ACME challenge.
+pub fn challenge(answer: String) -> Response<ResponseBody> {
+    generated(StatusCode::OK, "application/octet-stream", answer)
+}
