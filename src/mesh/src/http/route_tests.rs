@@ -1,0 +1,156 @@
+//! Tests of routes on the edge's HTTP port, with real clients and replicas.
+
+use super::tests::{Client, request, server};
+use crate::DataPlane;
+use crate::edge::request::tests::table_of;
+use crate::tests::{LOCALHOST, Mesh, free_port, table, within};
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full};
+use hyper::client::conn::http2;
+use hyper::{Request, StatusCode};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use peer_model::edge::EdgeSettings;
+use peer_model::spec::Protocol;
+use peer_routing::{Frontend, RouteTable};
+use std::sync::Arc;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+
+/// A data plane with one route for the host `shop`.
+struct Edge {
+    mesh: Mesh,
+    settings: Arc<EdgeSettings>,
+    port: u16,
+    version: u64,
+}
+
+impl Edge {
+    async fn start(options: &str, replicas: &[u16]) -> Self {
+        let port = free_port().await;
+        let mut https_port = port;
+        while https_port == port {
+            https_port = free_port().await;
+        }
+
+        let settings = EdgeSettings {
+            http_port: port,
+            https_port,
+            ..EdgeSettings::default()
+        };
+        let mut edge = Self {
+            mesh: Mesh::start(),
+            settings: Arc::new(settings),
+            port,
+            version: 0,
+        };
+        edge.set_route(options, replicas).await;
+        edge
+    }
+
+    async fn set_route(&mut self, options: &str, replicas: &[u16]) {
+        let route = format!("host=shop,tls=off,{options}");
+        let mut routes: RouteTable = table_of(&[&route]);
+        routes.edge = self.settings.clone();
+
+        let frontend = routes.hosts.iter().next().unwrap().frontend();
+        let Some(Frontend::Route(target)) = frontend else {
+            panic!("the route has no target")
+        };
+        let backends = table(1, replicas).ports[&(Protocol::Tcp, 1)].clone();
+        routes.route_backends.insert(target, backends);
+
+        self.version += 1;
+        self.mesh.activate(self.version, Arc::new(routes)).await;
+    }
+}
+
+#[tokio::test]
+async fn replica_gets_stripped_path_and_true_forwarding_headers() {
+    let a = server("a").await;
+    let edge = Edge::start("target=80,path=/api,strip-path=true", &[a.port]).await;
+    let mut client = Client::connect(edge.port).await;
+
+    let mut forged = request("GET", "/api/v1", "");
+    for name in ["x-forwarded-for", "x-forwarded-host", "x_real_ip"] {
+        forged.headers_mut().insert(name, "forged".parse().unwrap());
+    }
+    let listed = "x-forwarded-prefix".parse().unwrap();
+    forged.headers_mut().insert("connection", listed);
+
+    let (_, _, text) = client.send(forged).await;
+    assert!(!text.contains("forged"), "{text}");
+    for line in [
+        " GET /v1 0\n",
+        "x-forwarded-for: 127.0.0.1\n",
+        "x-forwarded-prefix: /api\n",
+        "x-forwarded-proto: http\n",
+    ] {
+        assert!(text.contains(line), "{line:?} is missing in {text}");
+    }
+
+    let (status, _, _) = client.send(request("GET", "/", "")).await;
+    assert_eq!(status, StatusCode::NOT_FOUND);
+    assert_eq!(edge.mesh.plane.view().routes[0].responses, [0, 1, 0, 0, 0]);
+}
+
+#[tokio::test]
+async fn request_in_progress_follows_its_route_to_a_new_target() {
+    let a = server("a").await;
+    let mut edge = Edge::start("target=80", &[]).await;
+    let mut stream = BufReader::new(TcpStream::connect((LOCALHOST, edge.port)).await.unwrap());
+
+    // The interim response shows that the request has found its route.
+    let head = "PUT / HTTP/1.1\r\nhost: shop\r\ncontent-length: 1\r\nexpect: 100-continue\r\n\r\n";
+    stream.write_all(head.as_bytes()).await.unwrap();
+    assert_eq!(read_line(&mut stream).await, "HTTP/1.1 100 Continue\r\n");
+    read_line(&mut stream).await;
+
+    edge.set_route("target=81", &[a.port]).await;
+    stream.write_all(b"x").await.unwrap();
+    assert_eq!(read_line(&mut stream).await, "HTTP/1.1 200 OK\r\n");
+}
+
+async fn read_line(stream: &mut BufReader<TcpStream>) -> String {
+    let mut line = String::new();
+    within("a line", stream.read_line(&mut line)).await.unwrap();
+    line
+}
+
+#[tokio::test]
+async fn streamed_body_above_the_limit_gets_413() {
+    for protocol in ["http", "h2c"] {
+        let a = server("a").await;
+        let options = format!("target=80,max-body=4,protocol={protocol}");
+        let edge = Edge::start(&options, &[a.port]).await;
+        let mut stream = BufReader::new(TcpStream::connect((LOCALHOST, edge.port)).await.unwrap());
+
+        let text = "POST / HTTP/1.1\r\nhost: shop\r\ntransfer-encoding: chunked\r\n\r\n\
+                    3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n";
+        stream.write_all(text.as_bytes()).await.unwrap();
+
+        let line = read_line(&mut stream).await;
+        assert!(line.starts_with("HTTP/1.1 413"), "{protocol}: {line}");
+    }
+}
+
+#[tokio::test]
+async fn grpc_call_gets_its_trailers() {
+    let a = server("a").await;
+    let edge = Edge::start("target=80,protocol=h2c", &[a.port]).await;
+
+    let stream = TokioIo::new(TcpStream::connect((LOCALHOST, edge.port)).await.unwrap());
+    let handshake = http2::handshake(TokioExecutor::new(), stream);
+    let (mut sender, connection) = handshake.await.unwrap();
+    tokio::spawn(connection);
+
+    let call = Request::post("https://shop/Cart/Add")
+        .header("content-type", "application/grpc")
+        .header("te", "trailers")
+        .body(Full::new(Bytes::from("item")))
+        .unwrap();
+    let response = within("the response", sender.send_request(call)).await;
+    let body = response.unwrap().into_body().collect().await.unwrap();
+
+    assert_eq!(body.trailers().unwrap()["grpc-status"], "0");
+    assert!(body.to_bytes().starts_with(b"a HTTP/2.0 POST /Cart/Add 4"));
+}
