@@ -1,13 +1,20 @@
 //! Fuzz entry points for the mesh's parsers. Each asserts a property that must hold for any input.
 
+use super::edge::request::{Action, EdgeClient, EdgeRequest};
 use super::routing::RoutingState;
 use super::tunnel::{self, TunnelKind};
 use super::{proxy_protocol, udp_framing};
-use peer_model::ids::TaskId;
-use peer_model::spec::{Protocol, ProxyProtocol};
-use peer_routing::RouteTable;
+use bytes::Bytes;
+use http_body_util::Empty;
+use hyper::{Request, Uri};
+use peer_model::host::HostName;
+use peer_model::ids::{NodeId, ServiceId, TaskId};
+use peer_model::spec::{Protocol, ProxyProtocol, Route};
+use peer_model::tls::CertificateTable;
+use peer_routing::{RouteTable, Router, ServicePorts};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::{Arc, LazyLock};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio_util::sync::CancellationToken;
@@ -44,7 +51,7 @@ pub async fn tunnel(bytes: &[u8]) {
         ((task, (Protocol::Udp, TARGET)), udp_addr),
     ]);
     let routing = RoutingState::new();
-    drop(routing.replace_table(std::sync::Arc::new(RouteTable {
+    drop(routing.replace_table(Arc::new(RouteTable {
         local_targets: local_targets.into(),
         ..RouteTable::default()
     })));
@@ -110,5 +117,83 @@ pub fn proxy_header(bytes: &[u8]) {
             (canonical(decoded_from), canonical(decoded_to), length),
             (canonical(from), canonical(to), header.len())
         );
+    }
+}
+
+/// Returns the routing state for [`edge()`].
+fn edge_routing() -> Arc<RoutingState> {
+    let routes = [
+        "host=a.test,path=/api,target=1,http=allow",
+        "host=a.test,path=/app,target=2,http=allow,strip-path=true",
+        "host=*.a.test,target=3",
+    ]
+    .map(|text| Route::parse(text).expect("the route is valid"));
+    let service = ServicePorts {
+        routes: &routes,
+        ..ServicePorts::default()
+    };
+    let mut router = Router::new(NodeId::from_u128(1));
+    router.update(ServiceId::from_u128(1), &service, std::iter::empty());
+
+    let routing = RoutingState::new();
+    drop(routing.replace_table(router.table().clone()));
+    routing.set_certificates(Arc::new(CertificateTable {
+        thumbprint: Some("key".to_owned()),
+        challenge_hosts: [HostName::parse("a.test").expect("the name is valid")].into(),
+        ..CertificateTable::default()
+    }));
+    routing
+}
+
+/// Sends a request from a trusted proxy to the edge. The lines of `bytes` are its `Host`, its URL,
+/// its `X-Forwarded-For` and its `X-Forwarded-Proto`.
+///
+/// Asserts that a forwarded path stays within its route, that a redirect stays within the routed
+/// hosts, and that the answer to a challenge echoes only base64url.
+pub fn edge(bytes: &[u8]) {
+    static ROUTING: LazyLock<Arc<RoutingState>> = LazyLock::new(edge_routing);
+
+    let mut lines = bytes.split(|byte| *byte == b'\n');
+    let mut next_line = || lines.next().unwrap_or_default();
+    let request = Request::builder()
+        .header("host", next_line())
+        .uri(next_line())
+        .header("x-forwarded-for", next_line())
+        .header("x-forwarded-proto", next_line());
+    let Ok(request) = request.body(Empty::<Bytes>::new()) else {
+        return;
+    };
+
+    let client = EdgeClient {
+        certificate_hosts: None,
+        is_trusted_proxy: true,
+    };
+    let decision = EdgeRequest::new(&ROUTING, &client, Ipv4Addr::LOCALHOST.into(), &request);
+
+    match &decision.action {
+        Action::Forward(forward) => {
+            let (mut parts, _) = request.into_parts();
+            decision.sanitize(&mut parts).expect("the path is valid");
+
+            let path = parts.uri.path().to_ascii_lowercase().replace("%2e", ".");
+            assert!(path.starts_with('/'), "{path}");
+            assert!(path.split(['/', '\\']).all(|part| part != ".."), "{path}");
+            if forward.proxy.target == 1 {
+                assert_eq!(path.split('/').nth(1), Some("api"));
+            }
+        }
+        Action::Redirect(location) => {
+            // A valid URL can become too long for the parser.
+            if let Ok(url) = Uri::try_from(location.as_bytes()) {
+                assert!(url.host().is_some_and(|host| host.ends_with(".a.test")));
+            }
+        }
+        Action::Challenge(answer) => {
+            let token = answer.strip_suffix(".key").expect("the key is appended");
+            let is_base64url = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+            assert!((22..=128).contains(&token.len()));
+            assert!(token.chars().all(is_base64url));
+        }
+        Action::Refuse(refusal) => assert!(refusal.status().is_client_error()),
     }
 }

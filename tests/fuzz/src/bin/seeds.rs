@@ -114,6 +114,14 @@ fn main() -> io::Result<()> {
     write_tunnel_seeds(&corpus)?;
     corpus.write("proxy", "v1", PROXY_V1)?;
     corpus.write("proxy", "v2", PROXY_V2)?;
+    corpus.write("edge", "path", b"A.test.:80\n/app//%61?q\n192.0.2.1\nhttps")?;
+    corpus.write(
+        "edge",
+        "url",
+        b"x.a.test\nhttp://x.a.test/api\n[::1]:1\nhttp",
+    )?;
+    let challenge = format!("a.test\n/.well-known/acme-challenge/{}", "a".repeat(22));
+    corpus.write("edge", "challenge", challenge.as_bytes())?;
 
     let token = format!("PEERTKN-2-{0}-{0}-{1}", "0".repeat(25), "a".repeat(25));
     corpus.write("token", "good", token.as_bytes())
