@@ -54,6 +54,7 @@ impl Core {
             }
             Output::AddrChanged { node, .. } | Output::ReachabilityChanged(node) => {
                 self.routes.node_changed(node, &self.cluster.store);
+                self.certificates.members_changed();
             }
         }
     }

@@ -114,7 +114,7 @@ impl CertificatePublisher {
         }
     }
 
-    /// Marks the relays as outdated, because a member's liveness or role has changed.
+    /// Marks the relays as outdated, because a member's liveness, address or role has changed.
     pub fn members_changed(&mut self) {
         self.is_dirty |= self.is_relaying;
     }
@@ -173,9 +173,13 @@ impl CertificatePublisher {
             KeyAccess::Site => !self.missing.is_empty(),
             KeyAccess::None => self.hosts.has_tls(),
         };
-        let mut relays = Vec::new();
+        let mut relays = BTreeMap::new();
         if self.is_relaying {
-            relays.extend(cluster.members.reachable_full_nodes());
+            for node in cluster.members.reachable_full_nodes() {
+                if let Some(address) = cluster.members.address(node) {
+                    relays.insert(node, address);
+                }
+            }
         }
 
         CertificateTable {

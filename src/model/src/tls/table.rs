@@ -4,6 +4,7 @@ use super::UnsealedCertificate;
 use crate::host::HostName;
 use crate::ids::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 /// Everything that a node needs to accept TLS connections and to answer ACME challenges.
@@ -16,9 +17,9 @@ pub struct CertificateTable {
     pub thumbprint: Option<String>,
     /// The hosts whose HTTP-01 challenges the node answers. It forwards those of other hosts.
     pub challenge_hosts: BTreeSet<HostName>,
-    /// On a worker that lacks keys, the reachable full nodes, sorted by id. The worker relays a TLS
-    /// stream to one of them if it has no certificate for the stream's host.
-    pub relays: Vec<NodeId>,
+    /// On a worker that lacks keys, the reachable full nodes with their addresses. The worker
+    /// relays a TLS stream to one of them if it has no certificate for the stream's host.
+    pub relays: BTreeMap<NodeId, SocketAddr>,
 }
 
 impl CertificateTable {

@@ -19,7 +19,7 @@ fn set_label(node: usize, value: &str) -> Request {
 fn worker_without_label_gets_no_key_and_relays_to_reachable_full_nodes() {
     let mut cluster = Cluster::with_certificate(&[Full, Full, Worker], 9 * HOUR);
     assert_eq!(cluster.served(2, HOST), None);
-    assert_eq!(cluster.certificates[&2].relays, [id(0), id(1)]);
+    assert!(cluster.certificates[&2].relays.keys().eq(&[id(0), id(1)]));
     assert_eq!(
         cluster.certificates[&2].challenge_thumbprint(HOST),
         Some("first")
@@ -34,7 +34,7 @@ fn worker_without_label_gets_no_key_and_relays_to_reachable_full_nodes() {
     );
 
     cluster.stopped.insert(1);
-    cluster.run_until(|cluster| cluster.certificates[&2].relays == [id(0)]);
+    cluster.run_until(|cluster| cluster.certificates[&2].relays.keys().eq(&[id(0)]));
 }
 
 #[test]
@@ -42,7 +42,7 @@ fn labelled_worker_holds_keys_in_memory_until_the_label_goes() {
     let mut cluster = Cluster::with_certificate(&[Full, Worker], 9 * HOUR);
     cluster.submit(set_label(1, "true")).unwrap();
     cluster.run_until(|cluster| cluster.served(1, HOST) == Some("01"));
-    assert_eq!(cluster.certificates[&1].relays, []);
+    assert!(cluster.certificates[&1].relays.is_empty());
     assert!(!cluster.disk_contains(1, KEY_MARKER));
 
     // The old certificate serves while the key of the new one is lost.
