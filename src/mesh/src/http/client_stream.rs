@@ -1,0 +1,292 @@
+//! The byte stream of a client: TCP or a relayed stream, with or without TLS.
+//!
+//! Invariant: a stream that is dropped without `close_gracefully` is reset, and sends no TLS
+//! `close_notify`. Truncated data therefore never looks complete, even if the agent is killed.
+//!
+//! These are enums and not type parameters, so that the HTTP server is compiled only once.
+
+use crate::copy::{close_gracefully, limit_unsent_bytes, reset_on_close};
+use bytes::Bytes;
+use peer_transport::stream::ByteStream;
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio_rustls::server::TlsStream;
+
+/// How much [`RawStream::read_more`] allocates at a time. Most TLS hellos are smaller.
+const READ_AHEAD_BYTES: usize = 2048;
+
+/// The stream below TLS.
+pub struct RawStream {
+    socket: Socket,
+    /// Bytes that were read too early. The next reads return them again.
+    unread: Bytes,
+    /// True if the stream ends normally when it is dropped.
+    is_complete: bool,
+}
+
+enum Socket {
+    Tcp(TcpStream),
+    /// A stream between a worker and a full node. See [`crate::edge`].
+    Relayed(ByteStream),
+}
+
+impl RawStream {
+    /// Wraps an accepted connection.
+    pub fn tcp(stream: TcpStream) -> Self {
+        limit_unsent_bytes(&stream);
+        reset_on_close(&stream);
+
+        Self::new(Socket::Tcp(stream))
+    }
+
+    /// Wraps a stream to another node.
+    pub fn relayed(stream: ByteStream) -> Self {
+        Self::new(Socket::Relayed(stream))
+    }
+
+    fn new(socket: Socket) -> Self {
+        Self {
+            socket,
+            unread: Bytes::new(),
+            is_complete: false,
+        }
+    }
+
+    /// Appends at least one byte to `received`.
+    ///
+    /// # Errors
+    /// Fails at the end of the stream, and if `received` already has `max_bytes`.
+    pub async fn read_more(&mut self, received: &mut Vec<u8>, max_bytes: usize) -> io::Result<()> {
+        let room = max_bytes.saturating_sub(received.len());
+        if room == 0 {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+
+        received.reserve(room.min(READ_AHEAD_BYTES));
+        let mut limited = AsyncReadExt::take(self, room as u64);
+        if limited.read_buf(received).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        Ok(())
+    }
+
+    /// Puts back the last bytes that were read.
+    pub fn unread(&mut self, bytes: &[u8]) {
+        self.unread = [bytes, &self.unread[..]].concat().into();
+    }
+
+    /// Makes the stream end normally when it is dropped.
+    pub fn close_gracefully(&mut self) {
+        self.is_complete = true;
+    }
+
+    /// Returns the number of bytes, at most one, that a read would return.
+    fn poll_peek(&self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        if !self.unread.is_empty() {
+            return Poll::Ready(Ok(1));
+        }
+
+        match &self.socket {
+            Socket::Tcp(stream) => stream.poll_peek(cx, &mut ReadBuf::new(&mut [0])),
+            // A relayed stream always carries TLS, which has its own buffer to look into.
+            Socket::Relayed(_) => Poll::Pending,
+        }
+    }
+
+    fn check_error(&self) -> io::Result<()> {
+        match &self.socket {
+            Socket::Tcp(stream) => stream.take_error()?.map_or(Ok(()), Err),
+            Socket::Relayed(_) => Ok(()),
+        }
+    }
+}
+
+impl Drop for RawStream {
+    fn drop(&mut self) {
+        match &mut self.socket {
+            Socket::Tcp(stream) if self.is_complete => close_gracefully(stream),
+            // quinn finishes a dropped stream normally.
+            Socket::Relayed(stream) if !self.is_complete => {
+                // This fails only if the stream is already closed.
+                let _ = stream.writer_mut().reset(quinn::VarInt::from_u32(0));
+            }
+            Socket::Tcp(_) | Socket::Relayed(_) => {}
+        }
+    }
+}
+
+impl AsyncRead for RawStream {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        if !this.unread.is_empty() {
+            let count = this.unread.len().min(buf.remaining());
+            buf.put_slice(&this.unread.split_to(count));
+            return Poll::Ready(Ok(()));
+        }
+
+        match &mut this.socket {
+            Socket::Tcp(stream) => Pin::new(stream).poll_read(cx, buf),
+            Socket::Relayed(stream) => Pin::new(stream).poll_read(cx, buf),
+        }
+    }
+}
+
+impl AsyncWrite for RawStream {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        match &mut self.get_mut().socket {
+            Socket::Tcp(stream) => Pin::new(stream).poll_write(cx, bytes),
+            Socket::Relayed(stream) => Pin::new(stream).poll_write(cx, bytes),
+        }
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match &mut self.get_mut().socket {
+            Socket::Tcp(stream) => Pin::new(stream).poll_write_vectored(cx, bytes),
+            Socket::Relayed(stream) => Pin::new(stream).poll_write_vectored(cx, bytes),
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match &mut self.get_mut().socket {
+            Socket::Tcp(stream) => Pin::new(stream).poll_flush(cx),
+            Socket::Relayed(stream) => Pin::new(stream).poll_flush(cx),
+        }
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match &mut self.get_mut().socket {
+            Socket::Tcp(stream) => Pin::new(stream).poll_shutdown(cx),
+            Socket::Relayed(stream) => Pin::new(stream).poll_shutdown(cx),
+        }
+    }
+}
+
+/// The stream on which a client sends HTTP.
+pub enum ClientStream {
+    /// A stream without TLS.
+    Plain(RawStream),
+    /// A stream whose TLS handshake is complete.
+    Tls(Box<TlsStream<RawStream>>),
+}
+
+impl ClientStream {
+    /// Returns true if the client sends nothing more, and false if bytes are waiting. Consumes no
+    /// byte.
+    pub(super) fn poll_is_at_end(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
+        match self {
+            Self::Plain(stream) => stream.poll_peek(cx).map_ok(|count| count == 0),
+            Self::Tls(stream) => {
+                Pin::new(&mut **stream)
+                    .poll_fill_buf(cx)
+                    .map(|filled| match filled {
+                        Ok(bytes) => Ok(bytes.is_empty()),
+                        // Many clients send their FIN without a `close_notify`.
+                        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(true),
+                        Err(error) => Err(error),
+                    })
+            }
+        }
+    }
+
+    /// Fails if the socket has an error that no read or write has returned yet.
+    pub(super) fn check_error(&self) -> io::Result<()> {
+        match self {
+            Self::Plain(stream) => stream.check_error(),
+            Self::Tls(stream) => stream.get_ref().0.check_error(),
+        }
+    }
+
+    /// Makes the stream end normally when it is dropped, unless TLS has bytes that it cannot send
+    /// at once.
+    pub(super) fn close_gracefully(&mut self) {
+        let stream = match self {
+            Self::Plain(stream) => return stream.close_gracefully(),
+            Self::Tls(stream) => &mut **stream,
+        };
+
+        // hyper does not shut down a connection that has timed out between requests. A second
+        // `close_notify` is not sent.
+        let (_, session) = stream.get_mut();
+        session.send_close_notify();
+
+        let mut cx = Context::from_waker(Waker::noop());
+        if let Poll::Ready(Ok(())) = Pin::new(&mut *stream).poll_flush(&mut cx) {
+            let (raw, _) = stream.get_mut();
+            raw.close_gracefully();
+        }
+    }
+}
+
+impl AsyncRead for ClientStream {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plain(stream) => Pin::new(stream).poll_read(cx, buf),
+            Self::Tls(stream) => Pin::new(stream).poll_read(cx, buf),
+        }
+    }
+}
+
+impl AsyncWrite for ClientStream {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Self::Plain(stream) => Pin::new(stream).poll_write(cx, bytes),
+            Self::Tls(stream) => Pin::new(stream).poll_write(cx, bytes),
+        }
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Self::Plain(stream) => Pin::new(stream).poll_write_vectored(cx, bytes),
+            Self::Tls(stream) => Pin::new(stream).poll_write_vectored(cx, bytes),
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plain(stream) => Pin::new(stream).poll_flush(cx),
+            Self::Tls(stream) => Pin::new(stream).poll_flush(cx),
+        }
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
+            Self::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
+        }
+    }
+}
