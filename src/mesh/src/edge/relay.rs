@@ -1,0 +1,204 @@
+//! The relay of a TLS connection from a worker without keys to a full node.
+//!
+//! The worker opens a stream and sends the client's addresses. The full node responds that it
+//! accepts, or closes the stream. The client's bytes follow only after that, so the worker can try
+//! another node without a risk of sending them twice.
+
+use super::proxy_header::ClientAddresses;
+use crate::http::{ConnectionUsage, RawStream, STALL_TIMEOUT};
+use crate::tunnel::{TUNNEL_TIMEOUT, TunnelOpener};
+use peer_model::ids::NodeId;
+use peer_transport::stream::{FrameLimits, NO_TIMEOUT, StreamKind, read_message, write_message};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::time::timeout;
+
+/// Maximum number of nodes that are tried for one client. All attempts fit into the time limit of
+/// the handshake.
+const MAX_ATTEMPTS: usize = 3;
+const BUFFER_BYTES: usize = 8 * 1024;
+const FRAME_LIMITS: FrameLimits = FrameLimits {
+    max_bytes: 128,
+    timeout: TUNNEL_TIMEOUT,
+};
+
+#[derive(Serialize, Deserialize)]
+enum RelayRequest {
+    /// Serve the TLS connection of this client.
+    Https(ClientAddresses),
+}
+
+#[derive(Serialize, Deserialize)]
+enum RelayResponse {
+    Accepted,
+}
+
+/// Returns a stream to one of `relays` that has accepted `client`, or `None` if none does.
+pub async fn connect(
+    tunnels: &dyn TunnelOpener,
+    relays: &BTreeMap<NodeId, SocketAddr>,
+    client: ClientAddresses,
+) -> Option<RawStream> {
+    // A client can resume its session only on the node that has created it.
+    let mut hasher = DefaultHasher::new();
+    client.from.ip().hash(&mut hasher);
+    let first = (hasher.finish() as usize).checked_rem(relays.len())?;
+
+    let candidates = relays.iter().cycle().skip(first);
+    for (&node, &addr) in candidates.take(MAX_ATTEMPTS.min(relays.len())) {
+        match timeout(TUNNEL_TIMEOUT, open(tunnels, node, addr, client)).await {
+            Ok(Ok(stream)) => return Some(stream),
+            Ok(Err(error)) => tracing::debug!(%node, %error, "cannot relay a TLS connection"),
+            Err(_) => tracing::debug!(%node, "cannot relay a TLS connection: timed out"),
+        }
+    }
+    None
+}
+
+async fn open(
+    tunnels: &dyn TunnelOpener,
+    node: NodeId,
+    addr: SocketAddr,
+    client: ClientAddresses,
+) -> io::Result<RawStream> {
+    let (send, recv) = tunnels.open(node, addr).await?;
+    let mut stream = RawStream::relayed(tokio::io::join(recv, send));
+
+    stream.write_u8(StreamKind::EdgeRelay as u8).await?;
+    request(&mut stream, client).await?;
+    Ok(stream)
+}
+
+/// Sends the client's addresses, and waits until the full node accepts the connection.
+pub async fn request(stream: &mut RawStream, client: ClientAddresses) -> io::Result<()> {
+    write_message(stream, &RelayRequest::Https(client), FRAME_LIMITS).await?;
+
+    let RelayResponse::Accepted = read_message::<RelayResponse>(stream, FRAME_LIMITS).await?;
+    Ok(())
+}
+
+/// Accepts a worker's stream, whose kind has been read. Returns the addresses that the worker
+/// claims.
+pub async fn accept(stream: &mut RawStream) -> io::Result<ClientAddresses> {
+    let RelayRequest::Https(client) = read_message::<RelayRequest>(stream, FRAME_LIMITS).await?;
+
+    write_message(stream, &RelayResponse::Accepted, FRAME_LIMITS).await?;
+    Ok(client)
+}
+
+/// Copies between a client and the full node that serves it and applies the timeouts of HTTP.
+///
+/// Unlike [`crate::copy`], this continues the download after the upload has failed. The full node
+/// stops reading when it has sent its last byte, which may be long before the client receives it.
+pub async fn copy(mut client: RawStream, mut server: RawStream, usage: &ConnectionUsage) {
+    let mut is_downloaded = false;
+    let mut is_uploaded = false;
+
+    {
+        let (mut from_client, mut to_client) = tokio::io::split(&mut client);
+        let (mut from_server, mut to_server) = tokio::io::split(&mut server);
+
+        let download = copy_one_way(&mut from_server, &mut to_client, STALL_TIMEOUT, usage);
+        let mut download = pin!(download);
+        let mut upload = pin!(upload(&mut from_client, &mut to_server, usage));
+
+        tokio::select! {
+            result = &mut download => {
+                is_downloaded = result.is_ok();
+
+                // Closing a socket that still receives bytes would reset it.
+                if is_downloaded {
+                    is_uploaded = matches!(timeout(STALL_TIMEOUT, upload).await, Ok(Ok(())));
+                }
+            }
+            result = &mut upload => {
+                if result.is_ok() {
+                    is_uploaded = true;
+                    is_downloaded = download.await.is_ok();
+                }
+            }
+        }
+    }
+
+    if is_downloaded {
+        client.close_gracefully();
+    }
+    if is_uploaded {
+        server.close_gracefully();
+    }
+}
+
+/// The side on which a copy has failed.
+enum CopyError {
+    Read,
+    Write,
+}
+
+/// Copies the client's bytes until its FIN, and discards those that the server no longer accepts.
+async fn upload(
+    client: &mut (impl AsyncRead + Unpin),
+    server: &mut (impl AsyncWrite + Unpin),
+    usage: &ConnectionUsage,
+) -> Result<(), CopyError> {
+    // A replica may take any time to read a body.
+    match copy_one_way(client, server, NO_TIMEOUT, usage).await {
+        Err(CopyError::Write) => {
+            copy_one_way(client, &mut tokio::io::sink(), NO_TIMEOUT, usage).await
+        }
+        result => result,
+    }
+}
+
+/// Copies until the end of `reader`, and then shuts down `writer`.
+async fn copy_one_way(
+    reader: &mut (impl AsyncRead + Unpin),
+    writer: &mut (impl AsyncWrite + Unpin),
+    write_timeout: Duration,
+    usage: &ConnectionUsage,
+) -> Result<(), CopyError> {
+    let mut buffer = vec![0; BUFFER_BYTES];
+
+    loop {
+        let count = reader
+            .read(&mut buffer)
+            .await
+            .map_err(|_| CopyError::Read)?;
+        if count == 0 {
+            return writer.shutdown().await.map_err(|_| CopyError::Write);
+        }
+        usage.record_relayed_bytes();
+
+        let written = timeout(write_timeout, writer.write_all(&buffer[..count])).await;
+        if !matches!(written, Ok(Ok(()))) {
+            return Err(CopyError::Write);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use peer_model::wire::codec;
+
+    #[test]
+    fn messages_match_golden_bytes() {
+        let request = RelayRequest::Https(ClientAddresses {
+            from: "[2001:db8::1]:5000".parse().unwrap(),
+            to: "192.0.2.1:443".parse().unwrap(),
+        });
+
+        peer_golden::check("edge-relay-stream.txt", |golden| {
+            golden.bytes("RelayRequest::Https", &codec::encode(&request));
+            golden.bytes(
+                "RelayResponse::Accepted",
+                &codec::encode(&RelayResponse::Accepted),
+            );
+        });
+    }
+}
