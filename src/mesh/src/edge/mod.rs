@@ -1,0 +1,299 @@
+//! The edge: this node's HTTP and HTTPS ports, which serve the routes.
+//!
+//! A connection passes [`admission`], [`proxy_header`] and [`tls`], and is then served like one on
+//! an HTTP-aware port. [`request`] selects the route of each request. A worker that has no key for
+//! the host passes the encrypted connection to a full node with [`relay`].
+//!
+//! Invariant: only the peer of a TCP connection can be a trusted proxy. An address from a PROXY
+//! header or from a worker never makes forwarding headers count.
+//!
+//! The [crate's documentation](crate#terms) defines *HTTP-aware*.
+
+mod access_log;
+mod admission;
+mod challenge;
+#[cfg(test)]
+mod connection_tests;
+mod forwarded;
+pub mod proxy_header;
+mod relay;
+pub mod request;
+pub mod stats;
+mod tls;
+
+pub use admission::Admission;
+
+use crate::http::{self, ClientInfo, ClientStream, ProxyContext, RawStream};
+use crate::tcp::canonical;
+use crate::tunnel::TunnelOpener;
+use admission::Admissions;
+use peer_model::edge::EdgeSettings;
+use peer_model::spec::Protocol;
+use peer_model::tls::CertificateTable;
+use peer_routing::{Port, RouteTable};
+use proxy_header::ClientAddresses;
+use request::EdgeClient;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tls::{Alert, Hello, TlsServer};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+/// Time limit for the PROXY header and the TLS handshake together.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The way in which a connection reaches the edge.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Entrance {
+    /// This node's HTTP port.
+    Http,
+    /// This node's HTTPS port.
+    Https,
+    /// The HTTPS port of a worker.
+    Relay,
+}
+
+impl Entrance {
+    /// Returns the entrance at `port`, or `None` if that is not a port of the edge.
+    pub fn at(table: &RouteTable, (protocol, number): Port) -> Option<Self> {
+        if protocol != Protocol::Tcp {
+            None
+        } else if table.https_port() == Some(number) {
+            Some(Self::Https)
+        } else if table.http_port() == Some(number) {
+            Some(Self::Http)
+        } else {
+            None
+        }
+    }
+}
+
+/// Returns the ports on which the edge must listen.
+pub fn ports(table: &RouteTable) -> BTreeMap<Port, Entrance> {
+    let mut ports = BTreeMap::new();
+
+    for number in table.edge.ports() {
+        let port = (Protocol::Tcp, number);
+        if let Some(entrance) = Entrance::at(table, port) {
+            ports.insert(port, entrance);
+        }
+    }
+
+    ports
+}
+
+/// The result of a connection's handshake.
+enum Opened {
+    /// This node serves the requests.
+    Local(ClientStream),
+    /// A full node has accepted the connection.
+    Relayed {
+        client: RawStream,
+        server: RawStream,
+    },
+}
+
+/// The state that all connections of the edge share.
+pub struct Edge {
+    context: Arc<ProxyContext>,
+    tunnels: Arc<dyn TunnelOpener>,
+    admissions: Arc<Admissions>,
+    tls: TlsServer,
+}
+
+impl Edge {
+    /// Creates an edge without certificates. It relays connections through `tunnels`.
+    pub fn new(context: Arc<ProxyContext>, tunnels: Arc<dyn TunnelOpener>) -> Arc<Self> {
+        Arc::new(Self {
+            context,
+            tunnels,
+            admissions: Arc::default(),
+            tls: TlsServer::new(),
+        })
+    }
+
+    /// Uses `table` for new connections and for challenges.
+    pub fn set_certificates(&self, table: Arc<CertificateTable>) {
+        self.tls.set_certificates(table.clone());
+        self.context.routing.set_certificates(table);
+    }
+
+    /// Closes an old connection that is handshaking, idle or slow, if there is one.
+    pub fn make_room(&self) {
+        self.admissions.evict_one();
+    }
+
+    /// Serves one connection. Cancelling `stop` closes it gracefully between requests.
+    ///
+    /// For [`Entrance::Relay`], the worker's request replaces the addresses in `client`.
+    pub async fn serve(
+        self: Arc<Self>,
+        entrance: Entrance,
+        stream: RawStream,
+        client: ClientInfo,
+        stop: CancellationToken,
+    ) {
+        let admission = self.admissions.admit(client.usage.clone());
+        let evicted = admission.evicted.clone();
+
+        tokio::select! {
+            biased;
+            () = evicted.cancelled() => {}
+            () = self.serve_admitted(entrance, stream, client, admission, stop) => {}
+        }
+    }
+
+    async fn serve_admitted(
+        &self,
+        entrance: Entrance,
+        stream: RawStream,
+        mut info: ClientInfo,
+        mut admission: Admission,
+        stop: CancellationToken,
+    ) {
+        // The handshake's state is large, and an established connection should not keep it.
+        let open = Box::pin(self.open(entrance, stream, &mut info, &mut admission));
+        let result = timeout(HANDSHAKE_TIMEOUT, open).await;
+
+        let opened = match result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            Ok(opened) => opened,
+            Err(error) => {
+                tracing::debug!(client = %info.remote_addr, %error, "closed a new connection");
+                return;
+            }
+        };
+
+        match opened {
+            Opened::Local(stream) => {
+                info._admission = Some(admission);
+                http::serve(stream, self.context.clone(), info, stop).await;
+            }
+            Opened::Relayed { client, server } => {
+                let copy = relay::copy(client, server, &info.usage);
+                self.context.stop.run_until_cancelled(copy).await;
+            }
+        }
+    }
+
+    /// Performs everything that precedes the first request, and completes `info`.
+    async fn open(
+        &self,
+        entrance: Entrance,
+        mut stream: RawStream,
+        info: &mut ClientInfo,
+        admission: &mut Admission,
+    ) -> io::Result<Opened> {
+        let settings = self.context.routing.table().edge.clone();
+        let is_trusted_proxy = identify_client(entrance, &mut stream, info, &settings).await?;
+
+        // A trusted proxy has the connections of many clients.
+        let client_ip = info.remote_addr.ip();
+        if !settings.is_trusted_proxy(client_ip) && !admission.count_source(client_ip) {
+            self.context.routing.record_client_failure(info.port);
+            return Err(io::Error::other("the address has too many connections"));
+        }
+
+        if entrance == Entrance::Http {
+            info.edge = Some(EdgeClient {
+                certificate_hosts: None,
+                is_trusted_proxy,
+            });
+            return Ok(Opened::Local(ClientStream::Plain(stream)));
+        }
+
+        let hello = Hello::read(stream).await?;
+        let Some(host) = hello.server_name() else {
+            return refuse(hello, Alert::UnrecognizedName).await;
+        };
+
+        let site = match self.tls.site(&host) {
+            Ok(site) => site,
+            // A connection is relayed only once, so that it cannot loop.
+            Err(_) if entrance == Entrance::Https && self.may_relay(&host) => {
+                return self.open_relay(hello, addresses_of(info)).await;
+            }
+            Err(alert) => return refuse(hello, alert).await,
+        };
+
+        let stream = self.tls.accept(hello, &site).await?;
+        info.edge = Some(EdgeClient {
+            certificate_hosts: Some(site.hosts),
+            is_trusted_proxy,
+        });
+        Ok(Opened::Local(stream))
+    }
+
+    /// Returns true if a full node may have a certificate for `host` that this node lacks.
+    fn may_relay(&self, host: &str) -> bool {
+        let routing = &self.context.routing;
+        if routing.certificates().relays.is_empty() {
+            return false;
+        }
+
+        let table = routing.table();
+        table.hosts.routes_of(host).next().is_some()
+    }
+
+    async fn open_relay(&self, hello: Hello, client: ClientAddresses) -> io::Result<Opened> {
+        let table = self.context.routing.certificates();
+        let Some(server) = relay::connect(&*self.tunnels, &table.relays, client).await else {
+            return refuse(hello, Alert::InternalError).await;
+        };
+
+        Ok(Opened::Relayed {
+            client: hello.into_raw(),
+            server,
+        })
+    }
+}
+
+/// Reads a worker's request or a trusted proxy's header, and puts its addresses into `info`.
+/// Returns true if the forwarding headers of the connection's requests count.
+async fn identify_client(
+    entrance: Entrance,
+    stream: &mut RawStream,
+    info: &mut ClientInfo,
+    settings: &EdgeSettings,
+) -> io::Result<bool> {
+    if entrance == Entrance::Relay {
+        set_addresses(info, relay::accept(stream).await?);
+        return Ok(false);
+    }
+
+    if !settings.is_trusted_proxy(info.remote_addr.ip()) {
+        return Ok(false);
+    }
+    if !settings.accept_proxy_protocol {
+        return Ok(true);
+    }
+
+    let Some(header) = proxy_header::read(stream).await? else {
+        return Ok(true);
+    };
+    if let Some(client) = header.client {
+        set_addresses(info, client);
+    }
+
+    // A proxy that sends this header passes on the client's own HTTP headers.
+    Ok(false)
+}
+
+fn addresses_of(info: &ClientInfo) -> ClientAddresses {
+    ClientAddresses {
+        from: info.remote_addr,
+        to: info.local_addr,
+    }
+}
+
+fn set_addresses(info: &mut ClientInfo, client: ClientAddresses) {
+    info.remote_addr = canonical(client.from);
+    info.local_addr = canonical(client.to);
+}
+
+/// Sends `alert`, and returns the error for the log.
+async fn refuse(hello: Hello, alert: Alert) -> io::Result<Opened> {
+    tls::refuse(hello.into_raw(), alert).await?;
+    Err(io::Error::other(format!("sent the TLS alert {alert:?}")))
+}
