@@ -560,6 +560,7 @@ impl EventLoop {
                 }
                 StreamKind::MeshRequests => mesh.accept_tunnel(TunnelKind::Requests, send, recv),
                 StreamKind::MeshDatagrams => mesh.accept_tunnel(TunnelKind::Datagrams, send, recv),
+                StreamKind::EdgeRelay => mesh.accept_edge_relay(send, recv),
                 StreamKind::Logs => logs.serve(send, recv).await,
                 StreamKind::Stats => node_stats.serve(send, recv).await,
                 StreamKind::Probe => probes.serve(send, recv).await,
@@ -661,8 +662,7 @@ impl EventLoop {
                     .in_scope(|| self.drivers.engine.submit(op, operation));
             }
             Effect::UpdateRoutes { version, table } => self.drivers.mesh.apply(version, table),
-            // The agent serves no TLS.
-            Effect::UpdateCertificates(_) => {}
+            Effect::UpdateCertificates(table) => self.drivers.mesh.set_certificates(table),
             Effect::UpdateAcmeJobs(jobs) => self.drivers.issuer.update(jobs),
             Effect::AwaitMeshDrained {
                 task,

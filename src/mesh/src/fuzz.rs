@@ -1,5 +1,6 @@
 //! Fuzz entry points for the mesh's parsers. Each asserts a property that must hold for any input.
 
+use super::edge::proxy_header::{self as edge_header, Parsed};
 use super::edge::request::{Action, EdgeClient, EdgeRequest};
 use super::routing::RoutingState;
 use super::tunnel::{self, TunnelKind};
@@ -100,8 +101,12 @@ pub async fn framing(bytes: &[u8]) {
 }
 
 /// Asserts that a decoded PROXY protocol header yields the same addresses after it is encoded and
-/// decoded again.
+/// decoded again, and that the edge's parser stays within its input.
 pub fn proxy_header(bytes: &[u8]) {
+    if let Parsed::Complete(header) = edge_header::parse(bytes) {
+        assert!(header.length <= bytes.len());
+    }
+
     let Some((from, to, length)) = proxy_protocol::decode(bytes) else {
         return;
     };

@@ -18,7 +18,8 @@
 //! - `userspace` proxies TCP (`tcp`, `copy`, `proxy_protocol`), HTTP (`http`) and UDP (`udp`,
 //!   `udp_framing`) on the sockets that `listeners` opens. `routing`, `load_balancer` and `retry`
 //!   select a replica, and `connector` reaches it, through a `tunnel` if it is on another node.
-//!   `traffic` counts the results during a canary release.
+//!   `traffic` counts the results during a canary release. `edge` serves the routes on the HTTP and
+//!   HTTPS ports, also beside the kernel data plane.
 //!
 //! Both report their state with the types in `view`.
 //!
@@ -53,6 +54,7 @@
 
 mod connector;
 mod copy;
+mod edge;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 mod http;
@@ -84,6 +86,7 @@ pub use view::{MeshView, PortTotals, PortView, ReplicaState, ReplicaView, RouteS
 
 use futures_util::future::BoxFuture;
 use peer_model::ids::TaskId;
+use peer_model::tls::CertificateTable;
 use peer_routing::MeshEvent;
 use peer_routing::RouteTable;
 use std::sync::Arc;
@@ -93,6 +96,10 @@ use std::sync::Arc;
 pub trait DataPlane: Send + Sync {
     /// Switches to `table`, and sends [`MeshEvent::Applied`] when it is active.
     fn apply(&self, version: u64, table: Arc<RouteTable>);
+
+    /// Uses the certificates of `table` from the next handshake on. The first call must precede the
+    /// first table with a route, so that no client is refused for lack of a certificate.
+    fn set_certificates(&self, table: Arc<CertificateTable>);
 
     /// Sends [`MeshEvent::Drained`] when all connections through this node to `task` are closed or
     /// idle. `deregistered_everywhere` is true if no node routes new connections to the task.
@@ -106,6 +113,10 @@ pub trait DataPlane: Send + Sync {
         send: peer_transport::SendStream,
         recv: peer_transport::RecvStream,
     );
+
+    /// Serves a client's TLS connection that a worker relays. The caller has already read the
+    /// stream's first byte.
+    fn accept_edge_relay(&self, send: peer_transport::SendStream, recv: peer_transport::RecvStream);
 
     /// Returns the current ports, replicas and counters of this node's data plane.
     fn view(&self) -> MeshView {

@@ -3,6 +3,7 @@
 use super::{DataPlane, MeshEventSender, TunnelKind, TunnelOpener};
 use peer_io_util::held_sockets::SocketHolder;
 use peer_model::ids::TaskId;
+use peer_model::tls::CertificateTable;
 use peer_routing::{Port, RouteTable};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -71,6 +72,14 @@ impl KernelDataPlane {
 
 impl DataPlane for KernelDataPlane {
     fn apply(&self, _: u64, _: Arc<RouteTable>) {
+        match *self {}
+    }
+
+    fn set_certificates(&self, _: Arc<CertificateTable>) {
+        match *self {}
+    }
+
+    fn accept_edge_relay(&self, _: peer_transport::SendStream, _: peer_transport::RecvStream) {
         match *self {}
     }
 

@@ -1,8 +1,8 @@
 //! Encoder for PROXY protocol headers, versions 1 and 2 (haproxy.org, proxy-protocol.txt).
 //!
 //! If a port enables the protocol, each connection to a replica starts with a header that contains
-//! the client's address. The mesh never accepts such a header from a client, because the client
-//! could forge it.
+//! the client's address. A published port never accepts such a header, because the client could
+//! forge it. The edge accepts one from a trusted proxy.
 
 use peer_model::spec::ProxyProtocol;
 use std::net::{IpAddr, SocketAddr};

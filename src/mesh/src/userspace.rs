@@ -8,8 +8,9 @@
 //! *drain* and *blocked*.
 
 use super::connector::Connector;
-use super::http::{self, NodeBudget, Pool, ProxyContext};
-use super::listeners::{Listeners, MAX_CONNECTIONS, Ranges, Server};
+use super::edge::Edge;
+use super::http::{self, NodeBudget, Pool, ProxyContext, RawStream};
+use super::listeners::{Listeners, MAX_CONNECTIONS, Ranges, RelayAcceptor, Server};
 use super::routing::RoutingState;
 use super::tunnel::{self, TunnelKind, TunnelOpener};
 use super::view::MeshView;
@@ -17,6 +18,7 @@ use super::{DataPlane, MeshEventSender, traffic, udp};
 use futures_util::future::BoxFuture;
 use peer_io_util::held_sockets::SocketHolder;
 use peer_model::ids::TaskId;
+use peer_model::tls::CertificateTable;
 use peer_routing::{MeshEvent, RouteTable};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -35,6 +37,8 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The data plane that proxies all traffic through this process.
 pub struct UserspaceDataPlane {
     routing: Arc<RoutingState>,
+    edge: Arc<Edge>,
+    relays: RelayAcceptor,
     /// The tasks that own sockets, serve HTTP clients, or connect TCP clients to a replica.
     tasks: TaskTracker,
     /// Cancelled to stop listening and to close HTTP connections between requests.
@@ -72,7 +76,7 @@ impl UserspaceDataPlane {
         let connection_permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         let context = Arc::new(ProxyContext {
             routing: routing.clone(),
-            connector: Connector::new(tunnels),
+            connector: Connector::new(tunnels.clone()),
             pool: Pool::start(routing.clone(), stop.clone()),
             budget: Arc::new(NodeBudget::default()),
             buffered_body_permits: Arc::new(Semaphore::new(http::MAX_BUFFERED_BODIES)),
@@ -81,13 +85,16 @@ impl UserspaceDataPlane {
 
         let tasks = TaskTracker::new();
         let closing = stop.child_token();
+        let edge = Edge::new(context.clone(), tunnels);
         let server = Server {
             context,
+            edge: edge.clone(),
             connection_permits: connection_permits.clone(),
             udp_limits: udp::FlowLimits::new(),
             tasks: tasks.clone(),
             closing: closing.clone(),
         };
+        let relays = RelayAcceptor::new(server.clone());
         let listeners = Listeners::new(bind, ranges, server, events.clone(), holder);
         let (tables, latest_table) = watch::channel((0, Arc::default()));
         let listen = listeners.run(latest_table);
@@ -106,6 +113,8 @@ impl UserspaceDataPlane {
 
         Self {
             routing,
+            edge,
+            relays,
             tasks,
             closing,
             tables,
@@ -126,6 +135,12 @@ impl UserspaceDataPlane {
         self.routing.is_idle(task)
     }
 
+    /// Returns the acceptor behind [`DataPlane::accept_edge_relay`].
+    #[cfg(test)]
+    pub(super) fn relays(&self) -> &RelayAcceptor {
+        &self.relays
+    }
+
     /// Returns the routing state. The kernel data plane reads the bound ports from it.
     pub(super) fn routing(&self) -> &Arc<RoutingState> {
         &self.routing
@@ -135,6 +150,10 @@ impl UserspaceDataPlane {
 impl DataPlane for UserspaceDataPlane {
     fn apply(&self, version: u64, table: Arc<RouteTable>) {
         self.tables.send_replace((version, table));
+    }
+
+    fn set_certificates(&self, table: Arc<CertificateTable>) {
+        self.edge.set_certificates(table);
     }
 
     fn await_drained(&self, task: TaskId, _deregistered_everywhere: bool) {
@@ -160,6 +179,15 @@ impl DataPlane for UserspaceDataPlane {
             }
             drop(permit);
         });
+    }
+
+    fn accept_edge_relay(
+        &self,
+        send: peer_transport::SendStream,
+        recv: peer_transport::RecvStream,
+    ) {
+        let stream = RawStream::relayed(tokio::io::join(recv, send));
+        self.relays.accept(stream);
     }
 
     fn view(&self) -> MeshView {

@@ -58,10 +58,12 @@ pub enum StreamKind {
     Images = 10,
     /// The checks of `peer doctor`.
     Doctor = 11,
+    /// The TLS connection of a route's client, from a worker that has no key for the host.
+    EdgeRelay = 12,
 }
 
 impl StreamKind {
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::MeshConnection,
         Self::Logs,
         Self::MeshRequests,
@@ -73,6 +75,7 @@ impl StreamKind {
         Self::Containers,
         Self::Images,
         Self::Doctor,
+        Self::EdgeRelay,
     ];
 
     fn from_byte(byte: u8) -> Option<Self> {
@@ -87,7 +90,8 @@ impl StreamKind {
             | Self::MeshRequests
             | Self::MeshDatagrams
             | Self::Relay
-            | Self::Images => true,
+            | Self::Images
+            | Self::EdgeRelay => true,
             Self::Logs
             | Self::Stats
             | Self::Probe
@@ -524,7 +528,14 @@ mod tests {
         kinds.retain(|kind| kind.is_open_to_workers());
         assert_eq!(
             kinds,
-            [MeshConnection, MeshRequests, MeshDatagrams, Relay, Images]
+            [
+                MeshConnection,
+                MeshRequests,
+                MeshDatagrams,
+                Relay,
+                Images,
+                EdgeRelay
+            ]
         );
     }
 

@@ -18,6 +18,7 @@ mod body;
 mod budget;
 #[cfg(test)]
 mod canary_tests;
+mod client_stream;
 mod destination;
 mod forward;
 mod headers;
@@ -37,14 +38,17 @@ mod usage;
 mod validate;
 
 pub use budget::{NodeBudget, PortBudget};
+pub use client_stream::{ClientStream, RawStream};
 pub use forward::MAX_BUFFERED_BODIES;
 pub use headers::{FORWARDED_FOR, FORWARDED_PREFIX, FORWARDED_PROTO};
 pub use pool::Pool;
+pub use stall::STALL_TIMEOUT;
 pub use stream_end::ClientEnd;
 pub use usage::ConnectionUsage;
 
 use super::connector::Connector;
-use super::copy::{IDLE_TIMEOUT, close_gracefully, limit_unsent_bytes, reset_on_close};
+use super::copy::IDLE_TIMEOUT;
+use super::edge::Admission;
 use super::edge::request::EdgeClient;
 use super::listeners::ConnectionPermits;
 use super::routing::RoutingState;
@@ -64,7 +68,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -121,6 +124,8 @@ pub struct ClientInfo {
     pub end: Arc<ClientEnd>,
     /// Counts the connection against the limits. An upgraded connection keeps it.
     pub _permits: ConnectionPermits,
+    /// Like `_permits`, for the limits of the edge.
+    pub _admission: Option<Admission>,
 }
 
 impl ClientInfo {
@@ -134,17 +139,11 @@ impl ClientInfo {
 
 /// Serves one client connection. Cancelling `stop` closes it gracefully between requests.
 pub async fn serve(
-    client: TcpStream,
+    client: ClientStream,
     context: Arc<ProxyContext>,
     client_info: ClientInfo,
     stop: CancellationToken,
 ) {
-    limit_unsent_bytes(&client);
-
-    // The stream undoes this when it is dropped normally. If the agent is killed, the reset keeps a
-    // truncated response from looking complete.
-    reset_on_close(&client);
-
     let activity = Arc::new(ClientActivity {
         started: Instant::now(),
         last_active_ms: AtomicU64::new(0),
@@ -157,6 +156,7 @@ pub async fn serve(
         usage: client_info.usage.clone(),
         end: client_info.end.clone(),
         is_shut_down: false,
+        is_flush_blocked: false,
     });
 
     let client_info = Arc::new(client_info);
@@ -283,32 +283,33 @@ impl ClientActivity {
 
 /// A client stream that records its activity.
 struct MonitoredStream {
-    inner: TcpStream,
+    inner: ClientStream,
     activity: Arc<ClientActivity>,
     usage: Arc<ConnectionUsage>,
     end: Arc<ClientEnd>,
     /// True once the client was sent a FIN.
     is_shut_down: bool,
+    /// True while TLS has bytes that the socket does not accept.
+    is_flush_blocked: bool,
 }
 
 impl MonitoredStream {
     /// Records the client's FIN, and fails if the client is gone. hyper does not read while a
     /// request waits for its response, but it flushes in every poll.
-    fn watch_for_fin(&self, cx: &mut Context<'_>) -> std::io::Result<()> {
+    fn watch_for_fin(&mut self, cx: &mut Context<'_>) -> std::io::Result<()> {
         // A keepalive probe fails if the client has closed its socket completely.
         if self.end.has_sent_fin() {
-            return self.inner.take_error()?.map_or(Ok(()), Err);
+            return self.inner.check_error();
         }
 
-        let mut byte = [0];
-        let peeked = self.inner.poll_peek(cx, &mut ReadBuf::new(&mut byte))?;
-        match peeked {
-            Poll::Ready(0) => {
+        let is_at_end = self.inner.poll_is_at_end(cx)?;
+        match is_at_end {
+            Poll::Ready(true) => {
                 self.end.record_fin();
                 self.usage.record_fin();
             }
             // Unread bytes hide a FIN or a reset that follows them.
-            Poll::Ready(_) => return self.inner.take_error()?.map_or(Ok(()), Err),
+            Poll::Ready(false) => return self.inner.check_error(),
             Poll::Pending => {}
         }
         Ok(())
@@ -324,6 +325,17 @@ impl MonitoredStream {
             Poll::Pending => self.usage.record_blocked_write(),
         }
     }
+
+    /// With TLS, a write can succeed although the client does not read. The flush then blocks.
+    fn record_flush(&mut self, polled: &Poll<std::io::Result<()>>) {
+        let was_blocked = std::mem::replace(&mut self.is_flush_blocked, polled.is_pending());
+
+        if self.is_flush_blocked {
+            self.usage.record_blocked_write();
+        } else if was_blocked {
+            self.usage.record_write();
+        }
+    }
 }
 
 impl Drop for MonitoredStream {
@@ -331,7 +343,7 @@ impl Drop for MonitoredStream {
         let is_truncated = self.activity.truncated.load(Ordering::Relaxed);
         let is_aborted_upgrade = self.end.is_upgraded() && !self.is_shut_down;
         if !is_truncated && !is_aborted_upgrade && !self.usage.is_evicted() {
-            close_gracefully(&self.inner);
+            self.inner.close_gracefully();
         }
     }
 }
@@ -378,12 +390,18 @@ impl AsyncWrite for MonitoredStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        ready!(Pin::new(&mut self.inner).poll_flush(cx))?;
+        let polled = Pin::new(&mut self.inner).poll_flush(cx);
+        self.record_flush(&polled);
+
+        ready!(polled)?;
         Poll::Ready(self.watch_for_fin(cx))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
         self.is_shut_down = true;
-        Pin::new(&mut self.inner).poll_shutdown(cx)
+
+        let polled = Pin::new(&mut self.inner).poll_shutdown(cx);
+        self.record_flush(&polled);
+        polled
     }
 }

@@ -39,6 +39,11 @@ impl Progress {
         self.stalled_since = None;
     }
 
+    /// Returns true if the checks have found the transfer slow for `duration`.
+    pub fn is_slow_for(&self, duration: Duration) -> bool {
+        self.slow_since.is_some_and(|at| at.elapsed() >= duration)
+    }
+
     /// Records that the transfer is waiting at `now`.
     pub fn observe(&mut self, now: Instant) -> Delay {
         Delay {

@@ -32,6 +32,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Time that a reset stream gets to release its memory. Then its connection is closed, because
 /// hyper cannot reset a stream whose last bytes it has already queued.
 const RESET_GRACE: Duration = Duration::from_secs(5);
+/// A request whose client has been slow for this long does not protect its connection when the edge
+/// is nearly full.
+const UNPRODUCTIVE_AFTER: Duration = Duration::from_secs(5);
 
 /// The memory that a connection holds without a charge, which is enough for one ordinary request.
 /// The limits on connections bound the sum.
@@ -88,6 +91,8 @@ struct ConnectionState {
     /// True while the periodic checks run.
     is_watched: bool,
     is_evicted: bool,
+    /// True if the connection was used since [`ConnectionUsage::evict_if_unproductive`] last ran.
+    was_used: bool,
 }
 
 #[derive(Default)]
@@ -161,6 +166,16 @@ impl RequestState {
 
     fn held_bytes(&self) -> usize {
         self.fixed_bytes + self.queued_bytes + self.backlog_bytes
+    }
+
+    /// Returns true if the request has been waiting for a slow client for a while.
+    fn is_unproductive(&self) -> bool {
+        if self.download.is_slow_for(UNPRODUCTIVE_AFTER) {
+            return true;
+        }
+
+        self.upload_state == UploadState::AwaitingClient
+            && self.upload.is_slow_for(UNPRODUCTIVE_AFTER)
     }
 
     /// Returns true if the request body is a stream of messages, in which a pause is normal.
@@ -367,6 +382,7 @@ impl ConnectionUsage {
 
         let id = self.update(|state| {
             state.last_request_id += 1;
+            state.was_used = true;
             state.head_bytes = 0;
             state.is_h2 = request.version() == Version::HTTP_2;
             if state.requests.len() >= max_requests || state.cancels > MAX_CANCELS {
@@ -433,7 +449,25 @@ impl ConnectionUsage {
         });
     }
 
-    /// Returns true if [`Self::watch`] has completed.
+    /// Records traffic on a connection that another node serves, whose requests are not visible.
+    pub fn record_relayed_bytes(&self) {
+        self.lock().was_used = true;
+    }
+
+    /// Marks the connection as evicted and returns true, unless it has a productive request or was
+    /// used since the last call. The caller must then drop the connection.
+    pub fn evict_if_unproductive(&self) -> bool {
+        let mut state = self.lock();
+        let was_used = std::mem::take(&mut state.was_used);
+        if was_used || !state.requests.values().all(RequestState::is_unproductive) {
+            return false;
+        }
+
+        state.is_evicted = true;
+        true
+    }
+
+    /// Returns true if [`Self::watch`] has completed, or the edge has evicted the connection.
     pub fn is_evicted(&self) -> bool {
         self.lock().is_evicted
     }
@@ -471,7 +505,7 @@ impl ConnectionUsage {
 
         self.charge(&mut state);
         state.is_watched = findings.is_waiting;
-        state.is_evicted = findings.eviction.is_some();
+        state.is_evicted |= findings.eviction.is_some();
         findings
     }
 }

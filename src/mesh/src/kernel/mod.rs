@@ -52,6 +52,7 @@ use peer_io_util::held_sockets::SocketHolder;
 use peer_linux::conntrack::{self, EntryFilter};
 use peer_linux::netlink::Netlink;
 use peer_model::ids::TaskId;
+use peer_model::tls::CertificateTable;
 use peer_routing::{Backend, Port, RouteTable};
 use ranges::TargetIndex;
 use reconciler::Reconciler;
@@ -165,6 +166,10 @@ impl DataPlane for KernelDataPlane {
         self.tables.send_replace((version, table));
     }
 
+    fn set_certificates(&self, table: Arc<CertificateTable>) {
+        self.userspace.set_certificates(table);
+    }
+
     fn await_drained(&self, task: TaskId, deregistered_everywhere: bool) {
         let _ = self.drains.send(DrainRequest {
             task,
@@ -179,6 +184,14 @@ impl DataPlane for KernelDataPlane {
         recv: peer_transport::RecvStream,
     ) {
         self.userspace.accept_tunnel(kind, send, recv);
+    }
+
+    fn accept_edge_relay(
+        &self,
+        send: peer_transport::SendStream,
+        recv: peer_transport::RecvStream,
+    ) {
+        self.userspace.accept_edge_relay(send, recv);
     }
 
     /// Reads the rules and the connections back from the kernel.

@@ -336,7 +336,9 @@ impl Reconciler {
                     drain.userspace_drained = true;
                 }
             }
-            MeshEvent::Traffic(_) | MeshEvent::PortsUnmatched(_) => {
+            MeshEvent::Traffic(_)
+            | MeshEvent::PortsUnmatched(_)
+            | MeshEvent::EdgePortsBlocked(_) => {
                 let _ = self.events.send(event).await;
             }
             MeshEvent::DirectPortsBlocked(_) => {}

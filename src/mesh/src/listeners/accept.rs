@@ -1,13 +1,17 @@
-//! The tasks that serve the sockets of published ports, and their connection limits.
+//! The tasks that serve the sockets of published ports and of the edge, and their limits.
 
 use super::socket::Socket;
 use crate::copy::reset_on_close;
-use crate::http::{self, ClientInfo, ConnectionUsage, PortBudget, ProxyContext};
+use crate::edge::{Edge, Entrance};
+use crate::http::{
+    self, ClientInfo, ClientStream, ConnectionUsage, PortBudget, ProxyContext, RawStream,
+};
 use crate::tcp::{canonical, proxy_connection};
 use crate::udp;
 use peer_io_util::descriptors;
+use peer_model::spec::Protocol;
 use peer_routing::Port;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
@@ -24,15 +28,21 @@ const MAX_PORT_CONNECTIONS: usize = 12_288;
 /// A port may have this many connections for each one that the node has left, so that several full
 /// ports cannot starve the others either.
 const PORT_CONNECTIONS_PER_FREE: usize = 3;
+/// The edge starts to evict connections when a port could grow by less than one in this many. An
+/// evicted connection takes a moment to close, and new clients should not wait for that.
+const EDGE_HEADROOM_DIVISOR: usize = 16;
 /// Interval between checks whether a port is below its share of the connections again.
 const SHARE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Minimum interval between warnings that a port has reached a connection limit.
 const LIMIT_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the sockets of all ports need to serve their clients.
+#[derive(Clone)]
 pub struct Server {
     /// The resources of the proxies.
     pub context: Arc<ProxyContext>,
+    /// Serves the connections to the HTTP and HTTPS ports.
+    pub edge: Arc<Edge>,
     /// Enforces [`MAX_CONNECTIONS`].
     pub connection_permits: Arc<Semaphore>,
     /// Limits on UDP flows.
@@ -64,16 +74,12 @@ impl Server {
                 self.tasks.spawn(serve);
             }
             Socket::Tcp(listener) => {
-                let limits = ConnectionLimits {
-                    port: port.1,
-                    port_permits: Arc::new(Semaphore::new(MAX_PORT_CONNECTIONS)),
-                    node_permits: self.connection_permits.clone(),
-                    last_warning: None,
-                };
+                let limits = self.limits(port.1);
                 let acceptor = Acceptor {
                     port,
                     budget: PortBudget::new(context.budget.clone()),
                     context,
+                    edge: self.edge.clone(),
                     tasks: self.tasks.clone(),
                     stop: stop.clone(),
                 };
@@ -83,12 +89,87 @@ impl Server {
 
         stop
     }
+
+    fn limits(&self, port: u16) -> ConnectionLimits {
+        ConnectionLimits {
+            port,
+            port_permits: Arc::new(Semaphore::new(MAX_PORT_CONNECTIONS)),
+            node_permits: self.connection_permits.clone(),
+            last_warning: None,
+        }
+    }
+}
+
+/// Accepts the TLS connections that workers relay. Together, they have the limits of one port.
+pub struct RelayAcceptor {
+    server: Server,
+    limits: ConnectionLimits,
+    budget: Arc<PortBudget>,
+}
+
+impl RelayAcceptor {
+    /// Creates an acceptor that shares the node's limits with the ports of `server`.
+    pub fn new(server: Server) -> Self {
+        Self {
+            // The port's number appears only in the warning of a listener that has to wait.
+            limits: server.limits(0),
+            budget: PortBudget::new(server.context.budget.clone()),
+            server,
+        }
+    }
+
+    /// Serves a worker's stream, or else closes it, so that the worker tries another node.
+    pub fn accept(&self, stream: RawStream) {
+        let server = &self.server;
+        let table = server.context.routing.table();
+        if server.closing.is_cancelled() || table.hosts.is_empty() {
+            return;
+        }
+
+        if self.limits.is_nearly_reached() {
+            server.edge.make_room();
+        }
+        let Some(permits) = self.limits.try_acquire() else {
+            return;
+        };
+
+        let port = (Protocol::Tcp, table.edge.https_port);
+        let unknown = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
+        let info = client_info(port, unknown, unknown, &self.budget, permits);
+
+        let edge = server.edge.clone();
+        let stop = server.closing.child_token();
+        server
+            .tasks
+            .spawn(edge.serve(Entrance::Relay, stream, info, stop));
+    }
+}
+
+/// Describes a new HTTP connection from `from` to `to`.
+fn client_info(
+    port: Port,
+    from: SocketAddr,
+    to: SocketAddr,
+    budget: &Arc<PortBudget>,
+    permits: ConnectionPermits,
+) -> ClientInfo {
+    ClientInfo {
+        port,
+        remote_addr: from,
+        local_addr: to,
+        usage: ConnectionUsage::new(budget.clone()),
+        end: Arc::default(),
+        _permits: permits,
+        edge: None,
+        _admission: None,
+    }
 }
 
 /// The accept loop of one TCP socket.
 struct Acceptor {
     port: Port,
     context: Arc<ProxyContext>,
+    edge: Arc<Edge>,
     budget: Arc<PortBudget>,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -133,7 +214,7 @@ impl Acceptor {
             // A client that was accepted is served even if the shutdown has begun meanwhile.
             let permits = tokio::select! {
                 biased;
-                permits = limits.acquire() => permits,
+                permits = self.acquire(&mut limits) => permits,
                 () = self.stop.cancelled() => return,
             };
             let Some(permits) = permits else {
@@ -143,14 +224,42 @@ impl Acceptor {
         }
     }
 
+    /// Returns the entrance of the edge at this port. That can change with each route table.
+    fn entrance(&self) -> Option<Entrance> {
+        Entrance::at(&self.context.routing.table(), self.port)
+    }
+
+    /// Waits until `limits` allow another connection. The edge evicts connections to that end.
+    async fn acquire(&self, limits: &mut ConnectionLimits) -> Option<ConnectionPermits> {
+        while limits.is_nearly_reached() && self.entrance().is_some() {
+            self.edge.make_room();
+            if let Some(permits) = limits.try_acquire() {
+                return Some(permits);
+            }
+
+            limits.warn_if_reached();
+            tokio::time::sleep(SHARE_POLL_INTERVAL).await;
+        }
+
+        limits.acquire().await
+    }
+
     /// Resets a connection that the port must not serve, or else returns it with its addresses.
     fn admit(&self, stream: TcpStream, from: SocketAddr) -> Option<Client> {
         // This fails if the client has already disconnected.
         let to = canonical(stream.local_addr().ok()?);
         let from = canonical(from);
 
-        let is_allowed = self.context.routing.admits(self.port, from.ip(), to.ip());
-        if !is_allowed || descriptors::check(&stream).is_err() {
+        if !self.context.routing.admits(self.port, from.ip(), to.ip()) {
+            reset_on_close(&stream);
+            return None;
+        }
+
+        if descriptors::check(&stream).is_err() {
+            // This frees a descriptor for the next client.
+            if self.entrance().is_some() {
+                self.edge.make_room();
+            }
             reset_on_close(&stream);
             return None;
         }
@@ -164,16 +273,18 @@ impl Acceptor {
         let port = self.port;
         let context = self.context.clone();
 
+        if let Some(entrance) = self.entrance() {
+            let info = client_info(port, from, to, &self.budget, permits);
+            let edge = self.edge.clone();
+            let serve = edge.serve(entrance, RawStream::tcp(stream), info, self.stop.clone());
+            self.tasks.spawn(serve);
+            return;
+        }
+
         if context.routing.options(port).is_http() {
-            let client_info = ClientInfo {
-                port,
-                remote_addr: from,
-                local_addr: to,
-                usage: ConnectionUsage::new(self.budget.clone()),
-                end: Arc::default(),
-                _permits: permits,
-            };
-            let serve = http::serve(stream, context, client_info, self.stop.clone());
+            let info = client_info(port, from, to, &self.budget, permits);
+            let stream = ClientStream::Plain(RawStream::tcp(stream));
+            let serve = http::serve(stream, context, info, self.stop.clone());
             self.tasks.spawn(serve);
             return;
         }
@@ -212,6 +323,26 @@ impl ConnectionLimits {
             _port: self.port_permits.clone().acquire_owned().await.ok()?,
             _node: self.node_permits.clone().acquire_owned().await.ok()?,
         })
+    }
+
+    /// Like [`Self::acquire`], but returns `None` instead of waiting.
+    fn try_acquire(&self) -> Option<ConnectionPermits> {
+        if self.exceeds_share() {
+            return None;
+        }
+
+        Some(ConnectionPermits {
+            _port: self.port_permits.clone().try_acquire_owned().ok()?,
+            _node: self.node_permits.clone().try_acquire_owned().ok()?,
+        })
+    }
+
+    /// Returns true if the port has little or no room left.
+    fn is_nearly_reached(&self) -> bool {
+        let open = MAX_PORT_CONNECTIONS - self.port_permits.available_permits();
+        let share = PORT_CONNECTIONS_PER_FREE * self.node_permits.available_permits();
+
+        open + open / EDGE_HEADROOM_DIVISOR >= share.min(MAX_PORT_CONNECTIONS)
     }
 
     /// Returns true if the port must leave the node's remaining connections to other ports.
@@ -269,6 +400,26 @@ mod tests {
 
             let accepted = held.len() - before;
             assert!(accepted.abs_diff(share) <= 1, "{accepted} of {share}");
+        }
+    }
+
+    #[test]
+    fn port_is_nearly_full_shortly_before_clients_must_wait() {
+        for node_limit in [MAX_CONNECTIONS, 1_000] {
+            let limits = ConnectionLimits {
+                port: 443,
+                port_permits: Arc::new(Semaphore::new(MAX_PORT_CONNECTIONS)),
+                node_permits: Arc::new(Semaphore::new(node_limit)),
+                last_warning: None,
+            };
+
+            let mut held = Vec::new();
+            while !limits.is_nearly_reached() {
+                held.push(limits.try_acquire().unwrap());
+            }
+
+            let room: Vec<_> = std::iter::from_fn(|| limits.try_acquire()).collect();
+            assert!((held.len() / 100..held.len() / 10).contains(&room.len()));
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The task that applies route tables, and opens and closes the sockets of published ports.
+//! The task that applies route tables, and opens and closes the sockets of published ports and of
+//! the edge.
 //!
 //! [`desired_sockets`] computes where each port should listen, and `socket_set` opens those
 //! sockets. `accept` serves them, and passes each connection to its proxy.
@@ -12,8 +13,9 @@ mod socket_set;
 #[cfg(test)]
 mod tests;
 
-pub use accept::{ConnectionPermits, MAX_CONNECTIONS, Server};
+pub use accept::{ConnectionPermits, MAX_CONNECTIONS, RelayAcceptor, Server};
 
+use crate::edge::{self, Entrance};
 use crate::swarm_flows::SwarmFlows;
 use crate::{MeshEventSender, kernel};
 use peer_io_util::held_sockets::{HOLD_TIME, SocketHolder};
@@ -57,6 +59,10 @@ pub struct Listeners {
     addresses: BTreeSet<IpAddr>,
     /// The ports that some or all clients cannot reach, each with the reason.
     problems: BTreeMap<Port, String>,
+    /// The ports of the edge at the last reconciliation.
+    edge_ports: BTreeMap<Port, Entrance>,
+    /// Like `problems`, for the ports of the edge.
+    edge_problems: BTreeMap<u16, String>,
     swarm_flows: SwarmFlows,
 }
 
@@ -81,6 +87,10 @@ fn desired_sockets(
             _ => Addresses::Published,
         };
         desired.insert(*port, addresses);
+    }
+
+    for port in edge::ports(table).into_keys() {
+        desired.insert(port, Addresses::Published);
     }
 
     desired
@@ -156,6 +166,8 @@ impl Listeners {
             sockets: SocketSet::new(bind, holder),
             addresses: BTreeSet::new(),
             problems: BTreeMap::new(),
+            edge_ports: BTreeMap::new(),
+            edge_problems: BTreeMap::new(),
             swarm_flows: SwarmFlows::default(),
         }
     }
@@ -221,6 +233,7 @@ impl Listeners {
             }
         }
 
+        self.update_edge_ports(&table);
         let desired = desired_sockets(&table, self.bind, &self.addresses);
         let results = self.sockets.reconcile(&desired, &self.server).await;
         self.report_unmatched(&desired).await;
@@ -256,17 +269,53 @@ impl Listeners {
 
         // The sockets stay open, so that connections survive if the address returns.
         if self.has_lost_address() {
-            for port in table.ports.keys() {
+            for port in table.ports.keys().chain(self.edge_ports.keys()) {
                 if !matches!(desired.get(port), Some(Addresses::Only(_))) {
                     problems.insert(*port, lost_address_reason(*port, self.bind));
                 }
             }
         }
 
+        // The edge has its own report, and the kernel data plane has no rules for its ports.
+        let mut edge_problems = BTreeMap::new();
+        for port @ (_, number) in self.edge_ports.keys() {
+            blocked.remove(port);
+            taken.retain(|(taken_port, _)| taken_port != port);
+            if let Some(reason) = problems.remove(port) {
+                edge_problems.insert(*number, reason);
+            }
+        }
+        self.report_edge_problems(edge_problems).await;
+
         if problems != self.problems {
             self.server.context.routing.set_taken_addresses(taken);
             self.server.context.routing.set_blocked(blocked);
             self.report_problems(problems).await;
+        }
+    }
+
+    /// Closes the HTTP connections of each port whose purpose has changed. They would otherwise
+    /// keep the old one.
+    fn update_edge_ports(&mut self, table: &RouteTable) {
+        let current = edge::ports(table);
+
+        for port in current.keys().chain(self.edge_ports.keys()) {
+            if current.get(port) != self.edge_ports.get(port) {
+                self.sockets.restart(port);
+            }
+        }
+
+        self.edge_ports = current;
+    }
+
+    /// Sends [`MeshEvent::EdgePortsBlocked`] if `problems` have changed.
+    async fn report_edge_problems(&mut self, problems: BTreeMap<u16, String>) {
+        if problems != self.edge_problems {
+            self.edge_problems.clone_from(&problems);
+            let _ = self
+                .events
+                .send(MeshEvent::EdgePortsBlocked(problems))
+                .await;
         }
     }
 
@@ -308,7 +357,7 @@ impl Listeners {
             return true;
         }
 
-        !self.problems.is_empty() || self.sockets.has_split_port()
+        !self.problems.is_empty() || !self.edge_problems.is_empty() || self.sockets.has_split_port()
     }
 
     /// Sends [`MeshEvent::PortsUnmatched`] if the ports without a desired address have changed.

@@ -135,6 +135,20 @@ impl SocketSet {
         self.ports.values().any(|sockets| sockets.is_split)
     }
 
+    /// Stops serving `port` until the next [`Self::reconcile`]. Its HTTP connections close between
+    /// requests, and its sockets stay open.
+    pub fn restart(&mut self, port: &Port) {
+        let Some(sockets) = self.ports.get_mut(port) else {
+            return;
+        };
+
+        for open in sockets.by_address.values_mut() {
+            if let Some(stop) = open.stop.take() {
+                stop.cancel();
+            }
+        }
+    }
+
     /// Closes the sockets that are not `desired`, opens the missing ones, and serves all of them.
     ///
     /// Returns for each desired port the addresses that it lacks because of another program, or the
