@@ -232,7 +232,7 @@ impl Drop for EdgeRequest {
             route.record(self.status, latency);
         }
 
-        if let Some(entry) = &self.log {
+        if let Some(entry) = self.log.take() {
             let service = self.served().map(|served| served.service_name.as_str());
             entry.write(self.client_ip, service, self.status, latency);
         }
