@@ -173,7 +173,13 @@ fn declared_body_above_the_limit_is_refused() {
 #[test]
 fn forwarding_headers_survive_only_from_a_trusted_proxy() {
     let genuine = ["forwarded", "x-forwarded-port", "x-real-ip"];
-    let others = ["x_real_ip", "x-forwarded_for", "x-real-name"];
+    let others = [
+        "x_real_ip",
+        "x-forwarded_for",
+        "x.forwarded.for",
+        "x-real~ip",
+        "x-real-name",
+    ];
     let headers: Vec<(&str, &str)> = genuine
         .into_iter()
         .chain(others)
