@@ -22,6 +22,9 @@ pub fn remove_forged(headers: &mut HeaderMap, is_trusted_proxy: bool) {
     for name in forged {
         headers.remove(name);
     }
+
+    // CGI turns this into `HTTP_PROXY`, which diverts the replica's own requests (CVE-2016-5385).
+    headers.remove("proxy");
 }
 
 fn is_separator(character: char) -> bool {

@@ -178,6 +178,7 @@ fn forwarding_headers_survive_only_from_a_trusted_proxy() {
         "x-forwarded_for",
         "x.forwarded.for",
         "x-real~ip",
+        "proxy",
         "x-real-name",
     ];
     let headers: Vec<(&str, &str)> = genuine
