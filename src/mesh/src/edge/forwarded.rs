@@ -36,7 +36,7 @@ fn is_unusual_separator(character: char) -> bool {
 }
 
 /// Returns true for `Forwarded`, `X-Real-IP` and `X-Forwarded-*`, with any separators.
-fn is_forwarding_header(name: &str) -> bool {
+pub fn is_forwarding_header(name: &str) -> bool {
     let mut words = name.split(is_separator);
     match words.next() {
         Some("forwarded") => words.next().is_none(),

@@ -14,7 +14,7 @@ mod admission;
 mod challenge;
 #[cfg(test)]
 mod connection_tests;
-mod forwarded;
+pub mod forwarded;
 pub mod proxy_header;
 mod relay;
 pub mod request;

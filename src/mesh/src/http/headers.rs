@@ -2,6 +2,7 @@
 //!
 //! Removes hop-by-hop headers (RFC 9110, 7.6.1) and adds `X-Forwarded-*` headers.
 
+use crate::edge::forwarded::is_forwarding_header;
 use bytes::Bytes;
 use hyper::header::{
     CONNECTION, CONTENT_LENGTH, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, TE,
@@ -108,6 +109,9 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
         .filter_map(|item| item.parse::<HeaderName>().ok())
         // The replica must receive the host that was validated.
         .filter(|name| *name != HOST)
+        // An earlier proxy may pass on its client's `Connection`. The client would then appear to
+        // have that proxy's address (CVE-2022-31813).
+        .filter(|name| !is_forwarding_header(name.as_str()))
         .collect();
     let standard = [
         CONNECTION,
@@ -320,6 +324,20 @@ mod tests {
             ),
             (&"https".parse().unwrap(), "/a?b")
         );
+    }
+
+    #[test]
+    fn connection_header_cannot_remove_forwarding_headers() {
+        let headers = [
+            ("host", "shop"),
+            ("connection", "X-Forwarded-For, X-Real-IP"),
+            ("x-forwarded-for", "9.9.9.9"),
+            ("x-real-ip", "9.9.9.9"),
+        ];
+        let rewritten = rewrite(parts(Version::HTTP_11, "/", &headers), false);
+
+        assert_eq!(rewritten.headers["x-forwarded-for"], "9.9.9.9, 1.2.3.4");
+        assert_eq!(rewritten.headers["x-real-ip"], "9.9.9.9");
     }
 
     #[test]
