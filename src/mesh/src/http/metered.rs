@@ -2,6 +2,7 @@
 
 use super::body::ResponseBody;
 use super::usage::{ConnectionUsage, RequestUsage, UploadState};
+use crate::edge::forwarded::remove_forged;
 use bytes::{Buf, Bytes};
 use hyper::Version;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
@@ -88,12 +89,17 @@ impl Body for Upload {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, UploadError>>> {
         let this = self.get_mut();
-        let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(cx) else {
+        let Poll::Ready(mut frame) = Pin::new(&mut this.body).poll_frame(cx) else {
             this.record(0, UploadState::AwaitingClient);
             return Poll::Pending;
         };
 
-        if let Some(Ok(frame)) = &frame {
+        if let Some(Ok(frame)) = &mut frame {
+            // Some servers merge trailers into the headers. No proxy reports its client in them.
+            if let Some(trailers) = frame.trailers_mut() {
+                remove_forged(trailers, false);
+            }
+
             let bytes = frame.data_ref().map_or(0, Bytes::len);
             let Some(remaining_bytes) = this.remaining_bytes.checked_sub(bytes as u64) else {
                 if let Some(usage) = &this.usage {

@@ -13,7 +13,7 @@ use peer_model::edge::EdgeSettings;
 use peer_model::spec::Protocol;
 use peer_routing::{Frontend, RouteTable};
 use std::sync::Arc;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 /// A data plane with one route for the host `shop`.
@@ -153,4 +153,23 @@ async fn grpc_call_gets_its_trailers() {
 
     assert_eq!(body.trailers().unwrap()["grpc-status"], "0");
     assert!(body.to_bytes().starts_with(b"a HTTP/2.0 POST /Cart/Add 4"));
+}
+
+#[tokio::test]
+async fn forwarding_headers_are_removed_from_trailers() {
+    let a = server("a").await;
+    let edge = Edge::start("target=80,protocol=h2c", &[a.port]).await;
+    let mut stream = TcpStream::connect((LOCALHOST, edge.port)).await.unwrap();
+
+    let text = "POST / HTTP/1.1\r\nhost: shop\r\nconnection: close\r\n\
+                transfer-encoding: chunked\r\n\r\n\
+                1\r\na\r\n0\r\nx-forwarded-for: forged\r\nx-sum: 1\r\n\r\n";
+    stream.write_all(text.as_bytes()).await.unwrap();
+
+    let mut response = String::new();
+    within("the response", stream.read_to_string(&mut response))
+        .await
+        .unwrap();
+    assert!(response.contains("x-sum: 1\n"), "{response}");
+    assert!(!response.contains("forged"), "{response}");
 }

@@ -97,11 +97,9 @@ async fn echo_request(
     request: Request<Incoming>,
 ) -> Response<http_body_util::combinators::BoxBody<Bytes, Infallible>> {
     let (parts, body) = request.into_parts();
-    let body = body
-        .collect()
-        .await
-        .map(|body| body.to_bytes())
-        .unwrap_or_default();
+    let body = body.collect().await.unwrap_or_default();
+    let request_trailers = body.trailers().cloned().unwrap_or_default();
+    let body = body.to_bytes();
     let mut text = format!(
         "{name} {:?} {} {} {}\n",
         parts.version,
@@ -109,7 +107,7 @@ async fn echo_request(
         parts.uri.path(),
         body.len()
     );
-    for (key, value) in &parts.headers {
+    for (key, value) in parts.headers.iter().chain(&request_trailers) {
         text.push_str(&format!("{key}: {}\n", value.to_str().unwrap()));
     }
     let mut trailers = HeaderMap::new();
