@@ -24,6 +24,7 @@ mod forward;
 mod headers;
 #[cfg(test)]
 mod hostile_tests;
+mod linger;
 mod metered;
 mod outcome;
 mod pool;
@@ -53,11 +54,12 @@ use super::edge::request::EdgeClient;
 use super::listeners::ConnectionPermits;
 use super::routing::RoutingState;
 use futures_util::FutureExt;
-use hyper::Request;
-use hyper::body::Incoming;
+use hyper::body::{Body, Incoming};
 use hyper::service::service_fn;
+use hyper::{Request, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use linger::Linger;
 use metered::StreamExecutor;
 use peer_routing::Port;
 use std::convert::Infallible;
@@ -148,6 +150,7 @@ pub async fn serve(
         started: Instant::now(),
         last_active_ms: AtomicU64::new(0),
         received_request: false.into(),
+        has_h1_body: false.into(),
         truncated: false.into(),
     });
     let io = TokioIo::new(MonitoredStream {
@@ -157,6 +160,7 @@ pub async fn serve(
         end: client_info.end.clone(),
         is_shut_down: false,
         is_flush_blocked: false,
+        linger: None,
     });
 
     let client_info = Arc::new(client_info);
@@ -165,6 +169,9 @@ pub async fn serve(
         if !activity.received_request.swap(true, Ordering::Relaxed) {
             first_request.notify_one();
         }
+
+        let has_h1_body = request.version() != Version::HTTP_2 && !request.body().is_end_stream();
+        activity.has_h1_body.store(has_h1_body, Ordering::Relaxed);
 
         // Admit the request before its task is spawned, so that a burst of streams counts at once.
         let usage = client_info.usage.admit(&request);
@@ -253,6 +260,8 @@ struct ClientActivity {
     last_active_ms: AtomicU64,
     /// At least one complete request head was received.
     received_request: AtomicBool,
+    /// The last request is HTTP/1 and has a body, which the client may still be sending.
+    has_h1_body: AtomicBool,
     /// A response may be truncated, so the connection must be reset when it is dropped.
     truncated: AtomicBool,
 }
@@ -291,6 +300,8 @@ struct MonitoredStream {
     is_shut_down: bool,
     /// True while TLS has bytes that the socket does not accept.
     is_flush_blocked: bool,
+    /// Present once the FIN is sent, if the client may still be sending a body.
+    linger: Option<Linger>,
 }
 
 impl MonitoredStream {
@@ -397,11 +408,24 @@ impl AsyncWrite for MonitoredStream {
         Poll::Ready(self.watch_for_fin(cx))
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        self.is_shut_down = true;
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        let this = self.get_mut();
+        this.is_shut_down = true;
 
-        let polled = Pin::new(&mut self.inner).poll_shutdown(cx);
-        self.record_flush(&polled);
-        polled
+        if this.linger.is_none() {
+            let polled = Pin::new(&mut this.inner).poll_shutdown(cx);
+            this.record_flush(&polled);
+            ready!(polled)?;
+
+            // After an upgrade, the client's remaining bytes belong to the replica.
+            if this.activity.has_h1_body.load(Ordering::Relaxed) && !this.end.is_upgraded() {
+                this.linger = Some(Linger::start());
+            }
+        }
+
+        if let Some(linger) = &mut this.linger {
+            ready!(linger.poll_discard(cx, &mut this.inner));
+        }
+        Poll::Ready(Ok(()))
     }
 }

@@ -173,3 +173,19 @@ async fn forwarding_headers_are_removed_from_trailers() {
     assert!(response.contains("x-sum: 1\n"), "{response}");
     assert!(!response.contains("forged"), "{response}");
 }
+
+#[tokio::test]
+async fn client_that_reads_only_after_its_upload_gets_413() {
+    let edge = Edge::start("target=80,max-body=4", &[]).await;
+    let mut stream = BufReader::new(TcpStream::connect((LOCALHOST, edge.port)).await.unwrap());
+
+    // This is more than the buffers of both sockets hold.
+    let body = vec![0_u8; 16 * 1024 * 1024];
+    let length = body.len();
+    let head = format!("POST / HTTP/1.1\r\nhost: shop\r\ncontent-length: {length}\r\n\r\n");
+    stream.write_all(head.as_bytes()).await.unwrap();
+    within("the upload", stream.write_all(&body)).await.unwrap();
+
+    let line = read_line(&mut stream).await;
+    assert!(line.starts_with("HTTP/1.1 413"), "{line}");
+}
