@@ -20,7 +20,8 @@
 use super::body::{InFlight, ProxiedBody, RequestBody, ResponseBody};
 use super::destination::Destination;
 use super::headers::{
-    InvalidRequest, is_idempotent, requested_upgrade, rewrite_request, rewrite_response,
+    InvalidRequest, authenticates_connection, is_idempotent, requested_upgrade, rewrite_request,
+    rewrite_response,
 };
 use super::metered::{Download, Upload, UploadError};
 use super::outcome::{BodyJudge, await_response, is_caused_by_client_or_tunnel, record_response};
@@ -287,6 +288,7 @@ impl OutgoingRequest<'_> {
         // response is complete. The route table update no longer needs to wait for it.
         drop(connect_guard);
 
+        pooled.is_single_use = authenticates_connection(&self.parts.headers);
         let request = self.body.build_request(&self.parts, &connection, &pooled);
         if let Some(end) = pooled.end() {
             end.attach(self.client_info.end.clone(), pooled.all_sent());

@@ -5,8 +5,8 @@
 use crate::edge::forwarded::is_forwarding_header;
 use bytes::Bytes;
 use hyper::header::{
-    CONNECTION, CONTENT_LENGTH, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, TE,
-    TRANSFER_ENCODING, UPGRADE,
+    AUTHORIZATION, CONNECTION, CONTENT_LENGTH, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue,
+    TE, TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, PathAndQuery, Scheme};
@@ -68,6 +68,16 @@ pub fn is_idempotent(method: &Method) -> bool {
         Method::DELETE,
     ]
     .contains(method)
+}
+
+/// Returns true if the request logs in with NTLM or Negotiate. A replica may then treat all later
+/// requests on the connection as those of the same user.
+pub fn authenticates_connection(headers: &HeaderMap) -> bool {
+    headers.get_all(AUTHORIZATION).iter().any(|value| {
+        let mut words = value.as_bytes().split(u8::is_ascii_whitespace);
+        let scheme = words.next().unwrap_or_default();
+        scheme.eq_ignore_ascii_case(b"ntlm") || scheme.eq_ignore_ascii_case(b"negotiate")
+    })
 }
 
 /// Iterates over the items of a header whose values are comma-separated lists.
@@ -338,6 +348,22 @@ mod tests {
 
         assert_eq!(rewritten.headers["x-forwarded-for"], "9.9.9.9, 1.2.3.4");
         assert_eq!(rewritten.headers["x-real-ip"], "9.9.9.9");
+    }
+
+    #[test]
+    fn only_ntlm_and_negotiate_authenticate_a_connection() {
+        for (value, expected) in [
+            ("NTLM a", true),
+            ("negotiate a", true),
+            ("Bearer ntlm", false),
+        ] {
+            let request = parts(Version::HTTP_11, "/", &[("authorization", value)]);
+            assert_eq!(
+                authenticates_connection(&request.headers),
+                expected,
+                "{value}"
+            );
+        }
     }
 
     #[test]

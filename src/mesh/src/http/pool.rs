@@ -165,6 +165,8 @@ pub struct PooledConnection {
     pub sender: RequestSender,
     /// True if an earlier request used this connection. The server may already be closing it.
     pub is_reused: bool,
+    /// True if an HTTP/1.1 connection must not serve another request.
+    pub is_single_use: bool,
     key: PoolKey,
     pool: Arc<Pool>,
     /// Set when the whole request body has been sent.
@@ -194,6 +196,10 @@ impl PooledConnection {
         };
 
         let is_writable = end.detach();
+        if self.is_single_use {
+            return;
+        }
+
         if is_writable && self.all_sent.load(Ordering::Relaxed) && !sender.is_closed() {
             self.pool.insert_h1(self.key, sender, end);
         }
@@ -243,6 +249,7 @@ impl Pool {
         Some(PooledConnection {
             sender,
             is_reused: true,
+            is_single_use: false,
             key,
             pool: self.clone(),
             all_sent: Arc::new(AtomicBool::new(true)),
@@ -329,6 +336,7 @@ impl Pool {
         Ok(PooledConnection {
             sender,
             is_reused: false,
+            is_single_use: false,
             key,
             pool: self.clone(),
             all_sent: Arc::new(AtomicBool::new(true)),
