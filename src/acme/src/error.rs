@@ -87,6 +87,15 @@ impl Error {
         }
     }
 
+    /// Returns true if the same request about an existing order may succeed in a moment.
+    pub fn is_transient(&self) -> bool {
+        match self {
+            Self::Refused(refusal) => refusal.is_transient(),
+            Self::Unreachable { .. } => true,
+            _ => false,
+        }
+    }
+
     /// Returns the error as the cluster stores it.
     pub fn to_failure(&self) -> Failure {
         let kind = if self.is_permanent() {
@@ -164,6 +173,17 @@ impl Refusal {
         self.retry_after.is_some()
             || self.status == StatusCode::TOO_MANY_REQUESTS
             || self.kind == "rateLimited"
+    }
+
+    /// Returns true if the CA may accept the same request in a moment.
+    fn is_transient(&self) -> bool {
+        if self.is_rate_limit() {
+            return false;
+        }
+
+        // Let's Encrypt reads from database replicas, which may lack an object that is new.
+        let is_unknown_object = self.status == StatusCode::NOT_FOUND && self.kind == "malformed";
+        is_unknown_object || self.status.is_server_error()
     }
 
     /// Returns true if the CA would refuse the same request again.

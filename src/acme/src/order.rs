@@ -28,6 +28,12 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest such pause.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The pauses before the repetitions of a request that has had a transient failure.
+const RETRY_PAUSES: [Duration; 3] = [
+    Duration::from_millis(250),
+    Duration::from_secs(1),
+    Duration::from_secs(4),
+];
 
 /// One run of an [`OrderJob`].
 pub struct Attempt<'a> {
@@ -62,8 +68,19 @@ impl Attempt<'_> {
             return Err(self.explain_invalid(&mut order).await);
         }
 
-        let chain = order.certificate().await?.unwrap_or_default();
+        let chain = self.download(&mut order).await?;
         Ok(site_certs::read(&chain, &key.0)?)
+    }
+
+    /// Returns the chain of a valid order as PEM.
+    async fn download(&self, order: &mut Order) -> Result<String, Error> {
+        let mut retries = 0;
+        loop {
+            match order.certificate().await {
+                Ok(chain) => return Ok(chain.unwrap_or_default()),
+                Err(error) => self.pause_or_fail(error.into(), &mut retries).await?,
+            }
+        }
     }
 
     /// Returns the pending order and its key, if that order can still succeed.
@@ -132,8 +149,14 @@ impl Attempt<'_> {
             self.sleep_until(self.started + CHALLENGE_DELAY).await?;
             return self.validate(order).await;
         };
-        let Some(value) = self.dns_value(order).await? else {
-            return self.validate(order).await;
+
+        let mut retries = 0;
+        let value = loop {
+            match self.dns_value(order).await {
+                Ok(Some(value)) => break value,
+                Ok(None) => return self.validate(order).await,
+                Err(error) => self.pause_or_fail(error, &mut retries).await?,
+            }
         };
 
         let record = DnsRecord::new(hook, &self.job.host, value);
@@ -163,14 +186,15 @@ impl Attempt<'_> {
     }
 
     async fn validate(&self, order: &mut Order) -> Result<(), Error> {
-        // The CA refuses to start a challenge that has just ended.
-        if let Err(error) = self.start_challenge(order).await
-            && matches!(
-                fetch_status(order, &error).await,
-                None | Some(OrderStatus::Pending)
-            )
-        {
-            return Err(error);
+        let mut retries = 0;
+        while let Err(error) = self.start_challenge(order).await {
+            // The CA refuses to start a challenge that has just ended.
+            let status = fetch_status(order, &error).await;
+            if status.is_some_and(|status| status != OrderStatus::Pending) {
+                break;
+            }
+
+            self.pause_or_fail(error, &mut retries).await?;
         }
 
         self.wait_while(order, OrderStatus::Pending, "validated the host")
@@ -203,15 +227,18 @@ impl Attempt<'_> {
     async fn finalize(&self, order: &mut Order, key: &SecretText) -> Result<(), Error> {
         let request = signing_request(self.job.host.as_str(), key)
             .map_err(|error| Error::unusable("key of the order", error))?;
-        let Err(error) = order.finalize_csr(&request).await.map_err(Error::from) else {
-            return Ok(());
-        };
 
-        // The response may have been lost, or an earlier leader has finalized with the same key.
-        match fetch_status(order, &error).await {
-            Some(OrderStatus::Processing | OrderStatus::Valid) => Ok(()),
-            _ => Err(error),
+        let mut retries = 0;
+        while let Err(error) = order.finalize_csr(&request).await.map_err(Error::from) {
+            // The response may have been lost, or an earlier leader has finalized with this key.
+            let status = fetch_status(order, &error).await;
+            match status {
+                Some(OrderStatus::Processing | OrderStatus::Valid) => break,
+                Some(OrderStatus::Invalid) => return Err(error),
+                _ => self.pause_or_fail(error, &mut retries).await?,
+            }
         }
+        Ok(())
     }
 
     /// Polls the order until it has another status. `step` describes what the CA does meanwhile.
@@ -232,9 +259,31 @@ impl Attempt<'_> {
 
             self.sleep_until(Instant::now() + interval).await?;
             interval = MAX_POLL_INTERVAL.min(interval * 2);
-            order.refresh().await?;
+
+            let mut retries = 0;
+            while let Some(error) = order.refresh().await.err() {
+                self.pause_or_fail(error.into(), &mut retries).await?;
+            }
         }
         Ok(())
+    }
+
+    /// Waits until a failed request may be repeated, and counts that in `retries`. Returns `error`
+    /// if the request must not be repeated.
+    ///
+    /// A failed attempt would remove a TXT record that the CA is still checking, and may discard
+    /// the key of a certificate that the CA has issued.
+    async fn pause_or_fail(&self, error: Error, retries: &mut usize) -> Result<(), Error> {
+        if !error.is_transient() {
+            return Err(error);
+        }
+        let Some(&pause) = RETRY_PAUSES.get(*retries) else {
+            return Err(error);
+        };
+
+        *retries += 1;
+        tracing::debug!(host = %self.job.host, %error, "repeating a request to the CA");
+        self.sleep_until(Instant::now() + pause).await
     }
 
     async fn sleep_until(&self, deadline: Instant) -> Result<(), Error> {

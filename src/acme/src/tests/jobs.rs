@@ -281,6 +281,43 @@ async fn failed_validation_reports_detail_and_removes_record() {
 }
 
 #[tokio::test]
+async fn order_survives_transient_failure_of_each_request() {
+    let ca = FakeCa::start().await;
+    let hook = Script::new("");
+    let (chain, key) = certificate();
+
+    script_order(&ca, "/order", "pending");
+    ca.script_problem("/authz", 404, "malformed");
+    script_authorization(&ca, "pending", "null");
+
+    ca.script("/challenge", 502, &[], "");
+    script_order(&ca, "/order", "pending");
+    script_authorization(&ca, "valid", "null");
+    ca.script_problem("/order", 404, "malformed");
+    script_order(&ca, "/order", "ready");
+
+    ca.script_problem("/finalize", 404, "malformed");
+    script_order(&ca, "/order", "ready");
+    script_order(&ca, "/finalize", "valid");
+    ca.script_problem("/certificate", 404, "malformed");
+    ca.script("/certificate", 200, &[], &chain);
+
+    let url = format!("{}/order", ca.base);
+    let job = OrderJob {
+        challenge: Challenge::Dns {
+            hook: hook.path.clone(),
+        },
+        pending: Some(UnsealedOrder { url, key }),
+        ..order_job(&ca)
+    };
+    let reports = run(AcmeJob::Order(Box::new(job))).await;
+
+    let is_issued = matches!(reports[..], [AcmeReport::Issued { .. }]);
+    assert!(is_issued, "{reports:?}");
+    assert_eq!(hook.log().matches("present").count(), 1);
+}
+
+#[tokio::test]
 async fn failed_hook_is_cleaned_up_and_starts_no_challenge() {
     let ca = FakeCa::start().await;
     let hook = Script::new("exit 1");
