@@ -218,10 +218,19 @@ impl Attempt<'_> {
         let Some(mut challenge) = authorization.challenge(kind) else {
             return Err(Error::NoChallenge(name));
         };
-        if challenge.status == ChallengeStatus::Pending {
-            challenge.set_ready().await?;
+        if challenge.status != ChallengeStatus::Pending {
+            return Ok(());
         }
-        Ok(())
+
+        match challenge.set_ready().await {
+            Ok(()) => Ok(()),
+            // Our client reports all other refusals itself, so this is the challenge's own error.
+            // The CA may still try again (RFC 8555, section 8.2), and the order's status decides.
+            Err(instant_acme::Error::Api(problem)) if problem_kind(&problem) != "badNonce" => {
+                Ok(())
+            }
+            Err(error) => Err(error.into()),
+        }
     }
 
     async fn finalize(&self, order: &mut Order, key: &SecretText) -> Result<(), Error> {

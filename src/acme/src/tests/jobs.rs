@@ -318,6 +318,23 @@ async fn order_survives_transient_failure_of_each_request() {
 }
 
 #[tokio::test]
+async fn error_of_challenge_that_ca_retries_does_not_end_order() {
+    let ca = FakeCa::start().await;
+    let hook = Script::new("");
+    let job = dns_job(&ca, &hook);
+
+    let challenge = r#"{"type": "dns-01", "url": "@/challenge", "status": "processing",
+        "error": {"type": "urn:ietf:params:acme:error:dns"}}"#;
+    ca.script("/challenge", 200, &[], challenge);
+    script_order(&ca, "/order", "pending");
+    script_order(&ca, "/order", "ready");
+    ca.script_problem("/finalize", 400, "badCSR");
+
+    let failure = run_failing(job).await;
+    assert!(failure.reason.contains("badCSR"), "{failure:?}");
+}
+
+#[tokio::test]
 async fn failed_hook_is_cleaned_up_and_starts_no_challenge() {
     let ca = FakeCa::start().await;
     let hook = Script::new("exit 1");
