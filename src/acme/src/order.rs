@@ -303,12 +303,22 @@ impl Attempt<'_> {
 
     /// Returns the CA's reason for an invalid order.
     async fn explain_invalid(&self, order: &mut Order) -> Error {
+        const NO_REASON: &str = "it has given no reason";
+
         let problem = match challenge_problem(order).await {
             Some(problem) => Some(problem),
             None => order.state().error.clone(),
         };
         let Some(problem) = problem else {
-            return Error::OrderInvalid("it has given no reason".to_owned());
+            return Error::OrderInvalid(NO_REASON.to_owned());
+        };
+
+        // ZeroSSL reports a failed validation as an empty problem.
+        let is_empty = problem.r#type.is_none() && problem.detail.is_none();
+        let reason = if is_empty {
+            NO_REASON.to_owned()
+        } else {
+            describe(&problem)
         };
 
         let has_wrong_response = matches!(
@@ -316,11 +326,11 @@ impl Attempt<'_> {
             "connection" | "dns" | "incorrectResponse" | "unauthorized"
         );
         let advice = match self.job.challenge {
-            _ if !has_wrong_response => "",
+            _ if !has_wrong_response && !is_empty => "",
             Challenge::Http => ": check that the host's DNS records lead to port 80 of the nodes",
             Challenge::Dns { .. } => ": check that the DNS hook waits until the record is visible",
         };
-        Error::OrderInvalid(describe(&problem) + advice)
+        Error::OrderInvalid(reason + advice)
     }
 }
 

@@ -335,6 +335,16 @@ async fn error_of_challenge_that_ca_retries_does_not_end_order() {
 }
 
 #[tokio::test]
+async fn failed_validation_with_empty_problem_gets_advice() {
+    let ca = FakeCa::start().await;
+    script_order(&ca, "/new-order", "invalid");
+    script_authorization(&ca, "invalid", "{}");
+
+    let failure = run_failing(order_job(&ca)).await;
+    assert!(failure.reason.contains("no reason: check"), "{failure:?}");
+}
+
+#[tokio::test]
 async fn failed_hook_is_cleaned_up_and_starts_no_challenge() {
     let ca = FakeCa::start().await;
     let hook = Script::new("exit 1");
