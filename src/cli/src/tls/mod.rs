@@ -45,7 +45,10 @@ pub enum TlsCommand {
     /// a new certificate before it expires.
     #[command(after_help = ADD_EXAMPLES)]
     Add(AddArgs),
-    /// Remove one or more added certificates
+    /// Remove one or more certificates
+    ///
+    /// A host loses HTTPS until it has another certificate. To replace an ordered certificate
+    /// without that gap, use `peer tls renew`.
     #[command(visible_alias = "remove", after_help = "Examples:\n  peer tls rm shop")]
     Rm(RmArgs),
     Renew(renew::RenewArgs),
@@ -75,7 +78,7 @@ pub struct AddArgs {
 /// Arguments of `peer tls rm`.
 #[derive(Debug, Args)]
 pub struct RmArgs {
-    /// Name of an added certificate
+    /// Name of an added certificate, or host of an ordered one
     #[arg(value_name = "NAME", required = true)]
     names: Vec<String>,
 }
@@ -188,10 +191,8 @@ async fn remove(args: &RmArgs, client: &Client, console: &mut Console) -> Result
                 console.line(name)?;
             }
             Err(error) if error.is_not_found() => {
-                errors.push(no_such("added certificate", name).hint(
-                    "list the certificates with: peer tls ls; one with the source acme is kept \
-                     until it expires",
-                ))
+                let hint = "list the certificates with: peer tls ls";
+                errors.push(no_such("certificate", name).hint(hint));
             }
             Err(error) => errors.push(error.into()),
         }
