@@ -72,7 +72,13 @@ fn reboot_fails_no_request(machines: &Fixture) {
     let is_gone =
         "peer node ls --format '{{.Status}}' -f name=node2 | grep -cE 'Disconnected|Down'";
     wait_for_output(machines, is_gone, "1");
-    assert_eq!(task_on(machines, "single", 2), "");
+    assert_eq!(
+        task_on(machines, "single", 2),
+        "",
+        "the task has not moved:\n{}\n{}",
+        machines.run(1, "peer service ps --no-trunc single"),
+        machines.journal(1)
+    );
 
     machines.reboot(2);
     wait_for_global_routes(machines, 3);
