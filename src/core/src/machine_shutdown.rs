@@ -189,7 +189,11 @@ impl PendingMoves {
                 continue;
             }
 
-            let spec = cluster.specs.get(task.revision);
+            // The leader places the successor by the service's spec. The task's own revision can
+            // have other constraints, because changing them keeps a task whose node still fits.
+            let service = store.service(task.service);
+            let spec =
+                service.and_then(|service| cluster.specs.get(store.effective_revision(service)));
             if !spec.is_some_and(|spec| moves_at_shutdown(task, spec, &nodes)) {
                 continue;
             }
