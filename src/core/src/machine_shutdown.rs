@@ -12,8 +12,10 @@ use crate::planning::node_infos;
 use peer_executor::Executor;
 use peer_model::ids::{ServiceId, TaskId};
 use peer_model::node::EngineState;
+use peer_model::record::RevisionId;
+use peer_model::task::Task;
 use peer_model::time::{MonoTime, Now};
-use peer_orchestrator::moves_at_shutdown;
+use peer_orchestrator::{moves_at_shutdown, stable_revision_of_slot};
 use peer_store::Store;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -189,11 +191,7 @@ impl PendingMoves {
                 continue;
             }
 
-            // The leader places the successor by the service's spec. The task's own revision can
-            // have other constraints, because changing them keeps a task whose node still fits.
-            let service = store.service(task.service);
-            let spec =
-                service.and_then(|service| cluster.specs.get(store.effective_revision(service)));
+            let spec = successor_revision(task, store).and_then(|id| cluster.specs.get(id));
             if !spec.is_some_and(|spec| moves_at_shutdown(task, spec, &nodes)) {
                 continue;
             }
@@ -209,6 +207,19 @@ impl PendingMoves {
         }
         moves
     }
+}
+
+/// Returns the revision by which the leader places the successor of `task`.
+///
+/// The task's own revision can have other constraints, because changing them keeps a task whose
+/// node still fits.
+fn successor_revision(task: &Task, store: &Store) -> Option<RevisionId> {
+    let service = store.service(task.service)?;
+    let rollout = store
+        .rollout(service.id)
+        .filter(|rollout| rollout.to == service.current);
+
+    stable_revision_of_slot(rollout, task.slot).or_else(|| Some(store.effective_revision(service)))
 }
 
 /// Returns true if the service has a task that fits on no node.

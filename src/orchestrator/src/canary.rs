@@ -82,6 +82,19 @@ fn describe_crash(task: &Task, status: &TaskStatus) -> String {
     format!("failure {cause} of canary task {}", task.id)
 }
 
+/// Returns the revision that `slot` keeps while the `rollout` is in the steps of a canary release.
+///
+/// Returns `None` for the release's own slots and outside a release. Such a slot follows the
+/// rollout's target.
+pub fn stable_revision_of_slot(rollout: Option<&Rollout>, slot: Slot) -> Option<RevisionId> {
+    let rollout = rollout?;
+    if rollout.active_canary()?.has_slot(slot) {
+        return None;
+    }
+
+    rollout.from
+}
+
 impl ServiceReconciler<'_> {
     /// Returns the release that is in its steps or still has slots. Until the current revision has
     /// a rollout, this is the release of the previous rollout.

@@ -93,6 +93,7 @@ mod tests;
 mod volumes;
 mod worklist;
 
+pub use canary::stable_revision_of_slot;
 pub use fencing::PermitTable;
 pub use input::{
     AddressShortage, Assessment, Assessor, ReconcileInput, Records, Specs, TaskFilter,
@@ -418,20 +419,15 @@ impl<'a> ServiceReconciler<'a> {
             return kept;
         }
 
-        match self.stable_revision() {
-            Some(stable) if !self.is_canary_slot(slot) => stable,
-            _ => self.target_revision(),
-        }
+        stable_revision_of_slot(self.rollout.as_ref(), slot)
+            .unwrap_or_else(|| self.target_revision())
     }
 
     /// Returns the spec of [`Self::slot_revision`]. `target` is the spec of the target revision.
     fn slot_spec<'s>(&'s self, slot: Slot, target: &'s ServiceSpec) -> &'s ServiceSpec {
-        match self.stable_revision() {
-            Some(stable) if !self.is_canary_slot(slot) => {
-                self.specs.get(&stable).map_or(target, Arc::as_ref)
-            }
-            _ => target,
-        }
+        stable_revision_of_slot(self.rollout.as_ref(), slot)
+            .and_then(|stable| self.specs.get(&stable))
+            .map_or(target, Arc::as_ref)
     }
 
     /// Returns the revision for a slot's newly created tasks.
