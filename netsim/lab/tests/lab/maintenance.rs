@@ -42,9 +42,13 @@ fn deploy(machines: &Fixture) {
 
     let image = image("1");
     let on_node2 = "--constraint node.hostname==node2";
+
+    // With stop-first, the only replica's clients wait for its successor, and fail if a busy
+    // machine needs more than 5 s to start it.
+    let start_first = "--update-order start-first";
     for options in [
         format!("--name everywhere --mode global -p {GLOBAL_PORT}:5000"),
-        format!("--name single {on_node2} -p {SINGLE_PORT}:5000"),
+        format!("--name single {on_node2} {start_first} -p {SINGLE_PORT}:5000"),
         format!("--name pinned {on_node2}"),
     ] {
         machines.run(1, &format!("peer service create -q {options} {image}"));
