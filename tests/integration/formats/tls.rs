@@ -100,6 +100,7 @@ pub fn samples() -> Vec<(Key, Value)> {
             key: Sealed(b"pending key".to_vec()),
             key_generation: 4_011,
             resumptions: 4_012,
+            created: wall(113),
         }),
         is_requested: false,
     };

@@ -47,7 +47,7 @@ pub fn validate(
             ticket,
             host,
             order,
-        } => store_pending_order(&ticket, &host, order, cluster),
+        } => store_pending_order(&ticket, &host, order, cluster, now),
         AcmeReport::Issued {
             ticket,
             host,
@@ -175,6 +175,7 @@ fn store_pending_order(
     host: &HostName,
     started: UnsealedOrder,
     cluster: &mut ClusterState,
+    now: WallTime,
 ) -> Result<ValidatedWrite, RequestError> {
     started.validate()?;
     let mut order = open_order(ticket, host, &cluster.store).ok_or(TlsError::JobOutdated)?;
@@ -189,6 +190,7 @@ fn store_pending_order(
         key_generation: ticket.key_generation,
         // A new order must not restart the count, or interruptions could skip every backoff.
         resumptions: order.pending.as_ref().map_or(0, |old| old.resumptions),
+        created: now,
     });
     Ok(put_order(order))
 }

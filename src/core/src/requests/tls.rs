@@ -205,6 +205,9 @@ pub fn renew(
     let mut order = old.unwrap_or_else(|| CertificateOrder::new(host));
     order.attempts = order.attempts.as_ref().map(without_backoff);
     order.is_requested = true;
+
+    // The CA may never finish the pending order. A running job has its own copy, and continues.
+    order.pending = None;
     Ok(put_order(order).with(changes, warnings))
 }
 

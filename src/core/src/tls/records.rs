@@ -22,6 +22,8 @@ const RATE_LIMIT_PERIOD: Duration = Duration::from_secs(3 * 60 * 60);
 /// How often an interrupted order is resumed without a backoff. The order may be what crashes the
 /// leaders.
 const MAX_RESUMPTIONS: u32 = 3;
+/// The first attempt that starts when an order has this age is the last one that continues it.
+const MAX_ORDER_AGE: Duration = Duration::from_secs(60 * 60);
 
 /// Where a host gets its certificate from, or why it gets none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -296,10 +298,17 @@ impl<'a> TlsRecords<'a> {
             .then_some(attempts)
     }
 
-    /// Returns the order that an attempt can continue.
+    /// Returns the order that the next attempt can continue.
     pub fn pending(&self, order: &'a CertificateOrder) -> Option<&'a PendingOrder> {
         let pending = order.pending.as_ref()?;
         if pending.account_url != self.account?.url {
+            return None;
+        }
+
+        // The age counts up to the latest attempt, and not up to now. A slow CA may have issued the
+        // certificate during a backoff that is longer than the limit.
+        let checked = order.attempts.as_ref()?.started;
+        if distance(pending.created, checked) >= MAX_ORDER_AGE {
             return None;
         }
 
@@ -377,11 +386,16 @@ impl<'a> TlsRecords<'a> {
     /// Returns how long ago `time` was. A time in the future counts by its distance too, so that a
     /// clock that was set back delays nothing for long.
     pub fn distance_to(&self, time: WallTime) -> Duration {
-        self.now.since(time).max(time.since(self.now))
+        distance(self.now, time)
     }
 
     /// Returns true if the leader of `term` is waiting for the result of the latest attempt.
     pub fn is_running(attempts: &Attempts, term: Term) -> bool {
         attempts.is_open && attempts.ticket.term == term
     }
+}
+
+/// Returns the time between two instants, in either order.
+fn distance(a: WallTime, b: WallTime) -> Duration {
+    a.since(b).max(b.since(a))
 }

@@ -90,6 +90,8 @@ pub struct PendingOrder {
     pub key_generation: u64,
     /// How often a leader has taken the order over from an interrupted attempt.
     pub resumptions: u32,
+    /// When the cluster stored the order.
+    pub created: WallTime,
 }
 
 impl PendingOrder {

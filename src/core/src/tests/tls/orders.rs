@@ -116,6 +116,40 @@ fn renew_ends_backoff_but_not_retry_after() {
 }
 
 #[test]
+fn renew_abandons_pending_order() {
+    let (mut cluster, first) = Cluster::with_order(&[Full]);
+    cluster.start_order(&first);
+    cluster
+        .fail(&first, failure(FailureKind::Temporary, None))
+        .unwrap();
+
+    cluster
+        .submit(Request::RenewCertificate(host(HOST)))
+        .unwrap();
+    assert_eq!(cluster.await_order().pending, None);
+}
+
+#[test]
+fn order_that_never_ends_is_abandoned_after_a_last_check() {
+    let (mut cluster, mut job) = Cluster::with_order(&[Full]);
+    let order = cluster.start_order(&job);
+
+    for (wait, expected) in [
+        (2 * MINUTE, Some(&order)),
+        (2 * HOUR, Some(&order)),
+        (20 * MINUTE, None),
+    ] {
+        cluster
+            .fail(&job, failure(FailureKind::Temporary, None))
+            .unwrap();
+        cluster.skip(wait);
+
+        job = cluster.await_order();
+        assert_eq!(job.pending.as_ref(), expected, "after {wait:?}");
+    }
+}
+
+#[test]
 fn orders_respect_concurrency_and_rate_limit() {
     let mut cluster = Cluster::new(&[Full]);
     let hosts = Vec::from_iter((0..10).map(|number| format!("h{number}.example.com")));
