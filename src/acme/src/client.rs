@@ -22,6 +22,7 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use std::error::Error as StdError;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 use tokio_util::sync::CancellationToken;
 
@@ -56,6 +57,8 @@ pub struct CaClient {
     directory: String,
     /// The HTTP proxy without its credentials, for error messages.
     proxy: Option<String>,
+    /// The `Retry-After` of the latest response in seconds, or 0. instant-acme does not expose it.
+    requested_pause_secs: Arc<AtomicU64>,
     cancel: CancellationToken,
 }
 
@@ -101,6 +104,7 @@ impl CaClient {
             pool,
             directory: server.directory.clone(),
             proxy: proxy.map(|proxy| proxy.uri().to_string()),
+            requested_pause_secs: Arc::default(),
             cancel,
         })
     }
@@ -108,6 +112,11 @@ impl CaClient {
     /// Returns the URL of the CA's directory.
     pub fn directory(&self) -> String {
         self.directory.clone()
+    }
+
+    /// Returns the pause that the CA has requested in its latest response. It may be zero.
+    pub fn requested_pause(&self) -> Duration {
+        Duration::from_secs(self.requested_pause_secs.load(Ordering::Relaxed))
     }
 
     /// Returns the builder of an account that uses this client.
@@ -139,6 +148,10 @@ impl CaClient {
 
         let header = response.headers_mut().remove(RETRY_AFTER);
         let retry_after = header.and_then(|value| parse_retry_after(&value, SystemTime::now()));
+        let pause_secs = retry_after.unwrap_or_default().as_secs();
+        self.requested_pause_secs
+            .store(pause_secs, Ordering::Relaxed);
+
         if !response.status().is_success() {
             let refusal = Refusal::new(response.status(), retry_after, response.body());
             if refusal.kind() != "badNonce" {

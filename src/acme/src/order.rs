@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 const STEP_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 /// The first pause between two requests for the order's status. It doubles each time.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The longest such pause.
+/// The longest such pause, unless the CA requests a longer one.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The pauses before the repetitions of a request that has had a transient failure.
 const RETRY_PAUSES: [Duration; 3] = [
@@ -266,7 +266,10 @@ impl Attempt<'_> {
                 return Err(Error::Stalled { step, waited });
             }
 
-            self.sleep_until(Instant::now() + interval).await?;
+            // Some CAs request a pause of a day, so the last poll is at the deadline in any case.
+            let pause = interval.max(self.client.requested_pause());
+            self.sleep_until(deadline.min(Instant::now() + pause))
+                .await?;
             interval = MAX_POLL_INTERVAL.min(interval * 2);
 
             let mut retries = 0;

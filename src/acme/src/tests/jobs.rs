@@ -16,6 +16,7 @@ use rcgen::{CertificateParams, KeyPair};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::runtime::Handle;
+use tokio::time::Instant;
 
 const HOST: &str = "*.example.com";
 
@@ -220,6 +221,22 @@ async fn pending_order_is_resumed_in_every_status() {
         let is_issued = matches!(reports[..], [AcmeReport::Issued { .. }]);
         assert!(is_issued, "{status}: {reports:?}");
     }
+}
+
+#[tokio::test]
+async fn poll_of_order_waits_for_retry_after() {
+    let ca = FakeCa::start().await;
+    script_order(&ca, "/new-order", "ready");
+    let processing = r#"{"status": "processing", "authorizations": [], "finalize": "@/finalize"}"#;
+    ca.script("/finalize", 200, &[("retry-after", "1")], processing);
+    ca.script_problem("/order", 400, "badCSR");
+
+    // A slow machine can only lengthen this time.
+    let started = Instant::now();
+    run_failing(order_job(&ca)).await;
+
+    assert!(started.elapsed() >= Duration::from_secs(1));
+    assert_eq!(ca.paths(), ["/new-order", "/finalize", "/order"]);
 }
 
 #[tokio::test]
