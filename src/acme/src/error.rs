@@ -40,10 +40,12 @@ pub enum Error {
     NoChallenge(&'static str),
     #[error("the CA has rejected the order: {0}")]
     OrderInvalid(String),
-    #[error("the CA has not {step} within {} s", .waited.as_secs())]
+    #[error("the CA has not {step} within {} s{}", .waited.as_secs(), suffix(.reason.as_deref()))]
     Stalled {
         step: &'static str,
         waited: Duration,
+        /// The latest error of the challenge.
+        reason: Option<String>,
     },
     #[error("the CA has issued an unusable certificate: {0}")]
     Certificate(#[from] SiteCertError),
@@ -51,6 +53,10 @@ pub enum Error {
     Hook(#[from] HookError),
     #[error("the cluster cannot store the result: {0}")]
     NotStored(String),
+}
+
+fn suffix(reason: Option<&str>) -> String {
+    reason.map(|text| format!(": {text}")).unwrap_or_default()
 }
 
 impl Error {

@@ -2,7 +2,7 @@
 
 use crate::client::CaClient;
 use crate::error::Error;
-use crate::order::Attempt;
+use crate::order::{Attempt, STEP_TIMEOUT};
 use crate::renewal::RenewalInfo;
 use crate::report::{Cluster, deliver};
 use crate::{account, renewal};
@@ -96,6 +96,7 @@ impl JobRunner {
             cluster: &*self.cluster,
             cancel: &self.cancel,
             started: Instant::now(),
+            step_timeout: STEP_TIMEOUT,
         };
         let certificate = attempt.run().await?;
         tracing::info!(

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// How long the CA may take to validate the host, and then to issue the certificate.
-const STEP_TIMEOUT: Duration = Duration::from_secs(2 * 60);
+pub const STEP_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 /// The first pause between two requests for the order's status. It doubles each time.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest such pause, unless the CA requests a longer one.
@@ -34,6 +34,8 @@ const RETRY_PAUSES: [Duration; 3] = [
     Duration::from_secs(1),
     Duration::from_secs(4),
 ];
+/// Takes the place of a problem that is missing or empty.
+const NO_REASON: &str = "it has given no reason";
 
 /// One run of an [`OrderJob`].
 pub struct Attempt<'a> {
@@ -42,6 +44,8 @@ pub struct Attempt<'a> {
     pub cluster: &'a dyn Cluster,
     pub cancel: &'a CancellationToken,
     pub started: Instant,
+    /// See [`STEP_TIMEOUT`].
+    pub step_timeout: Duration,
 }
 
 impl Attempt<'_> {
@@ -257,15 +261,10 @@ impl Attempt<'_> {
         status: OrderStatus,
         step: &'static str,
     ) -> Result<(), Error> {
-        let deadline = Instant::now() + STEP_TIMEOUT;
+        let deadline = Instant::now() + self.step_timeout;
         let mut interval = MIN_POLL_INTERVAL;
 
         while order.state().status == status {
-            if Instant::now() >= deadline {
-                let waited = STEP_TIMEOUT;
-                return Err(Error::Stalled { step, waited });
-            }
-
             // Some CAs request a pause of a day, so the last poll is at the deadline in any case.
             let pause = interval.max(self.client.requested_pause());
             self.sleep_until(deadline.min(Instant::now() + pause))
@@ -275,6 +274,10 @@ impl Attempt<'_> {
             let mut retries = 0;
             while let Some(error) = order.refresh().await.err() {
                 self.pause_or_fail(error.into(), &mut retries).await?;
+            }
+
+            if order.state().status == status && Instant::now() >= deadline {
+                return Err(self.explain_stall(order, step).await);
             }
         }
         Ok(())
@@ -304,28 +307,46 @@ impl Attempt<'_> {
         result.ok_or(Error::Cancelled)
     }
 
+    /// Returns the error for a step that has timed out. A CA that repeats a failed validation keeps
+    /// the order pending, and only the challenge has the reason (RFC 8555, section 8.2).
+    async fn explain_stall(&self, order: &mut Order, step: &'static str) -> Error {
+        let problem = match order.state().status {
+            OrderStatus::Pending => challenge_problem(order).await,
+            _ => None,
+        };
+
+        Error::Stalled {
+            step,
+            waited: self.step_timeout,
+            reason: problem.map(|problem| self.explain(&problem)),
+        }
+    }
+
     /// Returns the CA's reason for an invalid order.
     async fn explain_invalid(&self, order: &mut Order) -> Error {
-        const NO_REASON: &str = "it has given no reason";
-
         let problem = match challenge_problem(order).await {
             Some(problem) => Some(problem),
             None => order.state().error.clone(),
         };
-        let Some(problem) = problem else {
-            return Error::OrderInvalid(NO_REASON.to_owned());
-        };
 
+        match problem {
+            Some(problem) => Error::OrderInvalid(self.explain(&problem)),
+            None => Error::OrderInvalid(NO_REASON.to_owned()),
+        }
+    }
+
+    /// Returns the text of an order's or a challenge's problem, with advice if there is any.
+    fn explain(&self, problem: &Problem) -> String {
         // ZeroSSL reports a failed validation as an empty problem.
         let is_empty = problem.r#type.is_none() && problem.detail.is_none();
         let reason = if is_empty {
             NO_REASON.to_owned()
         } else {
-            describe(&problem)
+            describe(problem)
         };
 
         let has_wrong_response = matches!(
-            problem_kind(&problem),
+            problem_kind(problem),
             "connection" | "dns" | "incorrectResponse" | "unauthorized"
         );
         let advice = match self.job.challenge {
@@ -333,7 +354,7 @@ impl Attempt<'_> {
             Challenge::Http => ": check that the host's DNS records lead to port 80 of the nodes",
             Challenge::Dns { .. } => ": check that the DNS hook waits until the record is visible",
         };
-        Error::OrderInvalid(reason + advice)
+        reason + advice
     }
 }
 

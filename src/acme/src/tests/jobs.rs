@@ -1,7 +1,9 @@
 //! Tests of whole jobs, from the set of jobs to the reports.
 
 use super::FakeCa;
+use crate::client::CaClient;
 use crate::hook::tests::Script;
+use crate::order::Attempt;
 use crate::{Cluster, Issuer, SubmitError, renewal};
 use futures_util::future::BoxFuture;
 use hyper_util::client::proxy::matcher::Matcher;
@@ -17,6 +19,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 const HOST: &str = "*.example.com";
 
@@ -349,6 +352,41 @@ async fn error_of_challenge_that_ca_retries_does_not_end_order() {
 
     let failure = run_failing(job).await;
     assert!(failure.reason.contains("badCSR"), "{failure:?}");
+}
+
+#[tokio::test]
+async fn stalled_validation_reports_error_of_challenge_despite_long_retry_after() {
+    let ca = FakeCa::start().await;
+    let hook = Script::new("");
+    let job = dns_job(&ca, &hook);
+
+    let challenge = r#"{"type": "dns-01", "url": "@/challenge", "status": "processing"}"#;
+    ca.script("/challenge", 200, &[("retry-after", "86400")], challenge);
+    script_order(&ca, "/order", "pending");
+    let problem = r#"{"type": "urn:ietf:params:acme:error:dns", "detail": "NXDOMAIN"}"#;
+    script_authorization(&ca, "pending", problem);
+
+    let cancel = CancellationToken::new();
+    let proxies = Matcher::builder().build();
+    let client = CaClient::new(&job.server, &proxies, cancel.clone()).await;
+    let client = client.unwrap();
+    let cluster = FakeCluster {
+        reply: Ok(()),
+        reports: Mutex::default(),
+    };
+    let attempt = Attempt {
+        job: &job,
+        client: &client,
+        cluster: &cluster,
+        cancel: &cancel,
+        started: Instant::now(),
+        step_timeout: Duration::ZERO,
+    };
+    let failure = attempt.run().await.unwrap_err().to_failure();
+
+    assert_eq!(failure.kind, FailureKind::Temporary);
+    let expected = "has not validated the host within 0 s: NXDOMAIN (dns): check";
+    assert!(failure.reason.contains(expected), "{failure:?}");
 }
 
 #[tokio::test]
