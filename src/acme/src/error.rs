@@ -4,11 +4,16 @@ use crate::hook::HookError;
 use hyper::StatusCode;
 use instant_acme::Problem;
 use peer_identity::site_certs::SiteCertError;
-use peer_model::tls::{Failure, FailureKind};
+use peer_model::host::HostName;
+use peer_model::tls::{Failure, FailureKind, LimitScope};
 use std::time::Duration;
 
 /// The prefix of the problem types of ACME (RFC 8555, section 6.7).
 const PROBLEM_PREFIX: &str = "urn:ietf:params:acme:error:";
+/// The texts with which Let's Encrypt reports the limits of a whole account.
+const ACCOUNT_LIMITS: [&str; 2] = ["too many new orders", "too many currently pending"];
+/// The text before the name in its limit for a registered domain. A quote ends the name.
+const DOMAIN_LIMIT: &str = "already issued for \"";
 
 /// The reason why a job has failed.
 #[derive(Debug, thiserror::Error)]
@@ -114,6 +119,7 @@ impl Error {
             kind,
             reason: self.to_string(),
             retry_after: self.retry_after(),
+            scope: self.refusal().map_or(LimitScope::Host, Refusal::scope),
         }
     }
 }
@@ -181,6 +187,30 @@ impl Refusal {
             || self.kind == "rateLimited"
     }
 
+    /// Returns the hosts that the CA would refuse for the same reason.
+    ///
+    /// ACME has one problem type for all limits, so only the text distinguishes them. An unknown
+    /// limit counts for one host, because one bad name must not block the others.
+    fn scope(&self) -> LimitScope {
+        if !self.is_rate_limit() {
+            return LimitScope::Host;
+        }
+
+        // An overloaded CA, or the proxy in front of it, refuses requests whatever their names.
+        let is_from_proxy = self.kind.is_empty() && self.status == StatusCode::TOO_MANY_REQUESTS;
+        if is_from_proxy || self.status == StatusCode::SERVICE_UNAVAILABLE {
+            return LimitScope::Account;
+        }
+
+        if ACCOUNT_LIMITS
+            .into_iter()
+            .any(|text| self.text.contains(text))
+        {
+            return LimitScope::Account;
+        }
+        limited_domain(&self.text).map_or(LimitScope::Host, LimitScope::Domain)
+    }
+
     /// Returns true if the CA may accept the same request in a moment.
     fn is_transient(&self) -> bool {
         if self.is_rate_limit() {
@@ -200,6 +230,13 @@ impl Refusal {
 
         self.status.is_client_error()
     }
+}
+
+/// Returns the registered domain whose limit a refusal reports.
+fn limited_domain(text: &str) -> Option<HostName> {
+    let (_, rest) = text.split_once(DOMAIN_LIMIT)?;
+    let (name, _) = rest.split_once('"')?;
+    HostName::parse(name).ok()
 }
 
 /// Returns a problem's type without the prefix of ACME.
@@ -243,6 +280,7 @@ mod tests {
                      (rejectedIdentifier)"
                 .to_owned(),
             retry_after: None,
+            scope: LimitScope::Host,
         };
         assert_eq!(refused(400, None, body).to_failure(), expected);
     }
@@ -254,6 +292,46 @@ mod tests {
 
         assert_eq!(failure.kind, FailureKind::Temporary);
         assert_eq!(failure.retry_after, wait);
+    }
+
+    #[test]
+    fn rate_limit_applies_to_other_hosts_only_if_it_is_known_to() {
+        use LimitScope::{Account, Domain, Host};
+
+        let domain = Domain(HostName::parse("example.com").unwrap());
+        let cases = [
+            (429, "too many new orders (300) from this account", Account),
+            (503, "Service busy; retry later.", Account),
+            (
+                429,
+                r#"too many certificates (50) already issued for "example.com" in"#,
+                domain,
+            ),
+            (
+                429,
+                "too many certificates (5) already issued for this exact set",
+                Host,
+            ),
+            (
+                429,
+                r#"too many failed authorizations (5) for "example.com" in"#,
+                Host,
+            ),
+            (
+                429,
+                "Your account is temporarily prevented from requesting",
+                Host,
+            ),
+        ];
+        for (status, detail, expected) in cases {
+            let kind = format!("{PROBLEM_PREFIX}rateLimited");
+            let body = serde_json::json!({"type": kind, "detail": detail}).to_string();
+            let failure = refused(status, None, &body).to_failure();
+            assert_eq!(failure.scope, expected, "{detail}");
+        }
+
+        assert_eq!(refused(429, None, "<html>").to_failure().scope, Account);
+        assert_eq!(refused(503, None, "<html>").to_failure().scope, Host);
     }
 
     #[test]

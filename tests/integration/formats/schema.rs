@@ -19,7 +19,7 @@ use peer_model::record::Value;
 use peer_model::rollout::RolloutState;
 use peer_model::spec::{Protocol, PublishMode};
 use peer_model::task::{DesiredState, Slot, TaskPhase};
-use peer_model::tls::CertificateId;
+use peer_model::tls::{CertificateId, LimitScope};
 use peer_model::trust::Role;
 use peer_model::volume::HoldPurpose;
 use peer_model::wire::message::{LeaseMessage, MemberState, Message, RecoveryState, Scope};
@@ -43,6 +43,7 @@ fn trace() -> Registry {
         RecoveryState,
         Scope,
         CertificateId,
+        LimitScope,
         LeaseMessage,
         LogMessage,
         Message

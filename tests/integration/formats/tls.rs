@@ -6,8 +6,8 @@ use peer_model::record::{Key, Value};
 use peer_model::sealed::Sealed;
 use peer_model::tls::{
     AcmeAccount, AcmeSettings, AcmeState, Attempts, Certificate, CertificateChain, CertificateId,
-    CertificateOrder, ExternalAccount, Issuance, JobTicket, KeyGenerations, PendingOrder,
-    RenewalWindow,
+    CertificateOrder, ExternalAccount, Issuance, JobTicket, KeyGenerations, LimitScope,
+    PendingOrder, RenewalWindow,
 };
 
 const DIRECTORY: &str = "https://ca.example/directory";
@@ -30,6 +30,7 @@ fn attempts() -> Attempts {
         count: 4_004,
         backoff_until: wall(102),
         retry_after: wall(103),
+        scope: LimitScope::Domain(HostName::parse("example.com").unwrap()),
         error: Some("refused".into()),
     }
 }

@@ -22,6 +22,8 @@ pub(super) struct OrderProgress {
     pub order_error: Option<String>,
     /// Why the cluster has no account with which it could order.
     account_error: Option<String>,
+    /// Why the order waits for a limit of the account or of the host's domain.
+    limit_error: Option<String>,
     /// Why the cluster does not order although it would have to.
     obstacle: Option<&'static str>,
 }
@@ -85,6 +87,10 @@ impl<'a> OrderReader<'a> {
         // An earlier failure does not matter to a host that needs no certificate now.
         if due_at <= records.now {
             progress.order_error = attempts.and_then(|attempts| attempts.error.clone());
+            if !is_running && let Some(limit) = records.shared_limit(host) {
+                let error = limit.error.as_deref().unwrap_or_default();
+                progress.limit_error = Some(format!("the order waits for a rate limit: {error}"));
+            }
             if records.usable_account().is_none() {
                 let attempts = records.account_attempts();
                 progress.account_error = attempts.and_then(|attempts| attempts.error.clone());
@@ -220,6 +226,8 @@ fn status(
         serial: certificate.map(|certificate| certificate.chain.serial.clone()),
         not_after: certificate.map(|certificate| certificate.chain.not_after),
         next_attempt: progress.next_attempt,
-        error: failure.or(progress.obstacle.map(str::to_owned)),
+        error: failure
+            .or(progress.limit_error)
+            .or(progress.obstacle.map(str::to_owned)),
     }
 }

@@ -21,8 +21,8 @@ use peer_model::record::{Key, Value};
 use peer_model::time::WallTime;
 use peer_model::tls::{
     AccountCredentials, AcmeAccount, AcmeReport, AcmeState, Attempts, Certificate, CertificateId,
-    CertificateOrder, Failure, FailureKind, Issuance, JobTicket, PendingOrder, RenewalWindow,
-    TlsError, UnsealedCertificate, UnsealedOrder,
+    CertificateOrder, Failure, FailureKind, Issuance, JobTicket, LimitScope, PendingOrder,
+    RenewalWindow, TlsError, UnsealedCertificate, UnsealedOrder,
 };
 use peer_store::Store;
 use std::time::Duration;
@@ -349,6 +349,7 @@ fn shortcoming(certificate: &Certificate, records: &TlsRecords<'_>) -> Option<Fa
         kind: FailureKind::OrderInvalid,
         reason,
         retry_after: None,
+        scope: LimitScope::Host,
     })
 }
 

@@ -219,6 +219,7 @@ fn rate_limited_until(host: &HostName, records: &TlsRecords<'_>) -> WallTime {
         .flatten()
         .map(|attempts| attempts.retry_after)
         .fold(records.rate_limited_until(), WallTime::max)
+        .max(records.shared_limit_until(host))
 }
 
 fn without_backoff(attempts: &Attempts) -> Attempts {

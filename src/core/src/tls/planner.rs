@@ -17,8 +17,8 @@ use peer_model::time::WallTime;
 use peer_model::tls::{
     AccountCredentials, AccountJob, AcmeAccount, AcmeJob, AcmeServer, AcmeSettings, AcmeState,
     Attempts, CertificateId, CertificateOrder, Challenge, ExternalAccount, Failure, FailureKind,
-    JOB_TIMEOUT, JobTicket, OrderJob, PendingOrder, RenewalInfoJob, UnsealedExternalAccount,
-    UnsealedOrder,
+    JOB_TIMEOUT, JobTicket, LimitScope, OrderJob, PendingOrder, RenewalInfoJob,
+    UnsealedExternalAccount, UnsealedOrder,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -219,6 +219,7 @@ impl Planner<'_> {
             kind: FailureKind::Temporary,
             reason: format!("the attempt had no result after {minutes} minutes"),
             retry_after: None,
+            scope: LimitScope::Host,
         };
         let now = self.records.now;
         Some(schedule::after_failure(attempts, &failure, 0, now))
@@ -331,6 +332,7 @@ impl Planner<'_> {
             count,
             backoff_until: now + schedule::backoff(count),
             retry_after: AT_ONCE,
+            scope: LimitScope::Host,
             // The condition must not disappear during each retry.
             error: previous.and_then(|previous| previous.error.clone()),
         }
@@ -354,7 +356,12 @@ impl Planner<'_> {
 
             // A time that is further ahead than any interval is from a wrong clock.
             let is_implausible = issuance.next_poll.since(records.now) > MAX_POLL_INTERVAL * 2;
-            if is_implausible || self.plan.reached_or_wake(issuance.next_poll, records.now) {
+            if !is_implausible && !self.plan.reached_or_wake(issuance.next_poll, records.now) {
+                continue;
+            }
+
+            let limited_until = records.shared_limit_until(host);
+            if self.plan.reached_or_wake(limited_until, records.now) {
                 due.push((issuance.next_poll, *host, &certificate.chain));
             }
         }

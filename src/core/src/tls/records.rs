@@ -4,14 +4,14 @@
 //! operators see what the cluster does.
 
 use super::schedule::{self, AT_ONCE};
-use peer_model::host::HostName;
+use peer_model::host::{HostName, parent_domain};
 use peer_model::limits::{MAX_ACME_ORDERS, MAX_CLOCK_DRIFT};
 use peer_model::record::Term;
 use peer_model::spec::TlsMode;
 use peer_model::time::WallTime;
 use peer_model::tls::{
     AcmeAccount, AcmeSettings, Attempts, Certificate, CertificateId, CertificateOrder,
-    KeyGenerations, PendingOrder,
+    KeyGenerations, LimitScope, PendingOrder,
 };
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
@@ -78,6 +78,8 @@ pub struct TlsRecords<'a> {
     pub generations: KeyGenerations,
     /// The added certificates, by each of their hosts.
     added: BTreeMap<&'a HostName, Vec<&'a Certificate>>,
+    /// The attempts that have reached a limit for which other hosts are waiting too.
+    shared_limits: Vec<&'a Attempts>,
 }
 
 impl<'a> TlsRecords<'a> {
@@ -97,14 +99,28 @@ impl<'a> TlsRecords<'a> {
             }
         }
 
-        Self {
+        let mut records = Self {
             store,
             now,
             acme,
             account: acme.and_then(|settings| store.acme_account(&settings.directory)),
             generations: store.key_generations(),
             added,
-        }
+            shared_limits: Vec::new(),
+        };
+        records.shared_limits = records.find_shared_limits();
+        records
+    }
+
+    fn find_shared_limits(&self) -> Vec<&'a Attempts> {
+        let orders = self.store.certificate_orders();
+        orders
+            .filter_map(|order| self.order_attempts(&order.host))
+            .chain(self.account_attempts())
+            .filter(|attempts| attempts.scope != LimitScope::Host)
+            .filter(|attempts| !self.is_from_wrong_clock(attempts))
+            .filter(|attempts| self.now < schedule::shared_wait_end(attempts))
+            .collect()
     }
 
     /// Returns every host that an added certificate names.
@@ -329,14 +345,50 @@ impl<'a> TlsRecords<'a> {
             .is_some_and(|settings| settings.version == attempts.ticket.settings_version)
     }
 
+    /// Returns true if the times are from a clock that was far ahead. They could block a host for
+    /// years.
+    fn is_from_wrong_clock(&self, attempts: &Attempts) -> bool {
+        attempts.started.since(self.now) > MAX_CLOCK_DRIFT
+    }
+
+    /// Returns the attempts that have reached the account's or the domain's limit for which a host
+    /// waits longest.
+    pub fn shared_limit(&self, host: &HostName) -> Option<&'a Attempts> {
+        let limits = self.shared_limits.iter().copied();
+        limits
+            .filter(|attempts| self.is_in_scope(host, &attempts.scope))
+            .max_by_key(|attempts| schedule::shared_wait_end(attempts))
+    }
+
+    /// Returns when the host's wait for [`Self::shared_limit`] ends.
+    pub fn shared_limit_until(&self, host: &HostName) -> WallTime {
+        let limit = self.shared_limit(host);
+        limit.map_or(AT_ONCE, schedule::shared_wait_end)
+    }
+
+    fn is_in_scope(&self, host: &HostName, scope: &LimitScope) -> bool {
+        let domain = match scope {
+            LimitScope::Host => return false,
+            LimitScope::Account => return true,
+            LimitScope::Domain(domain) => domain,
+        };
+
+        let mut names = std::iter::successors(Some(host.as_str()), |name| parent_domain(name));
+        if !names.any(|name| name == domain.as_str()) {
+            return false;
+        }
+
+        let issued = self.issued(host);
+        !issued.is_some_and(|certificate| self.is_from_current_ca(certificate))
+    }
+
     /// Returns when the backoff and the CA allow the attempt that follows `attempts`.
     pub fn allowed_at(&self, attempts: Option<&Attempts>) -> WallTime {
         let Some(attempts) = attempts else {
             return AT_ONCE;
         };
 
-        // The times are from a clock that was far ahead, and could block the host for years.
-        if attempts.started.since(self.now) > MAX_CLOCK_DRIFT {
+        if self.is_from_wrong_clock(attempts) {
             return AT_ONCE;
         }
 
@@ -352,14 +404,15 @@ impl<'a> TlsRecords<'a> {
         let attempts = self.order_attempts(host);
         let is_interrupted = attempts.is_some_and(|attempts| attempts.is_open);
         let order = self.store.certificate_order(host);
+        let limited_until = self.shared_limit_until(host);
 
         if is_interrupted
             && let Some(pending) = order.and_then(|order| self.pending(order))
             && pending.resumptions < MAX_RESUMPTIONS
         {
-            return AT_ONCE;
+            return limited_until;
         }
-        self.allowed_at(attempts)
+        self.allowed_at(attempts).max(limited_until)
     }
 
     /// Returns the starts of the attempts that count towards the rate limit.

@@ -4,7 +4,7 @@
 
 use peer_model::problem::printable;
 use peer_model::time::WallTime;
-use peer_model::tls::{Attempts, Certificate, CertificateChain, Failure};
+use peer_model::tls::{Attempts, Certificate, CertificateChain, Failure, LimitScope};
 use std::time::Duration;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -19,6 +19,9 @@ pub const MIN_POLL_INTERVAL: Duration = MINUTE;
 pub const MAX_POLL_INTERVAL: Duration = DAY;
 /// The longest `Retry-After` that is obeyed. The limits of Let's Encrypt last up to a week.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(8 * 24 * 60 * 60);
+/// The longest wait for a limit that another host has reached. Its scope is derived from the CA's
+/// text, and a mistake must not stop all renewals for days.
+const MAX_SHARED_WAIT: Duration = Duration::from_secs(6 * 60 * 60);
 /// A new certificate that is due for renewal within this time counts as a failure.
 const MIN_TIME_TO_RENEWAL: Duration = Duration::from_secs(5);
 
@@ -55,6 +58,8 @@ pub fn after_failure(
     let wait = backoff(attempts.count);
     let retry_after = match failure.retry_after {
         Some(requested) => now + requested.min(MAX_RETRY_AFTER),
+        // The backoff delays only this host.
+        None if failure.scope != LimitScope::Host => now + MINUTE,
         None => AT_ONCE,
     };
 
@@ -62,9 +67,15 @@ pub fn after_failure(
         is_open: false,
         backoff_until: now + wait + random_duration(wait / 10, random),
         retry_after,
+        scope: failure.scope.clone(),
         error: Some(printable(&failure.reason)),
         ..attempts.clone()
     }
+}
+
+/// Returns until when other hosts wait for the limit that the latest attempt has reached.
+pub fn shared_wait_end(attempts: &Attempts) -> WallTime {
+    attempts.retry_after.min(attempts.started + MAX_SHARED_WAIT)
 }
 
 /// Returns the time at which a third of the lifetime is left.

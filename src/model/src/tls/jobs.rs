@@ -8,7 +8,9 @@
 //! reports a certificate or an account key that it has received, even if its node no longer leads.
 
 use super::error::{TlsError, check_length, check_word};
-use super::{JobTicket, RenewalWindow, SecretText, UnsealedCertificate, UnsealedExternalAccount};
+use super::{
+    JobTicket, LimitScope, RenewalWindow, SecretText, UnsealedCertificate, UnsealedExternalAccount,
+};
 use crate::host::HostName;
 use crate::limits::{MAX_ACME_TEXT_BYTES, MAX_PRIVATE_KEY_BYTES};
 use crate::time::WallTime;
@@ -250,6 +252,8 @@ pub struct Failure {
     pub reason: String,
     /// The wait that the CA has requested.
     pub retry_after: Option<Duration>,
+    /// The hosts that the CA would refuse for the same reason.
+    pub scope: LimitScope,
 }
 
 /// The consequence of a failed order.

@@ -29,7 +29,9 @@ pub use jobs::{
     AccountCredentials, AccountJob, AcmeJob, AcmeReport, AcmeServer, CHALLENGE_DELAY, Challenge,
     Failure, FailureKind, JOB_TIMEOUT, JobId, OrderJob, RenewalInfoJob, UnsealedOrder,
 };
-pub use order::{AcmeAccount, AcmeState, Attempts, CertificateOrder, JobTicket, PendingOrder};
+pub use order::{
+    AcmeAccount, AcmeState, Attempts, CertificateOrder, JobTicket, LimitScope, PendingOrder,
+};
 pub use settings::{
     AcmeSettings, AcmeSettingsChange, DEFAULT_DIRECTORY, ExternalAccount, UnsealedExternalAccount,
 };

@@ -116,8 +116,22 @@ pub struct Attempts {
     pub backoff_until: WallTime,
     /// The time before which the CA accepts no attempt, from its `Retry-After` header.
     pub retry_after: WallTime,
+    /// The hosts to which `retry_after` applies.
+    pub scope: LimitScope,
     /// The reason of the latest failure.
     pub error: Option<String>,
+}
+
+/// The hosts that have to wait when the CA refuses an attempt.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LimitScope {
+    /// No other host.
+    Host,
+    /// The hosts at and below this name that need their first certificate. Renewals are exempt
+    /// from this limit of Let's Encrypt.
+    Domain(HostName),
+    /// All hosts.
+    Account,
 }
 
 /// Identifies one attempt, and the state in which it started. The issuer returns it unchanged.

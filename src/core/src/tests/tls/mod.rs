@@ -2,6 +2,7 @@
 
 mod keys;
 mod orders;
+mod rate_limits;
 mod selection;
 
 use super::cluster::{SEC, id};
@@ -10,7 +11,7 @@ use crate::view::{CertificateState, CertificateStatus};
 use peer_model::host::HostName;
 use peer_model::tls::{
     AccountCredentials, AccountJob, AcmeJob, AcmeReport, AcmeSettingsChange, CertificateChain,
-    Failure, FailureKind, OrderJob, SecretText, UnsealedCertificate, UnsealedOrder,
+    Failure, FailureKind, LimitScope, OrderJob, SecretText, UnsealedCertificate, UnsealedOrder,
 };
 use peer_model::trust::Role::{self, Full, Worker};
 use serde_json::json;
@@ -41,6 +42,7 @@ fn failure(kind: FailureKind, retry_after: Option<Duration>) -> Failure {
         kind,
         reason: "connection refused".to_owned(),
         retry_after,
+        scope: LimitScope::Host,
     }
 }
 
