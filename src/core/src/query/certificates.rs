@@ -47,7 +47,7 @@ impl<'a> OrderReader<'a> {
             && let Some(attempts) = records.account_attempts()
             && !term.is_some_and(|term| TlsRecords::is_running(attempts, term))
         {
-            earliest = earliest.max(records.allowed_at(Some(attempts)));
+            earliest = earliest.max(records.account_allowed_at());
         }
 
         Self {

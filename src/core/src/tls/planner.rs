@@ -249,13 +249,14 @@ impl Planner<'_> {
         }
 
         // An account that cannot be updated may still get certificates.
-        let allowed_at = records.allowed_at(attempts);
+        let allowed_at = records.account_allowed_at();
         if !self.plan.reached_or_wake(allowed_at, records.now) {
             return true;
         }
 
         if running_orders == 0 {
-            let started = self.next_attempt(attempts);
+            let previous = records.counted_account_attempts();
+            let started = self.next_attempt(previous, records.generations.account);
             self.write_account_attempts(started);
         }
         false
@@ -307,7 +308,7 @@ impl Planner<'_> {
 
         let started = CertificateOrder {
             host,
-            attempts: Some(self.next_attempt(attempts)),
+            attempts: Some(self.next_attempt(attempts, records.generations.site)),
             pending,
             is_requested: order.is_some_and(|order| order.is_requested),
         };
@@ -315,7 +316,7 @@ impl Planner<'_> {
     }
 
     /// Returns the state at the start of the attempt that follows `previous`.
-    fn next_attempt(&self, previous: Option<&Attempts>) -> Attempts {
+    fn next_attempt(&self, previous: Option<&Attempts>, key_generation: u64) -> Attempts {
         let now = self.records.now;
         let count = self.records.attempt_count(previous).saturating_add(1);
 
@@ -325,7 +326,7 @@ impl Planner<'_> {
                 index: self.index,
                 directory: self.settings.directory.clone(),
                 settings_version: self.settings.version,
-                key_generation: self.records.generations.site,
+                key_generation,
             },
             started: now,
             is_open: true,

@@ -307,6 +307,24 @@ impl<'a> TlsRecords<'a> {
             .then_some(attempts)
     }
 
+    /// Returns the attempts for the account that count towards its backoff. Earlier failures, such
+    /// as a refused email address, must not delay the replacement of a key that is exposed later.
+    pub fn counted_account_attempts(&self) -> Option<&'a Attempts> {
+        self.account_attempts()
+            .filter(|attempts| attempts.ticket.key_generation == self.generations.account)
+    }
+
+    /// Like [`Self::allowed_at`], for the account.
+    pub fn account_allowed_at(&self) -> WallTime {
+        let attempts = self.account_attempts();
+        let allowed_at = self.allowed_at(attempts);
+        if self.counted_account_attempts().is_some() {
+            return allowed_at;
+        }
+
+        attempts.map_or(AT_ONCE, |attempts| attempts.retry_after.min(allowed_at))
+    }
+
     /// Returns the attempts for a host at the current CA.
     pub fn order_attempts(&self, host: &HostName) -> Option<&'a Attempts> {
         let attempts = self.store.certificate_order(host)?.attempts.as_ref()?;

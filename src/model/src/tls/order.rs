@@ -145,6 +145,7 @@ pub struct JobTicket {
     pub directory: String,
     /// The [`super::AcmeSettings::version`].
     pub settings_version: u64,
-    /// The value of [`super::KeyGenerations::site`].
+    /// The value of [`super::KeyGenerations::site`] for an order, and otherwise that of
+    /// [`super::KeyGenerations::account`].
     pub key_generation: u64,
 }

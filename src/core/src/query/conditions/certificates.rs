@@ -102,7 +102,7 @@ fn account_failed(acme_hosts: &[HostName], records: &TlsRecords<'_>) -> Option<C
         Some(_) => ("updated", &[][..]),
         None => ("set up", acme_hosts),
     };
-    let next_attempt = (!attempts.is_open).then(|| records.allowed_at(Some(attempts)));
+    let next_attempt = (!attempts.is_open).then(|| records.account_allowed_at());
 
     Some(Condition {
         severity: severity(blocked_hosts, records),

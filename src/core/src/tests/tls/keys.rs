@@ -92,6 +92,21 @@ fn demotion_replaces_account_key_and_issued_certificate_and_reports_added_one() 
 }
 
 #[test]
+fn backoff_of_refused_email_does_not_delay_new_account_key() {
+    let mut cluster = Cluster::with_certificate(&[Full, Full], 9 * HOUR);
+    cluster.change_acme(email_change("refused@example.com"));
+    let report = AcmeReport::AccountFailed {
+        ticket: cluster.account_job().ticket,
+        failure: failure(FailureKind::Temporary, None),
+    };
+    cluster.report(report).unwrap();
+
+    cluster.set_role(0, 1, Worker).unwrap();
+    cluster.run_until(|cluster| cluster.served(1, HOST).is_none());
+    assert!(cluster.account_job().replaces_key);
+}
+
+#[test]
 fn key_rotation_and_removal_of_plain_worker_replace_nothing() {
     let mut cluster = Cluster::with_certificate(&[Full, Worker], 9 * HOUR);
     cluster.submit(Request::RotateClusterKey).unwrap();
