@@ -69,7 +69,7 @@ impl JobRunner {
             ticket: job.ticket.clone(),
             previous_thumbprint: job.account.as_ref().map(|old| old.thumbprint.clone()),
             account,
-            email: job.email.clone(),
+            email: Some(job.email.clone()),
         };
         deliver(&*self.cluster, report, &self.stop).await
     }

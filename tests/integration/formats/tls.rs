@@ -7,7 +7,7 @@ use peer_model::sealed::Sealed;
 use peer_model::tls::{
     AcmeAccount, AcmeSettings, AcmeState, Attempts, Certificate, CertificateChain, CertificateId,
     CertificateOrder, ExternalAccount, Issuance, JobTicket, KeyGenerations, LimitScope,
-    PendingOrder, RenewalWindow,
+    NextAccountKey, PendingOrder, RenewalWindow,
 };
 
 const DIRECTORY: &str = "https://ca.example/directory";
@@ -91,6 +91,10 @@ pub fn samples() -> Vec<(Key, Value)> {
         key: Sealed(b"account key".to_vec()),
         key_generation: 4_010,
         is_rejected: true,
+        next_key: Some(NextAccountKey {
+            key: Sealed(b"next account key".to_vec()),
+            key_generation: 4_013,
+        }),
     };
     let order = CertificateOrder {
         host: host(),

@@ -99,6 +99,7 @@ fn account_job(ca: &FakeCa) -> AccountJob {
         eab: None,
         account: Some(account(ca)),
         replaces_key: true,
+        next_key: None,
     }
 }
 

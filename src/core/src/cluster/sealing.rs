@@ -207,7 +207,7 @@ impl ClusterKeys {
             revision.spec_json = open_spec(revision, self.keyring())?;
             revision.env = None;
         }
-        if let Some((context, bytes)) = sealed_field(&mut value) {
+        for (context, bytes) in sealed_fields(&mut value) {
             *bytes = self.keyring().open(&context, bytes)?;
         }
         Ok(value)
@@ -219,7 +219,7 @@ impl ClusterKeys {
         if let Value::Revision(revision) = &mut value {
             self.seal_env(revision)?;
         }
-        if let Some((context, bytes)) = sealed_field(&mut value) {
+        for (context, bytes) in sealed_fields(&mut value) {
             *bytes = self.keyring().seal(&context, bytes, NO_RANDOMNESS)?.0;
         }
         Ok(value)
@@ -245,7 +245,24 @@ impl ClusterKeys {
     }
 }
 
-/// Returns the context and the bytes of a value's sealed field, other than an environment.
+/// Returns the context and the bytes of each sealed field of a value, other than an environment.
+fn sealed_fields(value: &mut Value) -> Vec<(Vec<u8>, &mut Vec<u8>)> {
+    match value {
+        Value::AcmeAccount(account) => {
+            let context = AcmeAccount::seal_context(&account.directory);
+            let AcmeAccount { key, next_key, .. } = &mut **account;
+
+            let mut fields = vec![(context.clone(), &mut key.0)];
+            if let Some(next) = next_key {
+                fields.push((context, &mut next.key.0));
+            }
+            fields
+        }
+        other => Vec::from_iter(sealed_field(other)),
+    }
+}
+
+/// Like [`sealed_fields`], for the values that have at most one.
 fn sealed_field(value: &mut Value) -> Option<(Vec<u8>, &mut Vec<u8>)> {
     match value {
         Value::Object(Object { kind, id, data, .. }) if !data.is_empty() => {
@@ -263,10 +280,6 @@ fn sealed_field(value: &mut Value) -> Option<(Vec<u8>, &mut Vec<u8>)> {
         Value::AcmeSettings(settings) => Some((
             ExternalAccount::SEAL_CONTEXT.to_vec(),
             &mut settings.eab.as_mut()?.key.0,
-        )),
-        Value::AcmeAccount(account) => Some((
-            AcmeAccount::seal_context(&account.directory),
-            &mut account.key.0,
         )),
         Value::Certificate(certificate) => {
             Some((certificate.id.seal_context(), &mut certificate.key.0))

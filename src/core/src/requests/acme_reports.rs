@@ -21,8 +21,8 @@ use peer_model::record::{Key, Value};
 use peer_model::time::WallTime;
 use peer_model::tls::{
     AccountCredentials, AcmeAccount, AcmeReport, AcmeState, Attempts, Certificate, CertificateId,
-    CertificateOrder, Failure, FailureKind, Issuance, JobTicket, LimitScope, PendingOrder,
-    RenewalWindow, TlsError, UnsealedCertificate, UnsealedOrder,
+    CertificateOrder, Failure, FailureKind, Issuance, JobTicket, LimitScope, NextAccountKey,
+    PendingOrder, RenewalWindow, SecretText, TlsError, UnsealedCertificate, UnsealedOrder,
 };
 use peer_store::Store;
 use std::time::Duration;
@@ -64,6 +64,11 @@ pub fn validate(
             window,
             poll_after,
         } => store_window(host, &serial, window, poll_after, cluster, now),
+        AcmeReport::NextKey {
+            ticket,
+            previous_thumbprint,
+            key,
+        } => store_next_key(&ticket, &previous_thumbprint, &key, cluster),
     }
 }
 
@@ -88,36 +93,38 @@ fn store_account(
     ticket: &JobTicket,
     previous_thumbprint: Option<String>,
     credentials: AccountCredentials,
-    email: String,
+    email: Option<String>,
     cluster: &mut ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
-    credentials.validate_key()?;
+    AccountCredentials::validate_key(&credentials.key)?;
     let context = AcmeAccount::seal_context(&ticket.directory);
     let key = cluster.keys.seal(&context, credentials.key.0.as_bytes())?;
 
     let store = &cluster.store;
     let old = store.acme_account(&ticket.directory);
     let generation = store.key_generations().account;
-    let key_generation = match old {
-        Some(old) if old.thumbprint == credentials.thumbprint => old.key_generation,
-        _ => generation,
-    };
-    let account = AcmeAccount {
+    let old_email = old.map(|old| old.email.clone());
+    let mut account = AcmeAccount {
         directory: ticket.directory.clone(),
         url: credentials.url,
-        email,
+        email: email.or(old_email).ok_or(TlsError::JobOutdated)?,
         thumbprint: credentials.thumbprint,
         key,
-        key_generation,
+        key_generation: generation,
         is_rejected: false,
+        next_key: None,
     };
+    if let Some(old) = old {
+        inherit_key_state(&mut account, old);
+    }
     account.validate()?;
 
     let is_successor = old.map(|old| &old.thumbprint) == previous_thumbprint.as_ref();
     let wanted_email = store
         .acme_settings()
         .and_then(|settings| settings.email.as_ref());
-    let is_up_to_date = key_generation == generation && wanted_email == Some(&account.email);
+    let is_up_to_date =
+        account.key_generation == generation && wanted_email == Some(&account.email);
     let was_rejected = old.is_some_and(|old| old.is_rejected);
 
     let mut changes = Changes::new();
@@ -146,6 +153,55 @@ fn store_account(
         return Err(TlsError::JobOutdated.into());
     }
     Ok(ValidatedWrite::new(cluster.id, Key::AcmeState, changes))
+}
+
+/// Sets the generation of a reported key that the cluster already had, as current or as next key.
+fn inherit_key_state(account: &mut AcmeAccount, old: &AcmeAccount) {
+    if account.thumbprint == old.thumbprint {
+        account.key_generation = old.key_generation;
+        account.next_key.clone_from(&old.next_key);
+        return;
+    }
+
+    // A node that was removed during the rollover may have this key too.
+    if account.url == old.url
+        && let Some(next) = &old.next_key
+    {
+        account.key_generation = next.key_generation;
+    }
+}
+
+fn store_next_key(
+    ticket: &JobTicket,
+    previous_thumbprint: &str,
+    key: &SecretText,
+    cluster: &mut ClusterState,
+) -> Result<ValidatedWrite, RequestError> {
+    AccountCredentials::validate_key(key)?;
+    let context = AcmeAccount::seal_context(&ticket.directory);
+    let key = cluster.keys.seal(&context, key.0.as_bytes())?;
+
+    // A replaced attempt must not overwrite the key that its successor has sent to the CA.
+    let store = &cluster.store;
+    let state = store.acme_state().ok_or(TlsError::JobOutdated)?;
+    open_attempt(state.account_attempts.as_ref(), ticket).ok_or(TlsError::JobOutdated)?;
+
+    let account = store
+        .acme_account(&ticket.directory)
+        .filter(|account| account.thumbprint == previous_thumbprint)
+        .ok_or(TlsError::JobOutdated)?;
+    let change = account_change(AcmeAccount {
+        next_key: Some(NextAccountKey {
+            key,
+            key_generation: store.key_generations().account,
+        }),
+        ..account.clone()
+    });
+    Ok(ValidatedWrite::new(
+        cluster.id,
+        Key::AcmeState,
+        vec![change],
+    ))
 }
 
 fn fail_account(

@@ -166,6 +166,7 @@ pub fn action(request: &Request, cluster: &ClusterState) -> Option<String> {
             AcmeReport::Issued { .. } => "tls.issue",
             // These are frequent, and would displace the changes of operators.
             AcmeReport::AccountFailed { .. }
+            | AcmeReport::NextKey { .. }
             | AcmeReport::OrderStarted { .. }
             | AcmeReport::OrderFailed { .. }
             | AcmeReport::RenewalInfo { .. } => return None,

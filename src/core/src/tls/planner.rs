@@ -251,7 +251,7 @@ impl Planner<'_> {
         // An account that cannot be updated may still get certificates.
         let allowed_at = records.account_allowed_at();
         if !self.plan.reached_or_wake(allowed_at, records.now) {
-            return true;
+            return !self.is_rollover_interrupted();
         }
 
         if running_orders == 0 {
@@ -260,6 +260,16 @@ impl Planner<'_> {
             self.write_account_attempts(started);
         }
         false
+    }
+
+    /// Returns true if an earlier leader may have changed the account's key at the CA. Orders with
+    /// the old key would fail then.
+    fn is_rollover_interrupted(&self) -> bool {
+        let account = self.records.account;
+        let attempts = self.records.account_attempts();
+
+        account.is_some_and(|account| account.next_key.is_some())
+            && attempts.is_some_and(|attempts| attempts.is_open)
     }
 
     /// Starts as many attempts as the limits allow.
@@ -433,6 +443,12 @@ impl Planner<'_> {
             None => None,
         };
 
+        let context = AcmeAccount::seal_context(&self.settings.directory);
+        let next_key = match existing.and_then(|account| account.next_key.as_ref()) {
+            Some(next) => Some(open_secret_text(&context, &next.key, self.keyring)?),
+            None => None,
+        };
+
         Ok(AccountJob {
             ticket: attempts.ticket.clone(),
             server: self.server.clone(),
@@ -442,6 +458,7 @@ impl Planner<'_> {
                 .map(|account| self.credentials(account))
                 .transpose()?,
             replaces_key: existing.is_some_and(|account| self.records.is_account_exposed(account)),
+            next_key,
         })
     }
 

@@ -81,9 +81,9 @@ pub struct AccountCredentials {
 }
 
 impl AccountCredentials {
-    /// Checks the size of the key. [`super::AcmeAccount::validate`] checks the other fields.
-    pub fn validate_key(&self) -> Result<(), TlsError> {
-        check_length("account key", &self.key.0, MAX_PRIVATE_KEY_BYTES)
+    /// Checks the size of a key. [`super::AcmeAccount::validate`] checks the other fields.
+    pub fn validate_key(key: &SecretText) -> Result<(), TlsError> {
+        check_length("account key", &key.0, MAX_PRIVATE_KEY_BYTES)
     }
 }
 
@@ -106,6 +106,9 @@ pub struct AccountJob {
     pub account: Option<AccountCredentials>,
     /// True if the existing account needs a new key (RFC 8555, section 7.3.5).
     pub replaces_key: bool,
+    /// The new key of an earlier attempt, which the CA may already have accepted. Without one, the
+    /// issuer sends a key to the CA only after the cluster has accepted [`AcmeReport::NextKey`].
+    pub next_key: Option<SecretText>,
 }
 
 /// Gets a certificate for one host.
@@ -193,8 +196,8 @@ pub enum AcmeReport {
         previous_thumbprint: Option<String>,
         /// The account as it is now.
         account: AccountCredentials,
-        /// The contact address that the CA has now.
-        email: String,
+        /// The contact address that the CA has accepted, or `None` if the job has not changed it.
+        email: Option<String>,
     },
     /// The account could not be created or updated.
     AccountFailed {
@@ -240,6 +243,16 @@ pub enum AcmeReport {
         window: Option<RenewalWindow>,
         /// The time until the next request. The core keeps it between a minute and a day.
         poll_after: Duration,
+    },
+    /// The issuer has created the account's next key, and has not sent it to the CA yet.
+    NextKey {
+        /// The job's ticket.
+        ticket: JobTicket,
+        /// The thumbprint of [`AccountJob::account`]. The report is refused if the cluster has
+        /// stored another key since.
+        previous_thumbprint: String,
+        /// The private key, as PKCS #8 in PEM.
+        key: SecretText,
     },
 }
 

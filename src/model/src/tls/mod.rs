@@ -30,7 +30,8 @@ pub use jobs::{
     Failure, FailureKind, JOB_TIMEOUT, JobId, OrderJob, RenewalInfoJob, UnsealedOrder,
 };
 pub use order::{
-    AcmeAccount, AcmeState, Attempts, CertificateOrder, JobTicket, LimitScope, PendingOrder,
+    AcmeAccount, AcmeState, Attempts, CertificateOrder, JobTicket, LimitScope, NextAccountKey,
+    PendingOrder,
 };
 pub use settings::{
     AcmeSettings, AcmeSettingsChange, DEFAULT_DIRECTORY, ExternalAccount, UnsealedExternalAccount,

@@ -26,6 +26,17 @@ pub struct AcmeAccount {
     pub key_generation: u64,
     /// True if the CA has refused the account during an order.
     pub is_rejected: bool,
+    /// The successor of `key`, which the CA may already have accepted.
+    pub next_key: Option<NextAccountKey>,
+}
+
+/// An account's new key. It is stored before the CA gets it, so that a crash cannot lose it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NextAccountKey {
+    /// The private key as PEM, sealed with [`AcmeAccount::seal_context`].
+    pub key: Sealed,
+    /// The value of [`super::KeyGenerations::account`] when the key was created.
+    pub key_generation: u64,
 }
 
 impl AcmeAccount {

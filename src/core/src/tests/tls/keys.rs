@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::tls::key_holders;
-use peer_model::tls::{CertificateId, TLS_LABEL, UnsealedExternalAccount};
+use peer_model::tls::{CertificateId, TLS_LABEL, TlsError, UnsealedExternalAccount};
 
 fn set_label(node: usize, value: &str) -> Request {
     Request::UpdateNode {
@@ -13,6 +13,21 @@ fn set_label(node: usize, value: &str) -> Request {
         name: None,
         role: None,
     }
+}
+
+fn next_key_report(job: &AccountJob, name: &str) -> AcmeReport {
+    AcmeReport::NextKey {
+        ticket: job.ticket.clone(),
+        previous_thumbprint: job.account.clone().unwrap().thumbprint,
+        key: key(name),
+    }
+}
+
+/// Demotes a node, and returns the account's job that runs afterwards.
+fn demote(cluster: &mut Cluster, node: usize) -> AccountJob {
+    cluster.set_role(0, node, Worker).unwrap();
+    cluster.run_until(|cluster| cluster.served(node, HOST).is_none());
+    cluster.account_job()
 }
 
 #[test]
@@ -101,9 +116,47 @@ fn backoff_of_refused_email_does_not_delay_new_account_key() {
     };
     cluster.report(report).unwrap();
 
-    cluster.set_role(0, 1, Worker).unwrap();
-    cluster.run_until(|cluster| cluster.served(1, HOST).is_none());
-    assert!(cluster.account_job().replaces_key);
+    assert!(demote(&mut cluster, 1).replaces_key);
+}
+
+#[test]
+fn interrupted_rollover_continues_with_the_stored_key_before_any_order() {
+    let mut cluster = Cluster::with_certificate(&[Full, Full], 9 * HOUR);
+    let first = demote(&mut cluster, 1);
+    cluster.report(next_key_report(&first, "second")).unwrap();
+    assert!(!cluster.disk_contains(0, KEY_MARKER));
+
+    let backup = cluster.cores[0].query().backup().unwrap();
+    let saved = backup.tls.accounts[0].next_key.as_ref().unwrap();
+    assert_eq!(saved.key.0, key("second").0.as_bytes());
+
+    cluster.restart(0);
+    cluster.skip(SEC);
+    assert_eq!(cluster.jobs(), []);
+
+    cluster.run(MINUTE);
+    let outdated = Err(RequestError::Tls(TlsError::JobOutdated));
+    assert_eq!(cluster.report(next_key_report(&first, "late")), outdated);
+
+    let second = cluster.complete_account_job("second");
+    assert_eq!(second.next_key, Some(key("second")));
+    assert_eq!(cluster.await_order().account.key, key("second"));
+}
+
+#[test]
+fn key_that_is_exposed_during_its_rollover_is_replaced_again() {
+    let mut cluster = Cluster::with_certificate(&[Full, Full], 9 * HOUR);
+    let first = demote(&mut cluster, 1);
+    cluster.report(next_key_report(&first, "second")).unwrap();
+
+    cluster.set_role(0, 1, Full).unwrap();
+    cluster.run_until(|cluster| cluster.served(1, HOST).is_some());
+    demote(&mut cluster, 1);
+    cluster.complete_account_job("second");
+
+    let job = cluster.account_job();
+    assert!(job.replaces_key);
+    assert_eq!(job.next_key, None);
 }
 
 #[test]

@@ -159,7 +159,7 @@ impl Cluster {
                 thumbprint: name.to_owned(),
                 key: key(name),
             },
-            email: job.email.clone(),
+            email: Some(job.email.clone()),
         })
         .unwrap();
         job
