@@ -1,5 +1,6 @@
 //! The run of one job, from its start to its last report.
 
+use crate::account::AccountUpdate;
 use crate::client::CaClient;
 use crate::error::Error;
 use crate::order::{Attempt, STEP_TIMEOUT};
@@ -8,7 +9,8 @@ use crate::report::{Cluster, deliver};
 use crate::{account, renewal};
 use hyper_util::client::proxy::matcher::Matcher;
 use peer_model::tls::{
-    AccountJob, AcmeJob, AcmeReport, AcmeServer, FailureKind, OrderJob, RenewalInfoJob,
+    AccountCredentials, AccountJob, AcmeJob, AcmeReport, AcmeServer, FailureKind, OrderJob,
+    RenewalInfoJob,
 };
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -62,16 +64,37 @@ impl JobRunner {
 
     async fn update_account(&self, job: &AccountJob) -> Result<(), Error> {
         let client = self.client(&job.server).await?;
-        let account = account::run(&client, job).await?;
-        tracing::info!(account = %account.url, "the CA has accepted the ACME account");
+        let update = AccountUpdate {
+            job,
+            client: &client,
+            cluster: &*self.cluster,
+            cancel: &self.cancel,
+        };
+        let updated = update.run().await?;
+        tracing::info!(account = %updated.account.url, "the CA has accepted the ACME account");
 
         let report = AcmeReport::Account {
             ticket: job.ticket.clone(),
             previous_thumbprint: job.account.as_ref().map(|old| old.thumbprint.clone()),
-            account,
-            email: Some(job.email.clone()),
+            account: updated.account,
+            email: updated.has_new_contact.then(|| job.email.clone()),
         };
-        deliver(&*self.cluster, report, &self.stop).await
+        deliver(&*self.cluster, report, &self.stop).await?;
+
+        // The old account is needed until the cluster has stored its successor.
+        if updated.leaves_old_account
+            && let Some(old) = &job.account
+            && let Err(error) = self.deactivate(&job.server, old).await
+        {
+            tracing::warn!(account = %old.url, %error, "cannot deactivate the old ACME account");
+        }
+        Ok(())
+    }
+
+    /// Deactivates a replaced account. The job has left the set by then, which cancels its client.
+    async fn deactivate(&self, server: &AcmeServer, old: &AccountCredentials) -> Result<(), Error> {
+        let client = CaClient::new(server, &self.proxies, self.stop.clone()).await?;
+        account::deactivate(&client, old).await
     }
 
     /// Returns the report of a failure.

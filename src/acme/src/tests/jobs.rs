@@ -37,7 +37,10 @@ impl Cluster for FakeCluster {
 }
 
 /// Passes the sets to an issuer before any job can start, and returns the reports of all jobs.
-async fn run_sets(sets: Vec<Vec<AcmeJob>>, reply: Result<(), SubmitError>) -> Vec<AcmeReport> {
+pub(super) async fn run_sets(
+    sets: Vec<Vec<AcmeJob>>,
+    reply: Result<(), SubmitError>,
+) -> Vec<AcmeReport> {
     let cluster = Arc::new(FakeCluster {
         reply,
         reports: Mutex::default(),
@@ -55,7 +58,7 @@ async fn run_sets(sets: Vec<Vec<AcmeJob>>, reply: Result<(), SubmitError>) -> Ve
     cluster.reports.lock().unwrap().clone()
 }
 
-async fn run(job: AcmeJob) -> Vec<AcmeReport> {
+pub(super) async fn run(job: AcmeJob) -> Vec<AcmeReport> {
     run_sets(vec![vec![job]], Ok(())).await
 }
 
@@ -63,13 +66,6 @@ async fn run_failing(job: OrderJob) -> Failure {
     match run(AcmeJob::Order(Box::new(job))).await.pop() {
         Some(AcmeReport::OrderFailed { failure, .. }) => failure,
         other => panic!("expected a failure: {other:?}"),
-    }
-}
-
-async fn run_account(job: AccountJob) -> AccountCredentials {
-    match run(AcmeJob::Account(Box::new(job))).await.pop() {
-        Some(AcmeReport::Account { account, .. }) => account,
-        other => panic!("expected an account: {other:?}"),
     }
 }
 
@@ -91,7 +87,7 @@ fn account(ca: &FakeCa) -> AccountCredentials {
     }
 }
 
-fn account_job(ca: &FakeCa) -> AccountJob {
+pub(super) fn account_job(ca: &FakeCa) -> AccountJob {
     AccountJob {
         ticket: ticket(ca),
         server: Arc::new(ca.server()),
@@ -164,44 +160,6 @@ async fn job_starts_once_and_not_after_leaving_the_set() {
 
     assert!(matches!(reports[..], [AcmeReport::OrderFailed { .. }]));
     assert_eq!(ca.paths(), ["/new-order"]);
-}
-
-#[tokio::test]
-async fn key_rollover_keeps_account_despite_rejected_nonce() {
-    let ca = FakeCa::start().await;
-    ca.script_problem("/account", 400, "badNonce");
-    ca.script("/account", 200, &[], r#"{"status": "valid"}"#);
-    ca.script("/key-change", 200, &[], "");
-
-    let job = account_job(&ca);
-    let old = job.account.clone().unwrap();
-    let new = run_account(job).await;
-
-    assert_eq!(new.url, old.url);
-    assert_ne!(new.key, old.key);
-    assert_eq!(ca.paths(), ["/account", "/account", "/key-change"]);
-}
-
-#[tokio::test]
-async fn account_is_replaced_when_ca_does_not_know_its_key() {
-    let ca = FakeCa::start().await;
-    ca.script_problem("/account", 400, "malformed");
-    ca.script_problem("/new-account", 400, "accountDoesNotExist");
-    ca.script("/new-account", 201, &[("location", "@/second")], "{}");
-
-    let account = run_account(account_job(&ca)).await;
-    assert!(account.url.ends_with("/second"));
-}
-
-#[tokio::test]
-async fn account_is_kept_when_ca_knows_its_key() {
-    let ca = FakeCa::start().await;
-    ca.script_problem("/account", 400, "malformed");
-    ca.script("/new-account", 200, &[("location", "@/account")], "{}");
-
-    let reports = run(AcmeJob::Account(Box::new(account_job(&ca)))).await;
-    assert!(matches!(reports[..], [AcmeReport::AccountFailed { .. }]));
-    assert_eq!(ca.paths(), ["/account", "/new-account"]);
 }
 
 #[tokio::test]

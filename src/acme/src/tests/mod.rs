@@ -1,5 +1,6 @@
 //! Tests against a scripted CA on loopback. The lab tests the issuer against a real one.
 
+mod account;
 mod client;
 mod jobs;
 
@@ -23,6 +24,8 @@ struct Exchanges {
     responses: BTreeMap<String, VecDeque<Response<String>>>,
     paths: Vec<String>,
     user_agent: Option<HeaderValue>,
+    /// Removes `keyChange` from the directory.
+    lacks_key_change: bool,
 }
 
 /// An HTTPS server that sends each scripted response once. It checks no signature.
@@ -92,6 +95,9 @@ impl FakeCa {
         let directory = r#"{"newNonce": "@/nonce", "newAccount": "@/new-account",
             "newOrder": "@/new-order", "keyChange": "@/key-change", "renewalInfo": "@/ari"}"#;
         match path {
+            "/directory" if exchanges.lacks_key_change => {
+                self.response(200, &[], &directory.replace("keyChange", "unknown"))
+            }
             "/directory" => self.response(200, &[], directory),
             "/nonce" => self.response(200, &[], ""),
             _ => self.response(404, &[], ""),

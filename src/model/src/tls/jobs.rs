@@ -4,8 +4,9 @@
 //! ignores later changes of that job's fields. Every job ends with a report, which the issuer
 //! repeats until the cluster has accepted or refused it.
 //!
-//! When a job leaves the set, the issuer sends no further request to the CA for it. It still
-//! reports a certificate or an account key that it has received, even if its node no longer leads.
+//! When a job leaves the set, the issuer sends no further request to the CA for it, except to
+//! deactivate a replaced account. It still reports a certificate or an account key that it has
+//! received, even if its node no longer leads.
 
 use super::error::{TlsError, check_length, check_word};
 use super::{
@@ -90,8 +91,9 @@ impl AccountCredentials {
 /// Makes the account usable and current. No order runs at the same time.
 ///
 /// With an existing account, the issuer sets the contact address, and then replaces the key if that
-/// is requested. It creates an account only if there is none, or if the CA refuses the existing
-/// one. The job ends with [`AcmeReport::Account`] or [`AcmeReport::AccountFailed`].
+/// is requested, also after a refused address. It creates an account only if there is none, if the
+/// CA refuses both keys, or if the CA cannot replace keys. The job ends with
+/// [`AcmeReport::Account`] or [`AcmeReport::AccountFailed`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AccountJob {
     /// Identifies the attempt.
