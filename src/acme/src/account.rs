@@ -15,6 +15,10 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use tokio_util::sync::CancellationToken;
 
+/// Follows the CA's text if it may have refused the external account binding.
+const BINDING_ADVICE: &str = "the EAB key may be wrong or already used: run `peer tls settings \
+                              --acme-eab-file FILE`";
+
 /// The result of an [`AccountUpdate`].
 pub struct UpdatedAccount {
     /// An account that the CA accepts.
@@ -166,7 +170,13 @@ impl AccountUpdate<'_> {
 
         let builder = self.client.account_builder();
         let creation = builder.create(&request, self.client.directory(), binding.as_ref());
-        let (account, created) = creation.await?;
+        let (account, created) = match creation.await.map_err(Error::from) {
+            Ok(result) => result,
+            Err(Error::Refused(refusal)) if binding.is_some() && may_concern_binding(&refusal) => {
+                return Err(Error::Refused(refusal.with_advice(BINDING_ADVICE)));
+            }
+            Err(error) => return Err(error),
+        };
 
         let key = KeyPair::try_from(created.private_key())
             .map_err(|error| Error::unusable("account key", error))?;
@@ -218,6 +228,11 @@ async fn find_by_key(client: &CaClient, key: &SecretText) -> Result<Account, Err
     let search = builder.from_key((key, PrivateKeyDer::Pkcs8(der)), client.directory());
     let (account, _credentials) = search.await?;
     Ok(account)
+}
+
+/// ACME has no problem type for a wrong binding, and CAs use these.
+fn may_concern_binding(refusal: &Refusal) -> bool {
+    matches!(refusal.kind(), "unauthorized" | "malformed")
 }
 
 fn decode_binding(binding: &UnsealedExternalAccount) -> Result<ExternalAccountKey, Error> {

@@ -175,6 +175,12 @@ impl Refusal {
         }
     }
 
+    /// Appends what the operator can do.
+    pub fn with_advice(mut self, advice: &str) -> Self {
+        self.text = format!("{}: {advice}", self.text);
+        self
+    }
+
     /// Returns the problem's type, such as `rateLimited`.
     pub fn kind(&self) -> &str {
         &self.kind

@@ -3,7 +3,9 @@
 use super::FakeCa;
 use super::jobs::{account_job, run, run_sets};
 use crate::SubmitError;
-use peer_model::tls::{AccountCredentials, AccountJob, AcmeJob, AcmeReport, SecretText};
+use peer_model::tls::{
+    AccountCredentials, AccountJob, AcmeJob, AcmeReport, SecretText, UnsealedExternalAccount,
+};
 use rcgen::KeyPair;
 
 const VALID: &str = r#"{"status": "valid"}"#;
@@ -154,4 +156,25 @@ async fn ca_without_key_change_gets_new_account_and_deactivates_old_one() {
         let paths = ca.paths();
         assert_eq!(paths[paths.len() - 2..], ["/new-account", "/account"]);
     }
+}
+
+#[tokio::test]
+async fn refused_binding_names_its_option() {
+    let ca = FakeCa::start().await;
+    ca.script_problem("/new-account", 403, "unauthorized");
+
+    let job = AccountJob {
+        account: None,
+        eab: Some(UnsealedExternalAccount {
+            key_id: "kid".to_owned(),
+            key: SecretText("AAAA".to_owned()),
+        }),
+        ..account_job(&ca)
+    };
+    let reports = run(AcmeJob::Account(Box::new(job))).await;
+
+    let [AcmeReport::AccountFailed { failure, .. }] = &reports[..] else {
+        panic!("{reports:?}");
+    };
+    assert!(failure.reason.contains("--acme-eab-file"), "{failure:?}");
 }
