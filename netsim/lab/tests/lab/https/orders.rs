@@ -98,9 +98,9 @@ fn backoff_holds_when_leader_changes() {
         assert!(failed["Error"].to_string().contains("resolve"), "{failed}");
         assert_eq!(site.pebble.order_count(), 1);
 
+        dns.point_at(survivor);
         site.lab.kill_agent(leader).unwrap();
         restart_after_election(site, leader);
-        dns.point_at(survivor);
 
         // A slow machine can only lengthen this time.
         site.cluster.wait_until(1, "the CA has a second order", || {
