@@ -5,6 +5,7 @@
 mod attacks;
 mod backend;
 mod connections;
+mod extensions;
 mod orders;
 mod pebble;
 mod programs;

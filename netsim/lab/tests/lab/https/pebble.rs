@@ -16,6 +16,18 @@ const DNS_MANAGEMENT_PORT: u16 = 8_055;
 const ACME_PORT: u16 = 14_000;
 const MANAGEMENT_PORT: u16 = 15_000;
 
+/// The id of the only external account binding (EAB) that the CA accepts.
+pub const EAB_KEY_ID: &str = "lab";
+/// Its key in base64url.
+pub const EAB_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
+
+/// The optional part of ACME that a CA uses.
+#[derive(Clone, Copy)]
+pub enum Extension {
+    /// A new account needs an external account binding.
+    Binding,
+}
+
 /// A running CA.
 pub struct Pebble {
     pub process: Background,
@@ -29,13 +41,13 @@ pub struct Pebble {
 
 impl Pebble {
     /// Starts a CA whose certificates have this lifetime, and waits until it responds.
-    pub fn start(lab: &Lab, lifetime: Duration) -> Self {
+    pub fn start(lab: &Lab, lifetime: Duration, extension: Option<Extension>) -> Self {
         let host = host_address();
         let dir = lab.config.dir.join("pebble");
         fs::create_dir(&dir).unwrap();
         let identity = SelfSigned::create(&dir, &format!("IP:{host}")).unwrap();
 
-        let config = json!({"pebble": {
+        let mut settings = json!({
             "listenAddress": format!("{host}:{ACME_PORT}"),
             "managementListenAddress": format!("{host}:{MANAGEMENT_PORT}"),
             "certificate": identity.certificate,
@@ -45,7 +57,13 @@ impl Pebble {
             "certificateValidityPeriod": lifetime.as_secs(),
             // Nothing listens there, but testssl reports a certificate without such a URL.
             "ocspResponderURL": format!("http://{host}:1"),
-        }});
+        });
+        if let Some(Extension::Binding) = extension {
+            settings["externalAccountBindingRequired"] = json!(true);
+            settings["externalAccountMACKeys"][EAB_KEY_ID] = json!(EAB_KEY);
+        }
+
+        let config = json!({"pebble": settings});
         let config_file = dir.join("config.json");
         fs::write(&config_file, config.to_string()).unwrap();
 

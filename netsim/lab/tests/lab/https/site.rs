@@ -1,6 +1,6 @@
 //! A cluster that orders its certificates from Pebble, and clients of its routes.
 
-use super::pebble::{Pebble, parse_serial};
+use super::pebble::{Extension, Pebble, parse_serial};
 use super::programs::{run, try_run};
 use crate::support::{Cluster, output_text};
 use netsim_lab::{Lab, StopOnDrop, address, image};
@@ -23,6 +23,7 @@ pub struct Setup {
     /// Without a worker, the cluster has three voters and survives the loss of its leader.
     pub has_worker: bool,
     pub certificate_lifetime: Duration,
+    pub extension: Option<Extension>,
 }
 
 impl Default for Setup {
@@ -30,6 +31,7 @@ impl Default for Setup {
         Self {
             has_worker: true,
             certificate_lifetime: Duration::from_secs(90 * 24 * 60 * 60),
+            extension: None,
         }
     }
 }
@@ -47,7 +49,7 @@ pub fn with_site(setup: Setup, test: impl FnOnce(&Site)) {
     let site = Site {
         cluster: &cluster,
         lab: &cluster.lab,
-        pebble: Pebble::start(&cluster.lab, setup.certificate_lifetime),
+        pebble: Pebble::start(&cluster.lab, setup.certificate_lifetime, setup.extension),
     };
 
     site.peer(&format!(
