@@ -232,13 +232,13 @@ def newer_engine_programs():
     return target_dir() / "newer-engine/bin"
 
 
-def fetch_newer_engine():
-    """Unpacks Debian unstable's Docker Engine and containerd, from this machine's mirror."""
-    if newer_engine_programs().exists():
-        return
+def unpack_from_unstable(name: str, packages):
+    """Unpacks packages of Debian unstable from this machine's mirror, and returns their directory.
 
+    apt verifies the signature of the package list, and the hash of each package.
+    """
     # An interrupted attempt may have left packages of other versions.
-    directory = download_dir("newer-engine")
+    directory = download_dir(name)
     shutil.rmtree(directory)
     directory.mkdir()
 
@@ -258,11 +258,33 @@ def fetch_newer_engine():
     ]
     require(run(*apt, "update"), "cannot list the packages of Debian unstable")
 
-    # The host's runc stays, because that of Debian unstable needs a newer C library than Debian 12's.
-    for package in ("docker.io", "containerd"):
+    for package in packages:
         require(run(*apt, "download", package, cwd=directory), f"cannot download {package}")
         unpack = f"dpkg-deb -x {package}_*.deb ."
         require(run("sh", "-c", unpack, cwd=directory), f"cannot unpack {package}")
+
+    return directory
+
+
+def fetch_newer_pebble():
+    """Unpacks Debian unstable's Pebble, in which a test can set a certificate's renewal window."""
+    program = target_dir() / "newer-pebble/pebble"
+
+    if not program.exists():
+        unpacked = unpack_from_unstable("newer-pebble", ["pebble"]) / "usr/bin/pebble"
+        require(run(unpacked, "-version"), "Debian unstable's pebble does not run here")
+        unpacked.rename(program)
+
+    os.environ["PEER_TEST_NEWER_PEBBLE"] = str(program)
+
+
+def fetch_newer_engine():
+    """Unpacks Debian unstable's Docker Engine and containerd."""
+    if newer_engine_programs().exists():
+        return
+
+    # The host's runc stays, because that of Debian unstable needs a newer C library than Debian 12's.
+    directory = unpack_from_unstable("newer-engine", ["docker.io", "containerd"])
 
     programs = directory / "usr/sbin"
     for name in ("containerd", "containerd-shim-runc-v2"):
@@ -403,6 +425,7 @@ NEEDS = [
         tests=["*/https::*"],
         programs={"pebble": "pebble", "h2load": "nghttp2-client", "openssl": "openssl"},
     ),
+    Need("a newer Pebble", tests=["long/https::extensions::renewal_*"], set_up=fetch_newer_pebble),
     Need(
         "WebSocket and gRPC for Python",
         tests=["long/https::attacks::*", "long/https::connections::streams_*"],

@@ -1,9 +1,11 @@
 //! The optional parts of ACME that some CAs use.
 
-use super::pebble::{EAB_KEY, EAB_KEY_ID, Extension, MockDns};
+use super::pebble::{DOWNLOAD_DELAY, EAB_KEY, EAB_KEY_ID, Extension, MockDns};
 use super::site::{HOST, Setup, Site, with_site};
+use peer_model::time::WallTime;
 use serde_json::json;
 use std::fs;
+use std::time::{Duration, SystemTime};
 
 /// Runs a test at a CA with an extension, from the moment at which the host gets its route.
 fn with_route(extension: Extension, test: impl FnOnce(&Site)) {
@@ -51,4 +53,40 @@ fn wait_for_failure(site: &Site, text: &str) {
         let row = site.peer("tls ls --format {{.State}}:{{.Error}}");
         row.starts_with("failed:") && row.contains(text)
     });
+}
+
+#[test]
+fn renewal_follows_window_and_names_old_certificate() {
+    with_route(Extension::RenewalInfo, |site| {
+        // The leader obeys `Retry-After`, so the window is set before it has the certificate.
+        // Without the window, the renewal would be due in 60 days.
+        site.cluster
+            .wait_until(1, "the CA has issued", || !site.pebble.serials().is_empty());
+        let first = site.pebble.serials()[0];
+        let start = now() + DOWNLOAD_DELAY + Duration::from_secs(15);
+        let end = start + Duration::from_secs(5);
+        site.pebble.set_window(site.lab, first, start, end);
+
+        // A slow machine can only delay the order.
+        site.cluster.wait_until(1, "the CA has a second order", || {
+            site.pebble.order_count() > 1
+        });
+        assert!(now() >= start, "renewed before the window");
+
+        site.wait_served(HOST);
+        site.cluster
+            .wait_until(1, "the renewal is served", || site.serial(1, HOST) != first);
+        assert_eq!(site.pebble.serials(), [first, site.serial(1, HOST)]);
+
+        // Pebble cannot find the order of one serial number in 256, which needs a leading zero byte
+        // in DER. The leader then orders without `replaces`.
+        let is_unknown_to_pebble = first.leading_zeros().is_multiple_of(8);
+        let log = site.pebble.process.log();
+        assert!(log.contains("is a replacement of") || is_unknown_to_pebble);
+    });
+}
+
+fn now() -> WallTime {
+    let elapsed = SystemTime::UNIX_EPOCH.elapsed().unwrap();
+    WallTime(0) + elapsed
 }

@@ -5,7 +5,8 @@
 use super::programs::{Background, run, try_run};
 use netsim_lab::self_signed::SelfSigned;
 use netsim_lab::{Lab, address, host_address};
-use serde_json::json;
+use peer_model::time::WallTime;
+use serde_json::{Value, json};
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -21,11 +22,16 @@ pub const EAB_KEY_ID: &str = "lab";
 /// Its key in base64url.
 pub const EAB_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
+/// The `Retry-After` with which a CA with ARI responds to a finalization.
+pub const DOWNLOAD_DELAY: Duration = Duration::from_secs(20);
+
 /// The optional part of ACME that a CA uses.
 #[derive(Clone, Copy)]
 pub enum Extension {
     /// A new account needs an external account binding.
     Binding,
+    /// The CA suggests renewal windows (ARI). This needs a newer Pebble than that of Debian 12.
+    RenewalInfo,
 }
 
 /// A running CA.
@@ -58,9 +64,20 @@ impl Pebble {
             // Nothing listens there, but testssl reports a certificate without such a URL.
             "ocspResponderURL": format!("http://{host}:1"),
         });
-        if let Some(Extension::Binding) = extension {
-            settings["externalAccountBindingRequired"] = json!(true);
-            settings["externalAccountMACKeys"][EAB_KEY_ID] = json!(EAB_KEY);
+
+        let mut program = "pebble".to_owned();
+        match extension {
+            None => {}
+            Some(Extension::Binding) => {
+                settings["externalAccountBindingRequired"] = json!(true);
+                settings["externalAccountMACKeys"][EAB_KEY_ID] = json!(EAB_KEY);
+            }
+            Some(Extension::RenewalInfo) => {
+                program = std::env::var("PEER_TEST_NEWER_PEBBLE")
+                    .expect("run this test with scripts/test, which downloads a newer Pebble");
+                settings["profiles"] = json!({"default": {"validityPeriod": lifetime.as_secs()}});
+                settings["retryAfter"] = json!({"order": DOWNLOAD_DELAY.as_secs()});
+            }
         }
 
         let config = json!({"pebble": settings});
@@ -70,7 +87,7 @@ impl Pebble {
         // Without the reuse of authorizations, every order has to pass a challenge.
         let line = format!(
             "env PEBBLE_VA_NOSLEEP=1 PEBBLE_VA_ALWAYS_VALID=0 PEBBLE_AUTHZREUSE=0 \
-             pebble -config {} -dnsserver {host}:{DNS_PORT}",
+             '{program}' -config {} -dnsserver {host}:{DNS_PORT}",
             config_file.display()
         );
         let process = Background::start(lab, "pebble", &line);
@@ -93,6 +110,28 @@ impl Pebble {
             server_certificate: identity.certificate,
             root,
         }
+    }
+
+    /// Sets the renewal window of a certificate. It needs [`Extension::RenewalInfo`].
+    pub fn set_window(&self, lab: &Lab, serial: u128, start: WallTime, end: WallTime) {
+        let curl = format!(
+            "curl -sSf -m 5 --cacert {}",
+            self.server_certificate.display()
+        );
+        let url = format!("https://{}:{MANAGEMENT_PORT}", host_address());
+
+        let status = run(
+            lab,
+            &format!("{curl} {url}/cert-status-by-serial/{serial:x}"),
+        );
+        let status: Value = serde_json::from_str(&status).unwrap();
+
+        let window = json!({"start": start.rfc3339(), "end": end.rfc3339()});
+        let body = json!({
+            "Certificate": status["Certificate"],
+            "ARIResponse": json!({"suggestedWindow": window}).to_string(),
+        });
+        run(lab, &format!("{curl} -d '{body}' {url}/set-renewal-info/"));
     }
 
     /// Returns the number of orders that the CA has received.
