@@ -15,6 +15,11 @@ pub const SECOND: u64 = 1_000_000;
 /// The true wall time at the start of a run: 2026-01-01.
 const EPOCH_MS: u64 = 1_767_225_600_000;
 
+/// Returns what a perfect wall clock shows at the given true time.
+pub fn true_wall_time(true_us: u64) -> WallTime {
+    WallTime(EPOCH_MS + true_us / MS)
+}
+
 /// Converts between true time (microseconds since the start of the run) and one node's clocks.
 #[derive(Debug, Clone)]
 pub struct Clock {

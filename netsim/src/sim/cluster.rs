@@ -3,6 +3,7 @@
 //! It starts and stops the agents, passes events to their cores, and executes the effects. Each
 //! effect passes the relevant checks and then goes to a simulated driver.
 
+use super::acme::{self, Ca};
 use super::check::membership::LivenessNotice;
 use super::check::{self, Checkers};
 use super::clock::MS;
@@ -57,6 +58,8 @@ pub struct Cluster {
     pub requests: Requests,
     /// The joins in progress.
     pub joins: Joins,
+    /// The certificate authority.
+    pub ca: Ca,
     /// The most recently reported voter set.
     pub voters: Vec<NodeId>,
     /// Random stream for ids, boots, clock errors and route table delays.
@@ -97,6 +100,7 @@ impl Cluster {
             nodes,
             requests: Requests::new(plan.seed),
             joins: Joins::new(plan.seed),
+            ca: Ca::new(plan.seed),
             voters: Vec::new(),
             rng,
             disk_rng: Rng::for_purpose(plan.seed, "disk"),
@@ -501,8 +505,8 @@ impl Cluster {
                     .mesh
                     .publish(ctx, &mut self.rng, version, table)
             }
-            // The simulator has no TLS and no certificate authority.
-            Effect::UpdateCertificates(_) | Effect::UpdateAcmeJobs(_) => {}
+            Effect::UpdateCertificates(table) => self.nodes[n].certificates = table,
+            Effect::UpdateAcmeJobs(jobs) => acme::update_jobs(ctx, self, n, jobs),
             Effect::AwaitMeshDrained { task, .. } => self.nodes[n].mesh.await_drained(ctx, task),
             Effect::UpdateNetwork { version, changes } => {
                 let node = &mut self.nodes[n];

@@ -1,5 +1,6 @@
 //! The events in the simulator's queue.
 
+use super::acme::JobRun;
 use super::net::Transfer;
 use super::requests::Attempt;
 use peer_core::io::{Event, PersistId};
@@ -131,6 +132,8 @@ pub enum SimEvent {
     },
     /// Takes the next step of the join of the node with this id.
     Join(NodeId),
+    /// Takes the next step of an ACME job.
+    Acme(Box<JobRun>),
     /// Runs the planned operation with this index.
     Op(usize),
     /// Sends the request of the planned operation with this index again.
@@ -154,6 +157,7 @@ impl SimEvent {
             | Self::Written { node, .. }
             | Self::WriteFailed { node, .. } => Some(*node),
             Self::Deliver { to, .. } => Some(*to),
+            Self::Acme(run) => Some(run.process.node),
             Self::LinkTimeout { from, .. } | Self::Dialed { from, .. } => Some(*from),
             Self::Mesh { node, .. }
             | Self::Report { node, .. }

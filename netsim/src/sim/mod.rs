@@ -13,6 +13,7 @@
 //! - `workload`, `joins`, `volumes`, `releases`, `faults`, `recovery`, `clients` and `traffic` act
 //!   on the cluster from outside.
 //! - `cluster` runs the cores and executes their effects.
+//! - `acme` simulates a certificate authority and the agents' issuers.
 //! - `check` holds the invariant checks.
 //! - [`exemptions`] lists the known limitations that the checks allow.
 //! - `net` and `node` simulate the network and the machines. A machine has a `clock`, a `disk`, an
@@ -22,6 +23,7 @@
 //! The public modules create plans ([`generate`], [`shrink`]), run them ([`run`], [`scale`]) and
 //! present the results ([`trace`], [`timeline`], [`coverage`]).
 
+mod acme;
 mod check;
 mod clients;
 mod clock;

@@ -17,10 +17,12 @@ use peer_core::Core;
 use peer_core::io::{Event, FirstBoot};
 use peer_model::ids::NodeId;
 use peer_model::record::Term;
+use peer_model::tls::{CertificateTable, JobId};
 use peer_model::trust::Role;
 use peer_model::wire::version::VersionRange;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
 
 /// A node that handles more events than this in one second is in a busy loop (violation `storm`).
 const MAX_EVENTS_PER_SECOND: u32 = 60_000;
@@ -75,6 +77,10 @@ pub struct Node {
     pub watchdog: super::watchdog::Watchdog,
     /// The node's data plane.
     pub mesh: Mesh,
+    /// The certificates that the data plane serves.
+    pub certificates: Arc<CertificateTable>,
+    /// The jobs that the agent's issuer should run.
+    pub acme_jobs: BTreeSet<JobId>,
     /// The node's router on the cluster network.
     pub router: Router,
     /// The node's containers that are not tasks.
@@ -156,6 +162,8 @@ impl Node {
             disk: Disk::new(restores_disks),
             engine: Engine::new(plan.seed, index, conditions.engine_latency_us),
             mesh: Mesh::default(),
+            certificates: Arc::default(),
+            acme_jobs: BTreeSet::new(),
             router: Router::new(plan, index),
             standalone: Standalone::default(),
             planned_role,
@@ -256,6 +264,8 @@ impl Node {
         self.wake_at = u64::MAX;
         self.restart_at = None;
         self.mesh.restart(ctx, self.index, self.generation);
+        self.certificates = Arc::default();
+        self.acme_jobs.clear();
     }
 
     /// Pauses the process. Never shortens an existing pause, so that the deferred events keep their

@@ -23,6 +23,7 @@ use peer_model::node::Availability;
 use peer_model::object::ObjectKind;
 use peer_model::rollout::Rollout;
 use peer_model::spec::Mode;
+use peer_model::tls::{AcmeSettingsChange, TLS_LABEL};
 use peer_model::trust::Role;
 use peer_model::wire::codec;
 use peer_model::wire::message::Message;
@@ -134,6 +135,10 @@ impl Workload {
             Op::CreateToken { token, .. } => {
                 let secret = TokenSecret(cluster.random_secret());
                 self.tokens.insert(token.clone(), secret);
+                self.send_request(ctx, cluster, node, op_index);
+            }
+            Op::EnableAcme { ca } => {
+                cluster.ca.params = *ca;
                 self.send_request(ctx, cluster, node, op_index);
             }
             _ => self.send_request(ctx, cluster, node, op_index),
@@ -303,7 +308,8 @@ fn receiver_of(op: &Op, nodes: &Nodes, from: usize, now: u64) -> Option<usize> {
     })
 }
 
-/// Sends a request for the data keys of all tasks from the worker `from`, as a hostile agent would.
+/// Requests the data keys of all tasks and certificates for the worker `from`, as a hostile agent
+/// would.
 fn request_all_keys(ctx: &mut Context, cluster: &mut Cluster, from: usize, to: usize) {
     if from == to || to >= cluster.nodes.len() {
         return;
@@ -329,6 +335,15 @@ fn request_all_keys(ctx: &mut Context, cluster: &mut Cluster, from: usize, to: u
     cluster
         .net
         .send_reliable(ctx, &cluster.nodes, from, to, bytes);
+
+    let stored = core.inspect().store().certificates();
+    let certificates: Vec<_> = stored.map(|certificate| certificate.id.clone()).collect();
+    if !certificates.is_empty() {
+        let bytes = codec::encode(&Message::CertificateKeyRequest { certificates });
+        cluster
+            .net
+            .send_reliable(ctx, &cluster.nodes, from, to, bytes);
+    }
 }
 
 /// Promotes the canary releases that wait for an operator, and aborts those that wait for replicas.
@@ -484,6 +499,12 @@ fn build_request(
         Op::RotateNodeKeys => Some(Request::RotateNodeKeys),
         Op::RotateClusterKey => Some(Request::RotateClusterKey),
 
+        Op::EnableAcme { .. } => Some(Request::UpdateAcmeSettings(AcmeSettingsChange {
+            email: Some("ops@example.test".to_owned()),
+            ..AcmeSettingsChange::default()
+        })),
+        Op::TlsLabel { target, is_set } => builder.set_tls_label(*target, *is_set),
+
         Op::WriteUnknown { kind, id, version } => {
             releases::build_write(&cluster.nodes[node], *kind, *id, *version)
         }
@@ -575,6 +596,23 @@ impl RequestBuilder<'_> {
             labels: None,
             name: None,
             role: Some(role),
+        })
+    }
+
+    /// Replaces a node's labels. Plans set no other label.
+    fn set_tls_label(&self, target: usize, is_set: bool) -> Option<Request> {
+        let mut labels = BTreeMap::new();
+        if is_set {
+            labels.insert(TLS_LABEL.to_owned(), "true".to_owned());
+        }
+
+        Some(Request::UpdateNode {
+            id: self.cluster.nodes.get(target)?.id,
+            version: None,
+            availability: None,
+            labels: Some(labels),
+            name: None,
+            role: None,
         })
     }
 

@@ -30,7 +30,7 @@ use super::metrics::Metrics;
 use super::plan::Plan;
 use super::traffic::Traffic;
 use super::workload::{self, Workload};
-use super::{disk_space, joins, releases, router, standalone, volumes};
+use super::{acme, disk_space, joins, releases, router, standalone, volumes};
 use peer_core::io::{Event, MeshEvent};
 
 /// How long a converged run waits for the replies to its last requests.
@@ -230,6 +230,7 @@ impl World {
             }
             SimEvent::ClientDone { id, task } => clients.finish(ctx, nodes, id, task),
             SimEvent::Join(node) => joins::advance(ctx, cluster, node),
+            SimEvent::Acme(run) => acme::advance(ctx, cluster, *run),
             SimEvent::Op(index) => workload.run(ctx, cluster, index),
             SimEvent::RetryOp(index) => workload.retry(ctx, cluster, index),
             SimEvent::RetryAttempt(attempt) => workload.retry_attempt(ctx, cluster, *attempt),
@@ -314,4 +315,5 @@ fn make_operator_repairs(ctx: &mut Context, cluster: &mut Cluster) {
     faults::repair_stranded_worker(ctx, cluster);
     workload::end_waiting_releases(ctx, cluster);
     volumes::release_lost(ctx, cluster);
+    acme::end_long_backoff(ctx, cluster);
 }

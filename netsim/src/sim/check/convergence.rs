@@ -8,9 +8,11 @@
 //!
 //! The conditions for services, drains and routes are in `desired_state`. Those for the cluster
 //! network are in `addresses` and `network`, and those for workers and keys are in `keys`.
-//! `conditions` checks what the nodes report about the final state.
+//! `certificates` checks what the nodes serve, and `conditions` what they report about the final
+//! state.
 
 use super::addresses::unsettled_address;
+use super::certificates::wrong_certificate;
 use super::conditions::wrong_conditions;
 use super::desired_state::{
     failing_rollout_allowance_us, has_broken_image, stale_route, unconverged_service,
@@ -170,7 +172,7 @@ impl ConvergenceChecker {
     /// Returns the first convergence condition that does not hold yet.
     fn unmet_condition(&self, nodes: &Nodes, check: &Checkers, now: u64) -> Option<Violation> {
         let live: Vec<(usize, &Core)> = nodes.running_cores().collect();
-        let Some((_, core)) = nodes.leader_core(now) else {
+        let Some((leader, core)) = nodes.leader_core(now) else {
             return Some(Violation::new("L5", describe_missing_leader(nodes, &live)));
         };
 
@@ -186,6 +188,7 @@ impl ConvergenceChecker {
         }
 
         // The nodes agree on the records, so the remaining conditions use those of the leader.
+        let leader_time = nodes[leader].clock.now(now).wall;
         self.unconverged_keys(nodes, check, core)
             .or_else(|| remaining_pressure(nodes, core))
             .or_else(|| unconverged_service(nodes, now, core))
@@ -195,6 +198,7 @@ impl ConvergenceChecker {
             .or_else(|| check.rebalance.unfinished(core))
             .or_else(|| stale_route(nodes, now, core))
             .or_else(|| self.unconverged_network(nodes, core))
+            .or_else(|| wrong_certificate(nodes, &check.log, core, leader_time))
     }
 
     /// Checks W1, K2 and K3, unless no record has changed since they last held.

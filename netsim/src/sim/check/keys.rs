@@ -8,7 +8,11 @@
 //! - K2: after convergence, every full node can open every sealed value.
 //! - K3: after convergence, no removed or demoted node has had the current cluster key or has a
 //!   grant of it.
+//! - A3: a node receives the data key of a certificate only if it has been a full node, or has had
+//!   the label `peer.tls=true`, since that certificate was stored.
 
+use super::certificates::may_hold_keys;
+use super::log::LogChecker;
 use crate::invariants::Violation;
 use crate::sim::context::Context;
 use crate::sim::node::{Node, Nodes};
@@ -45,6 +49,8 @@ pub struct KeyChecker {
     revisions: BTreeMap<RevisionId, SealedValues>,
     /// The secret that each data key opens.
     secrets: BTreeMap<DataKeyId, ObjectId>,
+    /// The index of the entry that stored the certificate which each data key opens.
+    certificates: BTreeMap<DataKeyId, u64>,
 }
 
 /// The sealed values that the tasks of one revision need.
@@ -92,6 +98,7 @@ impl KeyChecker {
                 self.has_plaintext |= spec_json.contains(PLAINTEXT_MARKER)
             }
             Request::CreateObject { data, .. } => self.has_plaintext |= !data.is_empty(),
+            Request::ReportAcme(_) => self.has_plaintext = true,
             _ => {}
         }
     }
@@ -104,6 +111,11 @@ impl KeyChecker {
             (Key::KeyGrant(_, node), Some(_)) => grantees.push(*node),
             (_, Some(Value::CurrentKey(_))) if record.seq > 1 => {
                 ctx.coverage.hit("the cluster key was replaced")
+            }
+            (_, Some(Value::Certificate(certificate))) => {
+                if let Ok(id) = data_key_id(&certificate.key.0) {
+                    self.certificates.entry(id).or_insert(record.seq);
+                }
             }
             (_, Some(value)) if self.has_plaintext => self.record_key_needs(value),
             _ => {}
@@ -191,11 +203,12 @@ impl KeyChecker {
         }
     }
 
-    /// Checks W1 and W2 for a message that `sender` sends to `to`.
+    /// Checks W1, W2 and A3 for a message that `sender` sends to `to`.
     pub fn check_message(
         &self,
         ctx: &mut Context,
         nodes: &Nodes,
+        log: &LogChecker,
         sender: &Node,
         to: NodeId,
         bytes: &[u8],
@@ -210,6 +223,11 @@ impl KeyChecker {
         }
 
         for id in data_keys_in(bytes) {
+            if let Some(stored_at) = self.certificates.get(&id) {
+                check_certificate_key(ctx, nodes, log, sender, to, *stored_at);
+                continue;
+            }
+
             ctx.coverage.hit("a node received a data key");
             if !self.needs_data_key(to, id) {
                 ctx.report_violation("W2", || {
@@ -308,6 +326,34 @@ impl KeyChecker {
             "{} is no full node, but has had the current key",
             nodes.name(node)
         ))
+    }
+}
+
+/// Checks A3 for the data key of the certificate that the entry `stored_at` has stored.
+///
+/// The sender may not know yet that the receiver has lost its right. It then has no later
+/// certificate either.
+fn check_certificate_key(
+    ctx: &mut Context,
+    nodes: &Nodes,
+    log: &LogChecker,
+    sender: &Node,
+    to: NodeId,
+    stored_at: u64,
+) {
+    let Some(core) = &sender.core else {
+        return;
+    };
+    ctx.coverage
+        .hit("a node received the data key of a certificate");
+
+    let applied = core.inspect().log().applied().index;
+    if !(stored_at..=applied).any(|index| may_hold_keys(log, to, index)) {
+        ctx.report_violation("A3", || {
+            let receiver = nodes.name(to);
+            let n = sender.index;
+            format!("n{n} sent {receiver} the key of a certificate that it must not hold")
+        });
     }
 }
 

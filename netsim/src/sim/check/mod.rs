@@ -10,6 +10,7 @@ pub mod addresses;
 mod canary;
 pub mod canary_analysis;
 mod canary_routes;
+pub mod certificates;
 mod conditions;
 pub mod convergence;
 mod desired_state;
@@ -39,6 +40,7 @@ use super::node::{Node, Nodes};
 use addresses::AddressChecker;
 use canary::CanaryChecker;
 use canary_analysis::AnalysisChecker;
+use certificates::{CertificateChecker, IssuedCertificate};
 use disk::DiskModel;
 use history::HistoryChecker;
 use keys::KeyChecker;
@@ -52,6 +54,7 @@ use peer_model::command_log::Entry;
 use peer_model::ids::{CommandId, NodeId, ServiceId, TaskId};
 use peer_model::record::{Record, Term, Value};
 use peer_model::task::{Task, TaskPhase};
+use peer_model::tls::OrderJob;
 use rebalance::RebalanceChecker;
 use records::RecordChecker;
 use releases::ReleaseChecker;
@@ -103,6 +106,8 @@ pub struct Checkers {
     pub tokens: TokenChecker,
     /// Checks the workers and the keys.
     pub keys: KeyChecker,
+    /// Checks the certificates that the CA issues.
+    certificates: CertificateChecker,
     /// Checks the decisions about canary releases.
     pub canaries: CanaryChecker,
     /// Checks the verdicts on canary releases.
@@ -137,6 +142,7 @@ impl Checkers {
             releases: ReleaseChecker::default(),
             tokens: TokenChecker::default(),
             keys: KeyChecker::default(),
+            certificates: CertificateChecker::default(),
             canaries: CanaryChecker::default(),
             analysis: AnalysisChecker::default(),
             checked_tables: vec![0; nodes],
@@ -212,8 +218,19 @@ impl Checkers {
     ) {
         self.lease.check_promise_sent(ctx, nodes, n, to, bytes);
         disk::check_acknowledgement(ctx, nodes, n, bytes);
-        self.keys.check_message(ctx, nodes, &nodes[n], to, bytes);
+        self.keys
+            .check_message(ctx, nodes, &self.log, &nodes[n], to, bytes);
         limits::check_message_size(ctx, n, datagram, bytes.len());
+    }
+
+    /// Checks a job that the issuer of `node` starts.
+    pub fn check_order_job(&self, ctx: &mut Context, node: &Node, job: &OrderJob) {
+        certificates::check_order_job(ctx, &self.log, node, job);
+    }
+
+    /// Checks a certificate that the CA has just issued.
+    pub fn check_issued(&mut self, ctx: &mut Context, certificate: IssuedCertificate) {
+        self.certificates.check_issued(ctx, &self.log, certificate);
     }
 
     /// Checks the entries that node `n` has applied or appended during an event.

@@ -7,7 +7,9 @@ mod fault;
 mod op;
 
 pub use fault::{Fault, PlannedFault, Stall};
-pub use op::{Change, NetworkAttachment, NetworkParams, Op, PlannedOp, ServiceParams, UnknownKind};
+pub use op::{
+    CaParams, Change, NetworkAttachment, NetworkParams, Op, PlannedOp, ServiceParams, UnknownKind,
+};
 
 use super::exemptions::Exemption;
 use serde::{Deserialize, Serialize};

@@ -129,7 +129,20 @@ pub enum Op {
         /// The secret's name.
         secret: String,
     },
-    /// Makes a worker request the data keys of all tasks, including those of other nodes.
+    /// Sets the ACME email address, so that the cluster orders certificates for its routes.
+    EnableAcme {
+        /// The behaviour of the CA.
+        ca: CaParams,
+    },
+    /// Sets or removes the label `peer.tls=true`, with which a worker holds certificates.
+    TlsLabel {
+        /// Index of the node to change.
+        target: usize,
+        /// Whether the node has the label afterwards.
+        is_set: bool,
+    },
+    /// Makes a worker request the data keys of all certificates and all tasks, including those of
+    /// other nodes.
     RequestAllKeys {
         /// Index of the receiver.
         target: usize,
@@ -228,6 +241,18 @@ pub enum UnknownKind {
     Node,
     /// The record is immutable, so a plan must write each id only once.
     Any,
+}
+
+/// The behaviour of the simulated certificate authority during the fault phase.
+#[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CaParams {
+    /// The lifetime of a certificate.
+    pub lifetime_s: u64,
+    /// The duration of a request. A random eighth at most is added. An order takes three requests.
+    pub latency_ms: u64,
+    /// Probability in permille that a request of an order fails.
+    pub failure_permille: u32,
 }
 
 /// The settings of a network.
