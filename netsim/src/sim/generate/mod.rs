@@ -115,8 +115,9 @@ pub fn generate_plan(seed: u64, profile: Profile, size: RunSize) -> Plan {
     canary::add_canary_releases(&mut plan, profile);
     faults::add_forced_recovery(&mut plan, profile);
 
-    // This comes last, because earlier steps select services by their ports.
+    // These come last, because earlier steps select services by their ports.
     routes::add_routes(&mut plan);
+    routes::add_certificates(&mut plan, profile);
 
     plan.faults.sort_by_key(|fault| fault.at_ms);
     plan
