@@ -41,6 +41,7 @@ const EXPECTED_INVARIANTS: &[(&str, &str)] = &[
     ("aborted-canary-spreads", "C5"),
     ("stable-slot-gets-canary", "C4"),
     ("routes-ignore-canary-share", "C"),
+    ("forgets-pending-order", "A1"),
 ];
 
 #[test]

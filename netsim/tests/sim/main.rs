@@ -10,6 +10,7 @@
 )]
 
 mod canary;
+mod certificates;
 #[path = "../../../tests/conformance/mod.rs"]
 mod conformance;
 mod drivers;

@@ -6,7 +6,7 @@ use netsim::sim::plan::{Change, Fault, Op, Plan, PlannedFault, ServiceParams};
 use netsim::sim::run::{TraceLevel, run};
 
 /// Returns a plan without faults and workers. Node 0 receives each operation at the given second.
-fn plan(nodes: usize, secs: u64, ops: Vec<(u64, Op)>) -> Plan {
+pub fn plan(nodes: usize, secs: u64, ops: Vec<(u64, Op)>) -> Plan {
     let mut plan = generate_plan(1, Profile::Calm, RunSize { nodes, secs });
     plan.ops = ops
         .into_iter()
@@ -17,7 +17,7 @@ fn plan(nodes: usize, secs: u64, ops: Vec<(u64, Op)>) -> Plan {
 }
 
 /// Runs a plan, and asserts that it passes and reaches each probe the given number of times.
-fn assert_probes(plan: &Plan, probes: &[(&str, u64)]) {
+pub fn assert_probes(plan: &Plan, probes: &[(&str, u64)]) {
     let outcome = run(plan, TraceLevel::Events);
     let log = &outcome.trace_text;
     assert_eq!(outcome.violation, None, "{log}");

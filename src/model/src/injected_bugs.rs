@@ -165,6 +165,8 @@ bugs! {
     StableSlotGetsCanary = "stable-slot-gets-canary",
     /// Published ports treat canary tasks as stable ones, so the replica counts decide their share.
     RoutesIgnoreCanaryShare = "routes-ignore-canary-share",
+    /// An attempt to get a certificate creates a new order instead of resuming the pending one.
+    ForgetsPendingOrder = "forgets-pending-order",
 }
 
 pub use switch::*;

@@ -5,6 +5,7 @@
 
 use super::schedule::{self, AT_ONCE};
 use peer_model::host::{HostName, parent_domain};
+use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::{MAX_ACME_ORDERS, MAX_CLOCK_DRIFT};
 use peer_model::record::Term;
 use peer_model::spec::TlsMode;
@@ -334,6 +335,10 @@ impl<'a> TlsRecords<'a> {
 
     /// Returns the order that the next attempt can continue.
     pub fn pending(&self, order: &'a CertificateOrder) -> Option<&'a PendingOrder> {
+        if is_injected(Bug::ForgetsPendingOrder) {
+            return None;
+        }
+
         let pending = order.pending.as_ref()?;
         if pending.account_url != self.account?.url {
             return None;
