@@ -15,7 +15,8 @@ use crate::rng::Rng;
 use peer_core::io::{Reply, Request, RequestError, RequestId};
 use peer_model::tls::{
     AccountCredentials, AccountJob, AcmeJob, AcmeReport, CertificateChain, Failure, FailureKind,
-    OrderJob, RenewalInfoJob, RenewalWindow, TlsError, UnsealedCertificate, UnsealedOrder,
+    LimitScope, OrderJob, RenewalInfoJob, RenewalWindow, TlsError, UnsealedCertificate,
+    UnsealedOrder,
 };
 use peer_model::voter_set::Epoch;
 use std::collections::BTreeMap;
@@ -132,7 +133,7 @@ impl Ca {
             ticket: job.ticket.clone(),
             previous_thumbprint: job.account.as_ref().map(|old| old.thumbprint.clone()),
             account,
-            email: job.email.clone(),
+            email: Some(job.email.clone()),
         }
     }
 
@@ -249,6 +250,7 @@ fn order_failed(job: &OrderJob, kind: FailureKind) -> Step {
             kind,
             reason: "simulated failure".to_owned(),
             retry_after: None,
+            scope: LimitScope::Host,
         },
     })
 }

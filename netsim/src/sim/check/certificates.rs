@@ -24,9 +24,12 @@ use peer_model::tls::{
 use peer_model::trust::Role;
 use peer_model::voter_set::Epoch;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// How often new leaders may resume a pending order without a backoff.
 const MAX_RESUMPTIONS: u32 = 3;
+/// The age after which the cluster gives up a pending order.
+const MAX_ORDER_AGE: Duration = Duration::from_secs(60 * 60);
 
 /// A certificate as the CA knows it, with the attempt that created its order.
 #[derive(Debug, Clone)]
@@ -103,9 +106,20 @@ fn is_justified(log: &LogChecker, earlier: &IssuedCertificate, later: &IssuedCer
     }
 
     // The cluster deletes the order of a host that needs no certificate, and an expired certificate
-    // without a route. Nothing else excuses a leader from resuming the earlier order.
-    (earlier.ticket.index..index)
-        .any(|index| order_at(log, host, index).is_none() || stored_at(index).is_some())
+    // without a route. It also gives up an old order. Otherwise a leader must resume that order.
+    (earlier.ticket.index..index).any(|index| {
+        order_at(log, host, index).is_none_or(is_too_old) || stored_at(index).is_some()
+    })
+}
+
+/// Returns whether the pending order is too old for another attempt, by the leaders' clocks.
+fn is_too_old(order: &CertificateOrder) -> bool {
+    let (Some(pending), Some(attempts)) = (&order.pending, &order.attempts) else {
+        return false;
+    };
+
+    let age_ms = pending.created.0.abs_diff(attempts.started.0);
+    Duration::from_millis(age_ms) >= MAX_ORDER_AGE
 }
 
 /// Returns the start of a certificate's renewal window, or else of the last third of its lifetime.
