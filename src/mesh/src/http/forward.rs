@@ -18,12 +18,12 @@
 //! The [crate's documentation](crate#terms) defines *backend*, *tunnel* and *drain*.
 
 use super::body::{InFlight, ProxiedBody, RequestBody, ResponseBody};
+use super::client_body::ClientBody;
 use super::destination::Destination;
 use super::headers::{
-    InvalidRequest, authenticates_connection, is_idempotent, requested_upgrade, rewrite_request,
-    rewrite_response,
+    InvalidRequest, authenticates_connection, requested_upgrade, rewrite_request, rewrite_response,
 };
-use super::metered::{Download, Upload, UploadError};
+use super::metered::{Download, Upload};
 use super::outcome::{BodyJudge, await_response, is_caused_by_client_or_tunnel, record_response};
 use super::pool::{PooledConnection, read_ahead_bytes, with_handshake_timeout};
 use super::reply::{self, ProxyError};
@@ -37,10 +37,9 @@ use crate::routing::{Selection, TrackedConnection};
 use crate::traffic::{Attempt, RequestOutcome};
 use crate::tunnel::TunnelKind;
 use bytes::Bytes;
-use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use hyper::client::conn::TrySendError;
-use hyper::header::{EXPECT, HeaderValue, TRANSFER_ENCODING};
+use hyper::header::{HeaderValue, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
 use hyper::upgrade::OnUpgrade;
 use hyper::{Method, Request, Response, StatusCode};
@@ -49,16 +48,8 @@ use peer_model::ids::TaskId;
 use peer_routing::Backend;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::timeout;
 
-/// Maximum size of an idempotent request's body that is buffered for retries.
-const MAX_BUFFERED_BODY_BYTES: u64 = 64 * 1024;
-/// Maximum number of bodies that are buffered at once. Further bodies are streamed and cannot be
-/// replayed.
-pub const MAX_BUFFERED_BODIES: usize = 256;
 /// Time limit for receiving a body that is being buffered, on a published port.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -474,119 +465,6 @@ impl OutgoingRequest<'_> {
 /// Returns true if the response's body has a transfer coding that the client would not learn of.
 fn has_undecodable_body(response: &Response<Incoming>) -> bool {
     !response.body().is_end_stream() && has_unsupported_coding(response.headers())
-}
-
-/// Reads a whole body into one buffer. A list of its chunks would let a client that sends single
-/// bytes occupy many times the body's size.
-async fn read_to_end(mut body: Upload) -> Result<Bytes, UploadError> {
-    let mut bytes = Vec::new();
-    while let Some(frame) = body.frame().await {
-        if let Some(data) = frame?.data_ref() {
-            bytes.extend_from_slice(data);
-        }
-    }
-
-    Ok(Bytes::from(bytes))
-}
-
-/// The client's request body, either buffered for retries or streamed once.
-enum ClientBody {
-    /// The buffered bytes and their permit from [`ProxyContext::buffered_body_permits`]. `None` for
-    /// an empty body.
-    Buffered(Option<(Bytes, OwnedSemaphorePermit)>),
-    /// `None` while an attempt has the body.
-    Stream(Option<Upload>),
-}
-
-impl ClientBody {
-    /// Buffers `body` if the request may be replayed and the limits allow it.
-    async fn read(
-        context: &ProxyContext,
-        parts: &mut Parts,
-        body: Upload,
-        time_limit: Duration,
-    ) -> Result<Self, ProxyError> {
-        let is_small = body
-            .size_hint()
-            .upper()
-            .is_some_and(|bytes| bytes <= MAX_BUFFERED_BODY_BYTES);
-        if !is_small || !is_idempotent(&parts.method) {
-            return Ok(Self::Stream(Some(body)));
-        }
-        if body.is_end_stream() {
-            return Ok(Self::Buffered(None));
-        }
-        let Ok(permit) = context.buffered_body_permits.clone().try_acquire_owned() else {
-            return Ok(Self::Stream(Some(body)));
-        };
-
-        // Reading the body sends "100 Continue" to the client, so the replica must not send it
-        // again.
-        parts.headers.remove(EXPECT);
-        match timeout(time_limit, read_to_end(body)).await {
-            Ok(Ok(bytes)) => {
-                if bytes.is_empty() {
-                    Ok(Self::Buffered(None))
-                } else {
-                    Ok(Self::Buffered(Some((bytes, permit))))
-                }
-            }
-            Ok(Err(_)) => Err(ProxyError::new(
-                StatusCode::BAD_REQUEST,
-                "the request body is incomplete",
-            )),
-            Err(_) => Err(ProxyError::new(
-                StatusCode::REQUEST_TIMEOUT,
-                "timed out reading the request body",
-            )),
-        }
-    }
-
-    fn is_replayable(&self) -> bool {
-        matches!(self, Self::Buffered(_))
-    }
-
-    /// Builds the request for one attempt. A streamed body moves into it.
-    fn build_request(
-        &mut self,
-        parts: &Parts,
-        connection: &TrackedConnection,
-        pooled: &PooledConnection,
-    ) -> Request<RequestBody> {
-        let body = match self {
-            Self::Buffered(buffered) => {
-                let bytes = buffered.as_ref().map(|(bytes, _)| bytes.clone());
-                connection.record_sent(bytes.as_ref().map_or(0, Bytes::len));
-                RequestBody::Buffered(bytes)
-            }
-            Self::Stream(body) => match body.take() {
-                Some(body) => {
-                    let all_sent = pooled.all_sent();
-                    all_sent.store(body.is_end_stream(), Ordering::Relaxed);
-                    RequestBody::Stream {
-                        body,
-                        byte_counter: connection.byte_counter(),
-                        all_sent,
-                    }
-                }
-                None => RequestBody::Buffered(None),
-            },
-        };
-
-        let mut request = Request::new(body);
-        *request.method_mut() = parts.method.clone();
-        *request.uri_mut() = parts.uri.clone();
-        *request.version_mut() = parts.version;
-        *request.headers_mut() = parts.headers.clone();
-        request
-    }
-
-    /// Takes back the streamed body of a request that was not sent.
-    fn restore(&mut self, unsent: RequestBody) {
-        if let (Self::Stream(body), RequestBody::Stream { body: unsent, .. }) = (self, unsent) {
-            *body = Some(unsent);
-        }
-    }
 }
 
 /// Converts a replica's response into the response for the client. Streams the body, or starts

@@ -18,6 +18,7 @@ mod body;
 mod budget;
 #[cfg(test)]
 mod canary_tests;
+mod client_body;
 mod client_stream;
 mod destination;
 mod forward;
@@ -39,8 +40,8 @@ mod usage;
 mod validate;
 
 pub use budget::{NodeBudget, PortBudget};
+pub use client_body::MAX_BUFFERED_BODIES;
 pub use client_stream::{ClientStream, RawStream};
-pub use forward::MAX_BUFFERED_BODIES;
 pub use headers::{FORWARDED_FOR, FORWARDED_PREFIX, FORWARDED_PROTO};
 pub use pool::Pool;
 pub use stall::STALL_TIMEOUT;
