@@ -17,33 +17,31 @@
 //!
 //! The [crate's documentation](crate#terms) defines *backend*, *tunnel* and *drain*.
 
-use super::body::{InFlight, ProxiedBody, RequestBody, ResponseBody};
+use super::body::{RequestBody, ResponseBody};
 use super::client_body::ClientBody;
 use super::destination::Destination;
 use super::headers::{
-    InvalidRequest, authenticates_connection, requested_upgrade, rewrite_request, rewrite_response,
+    InvalidRequest, authenticates_connection, requested_upgrade, rewrite_request,
 };
 use super::metered::{Download, Upload};
-use super::outcome::{BodyJudge, await_response, is_caused_by_client_or_tunnel, record_response};
+use super::outcome::{await_response, is_caused_by_client_or_tunnel, record_response};
 use super::pool::{PooledConnection, read_ahead_bytes, with_handshake_timeout};
 use super::reply::{self, ProxyError};
+use super::response::{ReplicaResponse, proxy_response};
 use super::usage::RequestUsage;
 use super::validate::{has_unsupported_coding, validate_request};
 use super::{ClientInfo, ProxyContext};
-use crate::copy::{IDLE_TIMEOUT, copy};
+use crate::copy::IDLE_TIMEOUT;
 use crate::edge::request::{Action, EdgeRequest, Refusal};
 use crate::retry::{Attempts, MAX_ATTEMPTS};
-use crate::routing::{Selection, TrackedConnection};
+use crate::routing::Selection;
 use crate::traffic::{Attempt, RequestOutcome};
 use crate::tunnel::TunnelKind;
-use bytes::Bytes;
 use hyper::body::{Body, Incoming};
 use hyper::client::conn::TrySendError;
 use hyper::header::{HeaderValue, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
-use hyper::upgrade::OnUpgrade;
 use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::TokioIo;
 use peer_model::ids::TaskId;
 use peer_routing::Backend;
 use std::io;
@@ -220,14 +218,6 @@ struct OutgoingRequest<'a> {
     stale_retries: usize,
     /// The error that the client receives if no further attempt succeeds. `None` until one fails.
     last_error: Option<ProxyError>,
-}
-
-/// The head of a replica's response, with the resources that its body needs.
-struct ReplicaResponse {
-    response: Response<Incoming>,
-    connection: TrackedConnection,
-    pooled: PooledConnection,
-    attempt: Attempt,
 }
 
 /// What to do after an attempt has failed.
@@ -465,79 +455,4 @@ impl OutgoingRequest<'_> {
 /// Returns true if the response's body has a transfer coding that the client would not learn of.
 fn has_undecodable_body(response: &Response<Incoming>) -> bool {
     !response.body().is_end_stream() && has_unsupported_coding(response.headers())
-}
-
-/// Converts a replica's response into the response for the client. Streams the body, or starts
-/// copying bytes after a protocol upgrade. `client_upgrade` is present if the client requested one.
-fn proxy_response(
-    context: &ProxyContext,
-    client_info: &Arc<ClientInfo>,
-    replica_response: ReplicaResponse,
-    usage: &Arc<RequestUsage>,
-    client_upgrade: Option<OnUpgrade>,
-) -> Response<ResponseBody> {
-    let ReplicaResponse {
-        mut response,
-        connection,
-        pooled,
-        mut attempt,
-    } = replica_response;
-    let upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-    rewrite_response(response.headers_mut(), upgraded && client_upgrade.is_some());
-
-    if !upgraded {
-        let in_flight = InFlight { connection, pooled };
-        let judge = BodyJudge::new(&response, attempt);
-        return response
-            .map(|body| ResponseBody::Proxied(ProxiedBody::new(body, in_flight, judge)));
-    }
-
-    let Some(client_upgrade) = client_upgrade else {
-        attempt.finish(RequestOutcome::Error);
-        context.routing.record_client_failure(client_info.port);
-        let text =
-            Bytes::from_static(b"the replica switched protocols without an upgrade request\n");
-        let mut response = Response::new(ResponseBody::Generated(Some(text)));
-        *response.status_mut() = StatusCode::BAD_GATEWAY;
-        return response;
-    };
-
-    if let Some(end) = pooled.end() {
-        end.record_upgrade();
-    }
-
-    attempt.finish(RequestOutcome::Success);
-    let replica_upgrade = hyper::upgrade::on(&mut response);
-    let client_info = client_info.clone();
-    let usage = usage.clone();
-    let routing = context.routing.clone();
-    let stop = context.stop.clone();
-    tokio::spawn(async move {
-        tokio::select! {
-            () = relay_upgraded(connection, client_upgrade, replica_upgrade) => {}
-            () = client_info.usage.watch(&routing, client_info.port) => {}
-            () = client_info.wait_until_denied(&routing) => {}
-            () = stop.cancelled() => {}
-        }
-
-        // Release the connection's permits and memory only now.
-        drop(usage);
-        drop(client_info);
-    });
-
-    response.map(|_| ResponseBody::Generated(None))
-}
-
-/// Waits until both sides have switched protocols, and then copies bytes between them.
-async fn relay_upgraded(connection: TrackedConnection, client: OnUpgrade, replica: OnUpgrade) {
-    // If the upgrade failed, no connection is left on which to report the error.
-    let Ok((client, replica)) = tokio::try_join!(client, replica) else {
-        return;
-    };
-
-    // After the upgrade, drain this connection like any other TCP connection.
-    connection.set_blocks_drain(false);
-
-    // After an error, dropping the streams resets them.
-    let _ = copy(connection, TokioIo::new(client), TokioIo::new(replica)).await;
 }

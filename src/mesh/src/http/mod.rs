@@ -30,6 +30,7 @@ mod metered;
 mod outcome;
 mod pool;
 mod reply;
+mod response;
 #[cfg(test)]
 mod route_tests;
 mod stall;

@@ -1,0 +1,104 @@
+//! Forwarding of a replica's response to the client, including protocol upgrades.
+
+use super::body::{InFlight, ProxiedBody, ResponseBody};
+use super::headers::rewrite_response;
+use super::outcome::BodyJudge;
+use super::pool::PooledConnection;
+use super::usage::RequestUsage;
+use super::{ClientInfo, ProxyContext};
+use crate::copy::copy;
+use crate::routing::TrackedConnection;
+use crate::traffic::{Attempt, RequestOutcome};
+use bytes::Bytes;
+use hyper::body::Incoming;
+use hyper::upgrade::OnUpgrade;
+use hyper::{Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use std::sync::Arc;
+
+/// The head of a replica's response, with the resources that its body needs.
+pub struct ReplicaResponse {
+    /// The response as the replica sent it.
+    pub response: Response<Incoming>,
+    /// Counts the request as open on its replica.
+    pub connection: TrackedConnection,
+    /// The connection on which the body arrives.
+    pub pooled: PooledConnection,
+    /// Counts the result for the analysis of a canary release.
+    pub attempt: Attempt,
+}
+
+/// Converts a replica's response into the response for the client. Streams the body, or starts
+/// copying bytes after a protocol upgrade. `client_upgrade` is present if the client requested one.
+pub fn proxy_response(
+    context: &ProxyContext,
+    client_info: &Arc<ClientInfo>,
+    replica_response: ReplicaResponse,
+    usage: &Arc<RequestUsage>,
+    client_upgrade: Option<OnUpgrade>,
+) -> Response<ResponseBody> {
+    let ReplicaResponse {
+        mut response,
+        connection,
+        pooled,
+        mut attempt,
+    } = replica_response;
+    let upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+    rewrite_response(response.headers_mut(), upgraded && client_upgrade.is_some());
+
+    if !upgraded {
+        let in_flight = InFlight { connection, pooled };
+        let judge = BodyJudge::new(&response, attempt);
+        return response
+            .map(|body| ResponseBody::Proxied(ProxiedBody::new(body, in_flight, judge)));
+    }
+
+    let Some(client_upgrade) = client_upgrade else {
+        attempt.finish(RequestOutcome::Error);
+        context.routing.record_client_failure(client_info.port);
+        let text =
+            Bytes::from_static(b"the replica switched protocols without an upgrade request\n");
+        let mut response = Response::new(ResponseBody::Generated(Some(text)));
+        *response.status_mut() = StatusCode::BAD_GATEWAY;
+        return response;
+    };
+
+    if let Some(end) = pooled.end() {
+        end.record_upgrade();
+    }
+
+    attempt.finish(RequestOutcome::Success);
+    let replica_upgrade = hyper::upgrade::on(&mut response);
+    let client_info = client_info.clone();
+    let usage = usage.clone();
+    let routing = context.routing.clone();
+    let stop = context.stop.clone();
+    tokio::spawn(async move {
+        tokio::select! {
+            () = relay_upgraded(connection, client_upgrade, replica_upgrade) => {}
+            () = client_info.usage.watch(&routing, client_info.port) => {}
+            () = client_info.wait_until_denied(&routing) => {}
+            () = stop.cancelled() => {}
+        }
+
+        // Release the connection's permits and memory only now.
+        drop(usage);
+        drop(client_info);
+    });
+
+    response.map(|_| ResponseBody::Generated(None))
+}
+
+/// Waits until both sides have switched protocols, and then copies bytes between them.
+async fn relay_upgraded(connection: TrackedConnection, client: OnUpgrade, replica: OnUpgrade) {
+    // If the upgrade failed, no connection is left on which to report the error.
+    let Ok((client, replica)) = tokio::try_join!(client, replica) else {
+        return;
+    };
+
+    // After the upgrade, drain this connection like any other TCP connection.
+    connection.set_blocks_drain(false);
+
+    // After an error, dropping the streams resets them.
+    let _ = copy(connection, TokioIo::new(client), TokioIo::new(replica)).await;
+}
