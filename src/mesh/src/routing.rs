@@ -7,6 +7,8 @@
 //! The [crate's documentation](crate#terms) defines *route table*, *backend*, *target*,
 //! *deregistered*, *drain*, *tunnel*, *split*, *frontend* and *blocked*.
 
+mod tracked;
+
 use super::edge::stats::ActiveRoutes;
 use super::load_balancer::LoadBalancer;
 use super::traffic::TaskCounters;
@@ -20,12 +22,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
+use tracked::ConnectionActivity;
 
 pub use peer_model::limits::DRAIN_IDLE_TIME;
+pub use tracked::{ByteCounter, TrackedConnection};
 
 /// Held by a connection from replica selection until it is established. A new route table is
 /// reported as applied when all guards of earlier tables are dropped.
@@ -90,91 +93,6 @@ struct ReplicaStats {
     open: u64,
     total: u64,
     failures: u64,
-}
-
-/// The activity of one connection, which determines whether it delays a drain.
-pub struct ConnectionActivity {
-    /// Time of the last traffic, in milliseconds since `RoutingState::started`.
-    last_active_ms: AtomicU64,
-    /// If true, the connection delays its replica's stop until it closes, even while it is idle.
-    blocks_drain: AtomicBool,
-}
-
-impl ConnectionActivity {
-    /// Returns true if the connection no longer delays a drain.
-    fn is_idle(&self, now_ms: u64) -> bool {
-        if self.blocks_drain.load(Ordering::Relaxed) {
-            return false;
-        }
-
-        let idle_ms = now_ms.saturating_sub(self.last_active_ms.load(Ordering::Relaxed));
-        Duration::from_millis(idle_ms) >= DRAIN_IDLE_TIME
-    }
-}
-
-/// One connection or request to a replica. It counts as open from before the connect until this
-/// value is dropped.
-pub struct TrackedConnection {
-    routing: Arc<RoutingState>,
-    task: TaskId,
-    id: u64,
-    activity: Arc<ConnectionActivity>,
-    /// The frontend and its counters. `None` for a tunnel from another node.
-    frontend: Option<(Frontend, Arc<PortCounters>)>,
-}
-
-impl TrackedConnection {
-    /// Counts bytes sent to the replica.
-    pub fn record_sent(&self, bytes: usize) {
-        if let Some((_, counters)) = &self.frontend {
-            counters.sent.fetch_add(bytes as u64, Ordering::Relaxed);
-        }
-    }
-
-    /// Counts bytes received from the replica.
-    pub fn record_received(&self, bytes: usize) {
-        if let Some((_, counters)) = &self.frontend {
-            counters.received.fetch_add(bytes as u64, Ordering::Relaxed);
-        }
-    }
-
-    /// Returns a handle that counts sent bytes, for a request body that is owned separately.
-    pub fn byte_counter(&self) -> ByteCounter {
-        ByteCounter(self.frontend.as_ref().map(|(_, counters)| counters.clone()))
-    }
-
-    /// Sets whether this connection delays its replica's stop until it is dropped, as an HTTP
-    /// request does. Otherwise, it delays the stop only while it has traffic.
-    pub fn set_blocks_drain(&self, blocks_drain: bool) {
-        self.activity
-            .blocks_drain
-            .store(blocks_drain, Ordering::Relaxed);
-    }
-
-    /// Records traffic at the current time.
-    pub fn touch(&self) {
-        self.activity
-            .last_active_ms
-            .store(self.routing.now_ms(), Ordering::Relaxed);
-    }
-
-    /// Returns the time since the last traffic.
-    pub fn idle_time(&self) -> Duration {
-        let last = self.activity.last_active_ms.load(Ordering::Relaxed);
-        Duration::from_millis(self.routing.now_ms().saturating_sub(last))
-    }
-}
-
-/// Counts the bytes that are sent to replicas through one frontend.
-pub struct ByteCounter(Option<Arc<PortCounters>>);
-
-impl ByteCounter {
-    /// Counts bytes sent to the replica.
-    pub fn record_sent(&self, bytes: usize) {
-        if let Some(counters) = &self.0 {
-            counters.sent.fetch_add(bytes as u64, Ordering::Relaxed);
-        }
-    }
 }
 
 /// The replica that was selected for a connection or request.
@@ -649,34 +567,6 @@ impl ReplicaStats {
             open: self.open,
             total: self.total,
             failures: self.failures,
-        }
-    }
-}
-
-impl Drop for TrackedConnection {
-    fn drop(&mut self) {
-        let mut inner = self.routing.lock();
-        if let Some(open) = inner.open.get_mut(&self.task) {
-            open.remove(&self.id);
-            if open.is_empty() {
-                inner.open.remove(&self.task);
-            }
-        }
-
-        let Some((frontend, counters)) = &self.frontend else {
-            return;
-        };
-        counters.open.fetch_sub(1, Ordering::Relaxed);
-
-        let key = (*frontend, self.task);
-        let Some(replica) = inner.replicas.get_mut(&key) else {
-            return;
-        };
-        replica.open = replica.open.saturating_sub(1);
-
-        // A deregistered replica is remembered only until its last connection ends.
-        if replica.open == 0 && !is_routable(&inner.table, *frontend, self.task) {
-            inner.replicas.remove(&key);
         }
     }
 }
