@@ -150,7 +150,6 @@ impl Body for ResponseBody {
                         if let Some(data) = frame.data_ref()
                             && let Some(in_flight) = &proxied.in_flight
                         {
-                            in_flight.connection.touch();
                             in_flight.connection.record_received(data.len());
                         }
                         proxied.finish_if_ended();
