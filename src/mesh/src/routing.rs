@@ -251,12 +251,14 @@ impl RoutingState {
     ) -> Option<Selection> {
         let frontend: Frontend = frontend.into();
         let mut inner = self.lock();
-        let table = inner.table.clone();
+        let Inner {
+            table, balancers, ..
+        } = &mut *inner;
         let backends = table.backends(frontend)?;
         let options = table.options(frontend);
         let split = table.split(frontend);
 
-        let balancer = inner.balancers.entry(frontend).or_default();
+        let balancer = balancers.entry(frontend).or_default();
         let backend = balancer
             .select((backends, split), &options, client, tried)?
             .clone();
