@@ -37,7 +37,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 /// The status that is recorded if the client leaves before its response, as in nginx.
-const CLIENT_CLOSED: StatusCode = match StatusCode::from_u16(499) {
+pub const CLIENT_CLOSED: StatusCode = match StatusCode::from_u16(499) {
     Ok(status) => status,
     Err(_) => StatusCode::BAD_REQUEST,
 };

@@ -6,6 +6,7 @@
 use super::metered::{Upload, UploadError};
 use super::outcome::BodyJudge;
 use super::pool::PooledConnection;
+use super::upload_watch::UploadWatch;
 use crate::routing::{ByteCounter, TrackedConnection};
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
@@ -26,6 +27,8 @@ pub enum RequestBody {
         byte_counter: ByteCounter,
         /// Set when the whole body has been forwarded.
         all_sent: Arc<AtomicBool>,
+        /// Records whether the client delays or breaks the body.
+        watch: Arc<UploadWatch>,
     },
 }
 
@@ -43,8 +46,12 @@ impl Body for RequestBody {
                 body,
                 byte_counter,
                 all_sent,
+                watch,
             } => {
-                let frame = ready!(Pin::new(&mut *body).poll_frame(cx));
+                let polled = Pin::new(&mut *body).poll_frame(cx);
+                watch.record(&polled);
+
+                let frame = ready!(polled);
                 if let Some(Ok(frame)) = &frame
                     && let Some(data) = frame.data_ref()
                 {

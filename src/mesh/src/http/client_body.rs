@@ -6,6 +6,7 @@ use super::headers::is_idempotent;
 use super::metered::{Upload, UploadError};
 use super::pool::PooledConnection;
 use super::reply::ProxyError;
+use super::upload_watch::{UploadStatus, UploadWatch};
 use crate::routing::TrackedConnection;
 use bytes::Bytes;
 use http_body_util::BodyExt;
@@ -13,6 +14,7 @@ use hyper::body::Body;
 use hyper::header::EXPECT;
 use hyper::http::request::Parts;
 use hyper::{Request, StatusCode};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
@@ -29,8 +31,12 @@ pub enum ClientBody {
     /// The buffered bytes and their permit from [`ProxyContext::buffered_body_permits`]. `None` for
     /// an empty body.
     Buffered(Option<(Bytes, OwnedSemaphorePermit)>),
-    /// `None` while an attempt has the body.
-    Stream(Option<Upload>),
+    /// A body that is forwarded as it arrives.
+    Stream {
+        /// `None` while an attempt has the body.
+        body: Option<Upload>,
+        watch: Arc<UploadWatch>,
+    },
 }
 
 impl ClientBody {
@@ -46,13 +52,13 @@ impl ClientBody {
             .upper()
             .is_some_and(|bytes| bytes <= MAX_BUFFERED_BODY_BYTES);
         if !is_small || !is_idempotent(&parts.method) {
-            return Ok(Self::Stream(Some(body)));
+            return Ok(Self::stream(body));
         }
         if body.is_end_stream() {
             return Ok(Self::Buffered(None));
         }
         let Ok(permit) = context.buffered_body_permits.clone().try_acquire_owned() else {
-            return Ok(Self::Stream(Some(body)));
+            return Ok(Self::stream(body));
         };
 
         // Reading the body sends "100 Continue" to the client, so the replica must not send it
@@ -66,15 +72,32 @@ impl ClientBody {
                     Ok(Self::Buffered(Some((bytes, permit))))
                 }
             }
-            Ok(Err(_)) => Err(ProxyError::new(
-                StatusCode::BAD_REQUEST,
-                "the request body is incomplete",
-            )),
+            Ok(Err(_)) => Err(ProxyError::incomplete_body()),
             Err(_) => Err(ProxyError::new(
                 StatusCode::REQUEST_TIMEOUT,
                 "timed out reading the request body",
             )),
         }
+    }
+
+    fn stream(body: Upload) -> Self {
+        Self::Stream {
+            body: Some(body),
+            watch: Arc::default(),
+        }
+    }
+
+    /// Returns the watch of a streamed body.
+    pub fn watch(&self) -> Option<&Arc<UploadWatch>> {
+        match self {
+            Self::Buffered(_) => None,
+            Self::Stream { watch, .. } => Some(watch),
+        }
+    }
+
+    /// Returns whether the client delays or has broken the body.
+    pub fn status(&self) -> UploadStatus {
+        self.watch().map(|watch| watch.status()).unwrap_or_default()
     }
 
     /// Returns true if the request may be sent again after a replica has received it.
@@ -95,7 +118,7 @@ impl ClientBody {
                 connection.record_sent(bytes.as_ref().map_or(0, Bytes::len));
                 RequestBody::Buffered(bytes)
             }
-            Self::Stream(body) => match body.take() {
+            Self::Stream { body, watch } => match body.take() {
                 Some(body) => {
                     let all_sent = pooled.all_sent();
                     all_sent.store(body.is_end_stream(), Ordering::Relaxed);
@@ -103,6 +126,7 @@ impl ClientBody {
                         body,
                         byte_counter: connection.byte_counter(),
                         all_sent,
+                        watch: watch.clone(),
                     }
                 }
                 None => RequestBody::Buffered(None),
@@ -119,7 +143,9 @@ impl ClientBody {
 
     /// Takes back the streamed body of a request that was not sent.
     pub fn restore(&mut self, unsent: RequestBody) {
-        if let (Self::Stream(body), RequestBody::Stream { body: unsent, .. }) = (self, unsent) {
+        if let (Self::Stream { body, .. }, RequestBody::Stream { body: unsent, .. }) =
+            (self, unsent)
+        {
             *body = Some(unsent);
         }
     }

@@ -28,11 +28,12 @@ use super::outcome::{await_response, is_caused_by_client_or_tunnel, record_respo
 use super::pool::{PooledConnection, read_ahead_bytes, with_handshake_timeout};
 use super::reply::{self, ProxyError};
 use super::response::{ReplicaResponse, proxy_response};
+use super::upload_watch::UploadStatus;
 use super::usage::RequestUsage;
 use super::validate::{has_unsupported_coding, validate_request};
 use super::{ClientInfo, ProxyContext};
 use crate::copy::IDLE_TIMEOUT;
-use crate::edge::request::{Action, EdgeRequest, Refusal};
+use crate::edge::request::{Action, CLIENT_CLOSED, EdgeRequest, Refusal};
 use crate::retry::{Attempts, MAX_ATTEMPTS};
 use crate::routing::Selection;
 use crate::traffic::{Attempt, RequestOutcome};
@@ -387,9 +388,10 @@ impl OutgoingRequest<'_> {
         attempt: &mut Attempt,
         mut error: TrySendError<Request<RequestBody>>,
     ) -> NextStep {
-        if self.usage.is_too_large() {
+        let upload = self.body.status();
+        if let Some(client_error) = error_of_upload(upload) {
             attempt.discard();
-            self.last_error = Some(Refusal::BodyTooLarge.into());
+            self.last_error = Some(client_error);
             return NextStep::GiveUp;
         }
 
@@ -401,9 +403,17 @@ impl OutgoingRequest<'_> {
         let has_passed_fin = pooled.end().is_some_and(|end| !end.detach());
         if has_passed_fin && self.client_info.end.has_sent_fin() {
             let reason = "the replica closed the connection after the client did";
-            self.set_error(StatusCode::BAD_GATEWAY, reason);
+            self.set_error(CLIENT_CLOSED, reason);
             return NextStep::GiveUp;
         }
+
+        // Servers close the connection of a client whose upload is too slow.
+        let reason = format!("the replica did not respond: {}", error.error());
+        if upload == UploadStatus::AwaitingClient {
+            self.set_error(StatusCode::BAD_GATEWAY, &reason);
+            return NextStep::GiveUp;
+        }
+
         self.context
             .pool
             .evict(self.destination.frontend, backend.task);
@@ -426,7 +436,6 @@ impl OutgoingRequest<'_> {
             return NextStep::Retry;
         }
 
-        let reason = format!("the replica did not respond: {}", error.error());
         self.set_error(StatusCode::BAD_GATEWAY, &reason);
         self.record_failure(backend);
         self.failed_sends += 1;
@@ -449,6 +458,15 @@ impl OutgoingRequest<'_> {
 
     fn set_error(&mut self, status: StatusCode, reason: &str) {
         self.last_error = Some(ProxyError::on_port(self.client_info, status, reason));
+    }
+}
+
+/// Returns the error for a client whose request body has failed.
+fn error_of_upload(upload: UploadStatus) -> Option<ProxyError> {
+    match upload {
+        UploadStatus::Incomplete => Some(ProxyError::incomplete_body()),
+        UploadStatus::TooLarge => Some(Refusal::BodyTooLarge.into()),
+        UploadStatus::Undelayed | UploadStatus::AwaitingClient | UploadStatus::ResumedAt(_) => None,
     }
 }
 

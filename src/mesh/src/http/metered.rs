@@ -102,9 +102,6 @@ impl Body for Upload {
 
             let bytes = frame.data_ref().map_or(0, Bytes::len);
             let Some(remaining_bytes) = this.remaining_bytes.checked_sub(bytes as u64) else {
-                if let Some(usage) = &this.usage {
-                    usage.record_too_large();
-                }
                 this.record(bytes, UploadState::Done);
                 return Poll::Ready(Some(Err(UploadError::TooLarge)));
             };

@@ -19,6 +19,8 @@ mod budget;
 #[cfg(test)]
 mod canary_tests;
 mod client_body;
+#[cfg(test)]
+mod client_fault_tests;
 mod client_stream;
 mod destination;
 mod forward;
@@ -37,6 +39,7 @@ mod stall;
 mod stream_end;
 #[cfg(test)]
 mod tests;
+mod upload_watch;
 mod usage;
 mod validate;
 

@@ -30,6 +30,11 @@ impl ProxyError {
         Self::new(status, format!("port {port}: {reason}"))
     }
 
+    /// Creates the error for a body that the client has aborted.
+    pub fn incomplete_body() -> Self {
+        Self::new(StatusCode::BAD_REQUEST, "the request body is incomplete")
+    }
+
     /// Returns a response with one line of text.
     pub fn into_response(self) -> Response<ResponseBody> {
         let text = format!("{}\n", self.reason);

@@ -20,7 +20,6 @@ use hyper::header::CONTENT_TYPE;
 use hyper::{Request, Version};
 use peer_routing::Port;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -397,7 +396,6 @@ impl ConnectionUsage {
         Some(Arc::new(RequestUsage {
             connection: self.clone(),
             id,
-            is_too_large: AtomicBool::new(false),
         }))
     }
 
@@ -522,7 +520,6 @@ impl Drop for ConnectionUsage {
 pub struct RequestUsage {
     connection: Arc<ConnectionUsage>,
     id: u64,
-    is_too_large: AtomicBool,
 }
 
 impl RequestUsage {
@@ -549,17 +546,6 @@ impl RequestUsage {
                 request.upload.clear_stall();
             }
         });
-    }
-
-    /// Records that the request body has exceeded its limit. hyper's HTTP/2 client does not pass
-    /// the error of a body on to the caller that waits for the response.
-    pub fn record_too_large(&self) {
-        self.is_too_large.store(true, Ordering::Release);
-    }
-
-    /// Returns true after [`Self::record_too_large`].
-    pub fn is_too_large(&self) -> bool {
-        self.is_too_large.load(Ordering::Acquire)
     }
 
     /// Returns true if the request body has moved since the previous call, or is a stream of

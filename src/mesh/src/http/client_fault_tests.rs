@@ -1,0 +1,70 @@
+//! Tests that a client's faults affect neither the record of a replica nor other clients.
+
+use super::tests::{Client, http_table, server, table_with_protocol};
+use crate::DataPlane;
+use crate::tests::{LOCALHOST, Mesh, free_port, with_split, within};
+use peer_model::spec::AppProtocol;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+
+const PARTIAL_UPLOAD: &str = "POST / HTTP/1.1\r\nhost: shop\r\ncontent-length: 100\r\n\r\npart";
+
+async fn send(port: u16, request: &str) -> TcpStream {
+    let mut client = TcpStream::connect((LOCALHOST, port)).await.unwrap();
+    client.write_all(request.as_bytes()).await.unwrap();
+    client
+}
+
+async fn read_status(client: &mut TcpStream) -> String {
+    let mut start = [0; "HTTP/1.1 200".len()];
+    let read = client.read_exact(&mut start);
+    within("a response", read).await.unwrap();
+
+    String::from_utf8_lossy(&start["HTTP/1.1 ".len()..]).into_owned()
+}
+
+fn replica_failures(mesh: &Mesh) -> u64 {
+    mesh.plane.view().ports[0].replicas[0].failures
+}
+
+#[tokio::test]
+async fn aborted_upload_is_no_failure_of_the_replica() {
+    for protocol in [AppProtocol::Http, AppProtocol::H2c] {
+        let replica = server("a").await;
+        let port = free_port().await;
+        let mut mesh = Mesh::start();
+        let table = table_with_protocol(protocol, port, &[replica.port]);
+        mesh.activate(1, with_split(table, 1, 100)).await;
+
+        let mut client = send(port, PARTIAL_UPLOAD).await;
+        client.shutdown().await.unwrap();
+        assert_eq!(read_status(&mut client).await, "400", "{protocol:?}");
+        assert_eq!(replica_failures(&mesh), 0, "{protocol:?}");
+
+        // Only this request is counted.
+        Client::connect(port).await.get("/").await;
+        let counts = mesh.traffic(1).await[0];
+        let counted = [counts.requests, counts.errors, counts.unfinished];
+        assert_eq!(counted, [1, 0, 0], "{protocol:?}");
+    }
+}
+
+#[tokio::test]
+async fn replica_that_drops_a_stalled_upload_has_not_failed() {
+    let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
+    let target = listener.local_addr().unwrap().port();
+    let port = free_port().await;
+    let mut mesh = Mesh::start();
+    mesh.activate(1, http_table(port, &[target])).await;
+
+    let mut client = send(port, PARTIAL_UPLOAD).await;
+    let (mut replica, _) = within("the proxy", listener.accept()).await.unwrap();
+    let mut received = Vec::new();
+    while !received.ends_with(b"part") {
+        received.push(within("the upload", replica.read_u8()).await.unwrap());
+    }
+    drop(replica);
+
+    assert_eq!(read_status(&mut client).await, "502");
+    assert_eq!(replica_failures(&mesh), 0);
+}
