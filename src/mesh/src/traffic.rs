@@ -14,6 +14,7 @@
 //! The [crate's documentation](crate#terms) defines *split*, *tunnel* and *route table*.
 
 use super::MeshEventSender;
+use super::http::{ClientEnd, UploadStatus, UploadWatch};
 use super::routing::RoutingState;
 use peer_model::ids::TaskId;
 use peer_model::traffic::{LATENCY_BUCKETS, LatencyHistogram, TrafficCounts};
@@ -56,7 +57,7 @@ pub enum RequestOutcome {
     Error,
     /// The response reported a fault of the client.
     ClientError,
-    /// The response began, but its client gave up or it took too long.
+    /// The client gave up, or the response's body took too long.
     Unfinished,
 }
 
@@ -157,8 +158,8 @@ impl TaskCounters {
 /// One attempt to forward an HTTP request. It is counted at most once, and it does nothing on a
 /// port without a split.
 ///
-/// An attempt that is dropped before its response has begun counts as an error. This includes a
-/// client that gives up.
+/// An attempt that is dropped, because its client has given up, counts as unfinished. The time that
+/// the client takes for its body is not counted.
 #[derive(Default)]
 pub struct Attempt(Option<PendingAttempt>);
 
@@ -167,6 +168,9 @@ struct PendingAttempt {
     started: Instant,
     /// The time until the response's headers, once they have arrived.
     latency: Option<Duration>,
+    client: Option<Arc<ClientEnd>>,
+    /// `None` unless the request's body is streamed.
+    upload: Option<Arc<UploadWatch>>,
 }
 
 impl Attempt {
@@ -176,7 +180,22 @@ impl Attempt {
             counters,
             started: Instant::now(),
             latency: None,
+            client: None,
+            upload: None,
         }))
+    }
+
+    /// Takes the client's connection and its streamed body into account.
+    pub fn watch_client(&mut self, client: &Arc<ClientEnd>, upload: Option<&Arc<UploadWatch>>) {
+        if let Some(pending) = &mut self.0 {
+            pending.client = Some(client.clone());
+            pending.upload = upload.cloned();
+        }
+    }
+
+    /// Returns for how long the task has delayed the response, or `None` once that is counted.
+    pub fn waited(&self) -> Option<Duration> {
+        self.0.as_ref().map(PendingAttempt::latency)
     }
 
     /// Returns true if the attempt has yet to be counted.
@@ -188,7 +207,7 @@ impl Attempt {
     /// dropped, it counts as unfinished.
     pub fn record_headers(&mut self) {
         if let Some(pending) = &mut self.0 {
-            pending.latency = Some(pending.started.elapsed());
+            pending.latency = Some(pending.latency());
         }
     }
 
@@ -199,13 +218,36 @@ impl Attempt {
         }
     }
 
-    /// Counts a request whose result has not arrived as an error.
-    pub fn finish_unanswered(&mut self) {
+    /// Counts a request whose response has not begun.
+    pub fn finish_unanswered(&mut self, outcome: RequestOutcome) {
         if let Some(pending) = self.0.take() {
-            pending
-                .counters
-                .unanswered()
-                .add(pending.latency(), RequestOutcome::Error);
+            let counters = pending.counters.unanswered();
+            counters.add(pending.latency(), outcome);
+        }
+    }
+
+    /// Counts a failure of the connection to the task, or of its stream.
+    pub fn finish_broken(&mut self) {
+        let Some(pending) = &self.0 else {
+            return;
+        };
+
+        let has_headers = pending.latency.is_some();
+        let outcome = match pending.upload_status() {
+            UploadStatus::Incomplete | UploadStatus::TooLarge => {
+                self.discard();
+                return;
+            }
+            // Servers give up on a client that is too slow, or that has closed its side.
+            UploadStatus::AwaitingClient if !has_headers => RequestOutcome::Unfinished,
+            _ if pending.has_client_closed() => RequestOutcome::Unfinished,
+            _ => RequestOutcome::Error,
+        };
+
+        if has_headers {
+            self.finish(outcome);
+        } else {
+            self.finish_unanswered(outcome);
         }
     }
 
@@ -230,7 +272,20 @@ impl Attempt {
 
 impl PendingAttempt {
     fn latency(&self) -> Duration {
-        self.latency.unwrap_or_else(|| self.started.elapsed())
+        self.latency.unwrap_or_else(|| match self.upload_status() {
+            UploadStatus::Undelayed => self.started.elapsed(),
+            UploadStatus::ResumedAt(resumed) => resumed.elapsed(),
+            _ => Duration::ZERO,
+        })
+    }
+
+    fn upload_status(&self) -> UploadStatus {
+        let status = self.upload.as_ref().map(|upload| upload.status());
+        status.unwrap_or_default()
+    }
+
+    fn has_client_closed(&self) -> bool {
+        self.client.as_ref().is_some_and(|end| end.has_sent_fin())
     }
 }
 
@@ -243,8 +298,12 @@ impl Drop for Attempt {
         let has_headers = pending.latency.is_some();
         if has_headers {
             self.finish(RequestOutcome::Unfinished);
-        } else {
-            self.finish_unanswered();
+            return;
+        }
+
+        // A task need not respond to a request that its client has not completed.
+        if let UploadStatus::Undelayed | UploadStatus::ResumedAt(_) = pending.upload_status() {
+            self.finish_unanswered(RequestOutcome::Unfinished);
         }
     }
 }
@@ -484,7 +543,7 @@ mod tests {
             let routing = remote_routing();
             let mut reporter = Reporter::default();
             let now = Instant::now();
-            drop(start_attempt(&routing));
+            start_attempt(&routing).finish_broken();
             assert_eq!(reporter.collect(&routing, now), []);
             if !stays_routable {
                 drop(routing.replace_table(with_split(table(PORT.1, &[]), 0, 100)));

@@ -27,8 +27,9 @@ pub struct TrafficCounts {
     pub connections: u64,
     /// The `connections` that were refused or timed out.
     pub failed_connections: u64,
-    /// The `requests` whose response did not end in time, and the `connections` that the task reset
-    /// or that ended without a response. Streams and port probes cause these too.
+    /// The `requests` whose client gave up or whose response did not end in time, and the
+    /// `connections` that the task reset or that ended without a response. Streams and port probes
+    /// cause these too.
     pub unfinished: u64,
 }
 

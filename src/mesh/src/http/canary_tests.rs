@@ -199,7 +199,7 @@ async fn retried_request_counts_against_the_canary_but_succeeds() {
 }
 
 #[tokio::test]
-async fn request_counts_as_error_when_its_client_gives_up() {
+async fn request_counts_as_unfinished_when_its_client_gives_up() {
     let hanging = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
     let port = free_port().await;
     let mut mesh = Mesh::start();
@@ -221,8 +221,11 @@ async fn request_counts_as_error_when_its_client_gives_up() {
         .await
         .unwrap();
     forwarded.read_u8().await.unwrap();
+    crate::copy::reset_on_close(&client);
     drop(client);
-    assert_eq!(requests_and_errors(&mesh.traffic(1).await), [(1, 1)]);
+
+    let counts = mesh.traffic(1).await[0];
+    assert_eq!((counts.errors, counts.unfinished), (0, 1));
 }
 
 /// What a scripted replica does after it has sent its response.

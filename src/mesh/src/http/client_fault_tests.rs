@@ -68,3 +68,31 @@ async fn replica_that_drops_a_stalled_upload_has_not_failed() {
     assert_eq!(read_status(&mut client).await, "502");
     assert_eq!(replica_failures(&mesh), 0);
 }
+
+#[tokio::test]
+async fn replica_that_stops_after_the_clients_fin_has_no_error() {
+    const PARTIAL_RESPONSE: &str = "HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\npart";
+
+    for response in ["", PARTIAL_RESPONSE] {
+        let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
+        let target = listener.local_addr().unwrap().port();
+        let port = free_port().await;
+        let mut mesh = Mesh::start();
+        let table = http_table(port, &[target]);
+        mesh.activate(1, with_split(table, 1, 100)).await;
+
+        let mut client = send(port, "GET / HTTP/1.1\r\nhost: shop\r\n\r\n").await;
+        let (mut replica, _) = within("the proxy", listener.accept()).await.unwrap();
+        client.shutdown().await.unwrap();
+
+        let mut request = Vec::new();
+        let read = replica.read_to_end(&mut request);
+        within("the FIN", read).await.unwrap();
+        replica.write_all(response.as_bytes()).await.unwrap();
+        drop(replica);
+
+        let counts = mesh.traffic(1).await[0];
+        assert_eq!((counts.errors, counts.unfinished), (0, 1), "{response:?}");
+        assert_eq!(mesh.plane.view().ports[0].totals.failures, 0);
+    }
+}

@@ -258,8 +258,10 @@ impl OutgoingRequest<'_> {
         } = selection;
         let context = self.context;
 
-        // Every path that neither finishes nor discards the attempt counts it as an error.
+        // If the client gives up, this future is dropped, and the attempt counts itself.
         let mut attempt = Attempt::start(traffic);
+        attempt.watch_client(&self.client_info.end, self.body.watch());
+
         connection.set_blocks_drain(true);
         let mut pooled = match self.connect(&backend, &mut attempt).await {
             Ok(pooled) => pooled,
@@ -306,7 +308,11 @@ impl OutgoingRequest<'_> {
                     attempt,
                 })
             }
-            Ok(Err(error)) => Err(self.on_send_error(&backend, &pooled, &mut attempt, error)),
+            Ok(Err(error)) => {
+                let next_step = self.on_send_error(&backend, &pooled, &mut attempt, error);
+                attempt.finish_broken();
+                Err(next_step)
+            }
             Err(_elapsed) => {
                 let seconds = IDLE_TIMEOUT.as_secs();
                 let reason = format!("the replica did not respond within {seconds} s");
@@ -351,11 +357,13 @@ impl OutgoingRequest<'_> {
         };
 
         let pooled = with_handshake_timeout(pool.open(frontend, backend, h2, stream)).await;
-        pooled.ok_or_else(|| {
-            io::Error::other(
-                "HTTP handshake failed: the replica does not support the port's protocol",
-            )
-        })
+        let Some(pooled) = pooled else {
+            attempt.finish_broken();
+            let reason = "HTTP handshake failed: the replica does not support the port's protocol";
+            return Err(io::Error::other(reason));
+        };
+
+        Ok(pooled)
     }
 
     /// Handles a failure to connect. Nothing was sent, so a retry is always safe.
@@ -380,7 +388,8 @@ impl OutgoingRequest<'_> {
         NextStep::Retry
     }
 
-    /// Handles a connection that failed before the response began.
+    /// Handles a connection that failed before the response began. Discards `attempt` if the
+    /// replica is not at fault.
     fn on_send_error(
         &mut self,
         backend: &Backend,

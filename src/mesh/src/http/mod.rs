@@ -50,6 +50,7 @@ pub use headers::{FORWARDED_FOR, FORWARDED_PREFIX, FORWARDED_PROTO};
 pub use pool::Pool;
 pub use stall::STALL_TIMEOUT;
 pub use stream_end::ClientEnd;
+pub use upload_watch::{UploadStatus, UploadWatch};
 pub use usage::ConnectionUsage;
 
 use super::connector::Connector;

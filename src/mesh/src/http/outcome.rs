@@ -33,23 +33,21 @@ pub async fn await_response<T>(
     mut is_upload_alive: impl FnMut() -> bool,
 ) -> Result<T, Elapsed> {
     let mut response = pin!(response);
-    let mut remaining = IDLE_TIMEOUT;
 
     // An overdue request is counted at once, but its client keeps waiting.
-    if attempt.is_pending() {
-        if let Ok(response) = timeout(OVERDUE_AFTER, &mut response).await {
+    while let Some(waited) = attempt.waited() {
+        if waited >= OVERDUE_AFTER {
+            attempt.finish_unanswered(RequestOutcome::Error);
+        } else if let Ok(response) = timeout(OVERDUE_AFTER - waited, &mut response).await {
             return Ok(response);
         }
-        attempt.finish_unanswered();
-        remaining = remaining.saturating_sub(OVERDUE_AFTER);
     }
 
     loop {
-        let result = timeout(remaining, &mut response).await;
+        let result = timeout(IDLE_TIMEOUT, &mut response).await;
         if result.is_ok() || !is_upload_alive() {
             return result;
         }
-        remaining = IDLE_TIMEOUT;
     }
 }
 
@@ -161,7 +159,7 @@ impl BodyJudge {
                 }
             }
             Some(Err(error)) if is_caused_by_client_or_tunnel(error) => self.attempt.discard(),
-            Some(Err(_)) => self.attempt.finish(RequestOutcome::Error),
+            Some(Err(_)) => self.attempt.finish_broken(),
             // hyper reports a reset with the code NO_ERROR as the end of the body.
             None if self.is_h2 && !body.is_end_stream() => {
                 self.attempt.finish(RequestOutcome::Unfinished);
@@ -223,10 +221,14 @@ pub fn is_caused_by_client_or_tunnel(error: &hyper::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::http::UploadWatch;
+    use crate::http::metered::UploadError;
     use crate::routing::RoutingState;
     use crate::tests::{LOCALHOST, table, with_split};
     use peer_model::spec::Protocol;
     use peer_routing::MeshEvent;
+    use std::sync::Arc;
+    use std::task::Poll;
 
     #[test]
     fn redirect_is_loop_only_if_client_repeats_its_request() {
@@ -268,6 +270,26 @@ mod tests {
             let mut attempt = Attempt::default();
             let result = await_response(sleep(IDLE_TIMEOUT * 3), &mut attempt, || is_alive).await;
             assert_eq!(result.is_ok(), is_alive);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn request_is_overdue_only_after_its_client_has_sent_the_body() {
+        let upload = Arc::new(UploadWatch::default());
+        let mut attempt = Attempt::start(Some(Arc::default()));
+        attempt.watch_client(&Arc::default(), Some(&upload));
+
+        let waiting: Poll<Option<Result<(), UploadError>>> = Poll::Pending;
+        let ended = Poll::Ready(None);
+        for (read, wait, is_overdue) in [
+            (&waiting, OVERDUE_AFTER * 3, false),
+            (&ended, OVERDUE_AFTER / 2, false),
+            (&ended, OVERDUE_AFTER, true),
+        ] {
+            upload.record(read);
+            let result = await_response(sleep(wait), &mut attempt, || false).await;
+            assert!(result.is_ok());
+            assert_eq!(attempt.is_pending(), !is_overdue, "{wait:?}");
         }
     }
 
