@@ -2,7 +2,7 @@
 //!
 //! Removes hop-by-hop headers (RFC 9110, 7.6.1) and adds `X-Forwarded-*` headers.
 
-use crate::edge::forwarded::is_forwarding_header;
+use crate::edge::forwarded::{is_forwarding_header, remove_forged};
 use bytes::Bytes;
 use hyper::header::{
     AUTHORIZATION, CONNECTION, CONTENT_LENGTH, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue,
@@ -246,6 +246,16 @@ fn add_forwarded_headers(headers: &mut HeaderMap, client_ip: IpAddr, host: &Head
     headers
         .entry(FORWARDED_HOST)
         .or_insert_with(|| host.clone());
+}
+
+/// Removes the fields that a replica must not receive in a request's trailers.
+pub fn rewrite_trailers(trailers: &mut HeaderMap) {
+    // Some servers merge trailers into the headers. No proxy reports its client in them.
+    remove_forged(trailers, false);
+
+    // With one of these, hyper never ends an HTTP/2 request, so the replica would seem to hang.
+    remove_hop_by_hop(trailers);
+    trailers.remove(TE);
 }
 
 /// Rewrites response headers for the client. Keeps the upgrade headers only if `upgraded` is set.

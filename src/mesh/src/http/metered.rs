@@ -1,8 +1,8 @@
 //! Adapters that report the activity of hyper's bodies and tasks to [`super::usage`].
 
 use super::body::ResponseBody;
+use super::headers::rewrite_trailers;
 use super::usage::{ConnectionUsage, RequestUsage, UploadState};
-use crate::edge::forwarded::remove_forged;
 use bytes::{Buf, Bytes};
 use hyper::Version;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
@@ -95,9 +95,8 @@ impl Body for Upload {
         };
 
         if let Some(Ok(frame)) = &mut frame {
-            // Some servers merge trailers into the headers. No proxy reports its client in them.
             if let Some(trailers) = frame.trailers_mut() {
-                remove_forged(trailers, false);
+                rewrite_trailers(trailers);
             }
 
             let bytes = frame.data_ref().map_or(0, Bytes::len);

@@ -156,14 +156,15 @@ async fn grpc_call_gets_its_trailers() {
 }
 
 #[tokio::test]
-async fn forwarding_headers_are_removed_from_trailers() {
+async fn forwarding_and_hop_by_hop_fields_are_removed_from_trailers() {
     let a = server("a").await;
     let edge = Edge::start("target=80,protocol=h2c", &[a.port]).await;
     let mut stream = TcpStream::connect((LOCALHOST, edge.port)).await.unwrap();
 
     let text = "POST / HTTP/1.1\r\nhost: shop\r\nconnection: close\r\n\
                 transfer-encoding: chunked\r\n\r\n\
-                1\r\na\r\n0\r\nx-forwarded-for: forged\r\nx-sum: 1\r\n\r\n";
+                1\r\na\r\n0\r\nx-forwarded-for: forged\r\nx-sum: 1\r\n\
+                keep-alive: forged\r\nte: forged\r\n\r\n";
     stream.write_all(text.as_bytes()).await.unwrap();
 
     let mut response = String::new();
