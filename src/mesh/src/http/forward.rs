@@ -344,7 +344,8 @@ impl OutgoingRequest<'_> {
             pool, connector, ..
         } = self.context;
         let Destination { frontend, h2, .. } = self.destination;
-        if let Some(pooled) = pool.take(frontend, backend, h2).await {
+        let leases = &self.client_info.leases;
+        if let Some(pooled) = pool.take(frontend, backend, h2, leases).await {
             return Ok(pooled);
         }
 
@@ -356,8 +357,8 @@ impl OutgoingRequest<'_> {
             }
         };
 
-        let pooled = with_handshake_timeout(pool.open(frontend, backend, h2, stream)).await;
-        let Some(pooled) = pooled else {
+        let handshake = pool.open(frontend, backend, h2, leases, stream);
+        let Some(pooled) = with_handshake_timeout(handshake).await else {
             attempt.finish_broken();
             let reason = "HTTP handshake failed: the replica does not support the port's protocol";
             return Err(io::Error::other(reason));

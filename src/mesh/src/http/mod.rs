@@ -47,7 +47,7 @@ pub use budget::{NodeBudget, PortBudget};
 pub use client_body::MAX_BUFFERED_BODIES;
 pub use client_stream::{ClientStream, RawStream};
 pub use headers::{FORWARDED_FOR, FORWARDED_PREFIX, FORWARDED_PROTO};
-pub use pool::Pool;
+pub use pool::{ClientLeases, Pool};
 pub use stall::STALL_TIMEOUT;
 pub use stream_end::ClientEnd;
 pub use upload_watch::{UploadStatus, UploadWatch};
@@ -130,6 +130,8 @@ pub struct ClientInfo {
     pub usage: Arc<ConnectionUsage>,
     /// Records how the connection ends.
     pub end: Arc<ClientEnd>,
+    /// The h2c connections to replicas that its requests are using.
+    pub leases: ClientLeases,
     /// Counts the connection against the limits. An upgraded connection keeps it.
     pub _permits: ConnectionPermits,
     /// Like `_permits`, for the limits of the edge.

@@ -4,8 +4,14 @@
 //! check and the insertion happen under the pool's lock, and the pool is pruned after every route
 //! table change. No connection to a deregistered replica can therefore remain.
 //!
+//! A connection serves one client connection at a time. See [`lease`] for h2c.
+//!
 //! The [crate's documentation](crate#terms) defines *routable*, *deregistered*, *backend* and
 //! *route table*.
+
+mod lease;
+
+pub use lease::ClientLeases;
 
 use super::body::RequestBody;
 use super::stream_end::{ControlledStream, ReplicaEnd};
@@ -15,6 +21,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1, http2};
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use lease::LeasedStream;
 use peer_model::ids::TaskId;
 use peer_routing::{Backend, BackendAddress, Frontend, RouteTable};
 use std::collections::BTreeMap;
@@ -28,7 +35,7 @@ use tokio_util::sync::CancellationToken;
 /// How long an idle connection is kept. This is shorter than common server keep-alive timeouts, so
 /// that a server rarely closes a connection just as it is reused.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Maximum number of idle HTTP/1.1 connections per replica.
+/// Maximum number of idle connections per replica.
 const MAX_IDLE: usize = 256;
 /// How long to wait for a connection that has just finished a response to become ready again.
 const READY_WAIT: Duration = Duration::from_millis(50);
@@ -67,53 +74,47 @@ struct PoolKey {
     task: TaskId,
     /// The port inside the container.
     target: u16,
+    h2: bool,
 }
 
 impl PoolKey {
-    fn new(frontend: Frontend, backend: &Backend) -> Self {
+    fn new(frontend: Frontend, backend: &Backend, h2: bool) -> Self {
         Self {
             frontend,
             task: backend.task,
             target: backend.target,
+            h2,
         }
     }
 }
 
-/// An HTTP/1.1 connection that no request is using.
+/// The handle of a connection that no request is using.
+enum IdleSender {
+    H1 {
+        sender: http1::SendRequest<RequestBody>,
+        end: ReplicaEnd,
+    },
+    H2(http2::SendRequest<RequestBody>),
+}
+
+/// A connection in the pool.
 struct IdleConnection {
-    sender: http1::SendRequest<RequestBody>,
-    end: ReplicaEnd,
+    sender: IdleSender,
     last_used: Instant,
 }
 
 impl IdleConnection {
     fn has_expired(&self, now: Instant) -> bool {
-        self.sender.is_closed() || now.duration_since(self.last_used) >= IDLE_TIMEOUT
+        let is_closed = match &self.sender {
+            IdleSender::H1 { sender, .. } => sender.is_closed(),
+            IdleSender::H2(sender) => sender.is_closed(),
+        };
+
+        is_closed || now.duration_since(self.last_used) >= IDLE_TIMEOUT
     }
 }
 
-/// A shared h2c connection. Each request in progress holds a clone of `in_use`.
-struct H2Connection {
-    sender: http2::SendRequest<RequestBody>,
-    in_use: Arc<()>,
-    last_used: Instant,
-}
-
-impl H2Connection {
-    fn active_requests(&self) -> usize {
-        Arc::strong_count(&self.in_use) - 1
-    }
-
-    fn has_expired(&self, now: Instant) -> bool {
-        if self.sender.is_closed() {
-            return true;
-        }
-
-        now.duration_since(self.last_used) >= IDLE_TIMEOUT && self.active_requests() == 0
-    }
-}
-
-/// Reusable HTTP/1.1 and h2c connections, by frontend and replica.
+/// Idle HTTP/1.1 and h2c connections, by frontend and replica.
 pub struct Pool {
     routing: Arc<RoutingState>,
     connections: Mutex<Connections>,
@@ -121,11 +122,8 @@ pub struct Pool {
     inserted: Notify,
 }
 
-#[derive(Default)]
-struct Connections {
-    idle: BTreeMap<PoolKey, Vec<IdleConnection>>,
-    h2: BTreeMap<PoolKey, Vec<H2Connection>>,
-}
+/// Each list ends with its most recently used connection.
+type Connections = BTreeMap<PoolKey, Vec<IdleConnection>>;
 
 /// The handle for sending requests on a connection to a replica.
 pub enum RequestSender {
@@ -136,13 +134,8 @@ pub enum RequestSender {
         /// Passes the end of the client's connection on.
         end: ReplicaEnd,
     },
-    /// An h2c connection, shared with other requests.
-    H2 {
-        /// Sends requests on the connection.
-        sender: http2::SendRequest<RequestBody>,
-        /// Counts this request as in progress until it is dropped.
-        _in_use: Arc<()>,
-    },
+    /// An h2c connection, shared with other requests of the same client connection.
+    H2(LeasedStream),
 }
 
 impl RequestSender {
@@ -153,19 +146,18 @@ impl RequestSender {
     ) -> Result<Response<Incoming>, TrySendError<Request<RequestBody>>> {
         match self {
             Self::H1 { sender, .. } => sender.try_send_request(request).await,
-            Self::H2 { sender, .. } => sender.try_send_request(request).await,
+            Self::H2(stream) => stream.sender().try_send_request(request).await,
         }
     }
 }
 
-/// A connection that is checked out for one request. An h2c connection is shared with other
-/// requests.
+/// A connection that is checked out for one request.
 pub struct PooledConnection {
     /// Sends the request.
     pub sender: RequestSender,
     /// True if an earlier request used this connection. The server may already be closing it.
     pub is_reused: bool,
-    /// True if an HTTP/1.1 connection must not serve another request.
+    /// True if the connection must not serve another request.
     pub is_single_use: bool,
     key: PoolKey,
     pool: Arc<Pool>,
@@ -184,24 +176,27 @@ impl PooledConnection {
     pub fn end(&self) -> Option<&ReplicaEnd> {
         match &self.sender {
             RequestSender::H1 { end, .. } => Some(end),
-            RequestSender::H2 { .. } => None,
+            RequestSender::H2(_) => None,
         }
     }
 
     /// Returns the connection to the pool if it is reusable. Call this after the whole response was
     /// forwarded.
     pub fn release(self) {
-        let RequestSender::H1 { sender, end } = self.sender else {
-            return;
-        };
+        let is_reusable = !self.is_single_use && self.all_sent.load(Ordering::Relaxed);
 
-        let is_writable = end.detach();
-        if self.is_single_use {
-            return;
-        }
-
-        if is_writable && self.all_sent.load(Ordering::Relaxed) && !sender.is_closed() {
-            self.pool.insert_h1(self.key, sender, end);
+        match self.sender {
+            RequestSender::H1 { sender, end } => {
+                let is_writable = end.detach();
+                if is_reusable && is_writable && !sender.is_closed() {
+                    self.pool.insert(self.key, IdleSender::H1 { sender, end });
+                }
+            }
+            RequestSender::H2(mut stream) => {
+                if is_reusable {
+                    stream.complete();
+                }
+            }
         }
     }
 }
@@ -231,19 +226,20 @@ impl Pool {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Checks out an existing connection to `backend`, if one is available. `h2` selects h2c
-    /// instead of HTTP/1.1.
+    /// Checks out an existing connection to `backend` for the client that has `leases`, if one is
+    /// available. `h2` selects h2c instead of HTTP/1.1.
     pub async fn take(
         self: &Arc<Self>,
         frontend: Frontend,
         backend: &Backend,
         h2: bool,
+        leases: &ClientLeases,
     ) -> Option<PooledConnection> {
-        let key = PoolKey::new(frontend, backend);
-        let sender = if h2 {
-            self.share_h2(key)?
+        let key = PoolKey::new(frontend, backend, h2);
+        let sender = if h2 && let Some(stream) = leases.share(key) {
+            RequestSender::H2(stream)
         } else {
-            self.take_h1(key).await?
+            self.take_idle(key, leases).await?
         };
 
         Some(PooledConnection {
@@ -256,35 +252,29 @@ impl Pool {
         })
     }
 
-    /// Returns a handle to an h2c connection that has capacity for another request.
-    fn share_h2(&self, key: PoolKey) -> Option<RequestSender> {
-        let mut connections = self.lock();
-        let h2_connections = connections.h2.get_mut(&key)?;
-        h2_connections.retain(|connection| !connection.sender.is_closed());
-
-        // Use the first connection with capacity, so that later ones become idle and are closed.
-        let available = h2_connections
-            .iter_mut()
-            .find(|connection| connection.active_requests() < MAX_STREAMS)?;
-        available.last_used = Instant::now();
-
-        Some(RequestSender::H2 {
-            sender: available.sender.clone(),
-            _in_use: available.in_use.clone(),
-        })
-    }
-
-    /// Removes the most recently used HTTP/1.1 connection that is ready. Closes those that are not.
-    async fn take_h1(&self, key: PoolKey) -> Option<RequestSender> {
+    /// Removes the most recently used connection that is ready. Closes those that are not.
+    async fn take_idle(
+        self: &Arc<Self>,
+        key: PoolKey,
+        leases: &ClientLeases,
+    ) -> Option<RequestSender> {
         loop {
-            let IdleConnection {
-                mut sender, end, ..
-            } = self.lock().idle.get_mut(&key)?.pop()?;
-            if sender.is_ready() {
-                return Some(RequestSender::H1 { sender, end });
-            }
-            if let Ok(Ok(())) = timeout(READY_WAIT, sender.ready()).await {
-                return Some(RequestSender::H1 { sender, end });
+            let idle = self.lock().get_mut(&key)?.pop()?;
+
+            match idle.sender {
+                IdleSender::H1 { mut sender, end } => {
+                    if sender.is_ready() {
+                        return Some(RequestSender::H1 { sender, end });
+                    }
+                    if let Ok(Ok(())) = timeout(READY_WAIT, sender.ready()).await {
+                        return Some(RequestSender::H1 { sender, end });
+                    }
+                }
+                IdleSender::H2(sender) => {
+                    if !sender.is_closed() {
+                        return Some(RequestSender::H2(leases.add(self, key, sender)));
+                    }
+                }
             }
         }
     }
@@ -296,9 +286,10 @@ impl Pool {
         frontend: Frontend,
         backend: &Backend,
         h2: bool,
+        leases: &ClientLeases,
         stream: ReplicaStream,
     ) -> Result<PooledConnection, hyper::Error> {
-        let key = PoolKey::new(frontend, backend);
+        let key = PoolKey::new(frontend, backend, h2);
 
         let sender = if h2 {
             let mut client = http2::Builder::new(TokioExecutor::new());
@@ -311,14 +302,7 @@ impl Pool {
 
             let (sender, connection) = client.handshake(TokioIo::new(stream)).await?;
             tokio::spawn(connection);
-
-            // Other requests may use the connection at once.
-            let in_use = Arc::new(());
-            self.insert_h2(key, sender.clone(), in_use.clone());
-            RequestSender::H2 {
-                sender,
-                _in_use: in_use,
-            }
+            RequestSender::H2(leases.add(self, key, sender))
         } else {
             let mut client = http1::Builder::new();
             client.max_buf_size(MAX_HEAD_BYTES).max_headers(MAX_HEADERS);
@@ -343,57 +327,34 @@ impl Pool {
         })
     }
 
-    fn insert_h1(&self, key: PoolKey, sender: http1::SendRequest<RequestBody>, end: ReplicaEnd) {
+    fn insert(&self, key: PoolKey, sender: IdleSender) {
         let mut connections = self.lock();
         if !self.routing.may_pool(key.frontend, key.task, key.target) {
             return;
         }
 
-        let idle = connections.idle.entry(key).or_default();
+        let idle = connections.entry(key).or_default();
         if idle.len() < MAX_IDLE {
             idle.push(IdleConnection {
                 sender,
-                end,
                 last_used: Instant::now(),
             });
             self.inserted.notify_one();
         }
     }
 
-    fn insert_h2(&self, key: PoolKey, sender: http2::SendRequest<RequestBody>, in_use: Arc<()>) {
-        let mut connections = self.lock();
-        if !self.routing.may_pool(key.frontend, key.task, key.target) {
-            return;
-        }
-
-        connections.h2.entry(key).or_default().push(H2Connection {
-            sender,
-            in_use,
-            last_used: Instant::now(),
-        });
-        self.inserted.notify_one();
-    }
-
-    /// Removes all connections to `task` for `frontend`, so that the next request opens a new one.
-    /// Called after a connection or protocol error.
+    /// Closes the idle connections to `task` for `frontend`, so that the next request opens a new
+    /// one. Called after a connection or protocol error.
     pub fn evict(&self, frontend: Frontend, task: TaskId) {
         let matches_task = |key: &PoolKey| key.frontend == frontend && key.task == task;
-        let mut connections = self.lock();
-        connections.idle.retain(|key, _| !matches_task(key));
-        connections.h2.retain(|key, _| !matches_task(key));
+        self.lock().retain(|key, _| !matches_task(key));
     }
 
     /// Removes the connections that `table` does not allow to stay open, such as those to replicas
     /// that have left it. Called after every route table change.
     pub fn retain_routable(&self, table: &RouteTable) {
-        let is_routable =
-            |key: &PoolKey| table.allows_keep_alive(key.frontend, key.task, key.target);
-        let mut connections = self.lock();
-        connections.idle.retain(|key, _| is_routable(key));
-
-        // Requests in progress still finish, because their clones of the sender keep the connection
-        // open.
-        connections.h2.retain(|key, _| is_routable(key));
+        self.lock()
+            .retain(|key, _| table.allows_keep_alive(key.frontend, key.task, key.target));
     }
 
     /// Periodically closes idle connections. Does not wake up while the pool is empty.
@@ -414,17 +375,12 @@ impl Pool {
         let now = Instant::now();
         let mut connections = self.lock();
 
-        for idle in connections.idle.values_mut() {
+        for idle in connections.values_mut() {
             idle.retain(|connection| !connection.has_expired(now));
         }
-        connections.idle.retain(|_, idle| !idle.is_empty());
+        connections.retain(|_, idle| !idle.is_empty());
 
-        for shared in connections.h2.values_mut() {
-            shared.retain(|connection| !connection.has_expired(now));
-        }
-        connections.h2.retain(|_, shared| !shared.is_empty());
-
-        !connections.idle.is_empty() || !connections.h2.is_empty()
+        !connections.is_empty()
     }
 }
 

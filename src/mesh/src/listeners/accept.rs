@@ -159,6 +159,7 @@ fn client_info(
         local_addr: to,
         usage: ConnectionUsage::new(budget.clone()),
         end: Arc::default(),
+        leases: Default::default(),
         _permits: permits,
         edge: None,
         _admission: None,
