@@ -333,13 +333,17 @@ impl Pool {
             return;
         }
 
+        // The reaper waits for this only while the map has no entry.
+        if connections.is_empty() {
+            self.inserted.notify_one();
+        }
+
         let idle = connections.entry(key).or_default();
         if idle.len() < MAX_IDLE {
             idle.push(IdleConnection {
                 sender,
                 last_used: Instant::now(),
             });
-            self.inserted.notify_one();
         }
     }
 
