@@ -12,7 +12,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-/// Maximum length of a method and of a path in the log.
+/// Maximum length of a method, a path and an error in the log.
 const MAX_FIELD_BYTES: usize = 1_024;
 /// Maximum number of lines that wait for the log.
 const MAX_QUEUED_LINES: usize = 4_096;
@@ -20,12 +20,13 @@ const MAX_QUEUED_LINES: usize = 4_096;
 /// The process has one log, and therefore one queue. Its thread starts with the first line.
 static QUEUE: LazyLock<Queue> = LazyLock::new(|| Queue::start(write_line));
 
-/// A request as the client sent it.
+/// A request as the client sent it, and the reason if the proxy has failed it.
 pub struct AccessEntry {
     method: String,
     version: Version,
     host: String,
     path: String,
+    error: Option<String>,
 }
 
 impl AccessEntry {
@@ -36,7 +37,13 @@ impl AccessEntry {
             version: request.version(),
             host: host.to_owned(),
             path: shorten(request.uri().path()).to_owned(),
+            error: None,
         }
+    }
+
+    /// Records why the proxy responds with an error of its own.
+    pub fn set_error(&mut self, reason: &str) {
+        self.error = Some(shorten(reason).to_owned());
     }
 
     /// Logs the request without blocking. `service` is absent if no route has matched.
@@ -118,6 +125,7 @@ fn write_line(line: Line, dropped: u64) {
         status = line.status.as_u16(),
         latency_ms = line.latency.as_micros() as f64 / 1_000.0,
         service = line.service.as_deref(),
+        error = line.request.error.as_deref(),
         "request"
     );
 }

@@ -210,6 +210,13 @@ impl EdgeRequest {
         is_stripped.then_some(route.path.as_str())
     }
 
+    /// Records for the access log why the proxy responds with an error of its own.
+    pub fn record_error(&mut self, reason: &str) {
+        if let Some(entry) = &mut self.log {
+            entry.set_error(reason);
+        }
+    }
+
     /// Adds the route's headers to `response`, and counts and logs the request.
     pub fn finish<B>(mut self, response: &mut Response<B>) {
         self.status = response.status();

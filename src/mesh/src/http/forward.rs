@@ -7,7 +7,8 @@
 //! - The connection closed before the response began, the method is idempotent, and the whole body
 //!   is buffered.
 //!
-//! Any other failure is returned to the client as a one-line error response.
+//! Any other failure is returned to the client as a one-line error response. On a route, only the
+//! logs have the cause of a failure that is not the client's.
 //!
 //! On a port of the edge, an [`EdgeRequest`] first decides whether and where the request goes.
 //!
@@ -42,7 +43,7 @@ use hyper::body::{Body, Incoming};
 use hyper::client::conn::TrySendError;
 use hyper::header::{HeaderValue, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::{Method, Request, Response, StatusCode, Version};
 use peer_model::ids::TaskId;
 use peer_routing::Backend;
 use std::io;
@@ -61,12 +62,13 @@ pub async fn handle_request(
     usage: Option<Arc<RequestUsage>>,
 ) -> Response<Download> {
     let sender = client_info.remote_addr.ip();
-    let edge = client_info
+    let version = request.version();
+    let mut edge = client_info
         .edge
         .as_ref()
         .map(|client| EdgeRequest::new(&context.routing, client, sender, &request));
 
-    let mut response = if let Some(usage) = &usage {
+    let result = if let Some(usage) = &usage {
         // The future is large. Without the box, every stream's task would have its size, even that
         // of a refused request or of a response that only waits for its client.
         let forwarding = Box::pin(forward(
@@ -76,15 +78,21 @@ pub async fn handle_request(
             usage,
             edge.as_ref(),
         ));
-        let result = forwarding.await;
-        let response = result.unwrap_or_else(|error| report_error(&context, &client_info, error));
-
-        usage.record_response(response.status() == StatusCode::SWITCHING_PROTOCOLS);
-        response
+        forwarding.await
     } else {
-        context.routing.record_client_failure(client_info.port);
-        reply::overload(&client_info, request.version())
+        let status = StatusCode::SERVICE_UNAVAILABLE;
+        let reason = "too many requests at once";
+        Err(ProxyError::on_port(&client_info, status, reason))
     };
+    let mut response =
+        result.unwrap_or_else(|error| report_error(&context, &client_info, edge.as_mut(), error));
+
+    if let Some(usage) = &usage {
+        usage.record_response(response.status() == StatusCode::SWITCHING_PROTOCOLS);
+    } else if version == Version::HTTP_2 {
+        // A body would keep the stream in memory for as long as the client's window is closed.
+        *response.body_mut() = ResponseBody::Generated(None);
+    }
 
     if let Some(edge) = edge {
         edge.finish(&mut response);
@@ -96,6 +104,7 @@ pub async fn handle_request(
 fn report_error(
     context: &ProxyContext,
     client_info: &ClientInfo,
+    edge: Option<&mut EdgeRequest>,
     error: ProxyError,
 ) -> Response<ResponseBody> {
     tracing::debug!(
@@ -108,7 +117,12 @@ fn report_error(
     if error.status.is_server_error() {
         context.routing.record_client_failure(client_info.port);
     }
-    error.into_response()
+
+    let Some(edge) = edge else {
+        return error.into_response();
+    };
+    edge.record_error(&error.reason);
+    error.without_internals().into_response()
 }
 
 async fn forward(
@@ -189,13 +203,7 @@ async fn forward(
         last_error: None,
     };
     match request.send().await {
-        Some(response) => Ok(proxy_response(
-            context,
-            client_info,
-            response,
-            usage,
-            client_upgrade,
-        )),
+        Some(response) => proxy_response(context, client_info, response, usage, client_upgrade),
         None => {
             let no_replica = || error(StatusCode::SERVICE_UNAVAILABLE, "no replica is ready");
             Err(request.last_error.unwrap_or_else(no_replica))

@@ -5,7 +5,7 @@ use super::body::ResponseBody;
 use crate::edge::request::Refusal;
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue, LOCATION, X_CONTENT_TYPE_OPTIONS};
-use hyper::{Response, StatusCode, Version};
+use hyper::{Response, StatusCode};
 
 /// A failure that is returned to the client as an HTTP error response.
 pub struct ProxyError {
@@ -35,6 +35,16 @@ impl ProxyError {
         Self::new(StatusCode::BAD_REQUEST, "the request body is incomplete")
     }
 
+    /// Replaces a text that describes the cluster, and not the request, with the status.
+    pub fn without_internals(self) -> Self {
+        match self.status {
+            StatusCode::BAD_GATEWAY
+            | StatusCode::SERVICE_UNAVAILABLE
+            | StatusCode::GATEWAY_TIMEOUT => Self::new(self.status, self.status.to_string()),
+            _ => self,
+        }
+    }
+
     /// Returns a response with one line of text.
     pub fn into_response(self) -> Response<ResponseBody> {
         let text = format!("{}\n", self.reason);
@@ -59,19 +69,6 @@ fn generated(
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    response
-}
-
-/// Returns the response to a request for which the port has no memory left.
-pub fn overload(client_info: &ClientInfo, version: Version) -> Response<ResponseBody> {
-    let status = StatusCode::SERVICE_UNAVAILABLE;
-    let error = ProxyError::on_port(client_info, status, "too many requests at once");
-    let mut response = error.into_response();
-
-    // A body would keep the stream in memory for as long as the client's window is closed.
-    if version == Version::HTTP_2 {
-        *response.body_mut() = ResponseBody::Generated(None);
-    }
     response
 }
 

@@ -4,12 +4,12 @@ use super::body::{InFlight, ProxiedBody, ResponseBody};
 use super::headers::rewrite_response;
 use super::outcome::BodyJudge;
 use super::pool::PooledConnection;
+use super::reply::ProxyError;
 use super::usage::RequestUsage;
 use super::{ClientInfo, ProxyContext};
 use crate::copy::copy;
 use crate::routing::TrackedConnection;
 use crate::traffic::{Attempt, RequestOutcome};
-use bytes::Bytes;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper::{Response, StatusCode};
@@ -36,7 +36,7 @@ pub fn proxy_response(
     replica_response: ReplicaResponse,
     usage: &Arc<RequestUsage>,
     client_upgrade: Option<OnUpgrade>,
-) -> Response<ResponseBody> {
+) -> Result<Response<ResponseBody>, ProxyError> {
     let ReplicaResponse {
         mut response,
         connection,
@@ -49,18 +49,15 @@ pub fn proxy_response(
     if !upgraded {
         let in_flight = InFlight { connection, pooled };
         let judge = BodyJudge::new(&response, attempt);
-        return response
-            .map(|body| ResponseBody::Proxied(ProxiedBody::new(body, in_flight, judge)));
+        let proxy = |body| ResponseBody::Proxied(ProxiedBody::new(body, in_flight, judge));
+        return Ok(response.map(proxy));
     }
 
     let Some(client_upgrade) = client_upgrade else {
         attempt.finish(RequestOutcome::Error);
-        context.routing.record_client_failure(client_info.port);
-        let text =
-            Bytes::from_static(b"the replica switched protocols without an upgrade request\n");
-        let mut response = Response::new(ResponseBody::Generated(Some(text)));
-        *response.status_mut() = StatusCode::BAD_GATEWAY;
-        return response;
+        let status = StatusCode::BAD_GATEWAY;
+        let reason = "the replica switched protocols without an upgrade request";
+        return Err(ProxyError::on_port(client_info, status, reason));
     };
 
     if let Some(end) = pooled.end() {
@@ -86,7 +83,7 @@ pub fn proxy_response(
         drop(client_info);
     });
 
-    response.map(|_| ResponseBody::Generated(None))
+    Ok(response.map(|_| ResponseBody::Generated(None)))
 }
 
 /// Waits until both sides have switched protocols, and then copies bytes between them.

@@ -1,6 +1,6 @@
 //! Tests of routes on the edge's HTTP port, with real clients and replicas.
 
-use super::tests::{Client, request, server};
+use super::tests::{Client, request, server, start_closing_server};
 use crate::DataPlane;
 use crate::edge::request::tests::table_of;
 use crate::tests::{LOCALHOST, Mesh, free_port, table, within};
@@ -189,4 +189,15 @@ async fn client_that_reads_only_after_its_upload_gets_413() {
 
     let line = read_line(&mut stream).await;
     assert!(line.starts_with("HTTP/1.1 413"), "{line}");
+}
+
+#[tokio::test]
+async fn failure_of_a_replica_is_reported_without_its_cause() {
+    let (faulty, _) = start_closing_server().await;
+    let edge = Edge::start("target=80", &[faulty]).await;
+
+    let mut client = Client::connect(edge.port).await;
+    let (status, _, text) = client.send(request("POST", "/", "")).await;
+    assert_eq!(status, StatusCode::BAD_GATEWAY);
+    assert_eq!(text, "502 Bad Gateway\n");
 }
