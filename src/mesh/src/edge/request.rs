@@ -12,6 +12,8 @@
 //! 5. The route redirects to another host or to HTTPS: 308.
 //! 6. The declared length of the body exceeds `max-body`: 413.
 //! 7. The request is forwarded.
+//!
+//! `OPTIONS *` belongs to the route for the whole host.
 
 #[cfg(test)]
 pub mod tests;
@@ -20,7 +22,7 @@ use super::access_log::AccessEntry;
 use super::challenge::{self, CHALLENGE_PREFIX};
 use super::forwarded;
 use super::stats::{ActiveRoute, ActiveRoutes};
-use crate::http::{FORWARDED_PREFIX, FORWARDED_PROTO};
+use crate::http::{FORWARDED_PREFIX, FORWARDED_PROTO, is_server_wide};
 use crate::routing::RoutingState;
 use hyper::body::Body;
 use hyper::header::{HOST, HeaderMap, HeaderValue, STRICT_TRANSPORT_SECURITY};
@@ -278,7 +280,11 @@ impl<B: Body> Lookup<'_, B> {
         if has_two_hosts(request) {
             return Err(Refusal::HostMismatch);
         }
-        let path = normalize_path(request.uri().path())?;
+        let path = if is_server_wide(request.method(), request.uri()) {
+            Cow::Borrowed("/")
+        } else {
+            normalize_path(request.uri().path())?
+        };
 
         if let Some(names) = &self.client.certificate_hosts
             && !names.iter().any(|name| covers(name, self.host))
@@ -328,7 +334,13 @@ impl<B: Body> Lookup<'_, B> {
         };
 
         let uri = self.request.uri();
-        let target = with_query(uri.path(), uri);
+        let target = if is_server_wide(self.request.method(), uri) {
+            // The URL of `OPTIONS *` has an empty path (RFC 9112, 3.2.4).
+            String::new()
+        } else {
+            with_query(uri.path(), uri)
+        };
+
         let url = if port == default_port {
             format!("{scheme}://{host}{target}")
         } else {

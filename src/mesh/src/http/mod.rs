@@ -52,6 +52,7 @@ pub use stall::STALL_TIMEOUT;
 pub use stream_end::ClientEnd;
 pub use upload_watch::{UploadStatus, UploadWatch};
 pub use usage::ConnectionUsage;
+pub use validate::is_server_wide;
 
 use super::connector::Connector;
 use super::copy::IDLE_TIMEOUT;

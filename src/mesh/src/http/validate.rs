@@ -7,7 +7,7 @@ use super::headers::InvalidRequest;
 use hyper::header::{CONTENT_LENGTH, HOST, HeaderMap, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
 use hyper::http::uri::Authority;
-use hyper::{Method, Version};
+use hyper::{Method, Uri, Version};
 
 /// Checks the head of a request other than `CONNECT`.
 pub fn validate_request(parts: &Parts) -> Result<(), InvalidRequest> {
@@ -37,6 +37,11 @@ pub fn has_unsupported_coding(headers: &HeaderMap) -> bool {
     !first.as_bytes().eq_ignore_ascii_case(b"chunked") || values.next().is_some()
 }
 
+/// Returns true for `OPTIONS *`, which refers to the server and not to a path.
+pub fn is_server_wide(method: &Method, uri: &Uri) -> bool {
+    *method == Method::OPTIONS && uri.path() == "*"
+}
+
 /// Accepts a path, an HTTP URL, or `*` for `OPTIONS` (RFC 9112, 3.2).
 fn validate_target(parts: &Parts) -> Result<(), InvalidRequest> {
     let uri = &parts.uri;
@@ -44,8 +49,7 @@ fn validate_target(parts: &Parts) -> Result<(), InvalidRequest> {
         return Err(InvalidRequest::Target);
     }
 
-    let is_server_wide = uri.path() == "*" && parts.method == Method::OPTIONS;
-    if !uri.path().starts_with('/') && !is_server_wide {
+    if !uri.path().starts_with('/') && !is_server_wide(&parts.method, uri) {
         return Err(InvalidRequest::Target);
     }
 

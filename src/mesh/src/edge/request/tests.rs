@@ -138,6 +138,20 @@ fn plain_request_is_redirected_unless_its_route_allows_it() {
 }
 
 #[test]
+fn server_wide_options_request_takes_the_route_of_its_host() {
+    let options = |host: &str| {
+        let mut request = get(host, "*", &[]);
+        *request.method_mut() = hyper::Method::OPTIONS;
+        outcome(&PLAIN, request)
+    };
+
+    assert_eq!(options("off.test"), "port 5 *");
+    assert_eq!(options("a.test"), "https://a.test:8443");
+    assert_eq!(options("unknown.test"), "404");
+    assert_eq!(outcome(&PLAIN, get("off.test", "*", &[])), "400");
+}
+
+#[test]
 fn forwarded_scheme_counts_only_from_a_trusted_proxy() {
     let request = |scheme: &str| get("a.test", "/", &[("x-forwarded-proto", scheme)]);
 
