@@ -63,6 +63,7 @@ pub use options::{
     StartOptions,
 };
 pub use peer_api::server_tls::CertificateFiles;
+pub use peer_mesh::flush_access_log;
 pub use preflight::{DataDirBaseline, ping_engine};
 pub use restore::Restore;
 pub use run::run;

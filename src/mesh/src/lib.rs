@@ -80,6 +80,7 @@ mod userspace;
 mod view;
 
 pub use copy::{configure_socket, limit_unsent_bytes};
+pub use edge::flush_access_log;
 pub use tunnel::{TUNNEL_TIMEOUT, TunnelFuture, TunnelKind, TunnelOpener};
 pub use userspace::UserspaceDataPlane;
 pub use view::{MeshView, PortTotals, PortView, ReplicaState, ReplicaView, RouteStats};

@@ -182,6 +182,9 @@ pub fn start(args: StartArgs) -> Result<(), CliError> {
         peer_agent::run(config, Box::pin(parent_exited)).await
     });
 
+    // The runtime is gone, so the requests that were still open have queued their lines too.
+    peer_agent::flush_access_log();
+
     if result.is_err() {
         baseline.undo();
     }

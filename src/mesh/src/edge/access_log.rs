@@ -3,13 +3,13 @@
 //! A line has no query string and no header, because those often contain credentials.
 //!
 //! A thread writes the lines, so that a request never waits for the log. Lines that do not fit into
-//! its queue are dropped and counted.
+//! its queue are dropped, and a warning in the same log counts them.
 
 use hyper::{Request, StatusCode, Version};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, LazyLock};
+use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// Maximum length of a method, a path and an error in the log.
@@ -18,7 +18,17 @@ const MAX_FIELD_BYTES: usize = 1_024;
 const MAX_QUEUED_LINES: usize = 4_096;
 
 /// The process has one log, and therefore one queue. Its thread starts with the first line.
-static QUEUE: LazyLock<Queue> = LazyLock::new(|| Queue::start(write_line));
+static QUEUE: OnceLock<Queue> = OnceLock::new();
+
+/// Blocks until the access log has written its queued lines, and has reported the dropped ones.
+/// Call this before the process exits, and after its last request has ended.
+///
+/// Like any other write to the agent's log, it waits for as long as that log is blocked.
+pub fn flush_access_log() {
+    if let Some(queue) = QUEUE.get() {
+        queue.flush();
+    }
+}
 
 /// A request as the client sent it, and the reason if the proxy has failed it.
 pub struct AccessEntry {
@@ -54,7 +64,8 @@ impl AccessEntry {
         status: StatusCode,
         latency: Duration,
     ) {
-        QUEUE.push(Line {
+        let queue = QUEUE.get_or_init(|| Queue::start(write_line, report_dropped));
+        queue.push(Line {
             request: self,
             client,
             service: service.map(str::to_owned),
@@ -73,48 +84,90 @@ struct Line {
     latency: Duration,
 }
 
+/// What the thread receives.
+enum Message {
+    Line(Line),
+    /// The thread drops this sender when it has handled all earlier messages.
+    Flush(Sender<()>),
+}
+
 /// The lines that wait for the thread.
 struct Queue {
-    lines: SyncSender<Line>,
+    messages: SyncSender<Message>,
     /// The number of lines that were dropped and are not reported yet.
     dropped: Arc<AtomicU64>,
 }
 
 impl Queue {
-    /// Starts a thread that calls `write` with each line and the number of newly dropped lines.
-    fn start(mut write: impl FnMut(Line, u64) + Send + 'static) -> Self {
-        let (lines, receiver) = sync_channel::<Line>(MAX_QUEUED_LINES);
+    /// Starts a thread that calls `write` with each line, and `report` with the number of newly
+    /// dropped lines.
+    fn start(
+        write: impl FnMut(Line) + Send + 'static,
+        report: impl FnMut(u64) + Send + 'static,
+    ) -> Self {
+        let (messages, receiver) = sync_channel(MAX_QUEUED_LINES);
         let dropped = Arc::new(AtomicU64::new(0));
 
         let unreported = dropped.clone();
         let thread = std::thread::Builder::new().name("access-log".to_owned());
-        let started = thread.spawn(move || {
-            for line in receiver {
-                write(line, unreported.swap(0, Ordering::Relaxed));
-            }
-        });
+        let started = thread.spawn(move || write_batches(&receiver, &unreported, write, report));
         if let Err(error) = started {
             tracing::warn!(%error, "cannot start the access log: restart the agent");
         }
 
-        Self { lines, dropped }
+        Self { messages, dropped }
     }
 
     fn push(&self, line: Line) {
-        if self.lines.try_send(line).is_err() {
+        if self.messages.try_send(Message::Line(line)).is_err() {
             self.dropped.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    fn flush(&self) {
+        let (sender, flushed) = channel();
+        if self.messages.send(Message::Flush(sender)).is_ok() {
+            // This returns when the sender is dropped.
+            let _ = flushed.recv();
         }
     }
 }
 
-fn write_line(line: Line, dropped: u64) {
-    if dropped > 0 {
-        tracing::warn!(
-            dropped,
-            "the log is too slow, so requests are missing from it"
-        );
-    }
+/// Handles `messages` until their queue is dropped. Dropped lines are reported once for each batch,
+/// because a warning for each line would make a slow log even slower.
+fn write_batches(
+    messages: &Receiver<Message>,
+    dropped: &AtomicU64,
+    mut write: impl FnMut(Line),
+    mut report: impl FnMut(u64),
+) {
+    while let Ok(first) = messages.recv() {
+        let batch = std::iter::once(first).chain(messages.try_iter());
+        let mut flushes = Vec::new();
+        for message in batch.take(MAX_QUEUED_LINES) {
+            match message {
+                Message::Line(line) => write(line),
+                Message::Flush(sender) => flushes.push(sender),
+            }
+        }
 
+        let count = dropped.swap(0, Ordering::Relaxed);
+        if count > 0 {
+            report(count);
+        }
+        drop(flushes);
+    }
+}
+
+fn report_dropped(dropped: u64) {
+    tracing::warn!(
+        target: "peer::access",
+        dropped,
+        "the log is too slow, so requests are missing from it"
+    );
+}
+
+fn write_line(line: Line) {
     tracing::info!(
         target: "peer::access",
         client = %line.client,
@@ -147,12 +200,20 @@ mod tests {
     }
 
     #[test]
-    fn blocked_log_drops_lines_and_reports_their_number() {
+    fn flush_leaves_every_line_written_or_reported_as_dropped() {
         const PUSHED: u64 = 2 * MAX_QUEUED_LINES as u64;
 
-        // Each write blocks until the test receives its report.
-        let (report, reports) = sync_channel::<u64>(0);
-        let queue = Queue::start(move |_, dropped| report.send(dropped).unwrap());
+        // The log is blocked until `unblock` is dropped.
+        let (unblock, blocked) = channel::<()>();
+        let (write, written) = channel();
+        let (report, reports) = channel();
+        let queue = Queue::start(
+            move |line| {
+                let _ = blocked.recv();
+                write.send(line.status).unwrap();
+            },
+            move |dropped| report.send(dropped).unwrap(),
+        );
 
         for _ in 0..PUSHED {
             queue.push(Line {
@@ -163,11 +224,11 @@ mod tests {
                 latency: Duration::ZERO,
             });
         }
-        drop(queue);
+        drop(unblock);
+        queue.flush();
 
-        let reports: Vec<u64> = reports.iter().collect();
-        let dropped: u64 = reports.iter().sum();
+        let dropped: u64 = reports.try_iter().sum();
         assert!(dropped > 0);
-        assert_eq!(reports.len() as u64 + dropped, PUSHED);
+        assert_eq!(written.try_iter().count() as u64 + dropped, PUSHED);
     }
 }

@@ -21,6 +21,7 @@ pub mod request;
 pub mod stats;
 mod tls;
 
+pub use access_log::flush_access_log;
 pub use admission::Admission;
 
 use crate::http::{self, ClientInfo, ClientStream, ProxyContext, RawStream};
