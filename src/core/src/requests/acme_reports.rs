@@ -331,6 +331,8 @@ fn store_issued(
     }
 
     let order_changes = match (shortcoming(&new, &records), order) {
+        // A later attempt has a key that no former node holds, so it must continue.
+        (None, None) if records.is_exposed(&new) => Changes::new(),
         // This also ends a later attempt, which would get the same certificate again.
         (None, _) => vec![(Key::CertificateOrder(host.clone()), None)],
         (Some(failure), Some(order)) => {

@@ -107,6 +107,24 @@ fn demotion_replaces_account_key_and_issued_certificate_and_reports_added_one() 
 }
 
 #[test]
+fn late_certificate_with_exposed_key_is_served_but_does_not_end_the_next_attempt() {
+    let (mut cluster, first) = Cluster::with_order(&[Full, Worker]);
+    cluster.submit(set_label(1, "true")).unwrap();
+    cluster.submit(set_label(1, "false")).unwrap();
+    cluster
+        .fail(&first, failure(FailureKind::OrderInvalid, None))
+        .unwrap();
+
+    cluster.skip(2 * MINUTE);
+    let second = cluster.await_order();
+    assert!(second.ticket.key_generation > first.ticket.key_generation);
+
+    cluster.issue(&first, "01", 9 * HOUR).unwrap();
+    assert_eq!(cluster.served(0, HOST), Some("01"));
+    assert_eq!(cluster.await_order().ticket, second.ticket);
+}
+
+#[test]
 fn backoff_of_refused_email_does_not_delay_new_account_key() {
     let mut cluster = Cluster::with_certificate(&[Full, Full], 9 * HOUR);
     cluster.change_acme(email_change("refused@example.com"));
