@@ -132,9 +132,9 @@ pub enum LabCommand {
     MeshBench(MeshBenchArgs),
     /// Compare a route with nginx, HAProxy, Traefik and Caddy (starts its own lab; needs wrk, nginx
     /// and haproxy)
-    HttpBench(HttpBenchArgs),
+    HttpBench(ThroughputBenchArgs),
     /// Compare the cluster network, plain and encrypted, with Swarm's overlay (starts its own lab)
-    NetworkBench(NetworkBenchArgs),
+    NetworkBench(ThroughputBenchArgs),
     /// Inject random faults under load, heal them, and check the simulator's invariants (starts its
     /// own lab)
     Chaos(ChaosArgs),
@@ -370,23 +370,9 @@ pub struct MeshBenchArgs {
     json: Option<PathBuf>,
 }
 
-/// Arguments of `lab http-bench`.
+/// Arguments of `lab http-bench` and `lab network-bench`.
 #[derive(Debug, clap::Args)]
-pub struct HttpBenchArgs {
-    /// Number of measured rounds
-    #[arg(long, default_value_t = 5)]
-    rounds: usize,
-    /// Duration of each measurement
-    #[arg(long, default_value_t = 3)]
-    seconds: u64,
-    /// Path of the peer binary (default: next to this program)
-    #[arg(long, env = "PEER_BIN")]
-    peer: Option<PathBuf>,
-}
-
-/// Arguments of `lab network-bench`.
-#[derive(Debug, clap::Args)]
-pub struct NetworkBenchArgs {
+pub struct ThroughputBenchArgs {
     /// Number of measured rounds
     #[arg(long, default_value_t = 5)]
     rounds: usize,
@@ -833,14 +819,14 @@ fn run_mesh_bench(dir: &Path, args: MeshBenchArgs) -> Result<()> {
     Ok(())
 }
 
-fn run_http_bench(dir: PathBuf, args: HttpBenchArgs) -> Result<()> {
+fn run_http_bench(dir: PathBuf, args: ThroughputBenchArgs) -> Result<()> {
     let peer = peer_binary(args.peer)?;
     let report = http_bench::run(dir, peer, args.rounds, args.seconds)?;
     print!("{report}");
     Ok(())
 }
 
-fn run_network_bench(dir: PathBuf, args: NetworkBenchArgs) -> Result<()> {
+fn run_network_bench(dir: PathBuf, args: ThroughputBenchArgs) -> Result<()> {
     let peer = peer_binary(args.peer)?;
     let report = network_bench::run(dir, peer, args.rounds, args.seconds)?;
     print!("{report}");
