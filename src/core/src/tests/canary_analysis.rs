@@ -16,7 +16,7 @@ const WORKER: usize = 3;
 struct Release {
     cluster: Cluster,
     service: ServiceId,
-    containers: BTreeMap<String, ObservedContainer>,
+    engines: Engines,
 }
 
 fn spec(image: &str, labels: &str) -> String {
@@ -53,9 +53,9 @@ impl Release {
             .unwrap();
         let service = cluster.store(HOST).services().next().unwrap().id;
         let mut release = Self {
+            engines: Engines::new(&cluster),
             cluster,
             service,
-            containers: BTreeMap::new(),
         };
         release.run(3 * SEC);
         release.update("web:2", labels);
@@ -74,62 +74,8 @@ impl Release {
         self.run(3 * SEC);
     }
 
-    /// Runs the cluster with an engine on which every operation succeeds.
     fn run(&mut self, duration: Duration) {
-        let end = self.cluster.mono + duration;
-        while self.cluster.mono < end {
-            self.cluster.run(SEC / 10);
-            for (node, op, operation) in std::mem::take(&mut self.cluster.engine_ops) {
-                let mut set_state =
-                    |name: &String, state| self.containers.get_mut(name).unwrap().state = state;
-                match operation {
-                    EngineOp::Start { name } => set_state(
-                        &name,
-                        ContainerState::Running {
-                            health: Health::None,
-                        },
-                    ),
-                    EngineOp::Stop { name, .. } => {
-                        set_state(
-                            &name,
-                            ContainerState::Exited {
-                                code: 0,
-                                error: String::new(),
-                                at: WallTime(0),
-                            },
-                        );
-                    }
-                    EngineOp::Remove { name } => _ = self.containers.remove(&name),
-                    EngineOp::Create(plan) => {
-                        let container = ObservedContainer {
-                            name: plan.name.clone(),
-                            id: plan.name.clone(),
-                            task: plan.task,
-                            attempt: plan.attempt,
-                            state: ContainerState::Created,
-                            pid: None,
-                            address: None,
-                            named_resources: String::new(),
-                            bound_ports: Vec::new(),
-                            written_volumes: Vec::new(),
-                            failed_check: String::new(),
-                        };
-                        self.containers.insert(plan.name, container);
-                    }
-                    _ => {}
-                }
-                self.cluster.handle(
-                    node,
-                    Event::Engine(EngineEvent::Done { op, result: Ok(()) }),
-                );
-            }
-            self.cluster.handle(
-                HOST,
-                Event::Engine(EngineEvent::Observed(
-                    self.containers.values().cloned().collect(),
-                )),
-            );
-        }
+        self.engines.run(&mut self.cluster, duration);
     }
 
     /// Each second, `node` sends 90 requests to the stable task and 10 to the canary, of which

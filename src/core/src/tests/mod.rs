@@ -11,6 +11,7 @@ mod conditions;
 mod deregistration;
 mod disk;
 mod disk_pressure;
+mod engine;
 mod housekeeping;
 mod images;
 mod local_tasks;
@@ -30,13 +31,14 @@ mod workers;
 mod writes;
 
 use self::cluster::Cluster;
+use self::engine::{Engine, Engines, created_container};
 use super::*;
 use crate::cluster::StoreExt;
 use crate::inspect::PersistedState;
 use crate::io::{Boot, FirstBoot, Reply, Request, RequestError, RequestId, Timing};
 use crate::io::{Notice, PersistId, RequestOptions, Ticket};
 use crate::shutdown::REMOVAL_TIMEOUT;
-use peer_model::engine::{ContainerPlan, EngineInfo};
+use peer_model::engine::EngineInfo;
 use peer_model::engine::{ContainerState, EngineEvent, EngineOp, Health, ObservedContainer, OpId};
 use peer_model::ids::{ClusterId, CommandId, NodeId, ObjectId, ServiceId};
 use peer_model::injected_bugs::Bug;
@@ -198,19 +200,11 @@ impl SingleNode {
     /// Reports a running container that has no task record.
     fn observe_orphan(&mut self) {
         let container = ObservedContainer {
-            name: "web.1.x".into(),
             id: "c1".into(),
-            task: TaskId::from_u128(9),
-            attempt: 0,
             state: ContainerState::Running {
                 health: Health::None,
             },
-            pid: None,
-            address: None,
-            named_resources: String::new(),
-            bound_ports: Vec::new(),
-            written_volumes: Vec::new(),
-            failed_check: String::new(),
+            ..created_container("web.1.x", TaskId::from_u128(9), 0)
         };
         self.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
         self.handle(Event::Engine(EngineEvent::Observed(vec![container])));
@@ -329,23 +323,6 @@ fn time_at(mono: MonoTime) -> Now {
     Now {
         mono,
         wall: WallTime(mono.0 / 1_000),
-    }
-}
-
-/// Returns a container as the engine lists it before its start.
-fn created_container(plan: ContainerPlan) -> ObservedContainer {
-    ObservedContainer {
-        name: plan.name,
-        id: "c1".into(),
-        task: plan.task,
-        attempt: plan.attempt,
-        state: ContainerState::Created,
-        pid: None,
-        address: None,
-        named_resources: String::new(),
-        bound_ports: Vec::new(),
-        written_volumes: Vec::new(),
-        failed_check: String::new(),
     }
 }
 

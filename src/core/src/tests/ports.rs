@@ -9,8 +9,8 @@ fn ingress_address_is_routed_before_task_is_reported_running() {
     let mut node = SingleNode::new_leader();
     node.publish("web", "9000/tcp/ingress").unwrap();
     node.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
-    let address = "172.17.0.2".parse().ok();
-    let mut containers = Vec::<ObservedContainer>::new();
+    let mut engine = Engine::new();
+    engine.address = "172.17.0.2".parse().ok();
     let is_running = |node: &SingleNode| {
         node.core
             .cluster
@@ -20,21 +20,11 @@ fn ingress_address_is_routed_before_task_is_reported_running() {
     };
     for _ in 0..200 {
         for (op, operation) in std::mem::take(&mut node.ops) {
-            match operation {
-                EngineOp::Create(plan) => containers.push(created_container(*plan)),
-                EngineOp::Start { .. } => {
-                    containers[0].state = ContainerState::Running {
-                        health: Health::None,
-                    };
-                    containers[0].address = address;
-                }
-                EngineOp::Probe { .. } => {
-                    assert_eq!(node.core.routes.router_table().ingress_targets.len(), 1)
-                }
-                _ => {}
+            if matches!(operation, EngineOp::Probe { .. }) {
+                assert_eq!(node.core.routes.router_table().ingress_targets.len(), 1);
             }
-            node.handle(Event::Engine(EngineEvent::Done { op, result: Ok(()) }));
-            node.handle(Event::Engine(EngineEvent::Observed(containers.clone())));
+            node.handle(engine.execute(op, operation));
+            node.handle(engine.listing());
         }
         if is_running(&node) {
             break;

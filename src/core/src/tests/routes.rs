@@ -5,7 +5,6 @@ use super::*;
 use crate::io::EdgeError;
 use crate::view::{RouteConflict, RouteView};
 use peer_model::edge::{EdgeSettings, EdgeSettingsChange};
-use peer_model::engine::OpError;
 use peer_model::spec::TlsMode;
 use peer_model::task::Task;
 
@@ -56,19 +55,21 @@ fn needed_by(port: u16, service: &str) -> EdgeError {
     EdgeError::PortNeededByRoutes { port, service }
 }
 
-/// A single node with an engine that runs one container, which listens only on `open_ports`.
+/// A single node with an engine whose containers listen on all ports except 9999.
 struct Edge {
     node: SingleNode,
-    containers: Vec<ObservedContainer>,
-    open_ports: BTreeSet<u16>,
+    engine: Engine,
 }
 
 impl Edge {
     fn new() -> Self {
+        let mut engine = Engine::new();
+        engine.address = "172.17.0.2".parse().ok();
+        engine.closed_ports.insert(9999);
+
         Self {
             node: SingleNode::new_leader(),
-            containers: Vec::new(),
-            open_ports: [8080, 8081].into(),
+            engine,
         }
     }
 
@@ -127,31 +128,11 @@ impl Edge {
     fn run(&mut self, secs: u64) {
         for _ in 0..secs * 4 {
             for (op, operation) in std::mem::take(&mut self.node.ops) {
-                let result = self.execute(operation);
-                let listing = EngineEvent::Observed(self.containers.clone());
-                self.node
-                    .handle(Event::Engine(EngineEvent::Done { op, result }));
-                self.node.handle(Event::Engine(listing));
+                self.node.handle(self.engine.execute(op, operation));
+                self.node.handle(self.engine.listing());
             }
             self.node.advance(Duration::from_millis(250));
         }
-    }
-
-    fn execute(&mut self, operation: EngineOp) -> Result<(), OpError> {
-        match operation {
-            EngineOp::Create(plan) => self.containers.push(created_container(*plan)),
-            EngineOp::Start { .. } => {
-                self.containers[0].state = ContainerState::Running {
-                    health: Health::None,
-                };
-                self.containers[0].address = "172.17.0.2".parse().ok();
-            }
-            EngineOp::Probe { ports, .. } if !ports.is_subset(&self.open_ports) => {
-                return Err(OpError::PortsClosed(&ports - &self.open_ports));
-            }
-            _ => {}
-        }
-        Ok(())
     }
 
     fn routes(&self) -> Vec<RouteView> {

@@ -1,0 +1,118 @@
+//! A container engine without delays, on which every operation except a probe succeeds.
+
+use super::*;
+use peer_model::engine::OpError;
+use std::net::IpAddr;
+
+/// The interval at which [`Engines::run`] carries out the operations.
+const STEP: Duration = Duration::from_millis(100);
+
+/// The engine of one node.
+pub struct Engine {
+    containers: BTreeMap<String, ObservedContainer>,
+    /// The health of all running containers.
+    health: Health,
+    /// The address that a container gets when it starts.
+    pub address: Option<IpAddr>,
+    /// The ports on which the containers accept no connections.
+    pub closed_ports: BTreeSet<u16>,
+}
+
+impl Engine {
+    pub fn new() -> Self {
+        Self {
+            containers: BTreeMap::new(),
+            health: Health::None,
+            address: None,
+            closed_ports: BTreeSet::new(),
+        }
+    }
+
+    /// Carries out an operation, and returns the event that reports its result.
+    pub fn execute(&mut self, op: OpId, operation: EngineOp) -> Event {
+        let mut result = Ok(());
+
+        match operation {
+            EngineOp::Create(plan) => {
+                let container = created_container(&plan.name, plan.task, plan.attempt);
+                self.containers.insert(plan.name, container);
+            }
+            EngineOp::Start { name } => {
+                let container = self.containers.get_mut(&name).unwrap();
+                container.address = self.address;
+                container.state = ContainerState::Running {
+                    health: self.health,
+                };
+            }
+            EngineOp::Stop { name, .. } => {
+                self.containers.get_mut(&name).unwrap().state = ContainerState::Exited {
+                    code: 0,
+                    error: String::new(),
+                    at: WallTime(0),
+                };
+            }
+            EngineOp::Remove { name } => {
+                self.containers.remove(&name);
+            }
+            EngineOp::Probe { ports, .. } if !ports.is_disjoint(&self.closed_ports) => {
+                result = Err(OpError::PortsClosed(&ports & &self.closed_ports));
+            }
+            _ => {}
+        }
+
+        Event::Engine(EngineEvent::Done { op, result })
+    }
+
+    /// Returns the event that lists all containers.
+    pub fn listing(&self) -> Event {
+        let containers = self.containers.values().cloned().collect();
+        Event::Engine(EngineEvent::Observed(containers))
+    }
+}
+
+/// The engines of a cluster, by the index of their node.
+pub struct Engines {
+    pub nodes: Vec<Engine>,
+}
+
+impl Engines {
+    pub fn new(cluster: &Cluster) -> Self {
+        let nodes = cluster.cores.iter().map(|_| Engine::new()).collect();
+        Self { nodes }
+    }
+
+    /// Runs the cluster, and carries out the operations of the nodes that are not stopped.
+    pub fn run(&mut self, cluster: &mut Cluster, duration: Duration) {
+        let end = cluster.mono + duration;
+        while cluster.mono < end {
+            cluster.run(STEP);
+
+            for (node, op, operation) in std::mem::take(&mut cluster.engine_ops) {
+                if !cluster.stopped.contains(&node) {
+                    cluster.handle(node, self.nodes[node].execute(op, operation));
+                }
+            }
+
+            for node in cluster.running() {
+                cluster.handle(node, self.nodes[node].listing());
+            }
+        }
+    }
+}
+
+/// Returns a container as the engine lists it before its start.
+pub fn created_container(name: &str, task: TaskId, attempt: u32) -> ObservedContainer {
+    ObservedContainer {
+        name: name.to_owned(),
+        id: name.to_owned(),
+        task,
+        attempt,
+        state: ContainerState::Created,
+        pid: None,
+        address: None,
+        named_resources: String::new(),
+        bound_ports: Vec::new(),
+        written_volumes: Vec::new(),
+        failed_check: String::new(),
+    }
+}
