@@ -28,6 +28,22 @@ impl Engine {
         }
     }
 
+    /// Sets the health of the running containers, and of those that start later.
+    pub fn set_health(&mut self, health: Health) {
+        self.health = health;
+
+        for container in self.containers.values_mut() {
+            if is_running(container) {
+                container.state = ContainerState::Running { health };
+            }
+        }
+    }
+
+    pub fn running_count(&self) -> usize {
+        let containers = self.containers.values();
+        containers.filter(|container| is_running(container)).count()
+    }
+
     /// Carries out an operation, and returns the event that reports its result.
     pub fn execute(&mut self, op: OpId, operation: EngineOp) -> Event {
         let mut result = Ok(());
@@ -115,4 +131,8 @@ pub fn created_container(name: &str, task: TaskId, attempt: u32) -> ObservedCont
         written_volumes: Vec::new(),
         failed_check: String::new(),
     }
+}
+
+fn is_running(container: &ObservedContainer) -> bool {
+    matches!(container.state, ContainerState::Running { .. })
 }

@@ -15,6 +15,7 @@ mod engine;
 mod housekeeping;
 mod images;
 mod local_tasks;
+mod machine_shutdown;
 mod membership;
 mod ports;
 mod queue;
