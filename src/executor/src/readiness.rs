@@ -11,7 +11,7 @@
 //! after [`PORT_WAIT`].
 //!
 //! A health check alone decides whether its task is ready. The targets of that task's routes are
-//! still probed, but only to report those that are closed.
+//! still probed, but only to report which of them are open.
 //!
 //! A *run* is a sequence of consecutive port numbers.
 //!
@@ -201,9 +201,15 @@ impl TaskMachine {
             return;
         };
 
+        // A target that is routed again later needs a new probe.
+        let route_targets = &assignment.readiness.route_targets;
+        self.status
+            .open_route_targets
+            .retain(|port| route_targets.contains(port));
+
         let closed = match &self.status.open_ports {
             Some(open) => &assignment.readiness.probed - open,
-            None => &assignment.readiness.route_targets - &self.attempt.open_route_targets,
+            None => route_targets - &self.status.open_route_targets,
         };
         self.status
             .closed_ports
@@ -273,7 +279,7 @@ impl TaskMachine {
         // A list of open ports in the status would override the task's health check.
         match &mut self.status.open_ports {
             Some(open_ports) => open_ports.extend(opened),
-            None => self.attempt.open_route_targets.extend(opened),
+            None => self.status.open_route_targets.extend(opened),
         }
         self.status.closed_ports = closed;
     }

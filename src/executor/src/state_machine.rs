@@ -133,8 +133,6 @@ pub(super) struct AttemptState {
     pub next_probe_at: Option<MonoTime>,
     /// The latest delay between two probes.
     pub probe_interval: Duration,
-    /// With a health check, the targets of routes that have accepted a connection.
-    pub open_route_targets: BTreeSet<u16>,
 }
 
 /// The state machine of one task.

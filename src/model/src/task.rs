@@ -268,6 +268,9 @@ pub struct TaskStatus {
     /// The TCP ports on which the current attempt has accepted a connection. `None` if its ports
     /// are not probed, because it has a health check or is not running yet.
     pub open_ports: Option<BTreeSet<u16>>,
+    /// With a health check, the targets of routes that have accepted a connection. They show that
+    /// the probe has run, and do not affect routing.
+    pub open_route_targets: BTreeSet<u16>,
     /// The targets of published TCP ports and of routes that were probed and have accepted no
     /// connection so far. The numbers are those in the container.
     pub closed_ports: BTreeSet<u16>,
@@ -338,6 +341,7 @@ impl TaskStatus {
             retry_at: None,
             will_not_restart: false,
             open_ports: None,
+            open_route_targets: BTreeSet::new(),
             closed_ports: BTreeSet::new(),
             chosen_ports: Vec::new(),
             is_paused: false,

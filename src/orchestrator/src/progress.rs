@@ -185,10 +185,9 @@ impl<'a> ServiceReconciler<'a> {
     /// A new route replaces no task, so nothing else makes the verdict wait for its backends.
     fn awaits_probe(&self, slot: Slot, targets: &BTreeSet<u16>) -> bool {
         self.serving_statuses(slot).any(|status| {
-            // A task with a health check is a backend without a probe.
-            let Some(open) = &status.open_ports else {
-                return false;
-            };
+            let open = status.open_ports.as_ref();
+            let open = open.unwrap_or(&status.open_route_targets);
+
             let mut unopened = targets.difference(open);
             unopened.any(|port| !status.closed_ports.contains(port))
         })
@@ -420,36 +419,37 @@ impl<'a> ServiceReconciler<'a> {
 
     /// Returns what the operator must know in addition to a verdict, or an empty string.
     fn warning(&self, spec: &ServiceSpec, slots: usize) -> String {
+        let mut warnings = Vec::new();
+
         if self.index.count(Mark::Skipped) > 0 {
-            return format!(
+            warnings.push(format!(
                 "nodes that are down, paused, drained or short of disk space were skipped, and get \
                  the task when they accept it: {}",
                 self.skipped_nodes()
-            );
+            ));
+        } else if slots == 0 && matches!(spec.mode, Mode::Global | Mode::GlobalJob) {
+            let warning = "it has no tasks, because no available node meets its placement rules";
+            warnings.push(warning.to_owned());
         }
 
         let exited_early = self.index.count(Mark::ExitedEarly);
         if exited_early > 0 {
-            return format!(
+            warnings.push(format!(
                 "{exited_early} out of {slots} tasks exited with code 0 soon after the start, \
                  although the tasks that they replaced had kept running"
-            );
+            ));
         }
 
         let closed = self.index.count(Mark::RouteTargetClosed);
         if closed > 0 {
-            return format!(
+            warnings.push(format!(
                 "{closed} out of {slots} tasks accept no connections on the target port of a \
                  route: see the port with `peer service ps {}`",
                 spec.name
-            );
+            ));
         }
 
-        if slots == 0 && matches!(spec.mode, Mode::Global | Mode::GlobalJob) {
-            return "it has no tasks, because no available node meets its placement rules"
-                .to_owned();
-        }
-        String::new()
+        warnings.join("; ")
     }
 
     /// Lists the first few nodes whose slots are skipped.

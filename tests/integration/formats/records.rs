@@ -403,6 +403,7 @@ fn task_samples() -> Vec<(Key, Value)> {
         retry_at: Some(wall(54)),
         will_not_restart: true,
         open_ports: Some([80, 443].into()),
+        open_route_targets: [8_080].into(),
         closed_ports: [8_443].into(),
         chosen_ports: vec![30_001, 30_000],
         outage_restarts: 1,

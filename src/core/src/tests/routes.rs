@@ -4,6 +4,7 @@ use super::conditions::texts;
 use super::*;
 use crate::io::EdgeError;
 use crate::view::{RouteConflict, RouteView};
+use peer_api_types::VerdictState;
 use peer_model::edge::{EdgeSettings, EdgeSettingsChange};
 use peer_model::spec::TlsMode;
 use peer_model::task::Task;
@@ -74,8 +75,9 @@ impl Edge {
     }
 
     /// Creates a service and runs its task.
-    fn with_running(spec_json: String) -> Self {
+    fn with_running(spec_json: String, health: Health) -> Self {
         let mut edge = Self::new();
+        edge.engine.set_health(health);
         let reachable = EngineEvent::Reachable(EngineInfo::default());
         edge.node.handle(Event::Engine(reachable));
 
@@ -332,7 +334,7 @@ fn running_task_becomes_backend_of_new_targets_without_replacement_or_canary() {
         let labels = r#""Labels": {"peer.canary": "10:manual","#;
         spec_json("web", routes, &[]).replace(r#""Labels": {"#, labels)
     };
-    let mut edge = Edge::with_running(with_canary(&[SHOP]));
+    let mut edge = Edge::with_running(with_canary(&[SHOP]), Health::None);
     let tasks = edge.tasks();
     assert_eq!(edge.routes()[0].ready_backends, 1);
 
@@ -353,7 +355,7 @@ fn running_task_becomes_backend_of_new_targets_without_replacement_or_canary() {
 
 #[test]
 fn target_that_never_opens_is_in_the_verdict_the_view_and_a_condition() {
-    let mut edge = Edge::with_running(spec_json("web", &[SHOP], &[]));
+    let mut edge = Edge::with_running(spec_json("web", &[SHOP], &[]), Health::None);
     let progress = |edge: &Edge| edge.node.core.query().services().remove(0).progress;
     let converged = progress(&edge).tasks;
 
@@ -369,4 +371,21 @@ fn target_that_never_opens_is_in_the_verdict_the_view_and_a_condition() {
 
     let condition = edge.conditions(ConditionKind::RouteUnreachable);
     assert!(condition.contains("target port 9999"), "{condition}");
+}
+
+#[test]
+fn verdict_on_new_route_waits_for_probe_of_task_with_health_check() {
+    let mut edge = Edge::with_running(spec_json("web", &[], &[]), Health::Healthy);
+    let progress = |edge: &Edge| edge.node.core.query().services().remove(0).progress;
+
+    for (target, is_closed) in [(8080, false), (9999, true), (8080, false)] {
+        let route = format!("host=shop.test,target={target}");
+        edge.deploy("web", &[route.as_str()], &[]).unwrap();
+        assert_eq!(progress(&edge).rollout.state, VerdictState::InProgress);
+
+        edge.run(10);
+        let verdict = progress(&edge);
+        assert_eq!(verdict.rollout.state, VerdictState::Converged);
+        assert_eq!(verdict.warning.contains("target port"), is_closed);
+    }
 }
