@@ -251,6 +251,8 @@ string_enum! {
         RouteConflict = "route-conflict",
         /// No task accepts connections on the target of a route.
         RouteUnreachable = "route-unreachable",
+        /// One of peer's service labels is set as a container label, where it has no effect.
+        LabelMisplaced = "label-misplaced",
 
         // Operations.
         /// An update or a rollback is paused.

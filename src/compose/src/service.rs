@@ -16,7 +16,7 @@ use peer_api_types::{
     omit_empty,
 };
 use peer_model::image::{DOCKER_HUB, ImageRef};
-use peer_model::spec::{HOST_NETWORK, PortOptions, ROUTE_LABEL_PREFIX, Route};
+use peer_model::spec::{HOST_NETWORK, PortOptions, Route};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -265,26 +265,14 @@ pub fn convert_service(
 }
 
 /// Fails if a route in `deploy_labels` is invalid, so that a deploy stops before its first change.
-/// Warns about a route among the containers' labels, where it has no effect.
 fn check_routes(
     service: &Field<'_>,
     deploy_labels: &BTreeMap<String, String>,
-    report: &mut LoadReport,
 ) -> Result<(), ComposeError> {
     for (key, value) in deploy_labels {
         if let Err(error) = Route::from_label(key, value) {
             let path = format!("{}.deploy.labels.{key}", service.path);
             return Err(ComposeError::Key(path, error.into()));
-        }
-    }
-
-    let container_labels = service.optional("labels", Field::labels)?;
-    for key in container_labels.unwrap_or_default().keys() {
-        if key.starts_with(ROUTE_LABEL_PREFIX) {
-            report.warn(
-                &format!("{}.labels.{key}", service.path),
-                "a route has no effect as a container label: move it to deploy.labels",
-            );
         }
     }
 
@@ -303,7 +291,7 @@ fn service_labels(
         .unwrap_or(Field::new("", &Value::Null));
 
     let mut labels = labels_with_namespace(&deploy, context)?;
-    check_routes(service, &labels, report)?;
+    check_routes(service, &labels)?;
 
     labels.insert(IMAGE_LABEL.to_owned(), image.to_owned());
     labels.extend(devices::labels(service, report)?);

@@ -45,7 +45,7 @@ fn spec(stack: &Stack, short_name: &str) -> Value {
 }
 
 #[test]
-fn route_is_checked_in_deploy_labels_and_reported_in_container_labels() {
+fn route_in_deploy_labels_is_checked() {
     let load = |keys: &str| {
         let file = format!("services: {{web: {{image: x, {keys}}}}}");
         TestFiles::new(&[("c.yml", file.as_str())]).load(&["c.yml"])
@@ -61,11 +61,6 @@ fn route_is_checked_in_deploy_labels_and_reported_in_container_labels() {
     let error = load("deploy: {labels: {peer.route.web: 'host=a.test'}}").unwrap_err();
     let expected = "services.web.deploy.labels.peer.route.web: target is missing";
     assert!(error.to_string().contains(expected), "{error}");
-
-    let stack = load("labels: {peer.route.web: 'host=a.test,target=80'}").unwrap();
-    let expected = "services.web.labels.peer.route.web: a route has no effect as a container \
-                    label: move it to deploy.labels";
-    assert_eq!(stack.warnings, [expected]);
 }
 
 const FULL_COMPOSE_FILE: &str = r#"

@@ -101,6 +101,7 @@ impl<'a> ServiceValidator<'a> {
         if let Some(warning) = self.missing_workers_warning(&spec) {
             warnings.push(warning);
         }
+        warnings.extend(misplaced_labels_warning(&spec));
 
         let id = ServiceId::from_name(self.cluster, &spec.name);
         if self.store.service(id).is_some() {
@@ -263,6 +264,9 @@ impl<'a> ServiceValidator<'a> {
         if let Some(warning) = binding_warning {
             warnings.push(warning);
         }
+
+        // This one is repeated, because `docker stack deploy` prints the warnings of updates only.
+        warnings.extend(misplaced_labels_warning(&new.parsed));
         warnings.extend(opening_warning(
             &service,
             effective,
@@ -876,6 +880,16 @@ fn check_immutable_fields(
     }
 
     Ok(())
+}
+
+/// Returns a warning if the spec has service labels among its container's labels.
+fn misplaced_labels_warning(spec: &ServiceSpec) -> Option<Warning> {
+    let cause = spec.misplaced_labels()?;
+    Some(Warning::for_field(
+        WarningCode::NoEffect,
+        "TaskTemplate.ContainerSpec.Labels",
+        &format!("{cause}: use a service label, with --label or in deploy.labels"),
+    ))
 }
 
 /// Returns true for `node.role == worker`, and for `node.role != ` any other role.

@@ -389,3 +389,21 @@ fn verdict_on_new_route_waits_for_probe_of_task_with_health_check() {
         assert_eq!(verdict.warning.contains("target port"), is_closed);
     }
 }
+
+#[test]
+fn route_in_container_label_is_reported_by_every_write_and_as_condition() {
+    let mut edge = Edge::new();
+    let container = format!(r#""Image": "nginx", "Labels": {{"peer.route.web": "{SHOP}"}}"#);
+    let misplaced = SPEC.replace(r#""Image": "nginx""#, &container);
+    let expected = r#""peer.route.web" has no effect as a container label"#;
+
+    for write in ["create", "update"] {
+        let warnings = edge.apply("web", misplaced.clone()).unwrap().warnings;
+        assert!(warnings[0].message.contains(expected), "{write}");
+    }
+    let condition = edge.conditions(ConditionKind::LabelMisplaced);
+    assert!(condition.contains(expected), "{condition}");
+
+    edge.deploy("web", &[SHOP], &[]).unwrap();
+    assert_eq!(edge.conditions(ConditionKind::LabelMisplaced), "");
+}

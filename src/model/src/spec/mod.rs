@@ -17,6 +17,7 @@ mod docker_socket;
 mod edit;
 mod error;
 mod json_cursor;
+mod labels;
 mod parse;
 mod placement;
 mod port_access;

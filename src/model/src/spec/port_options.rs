@@ -15,7 +15,7 @@ use std::fmt;
 use std::ops::Bound;
 
 /// Prefix of the labels that hold port options.
-const LABEL_PREFIX: &str = "peer.port.";
+pub(super) const LABEL_PREFIX: &str = "peer.port.";
 const TARGET_PREFIX: &str = "target.";
 /// Maximum length of a label value. Every valid combination of options is shorter.
 const MAX_TEXT_BYTES: usize = 256;

@@ -41,6 +41,7 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
         conditions.extend(survey.closed_ports());
         conditions.extend(paused_task(query, service));
         conditions.extend(survey.port_conflict());
+        conditions.extend(misplaced_labels(service, spec));
         conditions.extend(survey.paused_rollout());
         conditions.extend(survey.stuck_rollout(&drained));
         conditions.extend(survey.outdated_tasks());
@@ -51,6 +52,21 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
             conditions.extend(survey.stuck_drain(*node));
         }
     }
+}
+
+/// Reports service labels among the container's labels. Not every client prints the warning that it
+/// gets when it creates such a service.
+fn misplaced_labels(service: &Service, spec: &ServiceSpec) -> Option<Condition> {
+    Some(Condition::warning(
+        ConditionKind::LabelMisplaced,
+        Subject::service(&service.name),
+        spec.misplaced_labels()?,
+        format!(
+            "use `deploy.labels` in the Compose file, or run `peer service update \
+             --container-label-rm KEY --label-add KEY=VALUE {}`",
+            service.name
+        ),
+    ))
 }
 
 /// Reports the first of a service's tasks whose container is paused.
