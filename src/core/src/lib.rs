@@ -707,7 +707,14 @@ impl Core {
     /// Handles a report from the routing mesh, which serves the published ports.
     fn on_mesh(&mut self, event: MeshEvent, now: Now) {
         match event {
-            MeshEvent::Applied { version } => self.routes.mark_mesh_applied(version),
+            MeshEvent::Applied { version } => {
+                self.routes.mark_mesh_applied(version);
+
+                if let Some(ports) = self.routes.applied_private_ports() {
+                    let store = &mut self.cluster.store;
+                    self.description.set_private_ports(ports, store, now);
+                }
+            }
             MeshEvent::Drained { task } => self.drain_networks(task, now),
             MeshEvent::Traffic(counts) => self.traffic.record(&counts, &self.cluster, now.mono),
             MeshEvent::PortsBlocked(ports) => {

@@ -6,12 +6,13 @@
 use crate::ids::NodeId;
 use crate::network::NetworkSupport;
 use crate::problem::{ConditionKind, NodeProblem};
+use crate::spec::Protocol;
 use crate::time::WallTime;
 use crate::trust::PublicKey;
 use crate::wire::version::VersionRange;
 use peer_api_types as api;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 /// A node's description of itself. Only that node writes it.
@@ -52,6 +53,9 @@ pub struct NodeDescription {
     /// Published ports that the mesh could not open on this node, each with the reason. Ingress on
     /// these ports is degraded on this node.
     pub blocked_ports: BTreeMap<u16, String>,
+    /// The published ports that are private in the latest route table that the mesh has applied.
+    /// Another port may be open to everyone on this node, even while its agent is not running.
+    pub private_ports: BTreeSet<(Protocol, u16)>,
     /// The problems that only this node can see, errors first.
     pub problems: Vec<NodeProblem>,
     /// Whether the node takes part in the cluster network.

@@ -52,6 +52,7 @@ pub fn node(n: u8, hostname: &str) -> NodeView {
         boot_id: 1,
         joined: NOW,
         blocked_ports: BTreeMap::new(),
+        private_ports: Default::default(),
         problems: Vec::new(),
         network: NetworkSupport::Unavailable(String::new()),
     };

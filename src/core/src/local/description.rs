@@ -22,6 +22,7 @@ use peer_model::record::{Key, Term, Value};
 use peer_model::service::Service;
 use peer_model::time::Now;
 use peer_model::trust::PublicKey;
+use peer_routing::Port;
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -40,9 +41,12 @@ pub struct LocalDescription {
 impl LocalDescription {
     /// Describes a new generation, which has not yet reached its engine.
     pub fn new(boot: &Boot, store: &Store, now: Now) -> Self {
-        let joined = store
-            .description(boot.node)
-            .map_or(now.wall, |description| description.joined);
+        let stored = store.description(boot.node);
+        let joined = stored.map_or(now.wall, |stored| stored.joined);
+
+        // A restart does not open a private port.
+        let private_ports = stored.map(|stored| stored.private_ports.clone());
+
         let description = NodeDescription {
             id: boot.node,
             hostname: boot.hostname.clone(),
@@ -61,6 +65,7 @@ impl LocalDescription {
             boot_id: boot.boot_id,
             joined,
             blocked_ports: BTreeMap::new(),
+            private_ports: private_ports.unwrap_or_default(),
             problems: Vec::new(),
             network: boot.network.clone(),
             signing_key: boot.signing_key,
@@ -249,6 +254,14 @@ impl LocalDescription {
         self.log_blocked_ports(&ports, store, specs, outbox);
         self.description.blocked_ports = ports;
         self.write(store, now);
+    }
+
+    /// Records the ports that the data plane has made private.
+    pub fn set_private_ports(&mut self, ports: &BTreeSet<Port>, store: &mut Store, now: Now) {
+        if self.description.private_ports != *ports {
+            self.description.private_ports.clone_from(ports);
+            self.write(store, now);
+        }
     }
 
     /// Records the ports of the edge that the data plane cannot open, each with the reason.

@@ -86,6 +86,11 @@ pub struct Routes {
     /// The services whose routes are those of an automatic rollback's target.
     rolled_back: BTreeSet<ServiceId>,
 
+    /// The private ports of the latest route table.
+    private_ports: BTreeSet<Port>,
+    /// The version of the table with which they last changed.
+    private_ports_version: u64,
+
     /// The services whose ports and tasks must be recomputed.
     dirty_services: BTreeSet<ServiceId>,
     dirty_tasks: BTreeSet<(ServiceId, TaskId)>,
@@ -125,6 +130,8 @@ impl Routes {
             router: Router::new(me),
             service_of: BTreeMap::new(),
             rolled_back: BTreeSet::new(),
+            private_ports: BTreeSet::new(),
+            private_ports_version: 0,
             dirty_services: BTreeSet::new(),
             dirty_tasks: BTreeSet::new(),
             changed_addresses: BTreeSet::new(),
@@ -342,6 +349,12 @@ impl Routes {
         self.mesh_progress.applied
     }
 
+    /// Returns the private ports, or `None` if the routing mesh has yet to apply their last change.
+    pub fn applied_private_ports(&self) -> Option<&BTreeSet<Port>> {
+        let is_applied = self.mesh_progress.applied >= self.private_ports_version;
+        is_applied.then_some(&self.private_ports)
+    }
+
     /// Records that the routing mesh has applied a route table.
     pub fn mark_mesh_applied(&mut self, version: u64) {
         self.mesh_progress.applied = self.mesh_progress.applied.max(version);
@@ -368,6 +381,7 @@ impl Routes {
         if routes_changed {
             self.version += 1;
             self.mesh_progress.sent = self.version;
+            self.track_private_ports();
             outbox.push_now(Effect::UpdateRoutes {
                 version: self.version,
                 table: self.router.table().clone(),
@@ -375,6 +389,15 @@ impl Routes {
         }
 
         self.version != version_before
+    }
+
+    /// Records the current version if its route table has other private ports than the one before.
+    fn track_private_ports(&mut self) {
+        let access = &self.router.table().access;
+        if self.private_ports.iter().ne(access.keys()) {
+            self.private_ports = access.keys().copied().collect();
+            self.private_ports_version = self.version;
+        }
     }
 
     /// Updates and publishes the network table, and marks the routes that depend on it. Returns
