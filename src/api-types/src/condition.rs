@@ -205,6 +205,8 @@ string_enum! {
         EdgePortBlocked = "edge-port-blocked",
         /// The option `listen` of a published port matches no address of any live node.
         ListenUnmatched = "listen-unmatched",
+        /// A node has not made a published port private yet.
+        RestrictionPending = "restriction-pending",
         /// A node cannot connect to the direct ports of another node.
         DirectPortBlocked = "direct-port-blocked",
         /// A network has no subnet.

@@ -26,6 +26,8 @@ mod trust;
 pub mod view;
 mod volumes;
 
+pub(crate) use conditions::list as list_names;
+
 use crate::cluster::sealing;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::cluster_events::ChangeTracker;

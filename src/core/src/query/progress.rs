@@ -4,8 +4,9 @@
 //! in progress, whatever the stored verdict is.
 
 use super::Query;
+use super::conditions::PendingRestriction;
 use crate::cluster::{ClusterState, StoreExt};
-use peer_api_types::ServiceProgress;
+use peer_api_types::{ServiceProgress, VerdictState};
 use peer_model::progress::{Progress, RolloutVerdict};
 use peer_model::record::RevisionId;
 use peer_model::service::Service;
@@ -24,7 +25,7 @@ impl Query<'_> {
             };
         };
 
-        ServiceProgress {
+        let mut verdicts = ServiceProgress {
             revision,
             is_observed: true,
             rollout: progress.rollout.to_api(),
@@ -33,7 +34,27 @@ impl Query<'_> {
             has_started: self.has_started_task(service),
             is_complete: progress.is_complete,
             warning: progress.warning.clone(),
+        };
+        self.add_pending_restriction(service, &mut verdicts);
+        verdicts
+    }
+
+    /// Makes the verdicts wait for the reachable nodes that have yet to make a port private, and
+    /// warns about all such nodes. The leader's record covers only the tasks.
+    fn add_pending_restriction(&self, service: &Service, verdicts: &mut ServiceProgress) {
+        let Some(pending) = PendingRestriction::find(self, service) else {
+            return;
+        };
+
+        let has_converged = verdicts.rollout.state == VerdictState::Converged;
+        if has_converged && pending.awaited_nodes(self, service) > 0 {
+            verdicts.rollout = RolloutVerdict::InProgress.to_api();
         }
+
+        if !verdicts.warning.is_empty() {
+            verdicts.warning += "; ";
+        }
+        verdicts.warning += &pending.cause(self);
     }
 
     /// Returns the leader's record, if it is about the service's latest change.

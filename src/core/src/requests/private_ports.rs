@@ -1,11 +1,12 @@
-//! Checks that an update or a rollback does not open a private port unnoticed.
+//! Checks that an update or a rollback does not leave a port open unnoticed.
 //!
 //! A port's restrictions are labels, so they belong to a revision. A rollback restores those of its
 //! target, and a client that does not know the labels can drop them.
 
 use super::canary::replaced_specs;
-use crate::cluster::SpecCache;
+use crate::cluster::{Members, SpecCache, StoreExt};
 use crate::io::{RequestError, Warning, WarningCode};
+use crate::query::list_names;
 use peer_model::record::RevisionId;
 use peer_model::service::Service;
 use peer_model::spec::{FailureAction, PublishMode, PublishedPort, ServiceSpec};
@@ -66,6 +67,47 @@ pub fn opening_warning(
          with listen or allow",
         port.published,
         port.protocol.as_str()
+    );
+    Some(Warning::for_field(
+        WarningCode::General,
+        "EndpointSpec.Ports",
+        &reason,
+    ))
+}
+
+/// Returns a warning if a change from the revision `old` to `new` and its `ports` makes a port
+/// private while some nodes cannot apply that. It reaches clients that do not wait for the verdict.
+pub fn absent_nodes_warning(
+    service: &Service,
+    old: RevisionId,
+    new: &ServiceSpec,
+    ports: &[PublishedPort],
+    specs: &SpecCache,
+    members: &Members,
+    store: &Store,
+) -> Option<Warning> {
+    // The change closes those ports that its reversal would open.
+    let old_ports = specs.ports_of(service, old);
+    let closed = opened_ports(new, ports, specs.get(old)?, &old_ports);
+    let port = closed
+        .iter()
+        .find(|port| port.mode == PublishMode::Ingress)?;
+
+    let absent: Vec<String> = members
+        .ids()
+        .filter(|node| !members.is_reachable(*node))
+        .map(|node| store.hostname(node))
+        .collect();
+    if absent.is_empty() {
+        return None;
+    }
+
+    let reason = format!(
+        "port {}/{} stays open on the nodes whose agent is stopped or unreachable, until that \
+         agent has caught up: {}",
+        port.published,
+        port.protocol.as_str(),
+        list_names(absent)
     );
     Some(Warning::for_field(
         WarningCode::General,

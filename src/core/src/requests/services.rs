@@ -20,7 +20,7 @@
 
 use super::canary::{check_running_tasks, check_stable_ports};
 use super::ports::{assign_ports, check_cluster_ports};
-use super::private_ports::{check_rollback_target, opening_warning};
+use super::private_ports::{absent_nodes_warning, check_rollback_target, opening_warning};
 use super::routes::{RouteCheck, certificate_warnings};
 use super::unbound_data;
 use super::write::ValidatedWrite;
@@ -267,13 +267,7 @@ impl<'a> ServiceValidator<'a> {
 
         // This one is repeated, because `docker stack deploy` prints the warnings of updates only.
         warnings.extend(misplaced_labels_warning(&new.parsed));
-        warnings.extend(opening_warning(
-            &service,
-            effective,
-            &new.parsed,
-            &ports,
-            self.specs,
-        ));
+        warnings.extend(self.access_warnings(&service, effective, &new.parsed, &ports));
 
         service.retired_ports = self.retired_ports(&service, effective, &new.parsed, &ports);
         service.ports = ports;
@@ -404,6 +398,23 @@ impl<'a> ServiceValidator<'a> {
         }
     }
 
+    /// Returns the warnings about ports that are open after a change from the revision `old` to
+    /// `new` and its `ports`, although one of the two makes them private.
+    fn access_warnings(
+        &self,
+        service: &Service,
+        old: RevisionId,
+        new: &ServiceSpec,
+        ports: &[PublishedPort],
+    ) -> Vec<Warning> {
+        let specs = self.specs;
+        let opened = opening_warning(service, old, new, ports, specs);
+        let not_closed =
+            absent_nodes_warning(service, old, new, ports, specs, self.members, self.store);
+
+        opened.into_iter().chain(not_closed).collect()
+    }
+
     /// Returns a warning if the spec requires a worker, but the cluster has none.
     fn missing_workers_warning(&self, spec: &ServiceSpec) -> Option<Warning> {
         if self.members.detector.worker_count() > 0 {
@@ -484,9 +495,7 @@ impl<'a> ServiceValidator<'a> {
         )?;
 
         let ports = self.assign_ports(id, spec, &self.own_ports(&service, effective))?;
-        let warnings = Vec::from_iter(opening_warning(
-            &service, effective, spec, &ports, self.specs,
-        ));
+        let warnings = self.access_warnings(&service, effective, spec, &ports);
 
         service.retired_ports = self.retired_ports(&service, effective, spec, &ports);
         service.ports = ports;

@@ -18,6 +18,7 @@ mod local_tasks;
 mod machine_shutdown;
 mod membership;
 mod ports;
+mod private_ports;
 mod queue;
 mod recovery;
 mod removal;

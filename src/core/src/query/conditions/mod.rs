@@ -24,10 +24,13 @@ mod certificates;
 mod cluster;
 mod local;
 mod nodes;
+mod private_ports;
 mod routes;
 mod services;
 mod tasks;
 mod volumes;
+
+pub(super) use private_ports::PendingRestriction;
 
 use super::Query;
 use peer_api_types::{Condition, ConditionKind, Subject};
@@ -53,6 +56,7 @@ impl Query<'_> {
         volumes::data_left_behind(self, &mut conditions);
         services::collect(self, &mut conditions);
         routes::collect(self, &mut conditions);
+        private_ports::collect(self, &mut conditions);
         finish(conditions)
     }
 
@@ -90,7 +94,7 @@ fn age(query: &Query<'_>, time: WallTime) -> Duration {
 }
 
 /// Lists the first few names in alphabetical order, and counts the others.
-fn list(names: impl IntoIterator<Item = String>) -> String {
+pub(crate) fn list(names: impl IntoIterator<Item = String>) -> String {
     let mut names = Vec::from_iter(names);
     names.sort();
 
