@@ -11,14 +11,18 @@
 //! The data path only updates counters. [`ConnectionUsage::watch`] reads the clock, and only while
 //! a transfer is waiting.
 
+mod request;
+
+pub use request::{RequestUsage, UploadState};
+
 use super::budget::{PortBudget, Pressure};
 use super::stall::{Delay, Progress};
 use super::{CONNECTION_WINDOW, MAX_HEAD_BYTES, MAX_STREAMS};
 use crate::routing::RoutingState;
-use hyper::body::{Body, Incoming};
-use hyper::header::CONTENT_TYPE;
+use hyper::body::Incoming;
 use hyper::{Request, Version};
 use peer_routing::Port;
+use request::RequestState;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -28,9 +32,6 @@ use tokio::time::Instant;
 
 /// Interval between the checks of a connection that has a waiting transfer.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// Time that a reset stream gets to release its memory. Then its connection is closed, because
-/// hyper cannot reset a stream whose last bytes it has already queued.
-const RESET_GRACE: Duration = Duration::from_secs(5);
 /// A request whose client has been slow for this long does not protect its connection when the edge
 /// is nearly full.
 const UNPRODUCTIVE_AFTER: Duration = Duration::from_secs(5);
@@ -38,10 +39,6 @@ const UNPRODUCTIVE_AFTER: Duration = Duration::from_secs(5);
 /// The memory that a connection holds without a charge, which is enough for one ordinary request.
 /// The limits on connections bound the sum.
 const UNCHARGED_BYTES: usize = 32 * 1024;
-/// Estimated memory of a request without its head: its task and its connection to a replica.
-const REQUEST_BYTES: usize = 20 * 1024;
-/// Estimated memory of a header field or of a queued chunk, without its content.
-const ENTRY_BYTES: usize = 128;
 /// Estimated part of a request body that is buffered for a replica that does not read it.
 const UPLOAD_BUFFER_BYTES: usize = 192 * 1024;
 
@@ -94,43 +91,6 @@ struct ConnectionState {
     was_used: bool,
 }
 
-#[derive(Default)]
-struct RequestState {
-    /// The memory that the request holds from start to end.
-    fixed_bytes: usize,
-    /// The memory of the response chunks that are not completely written.
-    queued_bytes: usize,
-    /// The estimated memory in other buffers. The periodic check updates it.
-    backlog_bytes: usize,
-    /// How much of the response can pile up between the replica and the proxy.
-    read_ahead_bytes: usize,
-    uploaded_bytes: usize,
-    /// The value of `uploaded_bytes` at the last [`RequestUsage::is_upload_alive`].
-    checked_upload_bytes: usize,
-    download: Progress,
-    upload: Progress,
-    upload_state: UploadState,
-    has_known_length: bool,
-    is_streaming_rpc: bool,
-    has_response: bool,
-    is_upgraded: bool,
-    /// The task of an HTTP/2 stream. Aborting it resets the stream.
-    task: Option<AbortHandle>,
-    reset_at: Option<Instant>,
-}
-
-/// What a request body is waiting for.
-#[derive(Clone, Copy, PartialEq, Eq, Default)]
-pub enum UploadState {
-    /// The body has ended, or there is none.
-    #[default]
-    Done,
-    /// The client has to send more.
-    AwaitingClient,
-    /// The replica has to accept more.
-    AwaitingReplica,
-}
-
 /// The result of one periodic check.
 #[derive(Default)]
 struct Findings {
@@ -139,92 +99,6 @@ struct Findings {
     streams_to_reset: Vec<AbortHandle>,
     /// True if a transfer is waiting, so that the checks must continue.
     is_waiting: bool,
-}
-
-impl RequestState {
-    fn new(request: &Request<Incoming>) -> Self {
-        let uri = request.uri();
-        let mut head_bytes = uri.path().len() + uri.query().map_or(0, str::len);
-        head_bytes += uri.host().map_or(0, str::len) + request.method().as_str().len();
-        for (name, value) in request.headers() {
-            head_bytes += ENTRY_BYTES + name.as_str().len() + value.len();
-        }
-
-        let content_type = request.headers().get(CONTENT_TYPE);
-        let content_type = content_type.map_or(&b""[..], |value| value.as_bytes());
-
-        Self {
-            // The head exists once as it was received, and once as it is sent.
-            fixed_bytes: REQUEST_BYTES + 2 * head_bytes,
-            has_known_length: request.body().size_hint().exact().is_some(),
-            is_streaming_rpc: content_type.starts_with(b"application/grpc")
-                || content_type.starts_with(b"application/connect+"),
-            ..Self::default()
-        }
-    }
-
-    fn held_bytes(&self) -> usize {
-        self.fixed_bytes + self.queued_bytes + self.backlog_bytes
-    }
-
-    /// Returns true if the request has been waiting for a slow client for a while.
-    fn is_unproductive(&self) -> bool {
-        if self.download.is_slow_for(UNPRODUCTIVE_AFTER) {
-            return true;
-        }
-
-        self.upload_state == UploadState::AwaitingClient
-            && self.upload.is_slow_for(UNPRODUCTIVE_AFTER)
-    }
-
-    /// Returns true if the request body is a stream of messages, in which a pause is normal.
-    fn may_pause_upload(&self) -> bool {
-        if self.has_known_length {
-            return false;
-        }
-
-        self.is_streaming_rpc || self.has_response
-    }
-
-    /// Returns the delay of the request body, or `None` if it is not waiting.
-    fn observe_upload(&mut self, now: Instant) -> Option<Delay> {
-        match self.upload_state {
-            UploadState::Done => None,
-            UploadState::AwaitingClient if self.may_pause_upload() => {
-                self.upload = Progress::default();
-                None
-            }
-            UploadState::AwaitingClient => Some(self.upload.observe(now)),
-            // The client did not cause this delay, so it matters only under pressure.
-            UploadState::AwaitingReplica => Some(self.upload.observe(now).without_stall()),
-        }
-    }
-
-    /// Returns the delay of the response, or `None` if it is not waiting for the client. `socket`
-    /// is the delay of the connection.
-    fn observe_download(&mut self, now: Instant, socket: Option<Delay>) -> Option<Delay> {
-        if self.is_upgraded {
-            return socket;
-        }
-        if self.queued_bytes == 0 {
-            return None;
-        }
-
-        Some(self.download.observe(now))
-    }
-
-    /// Resets the request's stream, or evicts the connection if that is not possible.
-    fn reset(&mut self, now: Instant, findings: &mut Findings) {
-        if let Some(task) = self.task.take() {
-            self.reset_at = Some(now);
-            findings.streams_to_reset.push(task);
-            return;
-        }
-
-        if self.reset_at.is_none_or(|at| now - at >= RESET_GRACE) {
-            findings.eviction = Some("a request or response made no progress");
-        }
-    }
 }
 
 impl ConnectionState {
@@ -515,106 +389,9 @@ impl Drop for ConnectionUsage {
     }
 }
 
-/// Counts one request against its connection until it is dropped. The request's bodies and their
-/// chunks share it.
-pub struct RequestUsage {
-    connection: Arc<ConnectionUsage>,
-    id: u64,
-}
-
-impl RequestUsage {
-    fn update(&self, change: impl FnOnce(&mut RequestState)) {
-        self.connection.update(|state| {
-            let Some(request) = state.requests.get_mut(&self.id) else {
-                return;
-            };
-
-            state.request_bytes -= request.held_bytes();
-            change(request);
-            state.request_bytes += request.held_bytes();
-        });
-    }
-
-    /// Records that `bytes` of the request body were read, and what the body waits for next.
-    pub fn record_upload(&self, bytes: usize, next: UploadState) {
-        self.update(|request| {
-            request.uploaded_bytes = request.uploaded_bytes.saturating_add(bytes);
-            request.upload.advance(bytes);
-
-            if request.upload_state != next {
-                request.upload_state = next;
-                request.upload.clear_stall();
-            }
-        });
-    }
-
-    /// Returns true if the request body has moved since the previous call, or is a stream of
-    /// messages that is pausing.
-    pub fn is_upload_alive(&self) -> bool {
-        let mut state = self.connection.lock();
-        let Some(request) = state.requests.get_mut(&self.id) else {
-            return false;
-        };
-
-        let has_moved = request.uploaded_bytes > request.checked_upload_bytes;
-        request.checked_upload_bytes = request.uploaded_bytes;
-
-        let awaits_client = request.upload_state == UploadState::AwaitingClient;
-        has_moved || (awaits_client && request.may_pause_upload())
-    }
-
-    /// Records how much of the response can pile up between the replica and the proxy.
-    pub fn set_read_ahead(&self, bytes: usize) {
-        self.update(|request| request.read_ahead_bytes = bytes);
-    }
-
-    /// Records that the response head is ready. `is_upgraded` is true if it switches protocols.
-    pub fn record_response(&self, is_upgraded: bool) {
-        self.update(|request| {
-            request.has_response = true;
-            request.is_upgraded = is_upgraded;
-        });
-    }
-
-    /// Records that hyper has received a response chunk of `bytes`.
-    pub fn record_chunk_queued(&self, bytes: usize) {
-        self.update(|request| request.queued_bytes += ENTRY_BYTES + bytes);
-    }
-
-    /// Records that `bytes` of a chunk were written.
-    pub fn record_chunk_progress(&self, bytes: usize) {
-        self.update(|request| request.download.advance(bytes));
-    }
-
-    /// Records that hyper has dropped a chunk that had `bytes` at first.
-    pub fn record_chunk_released(&self, bytes: usize) {
-        self.update(|request| {
-            request.queued_bytes -= ENTRY_BYTES + bytes;
-
-            if request.queued_bytes == 0 {
-                request.download = Progress::default();
-            }
-        });
-    }
-}
-
-impl Drop for RequestUsage {
-    fn drop(&mut self) {
-        self.connection.update(|state| {
-            let Some(request) = state.requests.remove(&self.id) else {
-                return;
-            };
-
-            state.request_bytes -= request.held_bytes();
-            if !request.has_response {
-                state.record_cancel();
-            }
-        });
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use super::request::REQUEST_BYTES;
     use super::*;
 
     #[tokio::test(start_paused = true)]
