@@ -141,6 +141,12 @@ impl UserspaceDataPlane {
         &self.relays
     }
 
+    /// Returns the state that the connections to routes share.
+    #[cfg(test)]
+    pub(super) fn edge(&self) -> &Edge {
+        &self.edge
+    }
+
     /// Returns the routing state. The kernel data plane reads the bound ports from it.
     pub(super) fn routing(&self) -> &Arc<RoutingState> {
         &self.routing

@@ -1,20 +1,59 @@
 //! The list of the edge's connections: the limit for each source, and the eviction when a port is
 //! nearly full.
 //!
-//! The eviction is the clock algorithm of page caches. A cursor visits the connections in the order
-//! of their arrival, and skips those that were used since its last visit. A request therefore never
-//! touches the shared list.
+//! An eviction ranks all connections, and resets the first few. A request therefore never touches
+//! the shared list, and the cost of a ranking is spread over many new connections.
+//!
+//! Unproductive connections go first. Any other connection can be evicted too, because an attacker
+//! can open whatever a normal client can, such as a WebSocket. See [`Rank`].
 
-use crate::http::ConnectionUsage;
-use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv6Addr};
+use crate::http::{ConnectionUsage, UsageSummary};
+use peer_io_util::conn_limit::source_network;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tokio_util::sync::CancellationToken;
+use tokio::time::Instant;
 
 /// Maximum number of connections from one IPv4 address or IPv6 /64.
 const MAX_SOURCE_CONNECTIONS: usize = 1024;
-/// Maximum number of connections that one eviction examines.
-const MAX_EXAMINED: usize = 256;
+/// One eviction resets one connection in this many.
+const BATCH_DIVISOR: usize = 128;
+/// One connection in this many is too new to make room for another.
+const NEWEST_DIVISOR: usize = 8;
+
+/// What a port is running out of.
+#[derive(Clone, Copy)]
+pub enum Shortage {
+    /// Connections or file descriptors.
+    Connections,
+    /// Its memory budget.
+    Memory,
+}
+
+impl Shortage {
+    /// Returns how much the eviction of a connection would free.
+    fn amount_of(self, summary: &UsageSummary) -> usize {
+        match self {
+            Self::Connections => 1,
+            Self::Memory => summary.charged_bytes,
+        }
+    }
+}
+
+/// A connection's place in the order of eviction. The greatest goes first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    /// The sources that hold the most lose their newest connections. A connection that is old, and
+    /// the only one of its source, goes last.
+    Productive {
+        /// What this connection and the older productive ones of its source hold together.
+        source_total: usize,
+        id: u64,
+    },
+    /// The oldest goes first.
+    Unproductive { id: Reverse<u64> },
+}
 
 /// All connections of the edge.
 #[derive(Default)]
@@ -25,17 +64,16 @@ struct State {
     /// The connections that are not evicted, by an id that grows with each arrival.
     connections: BTreeMap<u64, Connection>,
     next_id: u64,
-    /// The id at which the next eviction starts.
-    cursor: u64,
-    /// The connections from this id on have arrived during the cursor's current round.
-    round_end: u64,
+    /// The number of evicted connections that have not closed yet.
+    closing: usize,
     /// The number of connections of each source. No entry is 0.
     sources: BTreeMap<IpAddr, usize>,
 }
 
 struct Connection {
     usage: Arc<ConnectionUsage>,
-    evicted: CancellationToken,
+    /// `None` for a trusted proxy, and until the client's address is known.
+    source: Option<IpAddr>,
 }
 
 /// Keeps one connection in the list until it is dropped.
@@ -43,8 +81,6 @@ pub struct Admission {
     admissions: Arc<Admissions>,
     id: u64,
     source: Option<IpAddr>,
-    /// Cancelled when the connection must be dropped.
-    pub evicted: CancellationToken,
 }
 
 impl Admissions {
@@ -54,10 +90,9 @@ impl Admissions {
 
     /// Adds a new connection.
     pub fn admit(self: &Arc<Self>, usage: Arc<ConnectionUsage>) -> Admission {
-        let evicted = CancellationToken::new();
         let connection = Connection {
             usage,
-            evicted: evicted.clone(),
+            source: None,
         };
 
         let mut state = self.lock();
@@ -69,47 +104,67 @@ impl Admissions {
             admissions: self.clone(),
             id,
             source: None,
-            evicted,
         }
     }
 
-    /// Evicts the next unproductive connection, if it finds one.
-    pub fn evict_one(&self) {
+    /// Evicts a few connections, unless as many are still closing.
+    pub fn evict(&self, shortage: Shortage) {
         let mut state = self.lock();
+        let batch = state.connections.len().div_ceil(BATCH_DIVISOR);
+        if state.closing >= batch {
+            return;
+        }
 
-        for _ in 0..MAX_EXAMINED.min(state.connections.len()) {
-            let Some(id) = state.advance_cursor() else {
+        let mut ranking = state.rank(shortage);
+        for _ in 0..batch {
+            let Some((_, id)) = ranking.pop() else {
                 return;
             };
-            let connection = &state.connections[&id];
 
-            if connection.usage.evict_if_unproductive() {
-                connection.evicted.cancel();
-                state.connections.remove(&id);
-                return;
+            if let Some(connection) = state.connections.remove(&id) {
+                connection.usage.evict();
+                state.closing += 1;
             }
         }
     }
 }
 
 impl State {
-    /// Returns the id of the next connection to examine.
-    fn advance_cursor(&mut self) -> Option<u64> {
-        // A round has a fixed end. Otherwise the cursor would follow the newest connections, and
-        // never return to the old ones.
-        if self.next_in_round().is_none() {
-            self.cursor = 0;
-            self.round_end = self.next_id;
+    /// Returns the rank and the id of each connection whose eviction would relieve `shortage`.
+    fn rank(&self, shortage: Shortage) -> BinaryHeap<(Rank, u64)> {
+        let count = self.connections.len();
+        let spared = match shortage {
+            // Otherwise each new client would evict the previous one.
+            Shortage::Connections => count.div_ceil(NEWEST_DIVISOR),
+            // An ordinary new client has no charge.
+            Shortage::Memory => 0,
+        };
+
+        let now = Instant::now();
+        let mut totals: BTreeMap<IpAddr, usize> = BTreeMap::new();
+        let mut ranks = Vec::with_capacity(count);
+
+        for (&id, connection) in self.connections.iter().take(count - spared) {
+            let summary = connection.usage.summary(now);
+            let amount = shortage.amount_of(&summary);
+            if amount == 0 {
+                continue;
+            }
+            if summary.is_unproductive {
+                ranks.push((Rank::Unproductive { id: Reverse(id) }, id));
+                continue;
+            }
+
+            let mut source_total = amount;
+            if let Some(source) = connection.source {
+                let total = totals.entry(source).or_default();
+                *total += amount;
+                source_total = *total;
+            }
+            ranks.push((Rank::Productive { source_total, id }, id));
         }
 
-        let id = self.next_in_round()?;
-        self.cursor = id + 1;
-        Some(id)
-    }
-
-    fn next_in_round(&self) -> Option<u64> {
-        let (id, _) = self.connections.range(self.cursor..self.round_end).next()?;
-        Some(*id)
+        BinaryHeap::from(ranks)
     }
 }
 
@@ -121,7 +176,7 @@ impl Admission {
             return true;
         }
 
-        let source = source_of(client);
+        let source = source_network(client);
         let mut state = self.admissions.lock();
         let count = state.sources.entry(source).or_default();
         if *count >= MAX_SOURCE_CONNECTIONS {
@@ -130,6 +185,9 @@ impl Admission {
 
         *count += 1;
         self.source = Some(source);
+        if let Some(connection) = state.connections.get_mut(&self.id) {
+            connection.source = Some(source);
+        }
         true
     }
 }
@@ -137,7 +195,10 @@ impl Admission {
 impl Drop for Admission {
     fn drop(&mut self) {
         let mut state = self.admissions.lock();
-        state.connections.remove(&self.id);
+        let was_evicted = state.connections.remove(&self.id).is_none();
+        if was_evicted {
+            state.closing -= 1;
+        }
 
         let Some(source) = self.source else {
             return;
@@ -149,18 +210,12 @@ impl Drop for Admission {
     }
 }
 
-/// Returns the address that stands for all addresses of one client. An IPv6 client has a /64.
-fn source_of(client: IpAddr) -> IpAddr {
-    match client.to_canonical() {
-        IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() & (u128::MAX << 64)).into(),
-        ip => ip,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::http::PortBudget;
+    use std::net::Ipv4Addr;
+    use std::time::Duration;
 
     fn usage() -> Arc<ConnectionUsage> {
         ConnectionUsage::new(PortBudget::new(Arc::default()))
@@ -193,23 +248,107 @@ mod tests {
         assert!(state.sources.is_empty() && state.connections.is_empty());
     }
 
-    #[test]
-    fn eviction_takes_oldest_connection_that_was_not_used_since_the_last_round() {
+    struct Client {
+        usage: Arc<ConnectionUsage>,
+        _admission: Admission,
+    }
+
+    /// Returns a connection that has sent nothing.
+    fn silent(admissions: &Arc<Admissions>, source: u32) -> Client {
+        let usage = usage();
+        let mut admission = admissions.admit(usage.clone());
+        assert!(admission.count_source(Ipv4Addr::from_bits(source).into()));
+
+        Client {
+            usage,
+            _admission: admission,
+        }
+    }
+
+    /// Returns a connection that has an open stream without traffic.
+    fn quiet_stream(admissions: &Arc<Admissions>, source: u32) -> Client {
+        let client = silent(admissions, source);
+        client.usage.set_relaying(true);
+        client
+    }
+
+    /// Runs one eviction, and closes its victims. Returns their positions in `clients`.
+    fn evict(admissions: &Admissions, shortage: Shortage, clients: &mut Vec<Client>) -> Vec<usize> {
+        admissions.evict(shortage);
+
+        let is_evicted = |index: &usize| clients[*index].usage.is_evicted();
+        let evicted: Vec<usize> = (0..clients.len()).filter(is_evicted).collect();
+        for index in evicted.iter().rev() {
+            clients.remove(*index);
+        }
+        evicted
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn eviction_takes_unproductive_then_busiest_source_then_newest() {
         let admissions = Arc::new(Admissions::default());
-        let used = usage();
-        used.record_relayed_bytes();
-        let mut all = vec![admissions.admit(used)];
-        all.push(admissions.admit(usage()));
-        all.push(admissions.admit(usage()));
+        let mut clients = vec![
+            quiet_stream(&admissions, 1),
+            quiet_stream(&admissions, 2),
+            quiet_stream(&admissions, 2),
+            quiet_stream(&admissions, 3),
+            silent(&admissions, 4),
+            silent(&admissions, 5),
+        ];
+        tokio::time::advance(Duration::from_secs(6)).await;
+        let newest = silent(&admissions, 6);
 
-        let evict = |all: &[Admission]| -> Vec<bool> {
-            admissions.evict_one();
-            all.iter().map(|one| one.evicted.is_cancelled()).collect()
-        };
-        assert_eq!(evict(&all), [false, true, false]);
+        for position in [4, 4, 2, 2, 1, 0] {
+            let evicted = evict(&admissions, Shortage::Connections, &mut clients);
+            assert_eq!(evicted, [position]);
+        }
 
-        all.push(admissions.admit(usage()));
-        assert_eq!(evict(&all), [false, true, true, false]);
-        assert_eq!(evict(&all), [true, true, true, false]);
+        admissions.evict(Shortage::Connections);
+        assert!(!newest.usage.is_evicted());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn flood_of_quiet_streams_evicts_neither_old_stream_nor_new_client() {
+        let admissions = Arc::new(Admissions::default());
+        let old_stream = quiet_stream(&admissions, 0);
+        let mut flood = Vec::new();
+        for source in 1..=200 {
+            flood.push(quiet_stream(&admissions, source));
+        }
+
+        for source in 201..=400 {
+            let new_client = silent(&admissions, 1_000);
+            flood.push(quiet_stream(&admissions, source));
+            flood.push(quiet_stream(&admissions, source));
+
+            assert_eq!(
+                evict(&admissions, Shortage::Connections, &mut flood).len(),
+                2
+            );
+            assert!(!new_client.usage.is_evicted());
+        }
+        assert!(!old_stream.usage.is_evicted());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn eviction_waits_until_earlier_victims_have_closed() {
+        let admissions = Arc::new(Admissions::default());
+        let mut clients: Vec<Client> = (0..4).map(|n| quiet_stream(&admissions, n)).collect();
+
+        admissions.evict(Shortage::Connections);
+        assert_eq!(evict(&admissions, Shortage::Connections, &mut clients), [2]);
+        assert_eq!(evict(&admissions, Shortage::Connections, &mut clients), [1]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn shortage_of_memory_evicts_only_charged_connections() {
+        let admissions = Arc::new(Admissions::default());
+        let mut clients: Vec<Client> = (0..3).map(|n| silent(&admissions, n)).collect();
+        clients[1].usage.record_read(60_000);
+        clients[2].usage.record_read(40_000);
+
+        assert_eq!(evict(&admissions, Shortage::Memory, &mut clients), [1]);
+        assert_eq!(evict(&admissions, Shortage::Memory, &mut clients), [1]);
+        assert!(evict(&admissions, Shortage::Memory, &mut clients).is_empty());
     }
 }

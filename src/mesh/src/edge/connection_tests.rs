@@ -25,6 +25,7 @@ use tokio_rustls::client::TlsStream;
 const HOST: &str = "shop.test";
 const REQUEST: &str = "GET / HTTP/1.1\r\nhost: shop.test\r\nconnection: close\r\n\
                        x-forwarded-for: 203.0.113.66\r\n\r\n";
+const UPGRADE: &str = "connection: upgrade\r\nupgrade: websocket\r\n";
 const PROXY_HEADER: &[u8] = b"PROXY TCP4 192.0.2.7 192.0.2.1 5000 443\r\n";
 
 /// A data plane with a route and a certificate for [`HOST`].
@@ -117,16 +118,21 @@ async fn socket_pair() -> (TcpStream, TcpStream) {
 }
 
 /// Starts a replica that responds with the request's head. For `/broken`, it closes the connection
-/// before the end of the body.
+/// before the end of the body. It accepts WebSockets, and sends nothing on them.
 async fn echo_server() -> u16 {
     let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
     let port = listener.local_addr().unwrap().port();
 
     tokio::spawn(async move {
+        let mut websockets = Vec::new();
+
         while let Ok((mut stream, _)) = listener.accept().await {
-            let mut head = String::new();
-            while !head.ends_with("\r\n\r\n") {
-                head.push(char::from(stream.read_u8().await.unwrap()));
+            let head = read_head(&mut stream).await;
+            if head.contains("websocket") {
+                let response = format!("HTTP/1.1 101 Switching Protocols\r\n{UPGRADE}\r\n");
+                stream.write_all(response.as_bytes()).await.unwrap();
+                websockets.push(stream);
+                continue;
             }
 
             let length = head.len() + usize::from(head.contains("/broken"));
@@ -137,6 +143,14 @@ async fn echo_server() -> u16 {
         }
     });
     port
+}
+
+async fn read_head(stream: &mut TcpStream) -> String {
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        head.push(char::from(stream.read_u8().await.unwrap()));
+    }
+    head
 }
 
 async fn handshake<S>(client: &TlsConnector, name: &str, stream: S) -> io::Result<TlsStream<S>>
@@ -272,6 +286,27 @@ async fn relayed_client_keeps_its_address_and_is_no_trusted_proxy() {
     let client = node.client(&TLS13, "http/1.1");
     let mut stream = handshake(&client, HOST, to_worker).await.unwrap();
     assert_client_is(&exchange(&mut stream, REQUEST).await.unwrap(), "10.0.0.7");
+}
+
+#[tokio::test]
+async fn edge_that_has_only_websockets_resets_one_to_make_room() {
+    let node = Node::start("10.0.0.0/8").await;
+    let request = format!("GET / HTTP/1.1\r\nhost: {HOST}\r\n{UPGRADE}\r\n");
+
+    let mut clients = Vec::new();
+    for _ in 0..3 {
+        let mut client = connect(node.routes.edge.http_port).await;
+        client.write_all(request.as_bytes()).await.unwrap();
+
+        let head = within("the response", read_head(&mut client)).await;
+        assert!(head.starts_with("HTTP/1.1 101"), "{head}");
+        clients.push(client);
+    }
+
+    node.mesh.plane.edge().make_room(Shortage::Connections);
+
+    let error = within("the reset", clients[1].read_u8()).await.unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
 }
 
 /// Records the nodes to which streams are opened, and reaches none.

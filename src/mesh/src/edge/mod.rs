@@ -22,7 +22,7 @@ pub mod stats;
 mod tls;
 
 pub use access_log::flush_access_log;
-pub use admission::Admission;
+pub use admission::{Admission, Shortage};
 
 use crate::http::{self, ClientInfo, ClientStream, ProxyContext, RawStream};
 use crate::tcp::canonical;
@@ -121,42 +121,33 @@ impl Edge {
         self.context.routing.set_certificates(table);
     }
 
-    /// Closes an old connection that is handshaking, idle or slow, if there is one.
-    pub fn make_room(&self) {
-        self.admissions.evict_one();
+    /// Resets a few connections to relieve `shortage`. They close a moment later.
+    pub fn make_room(&self, shortage: Shortage) {
+        self.admissions.evict(shortage);
     }
 
     /// Serves one connection. Cancelling `stop` closes it gracefully between requests.
     ///
-    /// For [`Entrance::Relay`], the worker's request replaces the addresses in `client`.
+    /// For [`Entrance::Relay`], the worker's request replaces the addresses in `info`.
     pub async fn serve(
         self: Arc<Self>,
         entrance: Entrance,
         stream: RawStream,
-        client: ClientInfo,
-        stop: CancellationToken,
-    ) {
-        let admission = self.admissions.admit(client.usage.clone());
-        let evicted = admission.evicted.clone();
-
-        tokio::select! {
-            biased;
-            () = evicted.cancelled() => {}
-            () = self.serve_admitted(entrance, stream, client, admission, stop) => {}
-        }
-    }
-
-    async fn serve_admitted(
-        &self,
-        entrance: Entrance,
-        stream: RawStream,
         mut info: ClientInfo,
-        mut admission: Admission,
         stop: CancellationToken,
     ) {
+        let routing = &self.context.routing;
+        let usage = info.usage.clone();
+        let port = info.port;
+        let mut admission = self.admissions.admit(usage.clone());
+
         // The handshake's state is large, and an established connection should not keep it.
         let open = Box::pin(self.open(entrance, stream, &mut info, &mut admission));
-        let result = timeout(HANDSHAKE_TIMEOUT, open).await;
+        let result = tokio::select! {
+            biased;
+            () = usage.watch(routing, port) => return,
+            result = timeout(HANDSHAKE_TIMEOUT, open) => result,
+        };
 
         let opened = match result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(opened) => opened,
@@ -172,8 +163,12 @@ impl Edge {
                 http::serve(stream, self.context.clone(), info, stop).await;
             }
             Opened::Relayed { client, server } => {
-                let copy = relay::copy(client, server, &info.usage);
-                self.context.stop.run_until_cancelled(copy).await;
+                tokio::select! {
+                    biased;
+                    () = self.context.stop.cancelled() => {}
+                    () = usage.watch(routing, port) => {}
+                    () = relay::copy(client, server, &usage) => {}
+                }
             }
         }
     }

@@ -99,18 +99,20 @@ pub async fn accept(stream: &mut RawStream) -> io::Result<ClientAddresses> {
 pub async fn copy(mut client: RawStream, mut server: RawStream, usage: &ConnectionUsage) {
     let mut is_downloaded = false;
     let mut is_uploaded = false;
+    usage.set_relaying(true);
 
     {
         let (mut from_client, mut to_client) = tokio::io::split(&mut client);
         let (mut from_server, mut to_server) = tokio::io::split(&mut server);
 
-        let download = copy_one_way(&mut from_server, &mut to_client, STALL_TIMEOUT, usage);
+        let download = copy_one_way(&mut from_server, &mut to_client, STALL_TIMEOUT);
         let mut download = pin!(download);
-        let mut upload = pin!(upload(&mut from_client, &mut to_server, usage));
+        let mut upload = pin!(upload(&mut from_client, &mut to_server));
 
         tokio::select! {
             result = &mut download => {
                 is_downloaded = result.is_ok();
+                usage.set_relaying(false);
 
                 // Closing a socket that still receives bytes would reset it.
                 if is_downloaded {
@@ -144,13 +146,10 @@ enum CopyError {
 async fn upload(
     client: &mut (impl AsyncRead + Unpin),
     server: &mut (impl AsyncWrite + Unpin),
-    usage: &ConnectionUsage,
 ) -> Result<(), CopyError> {
     // A replica may take any time to read a body.
-    match copy_one_way(client, server, NO_TIMEOUT, usage).await {
-        Err(CopyError::Write) => {
-            copy_one_way(client, &mut tokio::io::sink(), NO_TIMEOUT, usage).await
-        }
+    match copy_one_way(client, server, NO_TIMEOUT).await {
+        Err(CopyError::Write) => copy_one_way(client, &mut tokio::io::sink(), NO_TIMEOUT).await,
         result => result,
     }
 }
@@ -160,7 +159,6 @@ async fn copy_one_way(
     reader: &mut (impl AsyncRead + Unpin),
     writer: &mut (impl AsyncWrite + Unpin),
     write_timeout: Duration,
-    usage: &ConnectionUsage,
 ) -> Result<(), CopyError> {
     let mut buffer = vec![0; BUFFER_BYTES];
 
@@ -172,7 +170,6 @@ async fn copy_one_way(
         if count == 0 {
             return writer.shutdown().await.map_err(|_| CopyError::Write);
         }
-        usage.record_relayed_bytes();
 
         let written = timeout(write_timeout, writer.write_all(&buffer[..count])).await;
         if !matches!(written, Ok(Ok(()))) {

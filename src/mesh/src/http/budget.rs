@@ -14,6 +14,8 @@ use std::time::Duration;
 const NODE_BYTES: usize = 256 * 1024 * 1024;
 /// The memory at which a port starts to shed load.
 const PORT_HIGH_BYTES: usize = 64 * 1024 * 1024;
+/// A port is nearly full when its memory could grow by less than one part in this many.
+const HEADROOM_DIVISOR: usize = 16;
 
 /// How much of its share of the budget a port uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,13 +71,24 @@ impl PortBudget {
         }
     }
 
+    fn node_free_bytes(&self) -> usize {
+        NODE_BYTES.saturating_sub(self.node.held_bytes.load(Ordering::Relaxed))
+    }
+
+    /// Returns true if the pressure is [`Pressure::Full`], or will be soon.
+    pub fn is_nearly_full(&self) -> bool {
+        let held = self.held_bytes.load(Ordering::Relaxed);
+
+        // Whatever the port adds, the node loses.
+        held + 2 * held / HEADROOM_DIVISOR > self.node_free_bytes()
+    }
+
     /// Returns the port's current pressure.
     pub fn pressure(&self) -> Pressure {
         let held = self.held_bytes.load(Ordering::Relaxed);
-        let node_free = NODE_BYTES.saturating_sub(self.node.held_bytes.load(Ordering::Relaxed));
 
         // A port that holds nothing keeps serving small requests, even if others overshoot.
-        if held > node_free {
+        if held > self.node_free_bytes() {
             Pressure::Full
         } else if held >= PORT_HIGH_BYTES {
             Pressure::High
@@ -88,6 +101,19 @@ impl PortBudget {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn port_is_nearly_full_shortly_before_it_refuses_requests() {
+        let port = PortBudget::new(Arc::default());
+        let mebibyte = 1024 * 1024;
+
+        port.replace_charge(0, 115 * mebibyte);
+        assert!(!port.is_nearly_full());
+
+        port.replace_charge(115 * mebibyte, 125 * mebibyte);
+        assert!(port.is_nearly_full());
+        assert_eq!(port.pressure(), Pressure::High);
+    }
 
     #[test]
     fn full_ports_leave_room_for_another_port() {

@@ -51,7 +51,7 @@ pub use pool::{ClientLeases, Pool};
 pub use stall::STALL_TIMEOUT;
 pub use stream_end::ClientEnd;
 pub use upload_watch::{UploadStatus, UploadWatch};
-pub use usage::ConnectionUsage;
+pub use usage::{ConnectionUsage, UsageSummary};
 pub use validate::is_server_wide;
 
 use super::connector::Connector;

@@ -29,11 +29,11 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 /// Interval between the checks of a connection that has a waiting transfer.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// A request whose client has been slow for this long does not protect its connection when the edge
-/// is nearly full.
+/// A connection that has been idle or slow for this long is among the first that the edge evicts.
 const UNPRODUCTIVE_AFTER: Duration = Duration::from_secs(5);
 
 /// The memory that a connection holds without a charge, which is enough for one ordinary request.
@@ -60,6 +60,16 @@ pub struct ConnectionUsage {
     state: Mutex<ConnectionState>,
     /// Starts the periodic checks.
     changed: Notify,
+    /// Cancelled when the connection must be reset.
+    evicted: CancellationToken,
+}
+
+/// What the edge needs to know of a connection to decide whether to evict it.
+pub struct UsageSummary {
+    /// True if the connection has been handshaking, idle or slow for a while.
+    pub is_unproductive: bool,
+    /// The connection's charge to the budget of its port.
+    pub charged_bytes: usize,
 }
 
 #[derive(Default)]
@@ -86,9 +96,10 @@ struct ConnectionState {
     cancels_since: Option<Instant>,
     /// True while the periodic checks run.
     is_watched: bool,
-    is_evicted: bool,
-    /// True if the connection was used since [`ConnectionUsage::evict_if_unproductive`] last ran.
-    was_used: bool,
+    /// True while another node serves the connection, so that its requests are not visible.
+    is_relaying: bool,
+    /// When the connection arrived, or when a check first found it idle after its last request.
+    idle_since: Option<Instant>,
 }
 
 /// The result of one periodic check.
@@ -121,9 +132,31 @@ impl ConnectionState {
             }
         }
 
+        if self.requests.is_empty() && !self.is_relaying {
+            self.idle_since.get_or_insert(now);
+        }
+
         self.check_head(now, pressure, &mut findings);
         self.check_requests(now, pressure, socket, &mut findings);
         findings
+    }
+
+    /// Returns true if the connection has been handshaking, idle or slow for a while. A stream
+    /// that has nothing to send, such as a quiet WebSocket, is productive.
+    fn is_unproductive(&self, now: Instant) -> bool {
+        if let Some(write) = &self.blocked_write
+            && write.is_slow_for(UNPRODUCTIVE_AFTER)
+        {
+            return true;
+        }
+
+        if self.requests.is_empty() {
+            return self
+                .idle_since
+                .is_some_and(|at| now - at >= UNPRODUCTIVE_AFTER);
+        }
+
+        self.requests.values().all(RequestState::is_unproductive)
     }
 
     /// Evicts a connection with a large incomplete head under pressure. Otherwise, the timeout for
@@ -204,10 +237,16 @@ impl ConnectionState {
 impl ConnectionUsage {
     /// Starts the accounting for a new connection.
     pub fn new(budget: Arc<PortBudget>) -> Arc<Self> {
+        let state = ConnectionState {
+            idle_since: Some(Instant::now()),
+            ..ConnectionState::default()
+        };
+
         Arc::new(Self {
             budget,
-            state: Mutex::default(),
+            state: Mutex::new(state),
             changed: Notify::new(),
+            evicted: CancellationToken::new(),
         })
     }
 
@@ -255,7 +294,7 @@ impl ConnectionUsage {
 
         let id = self.update(|state| {
             state.last_request_id += 1;
-            state.was_used = true;
+            state.idle_since = None;
             state.head_bytes = 0;
             state.is_h2 = request.version() == Version::HTTP_2;
             if state.requests.len() >= max_requests || state.cancels > MAX_CANCELS {
@@ -321,32 +360,42 @@ impl ConnectionUsage {
         });
     }
 
-    /// Records traffic on a connection that another node serves, whose requests are not visible.
-    pub fn record_relayed_bytes(&self) {
-        self.lock().was_used = true;
+    /// Records whether another node serves the connection. Meanwhile, it counts as one stream.
+    pub fn set_relaying(&self, is_relaying: bool) {
+        self.update(|state| {
+            state.is_relaying = is_relaying;
+            state.idle_since = None;
+        });
     }
 
-    /// Marks the connection as evicted and returns true, unless it has a productive request or was
-    /// used since the last call. The caller must then drop the connection.
-    pub fn evict_if_unproductive(&self) -> bool {
-        let mut state = self.lock();
-        let was_used = std::mem::take(&mut state.was_used);
-        if was_used || !state.requests.values().all(RequestState::is_unproductive) {
-            return false;
+    /// Returns the connection's state at `now`.
+    pub fn summary(&self, now: Instant) -> UsageSummary {
+        let state = self.lock();
+
+        UsageSummary {
+            is_unproductive: state.is_unproductive(now),
+            charged_bytes: state.charged_bytes,
         }
-
-        state.is_evicted = true;
-        true
     }
 
-    /// Returns true if [`Self::watch`] has completed, or the edge has evicted the connection.
+    /// Makes [`Self::watch`] complete.
+    pub fn evict(&self) {
+        self.evicted.cancel();
+    }
+
+    /// Returns true if the connection must be reset.
     pub fn is_evicted(&self) -> bool {
-        self.lock().is_evicted
+        self.evicted.is_cancelled()
     }
 
-    /// Resets the streams that time out. Completes when the whole connection must be closed. Both
-    /// count as failures of `port`.
+    /// Resets the streams that time out, and completes when the whole connection must be reset.
+    /// Timeouts count as failures of `port`. The task that owns the socket must run this.
     pub async fn watch(&self, routing: &RoutingState, port: Port) {
+        let checks = self.run_checks(routing, port);
+        self.evicted.run_until_cancelled(checks).await;
+    }
+
+    async fn run_checks(&self, routing: &RoutingState, port: Port) {
         loop {
             let is_watched = self.lock().is_watched;
             if !is_watched {
@@ -363,6 +412,7 @@ impl ConnectionUsage {
             if let Some(reason) = findings.eviction {
                 tracing::debug!(port = port.1, reason, "reset a client connection");
                 routing.record_client_failure(port);
+                self.evict();
                 return;
             }
         }
@@ -377,7 +427,6 @@ impl ConnectionUsage {
 
         self.charge(&mut state);
         state.is_watched = findings.is_waiting;
-        state.is_evicted |= findings.eviction.is_some();
         findings
     }
 }

@@ -2,7 +2,7 @@
 
 use super::socket::Socket;
 use crate::copy::reset_on_close;
-use crate::edge::{Edge, Entrance};
+use crate::edge::{Edge, Entrance, Shortage};
 use crate::http::{
     self, ClientInfo, ClientStream, ConnectionUsage, PortBudget, ProxyContext, RawStream,
 };
@@ -126,8 +126,11 @@ impl RelayAcceptor {
             return;
         }
 
+        if self.budget.is_nearly_full() {
+            server.edge.make_room(Shortage::Memory);
+        }
         if self.limits.is_nearly_reached() {
-            server.edge.make_room();
+            server.edge.make_room(Shortage::Connections);
         }
         let Some(permits) = self.limits.try_acquire() else {
             return;
@@ -232,8 +235,12 @@ impl Acceptor {
 
     /// Waits until `limits` allow another connection. The edge evicts connections to that end.
     async fn acquire(&self, limits: &mut ConnectionLimits) -> Option<ConnectionPermits> {
+        if self.budget.is_nearly_full() && self.entrance().is_some() {
+            self.edge.make_room(Shortage::Memory);
+        }
+
         while limits.is_nearly_reached() && self.entrance().is_some() {
-            self.edge.make_room();
+            self.edge.make_room(Shortage::Connections);
             if let Some(permits) = limits.try_acquire() {
                 return Some(permits);
             }
@@ -259,7 +266,7 @@ impl Acceptor {
         if descriptors::check(&stream).is_err() {
             // This frees a descriptor for the next client.
             if self.entrance().is_some() {
-                self.edge.make_room();
+                self.edge.make_room(Shortage::Connections);
             }
             reset_on_close(&stream);
             return None;
