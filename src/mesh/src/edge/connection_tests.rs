@@ -279,8 +279,7 @@ async fn relayed_client_keeps_its_address_and_is_no_trusted_proxy() {
         };
         relay::request(&mut server, addresses).await.unwrap();
 
-        let usage = http::ConnectionUsage::new(http::PortBudget::new(Arc::default()));
-        relay::copy(hello.into_raw(), server, &usage).await;
+        relay::copy(hello.into_raw(), server, &new_usage()).await;
     });
 
     let client = node.client(&TLS13, "http/1.1");
@@ -307,6 +306,32 @@ async fn edge_that_has_only_websockets_resets_one_to_make_room() {
 
     let error = within("the reset", clients[1].read_u8()).await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
+}
+
+fn new_usage() -> Arc<http::ConnectionUsage> {
+    http::ConnectionUsage::new(http::PortBudget::new(Arc::default()))
+}
+
+#[tokio::test]
+async fn relayed_client_that_does_not_read_is_charged_for_its_window() {
+    let node = Node::start("10.0.0.0/8").await;
+    let (_client, from_client) = socket_pair().await;
+    let (to_full_node, mut full_node) = socket_pair().await;
+    tokio::spawn(async move { while full_node.write_all(&[0; 4096]).await.is_ok() {} });
+
+    let usage = new_usage();
+    let from_client = RawStream::tcp(from_client);
+    let to_full_node = RawStream::tcp(to_full_node);
+    let charged = async {
+        let mut ticks = tokio::time::interval(Duration::from_millis(10));
+        while usage.summary(ticks.tick().await).charged_bytes < 1_000_000 {}
+    };
+
+    tokio::select! {
+        () = within("the charge", charged) => {}
+        () = relay::copy(from_client, to_full_node, &usage) => panic!("the copy has ended"),
+        () = usage.watch(node.mesh.plane.routing(), (Protocol::Tcp, 443)) => panic!("evicted"),
+    }
 }
 
 /// Records the nodes to which streams are opened, and reaches none.

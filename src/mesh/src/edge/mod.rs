@@ -199,6 +199,9 @@ impl Edge {
             return Ok(Opened::Local(ClientStream::Plain(stream)));
         }
 
+        info.usage.set_buffers(tls::buffers(entrance));
+        stream.start_tls(info.usage.clone());
+
         let hello = Hello::read(stream).await?;
         let Some(host) = hello.server_name() else {
             return refuse(hello, Alert::UnrecognizedName).await;

@@ -5,17 +5,17 @@
 //! another node without a risk of sending them twice.
 
 use super::proxy_header::ClientAddresses;
-use crate::http::{ConnectionUsage, RawStream, STALL_TIMEOUT};
+use crate::http::{ConnectionUsage, RawStream, STALL_TIMEOUT, StreamBuffers, TUNNEL_WINDOW_BYTES};
 use crate::tunnel::{TUNNEL_TIMEOUT, TunnelOpener};
 use peer_model::ids::NodeId;
-use peer_transport::stream::{FrameLimits, NO_TIMEOUT, StreamKind, read_message, write_message};
+use peer_transport::stream::{FrameLimits, StreamKind, read_message, write_message};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
@@ -23,6 +23,12 @@ use tokio::time::timeout;
 /// the handshake.
 const MAX_ATTEMPTS: usize = 3;
 const BUFFER_BYTES: usize = 8 * 1024;
+/// The buffers of a relayed connection on the worker.
+const BUFFERS: StreamBuffers = StreamBuffers {
+    fixed_bytes: 2 * BUFFER_BYTES,
+    unsent_bytes: TUNNEL_WINDOW_BYTES,
+    unread_bytes: 0,
+};
 const FRAME_LIMITS: FrameLimits = FrameLimits {
     max_bytes: 128,
     timeout: TUNNEL_TIMEOUT,
@@ -92,20 +98,28 @@ pub async fn accept(stream: &mut RawStream) -> io::Result<ClientAddresses> {
     Ok(client)
 }
 
-/// Copies between a client and the full node that serves it and applies the timeouts of HTTP.
+/// Copies between a client and the full node that serves it and applies the timeouts of HTTP. The
+/// caller must run [`ConnectionUsage::watch`], which detects a client that does not read.
 ///
 /// Unlike [`crate::copy`], this continues the download after the upload has failed. The full node
 /// stops reading when it has sent its last byte, which may be long before the client receives it.
 pub async fn copy(mut client: RawStream, mut server: RawStream, usage: &ConnectionUsage) {
     let mut is_downloaded = false;
     let mut is_uploaded = false;
+    usage.set_buffers(BUFFERS);
     usage.set_relaying(true);
 
     {
         let (mut from_client, mut to_client) = tokio::io::split(&mut client);
         let (mut from_server, mut to_server) = tokio::io::split(&mut server);
 
-        let download = copy_one_way(&mut from_server, &mut to_client, STALL_TIMEOUT);
+        let download = copy_one_way(&mut from_server, &mut to_client, |is_blocked| {
+            if is_blocked {
+                usage.record_blocked_write();
+            } else {
+                usage.record_write();
+            }
+        });
         let mut download = pin!(download);
         let mut upload = pin!(upload(&mut from_client, &mut to_server));
 
@@ -148,17 +162,18 @@ async fn upload(
     server: &mut (impl AsyncWrite + Unpin),
 ) -> Result<(), CopyError> {
     // A replica may take any time to read a body.
-    match copy_one_way(client, server, NO_TIMEOUT).await {
-        Err(CopyError::Write) => copy_one_way(client, &mut tokio::io::sink(), NO_TIMEOUT).await,
+    match copy_one_way(client, server, |_| ()).await {
+        Err(CopyError::Write) => copy_one_way(client, &mut tokio::io::sink(), |_| ()).await,
         result => result,
     }
 }
 
-/// Copies until the end of `reader`, and then shuts down `writer`.
+/// Copies until the end of `reader`, and then shuts down `writer`. After each attempt to write, it
+/// calls `on_write` with true if `writer` is blocked.
 async fn copy_one_way(
     reader: &mut (impl AsyncRead + Unpin),
     writer: &mut (impl AsyncWrite + Unpin),
-    write_timeout: Duration,
+    on_write: impl Fn(bool),
 ) -> Result<(), CopyError> {
     let mut buffer = vec![0; BUFFER_BYTES];
 
@@ -171,10 +186,13 @@ async fn copy_one_way(
             return writer.shutdown().await.map_err(|_| CopyError::Write);
         }
 
-        let written = timeout(write_timeout, writer.write_all(&buffer[..count])).await;
-        if !matches!(written, Ok(Ok(()))) {
-            return Err(CopyError::Write);
-        }
+        let mut write = pin!(writer.write_all(&buffer[..count]));
+        let observed = poll_fn(|cx| {
+            let polled = write.as_mut().poll(cx);
+            on_write(polled.is_pending());
+            polled
+        });
+        observed.await.map_err(|_| CopyError::Write)?;
     }
 }
 

@@ -6,7 +6,8 @@
 //! All certificates share the key of the session tickets. That is safe, because rustls resumes a
 //! session only for the server name for which it was created.
 
-use crate::http::{ClientStream, RawStream};
+use super::Entrance;
+use crate::http::{ClientStream, RawStream, StreamBuffers, TUNNEL_WINDOW_BYTES};
 use peer_model::host::HostName;
 use peer_model::tls::{CertificateTable, UnsealedCertificate};
 use rustls::ServerConfig;
@@ -29,6 +30,22 @@ use tokio_rustls::server::StartHandshake;
 const MAX_HELLO_BYTES: usize = 16 * 1024;
 /// How many encrypted bytes may wait for a client that does not read.
 const MAX_UNSENT_BYTES: usize = 32 * 1024;
+/// Estimated memory of a session without traffic: its keys and its smallest read buffer.
+const SESSION_BYTES: usize = 8 * 1024;
+
+/// Returns the buffers of a TLS connection that arrives at `entrance`.
+pub fn buffers(entrance: Entrance) -> StreamBuffers {
+    let unread_bytes = match entrance {
+        Entrance::Relay => TUNNEL_WINDOW_BYTES,
+        Entrance::Http | Entrance::Https => 0,
+    };
+
+    StreamBuffers {
+        fixed_bytes: SESSION_BYTES,
+        unsent_bytes: MAX_UNSENT_BYTES,
+        unread_bytes,
+    }
+}
 
 /// The reason why the edge refuses a hello. The values are those of RFC 8446, section 6.
 #[derive(Debug, Clone, Copy)]
@@ -104,6 +121,7 @@ impl Hello {
 
     /// Returns the stream as it was before the hello was read.
     pub fn into_raw(mut self) -> RawStream {
+        self.stream.cancel_tls();
         self.stream.unread(&self.received);
         self.stream
     }

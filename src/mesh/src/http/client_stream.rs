@@ -5,11 +5,14 @@
 //!
 //! These are enums and not type parameters, so that the HTTP server is compiled only once.
 
+use super::tls_input::TlsInput;
+use super::usage::ConnectionUsage;
 use crate::copy::{close_gracefully, limit_unsent_bytes, reset_on_close};
 use bytes::Bytes;
 use peer_transport::stream::ByteStream;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -25,6 +28,8 @@ pub struct RawStream {
     unread: Bytes,
     /// True if the stream ends normally when it is dropped.
     is_complete: bool,
+    /// Present while TLS reads this stream.
+    tls_input: Option<TlsInput>,
 }
 
 enum Socket {
@@ -52,7 +57,18 @@ impl RawStream {
             socket,
             unread: Bytes::new(),
             is_complete: false,
+            tls_input: None,
         }
+    }
+
+    /// Charges the bytes that are read from now on to `usage`, until TLS passes them on.
+    pub fn start_tls(&mut self, usage: Arc<ConnectionUsage>) {
+        self.tls_input = Some(TlsInput::new(usage));
+    }
+
+    /// Undoes [`Self::start_tls`].
+    pub fn cancel_tls(&mut self) {
+        self.tls_input = None;
     }
 
     /// Appends at least one byte to `received`.
@@ -131,10 +147,16 @@ impl AsyncRead for RawStream {
             return Poll::Ready(Ok(()));
         }
 
-        match &mut this.socket {
+        let before = buf.filled().len();
+        let polled = match &mut this.socket {
             Socket::Tcp(stream) => Pin::new(stream).poll_read(cx, buf),
             Socket::Relayed(stream) => Pin::new(stream).poll_read(cx, buf),
+        };
+
+        if let Some(input) = &mut this.tls_input {
+            input.record_encrypted(buf.filled().len() - before);
         }
+        polled
     }
 }
 
@@ -242,10 +264,19 @@ impl AsyncRead for ClientStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_read(cx, buf),
-            Self::Tls(stream) => Pin::new(stream).poll_read(cx, buf),
+        let stream = match self.get_mut() {
+            Self::Plain(stream) => return Pin::new(stream).poll_read(cx, buf),
+            Self::Tls(stream) => &mut **stream,
+        };
+
+        let before = buf.filled().len();
+        let polled = Pin::new(&mut *stream).poll_read(cx, buf);
+
+        let (raw, _) = stream.get_mut();
+        if let Some(input) = &mut raw.tls_input {
+            input.record_decrypted(buf.filled().len() - before);
         }
+        polled
     }
 }
 

@@ -39,6 +39,7 @@ mod stall;
 mod stream_end;
 #[cfg(test)]
 mod tests;
+mod tls_input;
 mod upload_watch;
 mod usage;
 mod validate;
@@ -47,11 +48,11 @@ pub use budget::{NodeBudget, PortBudget};
 pub use client_body::MAX_BUFFERED_BODIES;
 pub use client_stream::{ClientStream, RawStream};
 pub use headers::{FORWARDED_FOR, FORWARDED_PREFIX, FORWARDED_PROTO};
-pub use pool::{ClientLeases, Pool};
+pub use pool::{ClientLeases, Pool, TUNNEL_WINDOW_BYTES};
 pub use stall::STALL_TIMEOUT;
 pub use stream_end::ClientEnd;
 pub use upload_watch::{UploadStatus, UploadWatch};
-pub use usage::{ConnectionUsage, UsageSummary};
+pub use usage::{ConnectionUsage, StreamBuffers, UsageSummary};
 pub use validate::is_server_wide;
 
 use super::connector::Connector;
@@ -169,6 +170,7 @@ pub async fn serve(
         end: client_info.end.clone(),
         is_shut_down: false,
         is_flush_blocked: false,
+        is_read_paused: false,
         linger: None,
     });
 
@@ -309,6 +311,8 @@ struct MonitoredStream {
     is_shut_down: bool,
     /// True while TLS has bytes that the socket does not accept.
     is_flush_blocked: bool,
+    /// True from a flush that finds unread bytes until a read or a flush that finds none.
+    is_read_paused: bool,
     /// Present once the FIN is sent, if the client may still be sending a body.
     linger: Option<Linger>,
 }
@@ -323,6 +327,8 @@ impl MonitoredStream {
         }
 
         let is_at_end = self.inner.poll_is_at_end(cx)?;
+        self.set_read_paused(is_at_end == Poll::Ready(false));
+
         match is_at_end {
             Poll::Ready(true) => {
                 self.end.record_fin();
@@ -333,6 +339,13 @@ impl MonitoredStream {
             Poll::Pending => {}
         }
         Ok(())
+    }
+
+    fn set_read_paused(&mut self, is_paused: bool) {
+        if is_paused != self.is_read_paused {
+            self.is_read_paused = is_paused;
+            self.usage.set_read_paused(is_paused);
+        }
     }
 
     fn record_write(&self, polled: &Poll<std::io::Result<usize>>) {
@@ -379,6 +392,8 @@ impl AsyncRead for MonitoredStream {
         if buf.filled().len() > before {
             self.activity.touch();
             self.usage.record_read(buf.filled().len() - before);
+        } else {
+            self.set_read_paused(false);
         }
         polled
     }

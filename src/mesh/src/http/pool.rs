@@ -51,7 +51,7 @@ const MAX_STREAMS: usize = 64;
 /// slow clients cannot block other responses.
 const STREAM_WINDOW: u32 = 256 * 1024;
 /// The receive window of a tunnel, which the transport sets.
-const TUNNEL_WINDOW_BYTES: usize = 1024 * 1024;
+pub const TUNNEL_WINDOW_BYTES: usize = 1024 * 1024;
 
 /// Returns how much of one response from `backend` the agent can receive before the proxy reads it.
 pub fn read_ahead_bytes(backend: &Backend, h2: bool) -> usize {

@@ -12,6 +12,8 @@
 //! a transfer is waiting.
 
 mod request;
+#[cfg(test)]
+mod tests;
 
 pub use request::{RequestUsage, UploadState};
 
@@ -64,6 +66,17 @@ pub struct ConnectionUsage {
     evicted: CancellationToken,
 }
 
+/// The estimated buffers between the client and HTTP. A plain TCP connection has none.
+#[derive(Clone, Copy, Default)]
+pub struct StreamBuffers {
+    /// What the connection always holds.
+    pub fixed_bytes: usize,
+    /// What can pile up while the client does not read.
+    pub unsent_bytes: usize,
+    /// What can pile up while the proxy does not read.
+    pub unread_bytes: usize,
+}
+
 /// What the edge needs to know of a connection to decide whether to evict it.
 pub struct UsageSummary {
     /// True if the connection has been handshaking, idle or slow for a while.
@@ -82,14 +95,21 @@ struct ConnectionState {
     head_bytes: usize,
     /// Estimated request bodies in the HTTP/2 receive window.
     window_bytes: usize,
+    buffers: StreamBuffers,
+    /// The part of `buffers` that is probably full. The periodic check updates it.
+    backlog_bytes: usize,
+    /// Bytes that TLS has received, and has not passed on.
+    tls_input_bytes: usize,
     /// The current charge to the port's budget.
     charged_bytes: usize,
     total_read_bytes: usize,
     is_h2: bool,
-    /// When a check first found a large incomplete head.
+    /// When a check first found a large incomplete head or TLS message.
     large_head_since: Option<Instant>,
     /// Present while the socket accepts no more bytes.
     blocked_write: Option<Progress>,
+    /// Present while the client has sent bytes that the proxy does not read yet.
+    paused_read: Option<Progress>,
     /// The progress of the response since the client's FIN.
     after_fin: Option<Progress>,
     cancels: usize,
@@ -137,6 +157,7 @@ impl ConnectionState {
         }
 
         self.check_head(now, pressure, &mut findings);
+        self.check_buffers(now, pressure, socket, &mut findings);
         self.check_requests(now, pressure, socket, &mut findings);
         findings
     }
@@ -159,10 +180,15 @@ impl ConnectionState {
         self.requests.values().all(RequestState::is_unproductive)
     }
 
-    /// Evicts a connection with a large incomplete head under pressure. Otherwise, the timeout for
-    /// request heads applies.
+    /// Evicts a connection with a large incomplete head or TLS message under pressure. Otherwise,
+    /// the timeouts for handshakes and request heads apply.
     fn check_head(&mut self, now: Instant, pressure: Pressure, findings: &mut Findings) {
-        if self.head_bytes <= UNCHARGED_BYTES || !self.requests.is_empty() {
+        let mut incomplete_bytes = self.tls_input_bytes;
+        if self.requests.is_empty() {
+            incomplete_bytes += self.head_bytes;
+        }
+
+        if incomplete_bytes <= UNCHARGED_BYTES {
             self.large_head_since = None;
             return;
         }
@@ -170,8 +196,48 @@ impl ConnectionState {
         findings.is_waiting = true;
         let waited = now - *self.large_head_since.get_or_insert(now);
         if pressure.is_too_slow(waited) {
-            findings.eviction = Some("the request head is incomplete");
+            findings.eviction = Some("a request head or a TLS message is incomplete");
         }
+    }
+
+    /// Updates the backlog in the connection's own buffers, and evicts a connection whose input
+    /// piles up under pressure.
+    fn check_buffers(
+        &mut self,
+        now: Instant,
+        pressure: Pressure,
+        socket: Option<Delay>,
+        findings: &mut Findings,
+    ) {
+        self.backlog_bytes = 0;
+
+        // The proxy may also stop reading while it cannot write.
+        if socket.is_some_and(Delay::is_slow) {
+            self.backlog_bytes = self.buffers.unsent_bytes + self.buffers.unread_bytes;
+            return;
+        }
+
+        // The input of a TCP connection waits in the kernel.
+        if self.buffers.unread_bytes == 0 {
+            return;
+        }
+        let Some(read) = &mut self.paused_read else {
+            return;
+        };
+
+        findings.is_waiting = true;
+        let delay = read.observe(now).without_stall();
+        if delay.is_slow() {
+            self.backlog_bytes = self.buffers.unread_bytes;
+        }
+        if delay.has_timed_out(pressure) {
+            findings.eviction = Some("unread input holds too much memory");
+        }
+    }
+
+    fn held_bytes(&self) -> usize {
+        let stream = self.buffers.fixed_bytes + self.backlog_bytes + self.tls_input_bytes;
+        stream + self.request_bytes + self.head_bytes + self.window_bytes
     }
 
     /// Updates the backlog of each request, and resets those that have timed out.
@@ -270,7 +336,7 @@ impl ConnectionUsage {
     }
 
     fn charge(&self, state: &mut ConnectionState) {
-        let held = state.request_bytes + state.head_bytes + state.window_bytes;
+        let held = state.held_bytes();
 
         // Otherwise the clients that give up on a hung replica would take all of the connections.
         let charge = if state.after_fin.is_some() {
@@ -325,12 +391,30 @@ impl ConnectionUsage {
     pub fn record_read(&self, bytes: usize) {
         self.update(|state| {
             state.total_read_bytes = state.total_read_bytes.saturating_add(bytes);
+            if let Some(read) = &mut state.paused_read {
+                read.advance(bytes);
+            }
 
             // With a request in progress, the bytes are usually a body or an upgraded protocol.
             if state.requests.is_empty() {
                 state.head_bytes = MAX_HEAD_BYTES.min(state.head_bytes + bytes);
             }
         });
+    }
+
+    /// Records whether the client has sent bytes that the proxy does not read yet.
+    pub fn set_read_paused(&self, is_paused: bool) {
+        self.update(|state| state.paused_read = is_paused.then(Progress::default));
+    }
+
+    /// Records which buffers the connection has from now on.
+    pub fn set_buffers(&self, buffers: StreamBuffers) {
+        self.update(|state| state.buffers = buffers);
+    }
+
+    /// Records how many bytes TLS has received, and has not passed on.
+    pub fn set_tls_input(&self, bytes: usize) {
+        self.update(|state| state.tls_input_bytes = bytes);
     }
 
     /// Records a write to the socket.
@@ -435,35 +519,5 @@ impl Drop for ConnectionUsage {
     fn drop(&mut self) {
         let charged_bytes = self.lock().charged_bytes;
         self.budget.replace_charge(charged_bytes, 0);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::request::REQUEST_BYTES;
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn half_closed_connections_are_evicted_only_when_they_pile_up() {
-        let budget = PortBudget::new(Arc::default());
-        let waiting_client = || {
-            let usage = ConnectionUsage::new(budget.clone());
-            usage.record_read(REQUEST_BYTES);
-            usage
-        };
-
-        let departed = waiting_client();
-        departed.record_fin();
-        let others: Vec<_> = (0..4_000).map(|_| waiting_client()).collect();
-        assert!(departed.check().is_waiting);
-
-        tokio::time::advance(Duration::from_secs(600)).await;
-        assert_eq!(departed.check().eviction, None);
-
-        for usage in &others[1..] {
-            usage.record_fin();
-        }
-        assert!(departed.check().eviction.is_some());
-        assert_eq!(others[0].check().eviction, None);
     }
 }
