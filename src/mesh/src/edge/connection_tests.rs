@@ -4,6 +4,7 @@ use super::request::tests::table_of;
 use super::*;
 use crate::tests::{LOCALHOST, Mesh, free_port, replica, round_trip, table, within};
 use crate::{DataPlane, TunnelFuture};
+use futures_util::FutureExt;
 use peer_model::host::HostName;
 use peer_model::ids::NodeId;
 use peer_model::time::WallTime;
@@ -279,7 +280,8 @@ async fn relayed_client_keeps_its_address_and_is_no_trusted_proxy() {
         };
         relay::request(&mut server, addresses).await.unwrap();
 
-        relay::copy(hello.into_raw(), server, &new_usage()).await;
+        let stop = CancellationToken::new();
+        relay::copy(hello.into_raw(), server, &new_usage(), &stop).await;
     });
 
     let client = node.client(&TLS13, "http/1.1");
@@ -320,6 +322,7 @@ async fn relayed_client_that_does_not_read_is_charged_for_its_window() {
     tokio::spawn(async move { while full_node.write_all(&[0; 4096]).await.is_ok() {} });
 
     let usage = new_usage();
+    let stop = CancellationToken::new();
     let from_client = RawStream::tcp(from_client);
     let to_full_node = RawStream::tcp(to_full_node);
     let charged = async {
@@ -329,9 +332,42 @@ async fn relayed_client_that_does_not_read_is_charged_for_its_window() {
 
     tokio::select! {
         () = within("the charge", charged) => {}
-        () = relay::copy(from_client, to_full_node, &usage) => panic!("the copy has ended"),
+        () = relay::copy(from_client, to_full_node, &usage, &stop) => panic!("the copy has ended"),
         () = usage.watch(node.mesh.plane.routing(), (Protocol::Tcp, 443)) => panic!("evicted"),
     }
+}
+
+#[tokio::test]
+async fn idle_relayed_connection_ends_at_once_when_worker_stops() {
+    let (_client, from_client) = socket_pair().await;
+    let (to_full_node, _full_node) = socket_pair().await;
+    tokio::time::pause();
+
+    let usage = new_usage();
+    let stop = CancellationToken::new();
+    let from_client = RawStream::tcp(from_client);
+    let to_full_node = RawStream::tcp(to_full_node);
+    let mut copy = Box::pin(relay::copy(from_client, to_full_node, &usage, &stop));
+    assert!(timeout(Duration::from_secs(600), &mut copy).await.is_err());
+
+    stop.cancel();
+    assert!(copy.now_or_never().is_some());
+}
+
+#[tokio::test]
+async fn shutdown_ends_silent_handshake() {
+    let node = Node::start("10.0.0.0/8").await;
+    let silent = node.connect_https().await;
+
+    // The edge accepts connections in order, so it has the silent one after this.
+    let client = node.client(&TLS13, "http/1.1");
+    let tcp = node.connect_https().await;
+    drop(handshake(&client, HOST, tcp).await.unwrap());
+
+    // The shutdown returns after its timeout even if a connection is still open.
+    within("the shutdown", node.mesh.plane.close()).await;
+    let error = silent.into_std().unwrap().peek(&mut [0]).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
 }
 
 /// Records the nodes to which streams are opened, and reaches none.

@@ -147,6 +147,7 @@ impl Edge {
             biased;
             () = usage.watch(routing, port) => return,
             result = timeout(HANDSHAKE_TIMEOUT, open) => result,
+            () = end_of_grace(&stop) => return,
         };
 
         let opened = match result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
@@ -167,7 +168,7 @@ impl Edge {
                     biased;
                     () = self.context.stop.cancelled() => {}
                     () = usage.watch(routing, port) => {}
-                    () = relay::copy(client, server, &usage) => {}
+                    () = relay::copy(client, server, &usage, &stop) => {}
                 }
             }
         }
@@ -246,6 +247,13 @@ impl Edge {
             server,
         })
     }
+}
+
+/// Completes when a handshake has had its time to finish after `stop`. A silent connection would
+/// otherwise delay the agent's restart.
+async fn end_of_grace(stop: &CancellationToken) {
+    stop.cancelled().await;
+    tokio::time::sleep(http::FIRST_REQUEST_GRACE).await;
 }
 
 /// Reads a worker's request or a trusted proxy's header, and puts its addresses into `info`.

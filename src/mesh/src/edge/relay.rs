@@ -8,6 +8,7 @@ use super::proxy_header::ClientAddresses;
 use crate::http::{ConnectionUsage, RawStream, STALL_TIMEOUT, StreamBuffers, TUNNEL_WINDOW_BYTES};
 use crate::tunnel::{TUNNEL_TIMEOUT, TunnelOpener};
 use peer_model::ids::NodeId;
+use peer_model::limits::DRAIN_IDLE_TIME;
 use peer_transport::stream::{FrameLimits, StreamKind, read_message, write_message};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -16,8 +17,10 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
+use std::sync::{Mutex, PoisonError};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
 
 /// Maximum number of nodes that are tried for one client. All attempts fit into the time limit of
 /// the handshake.
@@ -101,9 +104,54 @@ pub async fn accept(stream: &mut RawStream) -> io::Result<ClientAddresses> {
 /// Copies between a client and the full node that serves it and applies the timeouts of HTTP. The
 /// caller must run [`ConnectionUsage::watch`], which detects a client that does not read.
 ///
+/// After `stop`, the connection is reset as soon as it is idle. The worker cannot see where a
+/// request ends, so it uses the rule for TCP ports: no traffic for [`DRAIN_IDLE_TIME`].
+pub async fn copy(
+    client: RawStream,
+    server: RawStream,
+    usage: &ConnectionUsage,
+    stop: &CancellationToken,
+) {
+    let last_traffic = LastTraffic(Mutex::new(Instant::now()));
+    let idle_after_stop = async {
+        stop.cancelled().await;
+        last_traffic.wait_until_idle().await;
+    };
+
+    tokio::select! {
+        biased;
+        () = copy_both_ways(client, server, usage, &last_traffic) => {}
+        () = idle_after_stop => {}
+    }
+}
+
+/// When a relayed connection last had bytes to write.
+struct LastTraffic(Mutex<Instant>);
+
+impl LastTraffic {
+    fn touch(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+    }
+
+    fn idle_at(&self) -> Instant {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) + DRAIN_IDLE_TIME
+    }
+
+    async fn wait_until_idle(&self) {
+        while Instant::now() < self.idle_at() {
+            sleep_until(self.idle_at()).await;
+        }
+    }
+}
+
 /// Unlike [`crate::copy`], this continues the download after the upload has failed. The full node
 /// stops reading when it has sent its last byte, which may be long before the client receives it.
-pub async fn copy(mut client: RawStream, mut server: RawStream, usage: &ConnectionUsage) {
+async fn copy_both_ways(
+    mut client: RawStream,
+    mut server: RawStream,
+    usage: &ConnectionUsage,
+    last_traffic: &LastTraffic,
+) {
     let mut is_downloaded = false;
     let mut is_uploaded = false;
     usage.set_buffers(BUFFERS);
@@ -114,6 +162,7 @@ pub async fn copy(mut client: RawStream, mut server: RawStream, usage: &Connecti
         let (mut from_server, mut to_server) = tokio::io::split(&mut server);
 
         let download = copy_one_way(&mut from_server, &mut to_client, |is_blocked| {
+            last_traffic.touch();
             if is_blocked {
                 usage.record_blocked_write();
             } else {
@@ -121,7 +170,7 @@ pub async fn copy(mut client: RawStream, mut server: RawStream, usage: &Connecti
             }
         });
         let mut download = pin!(download);
-        let mut upload = pin!(upload(&mut from_client, &mut to_server));
+        let mut upload = pin!(upload(&mut from_client, &mut to_server, last_traffic));
 
         tokio::select! {
             result = &mut download => {
@@ -160,9 +209,10 @@ enum CopyError {
 async fn upload(
     client: &mut (impl AsyncRead + Unpin),
     server: &mut (impl AsyncWrite + Unpin),
+    last_traffic: &LastTraffic,
 ) -> Result<(), CopyError> {
     // A replica may take any time to read a body.
-    match copy_one_way(client, server, |_| ()).await {
+    match copy_one_way(client, server, |_| last_traffic.touch()).await {
         Err(CopyError::Write) => copy_one_way(client, &mut tokio::io::sink(), |_| ()).await,
         result => result,
     }

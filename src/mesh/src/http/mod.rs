@@ -100,7 +100,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(20);
 const CLOSE_GRACE: Duration = Duration::from_secs(10);
 /// Time that a new connection gets to send its first request in the same cases. Clients retry a
 /// request that fails on a reused connection, but not one that fails on a new connection.
-const FIRST_REQUEST_GRACE: Duration = Duration::from_secs(1);
+pub const FIRST_REQUEST_GRACE: Duration = Duration::from_secs(1);
 
 /// Resources shared by all connections and requests of the userspace data plane.
 pub struct ProxyContext {
