@@ -61,7 +61,8 @@ use super::edge::Admission;
 use super::edge::request::EdgeClient;
 use super::listeners::ConnectionPermits;
 use super::routing::RoutingState;
-use futures_util::FutureExt;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use hyper::body::{Body, Incoming};
 use hyper::service::service_fn;
 use hyper::{Request, Version};
@@ -193,22 +194,24 @@ pub async fn serve(
     let server = new_server(StreamExecutor(client_info.usage.clone()));
     let mut connection = pin!(server.serve_connection_with_upgrades(io, service));
     let mut timer = pin!(tokio::time::sleep(HEAD_TIMEOUT));
-    let mut evicted = pin!(client_info.usage.watch(&context.routing, client_info.port));
-    let mut denied = pin!(client_info.wait_until_denied(&context.routing));
-    let mut may_close = pin!(async {
+    let mut aborted = pin!(poll_only_when_woken(async {
+        tokio::select! {
+            () = context.stop.cancelled() => {}
+            () = client_info.usage.watch(&context.routing, client_info.port) => {}
+            () = client_info.wait_until_denied(&context.routing) => {}
+        }
+    }));
+    let mut may_close = pin!(poll_only_when_woken(async {
         stop.cancelled().await;
         let _ = tokio::time::timeout(FIRST_REQUEST_GRACE, first_request.notified()).await;
-    });
+    }));
     let mut closing = false;
 
     let may_be_truncated = loop {
         tokio::select! {
             biased;
-            // The agent may stop in the middle of a response.
-            () = context.stop.cancelled() => break true,
             // This comes first, because a flood can use up the task's budget in every poll.
-            () = evicted.as_mut() => break true,
-            () = denied.as_mut() => break true,
+            () = aborted.as_mut() => break true,
             // The client detects errors on its own connection. But if the response body failed, a
             // body that is delimited by end of file would look complete.
             result = connection.as_mut() => break result.is_err_and(|e| is_body_error(&*e)),
@@ -234,6 +237,14 @@ pub async fn serve(
     activity
         .truncated
         .store(may_be_truncated, Ordering::Relaxed);
+}
+
+/// Runs `future` with its own waker, so that it is not polled whenever the connection has traffic.
+/// Polling a cancellation token takes locks that the connections of all threads share.
+async fn poll_only_when_woken(future: impl Future<Output = ()>) {
+    let mut futures = FuturesUnordered::new();
+    futures.push(future);
+    futures.next().await;
 }
 
 /// Returns a server for HTTP/1.1 and h2c with the proxy's limits and timeouts.
