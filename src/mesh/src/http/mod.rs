@@ -278,7 +278,7 @@ fn is_body_error(error: &(dyn std::error::Error + 'static)) -> bool {
 /// Activity on one client connection.
 struct ClientActivity {
     started: Instant,
-    /// Time of the last read or write, in milliseconds since `started`.
+    /// Time of the client's FIN or of the last write after it, in milliseconds since `started`.
     last_active_ms: AtomicU64,
     /// At least one complete request head was received.
     received_request: AtomicBool,
@@ -342,6 +342,7 @@ impl MonitoredStream {
 
         match is_at_end {
             Poll::Ready(true) => {
+                self.activity.touch();
                 self.end.record_fin();
                 self.usage.record_fin();
             }
@@ -362,7 +363,9 @@ impl MonitoredStream {
     fn record_write(&self, polled: &Poll<std::io::Result<usize>>) {
         match polled {
             Poll::Ready(Ok(_)) => {
-                self.activity.touch();
+                if self.end.has_sent_fin() {
+                    self.activity.touch();
+                }
                 self.usage.record_write();
             }
             Poll::Ready(Err(_)) => {}
@@ -401,7 +404,6 @@ impl AsyncRead for MonitoredStream {
         let before = buf.filled().len();
         let polled = Pin::new(&mut self.inner).poll_read(cx, buf);
         if buf.filled().len() > before {
-            self.activity.touch();
             self.usage.record_read(buf.filled().len() - before);
         } else {
             self.set_read_paused(false);
