@@ -501,16 +501,7 @@ fn interrupted_transfers_leave_no_image_and_fetch_continues_elsewhere(cluster: &
 #[ignore = "a benchmark"]
 fn benchmark_push_against_registry() {
     let cluster = Cluster::up(4);
-    let status_file =
-        |node: usize| format!("/proc/{}/status", cluster.lab.agent_pid(node).unwrap());
-    let peak_mebibytes = |node: usize| {
-        let status = std::fs::read_to_string(status_file(node)).unwrap();
-        let line = status
-            .lines()
-            .find_map(|line| line.strip_prefix("VmHWM:"))
-            .unwrap();
-        line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() / 1_024
-    };
+    let peak_mebibytes = |node: usize| cluster.peak_mebibytes(node);
     eprintln!(
         "peak memory of the agents before: {:?} MiB",
         [1, 2, 3, 4].map(peak_mebibytes)

@@ -438,6 +438,18 @@ impl Cluster {
             .collect()
     }
 
+    /// Returns the most memory that a node's agent has had resident.
+    pub fn peak_mebibytes(&self, node: usize) -> u64 {
+        let pid = self.lab.agent_pid(node).unwrap();
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmHWM:"))
+            .unwrap();
+
+        line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() / 1_024
+    }
+
     fn log_tail(&self, node: usize) -> String {
         let log = std::fs::read_to_string(self.lab.log_file(node)).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();

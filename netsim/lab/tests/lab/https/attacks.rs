@@ -2,7 +2,7 @@
 
 use super::backend::create_backend;
 use super::programs::{Background, try_run};
-use super::site::{HOST, NODES, Setup, Site, with_site};
+use super::site::{HOST, NODES, Setup, Site, WORKER, repeat_during, with_site};
 use crate::support::{TIMEOUT, output_text};
 use netsim_lab::{address, host_address, namespace};
 use serde_json::Value;
@@ -13,6 +13,8 @@ const FORGED_ADDRESS: &str = "203.0.113.9";
 const PLAIN_HOST: &str = "plain.example.com";
 /// The number of connections that `slowhttptest` opens.
 const SLOW_CONNECTIONS: usize = 400;
+/// The memory budget of a node's ports, and as much again for the rest of its agent.
+const MAX_AGENT_MEBIBYTES: u64 = 512;
 
 #[test]
 fn forged_requests_do_not_reach_backend() {
@@ -29,7 +31,7 @@ fn forged_requests_do_not_reach_backend() {
             "tls settings --trusted-proxies {}/32",
             host_address()
         ));
-        for node in NODES {
+        for node in [1, 2] {
             let description = format!("node {node} keeps the header of a trusted proxy");
             site.cluster.wait_until(1, &description, || {
                 let headers = send_forged_headers(site, node);
@@ -38,6 +40,9 @@ fn forged_requests_do_not_reach_backend() {
                     .contains(FORGED_ADDRESS)
             });
         }
+
+        // A full node never trusts the client of a connection that a worker relays.
+        assert_forged_headers_are_replaced(site, WORKER);
     });
 }
 
@@ -115,9 +120,24 @@ fn slow_clients_do_not_starve_normal_client() {
 
         // Slow headers, slow bodies and slow reads.
         for mode in ["H", "B", "X"] {
-            site.under_load(HOST, || attack_slowly(site, mode));
+            // Each port has its own budget, so one normal client must use the attacked port. That
+            // port may respond with 503 for a second, until it has reset the slow transfers.
+            let get_plain = |node| site.curl(node, PLAIN_HOST, &format!("--retry 2 {request}"));
+            let attack = || site.under_load(HOST, || attack_slowly(site, mode));
+
+            for output in repeat_during(get_plain, attack) {
+                assert!(output.status.success(), "-{mode}: {output:?}");
+            }
         }
+        assert_memory_is_bounded(site);
     });
+}
+
+fn assert_memory_is_bounded(site: &Site) {
+    for node in NODES {
+        let peak = site.cluster.peak_mebibytes(node);
+        assert!(peak < MAX_AGENT_MEBIBYTES, "node {node} used {peak} MiB");
+    }
 }
 
 /// Runs `slowhttptest` against node 1. It runs on node 2, to have its own source address.
@@ -139,13 +159,16 @@ fn attack_slowly(site: &Site, mode: &str) {
     );
     Background::start(site.lab, &name, &line).finish(TIMEOUT);
 
-    // An attack that did not connect would prove nothing. The fourth column has the connections.
+    // An attack that did not connect would prove nothing. The budget has room for only about 100
+    // unread responses.
     let table = fs::read_to_string(statistics.with_extension("csv")).unwrap();
-    let peak = table
-        .lines()
-        .filter_map(|row| row.split(',').nth(3)?.trim().parse::<usize>().ok())
-        .max();
-    assert!(peak >= Some(SLOW_CONNECTIONS / 2), "-{mode}:\n{table}");
+    let peak = table.lines().filter_map(connected_count).max();
+    assert!(peak >= Some(SLOW_CONNECTIONS / 5), "-{mode}:\n{table}");
+}
+
+/// Parses a row of `Seconds,Closed,Pending,Connected,Service Available`.
+fn connected_count(row: &str) -> Option<usize> {
+    row.split(',').nth(3)?.trim().parse().ok()
 }
 
 #[test]

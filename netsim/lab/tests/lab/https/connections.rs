@@ -34,15 +34,20 @@ fn agent_restart_refuses_no_connection() {
         };
         let requests = repeat_during(|node| (node, site.get(node, HOST)), restart_all);
 
-        // A connection that an agent has accepted ends with that agent, which is another error.
+        let mut failures = Vec::new();
         for (node, output) in requests {
             let status = output.status.code().unwrap();
-            assert!(
-                ![CURL_REFUSED, CURL_TIMED_OUT].contains(&status),
-                "node {node}: {}",
-                output_text(&output)
-            );
+            let text = format!("node {node}: {}", output_text(&output));
+            assert!(![CURL_REFUSED, CURL_TIMED_OUT].contains(&status), "{text}");
+
+            if status != 0 {
+                failures.push(text);
+            }
         }
+
+        // A connection that an agent has accepted may end with that agent. Each client has one
+        // connection at a time, so a node that accepts and then fails its clients exceeds this.
+        assert!(failures.len() <= NODES.len(), "{failures:#?}");
         assert_eq!(site.pebble.order_count(), 1, "a restart caused an order");
     });
 }
