@@ -1,18 +1,25 @@
 //! Hostile clients of a route.
 
-use super::backend::create_backend;
+use super::backend::{PYTHON, SCRIPTS, create_backend};
+use super::connections::{STREAM_DURATION, open_stream};
+use super::pebble::MockDns;
 use super::programs::{Background, try_run};
 use super::site::{HOST, NODES, Setup, Site, WORKER, repeat_during, with_site};
 use crate::support::{TIMEOUT, output_text};
 use netsim_lab::{address, host_address, namespace};
 use serde_json::Value;
 use std::fs;
+use std::time::Duration;
 
 const FORGED_ADDRESS: &str = "203.0.113.9";
 /// The host that `slowhttptest` attacks. It has no TLS, because the program sends no server name.
 const PLAIN_HOST: &str = "plain.example.com";
 /// The number of connections that `slowhttptest` opens.
 const SLOW_CONNECTIONS: usize = 400;
+const FLOOD_SECONDS: u64 = 15;
+/// The large headers of about 1,100 WebSockets fill the memory budget of a port.
+const FLOOD_WEBSOCKETS: u64 = 1_500;
+const FLOOD_TIMEOUT: Duration = Duration::from_secs(240);
 /// The memory budget of a node's ports, and as much again for the rest of its agent.
 const MAX_AGENT_MEBIBYTES: u64 = 512;
 
@@ -169,6 +176,49 @@ fn attack_slowly(site: &Site, mode: &str) {
 /// Parses a row of `Seconds,Closed,Pending,Connected,Service Available`.
 fn connected_count(row: &str) -> Option<usize> {
     row.split(',').nth(3)?.trim().parse().ok()
+}
+
+#[test]
+fn handshake_and_reset_floods_do_not_starve_normal_client() {
+    with_site(Setup::default(), |site| {
+        let dns = MockDns::start(site.lab);
+        dns.point_at(2);
+        site.create_greeters();
+        site.add_route(HOST);
+        site.wait_served(HOST);
+
+        for node in [1, WORKER] {
+            for kind in ["handshakes", "resets"] {
+                site.under_load(HOST, || flood(site, node, kind, FLOOD_SECONDS));
+            }
+        }
+        assert_memory_is_bounded(site);
+    });
+}
+
+#[test]
+fn websocket_flood_spares_new_clients_and_older_websocket() {
+    with_site(Setup::default(), |site| {
+        create_backend(site);
+
+        // Each connection of a trusted proxy counts as its own source.
+        site.peer(&format!("tls settings --trusted-proxies {}/32", address(2)));
+        let older = open_stream(site, 1, "websocket");
+
+        site.under_load(HOST, || flood(site, 1, "websockets", FLOOD_WEBSOCKETS));
+        older.finish(STREAM_DURATION + TIMEOUT);
+        assert_memory_is_bounded(site);
+    });
+}
+
+/// Runs `flood.py` against a node. It runs on node 2, to have its own source address.
+fn flood(site: &Site, node: usize, kind: &str, amount: u64) {
+    let line = format!(
+        "ip netns exec {} {PYTHON} {SCRIPTS}/flood.py {kind} {} {HOST} {amount}",
+        namespace(2),
+        address(node)
+    );
+    Background::start(site.lab, &format!("flood-{kind}{node}"), &line).finish(FLOOD_TIMEOUT);
 }
 
 #[test]

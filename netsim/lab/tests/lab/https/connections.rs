@@ -9,7 +9,7 @@ use netsim_lab::address;
 use std::time::Duration;
 
 /// Longer than any timeout of the proxy.
-const STREAM_DURATION: Duration = Duration::from_secs(90);
+pub const STREAM_DURATION: Duration = Duration::from_secs(90);
 /// The exit status of curl when a connection is refused.
 const CURL_REFUSED: i32 = 7;
 /// The exit status of curl when a request times out.
@@ -93,7 +93,7 @@ fn streams_survive_changes_of_other_routes() {
 }
 
 /// Starts `stream_client.py`, and waits until its stream is open.
-fn open_stream(site: &Site, node: usize, kind: &str) -> Background {
+pub fn open_stream(site: &Site, node: usize, kind: &str) -> Background {
     let line = format!(
         "{PYTHON} {SCRIPTS}/stream_client.py {kind} {} {HOST} {} {}",
         address(node),
