@@ -121,9 +121,12 @@ fn slow_clients_do_not_starve_normal_client() {
             "service update -q --route-add host={PLAIN_HOST},target=8001,tls=off backend"
         ));
         let request = format!("--fail http://{PLAIN_HOST}/");
-        site.cluster.wait_until(1, "node 1 serves plain HTTP", || {
-            site.curl(1, PLAIN_HOST, &request).status.success()
-        });
+        for node in NODES {
+            let description = format!("node {node} serves plain HTTP");
+            site.cluster.wait_until(1, &description, || {
+                site.curl(node, PLAIN_HOST, &request).status.success()
+            });
+        }
 
         // Slow headers, slow bodies and slow reads.
         for mode in ["H", "B", "X"] {
