@@ -47,7 +47,7 @@ impl Query<'_> {
         };
 
         let has_converged = verdicts.rollout.state == VerdictState::Converged;
-        if has_converged && pending.awaited_nodes(self, service) > 0 {
+        if has_converged && pending.awaits_node(self, service) {
             verdicts.rollout = RolloutVerdict::InProgress.to_api();
         }
 

@@ -105,6 +105,22 @@ fn live_node_that_applies_only_an_earlier_table_is_reported_after_a_wait() {
 }
 
 #[test]
+fn new_node_is_reported_only_after_a_wait() {
+    let mut cluster = cluster_with_open_port();
+    make_private(&mut cluster);
+    for node in 0..3 {
+        apply_latest_table(&mut cluster, node);
+    }
+    cluster.run(10 * SEC);
+
+    cluster.join(Full);
+    cluster.run_until(|cluster| progress(cluster).warning.contains("on node3,"));
+    assert_eq!(condition(&cluster), "");
+
+    cluster.run_until(|cluster| condition(cluster).contains("on node3,"));
+}
+
+#[test]
 fn restart_keeps_the_applied_restrictions() {
     let mut cluster = cluster_with_open_port();
     make_private(&mut cluster);

@@ -13,7 +13,8 @@ use peer_routing::Port;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How long after a change of the service a reachable node may take to apply it and to report that.
+/// How long a reachable node may take to apply a restriction and to report that, after the service
+/// has changed or the node has joined.
 const APPLY_GRACE: Duration = Duration::from_secs(10);
 
 /// The private ports of one service that some nodes have not applied.
@@ -47,15 +48,16 @@ impl PendingRestriction {
         (!pending.nodes.is_empty()).then_some(pending)
     }
 
-    /// Counts the nodes that are expected to apply the restriction at any moment.
-    pub fn awaited_nodes(&self, query: &Query<'_>, service: &Service) -> usize {
-        if age(query, service.updated) >= APPLY_GRACE {
-            return 0;
-        }
+    /// Returns true if a node is expected to apply the service's latest change at any moment.
+    pub fn awaits_node(&self, query: &Query<'_>, service: &Service) -> bool {
+        let mut nodes = self.nodes.iter();
+        nodes.any(|node| is_awaited(query, service, *node))
+    }
 
-        let members = &query.cluster.members;
-        let nodes = self.nodes.iter();
-        nodes.filter(|node| members.is_reachable(**node)).count()
+    /// Returns true if a node should have applied the restriction by now.
+    fn is_overdue(&self, query: &Query<'_>, service: &Service) -> bool {
+        let mut nodes = self.nodes.iter();
+        nodes.any(|node| !is_awaited(query, service, *node) && !has_just_joined(query, *node))
     }
 
     /// Names the ports and the nodes.
@@ -76,7 +78,7 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
         let Some(pending) = PendingRestriction::find(query, service) else {
             continue;
         };
-        if pending.awaited_nodes(query, service) == pending.nodes.len() {
+        if !pending.is_overdue(query, service) {
             continue;
         }
 
@@ -85,9 +87,21 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
             Subject::service(&service.name),
             pending.cause(query),
             "start the agent there and let it reach the cluster, or block the port in a firewall \
-             in front of the node; if the agent runs, read its log with `journalctl -u peer`",
+             in front of the node; if the agent runs, read its log with `journalctl -u peer`; if \
+             the machine no longer exists, run `peer node rm NODE`",
         ));
     }
+}
+
+/// Returns true if the node is reachable, and the service has only just changed.
+fn is_awaited(query: &Query<'_>, service: &Service, node: NodeId) -> bool {
+    age(query, service.updated) < APPLY_GRACE && query.cluster.members.is_reachable(node)
+}
+
+/// Returns true if the node is new. It writes its description before it has any route table.
+fn has_just_joined(query: &Query<'_>, node: NodeId) -> bool {
+    let description = query.cluster.store.description(node);
+    description.is_some_and(|description| age(query, description.joined) < APPLY_GRACE)
 }
 
 /// Returns the service's ports that are private in this node's route table, if there are any.
