@@ -11,8 +11,10 @@ use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use peer_model::spec::AppProtocol;
+use peer_model::spec::{AppProtocol, Protocol};
+use peer_routing::{Frontend, RouteTable};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
@@ -207,4 +209,29 @@ async fn h2c_connection_passes_to_another_client_only_when_idle_and_never_reset(
 
     let next = Call::start(&connect_h2c(port).await, &mut arrivals).await;
     assert_eq!(next.replica.connection, clean_connection);
+}
+
+#[tokio::test]
+async fn busy_h2c_connection_gets_no_request_once_keep_alive_is_off() {
+    let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
+    let target = listener.local_addr().unwrap().port();
+    let (sender, mut arrivals) = mpsc::unbounded_channel();
+    tokio::spawn(serve_h2c(listener, sender));
+
+    let port = free_port().await;
+    let mut mesh = Mesh::start();
+    let table = table_with_protocol(AppProtocol::H2c, port, &[target]);
+    mesh.activate(1, table.clone()).await;
+    let client = connect_h2c(port).await;
+    let first = Call::start(&client, &mut arrivals).await;
+
+    let frontend = Frontend::Port((Protocol::Tcp, port));
+    let mut restarting = RouteTable::clone(&table);
+    restarting.no_keep_alive.insert(frontend);
+    mesh.activate(2, Arc::new(restarting)).await;
+
+    let second = Call::start(&client, &mut arrivals).await;
+    assert_ne!(second.replica.connection, first.replica.connection);
+    first.finish().await;
+    second.finish().await;
 }

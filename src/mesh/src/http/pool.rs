@@ -236,6 +236,13 @@ impl Pool {
         leases: &ClientLeases,
     ) -> Option<PooledConnection> {
         let key = PoolKey::new(frontend, backend, h2);
+
+        // Overlapping requests could otherwise keep a connection open that has to close, such as
+        // one to a node whose agent is about to stop.
+        if !self.routing.may_pool(frontend, key.task, key.target) {
+            return None;
+        }
+
         let sender = if h2 && let Some(stream) = leases.share(key) {
             RequestSender::H2(stream)
         } else {
