@@ -268,6 +268,11 @@ impl Pool {
         loop {
             let idle = self.lock().get_mut(&key)?.pop()?;
 
+            // The reaper can be late enough for a server to be closing the connection.
+            if idle.has_expired(Instant::now()) {
+                continue;
+            }
+
             match idle.sender {
                 IdleSender::H1 { mut sender, end } => {
                     if sender.is_ready() {
@@ -278,9 +283,7 @@ impl Pool {
                     }
                 }
                 IdleSender::H2(sender) => {
-                    if !sender.is_closed() {
-                        return Some(RequestSender::H2(leases.add(self, key, sender)));
-                    }
+                    return Some(RequestSender::H2(leases.add(self, key, sender)));
                 }
             }
         }
@@ -400,4 +403,47 @@ pub async fn with_handshake_timeout<T>(
     handshake: impl Future<Output = Result<T, hyper::Error>>,
 ) -> Option<T> {
     timeout(HANDSHAKE_TIMEOUT, handshake).await.ok()?.ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::{LOCALHOST, table};
+    use peer_model::ids::NodeId;
+    use peer_model::spec::Protocol;
+    use tokio::net::{TcpListener, TcpStream};
+
+    #[tokio::test(start_paused = true)]
+    async fn expired_connection_is_not_reused_before_the_reaper_finds_it() {
+        let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
+        let target = listener.local_addr().unwrap().port();
+        let frontend = Frontend::Port((Protocol::Tcp, 80));
+        let backend = Backend {
+            task: TaskId::from_u128(1),
+            node: NodeId::from_u128(1),
+            target,
+            address: BackendAddress::Local(LOCALHOST),
+        };
+
+        // This pool has no reaper.
+        let routing = RoutingState::new();
+        drop(routing.replace_table(table(80, &[target])));
+        let pool = Arc::new(Pool {
+            routing,
+            connections: Mutex::default(),
+            inserted: Notify::new(),
+        });
+        let leases = ClientLeases::default();
+
+        for (idle_time, is_reused) in [(IDLE_TIMEOUT / 2, true), (IDLE_TIMEOUT, false)] {
+            let stream = TcpStream::connect((LOCALHOST, target)).await.unwrap();
+            let stream = ReplicaStream::Tcp(stream);
+            let opened = pool.open(frontend, &backend, false, &leases, stream).await;
+            opened.unwrap().release();
+
+            tokio::time::advance(idle_time).await;
+            let taken = pool.take(frontend, &backend, false, &leases).await;
+            assert_eq!(taken.is_some(), is_reused, "{idle_time:?}");
+        }
+    }
 }
