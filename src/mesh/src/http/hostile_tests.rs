@@ -202,6 +202,21 @@ async fn ambiguous_h2_request_is_refused() {
 }
 
 #[tokio::test]
+async fn client_connection_outlives_response_of_http_10_replica() {
+    let mut proxy = Proxy::start().await;
+    let mut client = send(proxy.port, GET).await;
+    drop(proxy.respond("HTTP/1.0 200 OK\r\n\r\nhello").await);
+
+    let head = read_head(&mut client).await;
+    assert!(head.starts_with("HTTP/1.1 200"), "{head}");
+    assert_eq!(read_head(&mut client).await, "5\r\nhello\r\n0\r\n\r\n");
+
+    client.write_all(GET.as_bytes()).await.unwrap();
+    let _replica = proxy.respond(OK).await;
+    assert_eq!(read_status(&mut client).await, 200);
+}
+
+#[tokio::test]
 async fn response_with_unsupported_coding_becomes_bad_gateway() {
     let mut proxy = Proxy::start().await;
     let mut client = send(proxy.port, GET).await;

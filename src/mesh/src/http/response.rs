@@ -12,7 +12,7 @@ use crate::routing::TrackedConnection;
 use crate::traffic::{Attempt, RequestOutcome};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
-use hyper::{Response, StatusCode};
+use hyper::{Response, StatusCode, Version};
 use hyper_util::rt::TokioIo;
 use std::sync::Arc;
 
@@ -45,6 +45,12 @@ pub fn proxy_response(
     } = replica_response;
     let upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     rewrite_response(response.headers_mut(), upgraded && client_upgrade.is_some());
+
+    // A proxy sends its own version (RFC 9110, 6.2). The client would otherwise close its
+    // connection after each response.
+    if response.version() == Version::HTTP_10 {
+        *response.version_mut() = Version::HTTP_11;
+    }
 
     if !upgraded {
         let in_flight = InFlight { connection, pooled };
