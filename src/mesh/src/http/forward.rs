@@ -30,7 +30,7 @@ use super::pool::{PooledConnection, read_ahead_bytes, with_handshake_timeout};
 use super::reply::{self, ProxyError};
 use super::response::{ReplicaResponse, proxy_response};
 use super::upload_watch::UploadStatus;
-use super::usage::RequestUsage;
+use super::usage::{RequestUsage, Ticket};
 use super::validate::{has_unsupported_coding, validate_request};
 use super::{ClientInfo, ProxyContext};
 use crate::copy::IDLE_TIMEOUT;
@@ -53,13 +53,13 @@ use std::time::Duration;
 /// Time limit for receiving a body that is being buffered, on a published port.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Forwards `request` and returns the replica's response, or one of the proxy's own. `usage` is
+/// Forwards `request` and returns the replica's response, or one of the proxy's own. `ticket` is
 /// `None` if the request was not admitted.
 pub async fn handle_request(
     context: Arc<ProxyContext>,
     client_info: Arc<ClientInfo>,
     request: Request<Incoming>,
-    usage: Option<Arc<RequestUsage>>,
+    ticket: Option<Ticket>,
 ) -> Response<Download> {
     let sender = client_info.remote_addr.ip();
     let version = request.version();
@@ -67,6 +67,11 @@ pub async fn handle_request(
         .edge
         .as_ref()
         .map(|client| EdgeRequest::new(&context.routing, client, sender, &request));
+
+    let usage = match ticket {
+        Some(ticket) => ticket.wait().await,
+        None => None,
+    };
 
     let result = if let Some(usage) = &usage {
         // The future is large. Without the box, every stream's task would have its size, even that

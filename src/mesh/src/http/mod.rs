@@ -186,8 +186,8 @@ pub async fn serve(
         activity.has_h1_body.store(has_h1_body, Ordering::Relaxed);
 
         // Admit the request before its task is spawned, so that a burst of streams counts at once.
-        let usage = client_info.usage.admit(&request);
-        forward::handle_request(context.clone(), client_info.clone(), request, usage)
+        let ticket = client_info.usage.admit(&request);
+        forward::handle_request(context.clone(), client_info.clone(), request, ticket)
             .map(Ok::<_, Infallible>)
     });
 

@@ -11,19 +11,22 @@
 //! The data path only updates counters. [`ConnectionUsage::watch`] reads the clock, and only while
 //! a transfer is waiting.
 
+mod queue;
 mod request;
 #[cfg(test)]
 mod tests;
 
+pub use queue::Ticket;
 pub use request::{RequestUsage, UploadState};
 
 use super::budget::{PortBudget, Pressure};
 use super::stall::{Delay, Progress};
 use super::{CONNECTION_WINDOW, MAX_HEAD_BYTES, MAX_STREAMS};
 use crate::routing::RoutingState;
-use hyper::body::Incoming;
+use hyper::body::Body;
 use hyper::{Request, Version};
 use peer_routing::Port;
+use queue::RequestQueue;
 use request::RequestState;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -47,12 +50,14 @@ const UPLOAD_BUFFER_BYTES: usize = 192 * 1024;
 /// Maximum number of requests on a connection. It exceeds [`MAX_STREAMS`] because a cancelled
 /// stream holds its memory for a moment longer.
 const MAX_REQUESTS: usize = 2 * MAX_STREAMS as usize;
-/// Maximum number of requests on a connection while the port is under pressure.
+/// Maximum number of requests in progress on a connection while the port is under pressure. Further
+/// ones wait in the [`RequestQueue`].
 const MAX_REQUESTS_UNDER_PRESSURE: usize = 8;
 /// While the port is under pressure, a connection whose slow requests hold more is closed at once.
 const MAX_SLOW_BYTES: usize = 2 * 1024 * 1024;
 /// Maximum number of requests that a client may cancel before their response, per
-/// [`CANCEL_WINDOW`]. Each can cost a connection to a replica (rapid reset, CVE-2023-44487).
+/// [`CANCEL_WINDOW`]. Each can cost a connection to a replica (rapid reset, CVE-2023-44487). Waiting
+/// requests count too, so that a flood of them ends at any pressure.
 const MAX_CANCELS: usize = 512;
 const CANCEL_WINDOW: Duration = Duration::from_secs(10);
 
@@ -88,6 +93,8 @@ pub struct UsageSummary {
 #[derive(Default)]
 struct ConnectionState {
     requests: BTreeMap<u64, RequestState>,
+    /// The requests that have not started. They are not in `requests`.
+    queue: RequestQueue,
     last_request_id: u64,
     /// The sum of [`RequestState::held_bytes`].
     request_bytes: usize,
@@ -133,6 +140,28 @@ struct Findings {
 }
 
 impl ConnectionState {
+    /// Returns true if another request may start.
+    fn has_room(&self, pressure: Pressure) -> bool {
+        let max_requests = match pressure {
+            Pressure::Low => MAX_REQUESTS,
+            Pressure::High => MAX_REQUESTS_UNDER_PRESSURE,
+            Pressure::Full => 0,
+        };
+
+        self.requests.len() < max_requests && self.cancels <= MAX_CANCELS
+    }
+
+    fn start(&mut self, id: u64, request: RequestState) {
+        self.idle_since = None;
+        self.request_bytes += request.held_bytes();
+        self.requests.insert(id, request);
+    }
+
+    /// Returns true if the connection may have another waiting request.
+    fn may_queue(&self) -> bool {
+        self.requests.len() + self.queue.len() < MAX_REQUESTS && self.cancels <= MAX_CANCELS
+    }
+
     fn check(&mut self, now: Instant, pressure: Pressure) -> Findings {
         let mut findings = Findings::default();
 
@@ -237,7 +266,7 @@ impl ConnectionState {
 
     fn held_bytes(&self) -> usize {
         let stream = self.buffers.fixed_bytes + self.backlog_bytes + self.tls_input_bytes;
-        stream + self.request_bytes + self.head_bytes + self.window_bytes
+        stream + self.request_bytes + self.queue.held_bytes() + self.head_bytes + self.window_bytes
     }
 
     /// Updates the backlog of each request, and resets those that have timed out.
@@ -350,32 +379,37 @@ impl ConnectionUsage {
     }
 
     /// Starts the accounting for `request`. Returns `None` if the request must be refused.
-    pub fn admit(self: &Arc<Self>, request: &Request<Incoming>) -> Option<Arc<RequestUsage>> {
-        let max_requests = match self.budget.pressure() {
-            Pressure::Low => MAX_REQUESTS,
-            Pressure::High => MAX_REQUESTS_UNDER_PRESSURE,
-            Pressure::Full => 0,
-        };
+    pub fn admit(self: &Arc<Self>, request: &Request<impl Body>) -> Option<Ticket> {
+        let pressure = self.budget.pressure();
         let request_state = RequestState::new(request);
 
-        let id = self.update(|state| {
+        let (id, turn) = self.update(|state| {
             state.last_request_id += 1;
             state.idle_since = None;
             state.head_bytes = 0;
             state.is_h2 = request.version() == Version::HTTP_2;
-            if state.requests.len() >= max_requests || state.cancels > MAX_CANCELS {
+            let id = state.last_request_id;
+
+            self.advance_queue(state);
+            if state.queue.is_empty() && state.has_room(pressure) {
+                state.start(id, request_state);
+                return Some((id, None));
+            }
+            if !state.may_queue() || self.budget.is_nearly_full() {
                 return None;
             }
 
-            state.request_bytes += request_state.held_bytes();
-            state.requests.insert(state.last_request_id, request_state);
-            Some(state.last_request_id)
+            // A body of unknown length could take the whole window from the requests in progress.
+            let body_bytes = request.body().size_hint().exact()?;
+            let turn = state.queue.push(id, request_state, body_bytes)?;
+            Some((id, Some(turn)))
         })?;
 
-        Some(Arc::new(RequestUsage {
+        let usage = Arc::new(RequestUsage {
             connection: self.clone(),
             id,
-        }))
+        });
+        Some(Ticket { usage, turn })
     }
 
     /// Records the task that serves the request of the last call to [`Self::admit`].
@@ -384,6 +418,8 @@ impl ConnectionUsage {
         let id = state.last_request_id;
         if let Some(request) = state.requests.get_mut(&id) {
             request.task = Some(task);
+        } else {
+            state.queue.set_task(id, task);
         }
     }
 
@@ -508,6 +544,9 @@ impl ConnectionUsage {
         if state.cancels > MAX_CANCELS {
             findings.eviction = Some("the client cancels too many requests");
         }
+
+        self.advance_queue(&mut state);
+        findings.is_waiting |= !state.queue.is_empty();
 
         self.charge(&mut state);
         state.is_watched = findings.is_waiting;

@@ -3,7 +3,7 @@
 use super::{ConnectionUsage, Findings, UNPRODUCTIVE_AFTER};
 use crate::http::stall::{Delay, Progress};
 use hyper::Request;
-use hyper::body::{Body, Incoming};
+use hyper::body::Body;
 use hyper::header::CONTENT_TYPE;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +20,8 @@ const ENTRY_BYTES: usize = 128;
 
 #[derive(Default)]
 pub(super) struct RequestState {
-    /// The memory that the request holds from start to end.
-    fixed_bytes: usize,
+    /// The memory of one copy of the request head.
+    pub(super) head_bytes: usize,
     /// The memory of the response chunks that are not completely written.
     queued_bytes: usize,
     /// The estimated memory in other buffers. The periodic check updates it.
@@ -56,7 +56,7 @@ pub enum UploadState {
 }
 
 impl RequestState {
-    pub(super) fn new(request: &Request<Incoming>) -> Self {
+    pub(super) fn new(request: &Request<impl Body>) -> Self {
         let uri = request.uri();
         let mut head_bytes = uri.path().len() + uri.query().map_or(0, str::len);
         head_bytes += uri.host().map_or(0, str::len) + request.method().as_str().len();
@@ -68,8 +68,7 @@ impl RequestState {
         let content_type = content_type.map_or(&b""[..], |value| value.as_bytes());
 
         Self {
-            // The head exists once as it was received, and once as it is sent.
-            fixed_bytes: REQUEST_BYTES + 2 * head_bytes,
+            head_bytes,
             has_known_length: request.body().size_hint().exact().is_some(),
             is_streaming_rpc: content_type.starts_with(b"application/grpc")
                 || content_type.starts_with(b"application/connect+"),
@@ -78,7 +77,8 @@ impl RequestState {
     }
 
     pub(super) fn held_bytes(&self) -> usize {
-        self.fixed_bytes + self.queued_bytes + self.backlog_bytes
+        // The head exists once as it was received, and once as it is sent.
+        REQUEST_BYTES + 2 * self.head_bytes + self.queued_bytes + self.backlog_bytes
     }
 
     /// Returns true if the request has been waiting for a slow client for a while.
@@ -231,14 +231,16 @@ impl RequestUsage {
 impl Drop for RequestUsage {
     fn drop(&mut self) {
         self.connection.update(|state| {
-            let Some(request) = state.requests.remove(&self.id) else {
-                return;
-            };
-
-            state.request_bytes -= request.held_bytes();
-            if !request.has_response {
+            if let Some(request) = state.requests.remove(&self.id) {
+                state.request_bytes -= request.held_bytes();
+                if !request.has_response {
+                    state.record_cancel();
+                }
+            } else if state.queue.cancel(self.id) {
                 state.record_cancel();
             }
+
+            self.connection.advance_queue(state);
         });
     }
 }

@@ -1,7 +1,14 @@
 //! Tests of the charges and the evictions of a connection.
 
+use super::queue::{MAX_WAIT, MAX_WAITING_BYTES};
 use super::request::REQUEST_BYTES;
 use super::*;
+use bytes::Bytes;
+use futures_util::FutureExt;
+use http_body_util::{Full, StreamBody};
+use hyper::body::Frame;
+use std::convert::Infallible;
+use tokio::sync::oneshot::error::TryRecvError;
 
 #[tokio::test(start_paused = true)]
 async fn half_closed_connections_are_evicted_only_when_they_pile_up() {
@@ -77,4 +84,110 @@ async fn incomplete_tls_message_counts() {
     let usage = connection_with_buffers();
     usage.set_tls_input(60_000);
     assert_charged_and_evicted(&usage, 60_000).await;
+}
+
+fn admit(usage: &Arc<ConnectionUsage>, body_bytes: usize) -> Option<Ticket> {
+    usage.admit(&Request::new(Full::new(Bytes::from(vec![0; body_bytes]))))
+}
+
+/// Returns a connection under pressure, and as many requests as it may have in progress.
+fn busy_connection() -> (Arc<ConnectionUsage>, Vec<Arc<RequestUsage>>) {
+    let usage = connection_with_buffers();
+    let requests = (0..MAX_REQUESTS_UNDER_PRESSURE)
+        .map(|_| outcome(admit(&usage, 0).unwrap()).unwrap())
+        .collect();
+    (usage, requests)
+}
+
+fn outcome(ticket: Ticket) -> Option<Arc<RequestUsage>> {
+    ticket
+        .wait()
+        .now_or_never()
+        .expect("the request still waits")
+}
+
+fn is_waiting(ticket: &mut Ticket) -> bool {
+    let turn = ticket.turn.as_mut();
+    turn.is_some_and(|turn| turn.try_recv() == Err(TryRecvError::Empty))
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_requests_start_in_order_when_earlier_ones_end() {
+    let (usage, mut requests) = busy_connection();
+    let mut first = admit(&usage, 0).unwrap();
+    let mut second = admit(&usage, 0).unwrap();
+    assert!(is_waiting(&mut first));
+
+    drop(requests.pop());
+    let first = outcome(first).unwrap();
+    assert!(is_waiting(&mut second));
+
+    drop(first);
+    assert!(outcome(second).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_requests_start_only_while_pressure_is_low_again() {
+    let (usage, _requests) = busy_connection();
+    let first = admit(&usage, 0).unwrap();
+    let mut second = admit(&usage, 0).unwrap();
+
+    // The first request uses up the room that this makes.
+    let charged_bytes = usage.lock().charged_bytes;
+    usage.budget.replace_charge(charged_bytes + 1, 0);
+    assert!(usage.check().is_waiting);
+    assert!(is_waiting(&mut second));
+
+    usage.budget.replace_charge(MEBIBYTE, 0);
+    usage.check();
+    assert!(outcome(first).is_some());
+    assert!(outcome(second).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_request_is_refused_at_its_deadline_and_is_no_cancel() {
+    let (usage, _requests) = busy_connection();
+    let ticket = admit(&usage, 0).unwrap();
+
+    tokio::time::advance(MAX_WAIT).await;
+    usage.check();
+    assert!(outcome(ticket).is_none());
+    assert_eq!(usage.lock().cancels, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn nearly_full_port_has_no_waiting_requests() {
+    let (usage, _requests) = busy_connection();
+    let ticket = admit(&usage, 0).unwrap();
+
+    usage.budget.replace_charge(0, 60 * MEBIBYTE);
+    assert_eq!(usage.budget.pressure(), Pressure::High);
+    usage.check();
+    assert!(outcome(ticket).is_none());
+    assert!(admit(&usage, 0).is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_request_is_charged_little_until_it_is_cancelled() {
+    let (usage, _requests) = busy_connection();
+    let before = usage.lock().charged_bytes;
+
+    let ticket = admit(&usage, 0).unwrap();
+    let charge = usage.lock().charged_bytes - before;
+    assert!((1..REQUEST_BYTES / 4).contains(&charge), "{charge}");
+
+    drop(ticket);
+    assert_eq!(usage.lock().charged_bytes, before);
+    assert_eq!(usage.lock().cancels, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_bodies_cannot_fill_the_connection_window() {
+    let (usage, _requests) = busy_connection();
+    let _ticket = admit(&usage, MAX_WAITING_BYTES / 2).unwrap();
+    assert!(admit(&usage, MAX_WAITING_BYTES / 2).is_none());
+
+    let frames = futures_util::stream::pending::<Result<Frame<Bytes>, Infallible>>();
+    let unknown_length = Request::new(StreamBody::new(frames));
+    assert!(usage.admit(&unknown_length).is_none());
 }
