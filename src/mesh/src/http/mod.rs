@@ -23,6 +23,7 @@ mod client_body;
 mod client_fault_tests;
 mod client_stream;
 mod destination;
+mod early_response;
 mod forward;
 mod headers;
 #[cfg(test)]

@@ -187,7 +187,7 @@ impl PooledConnection {
 
         match self.sender {
             RequestSender::H1 { sender, end } => {
-                let is_writable = end.detach();
+                let is_writable = end.detach() && !end.has_failed();
                 if is_reusable && is_writable && !sender.is_closed() {
                     self.pool.insert(self.key, IdleSender::H1 { sender, end });
                 }
@@ -318,10 +318,7 @@ impl Pool {
             client.max_buf_size(MAX_HEAD_BYTES).max_headers(MAX_HEADERS);
 
             let end = ReplicaEnd::default();
-            let stream = ControlledStream {
-                inner: stream,
-                end: end.clone(),
-            };
+            let stream = ControlledStream::new(stream, end.clone());
             let (sender, connection) = client.handshake(TokioIo::new(stream)).await?;
             tokio::spawn(connection.with_upgrades());
             RequestSender::H1 { sender, end }

@@ -5,6 +5,7 @@
 //!
 //! After a protocol upgrade, a stream that is dropped before its FIN was sent is reset.
 
+use super::early_response::ReadBeforeFailure;
 use crate::connector::ReplicaStream;
 use futures_util::task::AtomicWaker;
 use std::io;
@@ -54,6 +55,7 @@ struct Exchange {
 struct ReplicaState {
     exchange: Option<Exchange>,
     has_sent_fin: bool,
+    has_failed: bool,
     is_upgraded: bool,
 }
 
@@ -80,6 +82,11 @@ impl ReplicaEnd {
         let mut state = self.lock();
         state.exchange = None;
         !state.has_sent_fin
+    }
+
+    /// Returns true if a write has failed, which hyper may not have learned yet.
+    pub fn has_failed(&self) -> bool {
+        self.lock().has_failed
     }
 
     /// Records that both connections have switched protocols. The copy loop then passes each FIN.
@@ -118,17 +125,25 @@ impl ReplicaEnd {
 
 /// The stream that a [`ReplicaEnd`] controls.
 pub struct ControlledStream {
-    /// The connection to the replica.
-    pub inner: ReplicaStream,
-    /// The handle.
-    pub end: ReplicaEnd,
+    inner: ReadBeforeFailure<ReplicaStream>,
+    end: ReplicaEnd,
+}
+
+impl ControlledStream {
+    /// Puts `stream` under the control of `end`.
+    pub fn new(stream: ReplicaStream, end: ReplicaEnd) -> Self {
+        Self {
+            inner: ReadBeforeFailure::new(stream),
+            end,
+        }
+    }
 }
 
 impl Drop for ControlledStream {
     fn drop(&mut self) {
         let state = self.end.lock();
         if state.is_upgraded && !state.has_sent_fin {
-            self.inner.reset_on_close();
+            self.inner.stream.reset_on_close();
         }
     }
 }
@@ -150,7 +165,12 @@ impl AsyncWrite for ControlledStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         self.end.record_write();
-        Pin::new(&mut self.inner).poll_write(cx, bytes)
+        let polled = Pin::new(&mut self.inner).poll_write(cx, bytes);
+
+        if self.inner.failure().is_some() {
+            self.end.lock().has_failed = true;
+        }
+        polled
     }
 
     /// hyper calls this in every poll of the connection in which its own buffer is empty.
@@ -238,6 +258,35 @@ mod tests {
                 .unwrap()
                 .ends_with("late")
         );
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn early_response_is_read_after_failed_write_and_ends_with_error() {
+        use super::{ControlledStream, ReplicaEnd, ReplicaStream};
+
+        let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let socket = TcpStream::connect(address).await.unwrap();
+        let end = ReplicaEnd::default();
+        let mut stream = ControlledStream::new(ReplicaStream::Tcp(socket), end.clone());
+
+        let (mut replica, _) = listener.accept().await.unwrap();
+        replica.write_all(b"early").await.unwrap();
+        reset_on_close(&replica);
+        drop(replica);
+
+        let upload = async {
+            while !end.has_failed() {
+                stream.write_all(b"body").await.unwrap();
+            }
+        };
+        within("a failed write", upload).await;
+
+        let mut response = Vec::new();
+        let result = within("the response", stream.read_to_end(&mut response)).await;
+        assert_eq!(response, b"early");
+        assert!(result.is_err());
     }
 
     #[tokio::test]
