@@ -54,7 +54,7 @@ pub fn text(output: &Output) -> String {
     format!("{}\n{stderr}", stdout(output))
 }
 
-fn stdout(output: &Output) -> String {
+pub fn stdout(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
@@ -259,6 +259,7 @@ impl Machines {
         let console = String::from_utf8_lossy(&console[console.len().saturating_sub(1_000)..]);
 
         let script = "set +e; peer status; peer service ps --no-trunc $(peer service ls -q); \
+                      docker ps --all; docker node ls; docker stack ps --no-trunc old; \
                       journalctl -u peer -n 60 -o cat";
         let report = text(&self.try_run(node, &format!("timeout 60 bash -c '{script}'")));
         eprintln!("==== node{node}\n{console}\n{report}");

@@ -3,8 +3,10 @@
 use crate::cluster::{self, containers};
 use crate::database::{PASSWORD, Writer};
 use crate::load::{Load, assert_no_failure};
-use crate::machines::{Machines, NODES, address, on_all_nodes};
+use crate::machines::{Machines, NODES, address, on_all_nodes, stdout};
 
+/// The number of replicas of all services in `stack.yml`.
+const REPLICAS: usize = 6;
 const OPEN_SWARM_PORTS: &str = "ufw allow 2377,7946/tcp; ufw allow 4789,7946/udp";
 
 /// Replaces `shop` with the same stack under the name `old`, on a Swarm whose manager is node 1.
@@ -42,13 +44,23 @@ fn migrate(machines: &Machines, arguments: &str) {
     assert_no_failure(loads.into_iter().flatten());
 }
 
-/// Waits until only one of the clusters runs containers.
+/// Waits until `cluster` runs all replicas of the stack, and the other cluster runs none. Swarm
+/// does not have to use every node for that.
 #[track_caller]
 fn wait_until_stack_runs_on(machines: &Machines, cluster: &str) {
-    let owners = "docker ps --format '{{if .Label \"peer.task\"}}peer{{else}}swarm{{end}}'";
-    for node in NODES {
-        machines.wait_for_output(node, &format!("{owners} | sort -u"), cluster);
-    }
+    let script = "docker ps --format '{{if .Label \"peer.task\"}}peer{{else}}swarm{{end}}'";
+    let mut previous = None;
+
+    machines.wait_until(&format!("only {cluster} runs the stack"), || {
+        let outputs = NODES.map(|node| stdout(&machines.try_run(node, script)));
+        if previous.as_ref() != Some(&outputs) {
+            eprintln!("the owners of the containers on each node: {outputs:?}");
+            previous = Some(outputs.clone());
+        }
+
+        let owners: Vec<&str> = outputs.iter().flat_map(|output| output.lines()).collect();
+        owners == [cluster; REPLICAS]
+    });
 }
 
 #[test]
