@@ -86,5 +86,11 @@ pub fn reports_tls(headers: &HeaderMap) -> Option<bool> {
     let line = headers.get(FORWARDED_PROTO)?.as_bytes();
     let scheme = line.split(|byte| *byte == b',').next()?.trim_ascii();
 
-    Some(scheme.eq_ignore_ascii_case(b"https") || scheme.eq_ignore_ascii_case(b"wss"))
+    let is_one_of = |names: [&[u8]; 2]| names.iter().any(|name| scheme.eq_ignore_ascii_case(name));
+    if is_one_of([b"https", b"wss"]) {
+        return Some(true);
+    }
+
+    // Another value reports nothing. Taking it for plain HTTP would redirect a client endlessly.
+    is_one_of([b"http", b"ws"]).then_some(false)
 }

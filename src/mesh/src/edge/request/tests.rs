@@ -161,6 +161,14 @@ fn forwarded_scheme_counts_only_from_a_trusted_proxy() {
 }
 
 #[test]
+fn unknown_forwarded_scheme_counts_as_absent() {
+    for scheme in ["", "on", "h2"] {
+        let request = get("a.test", "/", &[("x-forwarded-proto", scheme)]);
+        assert_eq!(forwarded::reports_tls(request.headers()), None, "{scheme}");
+    }
+}
+
+#[test]
 fn challenge_is_answered_only_for_an_ordered_host_and_a_valid_token() {
     let fetch = |host: &str, token: &str| {
         let path = format!("{CHALLENGE_PREFIX}{token}");
