@@ -4,6 +4,8 @@
 //! connections hold none. A slow receiver pauses reading. This applies backpressure to the sender
 //! and keeps memory use bounded.
 //!
+//! When one side fails, the bytes that it has sent before are still passed on.
+//!
 //! Each transfer is recorded in the [`TrackedConnection`], so that a replica is not stopped while
 //! it has traffic.
 
@@ -21,6 +23,8 @@ use tokio::time::Instant;
 /// A half-closed connection without traffic for this long is closed, because the proxy no longer
 /// reads from one side and would not notice its death. An open connection has no idle timeout.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+/// The last bytes of a failed side are dropped if the other side reads none for this long.
+pub const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle time before the first TCP keepalive probe. The probes detect a dead peer.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
@@ -108,7 +112,7 @@ struct HalfCopy {
     unflushed: bool,
     /// The source reached end of file.
     eof: bool,
-    /// The end of file was forwarded to the destination.
+    /// The end of file was forwarded to the destination, or the copy has failed.
     done: bool,
     /// A read error. It is returned after the bytes that preceded it have been written.
     read_error: Option<io::Error>,
@@ -116,11 +120,18 @@ struct HalfCopy {
 
 impl HalfCopy {
     /// Copies until the end of file is forwarded. Calls `on_read` with the size of each read.
+    ///
+    /// A failed write ends only this direction, because its destination may still have readable
+    /// bytes. It is stored in `write_failure`, which both directions share.
+    ///
+    /// # Errors
+    /// Returns a read error, after the bytes that preceded it.
     fn poll<R, W>(
         &mut self,
         cx: &mut Context<'_>,
         reader: &mut R,
         writer: &mut W,
+        write_failure: &mut Option<io::ErrorKind>,
         on_read: &mut impl FnMut(usize),
         before_last_write: &impl Fn(&W),
     ) -> Poll<io::Result<()>>
@@ -132,26 +143,62 @@ impl HalfCopy {
             return Poll::Ready(Ok(()));
         }
 
+        // An earlier failure is that of the other direction, which writes to `reader`.
+        let reader_failure = *write_failure;
+        let polled = self.poll_copy(
+            cx,
+            reader,
+            writer,
+            reader_failure,
+            on_read,
+            before_last_write,
+        );
+        if let Err(error) = ready!(polled) {
+            *write_failure = Some(error.kind());
+        }
+
+        self.done = true;
+        Poll::Ready(self.read_error.take().map_or(Ok(()), Err))
+    }
+
+    /// Copies until `reader` has ended or failed. Returns only the errors of `writer`.
+    fn poll_copy<R, W>(
+        &mut self,
+        cx: &mut Context<'_>,
+        reader: &mut R,
+        writer: &mut W,
+        reader_failure: Option<io::ErrorKind>,
+        on_read: &mut impl FnMut(usize),
+        before_last_write: &impl Fn(&W),
+    ) -> Poll<io::Result<()>>
+    where
+        R: AsyncRead + Unpin,
+        W: AsyncWrite + Unpin,
+    {
         for _ in 0..MAX_READS_PER_POLL {
             ready!(self.poll_write_pending(cx, writer))?;
 
-            if let Some(error) = self.read_error.take() {
-                return Poll::Ready(Err(error));
+            if self.read_error.is_some() {
+                return self.poll_flush(cx, writer);
             }
             if self.eof {
-                ready!(Pin::new(&mut *writer).poll_shutdown(cx))?;
-                self.done = true;
-                return Poll::Ready(Ok(()));
+                return Pin::new(writer).poll_shutdown(cx);
             }
 
-            let Poll::Ready(count) = self.poll_read(cx, reader)? else {
+            let Poll::Ready(count) = self.poll_read(cx, reader) else {
                 // No more bytes are available for now, so the written ones must not wait for them.
-                if self.unflushed {
-                    ready!(Pin::new(&mut *writer).poll_flush(cx))?;
-                    self.unflushed = false;
-                }
+                ready!(self.poll_flush(cx, writer))?;
                 return Poll::Pending;
             };
+
+            // A socket reports a reset only once. If a write got it, the read finds an end of file,
+            // which would make truncated data look complete.
+            if self.eof
+                && let Some(kind) = reader_failure
+            {
+                self.eof = false;
+                self.read_error = Some(kind.into());
+            }
 
             if count > 0 {
                 if self.eof {
@@ -164,6 +211,20 @@ impl HalfCopy {
         // Let other tasks run, and then continue.
         cx.waker().wake_by_ref();
         Poll::Pending
+    }
+
+    /// Flushes `writer` if it may hold bytes.
+    fn poll_flush(
+        &mut self,
+        cx: &mut Context<'_>,
+        writer: &mut (impl AsyncWrite + Unpin),
+    ) -> Poll<io::Result<()>> {
+        if self.unflushed {
+            ready!(Pin::new(writer).poll_flush(cx))?;
+            self.unflushed = false;
+        }
+
+        Poll::Ready(Ok(()))
     }
 
     /// Writes all pending bytes, and recycles their buffer.
@@ -190,12 +251,12 @@ impl HalfCopy {
     }
 
     /// Reads into `self.pending`, which must be empty. Returns the number of bytes, and sets
-    /// `self.eof` if no more will follow.
+    /// `self.eof` or `self.read_error` if no more will follow.
     fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
         reader: &mut (impl AsyncRead + Unpin),
-    ) -> Poll<io::Result<usize>> {
+    ) -> Poll<usize> {
         let mut buffer = take_buffer();
         let mut read_buf = ReadBuf::new(&mut buffer);
         let polled = Pin::new(&mut *reader).poll_read(cx, &mut read_buf);
@@ -203,9 +264,11 @@ impl HalfCopy {
         let first_count = read_buf.filled().len();
         if first_count == 0 {
             recycle_buffer(buffer);
-            ready!(polled)?;
-            self.eof = true;
-            return Poll::Ready(Ok(0));
+            match ready!(polled) {
+                Ok(()) => self.eof = true,
+                Err(error) => self.read_error = Some(error),
+            }
+            return Poll::Ready(0);
         }
 
         // A server usually closes the connection right after its response, so check for end of file
@@ -224,7 +287,7 @@ impl HalfCopy {
             start: 0,
             end: count,
         });
-        polled.map_ok(|()| count)
+        Poll::Ready(count)
     }
 
     fn recycle_pending(&mut self) {
@@ -244,7 +307,8 @@ impl Drop for HalfCopy {
 ///
 /// # Errors
 /// Fails on an error on either side, or if the connection is half-closed and has no traffic for
-/// [`IDLE_TIMEOUT`]. Both directions then stop, so the forwarded data may be truncated.
+/// [`IDLE_TIMEOUT`]. The forwarded data may then be truncated. The bytes that a failed side has
+/// sent are forwarded first, subject to [`ABORT_TIMEOUT`].
 pub async fn copy<A, B>(connection: TrackedConnection, client: A, replica: B) -> io::Result<()>
 where
     A: AsyncRead + AsyncWrite + Unpin,
@@ -279,33 +343,47 @@ where
 
     connection.touch();
     let mut timer = std::pin::pin!(tokio::time::sleep(idle_timeout));
-    let mut is_half_closed = false;
+    let mut timer_limit = None;
+    let mut write_failure: Option<io::ErrorKind> = None;
 
     // One task polls both directions in turn, so the streams do not need to be split.
     poll_fn(|cx| {
-        let sent = to_replica.poll(cx, &mut client, &mut replica, &mut on_sent, &|_| ())?;
+        let sent = to_replica.poll(
+            cx,
+            &mut client,
+            &mut replica,
+            &mut write_failure,
+            &mut on_sent,
+            &|_| (),
+        )?;
         let received = to_client.poll(
             cx,
             &mut replica,
             &mut client,
+            &mut write_failure,
             &mut on_received,
             &before_last_write,
         )?;
         if sent.is_ready() && received.is_ready() {
-            return Poll::Ready(Ok(()));
+            return Poll::Ready(write_failure.map_or(Ok(()), |kind| Err(kind.into())));
         }
 
-        if sent.is_pending() && received.is_pending() {
+        let has_read_error = to_replica.read_error.is_some() || to_client.read_error.is_some();
+        let limit = if has_read_error || write_failure.is_some() {
+            ABORT_TIMEOUT
+        } else if sent.is_ready() || received.is_ready() {
+            idle_timeout
+        } else {
             return Poll::Pending;
-        }
-        if !is_half_closed {
-            is_half_closed = true;
-            timer.as_mut().reset(Instant::now() + idle_timeout);
+        };
+        if timer_limit != Some(limit) {
+            timer_limit = Some(limit);
+            timer.as_mut().reset(Instant::now() + limit);
         }
 
         // Traffic does not reset the timer. When it fires, it is set to the time that is left.
         while timer.as_mut().poll(cx).is_ready() {
-            let remaining = idle_timeout.saturating_sub(connection.idle_time());
+            let remaining = limit.saturating_sub(connection.idle_time());
             if remaining.is_zero() {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
@@ -315,4 +393,56 @@ where
         Poll::Pending
     })
     .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::routing::RoutingState;
+    use crate::tests::{LOCALHOST, table};
+    use peer_model::spec::Protocol;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+
+    /// Copies between `client_side` and a replica that has sent "early" and accepts no bytes.
+    async fn copy_with_failed_replica(client_side: &mut DuplexStream) -> io::Error {
+        let routing = RoutingState::new();
+        drop(routing.replace_table(table(80, &[1])));
+        let selection = routing.select((Protocol::Tcp, 80), LOCALHOST, &[]).unwrap();
+
+        let (mut replica, replica_side) = duplex(64);
+        replica.write_all(b"early").await.unwrap();
+        drop(replica);
+
+        let copied = copy(selection.connection, client_side, replica_side).await;
+        copied.unwrap_err()
+    }
+
+    #[tokio::test]
+    async fn failed_write_forwards_the_readable_bytes_and_no_end_of_file() {
+        let (mut client, mut client_side) = duplex(64);
+        client.write_all(b"body").await.unwrap();
+
+        let error = copy_with_failed_replica(&mut client_side).await;
+        assert_eq!(error.kind(), io::ErrorKind::BrokenPipe);
+
+        // This write would fail after a shutdown.
+        client_side.write_all(b"!").await.unwrap();
+        drop(client_side);
+
+        let mut received = Vec::new();
+        client.read_to_end(&mut received).await.unwrap();
+        assert_eq!(received, b"early!");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn abort_gives_up_on_a_client_that_does_not_read() {
+        let (mut client, mut client_side) = duplex(4);
+        client.write_all(b"body").await.unwrap();
+
+        let started = Instant::now();
+        let error = copy_with_failed_replica(&mut client_side).await;
+
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+        assert_eq!(started.elapsed().as_secs(), ABORT_TIMEOUT.as_secs());
+    }
 }
