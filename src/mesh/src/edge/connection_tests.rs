@@ -337,6 +337,34 @@ async fn relayed_client_that_does_not_read_is_charged_for_its_window() {
     }
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn last_bytes_of_relayed_client_arrive_although_the_download_fails() {
+    // The relay polls its two directions in a random order.
+    for _ in 0..16 {
+        let (mut client, from_client) = socket_pair().await;
+        let (to_full_node, mut full_node) = socket_pair().await;
+        full_node.write_all(b"response").await.unwrap();
+        client.write_all(b"last").await.unwrap();
+        crate::copy::reset_on_close(&client);
+        drop(client);
+        from_client.readable().await.unwrap();
+        to_full_node.readable().await.unwrap();
+
+        let usage = new_usage();
+        let stop = CancellationToken::new();
+        let from_client = RawStream::tcp(from_client);
+        let to_full_node = RawStream::tcp(to_full_node);
+        let copy = relay::copy(from_client, to_full_node, &usage, &stop);
+        within("the copy", copy).await;
+
+        let mut received = Vec::new();
+        let result = within("the reset", full_node.read_to_end(&mut received)).await;
+        assert_eq!(received, b"last");
+        assert_eq!(result.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+    }
+}
+
 #[tokio::test]
 async fn idle_relayed_connection_ends_at_once_when_worker_stops() {
     let (_client, from_client) = socket_pair().await;

@@ -5,6 +5,7 @@
 //! another node without a risk of sending them twice.
 
 use super::proxy_header::ClientAddresses;
+use crate::copy::ABORT_TIMEOUT;
 use crate::http::{ConnectionUsage, RawStream, STALL_TIMEOUT, StreamBuffers, TUNNEL_WINDOW_BYTES};
 use crate::tunnel::{TUNNEL_TIMEOUT, TunnelOpener};
 use peer_model::ids::NodeId;
@@ -17,6 +18,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -144,8 +146,9 @@ impl LastTraffic {
     }
 }
 
-/// Unlike [`crate::copy`], this continues the download after the upload has failed. The full node
-/// stops reading when it has sent its last byte, which may be long before the client receives it.
+/// Unlike [`crate::copy`], this completes the download normally after the upload has failed. The
+/// full node stops reading when it has sent its last byte, which may be long before the client
+/// receives it.
 async fn copy_both_ways(
     mut client: RawStream,
     mut server: RawStream,
@@ -154,6 +157,7 @@ async fn copy_both_ways(
 ) {
     let mut is_downloaded = false;
     let mut is_uploaded = false;
+    let has_client_failed = AtomicBool::new(false);
     usage.set_buffers(BUFFERS);
     usage.set_relaying(true);
 
@@ -161,25 +165,32 @@ async fn copy_both_ways(
         let (mut from_client, mut to_client) = tokio::io::split(&mut client);
         let (mut from_server, mut to_server) = tokio::io::split(&mut server);
 
-        let download = copy_one_way(&mut from_server, &mut to_client, |is_blocked| {
-            last_traffic.touch();
-            if is_blocked {
-                usage.record_blocked_write();
-            } else {
-                usage.record_write();
-            }
-        });
+        let download = download(&mut from_server, &mut to_client, usage, last_traffic);
+        let upload = upload(
+            &mut from_client,
+            &mut to_server,
+            last_traffic,
+            &has_client_failed,
+        );
         let mut download = pin!(download);
-        let mut upload = pin!(upload(&mut from_client, &mut to_server, last_traffic));
+        let mut upload = pin!(upload);
 
         tokio::select! {
             result = &mut download => {
                 is_downloaded = result.is_ok();
                 usage.set_relaying(false);
 
-                // Closing a socket that still receives bytes would reset it.
-                if is_downloaded {
-                    is_uploaded = matches!(timeout(STALL_TIMEOUT, upload).await, Ok(Ok(())));
+                match result {
+                    // Closing a socket that still receives bytes would reset it.
+                    Ok(()) => {
+                        is_uploaded = matches!(timeout(STALL_TIMEOUT, upload).await, Ok(Ok(())));
+                    }
+                    // The bytes that the client has sent before its reset are still readable.
+                    Err(CopyError::Write) => {
+                        has_client_failed.store(true, Ordering::Relaxed);
+                        let _ = timeout(ABORT_TIMEOUT, upload).await;
+                    }
+                    Err(CopyError::Read) => {}
                 }
             }
             result = &mut upload => {
@@ -205,21 +216,49 @@ enum CopyError {
     Write,
 }
 
+/// Copies the server's bytes and its FIN.
+async fn download(
+    server: &mut (impl AsyncRead + Unpin),
+    client: &mut (impl AsyncWrite + Unpin),
+    usage: &ConnectionUsage,
+    last_traffic: &LastTraffic,
+) -> Result<(), CopyError> {
+    let on_write = |is_blocked: bool| {
+        last_traffic.touch();
+        if is_blocked {
+            usage.record_blocked_write();
+        } else {
+            usage.record_write();
+        }
+    };
+
+    copy_one_way(server, client, on_write).await?;
+    client.shutdown().await.map_err(|_| CopyError::Write)
+}
+
 /// Copies the client's bytes until its FIN, and discards those that the server no longer accepts.
 async fn upload(
     client: &mut (impl AsyncRead + Unpin),
     server: &mut (impl AsyncWrite + Unpin),
     last_traffic: &LastTraffic,
+    has_client_failed: &AtomicBool,
 ) -> Result<(), CopyError> {
     // A replica may take any time to read a body.
     match copy_one_way(client, server, |_| last_traffic.touch()).await {
         Err(CopyError::Write) => copy_one_way(client, &mut tokio::io::sink(), |_| ()).await,
-        result => result,
+        Err(CopyError::Read) => Err(CopyError::Read),
+        // A socket reports a reset only once. If a write got it, the read finds an end of file.
+        Ok(()) if has_client_failed.load(Ordering::Relaxed) => Err(CopyError::Read),
+        Ok(()) => {
+            // This fails if the server no longer reads, and then it needs no FIN.
+            let _ = server.shutdown().await;
+            Ok(())
+        }
     }
 }
 
-/// Copies until the end of `reader`, and then shuts down `writer`. After each attempt to write, it
-/// calls `on_write` with true if `writer` is blocked.
+/// Copies until the end of `reader`. After each attempt to write, it calls `on_write` with true if
+/// `writer` is blocked.
 async fn copy_one_way(
     reader: &mut (impl AsyncRead + Unpin),
     writer: &mut (impl AsyncWrite + Unpin),
@@ -233,7 +272,7 @@ async fn copy_one_way(
             .await
             .map_err(|_| CopyError::Read)?;
         if count == 0 {
-            return writer.shutdown().await.map_err(|_| CopyError::Write);
+            return Ok(());
         }
 
         let mut write = pin!(writer.write_all(&buffer[..count]));
