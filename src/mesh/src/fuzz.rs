@@ -4,6 +4,7 @@ use super::edge::proxy_header::{self as edge_header, Parsed};
 use super::edge::request::{Action, EdgeClient, EdgeRequest};
 use super::routing::RoutingState;
 use super::tunnel::{self, TunnelKind};
+use super::tunnel_stream::TunnelStream;
 use super::{proxy_protocol, udp_framing};
 use bytes::Bytes;
 use http_body_util::Empty;
@@ -84,6 +85,26 @@ pub async fn tunnel(bytes: &[u8]) {
         bytes.starts_with(&valid_header),
         "connected: {status:?}"
     );
+}
+
+/// Asserts that a tunnel's stream returns the data of its chunks, and that it ends without an error
+/// only at an empty chunk.
+pub async fn chunks(bytes: &[u8]) {
+    let mut expected = Vec::new();
+    let mut has_end = false;
+    let mut rest = bytes;
+    while !has_end && let Some((header, tail)) = rest.split_first_chunk::<2>() {
+        let length = usize::from(u16::from_be_bytes(*header));
+        let (data, next) = tail.split_at(length.min(tail.len()));
+        expected.extend_from_slice(data);
+        has_end = length == 0;
+        rest = next;
+    }
+
+    let mut received = Vec::new();
+    let result = TunnelStream::new(bytes).read_to_end(&mut received).await;
+    assert_eq!(received, expected);
+    assert_eq!(result.is_ok(), has_end);
 }
 
 /// Asserts that decoding framed datagrams and encoding them again reproduces the input.

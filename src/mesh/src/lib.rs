@@ -17,9 +17,9 @@
 //! - [`kernel`] forwards with nftables rules.
 //! - `userspace` proxies TCP (`tcp`, `copy`, `proxy_protocol`), HTTP (`http`) and UDP (`udp`,
 //!   `udp_framing`) on the sockets that `listeners` opens. `routing`, `load_balancer` and `retry`
-//!   select a replica, and `connector` reaches it, through a `tunnel` if it is on another node.
-//!   `traffic` counts the results during a canary release. `edge` serves the routes on the HTTP and
-//!   HTTPS ports, also beside the kernel data plane.
+//!   select a replica, and `connector` reaches it, through a `tunnel` (`tunnel_stream`) if it is on
+//!   another node. `traffic` counts the results during a canary release. `edge` serves the routes
+//!   on the HTTP and HTTPS ports, also beside the kernel data plane.
 //!
 //! Both report their state with the types in `view`.
 //!
@@ -74,6 +74,7 @@ mod tcp;
 mod tests;
 mod traffic;
 mod tunnel;
+mod tunnel_stream;
 mod udp;
 mod udp_framing;
 mod userspace;

@@ -1,5 +1,5 @@
-//! Fuzz target for the headers and datagrams of mesh tunnels. A malicious member must not reach
-//! anything but a published target.
+//! Fuzz target for the headers, chunks and datagrams of mesh tunnels. A malicious member must not
+//! reach anything but a published target.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -17,6 +17,7 @@ static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
 fuzz_target!(|data: &[u8]| {
     RUNTIME.block_on(async {
         fuzz::tunnel(data).await;
+        fuzz::chunks(data).await;
         fuzz::framing(data).await;
     });
 });
