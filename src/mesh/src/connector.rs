@@ -7,15 +7,15 @@
 
 use super::copy::{configure_socket, reset_on_close};
 use super::tunnel::{self, CONNECT_TIMEOUT, TUNNEL_TIMEOUT, TunnelKind, TunnelOpener};
+use super::tunnel_stream::TunnelStream;
 use peer_io_util::descriptors;
 use peer_routing::{Backend, BackendAddress};
-use peer_transport::{RecvStream, SendStream};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use tokio::io::{AsyncRead, AsyncWrite, Join, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
@@ -23,8 +23,8 @@ use tokio::time::timeout;
 pub enum ReplicaStream {
     /// A TCP connection to a local replica.
     Tcp(TcpStream),
-    /// A QUIC tunnel to another node.
-    Quic(Join<RecvStream, SendStream>),
+    /// A QUIC tunnel to another node. Dropping it before a shutdown aborts it.
+    Quic(TunnelStream),
 }
 
 /// Opens streams to local and remote replicas.
@@ -58,9 +58,9 @@ impl Connector {
 
         let open_tunnel = async {
             let (send, recv) = self.tunnels.open(backend.node, agent).await?;
-            let mut replica = ReplicaStream::Quic(tokio::io::join(recv, send));
-            tunnel::handshake(&mut replica, kind, backend.task, backend.target).await?;
-            Ok(replica)
+            let mut stream = tokio::io::join(recv, send);
+            tunnel::handshake(&mut stream, kind, backend.task, backend.target).await?;
+            Ok(ReplicaStream::Quic(TunnelStream::new(stream)))
         };
         timeout(TUNNEL_TIMEOUT, open_tunnel)
             .await
@@ -90,14 +90,10 @@ pub(super) async fn connect_local(addr: SocketAddr, has_data: bool) -> io::Resul
 }
 
 impl ReplicaStream {
-    /// Makes the stream end with a reset instead of a graceful close.
-    pub fn reset_on_close(&mut self) {
-        match self {
-            Self::Tcp(stream) => reset_on_close(stream),
-            Self::Quic(stream) => {
-                // This fails only if the connection, and with it the stream, is already closed.
-                let _ = stream.writer_mut().reset(quinn::VarInt::from_u32(0));
-            }
+    /// Makes the stream end with a reset if it is dropped before a shutdown. A tunnel always does.
+    pub fn reset_on_close(&self) {
+        if let Self::Tcp(stream) = self {
+            reset_on_close(stream);
         }
     }
 }

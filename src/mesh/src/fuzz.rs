@@ -59,7 +59,6 @@ pub async fn tunnel(bytes: &[u8]) {
     })));
 
     let (mut peer, server_side) = tokio::io::duplex(1 << 17);
-    let (recv, send) = tokio::io::split(server_side);
     let client = async {
         // The server may reject the tunnel before all bytes are written.
         let _ = peer.write_all(rest).await;
@@ -72,8 +71,7 @@ pub async fn tunnel(bytes: &[u8]) {
         }
         std::future::pending::<()>().await;
     };
-    let server =
-        async { drop(tunnel::serve(routing, CancellationToken::new(), kind, send, recv).await) };
+    let server = tunnel::serve(routing, CancellationToken::new(), kind, server_side);
     let status = tokio::select! {
         (status, ()) = async { tokio::join!(client, server) } => status,
         () = replica_task => None,

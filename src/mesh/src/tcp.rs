@@ -135,9 +135,7 @@ async fn transfer(
 ) {
     // Reset by default until the copy succeeds, because the agent may exit during the transfer.
     reset_on_close(client);
-    if let ReplicaStream::Tcp(stream) = &*replica {
-        reset_on_close(stream);
-    }
+    replica.reset_on_close();
 
     let copied = tokio::select! {
         biased;
@@ -154,7 +152,7 @@ async fn transfer(
     };
 
     if copied.is_err() {
-        return replica.reset_on_close();
+        return;
     }
 
     close_gracefully(client);

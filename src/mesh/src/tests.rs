@@ -587,7 +587,6 @@ async fn tunnel_response_for_kind(
     header: &[u8],
 ) -> Vec<u8> {
     let (mut peer, server_side) = tokio::io::duplex(1024);
-    let (recv, send) = tokio::io::split(server_side);
     let exchange = async {
         peer.write_all(header).await.unwrap();
         peer.shutdown().await.unwrap();
@@ -595,9 +594,7 @@ async fn tunnel_response_for_kind(
         peer.read_to_end(&mut response).await.unwrap();
         response
     };
-    let serving = async {
-        drop(tunnel::serve(routing.clone(), CancellationToken::new(), kind, send, recv).await)
-    };
+    let serving = tunnel::serve(routing.clone(), CancellationToken::new(), kind, server_side);
     within("the tunnel to close", async {
         tokio::join!(serving, exchange).1
     })
@@ -621,9 +618,10 @@ async fn tunnel_connects_only_to_published_targets() {
     })));
 
     let valid_header = tunnel::encode_header(TunnelKind::Connection, task, published);
+    let header_and_end = [&valid_header[1..], &[0, 0][..]].concat();
     assert_eq!(
-        tunnel_response(&routing, &valid_header[1..]).await,
-        b"\0published:",
+        tunnel_response(&routing, &header_and_end).await,
+        b"\0\0\x0apublished:\0\0",
         "a valid request"
     );
     // The task is correct, but the port is not published.

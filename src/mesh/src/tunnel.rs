@@ -3,7 +3,8 @@
 //! A tunnel is a QUIC stream between two agents, encrypted and authenticated with their
 //! certificates. It starts with a header that contains the kind, the task and the target port. The
 //! receiving node connects to the replica and responds with one status byte. It connects only to
-//! published targets of its own replicas, regardless of the header.
+//! published targets of its own replicas, regardless of the header. The traffic follows as a
+//! [`TunnelStream`].
 //!
 //! This is not the WireGuard or VXLAN tunnel of the cluster network.
 //!
@@ -12,6 +13,7 @@
 use super::connector::connect_local;
 use super::copy::{close_gracefully, copy, reset_on_close};
 use super::routing::{RoutingState, TrackedConnection};
+use super::tunnel_stream::{Carrier, TunnelStream};
 use super::udp_framing;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::Protocol;
@@ -127,25 +129,17 @@ fn decode_header(header: [u8; TUNNEL_HEADER_BYTES - 1]) -> (TaskId, u16) {
 /// Serves one tunnel until the connection ends or `stop` is cancelled. The caller has already read
 /// the first byte, `kind`.
 ///
-/// # Errors
-/// If the transfer fails or is aborted, resets the replica's connection and returns the sending
-/// half. The caller must reset it. quinn finishes a dropped stream normally, so truncated data
-/// would look complete.
-pub async fn serve<S, R>(
+/// If the transfer fails or is aborted, both the replica and the other node get a reset.
+pub async fn serve(
     routing: Arc<RoutingState>,
     stop: CancellationToken,
     kind: TunnelKind,
-    mut send: S,
-    mut recv: R,
-) -> Result<(), S>
-where
-    S: AsyncWrite + Unpin,
-    R: AsyncRead + Unpin,
-{
+    mut stream: impl Carrier,
+) {
     // If a write fails below, the other node has already abandoned the tunnel.
     let mut header = [0; TUNNEL_HEADER_BYTES - 1];
-    let Ok(Ok(_)) = timeout(TUNNEL_TIMEOUT, recv.read_exact(&mut header)).await else {
-        return Ok(());
+    let Ok(Ok(_)) = timeout(TUNNEL_TIMEOUT, stream.read_exact(&mut header)).await else {
+        return;
     };
     let (task, target_port) = decode_header(header);
 
@@ -153,8 +147,8 @@ where
     // is dropped.
     let target = (kind.protocol(), target_port);
     let Some((address, tracked)) = routing.admit_tunnel(task, target) else {
-        let _ = send.write_u8(STATUS_NOT_FOUND).await;
-        return Ok(());
+        let _ = stream.write_u8(STATUS_NOT_FOUND).await;
+        return;
     };
 
     // Every tunnel delays the replica's drain while it has traffic. An HTTP tunnel must also do so
@@ -163,79 +157,64 @@ where
 
     if kind == TunnelKind::Datagrams {
         let replica_removed = routing.wait_for_local_removal(task, target);
-        serve_udp(address, tracked, replica_removed, &stop, send, recv).await
+        serve_udp(address, tracked, replica_removed, &stop, stream).await;
     } else {
-        serve_tcp(address, tracked, &stop, send, recv).await
+        serve_tcp(address, tracked, &stop, stream).await;
     }
 }
 
 /// Connects to the replica's UDP `address`, sends the status byte, and relays datagrams. UDP has no
-/// close, so the relay also ends when `replica_removed` completes. See [`serve`] for the error.
-async fn serve_udp<S, R>(
+/// close, so the relay also ends when `replica_removed` completes.
+async fn serve_udp(
     address: SocketAddr,
     tracked: TrackedConnection,
     replica_removed: impl Future<Output = ()>,
     stop: &CancellationToken,
-    mut send: S,
-    mut recv: R,
-) -> Result<(), S>
-where
-    S: AsyncWrite + Unpin,
-    R: AsyncRead + Unpin,
-{
+    mut stream: impl Carrier,
+) {
     let Ok(socket) = udp_framing::connect(address).await else {
-        let _ = send.write_u8(STATUS_REFUSED).await;
-        return Ok(());
+        let _ = stream.write_u8(STATUS_REFUSED).await;
+        return;
     };
-    if send.write_u8(STATUS_CONNECTED).await.is_err() {
-        return Ok(());
+    if stream.write_u8(STATUS_CONNECTED).await.is_err() {
+        return;
     }
 
-    let result = tokio::select! {
-        result = udp_framing::relay(&tracked, &socket, &mut send, &mut recv) => result,
-        () = replica_removed => Err(io::ErrorKind::NotConnected.into()),
-        () = stop.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
-    };
-    result.map_err(|_| send)
+    // The other node handles every end of a flow's tunnel in the same way.
+    let (mut recv, mut send) = tokio::io::split(TunnelStream::new(stream));
+    tokio::select! {
+        _ = udp_framing::relay(&tracked, &socket, &mut send, &mut recv) => {}
+        () = replica_removed => {}
+        () = stop.cancelled() => {}
+    }
 }
 
 /// Connects to the replica's TCP `address`, sends the status byte, and copies in both directions.
-/// See [`serve`] for the error.
-async fn serve_tcp<S, R>(
+async fn serve_tcp(
     address: SocketAddr,
     tracked: TrackedConnection,
     stop: &CancellationToken,
-    mut send: S,
-    recv: R,
-) -> Result<(), S>
-where
-    S: AsyncWrite + Unpin,
-    R: AsyncRead + Unpin,
-{
+    mut stream: impl Carrier,
+) {
     let Ok(mut replica) = connect_local(address, false).await else {
-        let _ = send.write_u8(STATUS_REFUSED).await;
-        return Ok(());
+        let _ = stream.write_u8(STATUS_REFUSED).await;
+        return;
     };
-    if send.write_u8(STATUS_CONNECTED).await.is_err() {
-        return Ok(());
+    if stream.write_u8(STATUS_CONNECTED).await.is_err() {
+        return;
     }
 
     // Unless the copy succeeds, the replica gets a TCP reset instead of a FIN, so it does not
     // accept truncated data. That also holds if the agent is killed.
     reset_on_close(&replica);
 
-    let mut tunnel = tokio::io::join(recv, send);
     let copied = tokio::select! {
-        copied = copy(tracked, &mut tunnel, &mut replica) => copied,
+        copied = copy(tracked, TunnelStream::new(stream), &mut replica) => copied,
         () = stop.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
     };
-    if copied.is_err() {
-        let (_, send) = tunnel.into_inner();
-        return Err(send);
+    if copied.is_ok() {
+        close_gracefully(&replica);
     }
-
-    close_gracefully(&replica);
-    Ok(())
 }
 
 #[cfg(test)]
@@ -268,7 +247,6 @@ mod tests {
             ..RouteTable::default()
         })));
         let (mut peer, server_side) = tokio::io::duplex(1024);
-        let (recv, send) = tokio::io::split(server_side);
         let client = async {
             // The server may reject the tunnel before all bytes are written.
             let _ = peer.write_all(bytes).await;
@@ -279,14 +257,21 @@ mod tests {
         };
         let exchange = async {
             tokio::join!(
-                async { drop(serve(routing, CancellationToken::new(), kind, send, recv).await) },
+                serve(routing, CancellationToken::new(), kind, server_side),
                 client
             )
             .1
         };
         let mut exchange = std::pin::pin!(exchange);
         tokio::select! {
-            response = &mut exchange => (response, false),
+            response = &mut exchange => {
+                // An aborted tunnel can end before its connection is accepted.
+                let connected = response.first() == Some(&STATUS_CONNECTED);
+                if connected {
+                    drop(published.accept().await);
+                }
+                (response, connected)
+            }
             accepted = published.accept() => {
                 drop(accepted);
                 (exchange.await, true)
@@ -297,7 +282,7 @@ mod tests {
     /// Regression test: the stream was dropped and thus finished normally, so a client accepted a
     /// truncated response as complete.
     #[tokio::test]
-    async fn serve_returns_stream_for_reset_when_agent_stops() {
+    async fn both_ends_get_a_reset_when_agent_stops() {
         let published = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
         let routing = RoutingState::new();
         let task = TaskId::from_u128(7);
@@ -309,13 +294,11 @@ mod tests {
             ..RouteTable::default()
         })));
         let (mut peer, server_side) = tokio::io::duplex(1024);
-        let (recv, send) = tokio::io::split(server_side);
         let served = tokio::spawn(serve(
             routing,
             stop.clone(),
             TunnelKind::Connection,
-            send,
-            recv,
+            server_side,
         ));
         peer.write_all(&encode_header(TunnelKind::Connection, task, 80)[1..])
             .await
@@ -323,7 +306,9 @@ mod tests {
         assert_eq!(peer.read_u8().await.unwrap(), STATUS_CONNECTED);
         let (mut replica, _) = published.accept().await.unwrap();
         stop.cancel();
-        assert!(served.await.unwrap().is_err());
+        served.await.unwrap();
+        let error = TunnelStream::new(peer).read_u8().await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
         assert_eq!(
             replica.read_u8().await.unwrap_err().kind(),
             io::ErrorKind::ConnectionReset

@@ -179,10 +179,7 @@ impl DataPlane for UserspaceDataPlane {
         let routing = self.routing.clone();
         let stop = self.stop.clone();
         tokio::spawn(async move {
-            if let Err(mut send) = tunnel::serve(routing, stop, kind, send, recv).await {
-                // This fails only if the connection, and with it the stream, is already closed.
-                let _ = send.reset(quinn::VarInt::from_u32(0));
-            }
+            tunnel::serve(routing, stop, kind, tokio::io::join(recv, send)).await;
             drop(permit);
         });
     }

@@ -78,10 +78,10 @@ async fn open(
     addr: SocketAddr,
     client: ClientAddresses,
 ) -> io::Result<RawStream> {
-    let (send, recv) = tunnels.open(node, addr).await?;
-    let mut stream = RawStream::relayed(tokio::io::join(recv, send));
+    let (mut send, recv) = tunnels.open(node, addr).await?;
+    send.write_u8(StreamKind::EdgeRelay as u8).await?;
 
-    stream.write_u8(StreamKind::EdgeRelay as u8).await?;
+    let mut stream = RawStream::relayed(tokio::io::join(recv, send));
     request(&mut stream, client).await?;
     Ok(stream)
 }

@@ -8,6 +8,7 @@
 use super::tls_input::TlsInput;
 use super::usage::ConnectionUsage;
 use crate::copy::{close_gracefully, limit_unsent_bytes, reset_on_close};
+use crate::tunnel_stream::TunnelStream;
 use bytes::Bytes;
 use peer_transport::stream::ByteStream;
 use std::io::{self, IoSlice};
@@ -35,7 +36,7 @@ pub struct RawStream {
 enum Socket {
     Tcp(TcpStream),
     /// A stream between a worker and a full node. See [`crate::edge`].
-    Relayed(ByteStream),
+    Relayed(TunnelStream),
 }
 
 impl RawStream {
@@ -47,9 +48,9 @@ impl RawStream {
         Self::new(Socket::Tcp(stream))
     }
 
-    /// Wraps a stream to another node.
+    /// Wraps a stream to another node, whose kind has been sent or read.
     pub fn relayed(stream: ByteStream) -> Self {
-        Self::new(Socket::Relayed(stream))
+        Self::new(Socket::Relayed(TunnelStream::new(stream)))
     }
 
     fn new(socket: Socket) -> Self {
@@ -122,14 +123,13 @@ impl RawStream {
 
 impl Drop for RawStream {
     fn drop(&mut self) {
+        if !self.is_complete {
+            return;
+        }
+
         match &mut self.socket {
-            Socket::Tcp(stream) if self.is_complete => close_gracefully(stream),
-            // quinn finishes a dropped stream normally.
-            Socket::Relayed(stream) if !self.is_complete => {
-                // This fails only if the stream is already closed.
-                let _ = stream.writer_mut().reset(quinn::VarInt::from_u32(0));
-            }
-            Socket::Tcp(_) | Socket::Relayed(_) => {}
+            Socket::Tcp(stream) => close_gracefully(stream),
+            Socket::Relayed(stream) => stream.try_shutdown(),
         }
     }
 }

@@ -127,6 +127,8 @@ impl ReplicaEnd {
 pub struct ControlledStream {
     inner: ReadBeforeFailure<ReplicaStream>,
     end: ReplicaEnd,
+    /// True while the FIN waits for room in a tunnel.
+    is_fin_pending: bool,
 }
 
 impl ControlledStream {
@@ -135,7 +137,18 @@ impl ControlledStream {
         Self {
             inner: ReadBeforeFailure::new(stream),
             end,
+            is_fin_pending: false,
         }
+    }
+
+    fn poll_pending_fin(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if !self.is_fin_pending {
+            return Poll::Ready(Ok(()));
+        }
+
+        let result = ready!(Pin::new(&mut self.inner).poll_shutdown(cx));
+        self.is_fin_pending = false;
+        Poll::Ready(result)
     }
 }
 
@@ -177,20 +190,22 @@ impl AsyncWrite for ControlledStream {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.inner).poll_flush(cx))?;
 
-        // Both kinds of stream shut down at once. The next read reports a failure.
         if self.end.take_fin(cx) {
-            let _ = Pin::new(&mut self.inner).poll_shutdown(cx);
+            self.is_fin_pending = true;
         }
+
+        // If the FIN has to wait, a later flush sends it. The next read reports a failure.
+        let _ = self.poll_pending_fin(cx);
         Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let was_sent = std::mem::replace(&mut self.end.lock().has_sent_fin, true);
-        if was_sent {
-            return Poll::Ready(Ok(()));
+        if !was_sent {
+            self.is_fin_pending = true;
         }
 
-        Pin::new(&mut self.inner).poll_shutdown(cx)
+        self.poll_pending_fin(cx)
     }
 }
 

@@ -216,8 +216,10 @@ fn write_tunnel_seeds(corpus: &Corpus) -> io::Result<()> {
         input.extend(task_id.to_be_bytes());
         input.extend(target_port.to_be_bytes());
 
-        // Each datagram follows its length in two bytes. The second one is empty.
-        input.extend_from_slice(b"\0\x03one");
+        // One chunk has two datagrams, of which the second is empty. An empty chunk follows. Chunks
+        // and datagrams start with their length in two bytes.
+        input.extend_from_slice(b"\0\x07");
+        input.extend_from_slice(b"\0\x03one\0\0");
         input.extend_from_slice(b"\0\0");
         corpus.write("tunnel", &kind.to_string(), &input)?;
     }
