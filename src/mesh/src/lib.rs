@@ -75,6 +75,8 @@ mod tests;
 mod traffic;
 mod tunnel;
 mod tunnel_stream;
+#[cfg(all(test, target_os = "linux"))]
+mod tunnel_tests;
 mod udp;
 mod udp_framing;
 mod userspace;

@@ -57,15 +57,17 @@ impl Mesh {
     }
 
     pub fn start_with(bind: IpAddr, holder: SocketHolder) -> Self {
+        Self::start_with_tunnels(bind, holder, Arc::new(NoTunnels))
+    }
+
+    pub fn start_with_tunnels(
+        bind: IpAddr,
+        holder: SocketHolder,
+        tunnels: Arc<dyn TunnelOpener>,
+    ) -> Self {
         let (event_sender, events) = mpsc::channel(16);
         let stop = CancellationToken::new();
-        let plane = UserspaceDataPlane::start(
-            bind,
-            holder,
-            Arc::new(NoTunnels),
-            event_sender,
-            stop.clone(),
-        );
+        let plane = UserspaceDataPlane::start(bind, holder, tunnels, event_sender, stop.clone());
         Self {
             plane,
             events,

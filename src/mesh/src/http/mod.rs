@@ -39,7 +39,7 @@ mod route_tests;
 mod stall;
 mod stream_end;
 #[cfg(test)]
-mod tests;
+pub mod tests;
 mod tls_input;
 mod upload_watch;
 mod usage;
