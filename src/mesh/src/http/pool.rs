@@ -14,6 +14,7 @@ mod lease;
 pub use lease::ClientLeases;
 
 use super::body::RequestBody;
+use super::early_response::ReadBeforeFailure;
 use super::stream_end::{ControlledStream, ReplicaEnd};
 use crate::connector::ReplicaStream;
 use crate::routing::RoutingState;
@@ -310,6 +311,7 @@ impl Pool {
                 .initial_stream_window_size(STREAM_WINDOW)
                 .initial_connection_window_size(STREAM_WINDOW * MAX_STREAMS as u32);
 
+            let stream = ReadBeforeFailure::new(stream);
             let (sender, connection) = client.handshake(TokioIo::new(stream)).await?;
             tokio::spawn(connection);
             RequestSender::H2(leases.add(self, key, sender))
