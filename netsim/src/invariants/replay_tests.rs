@@ -158,6 +158,7 @@ impl TraceBuilder {
             previous: Some(revision(1)),
             before_last_write: Some(revision(1)),
             restored_run: None,
+            restriction: None,
             rolled_back: false,
             retired_ports: Vec::new(),
             ports: Vec::new(),

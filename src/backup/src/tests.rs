@@ -48,6 +48,7 @@ fn sample(secret: Vec<u8>) -> Backup {
         previous: Some(id),
         before_last_write: None,
         restored_run: None,
+        restriction: None,
         rolled_back: true,
         retired_ports: Vec::new(),
         ports: peer_model::spec::parse(SPEC).unwrap().ports,

@@ -51,6 +51,26 @@ pub struct Service {
     /// After a restore from a backup, the slots that must not run again.
     #[serde(default)]
     pub restored_run: Option<RestoredRun>,
+    /// The latest restriction of the ports, up to the last update or operator's rollback.
+    #[serde(default)]
+    pub restriction: Option<RestrictionId>,
+}
+
+/// Identifies a *restriction*: a change of a service that removes a published port, makes one
+/// private, or changes the `listen` or `allow` of one that stays private.
+///
+/// The id names the change and not its result. A node that has applied the same options earlier may
+/// have opened the port since, and may have failed before it could report that.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestrictionId(pub u64);
+
+impl RestrictionId {
+    /// Returns the id of the restriction that follows `previous`. The time keeps it apart from the
+    /// ids of a removed service with the same name.
+    pub fn after(previous: Option<Self>, time: WallTime) -> Self {
+        let lowest = previous.map_or(0, |previous| previous.0.saturating_add(1));
+        Self(lowest.max(time.0))
+    }
 }
 
 /// The progress of a job, or of a service that completes, at the time of a backup. A backup has no

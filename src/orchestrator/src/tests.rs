@@ -204,6 +204,7 @@ impl Harness {
             previous: None,
             before_last_write: None,
             restored_run: None,
+            restriction: None,
             rolled_back: false,
             retired_ports: Vec::new(),
             ports: Vec::new(),

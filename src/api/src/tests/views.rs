@@ -194,6 +194,7 @@ pub fn service(name: &str, replicas: u32) -> ServiceView {
             previous: None,
             before_last_write: None,
             restored_run: None,
+            restriction: None,
             rolled_back: false,
             retired_ports: Vec::new(),
             ports: vec![port(30000)],

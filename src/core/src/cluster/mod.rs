@@ -26,6 +26,7 @@ mod members;
 mod ports;
 mod records;
 pub mod references;
+mod restrictions;
 mod roster;
 mod routes;
 pub mod sealing;
@@ -37,6 +38,7 @@ pub use keys::ClusterKeys;
 pub use members::Members;
 pub use ports::{dynamic_ports, publishes_tcp, reserved_ports};
 pub use records::StoreExt;
+pub use restrictions::Exposure;
 pub use roster::RosterPublisher;
 pub use specs::SpecCache;
 

@@ -75,24 +75,13 @@ pub fn opening_warning(
     ))
 }
 
-/// Returns a warning if a change from the revision `old` to `new` and its `ports` makes a port
-/// private while some nodes cannot apply that. It reaches clients that do not wait for the verdict.
+/// Returns a warning if some nodes cannot apply a change that restricts or removes a port. It
+/// reaches clients that do not wait for the verdict.
 pub fn absent_nodes_warning(
-    service: &Service,
-    old: RevisionId,
-    new: &ServiceSpec,
-    ports: &[PublishedPort],
-    specs: &SpecCache,
+    (protocol, number): Port,
     members: &Members,
     store: &Store,
 ) -> Option<Warning> {
-    // The change closes those ports that its reversal would open.
-    let old_ports = specs.ports_of(service, old);
-    let closed = opened_ports(new, ports, specs.get(old)?, &old_ports);
-    let port = closed
-        .iter()
-        .find(|port| port.mode == PublishMode::Ingress)?;
-
     let absent: Vec<String> = members
         .ids()
         .filter(|node| !members.is_reachable(*node))
@@ -102,18 +91,13 @@ pub fn absent_nodes_warning(
         return None;
     }
 
-    let reason = format!(
-        "port {}/{} stays open on the nodes whose agent is stopped or unreachable, until that \
-         agent has caught up: {}",
-        port.published,
-        port.protocol.as_str(),
+    let message = format!(
+        "port {number}/{} may still admit its earlier clients on the nodes whose agent is stopped \
+         or unreachable, until that agent has caught up: {}",
+        protocol.as_str(),
         list_names(absent)
     );
-    Some(Warning::for_field(
-        WarningCode::General,
-        "EndpointSpec.Ports",
-        &reason,
-    ))
+    Some(Warning::new(WarningCode::General, message))
 }
 
 /// Returns those of `after_ports` that are private in the spec `before`, but not in `after`.

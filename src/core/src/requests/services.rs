@@ -27,7 +27,9 @@ use super::write::ValidatedWrite;
 use super::writers::check_writers;
 use crate::cluster::references::Resolver;
 use crate::cluster::sealing::{RevisionSealer, open_spec};
-use crate::cluster::{ClusterState, Members, SpecCache, StoreExt, dynamic_ports, reserved_ports};
+use crate::cluster::{
+    ClusterState, Exposure, Members, SpecCache, StoreExt, dynamic_ports, reserved_ports,
+};
 use crate::entries::Changes;
 use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
 use crate::planning::node_infos;
@@ -39,7 +41,7 @@ use peer_model::object::{FileRef, NetworkRef, Object, ObjectKind};
 use peer_model::record::{Hlc, Key, RevisionId, Value};
 use peer_model::rollout::{Rollout, RolloutState};
 use peer_model::sealed::Sealed;
-use peer_model::service::{Revision, Service};
+use peer_model::service::{RestrictionId, Revision, Service};
 use peer_model::spec::{self, PublishedPort, ServiceSpec, SpecError, SwarmError};
 use peer_model::task::Slot;
 use peer_model::time::{Now, WallTime};
@@ -127,6 +129,7 @@ impl<'a> ServiceValidator<'a> {
         let new = self.seal(id, spec, spec_json, auth)?;
 
         let created = self.creation_time(id, now.wall);
+        let private_port = Exposure::default().restricted_port(&Exposure::new(&new.parsed, &ports));
         let service = Service {
             id,
             name: new.parsed.name.clone(),
@@ -142,6 +145,7 @@ impl<'a> ServiceValidator<'a> {
             previous: None,
             before_last_write: None,
             restored_run: None,
+            restriction: private_port.map(|_| RestrictionId::after(None, created)),
             rolled_back: false,
             retired_ports: Vec::new(),
             ports,
@@ -267,7 +271,7 @@ impl<'a> ServiceValidator<'a> {
 
         // This one is repeated, because `docker stack deploy` prints the warnings of updates only.
         warnings.extend(misplaced_labels_warning(&new.parsed));
-        warnings.extend(self.access_warnings(&service, effective, &new.parsed, &ports));
+        warnings.extend(self.change_access(&mut service, &new.parsed, &ports, now));
 
         service.retired_ports = self.retired_ports(&service, effective, &new.parsed, &ports);
         service.ports = ports;
@@ -398,21 +402,28 @@ impl<'a> ServiceValidator<'a> {
         }
     }
 
-    /// Returns the warnings about ports that are open after a change from the revision `old` to
-    /// `new` and its `ports`, although one of the two makes them private.
-    fn access_warnings(
+    /// Sets the restriction of the otherwise unchanged `service` for a change to `new` and its
+    /// `ports`. Returns the warnings about ports that the change opens or cannot close everywhere.
+    fn change_access(
         &self,
-        service: &Service,
-        old: RevisionId,
+        service: &mut Service,
         new: &ServiceSpec,
         ports: &[PublishedPort],
+        now: Now,
     ) -> Vec<Warning> {
-        let specs = self.specs;
-        let opened = opening_warning(service, old, new, ports, specs);
-        let not_closed =
-            absent_nodes_warning(service, old, new, ports, specs, self.members, self.store);
+        let old = self.store.effective_revision(service);
+        let mut warnings = Vec::from_iter(opening_warning(service, old, new, ports, self.specs));
 
-        opened.into_iter().chain(not_closed).collect()
+        // The write ends an automatic rollback, so the record must take over its restriction.
+        service.restriction = self.specs.effective_restriction(service, self.store);
+
+        let before = self.specs.exposure(service, old);
+        if let Some(port) = before.restricted_port(&Exposure::new(new, ports)) {
+            service.restriction = Some(RestrictionId::after(service.restriction, now.wall));
+            warnings.extend(absent_nodes_warning(port, self.members, self.store));
+        }
+
+        warnings
     }
 
     /// Returns a warning if the spec requires a worker, but the cluster has none.
@@ -495,7 +506,7 @@ impl<'a> ServiceValidator<'a> {
         )?;
 
         let ports = self.assign_ports(id, spec, &self.own_ports(&service, effective))?;
-        let warnings = self.access_warnings(&service, effective, spec, &ports);
+        let warnings = self.change_access(&mut service, spec, &ports, now);
 
         service.retired_ports = self.retired_ports(&service, effective, spec, &ports);
         service.ports = ports;
@@ -560,8 +571,15 @@ impl<'a> ServiceValidator<'a> {
             .map(|key| (key, None))
             .collect();
 
+        // No record remains to track the removal of the ports, so this warning is the only report.
+        let effective = self.store.effective_revision(&service);
+        let exposure = self.specs.exposure(&service, effective);
+        let warning = exposure
+            .restricted_port(&Exposure::default())
+            .and_then(|port| absent_nodes_warning(port, self.members, self.store));
+
         let write = ValidatedWrite::delete(service.public_id(), Key::Service(id));
-        Ok(write.with(deletions, Vec::new()))
+        Ok(write.with(deletions, Vec::from_iter(warning)))
     }
 
     /// Updates every service that uses one of the `old` objects to use `object`, which is created
