@@ -205,7 +205,7 @@ string_enum! {
         EdgePortBlocked = "edge-port-blocked",
         /// The option `listen` of a published port matches no address of any live node.
         ListenUnmatched = "listen-unmatched",
-        /// A node has not made a published port private yet.
+        /// A node has not yet applied a change that restricts or removes a published port.
         RestrictionPending = "restriction-pending",
         /// A node cannot connect to the direct ports of another node.
         DirectPortBlocked = "direct-port-blocked",

@@ -710,9 +710,9 @@ impl Core {
             MeshEvent::Applied { version } => {
                 self.routes.mark_mesh_applied(version);
 
-                if let Some(ports) = self.routes.applied_private_ports() {
+                if let Some(applied) = self.routes.restrictions.applied(version) {
                     let store = &mut self.cluster.store;
-                    self.description.set_private_ports(ports, store, now);
+                    self.description.set_restrictions(applied, store, now);
                 }
             }
             MeshEvent::Drained { task } => self.drain_networks(task, now),

@@ -3,16 +3,16 @@
 //! The [crate's documentation](crate#terms) defines *agent*, *engine*, *admission*, *routing mesh*
 //! and *cluster network*.
 
-use crate::ids::NodeId;
+use crate::ids::{NodeId, ServiceId};
 use crate::network::NetworkSupport;
 use crate::problem::{ConditionKind, NodeProblem};
-use crate::spec::Protocol;
+use crate::service::RestrictionId;
 use crate::time::WallTime;
 use crate::trust::PublicKey;
 use crate::wire::version::VersionRange;
 use peer_api_types as api;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 /// A node's description of itself. Only that node writes it.
@@ -53,9 +53,9 @@ pub struct NodeDescription {
     /// Published ports that the mesh could not open on this node, each with the reason. Ingress on
     /// these ports is degraded on this node.
     pub blocked_ports: BTreeMap<u16, String>,
-    /// The published ports that are private in the latest route table that the mesh has applied.
-    /// Another port may be open to everyone on this node, even while its agent is not running.
-    pub private_ports: BTreeSet<(Protocol, u16)>,
+    /// The latest restriction of each service that the mesh has applied. Without it, the service's
+    /// ports may admit their earlier clients on this node, even while its agent is not running.
+    pub restrictions: BTreeMap<ServiceId, RestrictionId>,
     /// The problems that only this node can see, errors first.
     pub problems: Vec<NodeProblem>,
     /// Whether the node takes part in the cluster network.

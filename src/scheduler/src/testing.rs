@@ -42,7 +42,7 @@ pub fn node(n: u128) -> NodeInfo {
             boot_id: 0,
             joined: WallTime(0),
             blocked_ports: BTreeMap::new(),
-            private_ports: Default::default(),
+            restrictions: BTreeMap::new(),
             problems: Vec::new(),
             network: peer_model::network::NetworkSupport::Unavailable(String::new()),
         },

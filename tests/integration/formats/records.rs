@@ -181,7 +181,7 @@ fn node_samples() -> Vec<(Key, Value)> {
         boot_id: 3_003,
         joined: wall(30),
         blocked_ports: [(8_080, "in use".into())].into(),
-        private_ports: [(Protocol::Tcp, 5_432)].into(),
+        restrictions: [(SERVICE, RestrictionId(4_004))].into(),
         problems: vec![peer_model::problem::NodeProblem::error(
             peer_model::problem::ConditionKind::AddressLost,
             "the address is gone",

@@ -52,7 +52,7 @@ pub fn node(n: u8, hostname: &str) -> NodeView {
         boot_id: 1,
         joined: NOW,
         blocked_ports: BTreeMap::new(),
-        private_ports: Default::default(),
+        restrictions: BTreeMap::new(),
         problems: Vec::new(),
         network: NetworkSupport::Unavailable(String::new()),
     };

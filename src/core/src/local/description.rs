@@ -12,6 +12,7 @@ use crate::cluster::{SpecCache, StoreExt};
 use crate::io::Boot;
 use crate::outbox::Outbox;
 use peer_model::engine::EngineInfo;
+use peer_model::ids::ServiceId;
 use peer_model::limits::{MAX_NODE_ROUTES, MAX_STANDALONE_CONTAINERS};
 use peer_model::network::{Attachments, Ipv4Net, NetworkSupport};
 use peer_model::node::{EngineState, NodeDescription};
@@ -19,10 +20,9 @@ use peer_model::problem::{
     ConditionKind, MAX_PROBLEMS, MAX_PROBLEMS_PER_KIND, NodeProblem, Subject,
 };
 use peer_model::record::{Key, Term, Value};
-use peer_model::service::Service;
+use peer_model::service::{RestrictionId, Service};
 use peer_model::time::Now;
 use peer_model::trust::PublicKey;
-use peer_routing::Port;
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -44,8 +44,8 @@ impl LocalDescription {
         let stored = store.description(boot.node);
         let joined = stored.map_or(now.wall, |stored| stored.joined);
 
-        // A restart does not open a private port.
-        let private_ports = stored.map(|stored| stored.private_ports.clone());
+        // A restart does not undo a restriction.
+        let restrictions = stored.map(|stored| stored.restrictions.clone());
 
         let description = NodeDescription {
             id: boot.node,
@@ -65,7 +65,7 @@ impl LocalDescription {
             boot_id: boot.boot_id,
             joined,
             blocked_ports: BTreeMap::new(),
-            private_ports: private_ports.unwrap_or_default(),
+            restrictions: restrictions.unwrap_or_default(),
             problems: Vec::new(),
             network: boot.network.clone(),
             signing_key: boot.signing_key,
@@ -256,10 +256,15 @@ impl LocalDescription {
         self.write(store, now);
     }
 
-    /// Records the ports that the data plane has made private.
-    pub fn set_private_ports(&mut self, ports: &BTreeSet<Port>, store: &mut Store, now: Now) {
-        if self.description.private_ports != *ports {
-            self.description.private_ports.clone_from(ports);
+    /// Records the restrictions that the data plane has applied.
+    pub fn set_restrictions(
+        &mut self,
+        restrictions: &BTreeMap<ServiceId, RestrictionId>,
+        store: &mut Store,
+        now: Now,
+    ) {
+        if self.description.restrictions != *restrictions {
+            self.description.restrictions.clone_from(restrictions);
             self.write(store, now);
         }
     }

@@ -39,7 +39,7 @@ impl Query<'_> {
         verdicts
     }
 
-    /// Makes the verdicts wait for the reachable nodes that have yet to make a port private, and
+    /// Makes the verdicts wait for the reachable nodes that have yet to apply a restriction, and
     /// warns about all such nodes. The leader's record covers only the tasks.
     fn add_pending_restriction(&self, service: &Service, verdicts: &mut ServiceProgress) {
         let Some(pending) = PendingRestriction::find(self, service) else {

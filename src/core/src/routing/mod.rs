@@ -21,6 +21,7 @@
 
 mod deregister;
 mod network;
+mod restrictions;
 
 pub use deregister::{Deregistrations, MAX_PENDING_CONFIRMATIONS};
 pub use network::{ambiguous_name_problem, hostnames_on_networks};
@@ -47,6 +48,7 @@ use peer_routing::{
     ServicePorts, Subnets,
 };
 use peer_store::Store;
+use restrictions::Restrictions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
@@ -86,10 +88,8 @@ pub struct Routes {
     /// The services whose routes are those of an automatic rollback's target.
     rolled_back: BTreeSet<ServiceId>,
 
-    /// The private ports of the latest route table.
-    private_ports: BTreeSet<Port>,
-    /// The version of the table with which they last changed.
-    private_ports_version: u64,
+    /// The restrictions in the route table, and the nodes that have not applied them.
+    pub restrictions: Restrictions,
 
     /// The services whose ports and tasks must be recomputed.
     dirty_services: BTreeSet<ServiceId>,
@@ -130,8 +130,7 @@ impl Routes {
             router: Router::new(me),
             service_of: BTreeMap::new(),
             rolled_back: BTreeSet::new(),
-            private_ports: BTreeSet::new(),
-            private_ports_version: 0,
+            restrictions: Restrictions::default(),
             dirty_services: BTreeSet::new(),
             dirty_tasks: BTreeSet::new(),
             changed_addresses: BTreeSet::new(),
@@ -162,7 +161,10 @@ impl Routes {
             Key::Rollout(id) | Key::CanaryCommand(id) if self.involves_canary(id, store) => {
                 self.mark_service(id)
             }
-            Key::NodeDescription(node) => self.track_description(node, store),
+            Key::NodeDescription(node) => {
+                self.restrictions.compare_node(node, store);
+                self.track_description(node, store);
+            }
             Key::EdgeSettings => self.edge_dirty = true,
             _ => {}
         }
@@ -349,12 +351,6 @@ impl Routes {
         self.mesh_progress.applied
     }
 
-    /// Returns the private ports, or `None` if the routing mesh has yet to apply their last change.
-    pub fn applied_private_ports(&self) -> Option<&BTreeSet<Port>> {
-        let is_applied = self.mesh_progress.applied >= self.private_ports_version;
-        is_applied.then_some(&self.private_ports)
-    }
-
     /// Records that the routing mesh has applied a route table.
     pub fn mark_mesh_applied(&mut self, version: u64) {
         self.mesh_progress.applied = self.mesh_progress.applied.max(version);
@@ -381,7 +377,7 @@ impl Routes {
         if routes_changed {
             self.version += 1;
             self.mesh_progress.sent = self.version;
-            self.track_private_ports();
+            self.restrictions.record_table(self.version, &cluster.store);
             outbox.push_now(Effect::UpdateRoutes {
                 version: self.version,
                 table: self.router.table().clone(),
@@ -389,15 +385,6 @@ impl Routes {
         }
 
         self.version != version_before
-    }
-
-    /// Records the current version if its route table has other private ports than the one before.
-    fn track_private_ports(&mut self) {
-        let access = &self.router.table().access;
-        if self.private_ports.iter().ne(access.keys()) {
-            self.private_ports = access.keys().copied().collect();
-            self.private_ports_version = self.version;
-        }
     }
 
     /// Updates and publishes the network table, and marks the routes that depend on it. Returns
@@ -458,6 +445,9 @@ impl Routes {
         if !self.dirty_services.is_empty() {
             for service in std::mem::take(&mut self.dirty_services) {
                 changed |= self.update_service(service, cluster, executor);
+
+                // A new restriction needs a confirmation even if the table's content is the same.
+                changed |= self.restrictions.update_service(service, cluster);
             }
             self.log_port_conflicts(&cluster.store, outbox);
         }

@@ -1,10 +1,13 @@
-//! Tests of the reports about nodes that have not made a port private.
+//! Tests of the reports about nodes that have not restricted or removed a port.
 
 use super::cluster::{SEC, id};
 use super::conditions::texts;
 use super::*;
 use peer_api_types::{ServiceProgress, VerdictState};
 use peer_model::trust::Role::Full;
+
+const LOOPBACK: &str = r#""peer.port.5432": "listen=127.0.0.1""#;
+const PENDING: &str = "is not confirmed on node2,";
 
 /// The service has no replicas, so that its tasks converge at once.
 fn db_spec(labels: &str) -> String {
@@ -26,17 +29,64 @@ fn cluster_with_open_port() -> Cluster {
     cluster
 }
 
+/// Returns a cluster whose nodes have all confirmed that the port is private.
+fn cluster_with_private_port() -> Cluster {
+    let mut cluster = cluster_with_open_port();
+    make_private(&mut cluster);
+    for node in 0..3 {
+        apply_latest_table(&mut cluster, node);
+    }
+
+    assert_eq!(progress(&cluster).warning, "");
+    cluster
+}
+
+fn service_id(cluster: &Cluster) -> ServiceId {
+    cluster.store(0).services().next().unwrap().id
+}
+
 /// Returns the warnings in the reply.
-fn make_private(cluster: &mut Cluster) -> Vec<io::Warning> {
+fn update(cluster: &mut Cluster, spec_json: String) -> Vec<io::Warning> {
     let request = Request::UpdateService {
-        id: cluster.store(0).services().next().unwrap().id,
+        id: service_id(cluster),
         version: None,
-        spec_json: db_spec(r#""peer.port.5432": "listen=127.0.0.1""#),
+        spec_json,
         auth: None,
     };
     let warnings = cluster.request(0, request).unwrap().warnings;
     cluster.run(SEC);
     warnings
+}
+
+fn make_private(cluster: &mut Cluster) -> Vec<io::Warning> {
+    update(cluster, db_spec(LOOPBACK))
+}
+
+fn remove_service(cluster: &mut Cluster) -> Vec<io::Warning> {
+    let request = Request::RemoveService {
+        id: service_id(cluster),
+        created: None,
+    };
+    cluster.request(0, request).unwrap().warnings
+}
+
+fn stop_node2(cluster: &mut Cluster) {
+    cluster.stopped.insert(2);
+    cluster.run_until(|cluster| {
+        let mut others = cluster.cores[..2].iter();
+        others.all(|core| !core.cluster.members.is_reachable(id(2)))
+    });
+}
+
+/// Lets the other nodes apply their tables, and checks that only the stopped node is reported.
+#[track_caller]
+fn assert_node2_is_pending(cluster: &mut Cluster) {
+    apply_latest_table(cluster, 0);
+    apply_latest_table(cluster, 1);
+
+    assert_eq!(progress(cluster).rollout.state, VerdictState::Converged);
+    assert!(progress(cluster).warning.contains(PENDING));
+    assert!(condition(cluster).contains(PENDING));
 }
 
 fn report_applied(cluster: &mut Cluster, node: usize, version: u64) {
@@ -59,28 +109,19 @@ fn condition(cluster: &Cluster) -> String {
 
 #[test]
 fn node_that_is_down_is_reported_until_it_has_applied_the_restriction() {
-    let expected = "port 5432/tcp is not private yet on node2,";
     let mut cluster = cluster_with_open_port();
-    cluster.stopped.insert(2);
-    cluster.run_until(|cluster| {
-        let mut others = cluster.cores[..2].iter();
-        others.all(|core| !core.cluster.members.is_reachable(id(2)))
-    });
+    stop_node2(&mut cluster);
 
     let warnings = make_private(&mut cluster);
     assert!(warnings[0].message.ends_with(": node2"), "{warnings:?}");
     assert_eq!(progress(&cluster).rollout.state, VerdictState::InProgress);
 
-    apply_latest_table(&mut cluster, 0);
-    apply_latest_table(&mut cluster, 1);
-    assert_eq!(progress(&cluster).rollout.state, VerdictState::Converged);
-    assert!(progress(&cluster).warning.contains(expected));
-    assert!(condition(&cluster).contains(expected));
+    assert_node2_is_pending(&mut cluster);
 
     // The record alone closes nothing.
     cluster.restart(2);
     cluster.run_until(|cluster| !cluster.cores[2].routes.router_table().access.is_empty());
-    assert!(progress(&cluster).warning.contains(expected));
+    assert!(progress(&cluster).warning.contains(PENDING));
 
     apply_latest_table(&mut cluster, 2);
     cluster.run_until(|cluster| progress(cluster).warning.is_empty());
@@ -106,11 +147,7 @@ fn live_node_that_applies_only_an_earlier_table_is_reported_after_a_wait() {
 
 #[test]
 fn new_node_is_reported_only_after_a_wait() {
-    let mut cluster = cluster_with_open_port();
-    make_private(&mut cluster);
-    for node in 0..3 {
-        apply_latest_table(&mut cluster, node);
-    }
+    let mut cluster = cluster_with_private_port();
     cluster.run(10 * SEC);
 
     cluster.join(Full);
@@ -122,16 +159,97 @@ fn new_node_is_reported_only_after_a_wait() {
 
 #[test]
 fn restart_keeps_the_applied_restrictions() {
-    let mut cluster = cluster_with_open_port();
-    make_private(&mut cluster);
-    for node in 0..3 {
-        apply_latest_table(&mut cluster, node);
-    }
+    let mut cluster = cluster_with_private_port();
 
     // The data plane first applies an empty table.
     cluster.restart(2);
     report_applied(&mut cluster, 2, 0);
 
     let description = cluster.store(2).description(id(2)).unwrap();
-    assert_eq!(description.private_ports.len(), 1);
+    assert_eq!(description.restrictions.len(), 1);
+}
+
+#[test]
+fn node_that_misses_a_change_of_a_private_port_is_reported() {
+    let mut cluster = cluster_with_private_port();
+    stop_node2(&mut cluster);
+
+    let labels = r#""peer.port.5432": "listen=127.0.0.1,allow=127.0.0.1""#;
+    let warnings = update(&mut cluster, db_spec(labels));
+
+    assert!(warnings[0].message.ends_with(": node2"), "{warnings:?}");
+    assert_node2_is_pending(&mut cluster);
+}
+
+#[test]
+fn update_that_restricts_no_port_needs_no_confirmation() {
+    let mut cluster = cluster_with_private_port();
+    stop_node2(&mut cluster);
+
+    let labels = format!(r#"{LOOPBACK}, "team": "storage""#);
+    assert!(update(&mut cluster, db_spec(&labels)).is_empty());
+    assert_eq!(progress(&cluster).warning, "");
+
+    update(&mut cluster, db_spec(""));
+    assert_eq!(progress(&cluster).warning, "");
+}
+
+#[test]
+fn earlier_report_does_not_count_after_the_port_was_open() {
+    let mut cluster = cluster_with_private_port();
+
+    // The node may have installed a kernel rule, but it stops before it reports anything.
+    update(&mut cluster, db_spec(""));
+    stop_node2(&mut cluster);
+
+    // A rollback even reuses the revision that the node has confirmed.
+    let request = Request::RollbackService {
+        id: service_id(&cluster),
+        version: None,
+        to: None,
+    };
+    cluster.request(0, request).unwrap();
+    cluster.run(SEC);
+
+    assert_node2_is_pending(&mut cluster);
+}
+
+#[test]
+fn earlier_report_does_not_count_for_a_new_service_of_the_same_name() {
+    let mut cluster = cluster_with_private_port();
+    update(&mut cluster, db_spec(""));
+    stop_node2(&mut cluster);
+    remove_service(&mut cluster);
+
+    let request = Request::CreateService {
+        spec_json: db_spec(LOOPBACK),
+        auth: None,
+    };
+    cluster.request(0, request).unwrap();
+    cluster.run(SEC);
+
+    assert_node2_is_pending(&mut cluster);
+}
+
+#[test]
+fn node_that_misses_the_removal_of_a_port_is_reported() {
+    let mut cluster = cluster_with_open_port();
+    stop_node2(&mut cluster);
+
+    let port = r#"{"PublishedPort": 5432, "TargetPort": 5432}"#;
+    let warnings = update(&mut cluster, db_spec("").replace(port, ""));
+
+    assert!(warnings[0].message.ends_with(": node2"), "{warnings:?}");
+    assert_node2_is_pending(&mut cluster);
+}
+
+#[test]
+fn removal_of_a_service_warns_about_its_port_on_a_stopped_node() {
+    let mut cluster = cluster_with_open_port();
+    stop_node2(&mut cluster);
+
+    let warnings = remove_service(&mut cluster);
+
+    assert!(warnings[0].message.starts_with("port 5432/tcp may still"));
+    assert!(warnings[0].message.ends_with(": node2"), "{warnings:?}");
 }

@@ -1,5 +1,6 @@
 //! Tests of published ports in automatic rollbacks and canary releases.
 
+use super::conditions::texts;
 use super::*;
 use peer_model::canary::{Canary, CanaryPhase};
 
@@ -145,6 +146,38 @@ fn opening_a_private_port_warns_and_automatic_rollback_closes_it() {
 
     web.roll_back_automatically();
     assert!(is_private(&web));
+}
+
+#[test]
+fn automatic_rollback_that_closes_a_port_stays_pending_until_it_is_applied() {
+    let is_pending = |web: &Web| {
+        let core = &web.node.core;
+        let restrictions = &core.routes.restrictions;
+        !restrictions.pending_nodes(web.id, &core.cluster).is_empty()
+    };
+    let apply_table = |web: &mut Web| {
+        let version = web.node.core.routes.version();
+        web.node.handle(Event::Mesh(MeshEvent::Applied { version }));
+    };
+    let mut web = Web::create(&[(80, 5000)], PRIVATE);
+    web.update("web:2", &[(80, 5000)], "").unwrap();
+    apply_table(&mut web);
+    assert!(!is_pending(&web));
+
+    // The time that the nodes had for the update has passed, but the rollback gets its own.
+    for _ in 0..22 {
+        web.node.advance(Duration::from_millis(500));
+    }
+    web.roll_back_automatically();
+    assert!(is_pending(&web));
+    assert!(texts(&web.node.core, ConditionKind::RestrictionPending).is_empty());
+
+    // This update ends the rollback, and leaves the port as it is.
+    web.update("web:3", &[(80, 5000)], PRIVATE).unwrap();
+    assert!(is_pending(&web));
+
+    apply_table(&mut web);
+    assert!(!is_pending(&web));
 }
 
 #[test]

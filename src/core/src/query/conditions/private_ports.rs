@@ -1,51 +1,32 @@
-//! Detection of nodes that have not applied the restriction of a private port.
+//! Detection of nodes that have not applied a change that restricts or removes a published port.
 //!
-//! A node lists a port in its description once its data plane has made that port private. Until
-//! then, it serves the port as before. Its kernel does so even while the agent is not running.
+//! Such a node serves the port as before. Its kernel does so even while the agent is not running.
 
 use super::{age, list};
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::StoreExt;
 use crate::query::Query;
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::ids::NodeId;
+use peer_model::record::Key;
 use peer_model::service::Service;
-use peer_routing::Port;
-use std::collections::BTreeSet;
+use peer_model::time::WallTime;
 use std::time::Duration;
 
 /// How long a reachable node may take to apply a restriction and to report that, after the service
 /// has changed or the node has joined.
 const APPLY_GRACE: Duration = Duration::from_secs(10);
 
-/// The private ports of one service that some nodes have not applied.
+/// The nodes that have not applied the latest restriction of one service.
 pub struct PendingRestriction {
-    ports: BTreeSet<Port>,
-    nodes: BTreeSet<NodeId>,
+    nodes: Vec<NodeId>,
 }
 
 impl PendingRestriction {
-    /// Returns `None` if all nodes have applied all private ports of the service.
+    /// Returns `None` if the service has no restriction, or if all nodes have applied it.
     pub fn find(query: &Query<'_>, service: &Service) -> Option<Self> {
-        let ClusterState { store, members, .. } = query.cluster;
-        let private = private_ports(query, service)?;
-
-        let mut pending = Self {
-            ports: BTreeSet::new(),
-            nodes: BTreeSet::new(),
-        };
-        for node in members.ids() {
-            // A node without a description has never run, and so has no rules.
-            let Some(description) = store.description(node) else {
-                continue;
-            };
-
-            for port in private.difference(&description.private_ports) {
-                pending.ports.insert(*port);
-                pending.nodes.insert(node);
-            }
-        }
-
-        (!pending.nodes.is_empty()).then_some(pending)
+        let restrictions = &query.routes.restrictions;
+        let nodes = restrictions.pending_nodes(service.id, query.cluster);
+        (!nodes.is_empty()).then_some(Self { nodes })
     }
 
     /// Returns true if a node is expected to apply the service's latest change at any moment.
@@ -60,19 +41,18 @@ impl PendingRestriction {
         nodes.any(|node| !is_awaited(query, service, *node) && !has_just_joined(query, *node))
     }
 
-    /// Names the ports and the nodes.
+    /// Names the nodes.
     pub fn cause(&self, query: &Query<'_>) -> String {
-        let ports = self.ports.iter();
-        let ports = list(ports.map(|(protocol, number)| format!("{number}/{}", protocol.as_str())));
         let nodes = list(self.nodes.iter().map(|node| query.hostname(*node)));
 
         format!(
-            "port {ports} is not private yet on {nodes}, and stays open there if it was open before"
+            "the restriction or removal of a published port is not confirmed on {nodes}, so the \
+             port may still admit its earlier clients there"
         )
     }
 }
 
-/// Adds a condition for each service with a private port that a node should have applied by now.
+/// Adds a condition for each service with a restriction that a node should have applied by now.
 pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     for service in query.cluster.store.services() {
         let Some(pending) = PendingRestriction::find(query, service) else {
@@ -95,29 +75,24 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
 
 /// Returns true if the node is reachable, and the service has only just changed.
 fn is_awaited(query: &Query<'_>, service: &Service, node: NodeId) -> bool {
-    age(query, service.updated) < APPLY_GRACE && query.cluster.members.is_reachable(node)
+    let is_recent = age(query, last_change(query, service)) < APPLY_GRACE;
+    is_recent && query.cluster.members.is_reachable(node)
+}
+
+/// Returns the latest time at which the service's ports may have changed.
+fn last_change(query: &Query<'_>, service: &Service) -> WallTime {
+    let store = &query.cluster.store;
+    if store.effective_revision(service) == service.current {
+        return service.updated;
+    }
+
+    // An automatic rollback writes only the rollout.
+    let rollout = store.record(&Key::Rollout(service.id));
+    rollout.map_or(service.updated, |record| record.stamp.hlc.wall())
 }
 
 /// Returns true if the node is new. It writes its description before it has any route table.
 fn has_just_joined(query: &Query<'_>, node: NodeId) -> bool {
     let description = query.cluster.store.description(node);
     description.is_some_and(|description| age(query, description.joined) < APPLY_GRACE)
-}
-
-/// Returns the service's ports that are private in this node's route table, if there are any.
-fn private_ports(query: &Query<'_>, service: &Service) -> Option<BTreeSet<Port>> {
-    let ClusterState { store, specs, .. } = query.cluster;
-    let access = &query.routes.router_table().access;
-    let spec = specs.get(store.effective_revision(service))?;
-
-    let mut private = BTreeSet::new();
-    for port in specs.effective_ports(service, store).iter() {
-        // In a conflict, the table's entry can belong to another service.
-        let key = (port.protocol, port.published);
-        if access.contains_key(&key) && spec.port_access(port).is_private() {
-            private.insert(key);
-        }
-    }
-
-    (!private.is_empty()).then_some(private)
 }
