@@ -26,7 +26,7 @@ use super::tasks;
 use applied::AppliedChanges;
 use clap::{Args, Subcommand, ValueEnum};
 use peer_api_types::{
-    EmptyResponse, ErrorCode, Network, Node, NodeState, Object, ResourceKind, Service, Task,
+    ErrorCode, Network, Node, NodeState, Object, ResourceKind, Service, Task, UpdateResponse,
     percent_encode,
 };
 use peer_compose::{LoadError, LoadOptions, NAMESPACE_LABEL, Stack};
@@ -662,8 +662,11 @@ async fn remove_stack(
             console.line(&format!("Removing {kind} {name}"))?;
 
             let path = format!("/{kind}s/{}", percent_encode(&id));
-            match client.delete::<EmptyResponse>(&path).await {
-                Ok(_) => applied.record(format!("removed {kind} {name}")),
+            match client.delete::<UpdateResponse>(&path).await {
+                Ok(response) => {
+                    console.print_warnings(&response.warnings);
+                    applied.record(format!("removed {kind} {name}"));
+                }
                 Err(error) if error.body().is_none() || error.is(ErrorCode::NoQuorum) => {
                     return Err(error.into());
                 }
@@ -728,6 +731,25 @@ mod tests {
                 _ => error_response(503, ErrorBody::new(ErrorCode::NoQuorum, "no quorum")),
             }
         })
+    }
+
+    #[tokio::test]
+    async fn rm_prints_warnings_of_removal() {
+        let agent = FakeAgent::start(|request| {
+            if request.method == "DELETE" {
+                return (200, json!({ "Warnings": ["the port is open on node2"] }));
+            }
+            (200, json!([{ "ID": "a", "Spec": { "Name": "a" } }]))
+        });
+        let args = RmArgs {
+            stacks: vec!["st".to_owned()],
+            detach: true,
+        };
+        let (mut console, _, err) = console(false);
+
+        rm(&args, &agent.client(), &mut console).await.unwrap();
+
+        assert!(err.text().contains("the port is open on node2"));
     }
 
     #[tokio::test]
