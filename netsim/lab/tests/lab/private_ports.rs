@@ -106,6 +106,26 @@ fn assert_port_opens_after_change_without_agent(cluster: &Cluster) {
     });
 }
 
+fn assert_stopped_node_is_reported_while_its_port_is_open(cluster: &Cluster) {
+    let is_reported = || {
+        let status = cluster.try_peer(1, &["status", "--format", "json"]);
+        String::from_utf8_lossy(&status.stdout).contains("is not confirmed on node2,")
+    };
+    cluster.wait_until(1, "node 2 has a kernel rule", || {
+        let rules = cluster.run(2, "nft list ruleset");
+        rules.contains(&format!("tcp_{PORT}"))
+    });
+
+    cluster.lab.stop_agent(2).unwrap();
+    republish(cluster, ",listen=127.0.0.1");
+    cluster.wait_until(1, "node 2 is reported", is_reported);
+
+    cluster.lab.start_agent(2, None).unwrap();
+    cluster.wait_until(1, "the port is closed and the report is gone", || {
+        refuses_tcp(2, PORT) && !is_reported()
+    });
+}
+
 fn assert_allow_admits_only_its_clients(cluster: &Cluster) {
     republish(cluster, &format!(",allow={}", address(1)));
 
@@ -159,6 +179,7 @@ fn port_is_private_with_kernel_mesh() {
     assert_listen_closes_open_port_and_its_connections(&cluster);
     assert_port_stays_private_during_restart(&cluster);
     assert_port_opens_after_change_without_agent(&cluster);
+    assert_stopped_node_is_reported_while_its_port_is_open(&cluster);
     assert_allow_admits_only_its_clients(&cluster);
     assert_compose_address_is_kept_in_both_modes(&cluster);
     cluster.tear_down();
