@@ -52,6 +52,9 @@ pub enum Error {
         /// The latest error of the challenge.
         reason: Option<String>,
     },
+    // The cluster stores only the start of a long text, and the hook's output could fill that.
+    #[error("HTTP-01 failed: {http}; DNS-01 was not possible: {dns}")]
+    BothChallenges { dns: Box<Error>, http: Box<Error> },
     #[error("the CA has issued an unusable certificate: {0}")]
     Certificate(#[from] SiteCertError),
     #[error(transparent)]
@@ -90,12 +93,21 @@ impl Error {
     pub fn is_permanent(&self) -> bool {
         match self {
             Self::Refused(refusal) => refusal.is_permanent(),
+            Self::BothChallenges { http, .. } => http.is_permanent(),
             Self::NoChallenge(_)
             | Self::OrderInvalid(_)
             | Self::Certificate(_)
             | Self::NotStored(_) => true,
             _ => false,
         }
+    }
+
+    /// Returns true if a validation has failed for another reason than a request to the CA.
+    pub fn is_failed_challenge(&self) -> bool {
+        matches!(
+            self,
+            Self::NoChallenge(_) | Self::OrderInvalid(_) | Self::Stalled { .. }
+        )
     }
 
     /// Returns true if the same request about an existing order may succeed in a moment.

@@ -2,6 +2,9 @@
 //!
 //! Each step depends only on the order's status at the CA, so a job can continue from wherever an
 //! earlier leader has stopped. That leader's last request may still arrive during the job.
+//!
+//! A DNS hook may control only some of the hosts' zones. If it fails, the order continues with
+//! HTTP-01. The CA has validated nothing by then, so an attempt fails at most one validation.
 
 use crate::client::CaClient;
 use crate::error::{Error, describe, problem_kind};
@@ -69,7 +72,7 @@ impl Attempt<'_> {
         self.wait_while(&mut order, OrderStatus::Processing, step)
             .await?;
         if order.state().status == OrderStatus::Invalid {
-            return Err(self.explain_invalid(&mut order).await);
+            return Err(explain_invalid(&mut order).await);
         }
 
         let chain = self.download(&mut order).await?;
@@ -150,22 +153,46 @@ impl Attempt<'_> {
     /// Proves control of the host, and waits until the order is no longer pending.
     async fn authorize(&self, order: &mut Order) -> Result<(), Error> {
         let Challenge::Dns { hook } = &self.job.challenge else {
-            self.sleep_until(self.started + CHALLENGE_DELAY).await?;
-            return self.validate(order).await;
+            return self.authorize_by_http(order).await;
+        };
+        let Err(dns_error) = self.authorize_by_dns(order, hook).await else {
+            return Ok(());
         };
 
+        // A failed validation ends the order, and a wildcard has no other challenge.
+        let is_unstarted = matches!(dns_error, Error::Hook(_) | Error::NoChallenge(_));
+        if !is_unstarted || self.job.host.is_wildcard() {
+            return Err(dns_error);
+        }
+
+        tracing::info!(host = %self.job.host, reason = %dns_error, "falling back to HTTP-01");
+        match self.authorize_by_http(order).await {
+            Err(error) if error.is_failed_challenge() => Err(Error::BothChallenges {
+                dns: Box::new(dns_error),
+                http: Box::new(error),
+            }),
+            result => result,
+        }
+    }
+
+    async fn authorize_by_http(&self, order: &mut Order) -> Result<(), Error> {
+        self.sleep_until(self.started + CHALLENGE_DELAY).await?;
+        self.validate(order, ChallengeType::Http01).await
+    }
+
+    async fn authorize_by_dns(&self, order: &mut Order, hook: &str) -> Result<(), Error> {
         let mut retries = 0;
         let value = loop {
             match self.dns_value(order).await {
                 Ok(Some(value)) => break value,
-                Ok(None) => return self.validate(order).await,
+                Ok(None) => return self.validate(order, ChallengeType::Dns01).await,
                 Err(error) => self.pause_or_fail(error, &mut retries).await?,
             }
         };
 
         let record = DnsRecord::new(hook, &self.job.host, value);
         let result = match record.present(self.cancel).await {
-            Ok(()) => self.validate(order).await,
+            Ok(()) => self.validate(order, ChallengeType::Dns01).await,
             Err(error) => Err(error),
         };
         record.clean_up().await;
@@ -189,9 +216,10 @@ impl Attempt<'_> {
         Ok(Some(challenge.key_authorization().dns_value()))
     }
 
-    async fn validate(&self, order: &mut Order) -> Result<(), Error> {
+    /// Starts a challenge, and waits until the CA has validated the host.
+    async fn validate(&self, order: &mut Order, kind: ChallengeType) -> Result<(), Error> {
         let mut retries = 0;
-        while let Err(error) = self.start_challenge(order).await {
+        while let Err(error) = self.start_challenge(order, &kind).await {
             // The CA refuses to start a challenge that has just ended.
             let status = fetch_status(order, &error).await;
             if status.is_some_and(|status| status != OrderStatus::Pending) {
@@ -202,11 +230,15 @@ impl Attempt<'_> {
         }
 
         self.wait_while(order, OrderStatus::Pending, "validated the host")
-            .await
+            .await?;
+        if order.state().status == OrderStatus::Invalid {
+            return Err(explain_invalid(order).await);
+        }
+        Ok(())
     }
 
     /// Starts the challenge, unless an earlier attempt has done so.
-    async fn start_challenge(&self, order: &mut Order) -> Result<(), Error> {
+    async fn start_challenge(&self, order: &mut Order, kind: &ChallengeType) -> Result<(), Error> {
         let mut authorizations = order.authorizations();
         let Some(mut authorization) = authorizations.next().await.transpose()? else {
             return Ok(());
@@ -215,11 +247,11 @@ impl Attempt<'_> {
             return Ok(());
         }
 
-        let (kind, name) = match self.job.challenge {
-            Challenge::Http => (ChallengeType::Http01, "HTTP-01"),
-            Challenge::Dns { .. } => (ChallengeType::Dns01, "DNS-01"),
+        let name = match kind {
+            ChallengeType::Dns01 => "DNS-01",
+            _ => "HTTP-01",
         };
-        let Some(mut challenge) = authorization.challenge(kind) else {
+        let Some(mut challenge) = authorization.challenge(kind.clone()) else {
             return Err(Error::NoChallenge(name));
         };
         if challenge.status != ChallengeStatus::Pending {
@@ -310,51 +342,16 @@ impl Attempt<'_> {
     /// Returns the error for a step that has timed out. A CA that repeats a failed validation keeps
     /// the order pending, and only the challenge has the reason (RFC 8555, section 8.2).
     async fn explain_stall(&self, order: &mut Order, step: &'static str) -> Error {
-        let problem = match order.state().status {
-            OrderStatus::Pending => challenge_problem(order).await,
+        let reason = match order.state().status {
+            OrderStatus::Pending => explain_challenge(order).await,
             _ => None,
         };
 
         Error::Stalled {
             step,
             waited: self.step_timeout,
-            reason: problem.map(|problem| self.explain(&problem)),
+            reason,
         }
-    }
-
-    /// Returns the CA's reason for an invalid order.
-    async fn explain_invalid(&self, order: &mut Order) -> Error {
-        let problem = match challenge_problem(order).await {
-            Some(problem) => Some(problem),
-            None => order.state().error.clone(),
-        };
-
-        match problem {
-            Some(problem) => Error::OrderInvalid(self.explain(&problem)),
-            None => Error::OrderInvalid(NO_REASON.to_owned()),
-        }
-    }
-
-    /// Returns the text of an order's or a challenge's problem, with advice if there is any.
-    fn explain(&self, problem: &Problem) -> String {
-        // ZeroSSL reports a failed validation as an empty problem.
-        let is_empty = problem.r#type.is_none() && problem.detail.is_none();
-        let reason = if is_empty {
-            NO_REASON.to_owned()
-        } else {
-            describe(problem)
-        };
-
-        let has_wrong_response = matches!(
-            problem_kind(problem),
-            "connection" | "dns" | "incorrectResponse" | "unauthorized"
-        );
-        let advice = match self.job.challenge {
-            _ if !has_wrong_response && !is_empty => "",
-            Challenge::Http => ": check that the host's DNS records lead to port 80 of the nodes",
-            Challenge::Dns { .. } => ": check that the DNS hook waits until the record is visible",
-        };
-        reason + advice
     }
 }
 
@@ -378,13 +375,55 @@ async fn fetch_status(order: &mut Order, error: &Error) -> Option<OrderStatus> {
     Some(state.status)
 }
 
-/// Returns the problem of the failed challenge. The order itself often has none.
-async fn challenge_problem(order: &mut Order) -> Option<Problem> {
+/// Returns the CA's reason for an invalid order. The order itself often has none.
+async fn explain_invalid(order: &mut Order) -> Error {
+    let reason = match explain_challenge(order).await {
+        Some(reason) => Some(reason),
+        None => order.state().error.as_ref().map(explain),
+    };
+
+    Error::OrderInvalid(reason.unwrap_or_else(|| NO_REASON.to_owned()))
+}
+
+/// Returns the problem of the failed challenge, with advice if there is any.
+///
+/// The CA's response decides the advice, because an earlier attempt may have started another kind
+/// of challenge.
+async fn explain_challenge(order: &mut Order) -> Option<String> {
     let mut authorizations = order.authorizations();
     let authorization = authorizations.next().await?.ok()?;
 
     let mut challenges = authorization.challenges.iter();
-    challenges.find_map(|challenge| challenge.error.clone())
+    let challenge = challenges.find(|challenge| challenge.error.is_some())?;
+    let problem = challenge.error.as_ref()?;
+
+    let has_wrong_response = matches!(
+        problem_kind(problem),
+        "connection" | "dns" | "incorrectResponse" | "unauthorized"
+    );
+    let advice = match challenge.r#type {
+        _ if !has_wrong_response && !is_empty(problem) => "",
+        ChallengeType::Dns01 => {
+            ": check that the DNS hook waits until the record is visible, and that it fails for a \
+             name outside its zones"
+        }
+        _ => ": check that the host's DNS records lead to port 80 of the nodes",
+    };
+    Some(explain(problem) + advice)
+}
+
+/// Returns the text of an order's or a challenge's problem.
+fn explain(problem: &Problem) -> String {
+    if is_empty(problem) {
+        return NO_REASON.to_owned();
+    }
+
+    describe(problem)
+}
+
+/// ZeroSSL reports a failed validation as an empty problem.
+fn is_empty(problem: &Problem) -> bool {
+    problem.r#type.is_none() && problem.detail.is_none()
 }
 
 /// Returns the certificate signing request as DER.

@@ -11,8 +11,8 @@ use peer_model::host::HostName;
 use peer_model::record::Term;
 use peer_model::time::WallTime;
 use peer_model::tls::{
-    AccountCredentials, AccountJob, AcmeJob, AcmeReport, Challenge, Failure, FailureKind,
-    JobTicket, OrderJob, RenewalInfoJob, RenewalWindow, SecretText, UnsealedOrder,
+    AccountCredentials, AccountJob, AcmeJob, AcmeReport, CHALLENGE_DELAY, Challenge, Failure,
+    FailureKind, JobTicket, OrderJob, RenewalInfoJob, RenewalWindow, SecretText, UnsealedOrder,
 };
 use rcgen::{CertificateParams, KeyPair};
 use std::sync::{Arc, Mutex};
@@ -69,6 +69,28 @@ async fn run_failing(job: OrderJob) -> Failure {
     }
 }
 
+/// Runs an attempt that waits for no challenge, and polls the order only once in each step.
+pub(super) async fn run_failing_at_once(job: &OrderJob) -> Failure {
+    let cancel = CancellationToken::new();
+    let proxies = Matcher::builder().build();
+    let client = CaClient::new(&job.server, &proxies, cancel.clone()).await;
+    let client = client.unwrap();
+    let cluster = FakeCluster {
+        reply: Ok(()),
+        reports: Mutex::default(),
+    };
+
+    let attempt = Attempt {
+        job,
+        client: &client,
+        cluster: &cluster,
+        cancel: &cancel,
+        started: Instant::now() - CHALLENGE_DELAY,
+        step_timeout: Duration::ZERO,
+    };
+    attempt.run().await.unwrap_err().to_failure()
+}
+
 fn ticket(ca: &FakeCa) -> JobTicket {
     JobTicket {
         term: Term::ZERO,
@@ -99,7 +121,7 @@ pub(super) fn account_job(ca: &FakeCa) -> AccountJob {
     }
 }
 
-fn order_job(ca: &FakeCa) -> OrderJob {
+pub(super) fn order_job(ca: &FakeCa) -> OrderJob {
     OrderJob {
         ticket: ticket(ca),
         server: Arc::new(ca.server()),
@@ -121,7 +143,7 @@ fn certificate() -> (String, SecretText) {
     (pem, SecretText(key.serialize_pem()))
 }
 
-fn script_order(ca: &FakeCa, path: &str, status: &str) {
+pub(super) fn script_order(ca: &FakeCa, path: &str, status: &str) {
     let body = format!(
         r#"{{"status": "{status}", "authorizations": ["@/authz"], "finalize": "@/finalize",
             "certificate": "@/certificate"}}"#
@@ -325,23 +347,7 @@ async fn stalled_validation_reports_error_of_challenge_despite_long_retry_after(
     let problem = r#"{"type": "urn:ietf:params:acme:error:dns", "detail": "NXDOMAIN"}"#;
     script_authorization(&ca, "pending", problem);
 
-    let cancel = CancellationToken::new();
-    let proxies = Matcher::builder().build();
-    let client = CaClient::new(&job.server, &proxies, cancel.clone()).await;
-    let client = client.unwrap();
-    let cluster = FakeCluster {
-        reply: Ok(()),
-        reports: Mutex::default(),
-    };
-    let attempt = Attempt {
-        job: &job,
-        client: &client,
-        cluster: &cluster,
-        cancel: &cancel,
-        started: Instant::now(),
-        step_timeout: Duration::ZERO,
-    };
-    let failure = attempt.run().await.unwrap_err().to_failure();
+    let failure = run_failing_at_once(&job).await;
 
     assert_eq!(failure.kind, FailureKind::Temporary);
     let expected = "has not validated the host within 0 s: NXDOMAIN (dns): check";

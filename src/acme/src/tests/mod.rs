@@ -1,6 +1,7 @@
 //! Tests against a scripted CA on loopback. The lab tests the issuer against a real one.
 
 mod account;
+mod challenges;
 mod client;
 mod jobs;
 

@@ -404,8 +404,8 @@ impl Planner<'_> {
         let account = records.account.ok_or(SealError::NoKey)?;
 
         let challenge = match &self.settings.dns_hook {
-            Some(hook) if host.is_wildcard() => Challenge::Dns { hook: hook.clone() },
-            _ => Challenge::Http,
+            Some(hook) => Challenge::Dns { hook: hook.clone() },
+            None => Challenge::Http,
         };
         let pending = match &order.pending {
             Some(pending) => Some(UnsealedOrder {

@@ -58,6 +58,27 @@ fn hosts_that_cannot_be_ordered_have_conditions_until_settings_allow_it() {
 }
 
 #[test]
+fn new_hook_ends_backoff_of_plain_host_and_nodes_still_answer_http_challenges() {
+    let (mut cluster, first) = Cluster::with_order(&[Full]);
+    cluster
+        .fail(&first, failure(FailureKind::OrderInvalid, None))
+        .unwrap();
+
+    let hook = "/bin/hook".to_owned();
+    cluster.change_acme(AcmeSettingsChange {
+        dns_hook: Some(hook.clone()),
+        ..AcmeSettingsChange::default()
+    });
+
+    let job = cluster.order_jobs().remove(0);
+    assert_eq!(job.challenge, Challenge::Dns { hook });
+    assert_eq!(
+        cluster.certificates[&0].challenge_thumbprint(HOST),
+        Some("first")
+    );
+}
+
+#[test]
 fn added_certificate_prevents_order_until_shortly_before_it_expires() {
     let mut cluster = Cluster::new(&[Full]);
     cluster.add_certificate("*.example.com", "0a", 10 * HOUR);
