@@ -45,6 +45,8 @@ pub(super) struct Edge {
     hosts: BTreeSet<HostName>,
     /// The thumbprint in the challenge responses of each host whose challenges the nodes answer.
     thumbprints: BTreeMap<HostName, String>,
+    /// See [`hook_hosts`]. Their HTTP port may be closed on purpose, so it gets no finding.
+    hook_hosts: BTreeSet<HostName>,
     node_addresses: BTreeSet<IpAddr>,
     http_port: u16,
 }
@@ -54,6 +56,7 @@ impl Edge {
         Self {
             hosts: query.route_hosts().into_keys().collect(),
             thumbprints: query.challenge_thumbprints(),
+            hook_hosts: hook_hosts(&query),
             node_addresses: node_addresses(&query.nodes()),
             http_port: query.edge_settings().http_port,
         }
@@ -68,6 +71,20 @@ impl Edge {
             SocketAddr::new(ip, PUBLIC_HTTP_PORT)
         }
     }
+}
+
+/// Returns the hosts that may get their certificates through the DNS hook. A host whose order has
+/// failed is not among them, because the hook may have refused it.
+fn hook_hosts(query: &Query<'_>) -> BTreeSet<HostName> {
+    if query.acme().dns_hook.is_none() {
+        return BTreeSet::new();
+    }
+
+    let certificates = query.host_certificates().into_iter();
+    certificates
+        .filter(|(_, view)| view.mode == TlsMode::Auto && view.status.error.is_none())
+        .map(|(host, _)| host)
+        .collect()
 }
 
 /// Returns the TCP ports that clients of the routes need.
@@ -139,7 +156,9 @@ impl Problem {
         };
 
         if self.address().is_some_and(|ip| ip.is_ipv6()) {
-            return format!("{fix}; remove a stray AAAA record, because CAs prefer IPv6");
+            return format!(
+                "{fix}; remove a stray AAAA record, because clients and CAs prefer IPv6"
+            );
         }
         fix.to_owned()
     }
@@ -282,7 +301,9 @@ async fn find_problems(edge: &Edge, lookups: Lookups) -> Problems {
         if !edge.node_addresses.contains(&ip) {
             report(Problem::Elsewhere(ip), &target.host);
         }
-        report(Problem::Http(target.endpoint, fault), &target.host);
+        if !edge.hook_hosts.contains(&target.host) {
+            report(Problem::Http(target.endpoint, fault), &target.host);
+        }
     }
 
     problems
@@ -369,8 +390,8 @@ pub(super) async fn check_hook(path: &str) -> Option<Finding> {
     Some(Finding::warning(
         Check::Routes,
         format!(
-            "the DNS hook {path} {defect}, so orders for wildcards fail while this node is the \
-             leader"
+            "the DNS hook {path} {defect}, so wildcards, and hosts whose port 80 the CA cannot \
+             reach, get no certificate while this node is the leader"
         ),
         "install the hook on every full node, and make it executable with `chmod +x`",
     ))
