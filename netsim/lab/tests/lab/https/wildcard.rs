@@ -1,12 +1,17 @@
-//! A wildcard certificate through a DNS hook, and a worker without its key.
+//! Certificates through a DNS hook, and a worker without their keys.
 
 use super::pebble::DNS_PORT;
 use super::programs::{Background, try_run};
 use super::site::{HOST, NODES, Setup, Site, WORKER, with_site};
-use netsim_lab::{Lab, host_address};
+use netsim_lab::{Lab, address, host_address};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
+
+/// A host in the hook's zone. It has no address, so the CA cannot reach its port 80.
+const INTERNAL_HOST: &str = "wiki.internal.example.com";
+/// A host that points to node 2, in a zone that the hook cannot change.
+const CUSTOMER_HOST: &str = "shop.customer.test";
 
 #[test]
 fn wildcard_is_issued_through_hook_and_worker_gets_no_key() {
@@ -26,9 +31,20 @@ fn wildcard_is_issued_through_hook_and_worker_gets_no_key() {
         }
         assert_eq!(site.pebble.order_count(), 1);
 
-        site.cluster.wait_until(1, "the hook has cleaned up", || {
-            lookup(site.lab, "TXT _acme-challenge.example.com").is_some_and(|txt| txt.is_empty())
-        });
+        // Only one kind of challenge can succeed for each host, and neither needs a second order.
+        for host in [INTERNAL_HOST, CUSTOMER_HOST] {
+            site.add_route(host);
+            site.wait_served(host);
+        }
+        assert_eq!(site.pebble.order_count(), 3);
+        assert_eq!(site.peer("tls ls --format {{.Error}}").trim(), "");
+
+        for name in ["example.com", INTERNAL_HOST] {
+            let query = format!("TXT _acme-challenge.{name}");
+            site.cluster.wait_until(1, "the hook has cleaned up", || {
+                lookup(site.lab, &query).is_some_and(|txt| txt.is_empty())
+            });
+        }
 
         assert_worker_needs_full_node_for_tls(site);
         assert_eq!(count_private_keys(site.lab, WORKER), own_keys);
@@ -65,14 +81,17 @@ fn count_private_keys(lab: &Lab, node: usize) -> usize {
     String::from_utf8_lossy(&output.stdout).lines().count()
 }
 
-/// Starts Knot DNS with the zone `example.com`, which the lab's machines may update.
+/// Starts Knot DNS with the zone `example.com`, which the lab's machines may update, and with the
+/// zone of [`CUSTOMER_HOST`].
 fn start_knot(lab: &Lab) -> Background {
     let host = host_address();
     let dir = lab.config.dir.join("knot");
     fs::create_dir(&dir).unwrap();
 
     let zone = format!("@ 1 SOA ns admin 1 60 60 60 1\n@ 1 NS ns\nns 1 A {host}\n");
+    let customer_zone = format!("{zone}shop 1 A {}\n", address(2));
     fs::write(dir.join("zone"), zone).unwrap();
+    fs::write(dir.join("customer-zone"), customer_zone).unwrap();
 
     let config_file = dir.join("knot.conf");
     let dir = dir.display();
@@ -81,7 +100,8 @@ fn start_knot(lab: &Lab) -> Background {
          log:\n  - target: stderr\n    any: info\n\
          database:\n  storage: {dir}\n\
          acl:\n  - id: lab\n    address: {host}/24\n    action: update\n\
-         zone:\n  - domain: example.com\n    file: {dir}/zone\n    acl: lab\n"
+         zone:\n  - domain: example.com\n    file: {dir}/zone\n    acl: lab\n  \
+         - domain: customer.test\n    file: {dir}/customer-zone\n"
     );
     fs::write(&config_file, config).unwrap();
 
@@ -90,8 +110,10 @@ fn start_knot(lab: &Lab) -> Background {
     let line = format!("'{knotd}' -c {}", config_file.display());
     let knot = Background::start(lab, "knot", &line);
 
-    knot.wait_until("Knot serves the zone", || {
-        lookup(lab, "SOA example.com").is_some_and(|records| !records.is_empty())
+    knot.wait_until("Knot serves the zones", || {
+        ["SOA example.com", "SOA customer.test"]
+            .into_iter()
+            .all(|query| lookup(lab, query).is_some_and(|records| !records.is_empty()))
     });
     knot
 }
@@ -112,6 +134,10 @@ fn write_hook(lab: &Lab) -> PathBuf {
     let host = host_address();
     let script = format!(
         r#"#!/bin/sh
+case $2 in
+    *.example.com.) ;;
+    *) exit 1 ;;
+esac
 case $1 in
     present) update="add ${{2%.}}. 1 TXT" ;;
     cleanup) update="del ${{2%.}}. TXT" ;;
