@@ -44,7 +44,7 @@ pub struct SettingsArgs {
     /// JSON file with the CA's external account binding: {"KeyID": "...", "HMACKey": "..."}
     #[arg(long, value_name = "FILE")]
     acme_eab_file: Option<String>,
-    /// Program on every full node that publishes the DNS records for wildcard certificates. It is
+    /// Program on every full node that publishes the DNS records of the ACME challenges. It is
     /// run as: PATH present|cleanup FQDN VALUE
     #[arg(long, value_name = "PATH")]
     acme_dns_hook: Option<String>,
