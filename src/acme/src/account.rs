@@ -2,6 +2,7 @@
 
 use crate::client::CaClient;
 use crate::error::{Error, Refusal};
+use crate::jws::JwsKey;
 use crate::key_change::{self, KeyChange};
 use crate::report::{Cluster, deliver};
 use base64::Engine;
@@ -119,13 +120,11 @@ impl AccountUpdate<'_> {
             return Ok(updated);
         }
 
-        // Only an opened account provides the key's thumbprint.
         updated.account.key = self.next_key(existing).await?;
-        let account = open(self.client, &updated.account).await?;
-        updated.account.thumbprint = account.key_thumbprint().to_owned();
+        let old = JwsKey::new(&decode_key(&existing.key)?)?;
+        let new = JwsKey::new(&decode_key(&updated.account.key)?)?;
+        updated.account.thumbprint = new.thumbprint();
 
-        let old = decode_key(&existing.key)?;
-        let new = decode_key(&updated.account.key)?;
         if key_change::run(self.client, &existing.url, &old, &new).await? == KeyChange::Accepted {
             return Ok(updated);
         }

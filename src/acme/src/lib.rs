@@ -4,7 +4,7 @@
 //! and the reports. The issuer stores nothing, and never repeats a failed job.
 //!
 //! - `job` runs one job with `account`, `order` or `renewal`, and `report` delivers its result.
-//! - `key_change` signs the one request for which instant-acme is not suitable.
+//! - `jws` signs the requests for which instant-acme is not suitable.
 //! - `client` is the HTTPS client, and `hook` runs the operator's program for DNS challenges.
 
 #![allow(
@@ -18,6 +18,7 @@ mod client;
 mod error;
 mod hook;
 mod job;
+mod jws;
 mod key_change;
 mod order;
 mod renewal;
