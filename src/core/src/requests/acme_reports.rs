@@ -14,8 +14,8 @@ use super::write::ValidatedWrite;
 use crate::cluster::ClusterState;
 use crate::entries::Changes;
 use crate::io::RequestError;
-use crate::tls::TlsRecords;
 use crate::tls::schedule::{self, MAX_POLL_INTERVAL, MIN_POLL_INTERVAL};
+use crate::tls::{TlsRecords, registered_account};
 use peer_model::host::HostName;
 use peer_model::record::{Key, Value};
 use peer_model::time::WallTime;
@@ -101,7 +101,7 @@ fn store_account(
     let key = cluster.keys.seal(&context, credentials.key.0.as_bytes())?;
 
     let store = &cluster.store;
-    let old = store.acme_account(&ticket.directory);
+    let old = registered_account(store, &ticket.directory);
     let generation = store.key_generations().account;
     let old_email = old.map(|old| old.email.clone());
     let mut account = AcmeAccount {
@@ -114,8 +114,8 @@ fn store_account(
         is_rejected: false,
         next_key: None,
     };
-    if let Some(old) = old {
-        inherit_key_state(&mut account, old);
+    if let Some(record) = store.acme_account(&ticket.directory) {
+        inherit_key_state(&mut account, record);
     }
     account.validate()?;
 
@@ -163,11 +163,24 @@ fn inherit_key_state(account: &mut AcmeAccount, old: &AcmeAccount) {
         return;
     }
 
-    // A node that was removed during the rollover may have this key too.
-    if account.url == old.url
-        && let Some(next) = &old.next_key
-    {
+    // A node that was removed since the key was stored may have it too.
+    if let Some(next) = &old.next_key {
         account.key_generation = next.key_generation;
+    }
+}
+
+/// Returns the record that holds the key of a first account until the CA has accepted it. Its empty
+/// URL marks it for [`crate::tls::is_registered`].
+fn unregistered_account(directory: &str, next: &NextAccountKey) -> AcmeAccount {
+    AcmeAccount {
+        directory: directory.to_owned(),
+        url: String::new(),
+        email: String::new(),
+        thumbprint: String::new(),
+        key: next.key.clone(),
+        key_generation: next.key_generation,
+        is_rejected: false,
+        next_key: None,
     }
 }
 
@@ -186,16 +199,21 @@ fn store_next_key(
     let state = store.acme_state().ok_or(TlsError::JobOutdated)?;
     open_attempt(state.account_attempts.as_ref(), ticket).ok_or(TlsError::JobOutdated)?;
 
-    let account = store
-        .acme_account(&ticket.directory)
-        .filter(|account| account.thumbprint == previous_thumbprint)
-        .ok_or(TlsError::JobOutdated)?;
+    let next = NextAccountKey {
+        key,
+        key_generation: store.key_generations().account,
+    };
+    let account = match registered_account(store, &ticket.directory) {
+        Some(account) => account.clone(),
+        None => unregistered_account(&ticket.directory, &next),
+    };
+    if account.thumbprint != previous_thumbprint {
+        return Err(TlsError::JobOutdated.into());
+    }
+
     let change = account_change(AcmeAccount {
-        next_key: Some(NextAccountKey {
-            key,
-            key_generation: store.key_generations().account,
-        }),
-        ..account.clone()
+        next_key: Some(next),
+        ..account
     });
     Ok(ValidatedWrite::new(
         cluster.id,

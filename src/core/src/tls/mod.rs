@@ -14,6 +14,7 @@
 //! # Invariants
 //!
 //! - An attempt is committed, together with its backoff, before its job starts.
+//! - An account's key is committed before the CA gets it.
 //! - A job runs only in the term that started it. A late result never ends another attempt, unless
 //!   it brings the certificate that this attempt was for.
 //! - A host's certificate is replaced only by one that is at least as useful.
@@ -26,7 +27,7 @@ mod records;
 pub mod schedule;
 
 pub use publisher::CertificatePublisher;
-pub use records::{Provider, TlsRecords};
+pub use records::{Provider, TlsRecords, is_registered, registered_account};
 
 use peer_model::time::{MonoTime, Now, WallTime};
 

@@ -444,7 +444,8 @@ impl Planner<'_> {
         };
 
         let context = AcmeAccount::seal_context(&self.settings.directory);
-        let next_key = match existing.and_then(|account| account.next_key.as_ref()) {
+        let record = self.records.store.acme_account(&self.settings.directory);
+        let next_key = match record.and_then(|account| account.next_key.as_ref()) {
             Some(next) => Some(open_secret_text(&context, &next.key, self.keyring)?),
             None => None,
         };

@@ -104,7 +104,7 @@ impl<'a> TlsRecords<'a> {
             store,
             now,
             acme,
-            account: acme.and_then(|settings| store.acme_account(&settings.directory)),
+            account: acme.and_then(|settings| registered_account(store, &settings.directory)),
             generations: store.key_generations(),
             added,
             shared_limits: Vec::new(),
@@ -469,6 +469,18 @@ impl<'a> TlsRecords<'a> {
     pub fn is_running(attempts: &Attempts, term: Term) -> bool {
         attempts.is_open && attempts.ticket.term == term
     }
+}
+
+/// Returns the account that the CA at `directory` has accepted.
+pub fn registered_account<'a>(store: &'a Store, directory: &str) -> Option<&'a AcmeAccount> {
+    let record = store.acme_account(directory);
+    record.filter(|account| is_registered(account))
+}
+
+/// Returns false for the record that holds only the key of a first account, which the CA may not
+/// have accepted yet.
+pub fn is_registered(account: &AcmeAccount) -> bool {
+    !account.url.is_empty()
 }
 
 /// Returns the time between two instants, in either order.

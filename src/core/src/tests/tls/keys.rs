@@ -16,9 +16,10 @@ fn set_label(node: usize, value: &str) -> Request {
 }
 
 fn next_key_report(job: &AccountJob, name: &str) -> AcmeReport {
+    let previous = job.account.clone().map(|account| account.thumbprint);
     AcmeReport::NextKey {
         ticket: job.ticket.clone(),
-        previous_thumbprint: job.account.clone().unwrap().thumbprint,
+        previous_thumbprint: previous.unwrap_or_default(),
         key: key(name),
     }
 }
@@ -171,6 +172,47 @@ fn key_that_is_exposed_during_its_rollover_is_replaced_again() {
     cluster.run_until(|cluster| cluster.served(1, HOST).is_some());
     demote(&mut cluster, 1);
     cluster.complete_account_job("second");
+
+    let job = cluster.account_job();
+    assert!(job.replaces_key);
+    assert_eq!(job.next_key, None);
+}
+
+/// Returns a cluster that has stored the key "first" for an account that it does not have yet.
+fn with_unregistered_key(roles: &[Role]) -> Cluster {
+    let mut cluster = Cluster::new(roles);
+    cluster.create_routes(&[HOST]);
+    cluster.change_acme(email_change("ops@example.com"));
+
+    let job = cluster.account_job();
+    cluster.report(next_key_report(&job, "first")).unwrap();
+    cluster
+}
+
+#[test]
+fn interrupted_creation_of_account_continues_with_the_stored_key() {
+    let mut cluster = with_unregistered_key(&[Full]);
+    assert!(!cluster.disk_contains(0, KEY_MARKER));
+    assert_eq!(cluster.cores[0].query().acme().account_url, None);
+    assert_eq!(cluster.certificates[&0].challenge_thumbprint(HOST), None);
+    restored_values(cluster.cores[0].query().backup().unwrap()).unwrap();
+
+    cluster.restart(0);
+    cluster.skip(SEC);
+    assert_eq!(cluster.jobs(), []);
+
+    cluster.skip(MINUTE);
+    let second = cluster.complete_account_job("first");
+    assert_eq!(second.account, None);
+    assert_eq!(second.next_key, Some(key("first")));
+    assert_eq!(cluster.await_order().account.key, key("first"));
+}
+
+#[test]
+fn key_that_is_exposed_during_creation_of_account_is_replaced() {
+    let mut cluster = with_unregistered_key(&[Full, Full]);
+    demote(&mut cluster, 1);
+    cluster.complete_account_job("first");
 
     let job = cluster.account_job();
     assert!(job.replaces_key);
