@@ -1,24 +1,20 @@
 //! The account at the CA: its creation, its contact address and its key.
+//!
+//! The cluster stores every key before the CA gets it. The next attempt can therefore find an
+//! account whose response was lost, and needs no second external account binding.
 
 use crate::client::CaClient;
 use crate::error::{Error, Refusal};
-use crate::jws::JwsKey;
+use crate::jws::{Directory, JwsKey};
 use crate::key_change::{self, KeyChange};
+use crate::new_account;
 use crate::report::{Cluster, deliver};
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use instant_acme::{Account, ExternalAccountKey, Key, NewAccount};
-use peer_model::tls::{
-    AccountCredentials, AccountJob, AcmeReport, SecretText, UnsealedExternalAccount,
-};
+use instant_acme::{Account, Key};
+use peer_model::tls::{AccountCredentials, AccountJob, AcmeReport, SecretText};
 use rcgen::KeyPair;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use tokio_util::sync::CancellationToken;
-
-/// Follows the CA's text if it may have refused the external account binding.
-const BINDING_ADVICE: &str = "the EAB key may be wrong or already used: run `peer tls settings \
-                              --acme-eab-file FILE`";
 
 /// The result of an [`AccountUpdate`].
 pub struct UpdatedAccount {
@@ -120,7 +116,10 @@ impl AccountUpdate<'_> {
             return Ok(updated);
         }
 
-        updated.account.key = self.next_key(existing).await?;
+        updated.account.key = match &self.job.next_key {
+            Some(key) => key.clone(),
+            None => self.store_new_key().await?,
+        };
         let old = JwsKey::new(&decode_key(&existing.key)?)?;
         let new = JwsKey::new(&decode_key(&updated.account.key)?)?;
         updated.account.thumbprint = new.thumbprint();
@@ -139,17 +138,15 @@ impl AccountUpdate<'_> {
         })
     }
 
-    /// Returns the account's next key, once the cluster has stored it.
-    async fn next_key(&self, existing: &AccountCredentials) -> Result<SecretText, Error> {
-        if let Some(key) = &self.job.next_key {
-            return Ok(key.clone());
-        }
-
+    /// Returns a new key, once the cluster has stored it as the account's next key.
+    async fn store_new_key(&self) -> Result<SecretText, Error> {
         let key = KeyPair::generate().map_err(|error| Error::unusable("new key", error))?;
         let key = SecretText(key.serialize_pem());
+
+        let previous = self.job.account.as_ref().map(|old| old.thumbprint.clone());
         let report = AcmeReport::NextKey {
             ticket: self.job.ticket.clone(),
-            previous_thumbprint: existing.thumbprint.clone(),
+            previous_thumbprint: previous.unwrap_or_default(),
             key: key.clone(),
         };
         deliver(self.cluster, report, self.cancel).await?;
@@ -157,32 +154,51 @@ impl AccountUpdate<'_> {
     }
 
     async fn create(&self) -> Result<UpdatedAccount, Error> {
-        let binding = self.job.eab.as_ref().map(decode_binding).transpose()?;
-        let contact = self.contact();
-        let contacts = [contact.as_str()];
-        let request = NewAccount {
-            contact: &contacts,
-            // The operator accepts the terms by setting an email address.
-            terms_of_service_agreed: true,
-            only_return_existing: false,
+        let account = match &self.job.next_key {
+            Some(key) => self.resume_creation(key).await?,
+            None => self.register(None).await?,
         };
 
-        let builder = self.client.account_builder();
-        let creation = builder.create(&request, self.client.directory(), binding.as_ref());
-        let (account, created) = match creation.await.map_err(Error::from) {
-            Ok(result) => result,
-            Err(Error::Refused(refusal)) if binding.is_some() && may_concern_binding(&refusal) => {
-                return Err(Error::Refused(refusal.with_advice(BINDING_ADVICE)));
-            }
+        Ok(UpdatedAccount {
+            account,
+            has_new_contact: true,
+            leaves_old_account: false,
+        })
+    }
+
+    /// Returns the account that an earlier attempt has created with `key`, or else creates one.
+    async fn resume_creation(&self, key: &SecretText) -> Result<AccountCredentials, Error> {
+        // A search sends no binding, which the CA could refuse as used.
+        let account = match find_by_key(self.client, key).await {
+            Ok(account) => credentials(&account, key.clone()),
+            Err(error) if is_deactivated(&error) => return self.register(None).await,
+            Err(error) if error.is_permanent() => return self.register(Some(key)).await,
             Err(error) => return Err(error),
         };
 
-        let key = KeyPair::try_from(created.private_key())
-            .map_err(|error| Error::unusable("account key", error))?;
-        Ok(UpdatedAccount {
-            account: credentials(&account, SecretText(key.serialize_pem())),
-            has_new_contact: true,
-            leaves_old_account: false,
+        // The address may have changed since that attempt.
+        self.update_contact(&account).await?;
+        Ok(account)
+    }
+
+    /// Creates an account with a key that the cluster has stored, or else with a new one.
+    async fn register(&self, stored: Option<&SecretText>) -> Result<AccountCredentials, Error> {
+        // This comes first, so that a mistyped directory leaves no key in the cluster.
+        let directory = Directory::fetch(self.client).await?;
+        let key = match stored {
+            Some(key) => key.clone(),
+            None => self.store_new_key().await?,
+        };
+
+        let signer = JwsKey::new(&decode_key(&key)?)?;
+        let contact = self.contact();
+        let binding = self.job.eab.as_ref();
+        let url = new_account::run(self.client, &directory, &signer, &contact, binding).await?;
+
+        Ok(AccountCredentials {
+            url,
+            thumbprint: signer.thumbprint(),
+            key,
         })
     }
 }
@@ -229,19 +245,9 @@ async fn find_by_key(client: &CaClient, key: &SecretText) -> Result<Account, Err
     Ok(account)
 }
 
-/// ACME has no problem type for a wrong binding, and CAs use these.
-fn may_concern_binding(refusal: &Refusal) -> bool {
-    matches!(refusal.kind(), "unauthorized" | "malformed")
-}
-
-fn decode_binding(binding: &UnsealedExternalAccount) -> Result<ExternalAccountKey, Error> {
-    // The decoder's error would quote a part of the key.
-    let Ok(key) = URL_SAFE_NO_PAD.decode(binding.key.0.trim_end_matches('=')) else {
-        let reason = "expected base64url: run `peer tls settings --acme-eab-file FILE`";
-        return Err(Error::unusable("EAB key", reason));
-    };
-
-    Ok(ExternalAccountKey::new(binding.key_id.clone(), &key))
+/// Returns true if [`find_by_key`] has found a deactivated account. Its key can get no other one.
+fn is_deactivated(error: &Error) -> bool {
+    error.refusal().map(Refusal::kind) == Some("unauthorized")
 }
 
 fn decode_key(key: &SecretText) -> Result<PrivatePkcs8KeyDer<'static>, Error> {

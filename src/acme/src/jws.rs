@@ -28,6 +28,7 @@ const COORDINATE_BYTES: usize = 32;
 #[serde(rename_all = "camelCase")]
 pub struct Directory {
     new_nonce: String,
+    pub new_account: String,
     pub key_change: Option<String>,
 }
 

@@ -11,8 +11,8 @@ use serde_json::json;
 pub enum KeyChange {
     /// The account has the new key.
     Accepted,
-    /// The CA cannot change the key of any account.
-    Unsupported,
+    /// The CA cannot change the key of any account, or the new key already has its own account.
+    Impossible,
 }
 
 /// Replaces the key of the account at `account_url`.
@@ -24,7 +24,7 @@ pub async fn run(
 ) -> Result<KeyChange, Error> {
     let directory = Directory::fetch(client).await?;
     let Some(url) = &directory.key_change else {
-        return Ok(KeyChange::Unsupported);
+        return Ok(KeyChange::Impossible);
     };
 
     let header = json!({"alg": "ES256", "jwk": new.jwk(), "url": url});
@@ -34,13 +34,14 @@ pub async fn run(
     let header = json!({"alg": "ES256", "kid": account_url});
     match jws::post(client, &directory, url, old, header, &inner).await {
         Ok(_) => Ok(KeyChange::Accepted),
-        Err(error) if is_not_implemented(&error) => Ok(KeyChange::Unsupported),
+        Err(error) if is_impossible(&error) => Ok(KeyChange::Impossible),
         Err(error) => Err(error),
     }
 }
 
-/// Returns true if the directory lists `keyChange` although the CA lacks it.
-fn is_not_implemented(error: &Error) -> bool {
+/// Returns true if the directory lists `keyChange` although the CA lacks it, or if an interrupted
+/// attempt has created an account with the new key.
+fn is_impossible(error: &Error) -> bool {
     let status = error.refusal().map(|refusal| refusal.status);
-    status == Some(StatusCode::NOT_IMPLEMENTED)
+    status == Some(StatusCode::NOT_IMPLEMENTED) || status == Some(StatusCode::CONFLICT)
 }

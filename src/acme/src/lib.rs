@@ -4,7 +4,7 @@
 //! and the reports. The issuer stores nothing, and never repeats a failed job.
 //!
 //! - `job` runs one job with `account`, `order` or `renewal`, and `report` delivers its result.
-//! - `jws` signs the requests for which instant-acme is not suitable.
+//! - `jws` signs the requests of `new_account` and `key_change`, which instant-acme cannot send.
 //! - `client` is the HTTPS client, and `hook` runs the operator's program for DNS challenges.
 
 #![allow(
@@ -20,6 +20,7 @@ mod hook;
 mod job;
 mod jws;
 mod key_change;
+mod new_account;
 mod order;
 mod renewal;
 mod report;

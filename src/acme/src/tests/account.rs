@@ -158,6 +158,78 @@ async fn ca_without_key_change_gets_new_account_and_deactivates_old_one() {
     }
 }
 
+fn first_job(ca: &FakeCa, next_key: Option<SecretText>) -> AccountJob {
+    AccountJob {
+        account: None,
+        replaces_key: false,
+        next_key,
+        ..account_job(ca)
+    }
+}
+
+#[tokio::test]
+async fn key_that_cluster_has_not_stored_gets_no_account() {
+    let ca = FakeCa::start().await;
+
+    let job = AcmeJob::Account(Box::new(first_job(&ca, None)));
+    let reports = run_sets(vec![vec![job]], Err(SubmitError::Outdated)).await;
+
+    assert!(matches!(reports[..], [AcmeReport::NextKey { .. }]));
+    assert!(ca.paths().is_empty());
+}
+
+#[tokio::test]
+async fn repeated_creation_finds_account_of_stored_key() {
+    let ca = FakeCa::start().await;
+    ca.script_problem("/new-account", 400, "badNonce");
+    ca.script("/new-account", 201, &[("location", "@/account")], "{}");
+
+    let reports = run(AcmeJob::Account(Box::new(first_job(&ca, None)))).await;
+    let [
+        AcmeReport::NextKey { key, .. },
+        AcmeReport::Account { account, .. },
+    ] = &reports[..]
+    else {
+        panic!("{reports:?}");
+    };
+
+    // The cluster has stored only the key. The thumbprint is now that of instant-acme.
+    ca.script("/new-account", 200, &[("location", "@/account")], "{}");
+    ca.script("/account", 200, &[], VALID);
+    let found = run_account(first_job(&ca, Some(key.clone()))).await;
+
+    assert_eq!(found, *account);
+    assert_eq!(ca.paths()[2..], ["/new-account", "/account"]);
+}
+
+#[tokio::test]
+async fn stored_key_gets_account_unless_it_has_a_deactivated_one() {
+    for (problem, keeps_key) in [("accountDoesNotExist", true), ("unauthorized", false)] {
+        let ca = FakeCa::start().await;
+        ca.script_problem("/new-account", 400, problem);
+        ca.script("/new-account", 201, &[("location", "@/account")], "{}");
+
+        let key = SecretText(KeyPair::generate().unwrap().serialize_pem());
+        let account = run_account(first_job(&ca, Some(key.clone()))).await;
+        assert_eq!(account.key == key, keeps_key, "{problem}");
+    }
+}
+
+#[tokio::test]
+async fn rollover_to_key_of_unreported_account_continues_with_that_account() {
+    let ca = FakeCa::start().await;
+    ca.script("/account", 200, &[], VALID);
+    ca.script("/key-change", 409, &[], "");
+    ca.script("/new-account", 200, &[("location", "@/second")], "{}");
+    ca.script("/second", 200, &[], VALID);
+
+    let job = resumed_job(&ca);
+    let account = run_account(job.clone()).await;
+
+    assert!(account.url.ends_with("/second"));
+    assert_eq!(Some(account.key), job.next_key);
+}
+
 #[tokio::test]
 async fn refused_binding_names_its_option() {
     let ca = FakeCa::start().await;
@@ -173,7 +245,7 @@ async fn refused_binding_names_its_option() {
     };
     let reports = run(AcmeJob::Account(Box::new(job))).await;
 
-    let [AcmeReport::AccountFailed { failure, .. }] = &reports[..] else {
+    let Some(AcmeReport::AccountFailed { failure, .. }) = reports.last() else {
         panic!("{reports:?}");
     };
     assert!(failure.reason.contains("--acme-eab-file"), "{failure:?}");
