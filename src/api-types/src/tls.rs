@@ -58,7 +58,7 @@ pub struct TlsSettings {
     pub has_acme_ca: bool,
     /// The key ID of the external account binding.
     pub acme_eab_key_id: String,
-    /// The path of the program that publishes the DNS records for wildcards.
+    /// The path of the program that publishes the DNS records of challenges.
     pub acme_dns_hook: String,
     /// The TCP port for plain HTTP.
     pub http_port: u16,

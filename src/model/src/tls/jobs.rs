@@ -143,7 +143,7 @@ pub struct OrderJob {
 pub enum Challenge {
     /// HTTP-01, which every node answers. See [`CHALLENGE_DELAY`].
     Http,
-    /// DNS-01.
+    /// DNS-01. If the hook fails for a host that is not a wildcard, the order uses HTTP-01.
     Dns {
         /// The path of the program that publishes the record.
         hook: String,
@@ -246,12 +246,12 @@ pub enum AcmeReport {
         /// The time until the next request. The core keeps it between a minute and a day.
         poll_after: Duration,
     },
-    /// The issuer has created the account's next key, and has not sent it to the CA yet.
+    /// The issuer has created a key for a new or existing account, and has not sent it yet.
     NextKey {
         /// The job's ticket.
         ticket: JobTicket,
-        /// The thumbprint of [`AccountJob::account`]. The report is refused if the cluster has
-        /// stored another key since.
+        /// The thumbprint of [`AccountJob::account`], which is empty without one. The report is
+        /// refused if the cluster has stored another key since.
         previous_thumbprint: String,
         /// The private key, as PKCS #8 in PEM.
         key: SecretText,

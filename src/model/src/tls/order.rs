@@ -10,6 +10,9 @@ use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 
 /// The cluster's account at one CA. It is kept while the settings name another CA.
+///
+/// Until the CA has accepted a first account, only `directory` and `next_key` have a meaning, and
+/// `url`, `email` and `thumbprint` are empty.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcmeAccount {
     /// The CA's directory.

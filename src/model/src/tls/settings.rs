@@ -20,7 +20,7 @@ pub struct AcmeSettings {
     pub ca_pem: Option<String>,
     /// The external account binding (EAB), which some CAs require for a new account.
     pub eab: Option<ExternalAccount>,
-    /// The path of the program that publishes the DNS records for wildcards.
+    /// The path of the program that publishes the DNS records of challenges.
     pub dns_hook: Option<String>,
     /// Increases with each change. The backoff of attempts under an earlier version does not apply.
     pub version: u64,
