@@ -315,6 +315,40 @@ fn new_usage() -> Arc<http::ConnectionUsage> {
 }
 
 #[tokio::test]
+async fn many_small_tls_records_leave_no_charge() {
+    const RECORDS: usize = 5_000;
+
+    let node = Node::start("10.0.0.0/8").await;
+    let tls = &node.mesh.plane.edge().tls;
+    let site = tls.site(HOST).unwrap();
+    let connector = node.client(&TLS13, "http/1.1");
+
+    let (to_edge, from_client) = socket_pair().await;
+    let usage = new_usage();
+    let mut raw = RawStream::tcp(from_client);
+    raw.start_tls(usage.clone());
+
+    let send = async {
+        let mut stream = handshake(&connector, HOST, to_edge).await.unwrap();
+        for _ in 0..RECORDS {
+            stream.write_all(b"x").await.unwrap();
+        }
+        stream.flush().await.unwrap();
+        stream
+    };
+    let receive = async {
+        let hello = Hello::read(raw).await.unwrap();
+        let mut stream = tls.accept(hello, &site).await.unwrap();
+        stream.read_exact(&mut [0; RECORDS]).await.unwrap();
+        stream
+    };
+    let _streams = within("the records", async { tokio::join!(send, receive) }).await;
+
+    let summary = usage.summary(tokio::time::Instant::now());
+    assert_eq!(summary.charged_bytes, 0);
+}
+
+#[tokio::test]
 async fn relayed_client_that_does_not_read_is_charged_for_its_window() {
     let node = Node::start("10.0.0.0/8").await;
     let (_client, from_client) = socket_pair().await;

@@ -14,7 +14,7 @@ use peer_transport::stream::ByteStream;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
@@ -269,14 +269,19 @@ impl AsyncRead for ClientStream {
             Self::Tls(stream) => &mut **stream,
         };
 
-        let before = buf.filled().len();
-        let polled = Pin::new(&mut *stream).poll_read(cx, buf);
+        // This takes one record. The stream's own `poll_read` continues to receive after it, which
+        // would hide an incomplete message from the estimate.
+        let record = ready!(Pin::new(&mut *stream).poll_fill_buf(cx))?;
+        let count = record.len().min(buf.remaining());
+        let remaining_bytes = record.len() - count;
+        buf.put_slice(&record[..count]);
+        Pin::new(&mut *stream).consume(count);
 
         let (raw, _) = stream.get_mut();
         if let Some(input) = &mut raw.tls_input {
-            input.record_decrypted(buf.filled().len() - before);
+            input.record_decrypted(remaining_bytes);
         }
-        polled
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -1,15 +1,15 @@
 //! An estimate of the bytes that TLS has received, and has not passed on.
 //!
 //! A client can make rustls hold an incomplete message of 64 KiB, and rustls does not report its
-//! size. The estimate is the difference between the encrypted and the decrypted bytes.
+//! size. No data can arrive inside such a message (RFC 8446, 5.1), and rustls refuses it in TLS 1.2
+//! too. The estimate therefore starts again whenever a record has data, so that the headers and
+//! the padding of earlier records do not add up.
 
 use super::usage::ConnectionUsage;
 use std::sync::Arc;
 
 /// The most that rustls holds: one handshake message, and one decrypted record.
 const MAX_BYTES: usize = 80 * 1024;
-/// An allowance for the headers and tags of the records in one read. Without it, they would add up.
-const OVERHEAD_BYTES: usize = 512;
 /// The estimate is reported in multiples of this size, so that a small request takes no lock.
 const STEP_BYTES: usize = 8 * 1024;
 
@@ -30,11 +30,10 @@ impl TlsInput {
         self.set(MAX_BYTES.min(self.bytes + bytes));
     }
 
-    /// Records that TLS has passed on `bytes`.
-    pub fn record_decrypted(&mut self, bytes: usize) {
-        if bytes > 0 {
-            self.set(self.bytes.saturating_sub(bytes + OVERHEAD_BYTES));
-        }
+    /// Records that TLS has passed on data of a record, and still has `remaining_bytes` of it. Call
+    /// this before TLS receives more.
+    pub fn record_decrypted(&mut self, remaining_bytes: usize) {
+        self.set(remaining_bytes);
     }
 
     fn set(&mut self, bytes: usize) {
@@ -66,8 +65,8 @@ mod tests {
         let mut input = TlsInput::new(usage.clone());
 
         for _ in 0..10_000 {
-            input.record_encrypted(122);
-            input.record_decrypted(100);
+            input.record_encrypted(4_096);
+            input.record_decrypted(0);
         }
         assert!(!is_charged());
 
