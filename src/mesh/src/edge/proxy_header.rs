@@ -80,10 +80,16 @@ pub fn parse(bytes: &[u8]) -> Parsed {
 
 fn parse_v1(bytes: &[u8]) -> Parsed {
     // The parser reports an address that is cut short as invalid, so it needs the whole line.
-    if !bytes.contains(&b'\n') {
+    let Some(end) = bytes.iter().position(|byte| *byte == b'\n') else {
         return Parsed::Incomplete;
+    };
+
+    // The parser also accepts a space in place of the CR, and can then take the payload too.
+    let line = &bytes[..=end];
+    if !line.ends_with(b"\r\n") {
+        return Parsed::Invalid;
     }
-    let Ok(header) = v1::Header::try_from(bytes) else {
+    let Ok(header) = v1::Header::try_from(line) else {
         return Parsed::Invalid;
     };
 
@@ -156,6 +162,16 @@ mod tests {
                     Parsed::Complete(ProxyHeader { length, client })
                 );
             }
+        }
+    }
+
+    #[test]
+    fn line_without_carriage_return_is_invalid() {
+        for text in [
+            "PROXY TCP4 192.0.2.7 192.0.2.1 5000 443 \n",
+            "PROXY UNKNOWN \n GET / HTTP/1.1\r\n",
+        ] {
+            assert_eq!(parse(text.as_bytes()), Parsed::Invalid, "{text:?}");
         }
     }
 
