@@ -424,11 +424,14 @@ fn has_two_hosts<B>(request: &Request<B>) -> bool {
     normalize_host(in_url) != normalize_host(in_header)
 }
 
-/// Splits an authority into its host and its port.
+/// Splits an authority into its host and its port. A colon that no number follows stays in the
+/// host, so that the user in `user:password@host` is not routed or logged as a host.
 fn split_authority(authority: &str) -> (&str, Option<u16>) {
+    let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
+
     match authority.rsplit_once(':') {
-        Some((host, port)) => (host, port.parse().ok()),
-        None => (authority, None),
+        Some((host, port)) if is_number(port) => (host, port.parse().ok()),
+        _ => (authority, None),
     }
 }
 

@@ -138,6 +138,14 @@ fn plain_request_is_redirected_unless_its_route_allows_it() {
 }
 
 #[test]
+fn user_in_url_is_not_taken_for_the_host() {
+    let request = get("other.test", "http://off.test:secret@other.test/", &[]);
+    assert!(decide(&PLAIN, &request).served().is_none());
+
+    assert_eq!(outcome(&PLAIN, get("off.test:", "/", &[])), "port 5 /");
+}
+
+#[test]
 fn server_wide_options_request_takes_the_route_of_its_host() {
     let options = |host: &str| {
         let mut request = get(host, "*", &[]);
