@@ -140,6 +140,12 @@ fn parse_proxy(text: &str) -> Result<IpNet, ApiError> {
         return Err(ApiError::invalid_field(FIELD, reason));
     };
 
+    // Senders are compared in their IPv4 form, so this subnet would never match.
+    if subnet.addr().to_canonical() != subnet.addr() {
+        let reason = format!("{text} matches no proxy: write the IPv4 subnet without ::ffff:");
+        return Err(ApiError::invalid_field(FIELD, reason));
+    }
+
     // The operator may have meant one machine, and would trust all of its neighbours.
     if subnet != subnet.trunc() {
         let reason = format!(

@@ -80,6 +80,10 @@ async fn invalid_setting_names_its_field_and_changes_nothing() {
             json!({ "TrustedProxies": ["10.0.0.1/8"] }),
             "TrustedProxies",
         ),
+        (
+            json!({ "TrustedProxies": ["::ffff:10.0.0.0/104"] }),
+            "TrustedProxies",
+        ),
         (json!({ "AcmeCa": "hunter2" }), "AcmeCa"),
         (json!({ "AcmeEabHmacKey": "hunter2" }), "AcmeEabKeyId"),
         (json!({ "AcmeEabKeyId": "kid" }), "AcmeEabHmacKey"),
