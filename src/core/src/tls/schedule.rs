@@ -2,6 +2,7 @@
 //!
 //! All times are on the wall clock, because they must survive restarts and changes of the leader.
 
+use peer_model::limits::MAX_CLOCK_DRIFT;
 use peer_model::problem::printable;
 use peer_model::time::WallTime;
 use peer_model::tls::{Attempts, Certificate, CertificateChain, Failure, LimitScope};
@@ -55,6 +56,10 @@ pub fn after_failure(
     random: u128,
     now: WallTime,
 ) -> Attempts {
+    // A clock that jumps ahead makes a running attempt time out. Its start is plausible, so waits
+    // from that clock would still count after the correction, possibly for years.
+    let now = now.min(attempts.started + MAX_CLOCK_DRIFT);
+
     let wait = backoff(attempts.count);
     let retry_after = match failure.retry_after {
         Some(requested) => now + requested.min(MAX_RETRY_AFTER),
@@ -133,8 +138,9 @@ pub fn expires_soon(chain: &CertificateChain, now: WallTime) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use peer_model::record::Term;
     use peer_model::sealed::Sealed;
-    use peer_model::tls::{CertificateId, Issuance};
+    use peer_model::tls::{CertificateId, FailureKind, Issuance, JobTicket};
 
     const STORED: WallTime = WallTime(1_000_000);
 
@@ -171,6 +177,37 @@ mod tests {
     fn backoff_grows_to_a_day() {
         let minutes = [1, 2, 3, 4, 5, 8, 9, u32::MAX].map(|count| backoff(count).as_secs() / 60);
         assert_eq!(minutes, [1, 5, 15, 60, 120, 960, 1_440, 1_440]);
+    }
+
+    #[test]
+    fn clock_that_jumps_ahead_during_attempt_delays_the_next_by_a_day_at_most() {
+        let attempts = Attempts {
+            ticket: JobTicket {
+                term: Term::ZERO,
+                index: 1,
+                directory: String::new(),
+                settings_version: 0,
+                key_generation: 0,
+            },
+            started: STORED,
+            is_open: true,
+            count: 1,
+            backoff_until: STORED + MINUTE,
+            retry_after: AT_ONCE,
+            scope: LimitScope::Host,
+            error: None,
+        };
+        let failure = Failure {
+            kind: FailureKind::Temporary,
+            reason: String::new(),
+            retry_after: Some(HOUR),
+            scope: LimitScope::Host,
+        };
+
+        let failed = after_failure(&attempts, &failure, 0, STORED + DAY * 1_000);
+
+        assert_eq!(failed.backoff_until, STORED + DAY + MINUTE);
+        assert_eq!(failed.retry_after, STORED + DAY + HOUR);
     }
 
     #[test]
