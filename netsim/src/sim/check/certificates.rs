@@ -4,7 +4,8 @@
 //!   [`is_justified`].
 //! - A2: an order's job runs only after its attempt is committed, and only after the backoff.
 //! - A3: see [`super::keys`].
-//! - A4: after convergence, exactly the key holders serve each host's valid certificate.
+//! - A4: after convergence, exactly the key holders serve each host's valid certificate, and every
+//!   node can answer its challenges.
 
 use super::log::LogChecker;
 use crate::invariants::Violation;
@@ -179,7 +180,9 @@ pub fn wrong_certificate(
     leader: &Core,
     now: WallTime,
 ) -> Option<Violation> {
-    leader.inspect().store().acme_settings()?;
+    let store = leader.inspect().store();
+    let account = store.acme_account(&store.acme_settings()?.directory);
+    let thumbprint = account.map(|account| account.thumbprint.as_str());
     let index = leader.inspect().log().applied().index;
 
     // Every simulated route has `tls=auto`.
@@ -200,6 +203,13 @@ pub fn wrong_certificate(
             let served = nodes[n].certificates.certificate(host.as_str());
             if served.map(|served| &**served) != expected {
                 let message = format!("n{n} serves {served:?} instead of {expected:?}");
+                return Some(Violation::new("A4", message));
+            }
+
+            // The simulated CA sends no challenges, so no order would fail without this answer.
+            let answer = nodes[n].certificates.challenge_thumbprint(host.as_str());
+            if answer != thumbprint {
+                let message = format!("n{n} answers the challenges of {host} with {answer:?}");
                 return Some(Violation::new("A4", message));
             }
         }
