@@ -42,6 +42,9 @@ const EXPECTED_INVARIANTS: &[(&str, &str)] = &[
     ("stable-slot-gets-canary", "C4"),
     ("routes-ignore-canary-share", "C"),
     ("forgets-pending-order", "A1"),
+    ("ignores-order-backoff", "A2"),
+    ("sends-any-certificate-key", "A3"),
+    ("ignores-new-certificate", "A4"),
 ];
 
 #[test]

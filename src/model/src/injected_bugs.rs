@@ -167,6 +167,12 @@ bugs! {
     RoutesIgnoreCanaryShare = "routes-ignore-canary-share",
     /// An attempt to get a certificate creates a new order instead of resuming the pending one.
     ForgetsPendingOrder = "forgets-pending-order",
+    /// The next attempt to get a certificate starts as soon as the previous one has failed.
+    IgnoresOrderBackoff = "ignores-order-backoff",
+    /// A full node sends the data keys of certificates to a worker without the label.
+    SendsAnyCertificateKey = "sends-any-certificate-key",
+    /// A node does not update its data plane when a certificate or an account changes.
+    IgnoresNewCertificate = "ignores-new-certificate",
 }
 
 pub use switch::*;

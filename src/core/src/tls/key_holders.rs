@@ -8,6 +8,7 @@
 use crate::cluster::{ClusterState, StoreExt};
 use crate::entries::Changes;
 use peer_model::ids::NodeId;
+use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::MAX_REQUESTED_CERTIFICATES;
 use peer_model::record::{Key, Value};
 use peer_model::sealed::DataKey;
@@ -77,7 +78,9 @@ pub fn data_keys_for(
 ) -> Vec<DataKey> {
     // A node without an admission would count as a full node.
     let is_admitted = cluster.store.admission(node).is_some();
-    if !is_admitted || KeyAccess::of(node, cluster) == KeyAccess::None {
+    let has_access =
+        KeyAccess::of(node, cluster) != KeyAccess::None || is_injected(Bug::SendsAnyCertificateKey);
+    if !is_admitted || !has_access {
         return Vec::new();
     }
 

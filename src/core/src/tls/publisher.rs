@@ -15,6 +15,7 @@ use crate::local::KeyRequests;
 use crate::outbox::Outbox;
 use peer_crypto::{Keyring, SealError, data_key_id, open_with};
 use peer_model::host::HostName;
+use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::MAX_REQUESTED_CERTIFICATES;
 use peer_model::record::{Key, RevisionId};
 use peer_model::sealed::{DataKey, DataKeyId};
@@ -110,6 +111,7 @@ impl CertificatePublisher {
                 self.is_dirty = true
             }
             Key::NodeSpec(_) | Key::Admission(_) | Key::RemovedNodes(_) => self.members_changed(),
+            _ if is_injected(Bug::IgnoresNewCertificate) && key.is_tls() => {}
             _ => self.is_dirty |= key.is_tls() || cluster.keys.depends_on(key),
         }
     }

@@ -428,6 +428,9 @@ impl<'a> TlsRecords<'a> {
         let is_interrupted = attempts.is_some_and(|attempts| attempts.is_open);
         let order = self.store.certificate_order(host);
         let limited_until = self.shared_limit_until(host);
+        if is_injected(Bug::IgnoresOrderBackoff) {
+            return limited_until;
+        }
 
         if is_interrupted
             && let Some(pending) = order.and_then(|order| self.pending(order))
