@@ -1,13 +1,18 @@
 //! Fuzz entry points for the mesh's parsers. Each asserts a property that must hold for any input.
 
-use super::edge::proxy_header::{self as edge_header, Parsed};
+use super::edge::proxy_header::{self as edge_header, ClientAddresses, Parsed, ProxyHeader};
 use super::edge::request::{Action, EdgeClient, EdgeRequest};
+use super::http::validate_request;
 use super::routing::RoutingState;
+use super::tcp::canonical;
 use super::tunnel::{self, TunnelKind};
 use super::tunnel_stream::TunnelStream;
 use super::{proxy_protocol, udp_framing};
 use bytes::Bytes;
 use http_body_util::Empty;
+use hyper::header::HOST;
+use hyper::http::request::Parts;
+use hyper::http::uri::Authority;
 use hyper::{Request, Uri};
 use peer_model::host::HostName;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
@@ -15,7 +20,7 @@ use peer_model::spec::{Protocol, ProxyProtocol, Route};
 use peer_model::tls::CertificateTable;
 use peer_routing::{RouteTable, Router, ServicePorts};
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::sync::{Arc, LazyLock};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, UdpSocket};
@@ -119,29 +124,46 @@ pub async fn framing(bytes: &[u8]) {
     assert!(bytes.starts_with(&encoded));
 }
 
-/// Asserts that a decoded PROXY protocol header yields the same addresses after it is encoded and
-/// decoded again, and that the edge's parser stays within its input.
+/// Asserts that the edge finds the same PROXY protocol header however the bytes are split, and the
+/// same addresses as the reference decoder. Asserts that both decode what the mesh encodes.
 pub fn proxy_header(bytes: &[u8]) {
-    if let Parsed::Complete(header) = edge_header::parse(bytes) {
-        assert!(header.length <= bytes.len());
-    }
-
-    let Some((from, to, length)) = proxy_protocol::decode(bytes) else {
+    let Parsed::Complete(header) = edge_header::parse(bytes) else {
         return;
     };
-    assert!(length <= bytes.len());
 
-    for version in [ProxyProtocol::V1, ProxyProtocol::V2] {
-        let header = proxy_protocol::encode(version, from, to);
-        let (decoded_from, decoded_to, length) =
-            proxy_protocol::decode(&header).expect("an encoded header must decode");
-
-        let canonical = |addr: SocketAddr| (addr.ip().to_canonical(), addr.port());
-        assert_eq!(
-            (canonical(decoded_from), canonical(decoded_to), length),
-            (canonical(from), canonical(to), header.len())
-        );
+    for cut in 0..header.length {
+        assert_eq!(edge_header::parse(&bytes[..cut]), Parsed::Incomplete);
     }
+    if let Some(reference) = reference_header(bytes) {
+        assert_eq!(header, reference);
+    }
+
+    let client = header.client;
+    let without_payload = edge_header::parse(&bytes[..header.length]);
+    assert_eq!(without_payload, Parsed::Complete(header));
+
+    let Some(ClientAddresses { from, to }) = client else {
+        return;
+    };
+    for version in [ProxyProtocol::V1, ProxyProtocol::V2] {
+        let encoded = proxy_protocol::encode(version, from, to);
+        let length = encoded.len();
+        let expected = ProxyHeader { length, client };
+
+        assert_eq!(reference_header(&encoded).as_ref(), Some(&expected));
+        assert_eq!(edge_header::parse(&encoded), Parsed::Complete(expected));
+    }
+}
+
+/// Decodes a header that names a client, without the edge's parser.
+fn reference_header(bytes: &[u8]) -> Option<ProxyHeader> {
+    let (from, to, length) = proxy_protocol::decode(bytes)?;
+    let client = Some(ClientAddresses {
+        from: canonical(from),
+        to: canonical(to),
+    });
+
+    Some(ProxyHeader { length, client })
 }
 
 /// Returns the routing state for [`edge()`].
@@ -169,14 +191,13 @@ fn edge_routing() -> Arc<RoutingState> {
     routing
 }
 
-/// Sends a request from a trusted proxy to the edge. The lines of `bytes` are its `Host`, its URL,
-/// its `X-Forwarded-For` and its `X-Forwarded-Proto`.
+/// Sends a request to the edge, from a trusted proxy and from a client with TLS. The lines of
+/// `bytes` are its `Host`, its URL, its `X-Forwarded-For` and its `X-Forwarded-Proto`.
 ///
-/// Asserts that a forwarded path stays within its route, that a redirect stays within the routed
-/// hosts, and that the answer to a challenge echoes only base64url.
+/// Asserts that a forwarded request stays within its route's host and path and within the
+/// certificate, that a redirect stays within the routed hosts, and that the answer to a challenge
+/// echoes only base64url.
 pub fn edge(bytes: &[u8]) {
-    static ROUTING: LazyLock<Arc<RoutingState>> = LazyLock::new(edge_routing);
-
     let mut lines = bytes.split(|byte| *byte == b'\n');
     let mut next_line = || lines.next().unwrap_or_default();
     let request = Request::builder()
@@ -188,15 +209,49 @@ pub fn edge(bytes: &[u8]) {
         return;
     };
 
-    let client = EdgeClient {
+    let proxy = EdgeClient {
         certificate_hosts: None,
         is_trusted_proxy: true,
     };
-    let decision = EdgeRequest::new(&ROUTING, &client, Ipv4Addr::LOCALHOST.into(), &request);
+    check_request(&proxy, request.clone());
+
+    let host = HostName::parse("a.test").expect("the name is valid");
+    let browser = EdgeClient {
+        certificate_hosts: Some([host].into()),
+        is_trusted_proxy: false,
+    };
+    check_request(&browser, request);
+}
+
+/// Returns the host that a replica would read from a request, or `None` if the proxy refuses it.
+fn host_for_replica(parts: &Parts) -> Option<String> {
+    validate_request(parts).ok()?;
+
+    let header = Authority::try_from(parts.headers[HOST].as_bytes()).expect("the host is valid");
+    let host = parts.uri.host().unwrap_or(header.host());
+    Some(host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase())
+}
+
+/// Asserts the properties of [`edge()`] for one client.
+fn check_request(client: &EdgeClient, request: Request<Empty<Bytes>>) {
+    static ROUTING: LazyLock<Arc<RoutingState>> = LazyLock::new(edge_routing);
+
+    let decision = EdgeRequest::new(&ROUTING, client, Ipv4Addr::LOCALHOST.into(), &request);
+    let (mut parts, _) = request.into_parts();
+
+    if let Some(served) = decision.served()
+        && let Some(host) = host_for_replica(&parts)
+    {
+        let first_label = host.split('.').next().unwrap_or_default();
+        assert_eq!(host, served.route.host.as_str().replace('*', first_label));
+
+        if let Some(names) = &client.certificate_hosts {
+            assert!(names.iter().any(|name| name.as_str() == host), "{host}");
+        }
+    }
 
     match &decision.action {
         Action::Forward(forward) => {
-            let (mut parts, _) = request.into_parts();
             decision.sanitize(&mut parts).expect("the path is valid");
 
             let path = parts.uri.path().to_ascii_lowercase().replace("%2e", ".");

@@ -55,6 +55,8 @@ pub use stream_end::ClientEnd;
 pub use upload_watch::{UploadStatus, UploadWatch};
 pub use usage::{ConnectionUsage, StreamBuffers, UsageSummary};
 pub use validate::is_server_wide;
+#[cfg(feature = "fuzz")]
+pub use validate::validate_request;
 
 use super::connector::Connector;
 use super::copy::IDLE_TIMEOUT;

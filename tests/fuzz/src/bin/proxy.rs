@@ -1,4 +1,4 @@
-//! Fuzz target for PROXY protocol headers. A decoded header must survive a round trip.
+//! Fuzz target for PROXY protocol headers. The edge must agree with a reference decoder.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -114,6 +114,10 @@ fn main() -> io::Result<()> {
     write_tunnel_seeds(&corpus)?;
     corpus.write("proxy", "v1", PROXY_V1)?;
     corpus.write("proxy", "v2", PROXY_V2)?;
+    corpus.write("proxy", "v1-ipv6", b"PROXY TCP6 2001:db8::1 ::1 1 443\r\n")?;
+    corpus.write("proxy", "v1-unknown", b"PROXY UNKNOWN a b\r\nGET")?;
+    corpus.write("edge", "wildcard", b"x.a.test:443\n/a.b\n\nhttps")?;
+    corpus.write("edge", "prefix", b"a.test\n/api/%2e%2e.;a%2F")?;
     corpus.write("edge", "path", b"A.test.:80\n/app//%61?q\n192.0.2.1\nhttps")?;
     corpus.write(
         "edge",
