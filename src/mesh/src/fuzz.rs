@@ -2,7 +2,8 @@
 
 use super::edge::proxy_header::{self as edge_header, ClientAddresses, Parsed, ProxyHeader};
 use super::edge::request::{Action, EdgeClient, EdgeRequest};
-use super::http::validate_request;
+use super::edge::{forwarded, relay};
+use super::http::{FORWARDED_FOR, validate_request};
 use super::routing::RoutingState;
 use super::tcp::canonical;
 use super::tunnel::{self, TunnelKind};
@@ -10,17 +11,18 @@ use super::tunnel_stream::TunnelStream;
 use super::{proxy_protocol, udp_framing};
 use bytes::Bytes;
 use http_body_util::Empty;
-use hyper::header::HOST;
+use hyper::header::{HOST, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::http::uri::Authority;
 use hyper::{Request, Uri};
+use peer_model::edge::EdgeSettings;
 use peer_model::host::HostName;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::spec::{Protocol, ProxyProtocol, Route};
 use peer_model::tls::CertificateTable;
 use peer_routing::{RouteTable, Router, ServicePorts};
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, LazyLock};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, UdpSocket};
@@ -275,4 +277,82 @@ fn check_request(client: &EdgeClient, request: Request<Empty<Bytes>>) {
         }
         Action::Refuse(refusal) => assert!(refusal.status().is_client_error()),
     }
+}
+
+/// Reads each line of `bytes` as a header. Asserts that a client cannot change its address with an
+/// earlier entry, and that no spelling of a forwarding header survives from an untrusted sender.
+pub fn forwarded(bytes: &[u8]) {
+    let mut headers = parse_headers(bytes);
+    let sender = IpAddr::from([10, 0, 0, 1]);
+    let settings = EdgeSettings {
+        trusted_proxies: vec!["10.0.0.0/8".parse().expect("the subnet is valid")],
+        ..EdgeSettings::default()
+    };
+
+    let client = forwarded::client_address(&headers, sender, &settings);
+    if !settings.is_trusted_proxy(client) {
+        let mut forged = HeaderMap::new();
+        forged.append(FORWARDED_FOR, HeaderValue::from_static("203.0.113.66"));
+        for line in headers.get_all(FORWARDED_FOR) {
+            forged.append(FORWARDED_FOR, line.clone());
+        }
+        assert_eq!(
+            forwarded::client_address(&forged, sender, &settings),
+            client
+        );
+    }
+
+    forwarded::remove_forged(&mut headers, false);
+    for name in headers.keys() {
+        // This is how CGI and PHP derive the name of a variable.
+        let variable = name
+            .as_str()
+            .replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+        assert!(!variable.starts_with("x_forwarded_"), "{name}");
+        assert!(
+            !matches!(&*variable, "forwarded" | "x_real_ip" | "proxy"),
+            "{name}"
+        );
+    }
+}
+
+/// Returns the valid headers among the first lines of `bytes`.
+fn parse_headers(bytes: &[u8]) -> HeaderMap {
+    const MAX_LINES: usize = 128;
+
+    let mut headers = HeaderMap::new();
+    for line in bytes.split(|byte| *byte == b'\n').take(MAX_LINES) {
+        if let Some(colon) = line.iter().position(|byte| *byte == b':')
+            && let Ok(name) = HeaderName::from_bytes(&line[..colon])
+            && let Ok(value) = HeaderValue::from_bytes(&line[colon + 1..])
+        {
+            headers.append(name, value);
+        }
+    }
+    headers
+}
+
+/// Sends `bytes` as the stream of a malicious worker. Asserts that the full node responds only to a
+/// valid request, leaves the client's bytes unread, and reads the addresses that a worker writes.
+pub async fn relay(bytes: &[u8]) {
+    let mut stream = tokio::io::join(bytes, Vec::<u8>::new());
+    let accepted = relay::accept(&mut stream).await;
+    let (unread, response) = stream.into_inner();
+
+    let Ok(client) = accepted else {
+        assert!(response.is_empty());
+        return;
+    };
+    let (length, rest) = bytes
+        .split_first_chunk::<4>()
+        .expect("a frame has a length");
+    assert_eq!(unread, &rest[u32::from_be_bytes(*length) as usize..]);
+
+    let mut worker = tokio::io::join(response.as_slice(), Vec::<u8>::new());
+    let requested = relay::request(&mut worker, client).await;
+    requested.expect("the response is valid");
+
+    let (_, request) = worker.into_inner();
+    let mut full_node = tokio::io::join(request.as_slice(), tokio::io::sink());
+    assert_eq!(relay::accept(&mut full_node).await.ok(), Some(client));
 }

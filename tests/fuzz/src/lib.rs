@@ -19,6 +19,20 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+#[cfg(feature = "io")]
+use {
+    std::sync::LazyLock,
+    tokio::runtime::{Builder, Runtime},
+};
+
+/// Runs the targets that read from a stream.
+#[cfg(feature = "io")]
+pub static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+    Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("failed to build the runtime")
+});
 
 /// An in-memory key-value store that replaces the node's disk.
 pub type Disk = BTreeMap<Vec<u8>, Vec<u8>>;

@@ -16,7 +16,7 @@ mod challenge;
 mod connection_tests;
 pub mod forwarded;
 pub mod proxy_header;
-mod relay;
+pub mod relay;
 pub mod request;
 pub mod stats;
 mod tls;

@@ -87,7 +87,10 @@ async fn open(
 }
 
 /// Sends the client's addresses, and waits until the full node accepts the connection.
-pub async fn request(stream: &mut RawStream, client: ClientAddresses) -> io::Result<()> {
+pub async fn request(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    client: ClientAddresses,
+) -> io::Result<()> {
     write_message(stream, &RelayRequest::Https(client), FRAME_LIMITS).await?;
 
     let RelayResponse::Accepted = read_message::<RelayResponse>(stream, FRAME_LIMITS).await?;
@@ -96,7 +99,9 @@ pub async fn request(stream: &mut RawStream, client: ClientAddresses) -> io::Res
 
 /// Accepts a worker's stream, whose kind has been read. Returns the addresses that the worker
 /// claims.
-pub async fn accept(stream: &mut RawStream) -> io::Result<ClientAddresses> {
+pub async fn accept(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+) -> io::Result<ClientAddresses> {
     let RelayRequest::Https(client) = read_message::<RelayRequest>(stream, FRAME_LIMITS).await?;
 
     write_message(stream, &RelayResponse::Accepted, FRAME_LIMITS).await?;

@@ -4,7 +4,9 @@
 
 use peer_core::io::{Event, Request};
 use peer_fuzz::{Disk, Node, id, push_frame};
+use peer_model::wire::codec;
 use std::io;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -98,6 +100,13 @@ const PROXY_V1: &[u8] = b"PROXY TCP4 192.168.0.1 192.168.0.11 56324 443\r\nGET";
 const PROXY_V2: &[u8] =
     b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\x0a\0\0\x01\x0a\0\0\x02\xdc\x04\x01\xbbGET";
 
+const FORWARDED: &str = "x-forwarded-for: 192.0.2.1, [2001:db8::1]:5000\n\
+                         x-forwarded-for: ::ffff:10.0.0.3, 10.0.0.2:80\n\
+                         x_forwarded.proto: https\n\
+                         x-real-ip: 192.0.2.1\n\
+                         forwarded: for=192.0.2.1\n\
+                         proxy: a";
+
 fn main() -> io::Result<()> {
     let dir = std::env::args_os()
         .nth(1)
@@ -126,6 +135,8 @@ fn main() -> io::Result<()> {
     )?;
     let challenge = format!("a.test\n/.well-known/acme-challenge/{}", "a".repeat(22));
     corpus.write("edge", "challenge", challenge.as_bytes())?;
+    corpus.write("forwarded", "all", FORWARDED.as_bytes())?;
+    write_relay_seed(&corpus)?;
 
     let token = format!("PEERTKN-2-{0}-{0}-{1}", "0".repeat(25), "a".repeat(25));
     corpus.write("token", "good", token.as_bytes())
@@ -228,6 +239,21 @@ fn write_tunnel_seeds(corpus: &Corpus) -> io::Result<()> {
         corpus.write("tunnel", &kind.to_string(), &input)?;
     }
     Ok(())
+}
+
+/// Writes a worker's request, and the first bytes of its client.
+fn write_relay_seed(corpus: &Corpus) -> io::Result<()> {
+    let from = SocketAddr::from((Ipv6Addr::LOCALHOST, 5_000));
+    let to = SocketAddr::from(([192, 0, 2, 1], 443));
+
+    // The request is the first variant of an enum, and has these two fields.
+    let request = codec::encode(&(0_u32, from, to));
+    let length = u32::try_from(request.len()).map_err(io::Error::other)?;
+
+    let mut input = length.to_be_bytes().to_vec();
+    input.extend(request);
+    input.extend_from_slice(b"\x16\x03\x01");
+    corpus.write("relay", "https", &input)
 }
 
 /// Runs two nodes while the second creates services. Returns the messages that the founder

@@ -3,16 +3,8 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
+use peer_fuzz::RUNTIME;
 use peer_mesh::fuzz;
-use std::sync::LazyLock;
-use tokio::runtime::{Builder, Runtime};
-
-static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
-    Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .expect("failed to build the runtime")
-});
 
 fuzz_target!(|data: &[u8]| {
     RUNTIME.block_on(async {
