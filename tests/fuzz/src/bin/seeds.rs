@@ -25,13 +25,14 @@ const SPECS: [&str; 4] = [REPLICATED_SPEC, GLOBAL_SPEC, JOB_SPEC, NETWORK_SPEC];
 
 const REPLICATED_SPEC: &str = r#"{
     "Name": "web",
+    "Labels": {"peer.route.web": "host=a.test,path=/api,target=80"},
     "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}},
     "Mode": {"Replicated": {"Replicas": 3}}
 }"#;
 
 const GLOBAL_SPEC: &str = r#"{
     "Name": "all",
-    "Labels": {"peer.port.80": "protocol=http"},
+    "Labels": {"peer.port.8080": "protocol=http,allow=10.0.0.0/8"},
     "TaskTemplate": {
         "ContainerSpec": {
             "Image": "nginx:1",
@@ -56,7 +57,7 @@ const GLOBAL_SPEC: &str = r#"{
         "Monitor": 100000000
     },
     "EndpointSpec": {"Ports": [
-        {"Protocol": "tcp", "TargetPort": 80, "PublishedPort": 80, "PublishMode": "ingress"}
+        {"Protocol": "tcp", "TargetPort": 80, "PublishedPort": 8080, "PublishMode": "ingress"}
     ]}
 }"#;
 
@@ -79,7 +80,7 @@ services:
   web:
     <<: *common
     image: nginx:${TAG:-1}
-    ports: ['8080:80/tcp', {target: 81, published: 8081, mode: host}]
+    ports: ['8080:80/tcp', '127.0.0.1:82:82', {target: 81, published: 8081, mode: host}]
     environment: {A: b, C: null}
     secrets: [token, {source: token, target: /t, mode: 0400}]
     volumes: ['data:/data:ro', {type: tmpfs, target: /x, tmpfs: {size: 1m}}]
@@ -106,6 +107,22 @@ const FORWARDED: &str = "x-forwarded-for: 192.0.2.1, [2001:db8::1]:5000\n\
                          x-real-ip: 192.0.2.1\n\
                          forwarded: for=192.0.2.1\n\
                          proxy: a";
+
+const OPTIONS: [&str; 7] = [
+    "host=A.test.,path=/a//%62/,target=80,strip-path=true,max-body=1.5m,hsts=8760h,http=allow",
+    "host=*.a.test,target=80,protocol=h2c,sticky=source,prefer=local,preview=true,tls=custom",
+    "host=www.a.test,redirect=a.test,tls=off",
+    "listen=127.0.0.1,listen=::1,allow=10.1.2.3/8,allow=2001:db8::/32,proxy-protocol=v2",
+    "*.a.test",
+    "a.test/api",
+    "/a.b//%2ex%2fc;d\\é",
+];
+
+const CERTIFICATES: [&str; 3] = [
+    include_str!("../../../../src/identity/src/site_certs/testdata/ed25519.txt"),
+    include_str!("../../../../src/identity/src/site_certs/testdata/p256-sec1.txt"),
+    include_str!("../../../../src/identity/src/site_certs/testdata/rsa-pkcs1.txt"),
+];
 
 fn main() -> io::Result<()> {
     let dir = std::env::args_os()
@@ -137,6 +154,8 @@ fn main() -> io::Result<()> {
     corpus.write("edge", "challenge", challenge.as_bytes())?;
     corpus.write("forwarded", "all", FORWARDED.as_bytes())?;
     write_relay_seed(&corpus)?;
+    corpus.write_texts("options", &OPTIONS)?;
+    corpus.write_texts("certificate", &CERTIFICATES)?;
 
     let token = format!("PEERTKN-2-{0}-{0}-{1}", "0".repeat(25), "a".repeat(25));
     corpus.write("token", "good", token.as_bytes())
@@ -152,6 +171,13 @@ impl Corpus {
         let dir = self.dir.join(target);
         std::fs::create_dir_all(&dir)?;
         std::fs::write(dir.join(name), bytes)
+    }
+
+    fn write_texts(&self, target: &str, texts: &[&str]) -> io::Result<()> {
+        for (number, text) in texts.iter().enumerate() {
+            self.write(target, &number.to_string(), text.as_bytes())?;
+        }
+        Ok(())
     }
 }
 
