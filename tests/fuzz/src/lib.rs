@@ -248,7 +248,8 @@ pub fn check_routes(table: &RouteTable) {
         "{table:?}"
     );
 
-    for backend in table.ports.values().flat_map(|backends| backends.iter()) {
+    let pools = table.ports.values().chain(table.route_backends.values());
+    for backend in pools.flat_map(|backends| backends.iter()) {
         let BackendAddress::Remote { ingress_ip, .. } = backend.address else {
             panic!("unexpected local backend: {backend:?}")
         };
