@@ -30,7 +30,7 @@ use super::pool::{PooledConnection, read_ahead_bytes, with_handshake_timeout};
 use super::reply::{self, ProxyError};
 use super::response::{ReplicaResponse, proxy_response};
 use super::upload_watch::UploadStatus;
-use super::usage::{RequestUsage, Ticket};
+use super::usage::{PrefetchedBody, RequestUsage, Ticket};
 use super::validate::{has_unsupported_coding, validate_request};
 use super::{ClientInfo, ProxyContext};
 use crate::copy::IDLE_TIMEOUT;
@@ -58,7 +58,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 pub async fn handle_request(
     context: Arc<ProxyContext>,
     client_info: Arc<ClientInfo>,
-    request: Request<Incoming>,
+    mut request: Request<PrefetchedBody>,
     ticket: Option<Ticket>,
 ) -> Response<Download> {
     let sender = client_info.remote_addr.ip();
@@ -69,7 +69,7 @@ pub async fn handle_request(
         .map(|client| EdgeRequest::new(&context.routing, client, sender, &request));
 
     let usage = match ticket {
-        Some(ticket) => ticket.wait().await,
+        Some(ticket) => ticket.wait(request.body_mut()).await,
         None => None,
     };
 
@@ -133,7 +133,7 @@ fn report_error(
 async fn forward(
     context: &ProxyContext,
     client_info: &Arc<ClientInfo>,
-    mut request: Request<Incoming>,
+    mut request: Request<PrefetchedBody>,
     usage: &Arc<RequestUsage>,
     edge: Option<&EdgeRequest>,
 ) -> Result<Response<ResponseBody>, ProxyError> {

@@ -2,10 +2,10 @@
 
 use super::body::ResponseBody;
 use super::headers::rewrite_trailers;
-use super::usage::{ConnectionUsage, RequestUsage, UploadState};
+use super::usage::{ConnectionUsage, PrefetchedBody, RequestUsage, UploadState};
 use bytes::{Buf, Bytes};
 use hyper::Version;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::body::{Body, Frame, SizeHint};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -40,7 +40,7 @@ pub enum UploadError {
 
 /// A client's request body.
 pub struct Upload {
-    body: Incoming,
+    body: PrefetchedBody,
     is_h2: bool,
     /// How many more bytes the body may have.
     remaining_bytes: u64,
@@ -51,7 +51,7 @@ pub struct Upload {
 impl Upload {
     /// Wraps the `body` of a request that arrived with `version`. It fails after `max_bytes`.
     pub fn new(
-        body: Incoming,
+        body: PrefetchedBody,
         version: Version,
         max_bytes: Option<u64>,
         usage: &Arc<RequestUsage>,

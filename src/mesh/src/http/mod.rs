@@ -85,6 +85,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use usage::PrefetchedBody;
 
 /// Time limit for receiving a request head, counted from the start of the connection or from the
 /// previous response. It therefore also limits idle keep-alive connections.
@@ -190,6 +191,7 @@ pub async fn serve(
 
         // Admit the request before its task is spawned, so that a burst of streams counts at once.
         let ticket = client_info.usage.admit(&request);
+        let request = request.map(PrefetchedBody::new);
         forward::handle_request(context.clone(), client_info.clone(), request, ticket)
             .map(Ok::<_, Infallible>)
     });

@@ -11,11 +11,13 @@
 //! The data path only updates counters. [`ConnectionUsage::watch`] reads the clock, and only while
 //! a transfer is waiting.
 
+mod prefetch;
 mod queue;
 mod request;
 #[cfg(test)]
 mod tests;
 
+pub use prefetch::PrefetchedBody;
 pub use queue::Ticket;
 pub use request::{RequestUsage, UploadState};
 
@@ -399,8 +401,8 @@ impl ConnectionUsage {
                 return None;
             }
 
-            // A body of unknown length could take the whole window from the requests in progress.
-            let body_bytes = request.body().size_hint().exact()?;
+            // A body of unknown length is charged as it arrives.
+            let body_bytes = request.body().size_hint().lower();
             let turn = state.queue.push(id, request_state, body_bytes)?;
             Some((id, Some(turn)))
         })?;

@@ -5,8 +5,10 @@
 //! port is nearly full, so that they do not take the memory with which it would still serve others.
 
 use super::request::RequestState;
-use super::{ConnectionState, ConnectionUsage, RequestUsage};
+use super::{ConnectionState, ConnectionUsage, PrefetchedBody, RequestUsage};
 use crate::http::CONNECTION_WINDOW;
+use bytes::Bytes;
+use hyper::body::Body;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,13 +35,23 @@ pub struct Ticket {
 }
 
 impl Ticket {
-    /// Waits until the request may start. Returns `None` if it must be refused.
-    pub async fn wait(self) -> Option<Arc<RequestUsage>> {
-        if let Some(turn) = self.turn {
-            turn.await.ok()?;
-        }
+    /// Waits until the request with this `body` may start. Returns `None` if it must be refused.
+    pub async fn wait<B>(self, body: &mut PrefetchedBody<B>) -> Option<Arc<RequestUsage>>
+    where
+        B: Body<Data = Bytes, Error = hyper::Error> + Unpin,
+    {
+        let Self { usage, turn } = self;
+        let Some(mut turn) = turn else {
+            return Some(usage);
+        };
 
-        Some(self.usage)
+        loop {
+            tokio::select! {
+                biased;
+                result = &mut turn => return result.is_ok().then_some(usage),
+                bytes = body.prefetch() => usage.connection.charge_prefetch(usage.id, bytes),
+            }
+        }
     }
 }
 
@@ -91,6 +103,22 @@ impl RequestQueue {
         Some(receiver)
     }
 
+    /// Adds `bytes` to the body of the request `id`. Returns false if they do not fit, or if the
+    /// request is not waiting.
+    fn grow(&mut self, id: u64, bytes: usize) -> bool {
+        if bytes > MAX_WAITING_BYTES - self.held_bytes {
+            return false;
+        }
+        let Some(waiting) = self.requests.iter_mut().find(|waiting| waiting.id == id) else {
+            return false;
+        };
+
+        waiting.request.prefetched_bytes += bytes;
+        waiting.held_bytes += bytes;
+        self.held_bytes += bytes;
+        true
+    }
+
     /// Records the task of the request `id`, if that is the last one in the queue.
     pub(super) fn set_task(&mut self, id: u64, task: AbortHandle) {
         if let Some(last) = self.requests.back_mut()
@@ -114,6 +142,23 @@ impl RequestQueue {
 }
 
 impl ConnectionUsage {
+    /// Charges `bytes` that the waiting request `id` has read of its body, or else refuses it.
+    fn charge_prefetch(&self, id: u64, bytes: usize) {
+        self.update(|state| {
+            // The request's turn has come during the read.
+            if let Some(request) = state.requests.get_mut(&id) {
+                request.prefetched_bytes += bytes;
+                state.request_bytes += bytes;
+                return;
+            }
+
+            let is_charged = state.queue.grow(id, bytes);
+            if !is_charged || self.budget.is_nearly_full() {
+                state.queue.cancel(id);
+            }
+        });
+    }
+
     /// Starts the waiting requests that have room, and refuses those that cannot wait any longer.
     pub(super) fn advance_queue(&self, state: &mut ConnectionState) {
         while let Some(first) = state.queue.requests.front() {

@@ -4,7 +4,7 @@ use super::{ConnectionUsage, Findings, UNPRODUCTIVE_AFTER};
 use crate::http::stall::{Delay, Progress};
 use hyper::Request;
 use hyper::body::Body;
-use hyper::header::CONTENT_TYPE;
+use hyper::header::{CONTENT_TYPE, HeaderMap};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::AbortHandle;
@@ -18,10 +18,21 @@ pub(super) const REQUEST_BYTES: usize = 20 * 1024;
 /// Estimated memory of a header field or of a queued chunk, without its content.
 const ENTRY_BYTES: usize = 128;
 
+/// Returns the estimated memory of headers or trailers.
+pub(super) fn fields_bytes(fields: &HeaderMap) -> usize {
+    fields
+        .iter()
+        .map(|(name, value)| ENTRY_BYTES + name.as_str().len() + value.len())
+        .sum()
+}
+
 #[derive(Default)]
 pub(super) struct RequestState {
     /// The memory of one copy of the request head.
     pub(super) head_bytes: usize,
+    /// The memory of the part of the body that was read while the request waited. It counts until
+    /// the request ends, because hyper does not report when it has sent it.
+    pub(super) prefetched_bytes: usize,
     /// The memory of the response chunks that are not completely written.
     queued_bytes: usize,
     /// The estimated memory in other buffers. The periodic check updates it.
@@ -60,9 +71,7 @@ impl RequestState {
         let uri = request.uri();
         let mut head_bytes = uri.path().len() + uri.query().map_or(0, str::len);
         head_bytes += uri.host().map_or(0, str::len) + request.method().as_str().len();
-        for (name, value) in request.headers() {
-            head_bytes += ENTRY_BYTES + name.as_str().len() + value.len();
-        }
+        head_bytes += fields_bytes(request.headers());
 
         let content_type = request.headers().get(CONTENT_TYPE);
         let content_type = content_type.map_or(&b""[..], |value| value.as_bytes());
@@ -78,7 +87,8 @@ impl RequestState {
 
     pub(super) fn held_bytes(&self) -> usize {
         // The head exists once as it was received, and once as it is sent.
-        REQUEST_BYTES + 2 * self.head_bytes + self.queued_bytes + self.backlog_bytes
+        let request_bytes = REQUEST_BYTES + 2 * self.head_bytes + self.prefetched_bytes;
+        request_bytes + self.queued_bytes + self.backlog_bytes
     }
 
     /// Returns true if the request has been waiting for a slow client for a while.

@@ -4,10 +4,11 @@ use super::queue::{MAX_WAIT, MAX_WAITING_BYTES};
 use super::request::REQUEST_BYTES;
 use super::*;
 use bytes::Bytes;
-use futures_util::FutureExt;
-use http_body_util::{Full, StreamBody};
+use futures_util::{FutureExt, StreamExt, stream};
+use http_body_util::{BodyExt, Full, StreamBody};
+use hyper::HeaderMap;
 use hyper::body::Frame;
-use std::convert::Infallible;
+use std::pin::pin;
 use tokio::sync::oneshot::error::TryRecvError;
 
 #[tokio::test(start_paused = true)]
@@ -99,9 +100,18 @@ fn busy_connection() -> (Arc<ConnectionUsage>, Vec<Arc<RequestUsage>>) {
     (usage, requests)
 }
 
+/// A body of unknown length.
+type OpenBody = StreamBody<stream::BoxStream<'static, Result<Frame<Bytes>, hyper::Error>>>;
+
+/// Returns a body whose client sends `frames`, and then pauses.
+fn open_body(frames: Vec<Frame<Bytes>>) -> PrefetchedBody<OpenBody> {
+    let frames = stream::iter(frames).map(Ok).chain(stream::pending());
+    PrefetchedBody::new(StreamBody::new(StreamExt::boxed(frames)))
+}
+
 fn outcome(ticket: Ticket) -> Option<Arc<RequestUsage>> {
     ticket
-        .wait()
+        .wait(&mut open_body(Vec::new()))
         .now_or_never()
         .expect("the request still waits")
 }
@@ -186,8 +196,47 @@ async fn waiting_bodies_cannot_fill_the_connection_window() {
     let (usage, _requests) = busy_connection();
     let _ticket = admit(&usage, MAX_WAITING_BYTES / 2).unwrap();
     assert!(admit(&usage, MAX_WAITING_BYTES / 2).is_none());
+}
 
-    let frames = futures_util::stream::pending::<Result<Frame<Bytes>, Infallible>>();
-    let unknown_length = Request::new(StreamBody::new(frames));
-    assert!(usage.admit(&unknown_length).is_none());
+#[tokio::test(start_paused = true)]
+async fn grpc_call_waits_is_charged_for_its_body_and_keeps_it() {
+    let (usage, mut requests) = busy_connection();
+    let before = usage.lock().charged_bytes;
+
+    let message = Bytes::from(vec![7; 100_000]);
+    let mut request = Request::new(open_body(vec![
+        Frame::data(message.slice(..5)),
+        Frame::data(message.slice(5..)),
+        Frame::trailers(HeaderMap::new()),
+    ]));
+    let ticket = usage.admit(&request).unwrap();
+
+    let _started = {
+        let mut waiting = pin!(ticket.wait(request.body_mut()));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        assert!(usage.lock().charged_bytes > before + message.len());
+
+        drop(requests.pop());
+        waiting.now_or_never().unwrap().unwrap()
+    };
+    assert!(usage.lock().charged_bytes >= before + message.len());
+
+    let mut body = request.into_body();
+    let mut next_frame = || body.frame().now_or_never().unwrap().unwrap().unwrap();
+    assert_eq!(next_frame().data_ref(), Some(&message));
+    assert!(next_frame().is_trailers());
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_body_that_outgrows_the_queue_is_refused_and_is_no_cancel() {
+    let (usage, _requests) = busy_connection();
+    let before = usage.lock().charged_bytes;
+    let data = Bytes::from(vec![0; MAX_WAITING_BYTES]);
+    let mut request = Request::new(open_body(vec![Frame::data(data)]));
+
+    let ticket = usage.admit(&request).unwrap();
+    let result = ticket.wait(request.body_mut()).now_or_never();
+    assert!(result.unwrap().is_none());
+    assert_eq!(usage.lock().charged_bytes, before);
+    assert_eq!(usage.lock().cancels, 0);
 }
