@@ -339,7 +339,7 @@ pub async fn relay(bytes: &[u8]) {
     let accepted = relay::accept(&mut stream).await;
     let (unread, response) = stream.into_inner();
 
-    let Ok(client) = accepted else {
+    let Ok(message) = accepted else {
         assert!(response.is_empty());
         return;
     };
@@ -349,10 +349,10 @@ pub async fn relay(bytes: &[u8]) {
     assert_eq!(unread, &rest[u32::from_be_bytes(*length) as usize..]);
 
     let mut worker = tokio::io::join(response.as_slice(), Vec::<u8>::new());
-    let requested = relay::request(&mut worker, client).await;
+    let requested = relay::request(&mut worker, message).await;
     requested.expect("the response is valid");
 
     let (_, request) = worker.into_inner();
     let mut full_node = tokio::io::join(request.as_slice(), tokio::io::sink());
-    assert_eq!(relay::accept(&mut full_node).await.ok(), Some(client));
+    assert_eq!(relay::accept(&mut full_node).await.ok(), Some(message));
 }

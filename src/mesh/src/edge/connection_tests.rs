@@ -263,30 +263,57 @@ async fn proxy_header_counts_only_from_a_trusted_proxy() {
     assert!(handshake(&client, HOST, tcp).await.is_err());
 }
 
-#[tokio::test]
-async fn relayed_client_keeps_its_address_and_is_no_trusted_proxy() {
-    let node = Node::start("10.0.0.0/8").await;
+fn relayed_addresses() -> ClientAddresses {
+    ClientAddresses {
+        from: "10.0.0.7:5000".parse().unwrap(),
+        to: "10.0.0.1:443".parse().unwrap(),
+    }
+}
+
+/// Opens a worker's stream to `node`, and waits until `message` is accepted.
+async fn request_as_worker(node: &Node, message: RelayRequest) -> RawStream {
     let (to_full_node, from_worker) = socket_pair().await;
-    let relays = node.mesh.plane.relays();
-    relays.accept(RawStream::tcp(from_worker));
+    node.mesh.plane.relays().accept(RawStream::tcp(from_worker));
+
+    let mut server = RawStream::tcp(to_full_node);
+    relay::request(&mut server, message).await.unwrap();
+    server
+}
+
+/// Returns the connection of a client that reaches `node` through a worker.
+async fn connect_through_worker(node: &Node) -> TlsStream<TcpStream> {
+    let server = request_as_worker(node, RelayRequest::Https(relayed_addresses())).await;
 
     let (to_worker, from_client) = socket_pair().await;
     tokio::spawn(async move {
         let hello = Hello::read(RawStream::tcp(from_client)).await.unwrap();
-        let mut server = RawStream::tcp(to_full_node);
-        let addresses = ClientAddresses {
-            from: "10.0.0.7:5000".parse().unwrap(),
-            to: "10.0.0.1:443".parse().unwrap(),
-        };
-        relay::request(&mut server, addresses).await.unwrap();
-
         let stop = CancellationToken::new();
         relay::copy(hello.into_raw(), server, &new_usage(), &stop).await;
     });
 
     let client = node.client(&TLS13, "http/1.1");
-    let mut stream = handshake(&client, HOST, to_worker).await.unwrap();
+    handshake(&client, HOST, to_worker).await.unwrap()
+}
+
+#[tokio::test]
+async fn relayed_client_keeps_its_address_and_is_no_trusted_proxy() {
+    let node = Node::start("10.0.0.0/8").await;
+    let mut stream = connect_through_worker(&node).await;
     assert_client_is(&exchange(&mut stream, REQUEST).await.unwrap(), "10.0.0.7");
+}
+
+#[tokio::test]
+async fn relayed_keep_alive_connection_ends_cleanly_when_worker_requests_it() {
+    let node = Node::start("10.0.0.0/8").await;
+    let mut stream = connect_through_worker(&node).await;
+
+    let request = REQUEST.replace("connection: close", "connection: keep-alive");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    stream.flush().await.unwrap();
+    within("the response", stream.read_u8()).await.unwrap();
+
+    let _close = request_as_worker(&node, RelayRequest::Close(relayed_addresses())).await;
+    assert_client_is(&exchange(&mut stream, "").await.unwrap(), "10.0.0.7");
 }
 
 #[tokio::test]

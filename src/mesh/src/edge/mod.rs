@@ -17,6 +17,7 @@ mod connection_tests;
 pub mod forwarded;
 pub mod proxy_header;
 pub mod relay;
+mod relayed_clients;
 pub mod request;
 pub mod stats;
 mod tls;
@@ -33,6 +34,8 @@ use peer_model::spec::Protocol;
 use peer_model::tls::CertificateTable;
 use peer_routing::{Port, RouteTable};
 use proxy_header::ClientAddresses;
+use relay::{RelayHandle, RelayRequest};
+use relayed_clients::RelayedClients;
 use request::EdgeClient;
 use std::collections::BTreeMap;
 use std::io;
@@ -93,6 +96,7 @@ enum Opened {
     Relayed {
         client: RawStream,
         server: RawStream,
+        handle: Box<RelayHandle>,
     },
 }
 
@@ -101,6 +105,7 @@ pub struct Edge {
     context: Arc<ProxyContext>,
     tunnels: Arc<dyn TunnelOpener>,
     admissions: Arc<Admissions>,
+    relayed_clients: RelayedClients,
     tls: TlsServer,
 }
 
@@ -111,6 +116,7 @@ impl Edge {
             context,
             tunnels,
             admissions: Arc::default(),
+            relayed_clients: RelayedClients::default(),
             tls: TlsServer::new(),
         })
     }
@@ -126,9 +132,34 @@ impl Edge {
         self.admissions.evict(shortage);
     }
 
+    /// Serves a worker's stream. Its request replaces the addresses in `info`. The worker can
+    /// cancel `stop`, so no other connection may share that token.
+    pub async fn serve_relay(
+        self: Arc<Self>,
+        mut stream: RawStream,
+        mut info: ClientInfo,
+        stop: CancellationToken,
+    ) {
+        let Some(accepted) = stop.run_until_cancelled(relay::accept(&mut stream)).await else {
+            return;
+        };
+
+        match accepted {
+            Ok(RelayRequest::Https(client)) => {
+                set_addresses(&mut info, client);
+                let _registration = self.relayed_clients.register(client, stop.clone());
+                let edge = self.clone();
+                edge.serve(Entrance::Relay, stream, info, stop).await;
+            }
+            Ok(RelayRequest::Close(client)) => {
+                self.relayed_clients.close(client);
+                stream.close_gracefully();
+            }
+            Err(error) => tracing::debug!(%error, "closed a worker's stream"),
+        }
+    }
+
     /// Serves one connection. Cancelling `stop` closes it gracefully between requests.
-    ///
-    /// For [`Entrance::Relay`], the worker's request replaces the addresses in `info`.
     pub async fn serve(
         self: Arc<Self>,
         entrance: Entrance,
@@ -163,12 +194,17 @@ impl Edge {
                 info._admission = Some(admission);
                 http::serve(stream, self.context.clone(), info, stop).await;
             }
-            Opened::Relayed { client, server } => {
+            Opened::Relayed {
+                client,
+                server,
+                handle,
+            } => {
                 tokio::select! {
                     biased;
                     () = self.context.stop.cancelled() => {}
                     () = usage.watch(routing, port) => {}
                     () = relay::copy(client, server, &usage, &stop) => {}
+                    () = handle.close_on_stop(&*self.tunnels, &stop) => {}
                 }
             }
         }
@@ -238,34 +274,36 @@ impl Edge {
 
     async fn open_relay(&self, hello: Hello, client: ClientAddresses) -> io::Result<Opened> {
         let table = self.context.routing.certificates();
-        let Some(server) = relay::connect(&*self.tunnels, &table.relays, client).await else {
+        let accepted = relay::connect(&*self.tunnels, &table.relays, client).await;
+        let Some((server, handle)) = accepted else {
             return refuse(hello, Alert::InternalError).await;
         };
 
         Ok(Opened::Relayed {
             client: hello.into_raw(),
             server,
+            handle: Box::new(handle),
         })
     }
 }
 
-/// Completes when a handshake has had its time to finish after `stop`. A silent connection would
-/// otherwise delay the agent's restart.
+/// Completes when a client has had its time to finish a handshake or a close after `stop`. A silent
+/// connection would otherwise delay the agent's restart.
 async fn end_of_grace(stop: &CancellationToken) {
     stop.cancelled().await;
     tokio::time::sleep(http::FIRST_REQUEST_GRACE).await;
 }
 
-/// Reads a worker's request or a trusted proxy's header, and puts its addresses into `info`.
-/// Returns true if the forwarding headers of the connection's requests count.
+/// Reads a trusted proxy's header, and puts its addresses into `info`. Returns true if the
+/// forwarding headers of the connection's requests count.
 async fn identify_client(
     entrance: Entrance,
     stream: &mut RawStream,
     info: &mut ClientInfo,
     settings: &EdgeSettings,
 ) -> io::Result<bool> {
+    // The address is only a worker's claim.
     if entrance == Entrance::Relay {
-        set_addresses(info, relay::accept(stream).await?);
         return Ok(false);
     }
 

@@ -13,7 +13,7 @@ const MAX_HEADER_BYTES: usize = 4096;
 const V1_PREFIX: &[u8] = b"PROXY ";
 
 /// The two ends of a client's own TCP connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ClientAddresses {
     /// The client's address.
     pub from: SocketAddr,

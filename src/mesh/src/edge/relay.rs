@@ -3,7 +3,10 @@
 //! The worker opens a stream and sends the client's addresses. The full node responds that it
 //! accepts, or closes the stream. The client's bytes follow only after that, so the worker can try
 //! another node without a risk of sending them twice.
+//!
+//! When the worker stops, it opens a second stream, which makes the full node close the connection.
 
+use super::end_of_grace;
 use super::proxy_header::ClientAddresses;
 use crate::copy::ABORT_TIMEOUT;
 use crate::http::{ConnectionUsage, RawStream, STALL_TIMEOUT, StreamBuffers, TUNNEL_WINDOW_BYTES};
@@ -39,10 +42,13 @@ const FRAME_LIMITS: FrameLimits = FrameLimits {
     timeout: TUNNEL_TIMEOUT,
 };
 
-#[derive(Serialize, Deserialize)]
-enum RelayRequest {
+/// The first message of a worker's stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RelayRequest {
     /// Serve the TLS connection of this client.
     Https(ClientAddresses),
+    /// Close the connection of this client between requests. Nothing follows on this stream.
+    Close(ClientAddresses),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -50,21 +56,45 @@ enum RelayResponse {
     Accepted,
 }
 
+/// Identifies a relayed connection and the full node that serves it.
+pub struct RelayHandle {
+    node: NodeId,
+    addr: SocketAddr,
+    client: ClientAddresses,
+}
+
+impl RelayHandle {
+    /// Waits for `stop`, and then makes the full node close the connection between requests. Never
+    /// completes. If the request is lost, [`copy`] still ends when the connection is idle.
+    pub async fn close_on_stop(&self, tunnels: &dyn TunnelOpener, stop: &CancellationToken) {
+        stop.cancelled().await;
+
+        // The future is large, and an open connection should not keep its memory.
+        let message = RelayRequest::Close(self.client);
+        if let Err(error) = Box::pin(open(tunnels, self.node, self.addr, message)).await {
+            tracing::debug!(node = %self.node, %error, "cannot close a relayed connection");
+        }
+
+        std::future::pending().await
+    }
+}
+
 /// Returns a stream to one of `relays` that has accepted `client`, or `None` if none does.
 pub async fn connect(
     tunnels: &dyn TunnelOpener,
     relays: &BTreeMap<NodeId, SocketAddr>,
     client: ClientAddresses,
-) -> Option<RawStream> {
+) -> Option<(RawStream, RelayHandle)> {
     // A client can resume its session only on the node that has created it.
     let mut hasher = DefaultHasher::new();
     client.from.ip().hash(&mut hasher);
     let first = (hasher.finish() as usize).checked_rem(relays.len())?;
 
+    let message = RelayRequest::Https(client);
     let candidates = relays.iter().cycle().skip(first);
     for (&node, &addr) in candidates.take(MAX_ATTEMPTS.min(relays.len())) {
-        match timeout(TUNNEL_TIMEOUT, open(tunnels, node, addr, client)).await {
-            Ok(Ok(stream)) => return Some(stream),
+        match timeout(TUNNEL_TIMEOUT, open(tunnels, node, addr, message)).await {
+            Ok(Ok(stream)) => return Some((stream, RelayHandle { node, addr, client })),
             Ok(Err(error)) => tracing::debug!(%node, %error, "cannot relay a TLS connection"),
             Err(_) => tracing::debug!(%node, "cannot relay a TLS connection: timed out"),
         }
@@ -76,36 +106,35 @@ async fn open(
     tunnels: &dyn TunnelOpener,
     node: NodeId,
     addr: SocketAddr,
-    client: ClientAddresses,
+    message: RelayRequest,
 ) -> io::Result<RawStream> {
     let (mut send, recv) = tunnels.open(node, addr).await?;
     send.write_u8(StreamKind::EdgeRelay as u8).await?;
 
     let mut stream = RawStream::relayed(tokio::io::join(recv, send));
-    request(&mut stream, client).await?;
+    request(&mut stream, message).await?;
     Ok(stream)
 }
 
-/// Sends the client's addresses, and waits until the full node accepts the connection.
+/// Sends `message`, and waits until the full node accepts it.
 pub async fn request(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    client: ClientAddresses,
+    message: RelayRequest,
 ) -> io::Result<()> {
-    write_message(stream, &RelayRequest::Https(client), FRAME_LIMITS).await?;
+    write_message(stream, &message, FRAME_LIMITS).await?;
 
     let RelayResponse::Accepted = read_message::<RelayResponse>(stream, FRAME_LIMITS).await?;
     Ok(())
 }
 
-/// Accepts a worker's stream, whose kind has been read. Returns the addresses that the worker
-/// claims.
+/// Accepts a worker's stream, whose kind has been read. Returns the worker's request.
 pub async fn accept(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-) -> io::Result<ClientAddresses> {
-    let RelayRequest::Https(client) = read_message::<RelayRequest>(stream, FRAME_LIMITS).await?;
+) -> io::Result<RelayRequest> {
+    let message = read_message::<RelayRequest>(stream, FRAME_LIMITS).await?;
 
     write_message(stream, &RelayResponse::Accepted, FRAME_LIMITS).await?;
-    Ok(client)
+    Ok(message)
 }
 
 /// Copies between a client and the full node that serves it and applies the timeouts of HTTP. The
@@ -127,7 +156,7 @@ pub async fn copy(
 
     tokio::select! {
         biased;
-        () = copy_both_ways(client, server, usage, &last_traffic) => {}
+        () = copy_both_ways(client, server, usage, &last_traffic, stop) => {}
         () = idle_after_stop => {}
     }
 }
@@ -159,6 +188,7 @@ async fn copy_both_ways(
     mut server: RawStream,
     usage: &ConnectionUsage,
     last_traffic: &LastTraffic,
+    stop: &CancellationToken,
 ) {
     let mut is_downloaded = false;
     let mut is_uploaded = false;
@@ -186,9 +216,13 @@ async fn copy_both_ways(
                 usage.set_relaying(false);
 
                 match result {
-                    // Closing a socket that still receives bytes would reset it.
+                    // Closing a socket that still receives bytes would reset it. But a client may
+                    // notice the end of an idle connection only at its next request.
                     Ok(()) => {
-                        is_uploaded = matches!(timeout(STALL_TIMEOUT, upload).await, Ok(Ok(())));
+                        is_uploaded = tokio::select! {
+                            result = timeout(STALL_TIMEOUT, upload) => matches!(result, Ok(Ok(()))),
+                            () = end_of_grace(stop) => false,
+                        };
                     }
                     // The bytes that the client has sent before its reset are still readable.
                     Err(CopyError::Write) => {
@@ -297,13 +331,16 @@ mod tests {
 
     #[test]
     fn messages_match_golden_bytes() {
-        let request = RelayRequest::Https(ClientAddresses {
+        let client = ClientAddresses {
             from: "[2001:db8::1]:5000".parse().unwrap(),
             to: "192.0.2.1:443".parse().unwrap(),
-        });
+        };
+        let request = RelayRequest::Https(client);
+        let close = RelayRequest::Close(client);
 
         peer_golden::check("edge-relay-stream.txt", |golden| {
             golden.bytes("RelayRequest::Https", &codec::encode(&request));
+            golden.bytes("RelayRequest::Close", &codec::encode(&close));
             golden.bytes(
                 "RelayResponse::Accepted",
                 &codec::encode(&RelayResponse::Accepted),

@@ -142,9 +142,7 @@ impl RelayAcceptor {
 
         let edge = server.edge.clone();
         let stop = server.closing.child_token();
-        server
-            .tasks
-            .spawn(edge.serve(Entrance::Relay, stream, info, stop));
+        server.tasks.spawn(edge.serve_relay(stream, info, stop));
     }
 }
 
