@@ -171,7 +171,7 @@ async fn forward(
 
     rewrite_request(
         &mut parts,
-        client_info.remote_addr.ip(),
+        client_info.ip_text(),
         client_info.local_addr,
         h2,
         requested_protocol,

@@ -11,7 +11,7 @@ use hyper::header::{
 use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, PathAndQuery, Scheme};
 use hyper::{Method, StatusCode, Uri, Version};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 /// The client's address, followed by those of the proxies before the last one.
 pub const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -142,9 +142,10 @@ fn set_upgrade_headers(headers: &mut HeaderMap, protocol: HeaderValue) {
 }
 
 /// Rewrites a request head for a replica, as HTTP/2 if `h2` is set and as HTTP/1.1 otherwise.
+/// `client_ip` is the client's address as text.
 pub fn rewrite_request(
     parts: &mut Parts,
-    client_ip: IpAddr,
+    client_ip: &Bytes,
     local_addr: SocketAddr,
     h2: bool,
     upgrade: Option<HeaderValue>,
@@ -223,20 +224,20 @@ fn merge_cookies(headers: &mut HeaderMap) {
 
 /// Appends the client's address to `X-Forwarded-For`. Sets `X-Forwarded-Proto` and
 /// `X-Forwarded-Host` unless an earlier proxy, such as a TLS terminator, has set them.
-fn add_forwarded_headers(headers: &mut HeaderMap, client_ip: IpAddr, host: &HeaderValue) {
+fn add_forwarded_headers(headers: &mut HeaderMap, client_ip: &Bytes, host: &HeaderValue) {
     let mut chain: Vec<u8> = Vec::new();
     for existing in headers.get_all(FORWARDED_FOR) {
         chain.extend(existing.as_bytes());
         chain.extend(b", ");
     }
 
-    let address = client_ip.to_canonical().to_string().into_bytes();
-    if chain.is_empty() {
-        chain = address;
+    let chain = if chain.is_empty() {
+        client_ip.clone()
     } else {
-        chain.extend(address);
-    }
-    if let Ok(chain) = HeaderValue::from_maybe_shared(Bytes::from(chain)) {
+        chain.extend_from_slice(client_ip);
+        Bytes::from(chain)
+    };
+    if let Ok(chain) = HeaderValue::from_maybe_shared(chain) {
         headers.insert(FORWARDED_FOR, chain);
     }
 
@@ -291,7 +292,7 @@ mod tests {
         let protocol = requested_upgrade(&parts);
         rewrite_request(
             &mut parts,
-            IpAddr::from([1, 2, 3, 4]),
+            &Bytes::from_static(b"1.2.3.4"),
             LOCAL_ADDR.parse().unwrap(),
             h2,
             protocol,
@@ -430,7 +431,7 @@ mod tests {
         assert!(
             rewrite_request(
                 &mut invalid,
-                IpAddr::from([1, 2, 3, 4]),
+                &Bytes::from_static(b"1.2.3.4"),
                 LOCAL_ADDR.parse().unwrap(),
                 true,
                 None

@@ -64,6 +64,7 @@ use super::edge::Admission;
 use super::edge::request::EdgeClient;
 use super::listeners::ConnectionPermits;
 use super::routing::RoutingState;
+use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use hyper::body::{Body, Incoming};
@@ -77,8 +78,8 @@ use peer_routing::Port;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -131,6 +132,8 @@ pub struct ClientInfo {
     pub edge: Option<EdgeClient>,
     /// The client's address.
     pub remote_addr: SocketAddr,
+    /// The client's IP address as text. The first request sets it, when the address is final.
+    pub ip_text: OnceLock<Bytes>,
     /// The local address to which the client connected.
     pub local_addr: SocketAddr,
     /// The memory that the connection holds, and the progress of its transfers.
@@ -146,6 +149,11 @@ pub struct ClientInfo {
 }
 
 impl ClientInfo {
+    fn ip_text(&self) -> &Bytes {
+        let ip = self.remote_addr.ip().to_canonical();
+        self.ip_text.get_or_init(|| Bytes::from(ip.to_string()))
+    }
+
     /// Completes when the port has become private, and does not admit this client.
     async fn wait_until_denied(&self, routing: &RoutingState) {
         routing

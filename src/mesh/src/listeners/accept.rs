@@ -157,6 +157,7 @@ fn client_info(
     ClientInfo {
         port,
         remote_addr: from,
+        ip_text: Default::default(),
         local_addr: to,
         usage: ConnectionUsage::new(budget.clone()),
         end: Arc::default(),
