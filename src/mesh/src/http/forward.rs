@@ -353,14 +353,27 @@ impl OutgoingRequest<'_> {
         backend: &Backend,
         attempt: &mut Attempt,
     ) -> io::Result<PooledConnection> {
+        let Destination { frontend, h2, .. } = self.destination;
+        let leases = &self.client_info.leases;
+        if let Some(pooled) = self.context.pool.take(frontend, backend, h2, leases).await {
+            return Ok(pooled);
+        }
+
+        // The future is large. Without the box, every request would allocate and copy it.
+        Box::pin(self.open_connection(backend, attempt)).await
+    }
+
+    /// Connects to `backend`, and performs the HTTP handshake.
+    async fn open_connection(
+        &self,
+        backend: &Backend,
+        attempt: &mut Attempt,
+    ) -> io::Result<PooledConnection> {
         let ProxyContext {
             pool, connector, ..
         } = self.context;
         let Destination { frontend, h2, .. } = self.destination;
         let leases = &self.client_info.leases;
-        if let Some(pooled) = pool.take(frontend, backend, h2, leases).await {
-            return Ok(pooled);
-        }
 
         let stream = match connector.connect(backend, TunnelKind::Requests, true).await {
             Ok(stream) => stream,
