@@ -7,6 +7,8 @@ use hyper::header::{HeaderMap, HeaderName};
 use peer_model::edge::EdgeSettings;
 use std::net::{IpAddr, SocketAddr};
 
+const PROXY: HeaderName = HeaderName::from_static("proxy");
+
 /// Removes the forwarding headers that a replica must not believe.
 ///
 /// CGI and WSGI servers read `X_Real_IP` as `X-Real-IP`, and PHP also `X.Real.IP`. A proxy passes
@@ -24,7 +26,7 @@ pub fn remove_forged(headers: &mut HeaderMap, is_trusted_proxy: bool) {
     }
 
     // CGI turns this into `HTTP_PROXY`, which diverts the replica's own requests (CVE-2016-5385).
-    headers.remove("proxy");
+    headers.remove(PROXY);
 }
 
 fn is_separator(character: char) -> bool {
