@@ -18,6 +18,7 @@ use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::PortOptions;
 use peer_model::tls::CertificateTable;
 use peer_routing::{Backend, BackendAddress, Backends, Frontend, Port, RouteTable};
+use slab::Slab;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -59,9 +60,7 @@ struct Inner {
     /// [`RoutingState::traffic_counters`].
     traffic: BTreeMap<(Frontend, TaskId), Arc<TaskCounters>>,
     /// The open connections to each task, by their id.
-    open: BTreeMap<TaskId, BTreeMap<u64, Arc<ConnectionActivity>>>,
-    /// The id of the newest connection.
-    last_id: u64,
+    open: BTreeMap<TaskId, Slab<Arc<ConnectionActivity>>>,
     /// Counters of each frontend, kept while the frontend is in the table.
     totals: BTreeMap<Frontend, Arc<PortCounters>>,
     /// Statistics of routable replicas, and of deregistered replicas that still have connections.
@@ -120,7 +119,6 @@ impl RoutingState {
             balancers: BTreeMap::new(),
             traffic: BTreeMap::new(),
             open: BTreeMap::new(),
-            last_id: 0,
             totals: BTreeMap::new(),
             replicas: BTreeMap::new(),
             blocked: BTreeMap::new(),
@@ -326,18 +324,11 @@ impl RoutingState {
         task: TaskId,
         frontend: Option<(Frontend, Arc<PortCounters>)>,
     ) -> TrackedConnection {
-        inner.last_id += 1;
-        let id = inner.last_id;
-
         let activity = Arc::new(ConnectionActivity {
             last_active_ms: AtomicU64::new(self.now_ms()),
             blocks_drain: AtomicBool::new(false),
         });
-        inner
-            .open
-            .entry(task)
-            .or_default()
-            .insert(id, activity.clone());
+        let id = inner.open.entry(task).or_default().insert(activity.clone());
 
         TrackedConnection {
             routing: self.clone(),
@@ -380,9 +371,9 @@ impl RoutingState {
         self.lock().open.values().all(|open| self.are_idle(open))
     }
 
-    fn are_idle(&self, open: &BTreeMap<u64, Arc<ConnectionActivity>>) -> bool {
+    fn are_idle(&self, open: &Slab<Arc<ConnectionActivity>>) -> bool {
         let now_ms = self.now_ms();
-        open.values().all(|activity| activity.is_idle(now_ms))
+        open.iter().all(|(_, activity)| activity.is_idle(now_ms))
     }
 
     /// Returns the active route table.

@@ -35,7 +35,7 @@ impl ConnectionActivity {
 pub struct TrackedConnection {
     pub(super) routing: Arc<RoutingState>,
     pub(super) task: TaskId,
-    pub(super) id: u64,
+    pub(super) id: usize,
     pub(super) activity: Arc<ConnectionActivity>,
     /// The frontend and its counters. `None` for a tunnel from another node.
     pub(super) frontend: Option<(Frontend, Arc<PortCounters>)>,
@@ -87,7 +87,7 @@ impl Drop for TrackedConnection {
     fn drop(&mut self) {
         let mut inner = self.routing.lock();
         if let Some(open) = inner.open.get_mut(&self.task) {
-            open.remove(&self.id);
+            open.try_remove(self.id);
             if open.is_empty() {
                 inner.open.remove(&self.task);
             }
