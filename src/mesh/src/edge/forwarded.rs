@@ -88,11 +88,17 @@ pub fn reports_tls(headers: &HeaderMap) -> Option<bool> {
     let line = headers.get(FORWARDED_PROTO)?.as_bytes();
     let scheme = line.split(|byte| *byte == b',').next()?.trim_ascii();
 
-    let is_one_of = |names: [&[u8]; 2]| names.iter().any(|name| scheme.eq_ignore_ascii_case(name));
-    if is_one_of([b"https", b"wss"]) {
+    if is_scheme_in(scheme, &["https", "wss"]) {
         return Some(true);
     }
 
     // Another value reports nothing. Taking it for plain HTTP would redirect a client endlessly.
-    is_one_of([b"http", b"ws"]).then_some(false)
+    is_scheme_in(scheme, &["http", "ws"]).then_some(false)
+}
+
+/// Returns true if `scheme` is one of `names`. The case of a scheme has no meaning (RFC 3986, 3.1).
+fn is_scheme_in(scheme: &[u8], names: &[&str]) -> bool {
+    names
+        .iter()
+        .any(|name| scheme.eq_ignore_ascii_case(name.as_bytes()))
 }
