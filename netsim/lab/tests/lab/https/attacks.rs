@@ -2,7 +2,6 @@
 
 use super::backend::{PYTHON, SCRIPTS, create_backend};
 use super::connections::{STREAM_DURATION, open_stream};
-use super::pebble::MockDns;
 use super::programs::{Background, try_run};
 use super::site::{HOST, NODES, Setup, Site, WORKER, repeat_during, with_site};
 use crate::support::{TIMEOUT, output_text};
@@ -184,10 +183,7 @@ fn connected_count(row: &str) -> Option<usize> {
 #[test]
 fn handshake_and_reset_floods_do_not_starve_normal_client() {
     with_site(Setup::default(), |site| {
-        let dns = MockDns::start(site.lab);
-        dns.point_at(2);
-        site.create_greeters();
-        site.add_route(HOST);
+        let _dns = site.route_to_greeters();
         site.wait_served(HOST);
 
         for node in [1, WORKER] {

@@ -18,10 +18,7 @@ const CURL_TIMED_OUT: i32 = 28;
 #[test]
 fn agent_restart_refuses_no_connection() {
     with_site(Setup::default(), |site| {
-        let dns = MockDns::start(site.lab);
-        dns.point_at(2);
-        site.create_greeters();
-        site.add_route(HOST);
+        let _dns = site.route_to_greeters();
         site.wait_served(HOST);
 
         let restart_all = || {

@@ -1,6 +1,6 @@
 //! The optional parts of ACME that some CAs use.
 
-use super::pebble::{DOWNLOAD_DELAY, EAB_KEY, EAB_KEY_ID, Extension, MockDns};
+use super::pebble::{DOWNLOAD_DELAY, EAB_KEY, EAB_KEY_ID, Extension};
 use super::site::{HOST, Setup, Site, with_site};
 use peer_model::time::WallTime;
 use serde_json::json;
@@ -15,10 +15,7 @@ fn with_route(extension: Extension, test: impl FnOnce(&Site)) {
     };
 
     with_site(setup, |site| {
-        let dns = MockDns::start(site.lab);
-        dns.point_at(2);
-        site.create_greeters();
-        site.add_route(HOST);
+        let _dns = site.route_to_greeters();
         test(site);
     });
 }

@@ -123,10 +123,7 @@ fn renewal_under_load_fails_no_request() {
     };
 
     with_site(setup, |site| {
-        let dns = MockDns::start(site.lab);
-        dns.point_at(2);
-        site.create_greeters();
-        site.add_route(HOST);
+        let _dns = site.route_to_greeters();
         site.wait_served(HOST);
 
         site.under_load(HOST, || {

@@ -1,6 +1,6 @@
 //! A cluster that orders its certificates from Pebble, and clients of its routes.
 
-use super::pebble::{Extension, Pebble, parse_serial};
+use super::pebble::{Extension, MockDns, Pebble, parse_serial};
 use super::programs::{run, try_run};
 use crate::support::{Cluster, output_text};
 use netsim_lab::{Lab, StopOnDrop, address, image};
@@ -103,6 +103,18 @@ impl Site<'_> {
         self.peer(&format!(
             "service update -d --route-add host={host},target=5000 web"
         ));
+    }
+
+    /// Creates the greeters, and routes [`HOST`] to them without waiting for its certificate. The
+    /// name resolves to node 2 until the result is dropped.
+    #[must_use]
+    pub fn route_to_greeters(&self) -> MockDns<'_> {
+        let dns = MockDns::start(self.lab);
+        dns.point_at(2);
+
+        self.create_greeters();
+        self.add_route(HOST);
+        dns
     }
 
     /// Runs `curl` against a node, whatever the DNS says. `args` includes a URL with `host`.
