@@ -249,7 +249,8 @@ impl Planner<'_> {
         }
 
         // An account that cannot be updated may still get certificates.
-        let allowed_at = records.account_allowed_at();
+        let limited_until = records.account_limited_until();
+        let allowed_at = records.account_allowed_at().max(limited_until);
         if !self.plan.reached_or_wake(allowed_at, records.now) {
             return !self.is_rollover_interrupted();
         }

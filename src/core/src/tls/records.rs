@@ -326,6 +326,23 @@ impl<'a> TlsRecords<'a> {
         attempts.map_or(AT_ONCE, |attempts| attempts.retry_after.min(allowed_at))
     }
 
+    /// Like [`Self::shared_limit_until`], for the account's job. The replacement of an exposed key
+    /// does not wait, because a former node could reach such a limit with that key.
+    pub fn account_limited_until(&self) -> WallTime {
+        if let Some(account) = self.account
+            && self.is_account_exposed(account)
+        {
+            return AT_ONCE;
+        }
+
+        let limits = self.shared_limits.iter().copied();
+        limits
+            .filter(|attempts| attempts.scope == LimitScope::Account)
+            .map(schedule::shared_wait_end)
+            .max()
+            .unwrap_or(AT_ONCE)
+    }
+
     /// Returns the attempts for a host at the current CA.
     pub fn order_attempts(&self, host: &HostName) -> Option<&'a Attempts> {
         let attempts = self.store.certificate_order(host)?.attempts.as_ref()?;

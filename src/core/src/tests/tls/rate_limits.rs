@@ -81,6 +81,16 @@ fn limit_of_account_pauses_all_jobs_for_a_bounded_time() {
 }
 
 #[test]
+fn limit_of_account_delays_update_of_email_address() {
+    let mut cluster = after_limit(LimitScope::Account, Some(HOUR));
+    cluster.change_acme(email_change("new@example.com"));
+    assert_eq!(cluster.jobs(), []);
+
+    cluster.skip(HOUR);
+    assert_eq!(cluster.account_job().email, "new@example.com");
+}
+
+#[test]
 fn limit_of_account_without_retry_after_pauses_for_a_minute() {
     let mut cluster = after_limit(LimitScope::Account, None);
     assert_eq!(cluster.jobs(), []);
