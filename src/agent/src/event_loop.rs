@@ -560,7 +560,7 @@ impl EventLoop {
                 }
                 StreamKind::MeshRequests => mesh.accept_tunnel(TunnelKind::Requests, send, recv),
                 StreamKind::MeshDatagrams => mesh.accept_tunnel(TunnelKind::Datagrams, send, recv),
-                StreamKind::EdgeRelay => mesh.accept_edge_relay(send, recv),
+                StreamKind::EdgeRelay => mesh.accept_edge_relay(from, send, recv),
                 StreamKind::Logs => logs.serve(send, recv).await,
                 StreamKind::Stats => node_stats.serve(send, recv).await,
                 StreamKind::Probe => probes.serve(send, recv).await,

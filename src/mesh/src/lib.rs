@@ -89,7 +89,7 @@ pub use userspace::UserspaceDataPlane;
 pub use view::{MeshView, PortTotals, PortView, ReplicaState, ReplicaView, RouteStats};
 
 use futures_util::future::BoxFuture;
-use peer_model::ids::TaskId;
+use peer_model::ids::{NodeId, TaskId};
 use peer_model::tls::CertificateTable;
 use peer_routing::MeshEvent;
 use peer_routing::RouteTable;
@@ -118,9 +118,14 @@ pub trait DataPlane: Send + Sync {
         recv: peer_transport::RecvStream,
     );
 
-    /// Serves a client's TLS connection that a worker relays. The caller has already read the
-    /// stream's first byte.
-    fn accept_edge_relay(&self, send: peer_transport::SendStream, recv: peer_transport::RecvStream);
+    /// Serves a client's TLS connection that `worker` relays. The caller has authenticated that
+    /// node, and has already read the stream's first byte.
+    fn accept_edge_relay(
+        &self,
+        worker: NodeId,
+        send: peer_transport::SendStream,
+        recv: peer_transport::RecvStream,
+    );
 
     /// Returns the current ports, replicas and counters of this node's data plane.
     fn view(&self) -> MeshView {

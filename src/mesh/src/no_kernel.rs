@@ -2,7 +2,7 @@
 
 use super::{DataPlane, MeshEventSender, TunnelKind, TunnelOpener};
 use peer_io_util::held_sockets::SocketHolder;
-use peer_model::ids::TaskId;
+use peer_model::ids::{NodeId, TaskId};
 use peer_model::tls::CertificateTable;
 use peer_routing::{Port, RouteTable};
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,7 +79,12 @@ impl DataPlane for KernelDataPlane {
         match *self {}
     }
 
-    fn accept_edge_relay(&self, _: peer_transport::SendStream, _: peer_transport::RecvStream) {
+    fn accept_edge_relay(
+        &self,
+        _: NodeId,
+        _: peer_transport::SendStream,
+        _: peer_transport::RecvStream,
+    ) {
         match *self {}
     }
 

@@ -17,7 +17,7 @@ use super::view::MeshView;
 use super::{DataPlane, MeshEventSender, traffic, udp};
 use futures_util::future::BoxFuture;
 use peer_io_util::held_sockets::SocketHolder;
-use peer_model::ids::TaskId;
+use peer_model::ids::{NodeId, TaskId};
 use peer_model::tls::CertificateTable;
 use peer_routing::{MeshEvent, RouteTable};
 use std::collections::BTreeSet;
@@ -186,11 +186,12 @@ impl DataPlane for UserspaceDataPlane {
 
     fn accept_edge_relay(
         &self,
+        worker: NodeId,
         send: peer_transport::SendStream,
         recv: peer_transport::RecvStream,
     ) {
         let stream = RawStream::relayed(tokio::io::join(recv, send));
-        self.relays.accept(stream);
+        self.relays.accept(worker, stream);
     }
 
     fn view(&self) -> MeshView {

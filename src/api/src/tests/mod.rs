@@ -77,7 +77,13 @@ struct FakeDataPlane;
 impl DataPlane for FakeDataPlane {
     fn apply(&self, _: u64, _: Arc<RouteTable>) {}
     fn set_certificates(&self, _: Arc<peer_model::tls::CertificateTable>) {}
-    fn accept_edge_relay(&self, _: peer_transport::SendStream, _: peer_transport::RecvStream) {}
+    fn accept_edge_relay(
+        &self,
+        _: NodeId,
+        _: peer_transport::SendStream,
+        _: peer_transport::RecvStream,
+    ) {
+    }
     fn await_drained(&self, _: TaskId, _: bool) {}
     fn accept_tunnel(
         &self,

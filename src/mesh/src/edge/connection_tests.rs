@@ -273,7 +273,8 @@ fn relayed_addresses() -> ClientAddresses {
 /// Opens a worker's stream to `node`, and waits until `message` is accepted.
 async fn request_as_worker(node: &Node, message: RelayRequest) -> RawStream {
     let (to_full_node, from_worker) = socket_pair().await;
-    node.mesh.plane.relays().accept(RawStream::tcp(from_worker));
+    let relays = node.mesh.plane.relays();
+    relays.accept(NodeId::from_u128(1), RawStream::tcp(from_worker));
 
     let mut server = RawStream::tcp(to_full_node);
     relay::request(&mut server, message).await.unwrap();

@@ -30,6 +30,7 @@ use crate::tcp::canonical;
 use crate::tunnel::TunnelOpener;
 use admission::Admissions;
 use peer_model::edge::EdgeSettings;
+use peer_model::ids::NodeId;
 use peer_model::spec::Protocol;
 use peer_model::tls::CertificateTable;
 use peer_routing::{Port, RouteTable};
@@ -132,10 +133,11 @@ impl Edge {
         self.admissions.evict(shortage);
     }
 
-    /// Serves a worker's stream. Its request replaces the addresses in `info`. The worker can
+    /// Serves a stream of `worker`. Its request replaces the addresses in `info`. The worker can
     /// cancel `stop`, so no other connection may share that token.
     pub async fn serve_relay(
         self: Arc<Self>,
+        worker: NodeId,
         mut stream: RawStream,
         mut info: ClientInfo,
         stop: CancellationToken,
@@ -147,12 +149,12 @@ impl Edge {
         match accepted {
             Ok(RelayRequest::Https(client)) => {
                 set_addresses(&mut info, client);
-                let _registration = self.relayed_clients.register(client, stop.clone());
+                let _registration = self.relayed_clients.register(worker, client, stop.clone());
                 let edge = self.clone();
                 edge.serve(Entrance::Relay, stream, info, stop).await;
             }
             Ok(RelayRequest::Close(client)) => {
-                self.relayed_clients.close(client);
+                self.relayed_clients.close(worker, client);
                 stream.close_gracefully();
             }
             Err(error) => tracing::debug!(%error, "closed a worker's stream"),

@@ -47,7 +47,8 @@ const FRAME_LIMITS: FrameLimits = FrameLimits {
 pub enum RelayRequest {
     /// Serve the TLS connection of this client.
     Https(ClientAddresses),
-    /// Close the connection of this client between requests. Nothing follows on this stream.
+    /// Close the connection of this client between requests, if the sender relays it. Nothing
+    /// follows on this stream.
     Close(ClientAddresses),
 }
 

@@ -51,7 +51,7 @@ pub use host::{acquire, check_support, docker_uses_nftables};
 use peer_io_util::held_sockets::SocketHolder;
 use peer_linux::conntrack::{self, EntryFilter};
 use peer_linux::netlink::Netlink;
-use peer_model::ids::TaskId;
+use peer_model::ids::{NodeId, TaskId};
 use peer_model::tls::CertificateTable;
 use peer_routing::{Backend, Port, RouteTable};
 use ranges::TargetIndex;
@@ -188,10 +188,11 @@ impl DataPlane for KernelDataPlane {
 
     fn accept_edge_relay(
         &self,
+        worker: NodeId,
         send: peer_transport::SendStream,
         recv: peer_transport::RecvStream,
     ) {
-        self.userspace.accept_edge_relay(send, recv);
+        self.userspace.accept_edge_relay(worker, send, recv);
     }
 
     /// Reads the rules and the connections back from the kernel.

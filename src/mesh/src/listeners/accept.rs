@@ -9,6 +9,7 @@ use crate::http::{
 use crate::tcp::{canonical, proxy_connection};
 use crate::udp;
 use peer_io_util::descriptors;
+use peer_model::ids::NodeId;
 use peer_model::spec::Protocol;
 use peer_routing::Port;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -118,8 +119,8 @@ impl RelayAcceptor {
         }
     }
 
-    /// Serves a worker's stream, or else closes it, so that the worker tries another node.
-    pub fn accept(&self, stream: RawStream) {
+    /// Serves a stream of `worker`, or else closes it, so that the worker tries another node.
+    pub fn accept(&self, worker: NodeId, stream: RawStream) {
         let server = &self.server;
         let table = server.context.routing.table();
         if server.closing.is_cancelled() || table.hosts.is_empty() {
@@ -142,7 +143,9 @@ impl RelayAcceptor {
 
         let edge = server.edge.clone();
         let stop = server.closing.child_token();
-        server.tasks.spawn(edge.serve_relay(stream, info, stop));
+        server
+            .tasks
+            .spawn(edge.serve_relay(worker, stream, info, stop));
     }
 }
 
