@@ -104,9 +104,28 @@ struct PendingBytes {
     end: usize,
 }
 
-/// State of the copy in one direction.
-#[derive(Default)]
-struct HalfCopy {
+/// The client's or the replica's side of a connection.
+struct Side<S> {
+    stream: S,
+    /// Present after a write to `stream` has failed.
+    write_failure: Option<io::ErrorKind>,
+}
+
+impl<S> Side<S> {
+    fn new(stream: S) -> Self {
+        Self {
+            stream,
+            write_failure: None,
+        }
+    }
+}
+
+/// The copy in one direction.
+struct HalfCopy<OnRead, BeforeLastWrite> {
+    /// Receives the size of each read.
+    on_read: OnRead,
+    /// Receives the destination's stream before the bytes that are known to be the last.
+    before_last_write: BeforeLastWrite,
     pending: Option<PendingBytes>,
     /// Bytes were written since the last flush.
     unflushed: bool,
@@ -118,62 +137,62 @@ struct HalfCopy {
     read_error: Option<io::Error>,
 }
 
-impl HalfCopy {
-    /// Copies until the end of file is forwarded. Calls `on_read` with the size of each read.
+impl<OnRead, BeforeLastWrite> HalfCopy<OnRead, BeforeLastWrite> {
+    fn new(on_read: OnRead, before_last_write: BeforeLastWrite) -> Self {
+        Self {
+            on_read,
+            before_last_write,
+            pending: None,
+            unflushed: false,
+            eof: false,
+            done: false,
+            read_error: None,
+        }
+    }
+
+    /// Copies until the end of file is forwarded.
     ///
-    /// A failed write ends only this direction, because its destination may still have readable
-    /// bytes. It is stored in `write_failure`, which both directions share.
+    /// A failed write ends only this direction, because `destination` may still have readable
+    /// bytes.
     ///
     /// # Errors
     /// Returns a read error, after the bytes that preceded it.
     fn poll<R, W>(
         &mut self,
         cx: &mut Context<'_>,
-        reader: &mut R,
-        writer: &mut W,
-        write_failure: &mut Option<io::ErrorKind>,
-        on_read: &mut impl FnMut(usize),
-        before_last_write: &impl Fn(&W),
+        source: &mut Side<R>,
+        destination: &mut Side<W>,
     ) -> Poll<io::Result<()>>
     where
         R: AsyncRead + Unpin,
         W: AsyncWrite + Unpin,
+        OnRead: Fn(usize),
+        BeforeLastWrite: Fn(&W),
     {
         if self.done {
             return Poll::Ready(Ok(()));
         }
 
-        // An earlier failure is that of the other direction, which writes to `reader`.
-        let reader_failure = *write_failure;
-        let polled = self.poll_copy(
-            cx,
-            reader,
-            writer,
-            reader_failure,
-            on_read,
-            before_last_write,
-        );
-        if let Err(error) = ready!(polled) {
-            *write_failure = Some(error.kind());
+        if let Err(error) = ready!(self.poll_copy(cx, source, &mut destination.stream)) {
+            destination.write_failure = Some(error.kind());
         }
 
         self.done = true;
         Poll::Ready(self.read_error.take().map_or(Ok(()), Err))
     }
 
-    /// Copies until `reader` has ended or failed. Returns only the errors of `writer`.
+    /// Copies until `source` has ended or failed. Returns only the errors of `writer`.
     fn poll_copy<R, W>(
         &mut self,
         cx: &mut Context<'_>,
-        reader: &mut R,
+        source: &mut Side<R>,
         writer: &mut W,
-        reader_failure: Option<io::ErrorKind>,
-        on_read: &mut impl FnMut(usize),
-        before_last_write: &impl Fn(&W),
     ) -> Poll<io::Result<()>>
     where
         R: AsyncRead + Unpin,
         W: AsyncWrite + Unpin,
+        OnRead: Fn(usize),
+        BeforeLastWrite: Fn(&W),
     {
         for _ in 0..MAX_READS_PER_POLL {
             ready!(self.poll_write_pending(cx, writer))?;
@@ -185,7 +204,7 @@ impl HalfCopy {
                 return Pin::new(writer).poll_shutdown(cx);
             }
 
-            let Poll::Ready(count) = self.poll_read(cx, reader) else {
+            let Poll::Ready(count) = self.poll_read(cx, &mut source.stream) else {
                 // No more bytes are available for now, so the written ones must not wait for them.
                 ready!(self.poll_flush(cx, writer))?;
                 return Poll::Pending;
@@ -194,7 +213,7 @@ impl HalfCopy {
             // A socket reports a reset only once. If a write got it, the read finds an end of file,
             // which would make truncated data look complete.
             if self.eof
-                && let Some(kind) = reader_failure
+                && let Some(kind) = source.write_failure
             {
                 self.eof = false;
                 self.read_error = Some(kind.into());
@@ -202,9 +221,9 @@ impl HalfCopy {
 
             if count > 0 {
                 if self.eof {
-                    before_last_write(writer);
+                    (self.before_last_write)(&*writer);
                 }
-                on_read(count);
+                (self.on_read)(count);
             }
         }
 
@@ -297,7 +316,7 @@ impl HalfCopy {
     }
 }
 
-impl Drop for HalfCopy {
+impl<OnRead, BeforeLastWrite> Drop for HalfCopy<OnRead, BeforeLastWrite> {
     fn drop(&mut self) {
         self.recycle_pending();
     }
@@ -321,8 +340,8 @@ where
 /// bytes to the client, if the replica's end of file has already been read.
 pub(super) async fn copy_with_timeout<A, B>(
     connection: &TrackedConnection,
-    mut client: A,
-    mut replica: B,
+    client: A,
+    replica: B,
     idle_timeout: Duration,
     before_last_write: impl Fn(&A),
 ) -> io::Result<()>
@@ -330,40 +349,30 @@ where
     A: AsyncRead + AsyncWrite + Unpin,
     B: AsyncRead + AsyncWrite + Unpin,
 {
-    let mut to_replica = HalfCopy::default();
-    let mut to_client = HalfCopy::default();
-    let mut on_sent = |count| {
+    let on_sent = |count: usize| {
         connection.touch();
         connection.record_sent(count);
     };
-    let mut on_received = |count| {
+    let on_received = |count: usize| {
         connection.touch();
         connection.record_received(count);
     };
 
+    let mut client = Side::new(client);
+    let mut replica = Side::new(replica);
+    let mut to_replica = HalfCopy::new(on_sent, |_: &B| ());
+    let mut to_client = HalfCopy::new(on_received, before_last_write);
+
     connection.touch();
     let mut timer = std::pin::pin!(tokio::time::sleep(idle_timeout));
     let mut timer_limit = None;
-    let mut write_failure: Option<io::ErrorKind> = None;
 
     // One task polls both directions in turn, so the streams do not need to be split.
     poll_fn(|cx| {
-        let sent = to_replica.poll(
-            cx,
-            &mut client,
-            &mut replica,
-            &mut write_failure,
-            &mut on_sent,
-            &|_| (),
-        )?;
-        let received = to_client.poll(
-            cx,
-            &mut replica,
-            &mut client,
-            &mut write_failure,
-            &mut on_received,
-            &before_last_write,
-        )?;
+        let sent = to_replica.poll(cx, &mut client, &mut replica)?;
+        let received = to_client.poll(cx, &mut replica, &mut client)?;
+
+        let write_failure = client.write_failure.or(replica.write_failure);
         if sent.is_ready() && received.is_ready() {
             return Poll::Ready(write_failure.map_or(Ok(()), |kind| Err(kind.into())));
         }
