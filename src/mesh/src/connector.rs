@@ -5,27 +5,20 @@
 //!
 //! The [crate's documentation](crate#terms) defines *backend* and *tunnel*.
 
-use super::copy::{configure_socket, reset_on_close};
+use super::copy::configure_socket;
+use super::stream::MeshStream;
 use super::tunnel::{self, CONNECT_TIMEOUT, TUNNEL_TIMEOUT, TunnelKind, TunnelOpener};
 use super::tunnel_stream::TunnelStream;
 use peer_io_util::descriptors;
 use peer_routing::{Backend, BackendAddress};
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
 /// An established byte stream to a replica.
-pub enum ReplicaStream {
-    /// A TCP connection to a local replica.
-    Tcp(TcpStream),
-    /// A QUIC tunnel to another node. Dropping it before a shutdown aborts it.
-    Quic(TunnelStream),
-}
+pub type ReplicaStream = MeshStream;
 
 /// Opens streams to local and remote replicas.
 pub struct Connector {
@@ -87,53 +80,4 @@ pub(super) async fn connect_local(addr: SocketAddr, has_data: bool) -> io::Resul
     timeout(CONNECT_TIMEOUT, socket.connect(addr))
         .await
         .map_err(|_| io::ErrorKind::TimedOut)?
-}
-
-impl ReplicaStream {
-    /// Makes the stream end with a reset if it is dropped before a shutdown. A tunnel always does.
-    pub fn reset_on_close(&self) {
-        if let Self::Tcp(stream) = self {
-            reset_on_close(stream);
-        }
-    }
-}
-
-impl AsyncRead for ReplicaStream {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Tcp(stream) => Pin::new(stream).poll_read(cx, buf),
-            Self::Quic(stream) => Pin::new(stream).poll_read(cx, buf),
-        }
-    }
-}
-
-impl AsyncWrite for ReplicaStream {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Self::Tcp(stream) => Pin::new(stream).poll_write(cx, bytes),
-            Self::Quic(stream) => Pin::new(stream).poll_write(cx, bytes),
-        }
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Tcp(stream) => Pin::new(stream).poll_flush(cx),
-            Self::Quic(stream) => Pin::new(stream).poll_flush(cx),
-        }
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Tcp(stream) => Pin::new(stream).poll_shutdown(cx),
-            Self::Quic(stream) => Pin::new(stream).poll_shutdown(cx),
-        }
-    }
 }

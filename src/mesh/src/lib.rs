@@ -68,6 +68,7 @@ mod load_balancer;
 mod proxy_protocol;
 mod retry;
 mod routing;
+mod stream;
 mod swarm_flows;
 mod tcp;
 #[cfg(test)]

@@ -8,6 +8,7 @@
 use super::tls_input::TlsInput;
 use super::usage::ConnectionUsage;
 use crate::copy::{close_gracefully, limit_unsent_bytes, reset_on_close};
+use crate::stream::MeshStream;
 use crate::tunnel_stream::TunnelStream;
 use bytes::Bytes;
 use peer_transport::stream::ByteStream;
@@ -24,7 +25,7 @@ const READ_AHEAD_BYTES: usize = 2048;
 
 /// The stream below TLS.
 pub struct RawStream {
-    socket: Socket,
+    socket: MeshStream,
     /// Bytes that were read too early. The next reads return them again.
     unread: Bytes,
     /// True if the stream ends normally when it is dropped.
@@ -33,27 +34,21 @@ pub struct RawStream {
     tls_input: Option<TlsInput>,
 }
 
-enum Socket {
-    Tcp(TcpStream),
-    /// A stream between a worker and a full node. See [`crate::edge`].
-    Relayed(TunnelStream),
-}
-
 impl RawStream {
     /// Wraps an accepted connection.
     pub fn tcp(stream: TcpStream) -> Self {
         limit_unsent_bytes(&stream);
         reset_on_close(&stream);
 
-        Self::new(Socket::Tcp(stream))
+        Self::new(MeshStream::Tcp(stream))
     }
 
     /// Wraps a stream to another node, whose kind has been sent or read.
     pub fn relayed(stream: ByteStream) -> Self {
-        Self::new(Socket::Relayed(TunnelStream::new(stream)))
+        Self::new(MeshStream::Quic(TunnelStream::new(stream)))
     }
 
-    fn new(socket: Socket) -> Self {
+    fn new(socket: MeshStream) -> Self {
         Self {
             socket,
             unread: Bytes::new(),
@@ -107,16 +102,16 @@ impl RawStream {
         }
 
         match &self.socket {
-            Socket::Tcp(stream) => stream.poll_peek(cx, &mut ReadBuf::new(&mut [0])),
+            MeshStream::Tcp(stream) => stream.poll_peek(cx, &mut ReadBuf::new(&mut [0])),
             // A relayed stream always carries TLS, which has its own buffer to look into.
-            Socket::Relayed(_) => Poll::Pending,
+            MeshStream::Quic(_) => Poll::Pending,
         }
     }
 
     fn check_error(&self) -> io::Result<()> {
         match &self.socket {
-            Socket::Tcp(stream) => stream.take_error()?.map_or(Ok(()), Err),
-            Socket::Relayed(_) => Ok(()),
+            MeshStream::Tcp(stream) => stream.take_error()?.map_or(Ok(()), Err),
+            MeshStream::Quic(_) => Ok(()),
         }
     }
 }
@@ -128,8 +123,8 @@ impl Drop for RawStream {
         }
 
         match &mut self.socket {
-            Socket::Tcp(stream) => close_gracefully(stream),
-            Socket::Relayed(stream) => stream.try_shutdown(),
+            MeshStream::Tcp(stream) => close_gracefully(stream),
+            MeshStream::Quic(stream) => stream.try_shutdown(),
         }
     }
 }
@@ -148,10 +143,7 @@ impl AsyncRead for RawStream {
         }
 
         let before = buf.filled().len();
-        let polled = match &mut this.socket {
-            Socket::Tcp(stream) => Pin::new(stream).poll_read(cx, buf),
-            Socket::Relayed(stream) => Pin::new(stream).poll_read(cx, buf),
-        };
+        let polled = Pin::new(&mut this.socket).poll_read(cx, buf);
 
         if let Some(input) = &mut this.tls_input {
             input.record_encrypted(buf.filled().len() - before);
@@ -166,10 +158,7 @@ impl AsyncWrite for RawStream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        match &mut self.get_mut().socket {
-            Socket::Tcp(stream) => Pin::new(stream).poll_write(cx, bytes),
-            Socket::Relayed(stream) => Pin::new(stream).poll_write(cx, bytes),
-        }
+        Pin::new(&mut self.get_mut().socket).poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
@@ -177,10 +166,7 @@ impl AsyncWrite for RawStream {
         cx: &mut Context<'_>,
         bytes: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match &mut self.get_mut().socket {
-            Socket::Tcp(stream) => Pin::new(stream).poll_write_vectored(cx, bytes),
-            Socket::Relayed(stream) => Pin::new(stream).poll_write_vectored(cx, bytes),
-        }
+        Pin::new(&mut self.get_mut().socket).poll_write_vectored(cx, bytes)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -188,17 +174,11 @@ impl AsyncWrite for RawStream {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().socket {
-            Socket::Tcp(stream) => Pin::new(stream).poll_flush(cx),
-            Socket::Relayed(stream) => Pin::new(stream).poll_flush(cx),
-        }
+        Pin::new(&mut self.get_mut().socket).poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().socket {
-            Socket::Tcp(stream) => Pin::new(stream).poll_shutdown(cx),
-            Socket::Relayed(stream) => Pin::new(stream).poll_shutdown(cx),
-        }
+        Pin::new(&mut self.get_mut().socket).poll_shutdown(cx)
     }
 }
 
