@@ -11,15 +11,21 @@
 //! quinn still sends the accepted bytes, for which the receiver has already granted room.
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use peer_transport::stream::ByteStream;
 use std::io;
 use std::pin::{Pin, pin};
-use std::task::{Context, Poll, Waker, ready};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::runtime::Handle;
+use tokio::time::timeout;
 
 const HEADER_BYTES: usize = 2;
 /// The empty chunk.
 const END: &[u8] = &[0; HEADER_BYTES];
+/// How long a closed stream waits for room for its end. Then it is aborted.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A stream below a [`TunnelStream`]. A successful write accepts at least one byte, and a read
 /// after a failed read does not return data.
@@ -32,6 +38,9 @@ pub trait Carrier: AsyncRead + AsyncWrite + Unpin {
     ) -> Poll<io::Result<usize>> {
         Pin::new(self).poll_write(cx, &bytes)
     }
+
+    /// Frees the unread bytes, and refuses further ones.
+    fn stop_reading(&mut self) {}
 }
 
 impl Carrier for ByteStream {
@@ -45,6 +54,11 @@ impl Carrier for ByteStream {
 
         let written = ready!(write.poll(cx))?;
         Poll::Ready(Ok(written.bytes))
+    }
+
+    fn stop_reading(&mut self) {
+        // This fails only if the stream has already ended.
+        let _ = self.reader_mut().stop(quinn::VarInt::from_u32(0));
     }
 }
 
@@ -153,10 +167,31 @@ impl<S: AsyncRead + Unpin> AsyncRead for TunnelStream<S> {
 }
 
 impl<S: Carrier> TunnelStream<S> {
-    /// Shuts the stream down if that needs no waiting. For callers that are about to drop it.
-    pub fn try_shutdown(&mut self) {
-        let mut cx = Context::from_waker(Waker::noop());
-        let _ = Pin::new(self).poll_shutdown(&mut cx);
+    /// Sends `last_bytes` and a FIN, for a caller that cannot wait. If the carrier has no room, a
+    /// task waits for up to [`CLOSE_TIMEOUT`].
+    ///
+    /// That task holds no unread bytes. Its stream stays open, so the transport's limit on streams
+    /// bounds the number of such tasks.
+    pub fn close_in_background(mut self, last_bytes: Vec<u8>)
+    where
+        S: Send + 'static,
+    {
+        self.carrier.stop_reading();
+
+        let mut close = Box::pin(async move {
+            self.write_all(&last_bytes).await?;
+            self.shutdown().await
+        });
+        if close.as_mut().now_or_never().is_some() {
+            return;
+        }
+
+        // Without a runtime, the agent is exiting.
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn(async move {
+                let _ = timeout(CLOSE_TIMEOUT, close).await;
+            });
+        }
     }
 
     /// Starts a chunk for `bytes` with one write. Returns how many of them the carrier has
@@ -238,7 +273,7 @@ impl<S: Carrier> AsyncWrite for TunnelStream<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tokio::io::{AsyncWriteExt, duplex};
+    use tokio::io::{DuplexStream, duplex};
 
     /// Returns what the carrier receives for `writes` and a shutdown, if it has room for only
     /// `window` bytes at a time.
@@ -323,6 +358,38 @@ mod tests {
         let mut stream = TunnelStream::new(carrier);
         stream.shutdown().await.unwrap();
         assert_eq!(stream.read(&mut [0]).await.unwrap(), 0);
+    }
+
+    /// Closes a stream whose carrier is full. Returns the other side.
+    async fn close_without_room(last_bytes: &[u8]) -> TunnelStream<DuplexStream> {
+        let (carrier, other_side) = duplex(HEADER_BYTES + 4);
+        let mut stream = TunnelStream::new(carrier);
+        stream.write_all(b"full").await.unwrap();
+        stream.close_in_background(last_bytes.to_vec());
+
+        TunnelStream::new(other_side)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn close_without_room_arrives_when_the_receiver_reads() {
+        for last_bytes in ["", " and the rest"] {
+            let mut receiver = close_without_room(last_bytes.as_bytes()).await;
+
+            let mut received = String::new();
+            receiver.read_to_string(&mut received).await.unwrap();
+            assert_eq!(received, format!("full{last_bytes}"));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn close_becomes_a_reset_if_the_receiver_does_not_read_in_time() {
+        let mut receiver = close_without_room(b"").await;
+        tokio::time::sleep(CLOSE_TIMEOUT * 2).await;
+
+        let mut received = Vec::new();
+        let error = receiver.read_to_end(&mut received).await.unwrap_err();
+        assert_eq!(received, b"full");
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
     }
 
     #[tokio::test]

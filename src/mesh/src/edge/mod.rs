@@ -96,7 +96,7 @@ enum Opened {
     /// A full node has accepted the connection.
     Relayed {
         client: RawStream,
-        server: RawStream,
+        server: Box<RawStream>,
         handle: Box<RelayHandle>,
     },
 }
@@ -205,7 +205,7 @@ impl Edge {
                     biased;
                     () = self.context.stop.cancelled() => {}
                     () = usage.watch(routing, port) => {}
-                    () = relay::copy(client, server, &usage, &stop) => {}
+                    () = relay::copy(client, *server, &usage, &stop) => {}
                     () = handle.close_on_stop(&*self.tunnels, &stop) => {}
                 }
             }
@@ -283,7 +283,7 @@ impl Edge {
 
         Ok(Opened::Relayed {
             client: hello.into_raw(),
-            server,
+            server: Box::new(server),
             handle: Box::new(handle),
         })
     }

@@ -25,11 +25,12 @@ const READ_AHEAD_BYTES: usize = 2048;
 
 /// The stream below TLS.
 pub struct RawStream {
-    socket: MeshStream,
+    /// Absent only while the stream is dropped.
+    socket: Option<MeshStream>,
     /// Bytes that were read too early. The next reads return them again.
     unread: Bytes,
-    /// True if the stream ends normally when it is dropped.
-    is_complete: bool,
+    /// Present if the stream ends normally when it is dropped. These bytes precede its FIN.
+    last_bytes: Option<Vec<u8>>,
     /// Present while TLS reads this stream.
     tls_input: Option<TlsInput>,
 }
@@ -50,10 +51,17 @@ impl RawStream {
 
     fn new(socket: MeshStream) -> Self {
         Self {
-            socket,
+            socket: Some(socket),
             unread: Bytes::new(),
-            is_complete: false,
+            last_bytes: None,
             tls_input: None,
+        }
+    }
+
+    fn socket(&mut self) -> io::Result<Pin<&mut MeshStream>> {
+        match &mut self.socket {
+            Some(socket) => Ok(Pin::new(socket)),
+            None => Err(io::ErrorKind::NotConnected.into()),
         }
     }
 
@@ -92,7 +100,7 @@ impl RawStream {
 
     /// Makes the stream end normally when it is dropped.
     pub fn close_gracefully(&mut self) {
-        self.is_complete = true;
+        self.last_bytes = Some(Vec::new());
     }
 
     /// Returns the number of bytes, at most one, that a read would return.
@@ -102,29 +110,36 @@ impl RawStream {
         }
 
         match &self.socket {
-            MeshStream::Tcp(stream) => stream.poll_peek(cx, &mut ReadBuf::new(&mut [0])),
+            Some(MeshStream::Tcp(stream)) => stream.poll_peek(cx, &mut ReadBuf::new(&mut [0])),
             // A relayed stream always carries TLS, which has its own buffer to look into.
-            MeshStream::Quic(_) => Poll::Pending,
+            Some(MeshStream::Quic(_)) | None => Poll::Pending,
         }
     }
 
     fn check_error(&self) -> io::Result<()> {
         match &self.socket {
-            MeshStream::Tcp(stream) => stream.take_error()?.map_or(Ok(()), Err),
-            MeshStream::Quic(_) => Ok(()),
+            Some(MeshStream::Tcp(stream)) => stream.take_error()?.map_or(Ok(()), Err),
+            Some(MeshStream::Quic(_)) | None => Ok(()),
         }
     }
 }
 
 impl Drop for RawStream {
     fn drop(&mut self) {
-        if !self.is_complete {
+        let Some(last_bytes) = self.last_bytes.take() else {
             return;
-        }
+        };
 
-        match &mut self.socket {
-            MeshStream::Tcp(stream) => close_gracefully(stream),
-            MeshStream::Quic(stream) => stream.try_shutdown(),
+        match self.socket.take() {
+            Some(MeshStream::Tcp(stream)) => {
+                // A full socket gets only the FIN. A reset would discard its unsent bytes.
+                if !last_bytes.is_empty() {
+                    let _ = stream.try_write(&last_bytes);
+                }
+                close_gracefully(&stream);
+            }
+            Some(MeshStream::Quic(stream)) => stream.close_in_background(last_bytes),
+            None => {}
         }
     }
 }
@@ -143,7 +158,7 @@ impl AsyncRead for RawStream {
         }
 
         let before = buf.filled().len();
-        let polled = Pin::new(&mut this.socket).poll_read(cx, buf);
+        let polled = this.socket()?.poll_read(cx, buf);
 
         if let Some(input) = &mut this.tls_input {
             input.record_encrypted(buf.filled().len() - before);
@@ -158,7 +173,7 @@ impl AsyncWrite for RawStream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().socket).poll_write(cx, bytes)
+        self.get_mut().socket()?.poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
@@ -166,7 +181,7 @@ impl AsyncWrite for RawStream {
         cx: &mut Context<'_>,
         bytes: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().socket).poll_write_vectored(cx, bytes)
+        self.get_mut().socket()?.poll_write_vectored(cx, bytes)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -174,11 +189,11 @@ impl AsyncWrite for RawStream {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().socket).poll_flush(cx)
+        self.get_mut().socket()?.poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().socket).poll_shutdown(cx)
+        self.get_mut().socket()?.poll_shutdown(cx)
     }
 }
 
@@ -217,7 +232,7 @@ impl ClientStream {
         }
     }
 
-    /// Makes the stream end normally when it is dropped, unless TLS has bytes that it cannot send
+    /// Makes the stream end normally when it is dropped, unless TLS has data that it cannot send
     /// at once.
     pub(super) fn close_gracefully(&mut self) {
         let stream = match self {
@@ -225,15 +240,19 @@ impl ClientStream {
             Self::Tls(stream) => &mut **stream,
         };
 
+        let mut cx = Context::from_waker(Waker::noop());
+        let Poll::Ready(Ok(())) = Pin::new(&mut *stream).poll_flush(&mut cx) else {
+            return;
+        };
+
         // hyper does not shut down a connection that has timed out between requests. A second
         // `close_notify` is not sent.
-        let (_, session) = stream.get_mut();
+        let (raw, session) = stream.get_mut();
         session.send_close_notify();
 
-        let mut cx = Context::from_waker(Waker::noop());
-        if let Poll::Ready(Ok(())) = Pin::new(&mut *stream).poll_flush(&mut cx) {
-            let (raw, _) = stream.get_mut();
-            raw.close_gracefully();
+        let mut close_notify: Vec<u8> = Vec::new();
+        if session.write_tls(&mut close_notify).is_ok() {
+            raw.last_bytes = Some(close_notify);
         }
     }
 }
