@@ -66,7 +66,7 @@ pub struct TlsSettings {
     pub https_port: u16,
     /// The subnets whose forwarding headers are believed, in CIDR notation.
     pub trusted_proxies: Vec<String>,
-    /// Whether the trusted proxies may send a PROXY protocol header.
+    /// Whether the trusted proxies must send a PROXY protocol header.
     pub accept_proxy_protocol: bool,
     /// Whether every node logs each request that it serves.
     pub access_log: bool,

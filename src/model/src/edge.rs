@@ -16,7 +16,7 @@ pub struct EdgeSettings {
     pub https_port: u16,
     /// The senders whose forwarding headers and PROXY headers are believed.
     pub trusted_proxies: Vec<IpNet>,
-    /// If true, connections from the trusted proxies may start with a PROXY protocol header.
+    /// If true, connections from the trusted proxies must start with a PROXY protocol header.
     pub accept_proxy_protocol: bool,
     /// If true, every node logs each request that it serves.
     pub access_log: bool,

@@ -57,7 +57,7 @@ pub struct SettingsArgs {
     /// Proxies whose forwarding headers are kept, separated by commas. Replaces the whole list
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     trusted_proxies: Option<Vec<String>>,
-    /// Accept the PROXY protocol from the trusted proxies
+    /// Require the PROXY protocol from the trusted proxies
     #[arg(long, value_name = "on|off", hide_possible_values = true)]
     accept_proxy_protocol: Option<Switch>,
     /// Log every request of a route on the node that receives it

@@ -51,7 +51,7 @@ impl Node {
             http_port: reserved.local_addr().unwrap().port(),
             https_port: free_port().await,
             trusted_proxies: vec![trusted.parse().unwrap()],
-            accept_proxy_protocol: true,
+            accept_proxy_protocol: false,
             access_log: false,
         });
         drop(reserved);
@@ -64,6 +64,11 @@ impl Node {
         node.replace_certificate();
         node.mesh.activate(1, Arc::new(node.routes.clone())).await;
         node
+    }
+
+    async fn enable_proxy_protocol(&mut self) {
+        Arc::make_mut(&mut self.routes.edge).accept_proxy_protocol = true;
+        self.mesh.activate(2, Arc::new(self.routes.clone())).await;
     }
 
     /// Gives the node a new certificate, and makes new clients trust only that one.
@@ -243,7 +248,8 @@ async fn truncated_response_ends_without_close_notify() {
 
 #[tokio::test]
 async fn proxy_header_counts_only_from_a_trusted_proxy() {
-    let node = Node::start("127.0.0.0/8").await;
+    let mut node = Node::start("127.0.0.0/8").await;
+    node.enable_proxy_protocol().await;
     let client = node.client(&TLS13, "http/1.1");
 
     let mut tcp = node.connect_https().await;
@@ -251,16 +257,29 @@ async fn proxy_header_counts_only_from_a_trusted_proxy() {
     let mut stream = handshake(&client, HOST, tcp).await.unwrap();
     assert_client_is(&exchange(&mut stream, REQUEST).await.unwrap(), "192.0.2.7");
 
-    // Without the header, the proxy's forwarding headers count.
-    let mut plain = connect(node.routes.edge.http_port).await;
-    let response = exchange(&mut plain, REQUEST).await.unwrap();
-    assert!(response.contains("203.0.113.66"), "{response}");
-
-    let node = Node::start("10.0.0.0/8").await;
+    let mut node = Node::start("10.0.0.0/8").await;
+    node.enable_proxy_protocol().await;
     let client = node.client(&TLS13, "http/1.1");
     let mut tcp = node.connect_https().await;
     tcp.write_all(PROXY_HEADER).await.unwrap();
     assert!(handshake(&client, HOST, tcp).await.is_err());
+
+    // Other addresses need no header.
+    let mut plain = connect(node.routes.edge.http_port).await;
+    assert_client_is(&exchange(&mut plain, REQUEST).await.unwrap(), "127.0.0.1");
+}
+
+#[tokio::test]
+async fn trusted_proxy_without_header_is_reset_once_proxy_protocol_is_on() {
+    let mut node = Node::start("127.0.0.0/8").await;
+    let port = node.routes.edge.http_port;
+
+    let response = exchange(&mut connect(port).await, REQUEST).await.unwrap();
+    assert!(response.contains("203.0.113.66"), "{response}");
+
+    node.enable_proxy_protocol().await;
+    let result = exchange(&mut connect(port).await, REQUEST).await;
+    assert_eq!(result.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
 }
 
 fn relayed_addresses() -> ClientAddresses {

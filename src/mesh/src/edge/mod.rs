@@ -316,9 +316,7 @@ async fn identify_client(
         return Ok(true);
     }
 
-    let Some(header) = proxy_header::read(stream).await? else {
-        return Ok(true);
-    };
+    let header = proxy_header::read(stream).await?;
     if let Some(client) = header.client {
         set_addresses(info, client);
     }

@@ -1,5 +1,8 @@
-//! Reader for the PROXY protocol header, version 1 or 2, with which a trusted proxy may start a
+//! Reader for the PROXY protocol header, version 1 or 2, with which a trusted proxy starts a
 //! connection. [`crate::proxy_protocol`] writes such headers for replicas.
+//!
+//! The header is required, as the specification demands. A TCP load balancer that omits it would
+//! otherwise seem to work, while its clients could send a header of their own.
 
 use crate::http::RawStream;
 use crate::tcp::canonical;
@@ -43,8 +46,8 @@ pub enum Parsed {
     Complete(ProxyHeader),
 }
 
-/// Removes the header from the start of `stream`, if it has one. The caller limits the time.
-pub async fn read(stream: &mut RawStream) -> io::Result<Option<ProxyHeader>> {
+/// Removes the header from the start of `stream`. The caller limits the time.
+pub async fn read(stream: &mut RawStream) -> io::Result<ProxyHeader> {
     let mut received = Vec::new();
 
     loop {
@@ -53,13 +56,10 @@ pub async fn read(stream: &mut RawStream) -> io::Result<Option<ProxyHeader>> {
         match parse(&received) {
             Parsed::Incomplete => {}
             Parsed::Invalid => return Err(io::Error::other("invalid PROXY protocol header")),
-            Parsed::Absent => {
-                stream.unread(&received);
-                return Ok(None);
-            }
+            Parsed::Absent => return Err(io::Error::other("missing PROXY protocol header")),
             Parsed::Complete(header) => {
                 stream.unread(&received[header.length..]);
-                return Ok(Some(header));
+                return Ok(header);
             }
         }
     }
