@@ -146,7 +146,7 @@ impl AccountUpdate<'_> {
         let previous = self.job.account.as_ref().map(|old| old.thumbprint.clone());
         let report = AcmeReport::NextKey {
             ticket: self.job.ticket.clone(),
-            previous_thumbprint: previous.unwrap_or_default(),
+            previous_thumbprint: previous,
             key: key.clone(),
         };
         deliver(self.cluster, report, self.cancel).await?;

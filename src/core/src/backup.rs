@@ -16,7 +16,6 @@
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::RequestError;
-use crate::tls::is_registered;
 use peer_model::backup::{
     Backup, BackupIngress, BackupObject, BackupRevision, BackupService, BackupTls, FormerNode,
 };
@@ -104,7 +103,9 @@ fn capture_tls(cluster: &ClusterState) -> Result<BackupTls, RequestError> {
         match open(value, cluster)? {
             Value::AcmeSettings(settings) => tls.settings = Some(*settings),
             Value::KeyGenerations(generations) => tls.key_generations = generations,
-            Value::AcmeAccount(account) if is_registered(&account) => tls.accounts.push(*account),
+            Value::AcmeAccount(account) if account.registration.is_some() => {
+                tls.accounts.push(*account);
+            }
             Value::Certificate(certificate) => tls.certificates.push(*certificate),
             // Unfinished accounts, orders and backoffs are outdated by the time of a restore.
             _ => {}

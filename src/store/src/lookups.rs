@@ -24,8 +24,8 @@ use peer_model::service::{Revision, Service};
 use peer_model::spec::{Protocol, PublishMode};
 use peer_model::task::{Slot, Task, TaskStatus};
 use peer_model::tls::{
-    AcmeAccount, AcmeSettings, AcmeState, Certificate, CertificateId, CertificateOrder,
-    KeyGenerations,
+    AcmeAccount, AcmeRegistration, AcmeSettings, AcmeState, Certificate, CertificateId,
+    CertificateOrder, KeyGenerations,
 };
 use peer_model::trust::{Admission, JoinToken};
 use peer_model::volume::VolumeBinding;
@@ -362,6 +362,11 @@ impl Store {
             Value::AcmeAccount(value) => Some(value.as_ref()),
             _ => None,
         }
+    }
+
+    /// Returns the account that the CA with this directory URL has accepted.
+    pub fn acme_registration(&self, directory: &str) -> Option<&AcmeRegistration> {
+        self.acme_account(directory)?.registration.as_ref()
     }
 
     /// Iterates over the accounts at all CAs.

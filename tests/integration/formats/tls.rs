@@ -5,9 +5,9 @@ use peer_model::host::HostName;
 use peer_model::record::{Key, Value};
 use peer_model::sealed::Sealed;
 use peer_model::tls::{
-    AcmeAccount, AcmeSettings, AcmeState, Attempts, Certificate, CertificateChain, CertificateId,
-    CertificateOrder, ExternalAccount, Issuance, JobTicket, KeyGenerations, LimitScope,
-    NextAccountKey, PendingOrder, RenewalWindow,
+    AcmeAccount, AcmeRegistration, AcmeSettings, AcmeState, Attempts, Certificate,
+    CertificateChain, CertificateId, CertificateOrder, ExternalAccount, Issuance, JobTicket,
+    KeyGenerations, LimitScope, NextAccountKey, PendingOrder, RenewalWindow,
 };
 
 const DIRECTORY: &str = "https://ca.example/directory";
@@ -83,14 +83,17 @@ pub fn samples() -> Vec<(Key, Value)> {
         account: 4_009,
     };
 
-    let account = AcmeAccount {
-        directory: DIRECTORY.into(),
+    let registration = AcmeRegistration {
         url: "https://ca.example/account".into(),
         email: "old@example.com".into(),
         thumbprint: "thumbprint".into(),
         key: Sealed(b"account key".to_vec()),
         key_generation: 4_010,
         is_rejected: true,
+    };
+    let account = AcmeAccount {
+        directory: DIRECTORY.into(),
+        registration: Some(registration.clone()),
         next_key: Some(NextAccountKey {
             key: Sealed(b"next account key".to_vec()),
             key_generation: 4_013,
@@ -101,7 +104,7 @@ pub fn samples() -> Vec<(Key, Value)> {
         attempts: Some(attempts()),
         pending: Some(PendingOrder {
             url: "https://ca.example/order".into(),
-            account_url: account.url.clone(),
+            account_url: registration.url,
             key: Sealed(b"pending key".to_vec()),
             key_generation: 4_011,
             resumptions: 4_012,

@@ -181,7 +181,7 @@ pub fn wrong_certificate(
     now: WallTime,
 ) -> Option<Violation> {
     let store = leader.inspect().store();
-    let account = store.acme_account(&store.acme_settings()?.directory);
+    let account = store.acme_registration(&store.acme_settings()?.directory);
     let thumbprint = account.map(|account| account.thumbprint.as_str());
     let index = leader.inspect().log().applied().index;
 

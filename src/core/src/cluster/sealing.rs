@@ -250,9 +250,16 @@ fn sealed_fields(value: &mut Value) -> Vec<(Vec<u8>, &mut Vec<u8>)> {
     match value {
         Value::AcmeAccount(account) => {
             let context = AcmeAccount::seal_context(&account.directory);
-            let AcmeAccount { key, next_key, .. } = &mut **account;
+            let AcmeAccount {
+                registration,
+                next_key,
+                ..
+            } = &mut **account;
 
-            let mut fields = vec![(context.clone(), &mut key.0)];
+            let mut fields = Vec::new();
+            if let Some(registration) = registration {
+                fields.push((context.clone(), &mut registration.key.0));
+            }
             if let Some(next) = next_key {
                 fields.push((context, &mut next.key.0));
             }

@@ -4,7 +4,7 @@ use super::Query;
 use super::view::{
     AcmeView, CertificateState, CertificateStatus, CertificateView, HostCertificateView,
 };
-use crate::tls::{Provider, TlsRecords, registered_account};
+use crate::tls::{Provider, TlsRecords};
 use peer_model::host::HostName;
 use peer_model::record::Term;
 use peer_model::spec::TlsMode;
@@ -105,7 +105,7 @@ impl Query<'_> {
     pub fn acme(&self) -> AcmeView {
         let store = &self.cluster.store;
         let settings = store.acme_settings().cloned().unwrap_or_default();
-        let account = registered_account(store, &settings.directory);
+        let account = store.acme_registration(&settings.directory);
 
         AcmeView {
             email: settings.email,

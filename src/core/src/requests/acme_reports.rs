@@ -14,15 +14,16 @@ use super::write::ValidatedWrite;
 use crate::cluster::ClusterState;
 use crate::entries::Changes;
 use crate::io::RequestError;
+use crate::tls::TlsRecords;
 use crate::tls::schedule::{self, MAX_POLL_INTERVAL, MIN_POLL_INTERVAL};
-use crate::tls::{TlsRecords, registered_account};
 use peer_model::host::HostName;
 use peer_model::record::{Key, Value};
 use peer_model::time::WallTime;
 use peer_model::tls::{
-    AccountCredentials, AcmeAccount, AcmeReport, AcmeState, Attempts, Certificate, CertificateId,
-    CertificateOrder, Failure, FailureKind, Issuance, JobTicket, LimitScope, NextAccountKey,
-    PendingOrder, RenewalWindow, SecretText, TlsError, UnsealedCertificate, UnsealedOrder,
+    AccountCredentials, AcmeAccount, AcmeRegistration, AcmeReport, AcmeState, Attempts,
+    Certificate, CertificateId, CertificateOrder, Failure, FailureKind, Issuance, JobTicket,
+    LimitScope, NextAccountKey, PendingOrder, RenewalWindow, SecretText, TlsError,
+    UnsealedCertificate, UnsealedOrder,
 };
 use peer_store::Store;
 use std::time::Duration;
@@ -68,7 +69,7 @@ pub fn validate(
             ticket,
             previous_thumbprint,
             key,
-        } => store_next_key(&ticket, &previous_thumbprint, &key, cluster),
+        } => store_next_key(&ticket, previous_thumbprint.as_deref(), &key, cluster),
     }
 }
 
@@ -101,31 +102,45 @@ fn store_account(
     let key = cluster.keys.seal(&context, credentials.key.0.as_bytes())?;
 
     let store = &cluster.store;
-    let old = registered_account(store, &ticket.directory);
+    let record = store.acme_account(&ticket.directory);
+    let old = store.acme_registration(&ticket.directory);
     let generation = store.key_generations().account;
     let old_email = old.map(|old| old.email.clone());
-    let mut account = AcmeAccount {
-        directory: ticket.directory.clone(),
+    let mut registration = AcmeRegistration {
         url: credentials.url,
         email: email.or(old_email).ok_or(TlsError::JobOutdated)?,
         thumbprint: credentials.thumbprint,
         key,
         key_generation: generation,
         is_rejected: false,
-        next_key: None,
     };
-    if let Some(record) = store.acme_account(&ticket.directory) {
-        inherit_key_state(&mut account, record);
+
+    // A key that the cluster already had keeps its generation, because a node that was removed
+    // since may have it too.
+    let mut next_key = record.and_then(|record| record.next_key.clone());
+    if let Some(old) = old
+        && old.thumbprint == registration.thumbprint
+    {
+        registration.key_generation = old.key_generation;
+    } else if let Some(next) = &next_key {
+        registration.key_generation = next.key_generation;
+        next_key = None;
     }
-    account.validate()?;
 
     let is_successor = old.map(|old| &old.thumbprint) == previous_thumbprint.as_ref();
     let wanted_email = store
         .acme_settings()
         .and_then(|settings| settings.email.as_ref());
     let is_up_to_date =
-        account.key_generation == generation && wanted_email == Some(&account.email);
+        registration.key_generation == generation && wanted_email == Some(&registration.email);
     let was_rejected = old.is_some_and(|old| old.is_rejected);
+
+    let account = AcmeAccount {
+        directory: ticket.directory.clone(),
+        registration: Some(registration),
+        next_key,
+    };
+    account.validate()?;
 
     let mut changes = Changes::new();
     if is_successor {
@@ -155,38 +170,9 @@ fn store_account(
     Ok(ValidatedWrite::new(cluster.id, Key::AcmeState, changes))
 }
 
-/// Sets the generation of a reported key that the cluster already had, as current or as next key.
-fn inherit_key_state(account: &mut AcmeAccount, old: &AcmeAccount) {
-    if account.thumbprint == old.thumbprint {
-        account.key_generation = old.key_generation;
-        account.next_key.clone_from(&old.next_key);
-        return;
-    }
-
-    // A node that was removed since the key was stored may have it too.
-    if let Some(next) = &old.next_key {
-        account.key_generation = next.key_generation;
-    }
-}
-
-/// Returns the record that holds the key of a first account until the CA has accepted it. Its empty
-/// URL marks it for [`crate::tls::is_registered`].
-fn unregistered_account(directory: &str, next: &NextAccountKey) -> AcmeAccount {
-    AcmeAccount {
-        directory: directory.to_owned(),
-        url: String::new(),
-        email: String::new(),
-        thumbprint: String::new(),
-        key: next.key.clone(),
-        key_generation: next.key_generation,
-        is_rejected: false,
-        next_key: None,
-    }
-}
-
 fn store_next_key(
     ticket: &JobTicket,
-    previous_thumbprint: &str,
+    previous_thumbprint: Option<&str>,
     key: &SecretText,
     cluster: &mut ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
@@ -199,21 +185,18 @@ fn store_next_key(
     let state = store.acme_state().ok_or(TlsError::JobOutdated)?;
     open_attempt(state.account_attempts.as_ref(), ticket).ok_or(TlsError::JobOutdated)?;
 
-    let next = NextAccountKey {
-        key,
-        key_generation: store.key_generations().account,
-    };
-    let account = match registered_account(store, &ticket.directory) {
-        Some(account) => account.clone(),
-        None => unregistered_account(&ticket.directory, &next),
-    };
-    if account.thumbprint != previous_thumbprint {
+    let registration = store.acme_registration(&ticket.directory);
+    if registration.map(|current| current.thumbprint.as_str()) != previous_thumbprint {
         return Err(TlsError::JobOutdated.into());
     }
 
     let change = account_change(AcmeAccount {
-        next_key: Some(next),
-        ..account
+        directory: ticket.directory.clone(),
+        registration: registration.cloned(),
+        next_key: Some(NextAccountKey {
+            key,
+            key_generation: store.key_generations().account,
+        }),
     });
     Ok(ValidatedWrite::new(
         cluster.id,
@@ -253,7 +236,7 @@ fn store_pending_order(
 ) -> Result<ValidatedWrite, RequestError> {
     started.validate()?;
     let mut order = open_order(ticket, host, &cluster.store).ok_or(TlsError::JobOutdated)?;
-    let account = cluster.store.acme_account(&ticket.directory);
+    let account = cluster.store.acme_registration(&ticket.directory);
     let account_url = account.ok_or(TlsError::JobOutdated)?.url.clone();
 
     let context = PendingOrder::seal_context(host);
@@ -281,12 +264,11 @@ fn fail_order(
 
     let mut changes = Changes::new();
     if failure.kind == FailureKind::AccountRejected
-        && let Some(account) = cluster.store.acme_account(&ticket.directory)
+        && let Some(mut account) = cluster.store.acme_account(&ticket.directory).cloned()
+        && let Some(registration) = &mut account.registration
     {
-        changes.push(account_change(AcmeAccount {
-            is_rejected: true,
-            ..account.clone()
-        }));
+        registration.is_rejected = true;
+        changes.push(account_change(account));
     }
     Ok(put_order(order).with(changes, Vec::new()))
 }

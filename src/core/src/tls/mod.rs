@@ -27,7 +27,7 @@ mod records;
 pub mod schedule;
 
 pub use publisher::CertificatePublisher;
-pub use records::{Provider, TlsRecords, is_registered, registered_account};
+pub use records::{Provider, TlsRecords};
 
 use peer_model::time::{MonoTime, Now, WallTime};
 

@@ -15,10 +15,10 @@ use peer_model::record::{Key, Term, Value};
 use peer_model::spec::TlsMode;
 use peer_model::time::WallTime;
 use peer_model::tls::{
-    AccountCredentials, AccountJob, AcmeAccount, AcmeJob, AcmeServer, AcmeSettings, AcmeState,
-    Attempts, CertificateId, CertificateOrder, Challenge, ExternalAccount, Failure, FailureKind,
-    JOB_TIMEOUT, JobTicket, LimitScope, OrderJob, PendingOrder, RenewalInfoJob,
-    UnsealedExternalAccount, UnsealedOrder,
+    AccountCredentials, AccountJob, AcmeAccount, AcmeJob, AcmeRegistration, AcmeServer,
+    AcmeSettings, AcmeState, Attempts, CertificateId, CertificateOrder, Challenge, ExternalAccount,
+    Failure, FailureKind, JOB_TIMEOUT, JobTicket, LimitScope, NextAccountKey, OrderJob,
+    PendingOrder, RenewalInfoJob, UnsealedExternalAccount, UnsealedOrder,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -266,11 +266,17 @@ impl Planner<'_> {
     /// Returns true if an earlier leader may have changed the account's key at the CA. Orders with
     /// the old key would fail then.
     fn is_rollover_interrupted(&self) -> bool {
-        let account = self.records.account;
         let attempts = self.records.account_attempts();
 
-        account.is_some_and(|account| account.next_key.is_some())
+        self.records.account.is_some()
+            && self.next_key().is_some()
             && attempts.is_some_and(|attempts| attempts.is_open)
+    }
+
+    /// Returns the stored key that an attempt for the account may have sent to the CA.
+    fn next_key(&self) -> Option<&NextAccountKey> {
+        let account = self.records.store.acme_account(&self.settings.directory)?;
+        account.next_key.as_ref()
     }
 
     /// Starts as many attempts as the limits allow.
@@ -351,7 +357,7 @@ impl Planner<'_> {
     }
 
     /// Lists the jobs for the renewal windows that have been due for the longest time.
-    fn poll_windows(&mut self, hosts: &[&HostName], account: &AcmeAccount) {
+    fn poll_windows(&mut self, hosts: &[&HostName], account: &AcmeRegistration) {
         let records = self.records;
 
         let mut due = Vec::new();
@@ -445,8 +451,7 @@ impl Planner<'_> {
         };
 
         let context = AcmeAccount::seal_context(&self.settings.directory);
-        let record = self.records.store.acme_account(&self.settings.directory);
-        let next_key = match record.and_then(|account| account.next_key.as_ref()) {
+        let next_key = match self.next_key() {
             Some(next) => Some(open_secret_text(&context, &next.key, self.keyring)?),
             None => None,
         };
@@ -464,8 +469,8 @@ impl Planner<'_> {
         })
     }
 
-    fn credentials(&self, account: &AcmeAccount) -> Result<AccountCredentials, SealError> {
-        let context = AcmeAccount::seal_context(&account.directory);
+    fn credentials(&self, account: &AcmeRegistration) -> Result<AccountCredentials, SealError> {
+        let context = AcmeAccount::seal_context(&self.settings.directory);
         Ok(AccountCredentials {
             url: account.url.clone(),
             thumbprint: account.thumbprint.clone(),

@@ -11,7 +11,7 @@ use peer_model::record::Term;
 use peer_model::spec::TlsMode;
 use peer_model::time::WallTime;
 use peer_model::tls::{
-    AcmeAccount, AcmeSettings, Attempts, Certificate, CertificateId, CertificateOrder,
+    AcmeRegistration, AcmeSettings, Attempts, Certificate, CertificateId, CertificateOrder,
     KeyGenerations, LimitScope, PendingOrder,
 };
 use peer_store::Store;
@@ -74,7 +74,7 @@ pub struct TlsRecords<'a> {
     /// The settings, if they have an email address.
     pub acme: Option<&'a AcmeSettings>,
     /// The account at the CA of `acme`.
-    pub account: Option<&'a AcmeAccount>,
+    pub account: Option<&'a AcmeRegistration>,
     /// The current key generations.
     pub generations: KeyGenerations,
     /// The added certificates, by each of their hosts.
@@ -104,7 +104,7 @@ impl<'a> TlsRecords<'a> {
             store,
             now,
             acme,
-            account: acme.and_then(|settings| registered_account(store, &settings.directory)),
+            account: acme.and_then(|settings| store.acme_registration(&settings.directory)),
             generations: store.key_generations(),
             added,
             shared_limits: Vec::new(),
@@ -264,7 +264,7 @@ impl<'a> TlsRecords<'a> {
     }
 
     /// Like [`Self::is_exposed`], for an account.
-    pub fn is_account_exposed(&self, account: &AcmeAccount) -> bool {
+    pub fn is_account_exposed(&self, account: &AcmeRegistration) -> bool {
         account.key_generation < self.generations.account
     }
 
@@ -284,7 +284,7 @@ impl<'a> TlsRecords<'a> {
     }
 
     /// Returns the account with which orders can start.
-    pub fn usable_account(&self) -> Option<&'a AcmeAccount> {
+    pub fn usable_account(&self) -> Option<&'a AcmeRegistration> {
         self.account.filter(|account| !account.is_rejected)
     }
 
@@ -489,18 +489,6 @@ impl<'a> TlsRecords<'a> {
     pub fn is_running(attempts: &Attempts, term: Term) -> bool {
         attempts.is_open && attempts.ticket.term == term
     }
-}
-
-/// Returns the account that the CA at `directory` has accepted.
-pub fn registered_account<'a>(store: &'a Store, directory: &str) -> Option<&'a AcmeAccount> {
-    let record = store.acme_account(directory);
-    record.filter(|account| is_registered(account))
-}
-
-/// Returns false for the record that holds only the key of a first account, which the CA may not
-/// have accepted yet.
-pub fn is_registered(account: &AcmeAccount) -> bool {
-    !account.url.is_empty()
 }
 
 /// Returns the time between two instants, in either order.

@@ -250,9 +250,9 @@ pub enum AcmeReport {
     NextKey {
         /// The job's ticket.
         ticket: JobTicket,
-        /// The thumbprint of [`AccountJob::account`], which is empty without one. The report is
-        /// refused if the cluster has stored another key since.
-        previous_thumbprint: String,
+        /// The thumbprint of [`AccountJob::account`]. The report is refused if the cluster has
+        /// stored another key since.
+        previous_thumbprint: Option<String>,
         /// The private key, as PKCS #8 in PEM.
         key: SecretText,
     },

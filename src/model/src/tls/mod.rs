@@ -30,8 +30,8 @@ pub use jobs::{
     Failure, FailureKind, JOB_TIMEOUT, JobId, OrderJob, RenewalInfoJob, UnsealedOrder,
 };
 pub use order::{
-    AcmeAccount, AcmeState, Attempts, CertificateOrder, JobTicket, LimitScope, NextAccountKey,
-    PendingOrder,
+    AcmeAccount, AcmeRegistration, AcmeState, Attempts, CertificateOrder, JobTicket, LimitScope,
+    NextAccountKey, PendingOrder,
 };
 pub use settings::{
     AcmeSettings, AcmeSettingsChange, DEFAULT_DIRECTORY, ExternalAccount, UnsealedExternalAccount,

@@ -10,27 +10,31 @@ use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 
 /// The cluster's account at one CA. It is kept while the settings name another CA.
-///
-/// Until the CA has accepted a first account, only `directory` and `next_key` have a meaning, and
-/// `url`, `email` and `thumbprint` are empty.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcmeAccount {
     /// The CA's directory.
     pub directory: String,
+    /// `None` until the CA has accepted a first key.
+    pub registration: Option<AcmeRegistration>,
+    /// The key for the next registration, which the CA may already have accepted.
+    pub next_key: Option<NextAccountKey>,
+}
+
+/// An account as the CA has accepted it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AcmeRegistration {
     /// The account's URL, which a CAA record can name as `accounturi`.
     pub url: String,
     /// The contact address that the CA has.
     pub email: String,
     /// The thumbprint of the public key (RFC 7638), which is part of every challenge response.
     pub thumbprint: String,
-    /// The private key as PEM, sealed with [`Self::seal_context`].
+    /// The private key as PEM, sealed with [`AcmeAccount::seal_context`].
     pub key: Sealed,
     /// The value of [`super::KeyGenerations::account`] when the key was created.
     pub key_generation: u64,
     /// True if the CA has refused the account during an order.
     pub is_rejected: bool,
-    /// The successor of `key`, which the CA may already have accepted.
-    pub next_key: Option<NextAccountKey>,
 }
 
 /// An account's new key. It is stored before the CA gets it, so that a crash cannot lose it.
@@ -51,9 +55,13 @@ impl AcmeAccount {
     /// Checks the texts, which operators see and which every node sends to HTTP clients.
     pub fn validate(&self) -> Result<(), TlsError> {
         check_directory(&self.directory)?;
-        check_email(&self.email)?;
-        check_word("account URL", &self.url, MAX_ACME_TEXT_BYTES)?;
-        check_word("thumbprint", &self.thumbprint, MAX_ACME_TEXT_BYTES)
+        let Some(registration) = &self.registration else {
+            return Ok(());
+        };
+
+        check_email(&registration.email)?;
+        check_word("account URL", &registration.url, MAX_ACME_TEXT_BYTES)?;
+        check_word("thumbprint", &registration.thumbprint, MAX_ACME_TEXT_BYTES)
     }
 }
 

@@ -19,7 +19,7 @@ fn next_key_report(job: &AccountJob, name: &str) -> AcmeReport {
     let previous = job.account.clone().map(|account| account.thumbprint);
     AcmeReport::NextKey {
         ticket: job.ticket.clone(),
-        previous_thumbprint: previous.unwrap_or_default(),
+        previous_thumbprint: previous,
         key: key(name),
     }
 }
@@ -192,6 +192,8 @@ fn with_unregistered_key(roles: &[Role]) -> Cluster {
 #[test]
 fn interrupted_creation_of_account_continues_with_the_stored_key() {
     let mut cluster = with_unregistered_key(&[Full]);
+    let account = cluster.store(0).acme_accounts().next().unwrap();
+    assert_eq!(account.registration, None);
     assert!(!cluster.disk_contains(0, KEY_MARKER));
     assert_eq!(cluster.cores[0].query().acme().account_url, None);
     assert_eq!(cluster.certificates[&0].challenge_thumbprint(HOST), None);
@@ -249,7 +251,8 @@ fn restored_cluster_has_all_keys_and_certificates_before_its_routes() {
 
     let backup = cluster.cores[0].query().backup().unwrap();
     let tls = backup.tls.clone();
-    assert_eq!(tls.accounts[0].key.0, key("first").0.as_bytes());
+    let registration = tls.accounts[0].registration.as_ref().unwrap();
+    assert_eq!(registration.key.0, key("first").0.as_bytes());
 
     let mut boot = SingleNode::boot_config();
     boot.node = NodeId::from_u128(9);
