@@ -54,7 +54,7 @@ pub struct NodeDescription {
     /// these ports is degraded on this node.
     pub blocked_ports: BTreeMap<u16, String>,
     /// The latest restriction of each service that the mesh has applied. Without it, the service's
-    /// ports may admit their earlier clients on this node, even while its agent is not running.
+    /// ports may still be open on this node, even while its agent is not running.
     pub restrictions: BTreeMap<ServiceId, RestrictionId>,
     /// The problems that only this node can see, errors first.
     pub problems: Vec<NodeProblem>,

@@ -11,7 +11,7 @@ use crate::audit::Actor;
 use crate::ids::{PublicId, ServiceId};
 use crate::record::RevisionId;
 use crate::sealed::Sealed;
-use crate::spec::PublishedPort;
+use crate::spec::{Protocol, PublishedPort};
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -53,25 +53,43 @@ pub struct Service {
     pub restored_run: Option<RestoredRun>,
     /// The latest restriction of the ports, up to the last update or operator's rollback.
     #[serde(default)]
-    pub restriction: Option<RestrictionId>,
+    pub restriction: Option<Restriction>,
 }
 
-/// Identifies a *restriction*: a change of a service that removes a published port, makes one
-/// private, or changes the `listen` or `allow` of one that stays private.
+/// A change of a service that removes a published port, makes one private, or changes the `listen`
+/// or `allow` of one that stays private.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restriction {
+    /// The id that a node reports once it has applied the change.
+    pub id: RestrictionId,
+    /// The ports that the change restricts or removes. There is at least one.
+    pub ports: Vec<(Protocol, u16)>,
+}
+
+impl Restriction {
+    /// Returns the restriction of `ports` that follows `previous`, or `None` without ports. The
+    /// time keeps its id apart from those of a removed service with the same name.
+    pub fn after(
+        previous: Option<&Self>,
+        ports: Vec<(Protocol, u16)>,
+        time: WallTime,
+    ) -> Option<Self> {
+        if ports.is_empty() {
+            return None;
+        }
+
+        let lowest = previous.map_or(0, |previous| previous.id.0.saturating_add(1));
+        let id = RestrictionId(lowest.max(time.0));
+        Some(Self { id, ports })
+    }
+}
+
+/// Identifies a [`Restriction`].
 ///
 /// The id names the change and not its result. A node that has applied the same options earlier may
 /// have opened the port since, and may have failed before it could report that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestrictionId(pub u64);
-
-impl RestrictionId {
-    /// Returns the id of the restriction that follows `previous`. The time keeps it apart from the
-    /// ids of a removed service with the same name.
-    pub fn after(previous: Option<Self>, time: WallTime) -> Self {
-        let lowest = previous.map_or(0, |previous| previous.0.saturating_add(1));
-        Self(lowest.max(time.0))
-    }
-}
 
 /// The progress of a job, or of a service that completes, at the time of a backup. A backup has no
 /// tasks.

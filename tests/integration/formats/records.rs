@@ -23,7 +23,7 @@ use peer_model::rebalance::{Rebalance, RebalancePolicy};
 use peer_model::record::{ClusterSettings, Key, Record, RevisionId, SwarmSettings, Value, WriteId};
 use peer_model::rollout::{Rollout, RolloutState};
 use peer_model::sealed::{ClusterKey, KeyGrant, KeyId, MetricsToken, Sealed};
-use peer_model::service::{RestrictionId, Revision, Service};
+use peer_model::service::{Restriction, RestrictionId, Revision, Service};
 use peer_model::spec::{Protocol, PublishMode, PublishedPort};
 use peer_model::task::{DesiredState, PastAttempt, Slot, Task, TaskPhase, TaskStatus};
 use peer_model::traffic::{LatencyHistogram, TrafficCounts};
@@ -255,7 +255,10 @@ fn service_samples() -> Vec<(Key, Value)> {
             completed: [peer_model::service::JobSlot::Replica(1)].into(),
             failed: [peer_model::service::JobSlot::Host("one".into())].into(),
         }),
-        restriction: Some(RestrictionId(4_004)),
+        restriction: Some(Restriction {
+            id: RestrictionId(4_004),
+            ports: vec![(Protocol::Udp, 5_353)],
+        }),
         rolled_back: true,
         retired_ports: Vec::new(),
         ports: vec![PublishedPort {

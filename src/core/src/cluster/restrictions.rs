@@ -1,11 +1,11 @@
 //! Detection of the changes that restrict a service's published ports.
 //!
-//! [`RestrictionId`] defines *restriction*. Only the ports of the routing mesh count. A port in
+//! [`Restriction`] defines *restriction*. Only the ports of the routing mesh count. A port in
 //! host mode changes together with its task.
 
 use super::{SpecCache, StoreExt};
 use peer_model::record::RevisionId;
-use peer_model::service::{RestrictionId, Service};
+use peer_model::service::{Restriction, Service};
 use peer_model::spec::{PortAccess, PublishedPort, ServiceSpec};
 use peer_routing::Port;
 use peer_store::Store;
@@ -23,17 +23,20 @@ impl Exposure {
         Self(entries.collect())
     }
 
-    /// Returns a port that a change from `self` to `after` restricts, if there is one.
-    pub fn restricted_port(&self, after: &Self) -> Option<Port> {
+    /// Returns the ports that a change from `self` to `after` restricts or removes.
+    pub fn restricted_ports(&self, after: &Self) -> Vec<Port> {
+        let mut ports = Vec::new();
+
         // A new private port counts too, because a node may still have it open for another service.
         for (port, access) in &after.0 {
             if access.is_private() && self.0.get(port) != Some(access) {
-                return Some(*port);
+                ports.push(*port);
             }
         }
 
-        let removed = self.0.keys().find(|port| !after.0.contains_key(*port));
-        removed.copied()
+        let removed = self.0.keys().filter(|port| !after.0.contains_key(*port));
+        ports.extend(removed.copied());
+        ports
     }
 }
 
@@ -47,17 +50,16 @@ impl SpecCache {
     }
 
     /// Returns the service's latest restriction, which may be an automatic rollback.
-    pub fn effective_restriction(&self, service: &Service, store: &Store) -> Option<RestrictionId> {
+    pub fn effective_restriction(&self, service: &Service, store: &Store) -> Option<Restriction> {
         let effective = store.effective_revision(service);
         if effective == service.current {
-            return service.restriction;
+            return service.restriction.clone();
         }
 
         // An automatic rollback does not rewrite the record, so every node derives the same id.
         let rejected = self.exposure(service, service.current);
-        match rejected.restricted_port(&self.exposure(service, effective)) {
-            Some(_) => Some(RestrictionId::after(service.restriction, service.updated)),
-            None => service.restriction,
-        }
+        let ports = rejected.restricted_ports(&self.exposure(service, effective));
+        let recorded = service.restriction.as_ref();
+        Restriction::after(recorded, ports, service.updated).or_else(|| recorded.cloned())
     }
 }

@@ -6,7 +6,7 @@
 use super::canary::replaced_specs;
 use crate::cluster::{Members, SpecCache, StoreExt};
 use crate::io::{RequestError, Warning, WarningCode};
-use crate::query::list_names;
+use crate::query::{list_names, list_ports};
 use peer_model::record::RevisionId;
 use peer_model::service::Service;
 use peer_model::spec::{FailureAction, PublishMode, PublishedPort, ServiceSpec};
@@ -75,13 +75,13 @@ pub fn opening_warning(
     ))
 }
 
-/// Returns a warning if some nodes cannot apply a change that restricts or removes a port. It
+/// Returns a warning if some nodes cannot apply a change that restricts or removes `ports`. It
 /// reaches clients that do not wait for the verdict.
-pub fn absent_nodes_warning(
-    (protocol, number): Port,
-    members: &Members,
-    store: &Store,
-) -> Option<Warning> {
+pub fn absent_nodes_warning(ports: &[Port], members: &Members, store: &Store) -> Option<Warning> {
+    if ports.is_empty() {
+        return None;
+    }
+
     let absent: Vec<String> = members
         .ids()
         .filter(|node| !members.is_reachable(*node))
@@ -92,9 +92,9 @@ pub fn absent_nodes_warning(
     }
 
     let message = format!(
-        "port {number}/{} may still admit its earlier clients on the nodes whose agent is stopped \
-         or unreachable, until that agent has caught up: {}",
-        protocol.as_str(),
+        "{} may still be open on the nodes whose agent is stopped or unreachable, until that agent \
+         has caught up: {}",
+        list_ports(ports),
         list_names(absent)
     );
     Some(Warning::new(WarningCode::General, message))

@@ -41,7 +41,7 @@ use peer_model::object::{FileRef, NetworkRef, Object, ObjectKind};
 use peer_model::record::{Hlc, Key, RevisionId, Value};
 use peer_model::rollout::{Rollout, RolloutState};
 use peer_model::sealed::Sealed;
-use peer_model::service::{RestrictionId, Revision, Service};
+use peer_model::service::{Restriction, Revision, Service};
 use peer_model::spec::{self, PublishedPort, ServiceSpec, SpecError, SwarmError};
 use peer_model::task::Slot;
 use peer_model::time::{Now, WallTime};
@@ -129,7 +129,8 @@ impl<'a> ServiceValidator<'a> {
         let new = self.seal(id, spec, spec_json, auth)?;
 
         let created = self.creation_time(id, now.wall);
-        let private_port = Exposure::default().restricted_port(&Exposure::new(&new.parsed, &ports));
+        let private_ports =
+            Exposure::default().restricted_ports(&Exposure::new(&new.parsed, &ports));
         let service = Service {
             id,
             name: new.parsed.name.clone(),
@@ -145,7 +146,7 @@ impl<'a> ServiceValidator<'a> {
             previous: None,
             before_last_write: None,
             restored_run: None,
-            restriction: private_port.map(|_| RestrictionId::after(None, created)),
+            restriction: Restriction::after(None, private_ports, created),
             rolled_back: false,
             retired_ports: Vec::new(),
             ports,
@@ -418,9 +419,12 @@ impl<'a> ServiceValidator<'a> {
         service.restriction = self.specs.effective_restriction(service, self.store);
 
         let before = self.specs.exposure(service, old);
-        if let Some(port) = before.restricted_port(&Exposure::new(new, ports)) {
-            service.restriction = Some(RestrictionId::after(service.restriction, now.wall));
-            warnings.extend(absent_nodes_warning(port, self.members, self.store));
+        let restricted = before.restricted_ports(&Exposure::new(new, ports));
+        warnings.extend(absent_nodes_warning(&restricted, self.members, self.store));
+
+        let next = Restriction::after(service.restriction.as_ref(), restricted, now.wall);
+        if next.is_some() {
+            service.restriction = next;
         }
 
         warnings
@@ -574,9 +578,8 @@ impl<'a> ServiceValidator<'a> {
         // No record remains to track the removal of the ports, so this warning is the only report.
         let effective = self.store.effective_revision(&service);
         let exposure = self.specs.exposure(&service, effective);
-        let warning = exposure
-            .restricted_port(&Exposure::default())
-            .and_then(|port| absent_nodes_warning(port, self.members, self.store));
+        let removed = exposure.restricted_ports(&Exposure::default());
+        let warning = absent_nodes_warning(&removed, self.members, self.store);
 
         let write = ValidatedWrite::delete(service.public_id(), Key::Service(id));
         Ok(write.with(deletions, Vec::from_iter(warning)))

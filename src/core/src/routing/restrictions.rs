@@ -1,7 +1,7 @@
 //! Tracking of the restrictions of published ports, until every node has applied them.
 //!
-//! [`RestrictionId`] defines *restriction*. A node lists a restriction in its description once its
-//! routing mesh has applied a route table that includes it.
+//! [`peer_model::service::Restriction`] defines *restriction*. A node lists a restriction's id in
+//! its description once its routing mesh has applied a route table that includes it.
 
 use crate::cluster::{ClusterState, StoreExt};
 use peer_model::ids::{NodeId, ServiceId};
@@ -97,5 +97,6 @@ fn routed_restriction(id: ServiceId, cluster: &ClusterState) -> Option<Restricti
     // Without the spec, the table keeps the service's earlier ports.
     specs.get(store.effective_revision(service))?;
 
-    specs.effective_restriction(service, store)
+    let restriction = specs.effective_restriction(service, store)?;
+    Some(restriction.id)
 }

@@ -244,6 +244,23 @@ fn node_that_misses_the_removal_of_a_port_is_reported() {
 }
 
 #[test]
+fn warning_and_condition_name_every_port_of_the_restriction() {
+    const PORTS: &str = "ports 5432/tcp, 6432/tcp may still be open";
+    let mut cluster = cluster_with_open_port();
+    stop_node2(&mut cluster);
+
+    // The update removes one port, and adds a private one.
+    let spec = db_spec(LOOPBACK).replace("5432", "6432");
+    let warnings = update(&mut cluster, spec.clone());
+    assert!(warnings[0].message.starts_with(PORTS), "{warnings:?}");
+
+    // An update that restricts nothing keeps the names.
+    update(&mut cluster, spec);
+    assert_node2_is_pending(&mut cluster);
+    assert!(condition(&cluster).contains(PORTS));
+}
+
+#[test]
 fn removal_of_a_service_warns_about_its_port_on_a_stopped_node() {
     let mut cluster = cluster_with_open_port();
     stop_node2(&mut cluster);

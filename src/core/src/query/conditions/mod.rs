@@ -31,6 +31,7 @@ mod tasks;
 mod volumes;
 
 pub(super) use private_ports::PendingRestriction;
+pub(crate) use private_ports::list_ports;
 
 use super::Query;
 use peer_api_types::{Condition, ConditionKind, Subject};

@@ -10,6 +10,7 @@ use peer_model::ids::NodeId;
 use peer_model::record::Key;
 use peer_model::service::Service;
 use peer_model::time::WallTime;
+use peer_routing::Port;
 use std::time::Duration;
 
 /// How long a reachable node may take to apply a restriction and to report that, after the service
@@ -19,6 +20,8 @@ const APPLY_GRACE: Duration = Duration::from_secs(10);
 /// The nodes that have not applied the latest restriction of one service.
 pub struct PendingRestriction {
     nodes: Vec<NodeId>,
+    /// The ports of that restriction.
+    ports: Vec<Port>,
 }
 
 impl PendingRestriction {
@@ -26,7 +29,18 @@ impl PendingRestriction {
     pub fn find(query: &Query<'_>, service: &Service) -> Option<Self> {
         let restrictions = &query.routes.restrictions;
         let nodes = restrictions.pending_nodes(service.id, query.cluster);
-        (!nodes.is_empty()).then_some(Self { nodes })
+        if nodes.is_empty() {
+            return None;
+        }
+
+        let cluster = query.cluster;
+        let restriction = cluster
+            .specs
+            .effective_restriction(service, &cluster.store)?;
+        Some(Self {
+            nodes,
+            ports: restriction.ports,
+        })
     }
 
     /// Returns true if a node is expected to apply the service's latest change at any moment.
@@ -41,15 +55,26 @@ impl PendingRestriction {
         nodes.any(|node| !is_awaited(query, service, *node) && !has_just_joined(query, *node))
     }
 
-    /// Names the nodes.
+    /// Names the nodes and the ports.
     pub fn cause(&self, query: &Query<'_>) -> String {
         let nodes = list(self.nodes.iter().map(|node| query.hostname(*node)));
+        let ports = list_ports(&self.ports);
 
         format!(
-            "the restriction or removal of a published port is not confirmed on {nodes}, so the \
-             port may still admit its earlier clients there"
+            "the latest restriction or removal of ports is not confirmed on {nodes}, so {ports} \
+             may still be open there"
         )
     }
+}
+
+/// Returns a text such as "port 53/udp" or "ports 53/tcp, 53/udp". It shortens a long list.
+pub fn list_ports(ports: &[Port]) -> String {
+    let noun = if ports.len() == 1 { "port" } else { "ports" };
+    let names = ports
+        .iter()
+        .map(|(protocol, number)| format!("{number}/{}", protocol.as_str()));
+
+    format!("{noun} {}", list(names))
 }
 
 /// Adds a condition for each service with a restriction that a node should have applied by now.
