@@ -45,8 +45,6 @@ pub(super) struct Edge {
     hosts: BTreeSet<HostName>,
     /// The thumbprint in the challenge responses of each host whose challenges the nodes answer.
     thumbprints: BTreeMap<HostName, String>,
-    /// See [`hook_hosts`]. Their HTTP port may be closed on purpose, so it gets no finding.
-    hook_hosts: BTreeSet<HostName>,
     node_addresses: BTreeSet<IpAddr>,
     http_port: u16,
 }
@@ -56,7 +54,6 @@ impl Edge {
         Self {
             hosts: query.route_hosts().into_keys().collect(),
             thumbprints: query.challenge_thumbprints(),
-            hook_hosts: hook_hosts(&query),
             node_addresses: node_addresses(&query.nodes()),
             http_port: query.edge_settings().http_port,
         }
@@ -71,20 +68,6 @@ impl Edge {
             SocketAddr::new(ip, PUBLIC_HTTP_PORT)
         }
     }
-}
-
-/// Returns the hosts that may get their certificates through the DNS hook. A host whose order has
-/// failed is not among them, because the hook may have refused it.
-fn hook_hosts(query: &Query<'_>) -> BTreeSet<HostName> {
-    if query.acme().dns_hook.is_none() {
-        return BTreeSet::new();
-    }
-
-    let certificates = query.host_certificates().into_iter();
-    certificates
-        .filter(|(_, view)| view.mode == TlsMode::Auto && view.status.error.is_none())
-        .map(|(host, _)| host)
-        .collect()
 }
 
 /// Returns the TCP ports that clients of the routes need.
@@ -145,7 +128,8 @@ impl Problem {
                  address to the nodes"
             }
             Self::Http(_, Fault::Unreachable(_)) => {
-                "correct the DNS record, or open the port in every firewall; if a node is only \
+                "correct the DNS record, or open the port in every firewall: the redirect to HTTPS \
+                 needs it, and so does the CA unless a DNS hook covers the host; if a node is only \
                  unable to reach its own public address, test with `curl` from outside"
             }
             Self::Http(_, Fault::NoResponse | Fault::OtherServer { .. }) => {
@@ -301,9 +285,7 @@ async fn find_problems(edge: &Edge, lookups: Lookups) -> Problems {
         if !edge.node_addresses.contains(&ip) {
             report(Problem::Elsewhere(ip), &target.host);
         }
-        if !edge.hook_hosts.contains(&target.host) {
-            report(Problem::Http(target.endpoint, fault), &target.host);
-        }
+        report(Problem::Http(target.endpoint, fault), &target.host);
     }
 
     problems

@@ -92,20 +92,6 @@ async fn host_without_orders_gets_no_challenge() {
 }
 
 #[tokio::test]
-async fn host_of_dns_hook_needs_no_response_to_challenge() {
-    let names = ["hook.test", "nginx.test"];
-    let edge = Edge {
-        hook_hosts: [host("hook.test")].into(),
-        ..edge(start_server().await, &names)
-    };
-
-    let problems = find_problems(&edge, pointing_to_node(&names)).await;
-
-    let reported = Vec::from_iter(problems.into_values().flatten());
-    assert_eq!(reported, [host("nginx.test")]);
-}
-
-#[tokio::test]
 async fn closed_port_of_many_hosts_is_one_finding() {
     // A socket that does not listen refuses connections, and keeps other tests from the port.
     let socket = TcpSocket::new_v4().unwrap();
@@ -121,6 +107,7 @@ async fn closed_port_of_many_hosts_is_one_finding() {
     let expected =
         format!("and 995 more points to 127.0.0.1, whose port {port} cannot be reached from");
     assert!(found[0].problem.contains(&expected), "{found:?}");
+    assert!(found[0].fix.contains("redirect to HTTPS"), "{found:?}");
 }
 
 #[tokio::test]
