@@ -22,7 +22,8 @@ pub struct JobRunner {
     pub proxies: Arc<Matcher>,
     /// Cancelled when the job leaves the set, and when the issuer stops.
     pub cancel: CancellationToken,
-    /// Cancelled when the issuer stops. A new key or certificate is reported until then.
+    /// Cancelled when the issuer stops. A new key, a certificate and a failure with a
+    /// `Retry-After` are reported until then.
     pub stop: CancellationToken,
 }
 
@@ -38,7 +39,13 @@ impl JobRunner {
             return;
         };
 
-        match deliver(&*self.cluster, report, &self.cancel).await {
+        // The next leader must obey the CA's pause too.
+        let until = if has_retry_after(&report) {
+            &self.stop
+        } else {
+            &self.cancel
+        };
+        match deliver(&*self.cluster, report, until).await {
             Ok(()) | Err(Error::Cancelled) => {}
             Err(error) => tracing::warn!(job = ?job.id(), %error, "cannot end an ACME job"),
         }
@@ -158,6 +165,16 @@ impl JobRunner {
             window: info.window,
             poll_after: info.poll_after,
         })
+    }
+}
+
+/// Returns true for the report of a failure after which the CA has requested a pause.
+fn has_retry_after(report: &AcmeReport) -> bool {
+    match report {
+        AcmeReport::AccountFailed { failure, .. } | AcmeReport::OrderFailed { failure, .. } => {
+            failure.retry_after.is_some()
+        }
+        _ => false,
     }
 }
 

@@ -3,6 +3,7 @@
 use super::FakeCa;
 use crate::client::CaClient;
 use crate::hook::tests::Script;
+use crate::job::JobRunner;
 use crate::order::Attempt;
 use crate::{Cluster, Issuer, SubmitError, renewal};
 use futures_util::future::BoxFuture;
@@ -252,6 +253,46 @@ async fn unknown_order_and_refused_replaces_lead_to_plain_order() {
 
     assert_eq!(failure.retry_after, Some(Duration::from_secs(90)));
     assert_eq!(ca.paths(), ["/expired", "/new-order", "/new-order"]);
+}
+
+/// Cancels the job while its first report is on the way, as the end of the leader's term does.
+#[derive(Default)]
+struct EndingTerm {
+    cancel: CancellationToken,
+    reports: Mutex<Vec<AcmeReport>>,
+}
+
+impl Cluster for EndingTerm {
+    fn submit(&self, report: AcmeReport) -> BoxFuture<'_, Result<(), SubmitError>> {
+        Box::pin(async move {
+            self.cancel.cancel();
+            tokio::task::yield_now().await;
+
+            self.reports.lock().unwrap().push(report);
+            Ok(())
+        })
+    }
+}
+
+#[tokio::test]
+async fn retry_after_is_reported_after_the_term_has_ended() {
+    let ca = FakeCa::start().await;
+    ca.script("/new-order", 429, &[("retry-after", "90")], "");
+    let cluster = Arc::new(EndingTerm::default());
+    let runner = JobRunner {
+        cluster: cluster.clone(),
+        proxies: Arc::new(Matcher::builder().build()),
+        cancel: cluster.cancel.clone(),
+        stop: CancellationToken::new(),
+    };
+
+    Box::pin(runner.run(AcmeJob::Order(Box::new(order_job(&ca))))).await;
+
+    let reports = cluster.reports.lock().unwrap().clone();
+    let [AcmeReport::OrderFailed { failure, .. }] = reports.as_slice() else {
+        panic!("{reports:?}");
+    };
+    assert_eq!(failure.retry_after, Some(Duration::from_secs(90)));
 }
 
 #[tokio::test]

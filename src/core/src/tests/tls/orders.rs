@@ -51,6 +51,19 @@ fn new_leader_resumes_order_and_keeps_a_late_certificate() {
 }
 
 #[test]
+fn new_leader_obeys_late_retry_after() {
+    let (mut cluster, job) = Cluster::with_order(&[Full]);
+    cluster.restart(0);
+    cluster.skip(SEC);
+
+    cluster
+        .fail(&job, failure(FailureKind::Temporary, Some(HOUR)))
+        .unwrap();
+
+    assert!(cluster.time_to_next_attempt() > 59 * MINUTE);
+}
+
+#[test]
 fn crash_and_failure_both_count_for_backoff_across_restarts() {
     let (mut cluster, _) = Cluster::with_order(&[Full]);
     cluster.restart(0);
