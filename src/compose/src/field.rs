@@ -337,44 +337,9 @@ pub fn suggest_key(key: &str, known: &[&str]) -> Option<String> {
     let max_distance = if key.chars().count() < 4 { 1 } else { 2 };
     let candidates = known
         .iter()
-        .map(|known| (edit_distance(key, known), *known))
+        .map(|known| (strsim::osa_distance(key, known), *known))
         .filter(|(distance, _)| *distance <= max_distance);
     candidates.min().map(|(_, known)| known.to_owned())
-}
-
-/// Returns the number of insertions, deletions, substitutions and adjacent swaps that turn `input`
-/// into `target`.
-fn edit_distance(input: &str, target: &str) -> usize {
-    let input: Vec<char> = input.chars().collect();
-    let target: Vec<char> = target.chars().collect();
-
-    // Only the last two rows of the distance matrix are kept. Entry `n` of a row is the distance
-    // from the input read so far to the first `n` characters of `target`.
-    let mut previous_row: Vec<usize> = Vec::new();
-    let mut row: Vec<usize> = (0..=target.len()).collect();
-
-    for (index, &letter) in input.iter().enumerate() {
-        let mut next_row = vec![index + 1];
-
-        for (column, &wanted) in target.iter().enumerate() {
-            let substitution = row[column] + usize::from(letter != wanted);
-            let deletion = row[column + 1] + 1;
-            let insertion = next_row[column] + 1;
-            let mut best = substitution.min(deletion).min(insertion);
-
-            let has_predecessors = index > 0 && column > 0;
-            if has_predecessors && letter == target[column - 1] && wanted == input[index - 1] {
-                let swap = previous_row[column - 1] + 1;
-                best = best.min(swap);
-            }
-
-            next_row.push(best);
-        }
-
-        previous_row = std::mem::replace(&mut row, next_row);
-    }
-
-    row[target.len()]
 }
 
 #[cfg(test)]
@@ -383,21 +348,10 @@ mod tests {
 
     #[test]
     fn suggestion_is_given_only_for_similar_keys() {
-        assert_eq!(
-            [
-                ("imag", "image"),
-                ("iamge", "image"),
-                ("image", "image"),
-                ("", "ab"),
-                ("imagge", "image"),
-                ("xyz", "ab")
-            ]
-            .map(|(input, target)| edit_distance(input, target)),
-            [1, 1, 0, 2, 1, 3]
-        );
         let known = ["image", "ports", "dns", "tty", "environment"];
         for (key, expected) in [
             ("imag", Some("image")),
+            ("iamge", Some("image")),
             ("port", Some("ports")),
             ("enviroment", Some("environment")),
             ("dn", Some("dns")),
