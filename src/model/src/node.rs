@@ -15,6 +15,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+/// The node label that holds the node's SSH destination.
+pub const SSH_LABEL: &str = "peer.ssh";
+
 /// A node's description of itself. Only that node writes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeDescription {

@@ -19,11 +19,10 @@ use crate::console::Console;
 use crate::error::CliError;
 use crate::ssh::printable_line;
 use peer_api_types::{ClusterStatus, Liveness, Node, NodeState};
+use peer_model::node::SSH_LABEL;
 use shell::{HostShell, Probe};
 use std::time::{Duration, Instant};
 
-/// The node label that holds the node's SSH destination.
-const SSH_LABEL: &str = "peer.ssh";
 /// How long a node may take to become healthy after its agent has started.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(90);
 /// After this time, the wait for a healthy node prints what is still wrong.

@@ -436,6 +436,10 @@ impl ServicePlan {
                 if let Some(rejection) = &parsed.task.container.rejection {
                     self.problems.push(rejection.clone());
                 }
+                if let Err(error) = parsed.check_label_keys(None) {
+                    self.problems
+                        .push(format!("peer refuses its spec: {error}"));
+                }
                 Some(parsed)
             }
             Err(error) => {

@@ -28,6 +28,7 @@ use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits;
 use peer_model::node::{Availability, NodeSpec};
 use peer_model::record::{Hlc, Key, SwarmSettings, Value};
+use peer_model::spec::node_label_warnings;
 use peer_model::trust::{Admission, Role};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,7 +53,8 @@ pub fn update(
         ..old
     };
 
-    let warnings = unbound_data::check_node(id, &node_spec, cluster);
+    let mut warnings = unbound_data::check_node(id, &node_spec, cluster);
+    warnings.extend(node_label_warnings(&node_spec.labels, &old.labels));
     Ok(ValidatedWrite::put(id, key, Value::NodeSpec(node_spec)).warn(warnings))
 }
 

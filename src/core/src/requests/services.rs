@@ -103,7 +103,7 @@ impl<'a> ServiceValidator<'a> {
         if let Some(warning) = self.missing_workers_warning(&spec) {
             warnings.push(warning);
         }
-        warnings.extend(misplaced_labels_warning(&spec));
+        warnings.extend(label_warnings(&spec, None)?);
 
         let id = ServiceId::from_name(self.cluster, &spec.name);
         if self.store.service(id).is_some() {
@@ -214,6 +214,7 @@ impl<'a> ServiceValidator<'a> {
 
         let (spec, mut warnings) = spec::parse_with_warnings(&spec_json)?;
         check_immutable_fields(&service, old_spec, &spec)?;
+        let about_labels = label_warnings(&spec, old_spec)?;
         self.check_references(&spec, old_spec, new_object)?;
         warnings.extend(check_writers(
             &spec,
@@ -270,8 +271,8 @@ impl<'a> ServiceValidator<'a> {
             warnings.push(warning);
         }
 
-        // This one is repeated, because `docker stack deploy` prints the warnings of updates only.
-        warnings.extend(misplaced_labels_warning(&new.parsed));
+        // These are repeated, because `docker stack deploy` prints the warnings of updates only.
+        warnings.extend(about_labels);
         warnings.extend(self.change_access(&mut service, &new.parsed, &ports, now));
 
         service.retired_ports = self.retired_ports(&service, effective, &new.parsed, &ports);
@@ -910,6 +911,16 @@ fn check_immutable_fields(
     }
 
     Ok(())
+}
+
+/// Returns the warnings about labels that have no effect. Fails for a new misspelled key.
+fn label_warnings(
+    spec: &ServiceSpec,
+    old: Option<&ServiceSpec>,
+) -> Result<Vec<Warning>, SpecError> {
+    let mut warnings = spec.check_label_keys(old)?;
+    warnings.extend(misplaced_labels_warning(spec));
+    Ok(warnings)
 }
 
 /// Returns a warning if the spec has service labels among its container's labels.

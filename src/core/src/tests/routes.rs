@@ -407,3 +407,17 @@ fn route_in_container_label_is_reported_by_every_write_and_as_condition() {
     edge.deploy("web", &[SHOP], &[]).unwrap();
     assert_eq!(edge.conditions(ConditionKind::LabelMisplaced), "");
 }
+
+#[test]
+fn misspelled_route_label_is_refused_by_create_and_update() {
+    let mut edge = Edge::new();
+    let misspelled = spec_json("web", &[SHOP], &[]).replace("peer.route.", "peer.routes.");
+
+    for write in ["create", "update"] {
+        let error = edge.apply("web", misspelled.clone()).unwrap_err();
+        let expected = r#"did you mean "peer.route.r0"?"#;
+        assert!(error.to_string().contains(expected), "{write}: {error}");
+
+        edge.deploy("web", &[], &[]).unwrap();
+    }
+}

@@ -1,17 +1,37 @@
-//! Detection of peer's service labels among a container's labels, where they have no effect.
+//! The list of peer's labels, and the detection of misspelled and misplaced ones.
+//!
+//! The parser does not run these checks. A stored spec must stay valid when a later version adds a
+//! label that resembles one of the user's own.
 
 use super::devices::{DEVICES_LABEL, GPUS_LABEL, PRIVILEGED_LABEL, SHM_SIZE_LABEL};
+use super::error::MAX_WARNINGS;
 use super::json_cursor::quoted;
 use super::{
-    CANARY_LABEL, DISPOSABLE_LABEL, ROUTE_LABEL_PREFIX, SHARED_LABEL, STATELESS_LABEL,
-    STOP_AFTER_DISCONNECT_LABEL, ServiceSpec, port_options,
+    CANARY_LABEL, DISPOSABLE_LABEL, DOCKER_SOCKET_LABEL, PortLabel, ROUTE_LABEL_PREFIX,
+    SHARED_LABEL, STATELESS_LABEL, STOP_AFTER_DISCONNECT_LABEL, ServiceSpec, SpecError,
+    port_options,
 };
+use crate::node::SSH_LABEL;
+use crate::tls::TLS_LABEL;
+use peer_api_types::{Warning, WarningCode};
+use std::collections::BTreeMap;
 
-/// The labels that peer reads only from a service, and their families such as `peer.canary.*`.
-const SERVICE_LABELS: [&str; 11] = [
+/// The start of the keys of all labels that users set for peer.
+const PREFIX: &str = "peer.";
+/// From this length on, a label tolerates two typing errors. A shorter one tolerates one, because
+/// two would turn `peer.port` into `peer.host`.
+const LONG_LABEL_BYTES: usize = 13;
+/// Only this many characters of a key are compared, which bounds the work.
+const MAX_COMPARED_CHARS: usize = 64;
+
+/// The labels that peer reads from a service. One that ends with a dot is a *family*: it stands for
+/// all keys with that prefix, which the parser checks.
+const SERVICE_LABELS: [&str; 13] = [
     CANARY_LABEL,
+    "peer.canary.",
     DEVICES_LABEL,
     DISPOSABLE_LABEL,
+    DOCKER_SOCKET_LABEL,
     GPUS_LABEL,
     port_options::LABEL_PREFIX,
     PRIVILEGED_LABEL,
@@ -21,8 +41,145 @@ const SERVICE_LABELS: [&str; 11] = [
     STATELESS_LABEL,
     STOP_AFTER_DISCONNECT_LABEL,
 ];
+/// Those that peer also reads from a service's container.
+const CONTAINER_LABELS: [&str; 1] = [DOCKER_SOCKET_LABEL];
+/// The labels that peer reads from a node.
+const NODE_LABELS: [&str; 2] = [SSH_LABEL, TLS_LABEL];
+
+/// The comparison of a key with one of peer's labels.
+struct Resemblance {
+    label: &'static str,
+    /// The number of typing errors, ignoring case.
+    distance: usize,
+    /// The key without those errors.
+    corrected: String,
+}
+
+impl Resemblance {
+    fn new(key: &str, label: &'static str) -> Self {
+        let (start, corrected) = if label.ends_with('.') {
+            // What follows the prefix of a family is the user's choice.
+            let last_dot = label.matches('.').count() - 1;
+            match key.match_indices('.').nth(last_dot) {
+                Some((dot, _)) => (&key[..dot], format!("{label}{}", &key[dot + 1..])),
+                None => (key, format!("{label}*")),
+            }
+        } else {
+            (key, label.to_owned())
+        };
+
+        let start: String = start.chars().take(MAX_COMPARED_CHARS).collect();
+        Self {
+            label,
+            distance: strsim::osa_distance(&start.to_lowercase(), label.trim_end_matches('.')),
+            corrected,
+        }
+    }
+
+    /// Compares `key` with the most similar of `labels`. Returns `None` if it lacks [`PREFIX`].
+    fn nearest(key: &str, labels: &[&'static str]) -> Option<Self> {
+        if !key.get(..PREFIX.len())?.eq_ignore_ascii_case(PREFIX) {
+            return None;
+        }
+
+        let candidates = labels.iter().map(|label| Self::new(key, label));
+        candidates.min_by_key(|candidate| candidate.distance)
+    }
+
+    /// Like [`Self::nearest`], but also returns `None` if `key` is one of `labels`.
+    fn of_unknown(key: &str, labels: &[&'static str]) -> Option<Self> {
+        Self::nearest(key, labels).filter(|nearest| nearest.corrected != key)
+    }
+
+    /// Returns true if the key was probably meant to be the label.
+    fn is_close(&self) -> bool {
+        let is_long = self.label.len() >= LONG_LABEL_BYTES;
+        self.distance <= if is_long { 2 } else { 1 }
+    }
+
+    fn warning(&self, key: &str) -> Warning {
+        let reason = format!(
+            "unknown label {} has no effect: the nearest of peer's labels is {}",
+            quoted(key),
+            quoted(&self.corrected)
+        );
+        Warning::for_field(WarningCode::NoEffect, "Labels", &reason)
+    }
+
+    fn error(&self, field: &str, key: &str) -> SpecError {
+        let reason = format!(
+            "unknown label {}: did you mean {}? A label of your own needs another prefix than \
+             {PREFIX:?}",
+            quoted(key),
+            quoted(&self.corrected)
+        );
+        SpecError::new(field, reason)
+    }
+}
+
+/// Returns a warning for each unknown key with peer's prefix that a node has in `new` but not in
+/// `old`. None is an error, because a misspelled node label grants nothing.
+pub fn node_label_warnings(
+    new: &BTreeMap<String, String>,
+    old: &BTreeMap<String, String>,
+) -> Vec<Warning> {
+    new.keys()
+        .filter(|key| !old.contains_key(*key))
+        .filter_map(|key| Some(Resemblance::of_unknown(key, &NODE_LABELS)?.warning(key)))
+        .take(MAX_WARNINGS)
+        .collect()
+}
 
 impl ServiceSpec {
+    /// Returns a warning for each unknown key with peer's prefix among the service's labels.
+    ///
+    /// # Errors
+    /// Fails for a key that was probably meant to be one of peer's labels, because it may have been
+    /// meant to restrict something, and not every client prints warnings. A key that the `old` spec
+    /// has too is accepted, so that the service remains updatable.
+    pub fn check_label_keys(&self, old: Option<&Self>) -> Result<Vec<Warning>, SpecError> {
+        self.check_container_label_keys(old)?;
+
+        let mut warnings = Vec::new();
+        for (key, value) in &self.labels {
+            let Some(mut nearest) = Resemblance::of_unknown(key, &SERVICE_LABELS) else {
+                continue;
+            };
+
+            // Such a value shows the intention, however different the key is.
+            let restricts_port = PortLabel::parse(value).is_ok_and(|port| port.access.is_private());
+            if restricts_port {
+                nearest = Resemblance::new(key, port_options::LABEL_PREFIX);
+            }
+
+            let is_new = old.is_none_or(|old| !old.labels.contains_key(key));
+            if is_new && (restricts_port || nearest.is_close()) {
+                return Err(nearest.error("Labels", key));
+            }
+            if warnings.len() < MAX_WARNINGS {
+                warnings.push(nearest.warning(key));
+            }
+        }
+
+        Ok(warnings)
+    }
+
+    fn check_container_label_keys(&self, old: Option<&Self>) -> Result<(), SpecError> {
+        for key in self.task.container.labels.keys() {
+            if old.is_some_and(|old| old.task.container.labels.contains_key(key)) {
+                continue;
+            }
+
+            if let Some(nearest) = Resemblance::of_unknown(key, &CONTAINER_LABELS)
+                && nearest.is_close()
+            {
+                return Err(nearest.error("TaskTemplate.ContainerSpec.Labels", key));
+            }
+        }
+
+        Ok(())
+    }
+
     /// Describes the container labels that have an effect only as service labels, if there are any.
     /// A label that the service has too is not misplaced.
     pub fn misplaced_labels(&self) -> Option<String> {
@@ -38,23 +195,88 @@ impl ServiceSpec {
     }
 }
 
+/// Returns true if `key` is, or was meant to be, a label that peer reads only from a service.
 fn is_service_label(key: &str) -> bool {
-    SERVICE_LABELS.iter().any(|label| {
-        let rest = key.strip_prefix(label.trim_end_matches('.'));
-        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
-    })
+    Resemblance::nearest(key, &SERVICE_LABELS)
+        .is_some_and(|nearest| nearest.is_close() && !CONTAINER_LABELS.contains(&nearest.label))
 }
 
 #[cfg(test)]
 mod tests {
+    use super::*;
     use crate::spec::parse;
     use serde_json::{Value, json};
 
-    fn misplaced(of_container: Value, of_service: Value) -> Option<String> {
+    fn spec(of_container: Value, of_service: Value) -> ServiceSpec {
         let container = json!({"Image": "nginx", "Labels": of_container});
         let task = json!({"ContainerSpec": container});
         let spec = json!({"Name": "web", "Labels": of_service, "TaskTemplate": task});
-        parse(&spec.to_string()).unwrap().misplaced_labels()
+        parse(&spec.to_string()).unwrap()
+    }
+
+    fn misplaced(of_container: Value, of_service: Value) -> Option<String> {
+        spec(of_container, of_service).misplaced_labels()
+    }
+
+    #[test]
+    fn misspelled_key_is_refused_unless_service_already_has_it() {
+        for (key, value, expected) in [
+            ("peer.ports.6000", "protocol=http", "peer.port.6000"),
+            ("peer.publish.6000", "allow=10.0.0.3", "peer.port.6000"),
+            ("peer.routes.a.test", "x", "peer.route.a.test"),
+            ("peer.route", "x", "peer.route.*"),
+            ("Peer.Route.Web", "x", "peer.route.Web"),
+            ("peer.canry", "10", "peer.canary"),
+            ("peer.canry.analysis", "off", "peer.canary.analysis"),
+            ("peer.docker-sock", "read-only", "peer.docker-socket"),
+        ] {
+            let spec = spec(json!({}), json!({key: value}));
+
+            let error = spec.check_label_keys(None).unwrap_err().to_string();
+            let hint = format!("{key:?}: did you mean {expected:?}?");
+            assert!(error.contains(&hint), "{error}");
+
+            assert_eq!(spec.check_label_keys(Some(&spec)).unwrap().len(), 1);
+        }
+    }
+
+    #[test]
+    fn misspelled_socket_label_on_container_is_refused() {
+        let spec = spec(json!({"peer.docker_socket": "read-only"}), json!({}));
+
+        let error = spec.check_label_keys(None).unwrap_err();
+        assert_eq!(error.field, "TaskTemplate.ContainerSpec.Labels");
+    }
+
+    #[test]
+    fn only_unknown_key_with_prefix_causes_warning() {
+        let labels = json!({
+            "peer.canary": "off",
+            "peer.canary.analysis": "off",
+            "peer.docker-socket": "read-only",
+            "peer.host": "a.test",
+            "peer.port.80": "protocol=http",
+            "peer.route.web": "host=a.test,target=80",
+            "peering": "x",
+            "peer\u{e9}": "x",
+        });
+
+        let warnings = spec(json!({}), labels).check_label_keys(None).unwrap();
+
+        assert_eq!(warnings.len(), 1, "{warnings:?}");
+        assert!(warnings[0].message.contains("\"peer.host\" has no effect"));
+    }
+
+    #[test]
+    fn new_unknown_node_label_causes_warning() {
+        let keys = ["peer.ssh", "peer.tls", "peer.tsl", "zone"];
+        let labels = BTreeMap::from(keys.map(|key| (key.to_owned(), "true".to_owned())));
+
+        let warnings = node_label_warnings(&labels, &BTreeMap::new());
+        assert_eq!(warnings.len(), 1);
+        assert!(warnings[0].message.ends_with("is \"peer.tls\""));
+
+        assert!(node_label_warnings(&labels, &labels).is_empty());
     }
 
     #[test]

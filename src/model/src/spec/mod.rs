@@ -48,6 +48,7 @@ pub use devices::HardwareAccess;
 pub use docker_socket::{DOCKER_SOCKET_LABEL, DockerSocket};
 pub use edit::{with_image, with_replaced_file_refs, with_replicas};
 pub use error::{SpecError, SwarmError};
+pub use labels::node_label_warnings;
 pub use parse::{parse, parse_with_warnings};
 pub use placement::{PlacementError, is_in_network};
 pub use port_access::{PortAccess, PortAccessError, PortLabel};
