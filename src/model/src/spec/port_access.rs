@@ -12,7 +12,7 @@ use crate::service::PORT_OWNER_LABEL;
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Maximum number of `listen` and `allow` options of one port together.
 const MAX_NETWORKS: usize = 64;
@@ -62,6 +62,13 @@ pub enum PortAccessError {
          everyone: complete the migration, and then remove the label {PORT_OWNER_LABEL}"
     )]
     Migrating,
+    /// No client that `allow` admits can connect to an address that `listen` selects.
+    #[error(
+        "listen and allow together admit no client: a client must have the IP version of the \
+         address to which it connects, and both or neither must be loopback addresses; change or \
+         remove one of the two options"
+    )]
+    AdmitsNoClient,
 }
 
 impl PortAccess {
@@ -78,6 +85,16 @@ impl PortAccess {
     /// Returns true if `client` may use the port on the node's address `local`.
     pub fn admits(&self, client: IpAddr, local: IpAddr) -> bool {
         self.listens_on(local) && matches_list(&self.allow, client)
+    }
+
+    /// Returns true if a client in `allow` can connect to an address in `listen`.
+    fn admits_any_client(&self) -> bool {
+        if self.listen.is_empty() || self.allow.is_empty() {
+            return true;
+        }
+
+        let mut addresses = self.listen.iter();
+        addresses.any(|local| self.allow.iter().any(|clients| can_reach(clients, local)))
     }
 
     /// Takes `listen` and `allow` from `fallback` where this value has none.
@@ -143,6 +160,28 @@ fn matches_list(networks: &BTreeSet<IpNet>, ip: IpAddr) -> bool {
     // A dual-stack socket reports IPv4 addresses in their IPv6 form.
     let ip = ip.to_canonical();
     networks.is_empty() || networks.iter().any(|network| network.contains(&ip))
+}
+
+/// Returns true if a client in `clients` can connect to an address in `local`.
+fn can_reach(clients: &IpNet, local: &IpNet) -> bool {
+    if clients.addr().is_ipv4() != local.addr().is_ipv4() {
+        return false;
+    }
+
+    // A network whose first address is a loopback address has no others.
+    if clients.addr().is_loopback() || local.addr().is_loopback() {
+        return has_loopback(clients) && has_loopback(local);
+    }
+
+    true
+}
+
+fn has_loopback(network: &IpNet) -> bool {
+    let localhost = match network {
+        IpNet::V4(_) => IpAddr::V4(Ipv4Addr::LOCALHOST),
+        IpNet::V6(_) => IpAddr::V6(Ipv6Addr::LOCALHOST),
+    };
+    network.addr().is_loopback() || network.contains(&localhost)
 }
 
 fn is_single_address(network: &IpNet) -> bool {
@@ -262,6 +301,9 @@ pub(super) fn check_private_ports(
         if port.mode == PublishMode::Ingress {
             if spec.labels.contains_key(PORT_OWNER_LABEL) {
                 return Err(refuse(PortAccessError::Migrating));
+            }
+            if !access.admits_any_client() {
+                return Err(refuse(PortAccessError::AdmitsNoClient));
             }
             continue;
         }
@@ -391,14 +433,14 @@ mod tests {
     #[test]
     fn label_for_published_port_inherits_restrictions_of_target() {
         let labels = json!({
-            "peer.port.80": "protocol=http,allow=10.0.0.0/8",
+            "peer.port.80": "protocol=http,allow=127.0.0.0/8",
             "peer.port.target.8080": "listen=127.0.0.1,allow=::1,prefer=local",
         });
         let spec = accepted(&with_port("ingress", labels));
 
         assert_eq!(
             PortLabel::from_labels(&spec.labels, 80, 8080).to_string(),
-            "protocol=http,listen=127.0.0.1,allow=10.0.0.0/8"
+            "protocol=http,listen=127.0.0.1,allow=127.0.0.0/8"
         );
     }
 
@@ -458,6 +500,29 @@ mod tests {
 
         let labels = json!({"peer.port.80": "listen=::1", "com.peer.migration.ports": "peer"});
         assert!(refusal(&with_port("ingress", labels)).contains("Swarm would still serve it"));
+    }
+
+    #[test]
+    fn restriction_that_admits_no_client_is_refused() {
+        let port = |value: &str| with_port("ingress", json!({"peer.port.80": value}));
+
+        for value in [
+            "listen=127.0.0.1,allow=10.77.0.3",
+            "listen=127.0.0.1,allow=::1",
+            "listen=10.0.0.1,allow=127.0.0.1",
+            "listen=10.0.0.1,allow=fd00::/8",
+        ] {
+            assert!(refusal(&port(value)).contains("admit no client"), "{value}");
+        }
+
+        for value in [
+            "listen=127.0.0.1,allow=0.0.0.0/0",
+            "listen=127.0.0.2,allow=127.0.0.1",
+            "listen=::/0,allow=::1",
+            "listen=127.0.0.1,listen=10.0.0.1,allow=192.168.0.0/16",
+        ] {
+            accepted(&port(value));
+        }
     }
 
     proptest! {
