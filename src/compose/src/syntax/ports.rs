@@ -139,9 +139,7 @@ fn parse_long_form(text: &str) -> Result<Port, PortError> {
     let mut target = None;
 
     for field in split_fields(text)? {
-        let (key, value) = field
-            .split_once('=')
-            .ok_or_else(|| PortError::MissingValue(field.clone()))?;
+        let (key, value) = field.split_once('=').ok_or_else(|| missing_value(&field))?;
         let value = value.trim().to_ascii_lowercase();
 
         match key.trim().to_ascii_lowercase().as_str() {
@@ -181,6 +179,14 @@ fn parse_long_form(text: &str) -> Result<Port, PortError> {
 
     port.target = target.ok_or(PortError::MissingTarget)?;
     Ok(port)
+}
+
+/// Returns the error for a field of the long form that has no `=`.
+fn missing_value(field: &str) -> PortError {
+    match PortLabel::parse(field) {
+        Err(error @ PortOptionsError::NetworkWithoutKey(_)) => error.into(),
+        _ => PortError::MissingValue(field.to_owned()),
+    }
 }
 
 /// Parses `[PUBLISHED:]TARGET[/PROTOCOL]`, where each port may be a range.
@@ -528,5 +534,11 @@ mod tests {
         assert!(
             !removes("5000/udp") && !removes("9000:5000") && !removes("target=5000,mode=ingress")
         );
+    }
+
+    #[test]
+    fn list_of_addresses_gets_hint_to_repeat_option() {
+        let error = ports("target=80,allow=10.0.0.1,10.0.0.2").unwrap_err();
+        assert!(error.to_string().contains("allow=A,allow=B"), "{error}");
     }
 }

@@ -203,6 +203,9 @@ impl PortLabel {
             let networks = match key {
                 "listen" => &mut access.listen,
                 "allow" => &mut access.allow,
+                _ if parse_network(key, key).is_ok() => {
+                    return Err(PortOptionsError::NetworkWithoutKey(key.to_owned()));
+                }
                 _ => {
                     other_pairs.push(pair);
                     continue;
@@ -410,7 +413,7 @@ mod tests {
             ("allow=10.0.0.0/33", "an IP address or a network"),
             ("listen=0.0.0.0", "omit the option"),
             ("allow=::ffff:10.0.0.1", "without the prefix"),
-            ("allow=10.0.0.1,10.0.0.2", "expected key=value"),
+            ("allow=10.0.0.1,10.0.0.2", "allow=A,allow=B"),
             ("Listen=127.0.0.1", "unknown option"),
             (many.as_str(), "at most 64"),
         ] {

@@ -69,6 +69,9 @@ pub enum PortOptionsError {
     /// This option has no `=`.
     #[error("{0:?}: expected key=value")]
     MissingValue(String),
+    /// This address or network has no key, as in `allow=A,B`.
+    #[error("{0:?} has no key: repeat allow or listen for each address, as in allow=A,allow=B")]
+    NetworkWithoutKey(String),
     /// This option appears twice.
     #[error("{0} is given twice")]
     DuplicateOption(String),
