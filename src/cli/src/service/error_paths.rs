@@ -18,7 +18,7 @@ pub enum SpecCommand {
 
 /// Field paths and their flags. A trailing `+` means that `service update` appends `-add` to the
 /// flag. The first match wins, so a path must come before its parent.
-const FLAGS: [(&str, &str); 78] = [
+const FLAGS: [(&str, &str); 79] = [
     ("Name", "--name"),
     ("Labels.peer.devices", "--device+"),
     ("Labels.peer.privileged", "--privileged"),
@@ -29,6 +29,7 @@ const FLAGS: [(&str, &str); 78] = [
         "--stop-after-disconnect",
     ),
     ("Labels.peer.canary", "--canary"),
+    ("Labels.peer.port", "--publish+"),
     ("Labels.peer.route", "--route+"),
     ("Labels", "--label+"),
     ("Mode.Replicated.Replicas", "--replicas"),
@@ -177,6 +178,13 @@ pub fn last_field_name(rest: &str) -> Option<&str> {
         .find(|part| !part.is_empty() && !part.starts_with('['))
 }
 
+/// Returns the key of the label at `field`, if `rest` has a part of it. A key is not a path,
+/// although it contains dots.
+pub fn label_key<'f>(field: &'f str, rest: &str) -> Option<&'f str> {
+    let (_, key) = field.split_once("Labels.")?;
+    (!rest.is_empty()).then_some(key)
+}
+
 /// Returns the name of the field's flag without leading dashes, for example "limit-memory". A field
 /// without a flag returns its own name in lower case.
 pub fn short_name(field: &str) -> String {
@@ -209,9 +217,10 @@ fn message_with_flag((field, reason): (&str, &str), command: SpecCommand) -> Opt
         None => flag.to_owned(),
     };
 
-    // The name of a route is not a path, although it can contain dots.
+    // `--route` names a route after its host and path, and hides the label.
     let part = field
         .strip_prefix("Labels.peer.route.")
+        .or_else(|| label_key(field, rest))
         .or_else(|| last_field_name(rest));
 
     Some(match part {
@@ -227,7 +236,7 @@ fn message_with_flag((field, reason): (&str, &str), command: SpecCommand) -> Opt
 pub fn translate_error(error: ApiError, command: SpecCommand) -> CliError {
     // As in Swarm, a malformed constraint has status 500.
     let ApiError::Rejected {
-        status: status @ (400 | 500 | 501),
+        status: status @ (400 | 409 | 500 | 501),
         body,
     } = &error
     else {
@@ -242,7 +251,8 @@ pub fn translate_error(error: ApiError, command: SpecCommand) -> CliError {
     };
 
     let is_unsupported = *status == 501;
-    let is_conflict = body.is(ErrorCode::PortInUse) || body.is(ErrorCode::ReferenceNotFound);
+    let is_conflict =
+        *status == 409 || body.is(ErrorCode::PortInUse) || body.is(ErrorCode::ReferenceNotFound);
     if is_unsupported || is_conflict {
         CliError::new(message)
     } else {
@@ -421,5 +431,19 @@ mod tests {
             translate(503, ErrorCode::Unavailable, "Name").message(),
             "Name: x"
         );
+    }
+
+    #[test]
+    fn error_about_label_names_flag_and_whole_key() {
+        for (status, field, expected) in [
+            (400, "Labels.peer.port.80", "--publish: peer.port.80: x"),
+            (400, "Labels.peer.stateless", "--label: peer.stateless: x"),
+            (400, "Labels.peer.gpus", "--gpus: x"),
+            (409, "Labels.peer.route.a.test", "--route: a.test: x"),
+        ] {
+            let body = ErrorBody::for_field(ErrorCode::from_status(status), field, "x");
+            let error = translate_error(ApiError::rejected(status, body), SpecCommand::Create);
+            assert_eq!(error.message(), expected);
+        }
     }
 }

@@ -25,7 +25,7 @@ mod values;
 
 #[cfg(test)]
 pub use error_paths::fields_with_flags;
-pub use error_paths::{last_field_name, lookup_field};
+pub use error_paths::{label_key, last_field_name, lookup_field};
 pub use logs::FrameDecoder;
 pub use values::parse_pair;
 

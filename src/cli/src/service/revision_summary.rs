@@ -30,12 +30,7 @@ pub fn summarize(old: &ServiceSpec, new: &ServiceSpec) -> String {
 /// Returns the summary of one changed field. [`short_name`] finds the field's flag in the table
 /// that error messages also use.
 fn describe(difference: &Difference, old: &ServiceSpec, new: &ServiceSpec) -> String {
-    // Port options are stored in labels, because Docker's spec has no field for them.
-    let name = if difference.path.starts_with("Labels.peer.port.") {
-        "publish".to_owned()
-    } else {
-        short_name(&difference.path)
-    };
+    let name = short_name(&difference.path);
 
     match name.as_str() {
         // The familiar name of a tagged image omits the digest.

@@ -5,7 +5,7 @@
 use crate::client::ApiError;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::service::{last_field_name, lookup_field};
+use crate::service::{label_key, last_field_name, lookup_field};
 use peer_api_types::{NetworkCreateResponse, Warnings};
 
 /// Maps a `ServiceSpec` path to the key within a Compose service.
@@ -192,6 +192,10 @@ fn message_with_key((field, reason): (&str, &str), service: &str) -> Option<Stri
         key_path.push_str(&format!("[{index}]"));
     }
 
+    if let Some(label) = label_key(field, rest) {
+        return Some(format!("{key_path}: {label}: {reason}"));
+    }
+
     Some(match last_field_name(subpath) {
         Some(part) => format!("{key_path}: {}: {reason}", long_syntax_key(part, subpath)),
         None => format!("{key_path}: {reason}"),
@@ -212,7 +216,7 @@ fn long_syntax_key(part: &str, subpath: &str) -> String {
 /// Converts an API error about a service, using Compose keys where possible.
 pub fn service_error(error: ApiError, service: &str) -> CliError {
     let ApiError::Rejected {
-        status: 400 | 500 | 501,
+        status: 400 | 409 | 500 | 501,
         body,
     } = &error
     else {
@@ -350,6 +354,10 @@ mod tests {
             (
                 "TaskTemplate.ContainerSpec.Mounts[0].Source: no",
                 "services.web.volumes: source: no",
+            ),
+            (
+                "Labels.peer.port.6000: no",
+                "services.web.deploy.labels: peer.port.6000: no",
             ),
             (
                 "Name: \"st_a b\" is no name",
