@@ -112,7 +112,7 @@ pub use backup::{InvalidBackup, restored_values};
 pub use boot::BootError;
 pub use entries::decode_changes;
 pub use peer_membership::select_neighbors;
-pub use query::{Query, view};
+pub use query::{Query, list_names, view};
 pub use requests::admission::ValidToken;
 
 use cluster::ClusterState;

@@ -1,6 +1,7 @@
 //! Routes, their certificates, and the settings of HTTPS.
 
 use peer_api_types::{HttpRoute, RouteState, TlsCertificate, TlsSettings};
+use peer_core::list_names;
 use peer_core::view::{
     AcmeView, BlockedNode, CertificateState, CertificateStatus, CertificateView,
     HostCertificateView, RouteConflict, RouteView,
@@ -10,7 +11,7 @@ use peer_model::host::HostName;
 use peer_model::spec::{RouteAction, TlsMode};
 use peer_model::time::WallTime;
 use peer_model::tls::CertificateId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// One thing that is wrong with a route.
 struct Problem {
@@ -100,16 +101,16 @@ fn conflict_problem(view: &RouteView, conflict: &RouteConflict) -> Problem {
 fn port_problem(blocked: &[BlockedNode]) -> Option<Problem> {
     let BlockedNode { hostname, cause } = blocked.first()?;
 
-    let has_other_nodes = blocked.iter().any(|node| node.hostname != *hostname);
-    let others = if has_other_nodes {
-        " and other nodes"
-    } else {
-        ""
-    };
+    // A node has an entry for each port, and the nodes may have different causes.
+    let hostnames: BTreeSet<String> = blocked.iter().map(|node| node.hostname.clone()).collect();
+    let mut summary = format!("on {hostname}, {cause}");
+    if hostnames.len() > 1 {
+        summary = format!("blocked on {} ({summary})", list_names(hostnames));
+    }
 
     Some(Problem {
         state: RouteState::PortBlocked,
-        text: format!("on {hostname}{others}, {cause}: see `peer status`"),
+        text: format!("{summary}: see `peer status`"),
     })
 }
 
@@ -310,5 +311,18 @@ mod tests {
         });
         let route = render(&view, CertificateState::Missing, None);
         assert_eq!(route.state, RouteState::Conflict);
+    }
+
+    #[test]
+    fn blocked_port_names_each_node_once() {
+        let blocked = ["node3", "node3", "node2"].map(|hostname| BlockedNode {
+            hostname: hostname.to_owned(),
+            cause: "port 80 is in use".to_owned(),
+        });
+
+        assert_eq!(
+            port_problem(&blocked).unwrap().text,
+            "blocked on node2, node3 (on node3, port 80 is in use): see `peer status`"
+        );
     }
 }

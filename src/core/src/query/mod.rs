@@ -26,7 +26,8 @@ mod trust;
 pub mod view;
 mod volumes;
 
-pub(crate) use conditions::{list as list_names, list_ports};
+pub use conditions::list as list_names;
+pub(crate) use conditions::list_ports;
 
 use crate::cluster::sealing;
 use crate::cluster::{ClusterState, StoreExt};

@@ -95,7 +95,7 @@ fn age(query: &Query<'_>, time: WallTime) -> Duration {
 }
 
 /// Lists the first few names in alphabetical order, and counts the others.
-pub(crate) fn list(names: impl IntoIterator<Item = String>) -> String {
+pub fn list(names: impl IntoIterator<Item = String>) -> String {
     let mut names = Vec::from_iter(names);
     names.sort();
 
