@@ -142,7 +142,7 @@ async fn forward(
         |reason: InvalidRequest| error(reason.status(), &format!("invalid request: {reason}"));
 
     if request.method() == Method::CONNECT {
-        let reason = "CONNECT is not supported on published ports";
+        let reason = "CONNECT is not supported";
         return Err(error(StatusCode::NOT_IMPLEMENTED, reason));
     }
 

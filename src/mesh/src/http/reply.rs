@@ -24,8 +24,13 @@ impl ProxyError {
         }
     }
 
-    /// Creates an error whose text starts with the listening port.
+    /// Creates an error whose text starts with the published port. An error of a route has no port,
+    /// because readers would take the port of the edge for the route's target.
     pub fn on_port(client_info: &ClientInfo, status: StatusCode, reason: &str) -> Self {
+        if client_info.edge.is_some() {
+            return Self::new(status, reason);
+        }
+
         let (_, port) = client_info.port;
         Self::new(status, format!("port {port}: {reason}"))
     }

@@ -134,6 +134,18 @@ async fn streamed_body_above_the_limit_gets_413() {
 }
 
 #[tokio::test]
+async fn error_of_a_route_names_no_port() {
+    let edge = Edge::start("target=80", &[]).await;
+    let mut stream = BufReader::new(TcpStream::connect((LOCALHOST, edge.port)).await.unwrap());
+
+    let head = "CONNECT shop:80 HTTP/1.1\r\nhost: shop\r\n\r\n";
+    stream.write_all(head.as_bytes()).await.unwrap();
+
+    while !read_line(&mut stream).await.trim_end().is_empty() {}
+    assert_eq!(read_line(&mut stream).await, "CONNECT is not supported\n");
+}
+
+#[tokio::test]
 async fn grpc_call_gets_its_trailers() {
     let a = server("a").await;
     let edge = Edge::start("target=80,protocol=h2c", &[a.port]).await;
