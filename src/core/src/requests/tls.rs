@@ -7,6 +7,7 @@ use crate::cluster::ClusterState;
 use crate::cluster::sealing::open_secret_text;
 use crate::entries::Changes;
 use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
+use crate::query::list_names;
 use crate::tls::schedule::AT_ONCE;
 use crate::tls::{Provider, TlsRecords};
 use peer_model::host::HostName;
@@ -14,8 +15,9 @@ use peer_model::limits::MAX_ADDED_CERTIFICATES;
 use peer_model::record::{Key, Value};
 use peer_model::time::WallTime;
 use peer_model::tls::{
-    AcmeSettings, AcmeSettingsChange, AcmeState, Attempts, Certificate, CertificateId,
-    CertificateOrder, ExternalAccount, TlsError, UnsealedCertificate, UnsealedExternalAccount,
+    AcmeSettings, AcmeSettingsChange, AcmeState, Attempts, Certificate, CertificateChain,
+    CertificateId, CertificateOrder, ExternalAccount, TlsError, UnsealedCertificate,
+    UnsealedExternalAccount,
 };
 use peer_store::Store;
 
@@ -111,7 +113,7 @@ pub fn add(
         key_generation = old.key_generation;
     }
 
-    let mut warnings = Vec::new();
+    let mut warnings = Vec::from_iter(in_use_warning(&id, Some(&chain), cluster, now));
     if now < chain.not_before {
         let start = chain.not_before.rfc3339_seconds();
         let text = format!("clients refuse the certificate until its validity starts at {start}");
@@ -150,18 +152,38 @@ pub fn remove(
         .or_else(|| records.issued(&HostName::parse(name).ok()?))
         .ok_or_else(|| RequestError::not_found(ResourceKind::Certificate, name))?;
 
-    let mut warnings = Vec::new();
-    let served = records.all_served(&cluster.route_hosts());
-    if let Some((host, _)) = served
-        .iter()
-        .find(|(_, served)| served.id == certificate.id)
-    {
-        let text = format!("the certificate was in use for {host}: check `peer route ls`");
-        warnings.push(Warning::new(WarningCode::General, text));
-    }
-
+    let warnings = Vec::from_iter(in_use_warning(&certificate.id, None, cluster, now));
     let key = Key::Certificate(certificate.id.clone());
     Ok(ValidatedWrite::delete(certificate.id.name(), key).warn(warnings))
+}
+
+/// Returns a warning if hosts use the stored certificate `id`, and its `successor` does not cover
+/// them. A removed certificate has no successor.
+fn in_use_warning(
+    id: &CertificateId,
+    successor: Option<&CertificateChain>,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> Option<Warning> {
+    let records = TlsRecords::new(&cluster.store, now);
+
+    let mut hosts = Vec::new();
+    for (host, served) in records.all_served(&cluster.route_hosts()) {
+        if served.id == *id && successor.is_none_or(|chain| !chain.covers(&host)) {
+            hosts.push(host.to_string());
+        }
+    }
+    if hosts.is_empty() {
+        return None;
+    }
+
+    let hosts = list_names(hosts);
+    let cause = match successor {
+        Some(_) => format!("the old certificate was in use for {hosts}, which the new one lacks"),
+        None => format!("the certificate was in use for {hosts}"),
+    };
+    let text = format!("{cause}: check `peer route ls`");
+    Some(Warning::new(WarningCode::General, text))
 }
 
 /// Validates the request to order a host's certificate now. It ends the backoffs of the host and of

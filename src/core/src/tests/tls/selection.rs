@@ -221,3 +221,24 @@ fn service_in_cluster_with_email_has_warning_only_for_wildcard() {
     assert!(warnings[0].starts_with("*.example.org gets no certificate"));
     assert!(warnings[0].contains("--acme-dns-hook"));
 }
+
+#[test]
+fn replacement_or_removal_warns_about_hosts_that_lose_their_certificate() {
+    let mut cluster = Cluster::new(&[Full]);
+    cluster.create_routes(&[HOST, "other.test"]);
+    cluster.add_certificate(HOST, "0a", HOUR);
+
+    for (name, loses_host) in [("*.example.com", false), ("other.test", true)] {
+        let request = Request::AddCertificate {
+            name: "own".to_owned(),
+            certificate: Box::new(cluster.new_certificate(name, "0b", HOUR)),
+        };
+        let warnings = cluster.submit(request).unwrap().warnings;
+
+        let is_named = warnings.iter().any(|each| each.message.contains(HOST));
+        assert_eq!(is_named, loses_host, "{name}");
+    }
+
+    let reply = cluster.submit(Request::RemoveCertificate("own".to_owned()));
+    assert!(reply.unwrap().warnings[0].message.contains("other.test"));
+}
