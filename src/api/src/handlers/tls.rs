@@ -54,11 +54,18 @@ pub async fn add(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
         ApiError::invalid_field(field, error)
     })?;
 
+    let mut warnings = Vec::new();
+    if site_certs::lacks_intermediates(&certificate.chain) {
+        let reason = "the chain has no intermediates, so clients refuse it unless they trust its \
+                      issuer directly: pass the full chain, such as fullchain.pem";
+        warnings.push(Warning::for_field(WarningCode::General, "Chain", reason));
+    }
+
     let request = Request::AddCertificate {
         name: name.to_owned(),
         certificate: Box::new(certificate),
     };
-    write(api, request, Vec::new()).await
+    write(api, request, warnings).await
 }
 
 /// Handles `DELETE /peer/tls/certificates/{name}`.
@@ -193,7 +200,7 @@ fn acme_change(body: TlsSettingsUpdate) -> Result<AcmeSettingsChange, ApiError> 
     Ok(AcmeSettingsChange {
         email: body.acme_email,
         directory: body.acme_directory,
-        ca_pem: body.acme_ca,
+        ca_pem: body.acme_ca.as_deref().map(site_certs::without_bom),
         eab,
         dns_hook: body.acme_dns_hook,
     })

@@ -31,6 +31,9 @@ pub enum SiteCertError {
          convert a binary file with `openssl x509 -inform der`"
     )]
     NoCertificate,
+    /// The text has a private key, but no certificate.
+    #[error("found a private key but no certificate: the certificate and the key may be swapped")]
+    KeyAsCertificate,
     /// The certificate at this position, counted from 1, cannot be parsed.
     #[error("certificate {0} is damaged or is not X.509 version 3: copy the complete file again")]
     MalformedCertificate(usize),
@@ -46,6 +49,12 @@ pub enum SiteCertError {
          certificate first, and then its intermediates"
     )]
     WrongOrder(usize),
+    /// The extended key usage of the first certificate excludes TLS servers.
+    #[error(
+        "the certificate's extended key usage lacks serverAuth, so clients would refuse it: \
+         request a certificate for a TLS server"
+    )]
+    NotForServers,
     /// The first certificate names no host that a route can have.
     #[error(
         "the certificate has no DNS name among its subject alternative names, and clients ignore \
@@ -109,7 +118,12 @@ impl SiteCertError {
 /// Both texts are encoded again without anything else that they contain. One file with the
 /// certificates and the key can thus be passed as both, and the key stays out of the public part.
 pub fn read(chain_pem: &str, key_pem: &str) -> Result<UnsealedCertificate, SiteCertError> {
-    let chain = read_certificates(chain_pem)?;
+    let chain = match read_certificates(chain_pem) {
+        Err(SiteCertError::NoCertificate) if chain_pem.contains("PRIVATE KEY-----") => {
+            return Err(SiteCertError::KeyAsCertificate);
+        }
+        result => result?,
+    };
     let pem: String = chain.iter().map(|der| encode("CERTIFICATE", der)).collect();
     if pem.len() > MAX_CHAIN_BYTES {
         return Err(SiteCertError::ChainTooLarge);
@@ -120,6 +134,8 @@ pub fn read(chain_pem: &str, key_pem: &str) -> Result<UnsealedCertificate, SiteC
     check_key_matches(&chain, &key)?;
 
     let leaf = parse(&chain[0], 1)?;
+    check_usage(&leaf)?;
+
     let chain = CertificateChain {
         pem,
         hosts: hosts(&leaf)?,
@@ -137,7 +153,7 @@ pub fn read(chain_pem: &str, key_pem: &str) -> Result<UnsealedCertificate, SiteC
 /// Reads the certificates in a PEM text. Fails if there is none, or if one is malformed.
 pub fn read_certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, SiteCertError> {
     let mut certificates = Vec::new();
-    for section in CertificateDer::pem_slice_iter(pem.as_bytes()) {
+    for section in CertificateDer::pem_slice_iter(without_bom(pem).as_bytes()) {
         let position = certificates.len() + 1;
         let Ok(der) = section else {
             return Err(pem_error(
@@ -156,6 +172,22 @@ pub fn read_certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, Site
     Ok(certificates)
 }
 
+/// Removes the byte order marks that some editors write. The PEM parser skips a section that starts
+/// with one, and joined files can have several.
+pub fn without_bom(pem: &str) -> String {
+    pem.replace('\u{feff}', "")
+}
+
+/// Returns true if a chain has only one certificate, which is not self-signed.
+pub fn lacks_intermediates(chain: &CertificateChain) -> bool {
+    let certificates = read_certificates(&chain.pem).unwrap_or_default();
+    let [only] = certificates.as_slice() else {
+        return false;
+    };
+
+    parse(only, 1).is_ok_and(|leaf| leaf.issuer().as_raw() != leaf.subject().as_raw())
+}
+
 fn parse(der: &[u8], position: usize) -> Result<X509Certificate<'_>, SiteCertError> {
     match X509Certificate::from_der(der) {
         Ok((_, certificate)) => Ok(certificate),
@@ -164,7 +196,7 @@ fn parse(der: &[u8], position: usize) -> Result<X509Certificate<'_>, SiteCertErr
 }
 
 fn read_key(text: &str) -> Result<PrivateKeyDer<'static>, SiteCertError> {
-    match PrivateKeyDer::from_pem_slice(text.as_bytes()) {
+    match PrivateKeyDer::from_pem_slice(without_bom(text).as_bytes()) {
         Ok(key) => Ok(key),
         Err(pem::Error::NoItemsFound) => Err(pem_error(text, SiteCertError::NoKey)),
         Err(_) => Err(pem_error(text, SiteCertError::MalformedKey)),
@@ -203,6 +235,16 @@ fn check_key_matches(
         }
     }
     Err(error)
+}
+
+/// Checks that a TLS server may use the certificate. One without the extension has no restriction.
+fn check_usage(leaf: &X509Certificate<'_>) -> Result<(), SiteCertError> {
+    match leaf.extended_key_usage() {
+        Ok(None) => Ok(()),
+        Ok(Some(usage)) if usage.value.server_auth || usage.value.any => Ok(()),
+        Ok(Some(_)) => Err(SiteCertError::NotForServers),
+        Err(_) => Err(SiteCertError::MalformedCertificate(1)),
+    }
 }
 
 /// Returns the DNS names of a certificate, except for those that no route can have.

@@ -1,5 +1,5 @@
 use super::*;
-use crate::certs::{self, issue_server, new_ca};
+use crate::certs::{self, issue_client, issue_server, new_ca};
 
 const NOW: WallTime = WallTime(1_800_000_000_000);
 
@@ -52,7 +52,7 @@ fn read_names_the_problem_of_a_chain() {
     let error = |chain: &str| read(chain, &site.key_pem).unwrap_err();
 
     assert_eq!(error(""), SiteCertError::NoCertificate);
-    assert_eq!(error(&site.key_pem), SiteCertError::NoCertificate);
+    assert_eq!(error(&site.key_pem), SiteCertError::KeyAsCertificate);
     assert_eq!(error(&other.chain_pem), SiteCertError::KeyMismatch);
 
     let truncated = &site.chain_pem[..200];
@@ -101,6 +101,41 @@ fn read_requires_a_bounded_number_of_dns_names() {
     let site = issue_server(None, names, NOW).unwrap();
     let result = read(&site.chain_pem, &site.key_pem);
     assert_eq!(result, Err(SiteCertError::TooManyHosts(count)));
+}
+
+#[test]
+fn read_ignores_byte_order_marks() {
+    let site = self_signed(&["app.example.com"]);
+    let joined = format!("\u{feff}{}\u{feff}{}", site.chain_pem, site.key_pem);
+
+    let certificate = read(&joined, &joined).unwrap();
+
+    assert_eq!(certificate.chain.pem, site.chain_pem);
+    assert_eq!(certificate.key.0, site.key_pem);
+}
+
+#[test]
+fn read_refuses_a_client_certificate() {
+    let ca = new_ca(None, NOW).unwrap();
+    let client = issue_client(&ca, "alice", NOW).unwrap().certified;
+
+    let result = read(&client.chain_pem, &client.key_pem);
+    assert_eq!(result, Err(SiteCertError::NotForServers));
+}
+
+#[test]
+fn only_lone_certificate_from_a_ca_lacks_intermediates() {
+    let lacks = |chain: &str, key: &str| lacks_intermediates(&read(chain, key).unwrap().chain);
+
+    let ca = new_ca(None, NOW).unwrap();
+    let site = issue_server(Some(&ca), vec!["app.example.com".to_owned()], NOW).unwrap();
+    assert!(lacks(&site.chain_pem, &site.key_pem));
+
+    let complete = format!("{}{}", site.chain_pem, ca.cert_pem);
+    assert!(!lacks(&complete, &site.key_pem));
+
+    let own = self_signed(&["app.example.com"]);
+    assert!(!lacks(&own.chain_pem, &own.key_pem));
 }
 
 proptest::proptest! {
