@@ -167,15 +167,16 @@ async fn add(args: &AddArgs, client: &Client, console: &mut Console) -> Result<(
         key: read_file("--key", key, MAX_PRIVATE_KEY_BYTES)?,
     };
 
-    let response: TlsWriteResponse = match client.put(&certificate_path(name), &request).await {
-        Ok(response) => response,
-        Err(error @ ApiError::Rejected { status: 400, .. }) => {
-            return Err(CliError::from(error).about(&format!("--cert {cert} --key {key}")));
-        }
-        Err(error) => return Err(error.into()),
-    };
+    let cert_flag = format!("--cert {cert}");
+    let key_flag = format!("--key {key}");
+    let flags = [("Chain", cert_flag.as_str()), ("Key", key_flag.as_str())];
 
-    print_warnings(&response, console);
+    let response: TlsWriteResponse = client
+        .put(&certificate_path(name), &request)
+        .await
+        .map_err(|error| error_with_flag(error, &flags))?;
+
+    print_warnings(&response, &flags, console);
     console.line(name)
 }
 
@@ -187,7 +188,7 @@ async fn remove(args: &RmArgs, client: &Client, console: &mut Console) -> Result
             .await
         {
             Ok(response) => {
-                print_warnings(&response, console);
+                print_warnings(&response, &[], console);
                 console.line(name)?;
             }
             Err(error) if error.is_not_found() => {
@@ -201,9 +202,28 @@ async fn remove(args: &RmArgs, client: &Client, console: &mut Console) -> Result
     combine_errors(errors)
 }
 
-fn print_warnings(response: &TlsWriteResponse, console: &mut Console) {
+/// The fields of a request, each with the flag that sets it.
+type FieldFlags<'a> = [(&'a str, &'a str)];
+
+/// Returns `<flag>: <reason>` for a message about `field`, or `None` if the field has no flag.
+fn message_with_flag((field, reason): (&str, &str), flags: &FieldFlags<'_>) -> Option<String> {
+    let (_, flag) = flags.iter().find(|(name, _)| *name == field)?;
+    Some(format!("{flag}: {reason}"))
+}
+
+fn error_with_flag(error: ApiError, flags: &FieldFlags<'_>) -> CliError {
+    let parts = error.body().and_then(|body| body.field_and_reason());
+    match parts.and_then(|parts| message_with_flag(parts, flags)) {
+        Some(message) => CliError::new(message),
+        None => error.into(),
+    }
+}
+
+fn print_warnings(response: &TlsWriteResponse, flags: &FieldFlags<'_>, console: &mut Console) {
     for warning in &response.warnings {
-        console.warn(&warning.message);
+        let parts = warning.field_and_reason();
+        let translated = parts.and_then(|parts| message_with_flag(parts, flags));
+        console.warn(translated.as_ref().unwrap_or(&warning.message));
     }
 }
 
@@ -225,6 +245,12 @@ fn read_file(flag: &str, path: &str, max_bytes: usize) -> Result<String, CliErro
         )));
     }
 
-    String::from_utf8(bytes)
-        .map_err(|_| refuse("expected a text file: convert DER or PKCS #12 to PEM"))
+    // Between the sections of PEM, `openssl pkcs12` prints names in other encodings than UTF-8.
+    let text = String::from_utf8_lossy(&bytes).into_owned();
+    if text.as_bytes() != bytes && !text.contains("-----BEGIN ") {
+        return Err(refuse(
+            "expected a text file: convert DER or PKCS #12 to PEM",
+        ));
+    }
+    Ok(text)
 }

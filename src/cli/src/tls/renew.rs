@@ -67,7 +67,7 @@ pub async fn renew(
 
     let path = with_query("/peer/tls/renew", &[("host", host)]);
     let response: TlsWriteResponse = client.post_empty(&path).await?;
-    print_warnings(&response, console);
+    print_warnings(&response, &[], console);
     console.line(host)?;
 
     if args.detach {

@@ -1,6 +1,6 @@
 //! `peer tls settings`.
 
-use super::{SETTINGS_PATH, print_warnings, read_file};
+use super::{SETTINGS_PATH, error_with_flag, print_warnings, read_file};
 use crate::client::{Client, parse_response};
 use crate::console::Console;
 use crate::error::CliError;
@@ -11,6 +11,14 @@ use peer_api_types::{TlsSettings, TlsSettingsUpdate, TlsWriteResponse};
 use peer_model::limits::{MAX_ACME_CA_BYTES, MAX_ACME_TEXT_BYTES};
 use peer_model::tls::AcmeSettingsChange;
 use serde::Deserialize;
+
+/// The fields that the agent's errors and warnings can name, and their flags.
+const FLAGS: [(&str, &str); 4] = [
+    ("AcmeCa", "--acme-ca-file"),
+    ("AcmeEabHmacKey", "--acme-eab-file"),
+    ("AcmeEabKeyId", "--acme-eab-file"),
+    ("TrustedProxies", "--trusted-proxies"),
+];
 
 /// Fits both values of an [`EabFile`], and other fields that a CA may add.
 const MAX_EAB_FILE_BYTES: usize = 8 * MAX_ACME_TEXT_BYTES;
@@ -153,8 +161,11 @@ pub async fn settings(
 ) -> Result<(), CliError> {
     let change = args.to_request()?;
     if change != TlsSettingsUpdate::default() {
-        let response: TlsWriteResponse = client.post(SETTINGS_PATH, &change).await?;
-        print_warnings(&response, console);
+        let response: TlsWriteResponse = client
+            .post(SETTINGS_PATH, &change)
+            .await
+            .map_err(|error| error_with_flag(error, &FLAGS))?;
+        print_warnings(&response, &FLAGS, console);
     }
 
     let text = client.get_text(SETTINGS_PATH).await?;

@@ -99,14 +99,14 @@ async fn bad_file_is_named_without_its_content_and_nothing_is_sent() {
 }
 
 #[tokio::test]
-async fn refused_certificate_error_names_files() {
+async fn refused_certificate_error_names_flag_and_file() {
     let dir = tempfile::tempdir().unwrap();
     let cert = write_file(&dir, "chain.pem", "chain");
     let key = write_file(&dir, "key.pem", "key");
     let agent = FakeAgent::start(|_| {
         error_response(
             400,
-            ErrorBody::new(ErrorCode::from_status(400), "wrong key"),
+            ErrorBody::for_field(ErrorCode::from_status(400), "Key", "wrong key"),
         )
     });
 
@@ -115,9 +115,25 @@ async fn refused_certificate_error_names_files() {
 
     assert_eq!(
         output.result.unwrap_err().message(),
-        format!("{files}: wrong key")
+        format!("--key {key}: wrong key")
     );
     assert_eq!(agent.requests(), ["PUT /peer/tls/certificates/shop"]);
+}
+
+#[test]
+fn file_that_is_not_utf8_is_read_only_if_it_has_pem() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("file");
+    let read = |content: &[u8]| {
+        std::fs::write(&path, content).unwrap();
+        super::read_file("--cert", path.to_str().unwrap(), 100)
+    };
+
+    let text = read(b"friendlyName: caf\xe9\n-----BEGIN CERTIFICATE-----\n").unwrap();
+    assert!(text.ends_with("\n-----BEGIN CERTIFICATE-----\n"));
+
+    let error = read(b"\x30\x82\x01").unwrap_err();
+    assert!(error.message().contains("convert DER"), "{error}");
 }
 
 /// Starts an agent whose certificate for `a.test` gets a new serial number in its third list.
