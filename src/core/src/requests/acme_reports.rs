@@ -15,7 +15,7 @@ use crate::cluster::ClusterState;
 use crate::entries::Changes;
 use crate::io::RequestError;
 use crate::tls::TlsRecords;
-use crate::tls::schedule::{self, MAX_POLL_INTERVAL, MIN_POLL_INTERVAL};
+use crate::tls::schedule::{self, AT_ONCE, MAX_POLL_INTERVAL, MIN_POLL_INTERVAL};
 use peer_model::host::HostName;
 use peer_model::record::{Key, Value};
 use peer_model::time::WallTime;
@@ -282,6 +282,12 @@ fn failed_order(
 ) -> CertificateOrder {
     if let Some(attempts) = &mut order.attempts {
         *attempts = schedule::after_failure(attempts, failure, random, now);
+
+        // The job of the account runs first and removes the cause. Later attempts wait, because a
+        // CA may accept accounts and then refuse their orders.
+        if failure.kind == FailureKind::AccountRejected && attempts.count == 1 {
+            attempts.backoff_until = AT_ONCE;
+        }
     }
     if failure.kind == FailureKind::OrderInvalid {
         order.pending = None;

@@ -330,6 +330,22 @@ fn rejected_account_is_checked_and_its_failure_is_reported() {
 }
 
 #[test]
+fn order_with_rejected_account_is_repeated_at_once_but_only_once() {
+    let (mut cluster, job) = Cluster::with_order(&[Full]);
+    let rejection = failure(FailureKind::AccountRejected, None);
+
+    cluster.fail(&job, rejection.clone()).unwrap();
+    assert_eq!(cluster.time_to_next_attempt(), Duration::ZERO);
+
+    cluster.complete_account_job("second");
+    let job = cluster.await_order();
+    assert_eq!(job.account.key, key("second"));
+
+    cluster.fail(&job, rejection).unwrap();
+    assert!(cluster.time_to_next_attempt() > 4 * MINUTE);
+}
+
+#[test]
 fn records_of_removed_route_stay_until_they_have_expired() {
     let mut cluster = Cluster::with_certificate(&[Full], 2 * HOUR);
     cluster
