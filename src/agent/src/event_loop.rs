@@ -662,6 +662,8 @@ impl EventLoop {
                     .in_scope(|| self.drivers.engine.submit(op, operation));
             }
             Effect::UpdateRoutes { version, table } => self.drivers.mesh.apply(version, table),
+            // The handshakes in progress still need the keys. The data plane ends with the agent.
+            Effect::UpdateCertificates(_) if self.removed => {}
             Effect::UpdateCertificates(table) => self.drivers.mesh.set_certificates(table),
             Effect::UpdateAcmeJobs(jobs) => self.drivers.issuer.update(jobs),
             Effect::AwaitMeshDrained {
@@ -807,6 +809,11 @@ impl EventLoop {
             }
             Notice::Removed => {
                 self.removed = true;
+
+                // The other nodes now reject this one. A client tries another address after a
+                // refused connection, but not after a TLS alert or an HTTP error.
+                self.drivers.mesh.stop_listening();
+
                 let mut requests = self.pending_requests.values();
                 self.leaving |= requests.any(|request| request.removes_this_node);
 

@@ -133,6 +133,10 @@ pub trait DataPlane: Send + Sync {
         MeshView::default()
     }
 
+    /// Closes all sockets permanently, also the network daemon's copies, so that clients try another
+    /// node. HTTP connections close between requests. Called as soon as this node is removed.
+    fn stop_listening(&self) {}
+
     /// Shuts down gracefully. Stops accepting connections, closes HTTP connections between
     /// requests, and waits a bounded time for traffic in progress. If the network daemon holds the
     /// sockets, new clients wait for the next agent.

@@ -221,6 +221,10 @@ impl DataPlane for KernelDataPlane {
         )
     }
 
+    fn stop_listening(&self) {
+        self.userspace.stop_listening();
+    }
+
     fn close(&self) -> BoxFuture<'static, ()> {
         self.userspace.close()
     }

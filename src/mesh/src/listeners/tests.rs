@@ -119,6 +119,25 @@ async fn removed_port_closes_although_the_daemon_keeps_its_copy() {
     assert_eq!((copies.len(), agent.copies().len()), (1, 0));
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn removed_node_refuses_clients_but_still_confirms_tables() {
+    let port = free_port().await;
+    let mut agent = Agent::start(LOCALHOST, Vec::new()).await;
+    agent.mesh.activate(1, table(port, &[])).await;
+    let copies = agent.copies();
+    assert_eq!(copies.len(), 1);
+
+    agent.mesh.plane.stop_listening();
+
+    let released = agent.held.wait_for(Vec::is_empty);
+    assert!(within("the release", released).await.is_ok());
+    assert!(!accepts("127.0.0.1", port).await);
+
+    agent.mesh.activate(2, table(port, &[])).await;
+    assert!(!accepts("127.0.0.1", port).await);
+}
+
 #[tokio::test]
 async fn port_that_was_opened_without_an_agent_gets_the_wildcard_address() {
     let port = free_port().await;
