@@ -18,6 +18,8 @@ const EXIT_REMOVED: u8 = 3;
 const EXIT_QUEUED: u8 = 4;
 /// The change may or may not take effect.
 const EXIT_OUTCOME_UNKNOWN: u8 = 5;
+/// The agent's node has left the cluster on request.
+const EXIT_LEFT: u8 = 6;
 /// 128 + SIGINT, following the shell convention.
 const EXIT_INTERRUPTED: u8 = 130;
 
@@ -46,6 +48,15 @@ impl CliError {
         Self {
             code: EXIT_REMOVED,
             ..Self::new(message)
+        }
+    }
+
+    /// Creates the result of an agent whose node has left on request (exit code 6). It has no
+    /// message. The systemd unit counts it as a success, and does not restart the agent.
+    pub fn left() -> Self {
+        Self {
+            code: EXIT_LEFT,
+            ..Self::new("")
         }
     }
 

@@ -19,7 +19,7 @@
 //!   archives and follows their progress.
 //!
 //! Exit codes: 0 success, 1 failure, 2 usage error, 3 the agent's node was removed, 4 the change was
-//! queued, 5 the outcome of a change is unknown, 130 interrupted.
+//! queued, 5 the outcome of a change is unknown, 6 the agent's node has left, 130 interrupted.
 #![allow(
     rustdoc::broken_intra_doc_links,
     reason = "help texts use brackets for optional parts"

@@ -47,7 +47,7 @@ async fn node_that_left_is_erased_and_neither_rejoins_nor_creates_a_cluster() {
 
     node2.peer("leave").run().await.expect_success();
     assert_erased(&dir.join("data2"));
-    assert_eq!(exit_code(&mut node2).await, Some(3));
+    assert_eq!(exit_code(&mut node2).await, Some(6));
 
     // After a reboot, a service manager runs the same command again.
     for args in [join.as_str(), ""] {
@@ -69,7 +69,7 @@ async fn node_that_left_is_erased_and_neither_rejoins_nor_creates_a_cluster() {
 
     node1.peer("leave --force").run().await.expect_success();
     assert_erased(&dir.join("data1"));
-    assert_eq!(exit_code(&mut node1).await, Some(3));
+    assert_eq!(exit_code(&mut node1).await, Some(6));
 
     std::fs::remove_file(dir.join("data1/left-cluster")).unwrap();
     AgentProcess::start(dir, 1, "")

@@ -245,10 +245,12 @@ fn nodes_are_added_once(machines: &Fixture) {
         &["node4: the host is a node of another cluster"],
     );
 
-    machines.run(
-        WORKSTATION,
-        "peer leave --force && systemctl stop peer && rm -rf /var/lib/peer /run/peer",
-    );
+    machines.run(WORKSTATION, "peer leave --force");
+    machines.wait_until("the unit is inactive, and not failed", || {
+        let state = machines.try_run(WORKSTATION, "systemctl is-active peer");
+        state.stdout == b"inactive\n"
+    });
+    machines.run(WORKSTATION, "rm -rf /var/lib/peer /run/peer");
 }
 
 fn ssh_prompts_only_on_terminal(machines: &Fixture) {

@@ -228,8 +228,7 @@ fn reexec_without_token_argument(token: &str) {
 fn exit_result(reason: ExitReason) -> Result<(), CliError> {
     match reason {
         ExitReason::Stopped => Ok(()),
-        // The user requested this, so there is no message. The exit code still prevents a restart.
-        ExitReason::Left => Err(CliError::removed("")),
+        ExitReason::Left => Err(CliError::left()),
         // The systemd unit does not restart the agent after this exit code.
         ExitReason::Removed => Err(CliError::removed(
             "this node was removed from the cluster; to rejoin, delete the file left-cluster in \

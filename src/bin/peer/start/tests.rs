@@ -100,12 +100,12 @@ fn flags_are_parsed_into_options() {
 }
 
 #[test]
-fn removed_node_exits_with_code_3() {
+fn exit_code_differs_between_removal_and_leave() {
     assert_eq!(exit_result(ExitReason::Removed).unwrap_err().code(), 3);
     let left = exit_result(ExitReason::Left).unwrap_err();
     assert_eq!(
         (left.code(), left.message()),
-        (3, ""),
+        (6, ""),
         "the exit code must prevent a restart by systemd"
     );
     assert!(exit_result(ExitReason::Stopped).is_ok());
