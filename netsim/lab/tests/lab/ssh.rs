@@ -125,6 +125,8 @@ fn interrupt(
 }
 
 fn failed_checks_change_nothing(machines: &Fixture) {
+    assert_fails(machines, "peer status", &["systemctl enable --now peer"]);
+
     let add = "peer node add --init root@node1";
     assert_fails(
         machines,

@@ -9,24 +9,70 @@ use std::path::{Path, PathBuf};
 pub const SYSTEM_SOCKET: &str = "/run/peer/peer.sock";
 /// Data directory of the agent when it runs as root.
 const SYSTEM_DATA_DIR: &str = "/var/lib/peer";
+/// The systemd unit, as the installer and the Debian package write it.
+const UNIT_FILES: [&str; 2] = [
+    "/etc/systemd/system/peer.service",
+    "/lib/systemd/system/peer.service",
+];
+
+/// How the agent behind a socket is started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Installation {
+    /// By hand.
+    Manual,
+    /// By systemd, which has never started it. The first start creates a cluster.
+    NewUnit,
+    /// By systemd, which has started it before.
+    UsedUnit,
+}
 
 /// Describes why a connection to the agent's socket failed.
 pub fn connect_error(socket: &Path, error: &std::io::Error) -> CliError {
     let path = socket.display();
     match error.kind() {
         ErrorKind::NotFound => CliError::new(format!("no agent found: {path} does not exist"))
-            .hint("is the agent running? start it with: peer start"),
+            .hint(start_hint(installation_for(socket))),
         // Connecting to a file that is not a socket fails with the same error codes as below, so
         // check this first.
         _ if is_not_a_socket(socket) => CliError::new(format!("{path} is not a socket"))
             .hint("specify the socket of a running agent, such as unix:///run/peer/peer.sock"),
         ErrorKind::ConnectionRefused => CliError::new(format!("no agent is listening on {path}"))
-            .hint("is the agent running? start it with: peer start"),
+            .hint(start_hint(installation_for(socket))),
         ErrorKind::PermissionDenied => CliError::new(format!(
             "permission denied while connecting to the agent on {path}"
         ))
         .hint("use sudo or join the group peer: sudo usermod -aG peer \"$USER\""),
         _ => CliError::new(format!("cannot connect to the agent on {path}: {error}")),
+    }
+}
+
+fn installation_for(socket: &Path) -> Installation {
+    let is_default = socket == Path::new(SYSTEM_SOCKET) || socket == discover_socket().as_path();
+    let has_systemd = Path::new("/run/systemd/system").exists();
+    let has_unit = has_systemd && UNIT_FILES.iter().any(|file| Path::new(file).exists());
+    if !is_default || !has_unit {
+        return Installation::Manual;
+    }
+
+    // Only root can look inside the directory.
+    if Path::new(SYSTEM_DATA_DIR).exists() {
+        Installation::UsedUnit
+    } else {
+        Installation::NewUnit
+    }
+}
+
+fn start_hint(installation: Installation) -> &'static str {
+    match installation {
+        Installation::Manual => "is the agent running? start it with: peer start",
+        Installation::NewUnit => {
+            "this machine is not a node yet: add it to a cluster with `peer node add`, or create \
+             a new cluster on it with `sudo systemctl enable --now peer`"
+        }
+        Installation::UsedUnit => {
+            "start the agent with `sudo systemctl start peer`; if it exits, `journalctl -u peer` \
+             shows why"
+        }
     }
 }
 
