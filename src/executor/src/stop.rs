@@ -237,6 +237,10 @@ impl TaskMachine {
     fn finish_stop(&mut self, ctx: &TaskContext<'_>) {
         // The leader would fill the slot of an evicted task that is reported as shut down.
         match self.attempt.eviction.take() {
+            // The leader has moved the task while its machine's shutdown was stopping it.
+            Some(reason) if is_outage(&reason) && self.should_stop() => {
+                self.set_terminal_phase(TaskPhase::Shutdown, "", ctx);
+            }
             Some(reason) => {
                 self.attempt.ended_during_outage = is_outage(&reason);
                 self.set_terminal_phase(TaskPhase::Failed, &reason, ctx);

@@ -439,6 +439,23 @@ fn machine_shutdown_stops_task_after_deregistration_and_next_agent_restarts_it()
 }
 
 #[test]
+fn task_that_is_moved_during_machine_shutdown_is_not_failed() {
+    let mut harness = Harness::running(publishing(80));
+    harness.auto_confirm_routing = false;
+    harness.executor.stop_for_shutdown(harness.now());
+    harness.process_outputs();
+    harness.run(secs(1));
+
+    harness.set_desired(1, DesiredState::Shutdown);
+    harness.confirm_deregistered(1);
+    harness.confirm_drained(1);
+    harness.run(secs(60));
+
+    assert_eq!(harness.phase(1), Shutdown);
+    assert_eq!(harness.status(1).error, "");
+}
+
+#[test]
 fn container_that_exits_before_the_shutdown_signal_keeps_its_result() {
     let mut once = publishing(80);
     once.task.restart.condition = peer_model::spec::RestartCondition::None;
