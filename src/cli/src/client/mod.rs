@@ -47,7 +47,7 @@ use tokio::task::JoinHandle;
 const MAX_RESPONSE_BYTES: usize = 256 * 1024 * 1024;
 const TIMEOUT: Duration = Duration::from_secs(30);
 const STALE_WARNING: &str =
-    "the node cannot reach a quorum, so its state may be out of date (see: peer status)";
+    "no quorum confirmed the node's state in time, so it may be out of date (see: peer status)";
 
 /// Client for the API of one agent.
 #[derive(Debug, Clone)]
