@@ -271,6 +271,11 @@ uninstall() {
     rm -rf "$unit" "$share/doc/peer" "$share/man/man1/peer.1" "$share"/man/man1/peer-*.1 \
         "$share/bash-completion/completions/peer" "$share/zsh/site-functions/_peer" \
         "$share/fish/vendor_completions.d/peer.fish" "$binary"
+    # Other programs may have files in these directories. The system itself provides share/man.
+    for directory in doc man/man1 bash-completion/completions bash-completion zsh/site-functions zsh \
+        fish/vendor_completions.d fish; do
+        rmdir "$share/$directory" 2>/dev/null || true
+    done
     ! has_systemd || systemctl daemon-reload
     if [ -z "$purge" ]; then
         echo "Removed peer. Its data in /var/lib/peer and /etc/peer was kept."
