@@ -468,13 +468,13 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         LabCommand::Status => run_status(dir),
         LabCommand::Exec(args) => run_exec(dir, args),
         LabCommand::Load(args) => run_load(dir, args),
-        LabCommand::PowerOff { node } => attach(dir, &[node])?.power_off(node),
-        LabCommand::PowerOn { node } => attach(dir, &[node])?.power_on(node),
+        LabCommand::PowerOff { node } => run_power_off(dir, node),
+        LabCommand::PowerOn { node } => run_power_on(dir, node),
         LabCommand::Start { node } => run_start(dir, node),
-        LabCommand::Stop { node } => attach(dir, &[node])?.stop_agent(node),
-        LabCommand::Kill { node } => attach(dir, &[node])?.kill_agent(node),
-        LabCommand::EngineKill { node } => attach(dir, &[node])?.kill_engine(node),
-        LabCommand::EngineStart { node } => attach(dir, &[node])?.start_engine(node),
+        LabCommand::Stop { node } => attach_bare_node(dir, node)?.stop_agent(node),
+        LabCommand::Kill { node } => attach_bare_node(dir, node)?.kill_agent(node),
+        LabCommand::EngineKill { node } => attach_bare_node(dir, node)?.kill_engine(node),
+        LabCommand::EngineStart { node } => attach_bare_node(dir, node)?.start_engine(node),
         LabCommand::Link { node, state } => run_link(dir, node, &state),
         LabCommand::Cut { a, b } => attach(dir, &[a, b])?.cut(a, b),
         LabCommand::Heal => Lab::attach(dir)?.heal(),
@@ -581,6 +581,24 @@ fn run_status(dir: PathBuf) -> Result<()> {
     Ok(())
 }
 
+fn run_power_off(dir: PathBuf, node: usize) -> Result<()> {
+    let lab = attach(dir, &[node])?;
+    if machines::is_machine(&lab, node) {
+        return Machines { lab }.power_off(node);
+    }
+
+    lab.power_off(node)
+}
+
+fn run_power_on(dir: PathBuf, node: usize) -> Result<()> {
+    let lab = attach(dir, &[node])?;
+    if machines::is_machine(&lab, node) {
+        return Machines { lab }.power_on(node);
+    }
+
+    lab.power_on(node)
+}
+
 /// Runs a command on a node, and exits this process with the command's status.
 fn run_exec(dir: PathBuf, args: ExecArgs) -> Result<()> {
     let ExecArgs {
@@ -590,12 +608,12 @@ fn run_exec(dir: PathBuf, args: ExecArgs) -> Result<()> {
     } = args;
     let lab = attach(dir, &[node])?;
 
-    let mut process = match machines::enter(&lab, node) {
-        Some(mut on_machine) => {
-            on_machine.args(&command);
-            on_machine
-        }
-        None => lab.command(node, &command),
+    let mut process = if machines::is_machine(&lab, node) {
+        let mut on_machine = machines::enter(&lab, node)?;
+        on_machine.args(&command);
+        on_machine
+    } else {
+        lab.command(node, &command)
     };
 
     // `Lab::command` points `DOCKER_HOST` to the engine.
@@ -909,6 +927,16 @@ fn attach(dir: PathBuf, nodes: &[usize]) -> Result<Lab> {
     for node in nodes {
         lab.check_node(*node)?;
     }
+    Ok(lab)
+}
+
+/// Like [`attach`], for a command that controls a node's engine or agent. Fails for a machine.
+fn attach_bare_node(dir: PathBuf, node: usize) -> Result<Lab> {
+    let lab = attach(dir, &[node])?;
+    ensure!(
+        !machines::is_machine(&lab, node),
+        "node {node} is a machine: use `lab exec {node} systemctl` instead"
+    );
     Ok(lab)
 }
 

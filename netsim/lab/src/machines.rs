@@ -172,8 +172,7 @@ impl Machines {
 
     /// Builds a command that runs a bash script as root in `/root`. Fails if the machine is off.
     pub fn command(&self, node: usize, script: &str) -> Result<Command> {
-        let mut command =
-            enter(&self.lab, node).with_context(|| format!("machine {node} is off"))?;
+        let mut command = enter(&self.lab, node)?;
         command.args(["bash", "-c", script]);
         Ok(command)
     }
@@ -185,13 +184,18 @@ impl Machines {
 
     /// Returns the path at which the host reaches a file of a running machine.
     pub fn path(&self, node: usize, path: &str) -> Result<PathBuf> {
-        let pid = running_pid(&pid_file(&self.lab, node))
-            .with_context(|| format!("machine {node} is off"))?;
+        let pid = systemd_pid(&self.lab, node)?;
         Ok(format!("/proc/{pid}/root{path}").into())
     }
 
     /// Cuts a machine's power and boots it again from its disk.
     pub fn reboot(&self, node: usize) -> Result<()> {
+        self.power_off(node)?;
+        self.power_on(node)
+    }
+
+    /// Cuts a machine's power, unless it is already off.
+    pub fn power_off(&self, node: usize) -> Result<()> {
         let pid_file = pid_file(&self.lab, node);
         let killed = kill(&pid_file, "KILL");
 
@@ -199,6 +203,13 @@ impl Machines {
         if running_pid(&pid_file).is_some() {
             killed?;
         }
+        Ok(())
+    }
+
+    /// Boots a machine from its disk. Fails if it is running.
+    pub fn power_on(&self, node: usize) -> Result<()> {
+        let is_off = systemd_pid(&self.lab, node).is_err();
+        ensure!(is_off, "machine {node} is already running");
 
         // The network namespace outlives the machine. A real reboot would lose all of its state.
         self.lab.sh(&format!(
@@ -212,17 +223,27 @@ impl Machines {
     }
 }
 
-/// Returns a command that runs its arguments as root on a machine, or `None` if `node` is not a
-/// running machine.
-pub(super) fn enter(lab: &Lab, node: usize) -> Option<Command> {
-    let pid = running_pid(&pid_file(lab, node))?;
+/// Returns true if `node` is a machine, even one that is off.
+pub(super) fn is_machine(lab: &Lab, node: usize) -> bool {
+    pid_file(lab, node).exists()
+}
+
+/// Returns the host's pid of a machine's systemd. Fails if the machine is off.
+fn systemd_pid(lab: &Lab, node: usize) -> Result<u32> {
+    running_pid(&pid_file(lab, node))
+        .with_context(|| format!("machine {node} is off: boot it with `lab power-on {node}`"))
+}
+
+/// Returns a command that runs its arguments as root on a machine. Fails if the machine is off.
+pub(super) fn enter(lab: &Lab, node: usize) -> Result<Command> {
+    let pid = systemd_pid(lab, node)?;
 
     let mut command = Command::new("nsenter");
     command.args(["--all", "--root", "--wd", "--target", &pid.to_string()]);
     command
         .args(["/usr/bin/env", "-i", "-C", "/root"])
         .args(ENVIRONMENT);
-    Some(command)
+    Ok(command)
 }
 
 /// Returns the pid of the launcher's child that runs systemd, if there is one yet.

@@ -1,6 +1,7 @@
 //! Reboots, and restarts of a socket-activated engine, under a real systemd.
 
 use crate::machines::Fixture;
+use crate::setup_teardown::{assert_lab_fails, lab_ok};
 use crate::support::start_load;
 use netsim_lab::image;
 
@@ -80,7 +81,10 @@ fn reboot_fails_no_request(machines: &Fixture) {
         machines.journal(1)
     );
 
-    machines.reboot(2);
+    let dir = &machines.lab().config.dir;
+    lab_ok(dir, &["power-off", "2"]);
+    assert_lab_fails(dir, &["exec", "2", "true"], "machine 2 is off");
+    lab_ok(dir, &["power-on", "2"]);
     wait_for_global_routes(machines, 3);
     for load in loads {
         load.stop();

@@ -28,13 +28,13 @@ fn lab(dir: &Path, args: &[&str]) -> Output {
         .unwrap()
 }
 
-fn lab_ok(dir: &Path, args: &[&str]) -> String {
+pub fn lab_ok(dir: &Path, args: &[&str]) -> String {
     let output = lab(dir, args);
     assert!(output.status.success(), "lab {args:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
 
-fn assert_lab_fails(dir: &Path, args: &[&str], reason: &str) {
+pub fn assert_lab_fails(dir: &Path, args: &[&str], reason: &str) {
     let output = lab(dir, args);
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(
