@@ -7,7 +7,7 @@ use crate::agent_handle::AgentHandle;
 use crate::filters::Filters;
 use crate::{attempts, caller};
 use futures_util::future::BoxFuture;
-use peer_api_types::{CanaryStatus, Condition, QueuedRequest};
+use peer_api_types::{CanaryStatus, Condition, QueuedRequest, Warning};
 use peer_core::io::{Fingerprint, Reply, Request, RequestError};
 use peer_core::view::{
     AcmeView, CertificateView, ClusterView, HostCertificateView, LogStatus, NetworkStatusView,
@@ -385,6 +385,12 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the routes, their certificates and their settings.
     fn https(&self) -> BoxFuture<'_, Result<HttpsSnapshot, RequestError>>;
 
+    /// Returns what the removal of `node` means for the routes and their certificates.
+    fn https_removal_warnings(
+        &self,
+        node: NodeId,
+    ) -> BoxFuture<'_, Result<Vec<Warning>, RequestError>>;
+
     /// Plans the rebalancing of these services.
     fn rebalance_plan(
         &self,
@@ -503,6 +509,13 @@ impl Backend for AgentHandle {
             acme: core.query().acme(),
             edge: core.query().edge_settings(),
         }))
+    }
+
+    fn https_removal_warnings(
+        &self,
+        node: NodeId,
+    ) -> BoxFuture<'_, Result<Vec<Warning>, RequestError>> {
+        Box::pin(self.query(move |core| core.query().https_removal_warnings(node)))
     }
 
     fn metrics_token(&self) -> BoxFuture<'_, Result<String, RequestError>> {

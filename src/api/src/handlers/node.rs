@@ -115,8 +115,9 @@ pub async fn remove(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     let node = lookup::node(&snapshot, node)?;
     let id = node.id;
 
-    // The agent stops if it removes its own node, so this query comes first.
+    // The agent stops if it removes its own node, so these queries come first.
     let trust_warnings = super::token::removal_warnings(api, snapshot.cluster.id, node).await?;
+    let https_warnings = api.backend.https_removal_warnings(id).await?;
     let removed = api
         .backend
         .request(CoreRequest::RemoveNode { id, force })
@@ -134,6 +135,7 @@ pub async fn remove(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
         }
     }
     receipt.warnings.extend(trust_warnings);
+    receipt.warnings.extend(https_warnings);
 
     response::updated(receipt)
 }

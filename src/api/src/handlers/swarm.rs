@@ -96,19 +96,24 @@ pub async fn reject_already_member(api: &Api, call: &ParsedRequest) -> ApiResult
 /// and its tasks are rescheduled afterwards. Unlike in Swarm, the node is also removed, so `docker
 /// node rm` is not needed. Without a quorum, the node only erases its own state.
 pub async fn leave(api: &Api, call: &ParsedRequest) -> ApiResult {
-    if !call.query.flag("force") {
-        let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
-        if snapshot.cluster.role == Role::Full {
-            return Err(ApiError::unavailable(
-                "You are attempting to leave the swarm on a node that is participating as a \
-                 manager. Run `peer leave` on it to drain it and then leave, or use `--force` to \
-                 leave immediately and reschedule its tasks afterwards.",
-            ));
-        }
+    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+    if !call.query.flag("force") && snapshot.cluster.role == Role::Full {
+        return Err(ApiError::unavailable(
+            "You are attempting to leave the swarm on a node that is participating as a manager. \
+             Run `peer leave` on it to drain it and then leave, or use `--force` to leave \
+             immediately and reschedule its tasks afterwards.",
+        ));
     }
 
+    // The agent stops after the removal, so this query comes first.
+    let node = snapshot.cluster.node;
+    let https_warnings = api.backend.https_removal_warnings(node).await?;
+
     match api.backend.request(CoreRequest::Leave).await {
-        Ok(receipt) => response::updated(receipt),
+        Ok(mut receipt) => {
+            receipt.warnings.extend(https_warnings);
+            response::updated(receipt)
+        }
         Err(RequestError::NoQuorum { .. } | RequestError::OutcomeUnknown { .. }) => {
             let mut receipt = api.backend.request(CoreRequest::Abandon).await?;
             receipt.warnings = vec![Warning::new(WarningCode::General, STILL_LISTED)];

@@ -9,7 +9,7 @@ use peer_core::view::{ObjectView, RevisionView, ServiceView};
 use peer_model::access::{ApiClient, UnsealedApiCa};
 use peer_model::audit::AuditEntry;
 use peer_model::backup::Backup;
-use peer_model::ids::{CommandId, ObjectId, ServiceId};
+use peer_model::ids::{CommandId, NodeId, ObjectId, ServiceId};
 use peer_model::network::OverlayAttachment;
 use peer_model::object::ObjectKind;
 use peer_model::record::Hlc;
@@ -379,6 +379,13 @@ impl Backend for FakeAgent {
 
     fn https(&self) -> BoxFuture<'_, Result<HttpsSnapshot, RequestError>> {
         Box::pin(async { Err(RequestError::SettingsMissing) })
+    }
+
+    fn https_removal_warnings(
+        &self,
+        _: NodeId,
+    ) -> BoxFuture<'_, Result<Vec<peer_api_types::Warning>, RequestError>> {
+        Box::pin(ready(Ok(Vec::new())))
     }
 
     fn metrics_token(&self) -> BoxFuture<'_, Result<String, RequestError>> {

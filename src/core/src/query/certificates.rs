@@ -4,8 +4,12 @@ use super::Query;
 use super::view::{
     AcmeView, CertificateState, CertificateStatus, CertificateView, HostCertificateView,
 };
+use crate::cluster::StoreExt;
+use crate::io::{Warning, WarningCode};
+use crate::tls::key_holders::{self, KeyAccess};
 use crate::tls::{Provider, TlsRecords};
 use peer_model::host::HostName;
+use peer_model::ids::NodeId;
 use peer_model::record::Term;
 use peer_model::spec::TlsMode;
 use peer_model::time::WallTime;
@@ -154,6 +158,28 @@ impl Query<'_> {
 
         views.sort_by(|a, b| a.id.cmp(&b.id));
         views
+    }
+
+    /// Returns what the removal of `node` means for the routes and their certificates.
+    ///
+    /// The leader's reply cannot carry this, because a node that removes itself may not get it.
+    pub fn https_removal_warnings(&self, node: NodeId) -> Vec<Warning> {
+        // The cluster ends with its last node.
+        if self.cluster.members.others().next().is_none() {
+            return Vec::new();
+        }
+
+        let mut warnings =
+            key_holders::access_warnings(node, KeyAccess::None, self.cluster, self.now.wall);
+        if !self.cluster.route_hosts().is_empty() {
+            let text = format!(
+                "{} no longer serves the routes: take its address out of DNS and your load \
+                 balancer, or clients and the orders of certificates can fail",
+                self.cluster.store.hostname(node)
+            );
+            warnings.push(Warning::new(WarningCode::General, text));
+        }
+        warnings
     }
 
     /// Returns the hosts whose HTTP-01 challenges the nodes answer, each with the thumbprint that

@@ -44,6 +44,7 @@ pub use write::ValidatedWrite;
 use crate::cluster::ClusterState;
 use crate::entries::Changes;
 use crate::io::{Request, RequestError};
+use crate::tls::key_holders;
 use peer_model::ids::NodeId;
 use peer_model::record::{Key, Value};
 use peer_model::time::Now;
@@ -180,10 +181,13 @@ fn to_write(
             name,
             role,
         } => {
-            let key_changes = nodes::key_access_changes(id, role, labels.as_ref(), cluster);
+            let access = nodes::new_key_access(id, role, labels.as_ref(), cluster);
+            let key_changes = key_holders::access_changes(id, access, cluster);
+            let key_warnings = key_holders::access_warnings(id, access, cluster, now.wall);
+
             let write = nodes::update(id, version, availability, labels, cluster)?
                 .with(nodes::rename(id, name, cluster), Vec::new())
-                .with(key_changes, Vec::new());
+                .with(key_changes, key_warnings);
             nodes::with_role(write, id, role, cluster)?
         }
         Request::RemoveNode { id, force } => nodes::remove(id, force, cluster)?,

@@ -68,17 +68,16 @@ pub fn rename(id: NodeId, name: Option<String>, cluster: &ClusterState) -> Chang
     }
 }
 
-/// Returns the changes that follow if a new role or new labels take TLS keys from a node.
-pub fn key_access_changes(
+/// Returns the TLS keys that a node may hold with a new role or new labels.
+pub fn new_key_access(
     id: NodeId,
     role: Option<Role>,
     labels: Option<&BTreeMap<String, String>>,
     cluster: &ClusterState,
-) -> Changes {
+) -> KeyAccess {
     let old = cluster.store.node_spec(id);
     let role = role.unwrap_or_else(|| cluster.role(id));
-    let access = KeyAccess::new(role, labels.unwrap_or(&old.labels));
-    key_holders::access_changes(id, access, cluster)
+    KeyAccess::new(role, labels.unwrap_or(&old.labels))
 }
 
 /// Adds a promotion or a demotion to `write`, unless the node already has the role.

@@ -5,13 +5,16 @@
 //!
 //! Invariant: the entry that takes such a right from a node also starts a new key generation.
 
+use super::{Provider, TlsRecords};
 use crate::cluster::{ClusterState, StoreExt};
 use crate::entries::Changes;
+use crate::io::{Warning, WarningCode};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::MAX_REQUESTED_CERTIFICATES;
 use peer_model::record::{Key, Value};
 use peer_model::sealed::DataKey;
+use peer_model::time::WallTime;
 use peer_model::tls::{CertificateId, KeyGenerations, has_tls_label};
 use peer_model::trust::Role;
 use peer_store::Store;
@@ -62,6 +65,46 @@ pub fn access_changes(node: NodeId, new: KeyAccess, cluster: &ClusterState) -> C
     };
     let value = Value::KeyGenerations(generations);
     vec![(Key::KeyGenerations, Some(value))]
+}
+
+/// Returns what the operator must know about the certificates if a node's access changes to `new`.
+pub fn access_warnings(
+    node: NodeId,
+    new: KeyAccess,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> Vec<Warning> {
+    if new != KeyAccess::None || KeyAccess::of(node, cluster) == KeyAccess::None {
+        return Vec::new();
+    }
+
+    let records = TlsRecords::new(&cluster.store, now);
+    let hostname = cluster.store.hostname(node);
+    let mut warnings = Vec::new();
+
+    let orders_again = cluster.route_hosts().iter().any(|(host, mode)| {
+        records.issued(host).is_some() && records.provider(host, *mode) == Provider::Acme
+    });
+    if orders_again {
+        let text = format!(
+            "{hostname} had the keys of the ACME certificates, so the cluster orders new ones and \
+             serves the old ones meanwhile: check the orders with `peer tls ls`"
+        );
+        warnings.push(Warning::new(WarningCode::General, text));
+    }
+
+    let has_added = cluster.store.certificates().any(|certificate| {
+        matches!(certificate.id, CertificateId::Added(_)) && !certificate.chain.is_expired(now)
+    });
+    if has_added {
+        let text = format!(
+            "{hostname} had the keys of the added certificates: replace them with `peer tls add`; \
+             `peer status` lists them"
+        );
+        warnings.push(Warning::new(WarningCode::General, text));
+    }
+
+    warnings
 }
 
 /// Returns true if the cluster has any key that could be exposed. Every order has an account.

@@ -108,6 +108,28 @@ fn demotion_replaces_account_key_and_issued_certificate_and_reports_added_one() 
 }
 
 #[test]
+fn loss_of_keys_warns_about_each_kind_of_certificate() {
+    let mut cluster = Cluster::with_certificate(&[Full, Full, Worker], 9 * HOUR);
+    cluster.add_certificate("own.test", "0a", 9 * HOUR);
+
+    let of_full_node = cluster.cores[0].query().https_removal_warnings(id(1));
+    let [issued, added, dns] = &of_full_node[..] else {
+        panic!("{of_full_node:?}");
+    };
+    assert!(issued.message.contains("orders new ones"));
+    assert!(added.message.contains("peer tls add"));
+    assert!(dns.message.contains("out of DNS"));
+
+    let of_worker = cluster.cores[0].query().https_removal_warnings(id(2));
+    assert_eq!(of_worker.len(), 1);
+    assert!(of_worker[0].message.contains("out of DNS"));
+
+    // A demoted node still serves the routes.
+    let demotion = cluster.set_role(0, 1, Worker).unwrap();
+    assert_eq!(demotion.warnings, of_full_node[..2]);
+}
+
+#[test]
 fn late_certificate_with_exposed_key_is_served_but_does_not_end_the_next_attempt() {
     let (mut cluster, first) = Cluster::with_order(&[Full, Worker]);
     cluster.submit(set_label(1, "true")).unwrap();
