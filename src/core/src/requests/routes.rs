@@ -5,7 +5,8 @@
 //!
 //! # Invariants
 //!
-//! - A host and a path belong to one service.
+//! - A host and a path belong to one service, or to several of one stack. Docker's CLI writes the
+//!   services of a stack in any order, so a route that moves may be added before it is removed.
 //! - While the cluster has a route, no service publishes a TCP port of the edge, in any mode.
 //!
 //! An automatic rollback passes no check, so it can break both. The route table then selects a
@@ -26,7 +27,7 @@ use peer_model::service::Service;
 use peer_model::spec::{PublishedPort, Route, ServiceSpec, TlsMode};
 use peer_model::time::WallTime;
 use peer_store::Store;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The new state of one service, which may not exist yet, beside the cluster's records.
 pub struct RouteCheck<'a> {
@@ -95,7 +96,9 @@ impl<'a> RouteCheck<'a> {
 
     fn check_addresses(&self, added: &RoutesByAddress<'a>) -> Result<(), EdgeError> {
         for (owner, other) in self.routes_of_others() {
-            if let Some(route) = added.get(&address(other)) {
+            if let Some(route) = added.get(&address(other))
+                && !self.is_in_stack_of(owner)
+            {
                 return Err(EdgeError::RouteInUse {
                     field: format!("Labels.{}", route.label_key()),
                     address: route.address().to_string(),
@@ -104,6 +107,11 @@ impl<'a> RouteCheck<'a> {
             }
         }
         Ok(())
+    }
+
+    fn is_in_stack_of(&self, other: &Service) -> bool {
+        let spec = self.specs.get(self.store.effective_revision(other));
+        spec.is_some_and(|other| self.spec.is_in_stack_of(other))
     }
 
     fn check_total(&self) -> Result<(), EdgeError> {
@@ -152,6 +160,31 @@ fn check_unpublished(
         }),
         None => Ok(()),
     }
+}
+
+/// Returns a warning if another service than `id` has the host and the path of a route of `spec`.
+pub fn shared_route_warning(
+    id: ServiceId,
+    spec: &ServiceSpec,
+    store: &Store,
+    specs: &SpecCache,
+) -> Option<Warning> {
+    let own: BTreeSet<_> = spec.routes.iter().map(address).collect();
+    if own.is_empty() {
+        return None;
+    }
+
+    let (other, route) = specs
+        .all_routes(store)
+        .find(|(service, route)| service.id != id && own.contains(&address(route)))?;
+
+    let text = format!(
+        "service {} also has the route for {}: the older of the two services gets the requests \
+         until the route is removed from one",
+        other.name,
+        route.address()
+    );
+    Some(Warning::new(WarningCode::General, text))
 }
 
 /// Returns one warning for each reason why hosts of the service `id` get no certificate.

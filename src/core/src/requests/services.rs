@@ -21,7 +21,7 @@
 use super::canary::{check_running_tasks, check_stable_ports};
 use super::ports::{assign_ports, check_cluster_ports};
 use super::private_ports::{absent_nodes_warning, check_rollback_target, opening_warning};
-use super::routes::{RouteCheck, certificate_warnings};
+use super::routes::{RouteCheck, certificate_warnings, shared_route_warning};
 use super::unbound_data;
 use super::write::ValidatedWrite;
 use super::writers::check_writers;
@@ -125,6 +125,7 @@ impl<'a> ServiceValidator<'a> {
         warnings.extend(certificate_warnings(
             id, &spec, self.store, self.specs, now.wall,
         ));
+        warnings.extend(shared_route_warning(id, &spec, self.store, self.specs));
         let ports = self.assign_ports(id, &spec, &[])?;
         let new = self.seal(id, spec, spec_json, auth)?;
 
@@ -235,6 +236,7 @@ impl<'a> ServiceValidator<'a> {
         warnings.extend(certificate_warnings(
             id, &spec, self.store, self.specs, now.wall,
         ));
+        warnings.extend(shared_route_warning(id, &spec, self.store, self.specs));
         let ports = self.assign_ports(id, &spec, &self.own_ports(&service, effective))?;
         let binding_warning =
             old_spec.and_then(|old| self.ignored_binding_warning(service.public_id(), old, &spec));

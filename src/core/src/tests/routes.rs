@@ -170,6 +170,28 @@ fn route_of_another_service_is_refused_with_its_name() {
 }
 
 #[test]
+fn route_moves_within_a_stack_if_it_is_added_before_it_is_removed() {
+    let in_stack = |stack: &str, name: &str, route: &str| {
+        let labels = format!(r#""Labels": {{"com.docker.stack.namespace": "{stack}", "#);
+        spec_json(name, &[route], &[]).replace(r#""Labels": {"#, &labels)
+    };
+    let mut edge = Edge::new();
+    edge.apply("old", in_stack("a", "old", SHOP)).unwrap();
+
+    let reply = edge.apply("foreign", in_stack("b", "foreign", SHOP));
+    assert!(matches!(refusal(reply), EdgeError::RouteInUse { .. }));
+
+    let receipt = edge.apply("new", in_stack("a", "new", SHOP)).unwrap();
+    let warning = &receipt.warnings.last().unwrap().message;
+    assert!(warning.starts_with("service old also has"), "{warning}");
+    assert_ne!(edge.conditions(ConditionKind::RouteConflict), "");
+
+    let other = "host=other.test,target=8080";
+    edge.apply("old", in_stack("a", "old", other)).unwrap();
+    assert_eq!(edge.conditions(ConditionKind::RouteConflict), "");
+}
+
+#[test]
 fn route_is_refused_while_a_tcp_port_of_the_edge_is_published() {
     for port in ["443/tcp/ingress", "443/tcp/host"] {
         let mut edge = Edge::new();

@@ -285,13 +285,17 @@ impl ServiceSpec {
             return None;
         }
 
-        let stack = self.labels.get(STACK_LABEL);
-        let is_same_stack = stack.is_some() && stack == other.labels.get(STACK_LABEL);
-        if is_same_stack && !self.has_same_role(other) {
+        if self.is_in_stack_of(other) && !self.has_same_role(other) {
             return None;
         }
 
         Some(writer.volume)
+    }
+
+    /// Returns true if both services belong to one stack.
+    pub fn is_in_stack_of(&self, other: &ServiceSpec) -> bool {
+        let stack = self.labels.get(STACK_LABEL);
+        stack.is_some() && stack == other.labels.get(STACK_LABEL)
     }
 
     /// Returns whether the settings that distinguish two instances of one program are equal.
