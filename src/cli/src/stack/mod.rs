@@ -458,6 +458,7 @@ async fn apply_stack(
 ) -> Result<(), CliError> {
     let wait_options = args.wait_options();
     let plan = plan::plan(stack, &args.compose, client, console).await?;
+    sequence::check_distinct_routes(&plan.services)?;
     if !args.prune {
         sequence::check_kept_services(&plan)?;
         sequence::warn_about_kept_services(&plan, console);

@@ -1,8 +1,8 @@
 //! The order in which a deploy writes and removes services.
 //!
-//! A service waits only for its own dependencies, and for a service that must first release one of
-//! its ports or routes. It waits only for services that come earlier in [`deploy_order`], so the
-//! waits form no cycle.
+//! A service waits only for its own dependencies, for a service that must first release one of its
+//! ports, and for a service that takes over one of its routes. It waits only for services that come
+//! earlier in [`deploy_order`], so the waits form no cycle.
 
 use super::DeployArgs;
 use super::apply::Writer;
@@ -75,7 +75,10 @@ impl<'a> Sequence<'a> {
         client: &Client,
         console: &mut Console,
     ) -> Result<bool, CliError> {
-        let mut is_blocked = self.pending.iter().any(|other| must_precede(other, next));
+        let mut is_blocked = self
+            .pending
+            .iter()
+            .any(|other| must_precede(other, next) || takes_route_from(other, next));
 
         for (name, &dependency) in &next.service.depends_on {
             let Some(target) = self.deployed.get(name.as_str()) else {
@@ -134,6 +137,26 @@ impl<'a> Sequence<'a> {
         self.deployed.insert(&next.service.short_name, target);
         Ok(())
     }
+}
+
+/// Fails if two services in the files have the same route. The agent accepts that within a stack,
+/// because it cannot distinguish it from a route that is moving.
+pub fn check_distinct_routes(services: &[ServicePlan]) -> Result<(), CliError> {
+    let mut owners = BTreeMap::new();
+
+    for next in services {
+        let name = &next.service.short_name;
+        for route in route_addresses(&next.service.spec) {
+            if let Some(other) = owners.insert(route.clone(), name)
+                && other != name
+            {
+                let message = format!("services {other} and {name} both have the {route}");
+                return Err(CliError::new(message).hint("give one of them another host or path"));
+            }
+        }
+    }
+
+    Ok(())
 }
 
 /// Fails if a deploy without `--prune` cannot work, because it keeps a service that is in the way.
@@ -261,9 +284,13 @@ fn exclusive_resources(spec: &ServiceSpec) -> Vec<String> {
 }
 
 /// Orders the services so that each comes after its dependencies and after any service that
-/// releases a port or a route that it needs.
+/// releases a port that it needs. Where these rules allow it, a service that hands over a route
+/// comes last, so that the host always has a route.
 fn deploy_order(services: &[ServicePlan]) -> Vec<&ServicePlan> {
     let mut remaining: Vec<&ServicePlan> = services.iter().collect();
+    remaining
+        .sort_by_cached_key(|giver| services.iter().any(|other| takes_route_from(other, giver)));
+
     let mut ordered = Vec::new();
 
     while !remaining.is_empty() {
@@ -282,20 +309,28 @@ fn deploy_order(services: &[ServicePlan]) -> Vec<&ServicePlan> {
 /// Returns true if `first` must be deployed before `second`.
 fn must_precede(first: &ServicePlan, second: &ServicePlan) -> bool {
     let dependencies = &second.service.depends_on;
-    dependencies.contains_key(&first.service.short_name) || releases_address_to(first, second)
+    dependencies.contains_key(&first.service.short_name) || releases_port_to(first, second)
 }
 
-/// Returns true if the deployed version of `first` has a port or a route that `second` needs.
-fn releases_address_to(first: &ServicePlan, second: &ServicePlan) -> bool {
+/// Returns true if the deployed version of `first` has a port that `second` needs.
+fn releases_port_to(first: &ServicePlan, second: &ServicePlan) -> bool {
     let second = &second.service;
     if first.service.name == second.name {
         return false;
     }
 
     let old = first.old.as_ref();
-    old.is_some_and(|old| {
-        share_port(&old.spec, &second.spec) || share_route(&old.spec, &second.spec)
-    })
+    old.is_some_and(|old| share_port(&old.spec, &second.spec))
+}
+
+/// Returns true if `taker` gets a route that the deployed version of `giver` has.
+fn takes_route_from(taker: &ServicePlan, giver: &ServicePlan) -> bool {
+    if taker.service.name == giver.service.name {
+        return false;
+    }
+
+    let old = giver.old.as_ref();
+    old.is_some_and(|old| share_route(&old.spec, &taker.service.spec))
 }
 
 /// Returns true if both specs have a route for the same host and path.
@@ -330,7 +365,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn route_that_moves_is_released_first() {
+    fn route_that_moves_is_added_before_it_is_removed() {
         let with_route = |label: &str| -> ServiceSpec {
             from_json(json!({"Labels": {label: "host=a.test,target=80"}}))
         };
@@ -348,16 +383,24 @@ mod tests {
             auth: None,
             action: ServiceAction::Keep,
         };
-        let giver = plan("z", with_route("peer.route.old"), ServiceSpec::default());
-        let taker = plan("a", ServiceSpec::default(), with_route("peer.route.new"));
-
-        assert!(must_precede(&giver, &taker));
-        assert!(!must_precede(&taker, &giver));
+        let giver = plan("a", with_route("peer.route.old"), ServiceSpec::default());
+        let taker = plan("z", ServiceSpec::default(), with_route("peer.route.new"));
 
         let obsolete = giver.old.as_ref().unwrap();
         assert_eq!(
             taken_over(obsolete, &taker).as_deref(),
             Some("route a.test")
+        );
+
+        let mut services = [giver, taker];
+        assert_eq!(deploy_order(&services)[0].service.name, "z");
+        check_distinct_routes(&services).unwrap();
+
+        services[0].service.spec = with_route("peer.route.old");
+        let error = check_distinct_routes(&services).unwrap_err();
+        assert_eq!(
+            error.message(),
+            "services a and z both have the route a.test"
         );
     }
 
