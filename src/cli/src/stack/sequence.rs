@@ -284,7 +284,7 @@ fn exclusive_resources(spec: &ServiceSpec) -> Vec<String> {
 }
 
 /// Orders the services so that each comes after its dependencies and after any service that
-/// releases a port that it needs. Where these rules allow it, a service that hands over a route
+/// releases an address that it needs. Where these rules allow it, a service that hands over a route
 /// comes last, so that the host always has a route.
 fn deploy_order(services: &[ServicePlan]) -> Vec<&ServicePlan> {
     let mut remaining: Vec<&ServicePlan> = services.iter().collect();
@@ -309,23 +309,29 @@ fn deploy_order(services: &[ServicePlan]) -> Vec<&ServicePlan> {
 /// Returns true if `first` must be deployed before `second`.
 fn must_precede(first: &ServicePlan, second: &ServicePlan) -> bool {
     let dependencies = &second.service.depends_on;
-    dependencies.contains_key(&first.service.short_name) || releases_port_to(first, second)
+    dependencies.contains_key(&first.service.short_name) || releases_address_to(first, second)
 }
 
-/// Returns true if the deployed version of `first` has a port that `second` needs.
-fn releases_port_to(first: &ServicePlan, second: &ServicePlan) -> bool {
-    let second = &second.service;
-    if first.service.name == second.name {
+/// Returns true if the deployed version of `first` has a port or a route that `second` cannot get
+/// before `first` has released it.
+fn releases_address_to(first: &ServicePlan, second: &ServicePlan) -> bool {
+    let Some(old) = &first.old else {
+        return false;
+    };
+    if first.service.name == second.service.name {
         return false;
     }
+    if share_port(&old.spec, &second.service.spec) {
+        return true;
+    }
 
-    let old = first.old.as_ref();
-    old.is_some_and(|old| share_port(&old.spec, &second.spec))
+    // Only an existing service can share a route while it moves.
+    second.old.is_none() && share_route(&old.spec, &second.service.spec)
 }
 
-/// Returns true if `taker` gets a route that the deployed version of `giver` has.
+/// Returns true if `taker` exists, and gets a route that the deployed version of `giver` has.
 fn takes_route_from(taker: &ServicePlan, giver: &ServicePlan) -> bool {
-    if taker.service.name == giver.service.name {
+    if taker.old.is_none() || taker.service.name == giver.service.name {
         return false;
     }
 
@@ -395,6 +401,10 @@ mod tests {
         let mut services = [giver, taker];
         assert_eq!(deploy_order(&services)[0].service.name, "z");
         check_distinct_routes(&services).unwrap();
+
+        // A service that does not exist yet must wait for the release.
+        services[1].old = None;
+        assert_eq!(deploy_order(&services)[0].service.name, "a");
 
         services[0].service.spec = with_route("peer.route.old");
         let error = check_distinct_routes(&services).unwrap_err();

@@ -7,6 +7,7 @@
 //!
 //! - A host and a path belong to one service, or to several of one stack. Docker's CLI writes the
 //!   services of a stack in any order, so a route that moves may be added before it is removed.
+//!   Only an update may do that, because that CLI prints no warning for a service that it creates.
 //! - While the cluster has a route, no service publishes a TCP port of the edge, in any mode.
 //!
 //! An automatic rollback passes no check, so it can break both. The route table then selects a
@@ -97,7 +98,7 @@ impl<'a> RouteCheck<'a> {
     fn check_addresses(&self, added: &RoutesByAddress<'a>) -> Result<(), EdgeError> {
         for (owner, other) in self.routes_of_others() {
             if let Some(route) = added.get(&address(other))
-                && !self.is_in_stack_of(owner)
+                && !self.may_share_route_with(owner)
             {
                 return Err(EdgeError::RouteInUse {
                     field: format!("Labels.{}", route.label_key()),
@@ -109,7 +110,12 @@ impl<'a> RouteCheck<'a> {
         Ok(())
     }
 
-    fn is_in_stack_of(&self, other: &Service) -> bool {
+    fn may_share_route_with(&self, other: &Service) -> bool {
+        let is_new = self.store.service(self.id).is_none();
+        if is_new {
+            return false;
+        }
+
         let spec = self.specs.get(self.store.effective_revision(other));
         spec.is_some_and(|other| self.spec.is_in_stack_of(other))
     }

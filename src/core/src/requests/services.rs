@@ -125,7 +125,6 @@ impl<'a> ServiceValidator<'a> {
         warnings.extend(certificate_warnings(
             id, &spec, self.store, self.specs, now.wall,
         ));
-        warnings.extend(shared_route_warning(id, &spec, self.store, self.specs));
         let ports = self.assign_ports(id, &spec, &[])?;
         let new = self.seal(id, spec, spec_json, auth)?;
 

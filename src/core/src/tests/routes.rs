@@ -178,6 +178,14 @@ fn route_moves_within_a_stack_if_it_is_added_before_it_is_removed() {
     let mut edge = Edge::new();
     edge.apply("old", in_stack("a", "old", SHOP)).unwrap();
 
+    // A create cannot take the route, and neither can an update in another stack.
+    for (stack, name) in [("a", "new"), ("b", "foreign")] {
+        let reply = edge.apply(name, in_stack(stack, name, SHOP));
+        assert!(matches!(refusal(reply), EdgeError::RouteInUse { .. }));
+
+        let own = format!("host={name}.test,target=8080");
+        edge.apply(name, in_stack(stack, name, &own)).unwrap();
+    }
     let reply = edge.apply("foreign", in_stack("b", "foreign", SHOP));
     assert!(matches!(refusal(reply), EdgeError::RouteInUse { .. }));
 
