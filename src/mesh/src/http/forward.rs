@@ -21,6 +21,7 @@
 use super::body::{RequestBody, ResponseBody};
 use super::client_body::ClientBody;
 use super::destination::Destination;
+use super::discard::is_discardable;
 use super::headers::{
     InvalidRequest, authenticates_connection, requested_upgrade, rewrite_request,
 };
@@ -41,7 +42,7 @@ use crate::traffic::{Attempt, RequestOutcome};
 use crate::tunnel::TunnelKind;
 use hyper::body::{Body, Incoming};
 use hyper::client::conn::TrySendError;
-use hyper::header::{HeaderValue, TRANSFER_ENCODING};
+use hyper::header::{CONNECTION, HeaderValue, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode, Version};
 use peer_model::ids::TaskId;
@@ -63,6 +64,8 @@ pub async fn handle_request(
 ) -> Response<Download> {
     let sender = client_info.remote_addr.ip();
     let version = request.version();
+    let has_h1_body = version != Version::HTTP_2 && !request.body().is_end_stream();
+    let may_discard = is_discardable(&request);
     let mut edge = client_info
         .edge
         .as_ref()
@@ -79,7 +82,7 @@ pub async fn handle_request(
         let forwarding = Box::pin(forward(
             &context,
             &client_info,
-            request,
+            request.map(|body| Upload::new(body, version, may_discard, usage)),
             usage,
             edge.as_ref(),
         ));
@@ -99,10 +102,29 @@ pub async fn handle_request(
         *response.body_mut() = ResponseBody::Generated(None);
     }
 
+    // The connection can carry another request only after the whole body of this one.
+    let will_read_body = |usage: &RequestUsage| may_discard || usage.is_upload_done();
+    if has_h1_body && !usage.as_deref().is_some_and(will_read_body) {
+        announce_close(&mut response, version);
+    }
+
     if let Some(edge) = edge {
         edge.finish(&mut response);
     }
     response.map(|body| Download { body, usage })
+}
+
+/// Makes `response` the last one on an HTTP/1 connection, whose client uses `version`.
+fn announce_close(response: &mut Response<ResponseBody>, version: Version) {
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        return;
+    }
+
+    // For an HTTP/1.0 client, hyper would add `keep-alive` to a response of a later version.
+    *response.version_mut() = version;
+
+    let close = HeaderValue::from_static("close");
+    response.headers_mut().insert(CONNECTION, close);
 }
 
 /// Logs and counts `error`, and returns its response.
@@ -133,7 +155,7 @@ fn report_error(
 async fn forward(
     context: &ProxyContext,
     client_info: &Arc<ClientInfo>,
-    mut request: Request<PrefetchedBody>,
+    mut request: Request<Upload>,
     usage: &Arc<RequestUsage>,
     edge: Option<&EdgeRequest>,
 ) -> Result<Response<ResponseBody>, ProxyError> {
@@ -147,7 +169,7 @@ async fn forward(
     }
 
     let on_upgrade = hyper::upgrade::on(&mut request);
-    let (mut parts, body) = request.into_parts();
+    let (mut parts, mut body) = request.into_parts();
     validate_request(&parts).map_err(invalid)?;
 
     let destination = match edge {
@@ -163,7 +185,9 @@ async fn forward(
         },
     };
     let h2 = destination.h2;
-    let body = Upload::new(body, parts.version, destination.max_body, usage);
+    if let Some(max_bytes) = destination.max_body {
+        body.set_limit(max_bytes);
+    }
 
     // HTTP/2 has no protocol upgrades.
     let requested_protocol = if h2 { None } else { requested_upgrade(&parts) };

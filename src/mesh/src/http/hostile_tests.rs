@@ -76,14 +76,14 @@ impl Proxy {
     }
 }
 
-async fn send(port: u16, request: &str) -> TcpStream {
+pub(super) async fn send(port: u16, request: &str) -> TcpStream {
     let mut client = TcpStream::connect((LOCALHOST, port)).await.unwrap();
     client.set_nodelay(true).unwrap();
     client.write_all(request.as_bytes()).await.unwrap();
     client
 }
 
-async fn read_head(stream: &mut TcpStream) -> String {
+pub(super) async fn read_head(stream: &mut TcpStream) -> String {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(within("a head", stream.read_u8()).await.unwrap());

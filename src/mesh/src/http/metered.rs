@@ -1,6 +1,7 @@
 //! Adapters that report the activity of hyper's bodies and tasks to [`super::usage`].
 
 use super::body::ResponseBody;
+use super::discard::discard_in_background;
 use super::headers::rewrite_trailers;
 use super::usage::{ConnectionUsage, PrefetchedBody, RequestUsage, UploadState};
 use bytes::{Buf, Bytes};
@@ -40,8 +41,11 @@ pub enum UploadError {
 
 /// A client's request body.
 pub struct Upload {
-    body: PrefetchedBody,
+    /// Absent only while the upload is dropped.
+    body: Option<PrefetchedBody>,
     is_h2: bool,
+    /// True if the rest of the body is discarded when the upload is dropped.
+    is_discardable: bool,
     /// How many more bytes the body may have.
     remaining_bytes: u64,
     /// `None` once the body has ended.
@@ -49,25 +53,31 @@ pub struct Upload {
 }
 
 impl Upload {
-    /// Wraps the `body` of a request that arrived with `version`. It fails after `max_bytes`.
+    /// Wraps the `body` of a request that arrived with `version`.
     pub fn new(
         body: PrefetchedBody,
         version: Version,
-        max_bytes: Option<u64>,
+        is_discardable: bool,
         usage: &Arc<RequestUsage>,
     ) -> Self {
         let mut upload = Self {
-            body,
+            body: Some(body),
             is_h2: version == Version::HTTP_2,
-            remaining_bytes: max_bytes.unwrap_or(u64::MAX),
+            is_discardable,
+            remaining_bytes: u64::MAX,
             usage: None,
         };
 
-        if !upload.body.is_end_stream() {
+        if !upload.is_end_stream() {
             upload.usage = Some(usage.clone());
             upload.record(0, UploadState::AwaitingReplica);
         }
         upload
+    }
+
+    /// Makes the body fail after `max_bytes`.
+    pub fn set_limit(&mut self, max_bytes: u64) {
+        self.remaining_bytes = max_bytes;
     }
 
     fn record(&mut self, bytes: usize, next: UploadState) {
@@ -89,7 +99,10 @@ impl Body for Upload {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, UploadError>>> {
         let this = self.get_mut();
-        let Poll::Ready(mut frame) = Pin::new(&mut this.body).poll_frame(cx) else {
+        let Some(body) = &mut this.body else {
+            return Poll::Ready(None);
+        };
+        let Poll::Ready(mut frame) = Pin::new(body).poll_frame(cx) else {
             this.record(0, UploadState::AwaitingClient);
             return Poll::Pending;
         };
@@ -101,12 +114,12 @@ impl Body for Upload {
 
             let bytes = frame.data_ref().map_or(0, Bytes::len);
             let Some(remaining_bytes) = this.remaining_bytes.checked_sub(bytes as u64) else {
-                this.record(bytes, UploadState::Done);
+                this.record(bytes, UploadState::Abandoned);
                 return Poll::Ready(Some(Err(UploadError::TooLarge)));
             };
             this.remaining_bytes = remaining_bytes;
 
-            let next = if this.body.is_end_stream() {
+            let next = if frame.is_trailers() || this.is_end_stream() {
                 UploadState::Done
             } else {
                 UploadState::AwaitingReplica
@@ -119,7 +132,7 @@ impl Body for Upload {
             // hyper reports a reset with the code NO_ERROR as the end of the body. The replica
             // would then accept a truncated body as complete.
             let is_h2_end = this.is_h2 && frame.is_none();
-            if is_h2_end && was_open && !this.body.is_end_stream() {
+            if is_h2_end && was_open && !this.is_end_stream() {
                 return Poll::Ready(Some(Err(UploadError::Truncated)));
             }
         }
@@ -128,17 +141,26 @@ impl Body for Upload {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.body.as_ref().is_none_or(Body::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        self.body.as_ref().map(Body::size_hint).unwrap_or_default()
     }
 }
 
 impl Drop for Upload {
     fn drop(&mut self) {
-        self.record(0, UploadState::Done);
+        let Some(usage) = self.usage.take() else {
+            return;
+        };
+        usage.record_upload(0, UploadState::Abandoned);
+
+        if self.is_discardable
+            && let Some(body) = self.body.take()
+        {
+            discard_in_background(body, usage);
+        }
     }
 }
 

@@ -23,6 +23,9 @@ mod client_body;
 mod client_fault_tests;
 mod client_stream;
 mod destination;
+mod discard;
+#[cfg(test)]
+mod discard_tests;
 mod early_response;
 mod forward;
 mod headers;

@@ -17,15 +17,15 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 /// A data plane with one route for the host `shop`.
-struct Edge {
+pub(super) struct Edge {
     mesh: Mesh,
     settings: Arc<EdgeSettings>,
-    port: u16,
+    pub(super) port: u16,
     version: u64,
 }
 
 impl Edge {
-    async fn start(options: &str, replicas: &[u16]) -> Self {
+    pub(super) async fn start(options: &str, replicas: &[u16]) -> Self {
         let port = free_port().await;
         let mut https_port = port;
         while https_port == port {

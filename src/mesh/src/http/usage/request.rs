@@ -1,6 +1,7 @@
 //! Memory accounting and stall detection for one request.
 
 use super::{ConnectionUsage, Findings, UNPRODUCTIVE_AFTER};
+use crate::http::budget::Pressure;
 use crate::http::stall::{Delay, Progress};
 use hyper::Request;
 use hyper::body::Body;
@@ -64,6 +65,8 @@ pub enum UploadState {
     AwaitingClient,
     /// The replica has to accept more.
     AwaitingReplica,
+    /// The body has not ended, but its rest is not forwarded.
+    Abandoned,
 }
 
 impl RequestState {
@@ -113,7 +116,7 @@ impl RequestState {
     /// Returns the delay of the request body, or `None` if it is not waiting.
     pub(super) fn observe_upload(&mut self, now: Instant) -> Option<Delay> {
         match self.upload_state {
-            UploadState::Done => None,
+            UploadState::Done | UploadState::Abandoned => None,
             UploadState::AwaitingClient if self.may_pause_upload() => {
                 self.upload = Progress::default();
                 None
@@ -201,6 +204,25 @@ impl RequestUsage {
 
         let awaits_client = request.upload_state == UploadState::AwaitingClient;
         has_moved || (awaits_client && request.may_pause_upload())
+    }
+
+    /// Returns true if the request body has been read to its end.
+    pub fn is_upload_done(&self) -> bool {
+        let state = self.connection.lock();
+        let request = state.requests.get(&self.id);
+        request.is_some_and(|request| request.upload_state == UploadState::Done)
+    }
+
+    /// Returns true if the request may stay open only to discard its body.
+    pub fn may_discard_upload(&self) -> bool {
+        if self.connection.budget.pressure() != Pressure::Low {
+            return false;
+        }
+
+        // The reset of a stream is sent only when its body is dropped.
+        let state = self.connection.lock();
+        let request = state.requests.get(&self.id);
+        request.is_some_and(|request| request.reset_at.is_none())
     }
 
     /// Records how much of the response can pile up between the replica and the proxy.
