@@ -64,6 +64,7 @@ pub async fn handle_request(
 ) -> Response<Download> {
     let sender = client_info.remote_addr.ip();
     let version = request.version();
+    let is_h2_head = version == Version::HTTP_2 && request.method() == Method::HEAD;
     let has_h1_body = version != Version::HTTP_2 && !request.body().is_end_stream();
     let may_discard = is_discardable(&request);
     let mut edge = client_info
@@ -100,6 +101,11 @@ pub async fn handle_request(
     } else if version == Version::HTTP_2 {
         // A body would keep the stream in memory for as long as the client's window is closed.
         *response.body_mut() = ResponseBody::Generated(None);
+    }
+
+    // hyper omits the body of a response to `HEAD` only in HTTP/1.
+    if is_h2_head && let ResponseBody::Generated(text) = response.body_mut() {
+        *text = None;
     }
 
     // The connection can carry another request only after the whole body of this one.

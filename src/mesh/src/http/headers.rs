@@ -2,6 +2,7 @@
 //!
 //! Removes hop-by-hop headers (RFC 9110, 7.6.1) and adds `X-Forwarded-*` headers.
 
+use super::validate::is_number;
 use crate::edge::forwarded::{is_forwarding_header, remove_forged};
 use bytes::Bytes;
 use hyper::header::{
@@ -259,11 +260,14 @@ pub fn rewrite_trailers(trailers: &mut HeaderMap) {
     trailers.remove(TE);
 }
 
-/// Rewrites response headers for the client. Keeps the upgrade headers only if `upgraded` is set.
-pub fn rewrite_response(headers: &mut HeaderMap, upgraded: bool) {
-    // The transfer coding determined the body's length, so the header is wrong (RFC 9112, 6.3).
-    if headers.contains_key(TRANSFER_ENCODING) {
+/// Rewrites the headers of a response with `status` for the client. Keeps the upgrade headers only
+/// if `upgraded` is set.
+pub fn rewrite_response(status: StatusCode, headers: &mut HeaderMap, upgraded: bool) {
+    // A transfer coding has determined the body's length, so the header is wrong (RFC 9112, 6.3).
+    if forbids_body(status) || headers.contains_key(TRANSFER_ENCODING) {
         headers.remove(CONTENT_LENGTH);
+    } else {
+        merge_content_lengths(headers);
     }
 
     let upgrade = headers.get(UPGRADE).filter(|_| upgraded).cloned();
@@ -271,6 +275,34 @@ pub fn rewrite_response(headers: &mut HeaderMap, upgraded: bool) {
     if let Some(protocol) = upgrade {
         set_upgrade_headers(headers, protocol);
     }
+}
+
+fn forbids_body(status: StatusCode) -> bool {
+    status.is_informational() || matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED)
+}
+
+/// Leaves at most one `Content-Length` with one number, because HTTP/2 clients refuse all else.
+/// hyper accepts a repeated number, and any text in the response to `HEAD`.
+fn merge_content_lengths(headers: &mut HeaderMap) {
+    let mut values = headers.get_all(CONTENT_LENGTH).iter();
+    let Some(first) = values.next() else {
+        return;
+    };
+    if is_number(first.as_bytes()) && values.next().is_none() {
+        return;
+    }
+
+    match common_content_length(headers) {
+        Some(length) => headers.insert(CONTENT_LENGTH, HeaderValue::from(length)),
+        None => headers.remove(CONTENT_LENGTH),
+    };
+}
+
+/// Returns the number that all items of `Content-Length` repeat, if there is one.
+fn common_content_length(headers: &HeaderMap) -> Option<u64> {
+    let mut lengths = tokens(headers, &CONTENT_LENGTH).map(|item| item.parse::<u64>().ok());
+    let first = lengths.next().flatten()?;
+    lengths.all(|length| length == Some(first)).then_some(first)
 }
 
 #[cfg(test)]
@@ -395,10 +427,37 @@ mod tests {
         );
         let mut response_headers =
             HeaderMap::from_iter([(UPGRADE, HeaderValue::from_static("websocket"))]);
-        rewrite_response(&mut response_headers, true);
+        let status = StatusCode::SWITCHING_PROTOCOLS;
+        rewrite_response(status, &mut response_headers, true);
         assert_eq!(response_headers[CONNECTION], "upgrade");
-        rewrite_response(&mut response_headers, false);
+        rewrite_response(status, &mut response_headers, false);
         assert!(response_headers.is_empty());
+    }
+
+    #[test]
+    fn response_keeps_at_most_one_valid_content_length() {
+        for (status, received, expected) in [
+            (200, "2", Some("2")),
+            (200, "2|2", Some("2")),
+            (200, "2, 2", Some("2")),
+            (200, "2|3", None),
+            (200, "many", None),
+            (101, "2", None),
+            (204, "2", None),
+            (304, "2", None),
+        ] {
+            let mut headers = HeaderMap::new();
+            for value in received.split('|') {
+                headers.append(CONTENT_LENGTH, HeaderValue::from_static(value));
+            }
+            rewrite_response(StatusCode::from_u16(status).unwrap(), &mut headers, false);
+
+            let sent = headers
+                .get(CONTENT_LENGTH)
+                .map(|value| value.to_str().unwrap());
+            assert_eq!(sent, expected, "{status} {received}");
+            assert!(headers.len() <= 1, "{status} {received}");
+        }
     }
 
     #[test]

@@ -202,6 +202,20 @@ async fn ambiguous_h2_request_is_refused() {
 }
 
 #[tokio::test]
+async fn own_response_to_h2_head_request_has_no_body() {
+    let proxy = Proxy::start().await;
+    let mut client = H2Client::connect(proxy.port, 65_535).await;
+
+    let request = Request::head("http://shop/").header("host", "other");
+    let response = client.0.send_request(request.body(Empty::new()).unwrap());
+    let response = within("a response", response).await.unwrap();
+    assert_eq!(response.status(), StatusCode::BAD_REQUEST);
+
+    let body = within("the body", response.into_body().collect()).await;
+    assert!(body.unwrap().to_bytes().is_empty());
+}
+
+#[tokio::test]
 async fn client_connection_outlives_response_of_http_10_replica() {
     let mut proxy = Proxy::start().await;
     let mut client = send(proxy.port, GET).await;

@@ -43,8 +43,10 @@ pub fn proxy_response(
         pooled,
         mut attempt,
     } = replica_response;
-    let upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-    rewrite_response(response.headers_mut(), upgraded && client_upgrade.is_some());
+    let status = response.status();
+    let upgraded = status == StatusCode::SWITCHING_PROTOCOLS;
+    let keeps_upgrade = upgraded && client_upgrade.is_some();
+    rewrite_response(status, response.headers_mut(), keeps_upgrade);
 
     // A proxy sends its own version (RFC 9110, 6.2). The client would otherwise close its
     // connection after each response.

@@ -110,7 +110,8 @@ fn is_port(text: &str) -> bool {
     is_number(text.as_bytes()) && text.parse::<u16>().is_ok()
 }
 
-fn is_number(text: &[u8]) -> bool {
+/// Returns true if `text` consists of decimal digits.
+pub fn is_number(text: &[u8]) -> bool {
     !text.is_empty() && text.iter().all(u8::is_ascii_digit)
 }
 
