@@ -5,6 +5,7 @@
 //! resolve it to a place outside the route's prefix.
 
 use std::borrow::Cow;
+use std::str::Bytes;
 
 /// The reason why a path is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -15,12 +16,16 @@ pub enum PathError {
     /// The path has a space, a control character, an encoded NUL, a query or a fragment.
     #[error("a path cannot contain spaces, control characters, %00, ? or #")]
     InvalidCharacter,
-    /// A `%` is not followed by two hexadecimal digits.
+    /// A `%` starts no valid escape, but some servers would decode it, as in `%u002e` or `%%32%65`.
     #[error("expected two hexadecimal digits after %")]
     InvalidEscape,
-    /// The path has a `.` or `..` segment in some spelling.
+    /// The path has a `.` segment between slashes, or a `..` segment in some spelling.
     #[error("a path cannot contain the segments . and ..")]
     DotSegment,
+    /// The path's only fault is a `.` that some servers take for a segment, as in `/.%2Fsrc`. It
+    /// cannot lead to a parent, but it can hide a longer prefix.
+    #[error("a path cannot contain a single . beside %2F, a backslash or a semicolon")]
+    AmbiguousDot,
 }
 
 /// The texts that some servers treat as the end of a segment, in their normal form.
@@ -31,8 +36,8 @@ const PARAMETER_STARTS: [&str; 2] = [";", "%3B"];
 /// Returns the normal form of `path`, which has no query. It allocates only if that form differs.
 ///
 /// As in RFC 3986, 6.2.2, unreserved characters are decoded and other escapes get uppercase digits.
-/// In addition, bytes outside ASCII are encoded and repeated slashes are merged. A trailing slash
-/// and an encoded slash stay.
+/// In addition, bytes outside ASCII and a `%` that starts no escape are encoded, and repeated
+/// slashes are merged. A trailing slash and an encoded slash stay.
 ///
 /// Fails for a dot segment, also if it is encoded, has `;` parameters, or is delimited by a
 /// backslash or by an encoded slash or backslash.
@@ -47,10 +52,13 @@ pub fn normalize_path(path: &str) -> Result<Cow<'_, str>, PathError> {
     while let Some(byte) = bytes.next() {
         match byte {
             b'/' if follows_slash => {}
-            b'%' => match decode_escape(&mut bytes)? {
-                0 => return Err(PathError::InvalidCharacter),
-                decoded if is_unreserved(decoded) => output.push(decoded),
-                decoded => output.push_escaped(decoded),
+            b'%' => match decode_escape(&mut bytes) {
+                Some(0) => return Err(PathError::InvalidCharacter),
+                Some(decoded) if is_unreserved(decoded) => output.push(decoded),
+                Some(decoded) => output.push_escaped(decoded),
+                None if resembles_escape(bytes.clone()) => return Err(PathError::InvalidEscape),
+                // Browsers send such a `%` as it is.
+                None => output.push_escaped(b'%'),
             },
             0..=b' ' | 0x7f | b'?' | b'#' => return Err(PathError::InvalidCharacter),
             0x80.. => output.push_escaped(byte),
@@ -60,9 +68,7 @@ pub fn normalize_path(path: &str) -> Result<Cow<'_, str>, PathError> {
     }
 
     let normal = output.finish();
-    if has_dot_segment(&normal) {
-        return Err(PathError::DotSegment);
-    }
+    check_dot_segments(&normal)?;
     Ok(normal)
 }
 
@@ -114,14 +120,31 @@ impl<'a> Output<'a> {
     }
 }
 
-/// Reads the two digits that follow a `%`.
-fn decode_escape(bytes: &mut impl Iterator<Item = u8>) -> Result<u8, PathError> {
-    let mut value = 0;
-    for _ in 0..2 {
-        let digit = bytes.next().and_then(|byte| char::from(byte).to_digit(16));
-        value = value * 16 + digit.ok_or(PathError::InvalidEscape)? as u8;
-    }
-    Ok(value)
+/// Reads the two hexadecimal digits that follow a `%`. Consumes nothing if they are missing.
+fn decode_escape(bytes: &mut Bytes<'_>) -> Option<u8> {
+    let mut rest = bytes.clone();
+    let high = char::from(rest.next()?).to_digit(16)?;
+    let low = char::from(rest.next()?).to_digit(16)?;
+
+    *bytes = rest;
+    Some((high * 16 + low) as u8)
+}
+
+/// Returns true if the `rest` after a `%` is `u` and four digits, which IIS decodes, or becomes two
+/// digits when it is decoded (CVE-2021-42013).
+fn resembles_escape(mut rest: Bytes<'_>) -> bool {
+    let mut decoded = std::iter::from_fn(|| match rest.next()? {
+        b'%' => decode_escape(&mut rest),
+        byte => Some(byte),
+    });
+
+    let missing_digits = match decoded.next() {
+        Some(b'u' | b'U') => 4,
+        Some(byte) if byte.is_ascii_hexdigit() => 1,
+        _ => return false,
+    };
+    let digits = decoded.take(missing_digits).filter(u8::is_ascii_hexdigit);
+    digits.count() == missing_digits
 }
 
 /// Returns true for the characters whose escapes have no meaning of their own (RFC 3986, 2.3).
@@ -129,15 +152,30 @@ fn is_unreserved(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~')
 }
 
-/// Returns true if a server could find a `.` or `..` segment in a path that is in normal form.
-fn has_dot_segment(path: &str) -> bool {
-    path.match_indices('.').any(|(index, _)| {
+/// Fails if a server could find a `.` or `..` segment in a path that is in normal form.
+fn check_dot_segments(path: &str) -> Result<(), PathError> {
+    let mut result = Ok(());
+
+    for (index, _) in path.match_indices('.') {
         let before = &path[..index];
         let after = &path[index + 1..];
-        let after_dots = after.strip_prefix('.').unwrap_or(after);
+        if !SEPARATORS.iter().any(|text| before.ends_with(text)) {
+            continue;
+        }
 
-        SEPARATORS.iter().any(|text| before.ends_with(text)) && ends_segment(after_dots)
-    })
+        let is_parent = after.strip_prefix('.').is_some_and(ends_segment);
+        let is_between_slashes =
+            before.ends_with('/') && (after.is_empty() || after.starts_with('/'));
+        if is_parent || is_between_slashes {
+            return Err(PathError::DotSegment);
+        }
+
+        if ends_segment(after) {
+            result = Err(PathError::AmbiguousDot);
+        }
+    }
+
+    result
 }
 
 /// Returns true if a segment's name ends where `rest` starts.
@@ -176,6 +214,9 @@ mod tests {
             ("/café", "/caf%C3%A9"),
             ("/caf%c3%a9", "/caf%C3%A9"),
             ("/%25%32%65", "/%252e"),
+            ("/50%-off.pdf", "/50%25-off.pdf"),
+            ("/100%%20off%", "/100%25%20off%25"),
+            ("/5%up/%2", "/5%25up/%252"),
         ] {
             assert_eq!(normalize_path(path).unwrap(), expected);
         }
@@ -196,6 +237,8 @@ mod tests {
             "/api/a%2f..%2f..%2fadmin",
             "/api/..\\admin",
             "/api/a%5c..%5cadmin",
+            "/api/.%2f..%2fadmin",
+            "/api/%/../admin",
         ] {
             assert_eq!(normalize_path(path), Err(PathError::DotSegment), "{path}");
         }
@@ -209,8 +252,10 @@ mod tests {
             ("/a b", PathError::InvalidCharacter),
             ("/a?b", PathError::InvalidCharacter),
             ("/..%00", PathError::InvalidCharacter),
-            ("/a%", PathError::InvalidEscape),
-            ("/a%2", PathError::InvalidEscape),
+            ("/.%2fadmin", PathError::AmbiguousDot),
+            ("/.;x/admin", PathError::AmbiguousDot),
+            ("/a%5c./b", PathError::AmbiguousDot),
+            ("/%2%65", PathError::InvalidEscape),
             ("/%%32%65", PathError::InvalidEscape),
             ("/%u002e", PathError::InvalidEscape),
         ] {

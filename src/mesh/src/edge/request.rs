@@ -263,13 +263,29 @@ struct Lookup<'a, B> {
     route: Option<&'a Arc<ActiveRoute>>,
 }
 
-impl<B: Body> Lookup<'_, B> {
+impl<'a, B: Body> Lookup<'a, B> {
     fn has_tls(&self) -> bool {
         self.client.certificate_hosts.is_some()
     }
 
     fn is_secure(&self) -> bool {
         self.reported_tls.unwrap_or(self.has_tls())
+    }
+
+    /// Returns the normalized path that selects the route.
+    fn path_to_match(&self) -> Result<Cow<'a, str>, PathError> {
+        let request = self.request;
+        if is_server_wide(request.method(), request.uri()) {
+            return Ok(Cow::Borrowed("/"));
+        }
+
+        match normalize_path(request.uri().path()) {
+            // No interpretation of this path belongs to another route.
+            Err(PathError::AmbiguousDot) if self.routes.has_one_route_for(self.host) => {
+                Ok(Cow::Borrowed("/"))
+            }
+            result => result,
+        }
     }
 
     /// Applies the rules in the module's documentation.
@@ -280,11 +296,7 @@ impl<B: Body> Lookup<'_, B> {
         if has_two_hosts(request) {
             return Err(Refusal::HostMismatch);
         }
-        let path = if is_server_wide(request.method(), request.uri()) {
-            Cow::Borrowed("/")
-        } else {
-            normalize_path(request.uri().path())?
-        };
+        let path = self.path_to_match()?;
 
         if let Some(names) = &self.client.certificate_hosts
             && !names.iter().any(|name| covers(name, self.host))

@@ -73,6 +73,12 @@ impl ActiveRoutes {
         self.at_address_of(self.hosts.find(host, path)?)
     }
 
+    /// Returns true if one route gets all requests for `host`, whatever their paths are.
+    pub fn has_one_route_for(&self, host: &str) -> bool {
+        let best = self.hosts.routes_of(host).next();
+        best.is_some_and(|served| served.route.path == "/")
+    }
+
     /// Returns the route that has the host and the path of `served`.
     fn at_address_of(&self, served: &ServedRoute) -> Option<&Arc<ActiveRoute>> {
         let routes = self.by_host.get(&served.route.host)?;

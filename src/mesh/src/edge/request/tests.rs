@@ -123,6 +123,40 @@ fn https_request_is_routed_by_normalized_host_and_path() {
 }
 
 #[test]
+fn unusual_path_is_forwarded_unless_it_could_belong_to_another_route() {
+    for (host, target, expected) in [
+        ("x.b.test", "/50%-off.pdf", "port 4 /50%-off.pdf"),
+        ("a.test", "/docs/50%-off.pdf", "port 3 /docs/50%25-off.pdf"),
+        ("x.b.test", "/files/.%2Fsrc", "port 4 /files/.%2Fsrc"),
+        ("a.test", "/.%2Fdocs", "400"),
+        ("a.test", "/%u0064ocs", "400"),
+        ("x.b.test", "/files/..%2Fsrc", "400"),
+        ("x.b.test", "/a%00b", "400"),
+    ] {
+        assert_eq!(outcome(&tls(host), get(host, target, &[])), expected);
+    }
+}
+
+#[test]
+fn url_is_refused_only_for_characters_that_browsers_encode() {
+    let refused_after = |start: &str| -> String {
+        let is_forwarded = |character: &char| {
+            let target = format!("{start}{character}z");
+            if target.parse::<Uri>().is_err() {
+                return false;
+            }
+            outcome(&tls("a.test"), get("a.test", &target, &[])).starts_with("port 3 ")
+        };
+        ('!'..='~')
+            .filter(|character| !is_forwarded(character))
+            .collect()
+    };
+
+    assert_eq!(refused_after("/docs/a"), "<>`");
+    assert_eq!(refused_after("/docs?a"), "\"<>");
+}
+
+#[test]
 fn plain_request_is_redirected_unless_its_route_allows_it() {
     for (host, target, expected) in [
         ("a.test:8080", "/api/x?q=1", "https://a.test:8443/api/x?q=1"),
