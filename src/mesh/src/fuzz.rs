@@ -275,6 +275,7 @@ fn check_request(client: &EdgeClient, request: Request<Empty<Bytes>>) {
             assert!((22..=128).contains(&token.len()));
             assert!(token.chars().all(is_base64url));
         }
+        Action::ReportHealthy => assert!(decision.served().is_none()),
         Action::Refuse(refusal) => assert!(refusal.status().is_client_error()),
     }
 }

@@ -8,7 +8,8 @@
 //! 1. The host is ambiguous, or the path cannot be normalized: 400.
 //! 2. The connection's certificate does not cover the host: 421.
 //! 3. The request is an ACME challenge for a host that peer orders for: the answer, or 404.
-//! 4. No route matches, or the route has `tls=off` and the connection has TLS: 404.
+//! 4. No route matches, or the route has `tls=off` and the connection has TLS: 404. But
+//!    [`HEALTH_PATH`] gets 200 if no route matches.
 //! 5. The route redirects to another host or to HTTPS: 308.
 //! 6. The declared length of the body exceeds `max-body`: 413.
 //! 7. The request is forwarded.
@@ -43,6 +44,9 @@ pub const CLIENT_CLOSED: StatusCode = match StatusCode::from_u16(499) {
     Ok(status) => status,
     Err(_) => StatusCode::BAD_REQUEST,
 };
+
+/// The path for the health checks of load balancers, which often cannot set the host.
+pub const HEALTH_PATH: &str = "/.peer/health";
 
 /// Describes a client connection to the edge.
 pub struct EdgeClient {
@@ -79,6 +83,8 @@ pub enum Action {
     Redirect(HeaderValue),
     /// Sends this answer to an ACME challenge.
     Challenge(String),
+    /// Answers a health check.
+    ReportHealthy,
     /// Sends an error.
     Refuse(Refusal),
 }
@@ -312,7 +318,11 @@ impl<'a, B: Body> Lookup<'a, B> {
             return Ok(Action::Challenge(answer));
         }
 
-        let active = routes.find(self.host, &path).ok_or(Refusal::NoRoute)?;
+        let active = match routes.find(self.host, &path) {
+            Some(active) => active,
+            None if path == HEALTH_PATH => return Ok(Action::ReportHealthy),
+            None => return Err(Refusal::NoRoute),
+        };
         let route = &active.served.route;
         if route.tls == TlsMode::Off && self.has_tls() {
             return Err(Refusal::NoRoute);

@@ -187,6 +187,7 @@ async fn forward(
             }
             Action::Redirect(location) => return Ok(reply::redirect(location.clone())),
             Action::Challenge(answer) => return Ok(reply::challenge(answer.clone())),
+            Action::ReportHealthy => return Ok(reply::healthy()),
             Action::Refuse(refusal) => return Err(ProxyError::from(*refusal)),
         },
     };

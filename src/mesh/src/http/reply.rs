@@ -7,6 +7,8 @@ use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue, LOCATION, X_CONTENT_TYPE_OPTIONS};
 use hyper::{Response, StatusCode};
 
+const PLAIN_TEXT: &str = "text/plain; charset=utf-8";
+
 /// A failure that is returned to the client as an HTTP error response.
 pub struct ProxyError {
     /// The status of the response.
@@ -53,7 +55,7 @@ impl ProxyError {
     /// Returns a response with one line of text.
     pub fn into_response(self) -> Response<ResponseBody> {
         let text = format!("{}\n", self.reason);
-        generated(self.status, "text/plain; charset=utf-8", text)
+        generated(self.status, PLAIN_TEXT, text)
     }
 }
 
@@ -88,4 +90,9 @@ pub fn redirect(location: HeaderValue) -> Response<ResponseBody> {
 /// Returns the response to an ACME challenge.
 pub fn challenge(answer: String) -> Response<ResponseBody> {
     generated(StatusCode::OK, "application/octet-stream", answer)
+}
+
+/// Returns the response to a load balancer's health check.
+pub fn healthy() -> Response<ResponseBody> {
+    generated(StatusCode::OK, PLAIN_TEXT, "ok\n".to_owned())
 }

@@ -1,5 +1,6 @@
 //! Tests of routes on the edge's HTTP port, with real clients and replicas.
 
+use super::hostile_tests::{read_head, send};
 use super::tests::{Client, request, server, start_closing_server};
 use crate::DataPlane;
 use crate::edge::request::tests::table_of;
@@ -212,4 +213,26 @@ async fn failure_of_a_replica_is_reported_without_its_cause() {
     let (status, _, text) = client.send(request("POST", "/", "")).await;
     assert_eq!(status, StatusCode::BAD_GATEWAY);
     assert_eq!(text, "502 Bad Gateway\n");
+}
+
+#[tokio::test]
+async fn health_check_is_answered_unless_a_route_matches() {
+    let (faulty, _) = start_closing_server().await;
+    let edge = Edge::start("target=80", &[faulty]).await;
+
+    for (request, status) in [
+        ("GET /.peer/health HTTP/1.0", " 200 "),
+        ("OPTIONS /.peer/health HTTP/1.0", " 200 "),
+        ("GET /.peer/health HTTP/1.1\r\nhost: 192.0.2.1:80", " 200 "),
+        (
+            "HEAD /.peer/health HTTP/1.1\r\nhost: [2001:db8::1]",
+            " 200 ",
+        ),
+        ("GET /.peer/health/x HTTP/1.0", " 404 "),
+        ("POST /.peer/health HTTP/1.1\r\nhost: shop", " 502 "),
+    ] {
+        let mut client = send(edge.port, &format!("{request}\r\n\r\n")).await;
+        let head = read_head(&mut client).await;
+        assert!(head.contains(status), "{request}: {head}");
+    }
 }

@@ -94,6 +94,7 @@ fn outcome(client: &EdgeClient, request: Request<Full<Bytes>>) -> String {
         }
         Action::Redirect(location) => location.to_str().unwrap().to_owned(),
         Action::Challenge(answer) => answer.clone(),
+        Action::ReportHealthy => "healthy".to_owned(),
         Action::Refuse(refusal) => refusal.status().as_str().to_owned(),
     }
 }
