@@ -1,4 +1,5 @@
-//! The access log, which has one line for each request to the edge.
+//! The access log, which has one line for each request to the edge, and one for each connection
+//! that ends because of its handshake or an invalid request head.
 //!
 //! A line has no query string and no header, because those often contain credentials.
 //!
@@ -6,6 +7,8 @@
 //! its queue are dropped, and a warning in the same log counts them.
 
 use hyper::{Request, StatusCode, Version};
+use peer_model::edge::EdgeSettings;
+use std::fmt::Display;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
@@ -64,19 +67,38 @@ impl AccessEntry {
         status: StatusCode,
         latency: Duration,
     ) {
-        let queue = QUEUE.get_or_init(|| Queue::start(write_line, report_dropped));
-        queue.push(Line {
+        queue().push(Line::Request(RequestLine {
             request: self,
             client,
             service: service.map(str::to_owned),
             status,
             latency,
+        }));
+    }
+}
+
+/// Logs without blocking why the edge has closed a connection, if the access log is on.
+pub fn log_refused_connection(settings: &EdgeSettings, client: IpAddr, error: &dyn Display) {
+    if settings.access_log {
+        queue().push(Line::RefusedConnection {
+            client: client.to_canonical(),
+            error: shorten(&error.to_string()).to_owned(),
         });
     }
 }
 
+fn queue() -> &'static Queue {
+    QUEUE.get_or_init(|| Queue::start(write_line, report_dropped))
+}
+
+/// One line of the log.
+enum Line {
+    Request(RequestLine),
+    RefusedConnection { client: IpAddr, error: String },
+}
+
 /// A request and its result.
-struct Line {
+struct RequestLine {
     request: AccessEntry,
     client: IpAddr,
     service: Option<String>,
@@ -168,6 +190,18 @@ fn report_dropped(dropped: u64) {
 }
 
 fn write_line(line: Line) {
+    match line {
+        Line::Request(line) => write_request(line),
+        Line::RefusedConnection { client, error } => tracing::info!(
+            target: "peer::access",
+            client = %client,
+            error = error.as_str(),
+            "refused a connection"
+        ),
+    }
+}
+
+fn write_request(line: RequestLine) {
     tracing::info!(
         target: "peer::access",
         client = %line.client,
@@ -208,20 +242,17 @@ mod tests {
         let (write, written) = channel();
         let (report, reports) = channel();
         let queue = Queue::start(
-            move |line| {
+            move |_| {
                 let _ = blocked.recv();
-                write.send(line.status).unwrap();
+                write.send(()).unwrap();
             },
             move |dropped| report.send(dropped).unwrap(),
         );
 
         for _ in 0..PUSHED {
-            queue.push(Line {
-                request: AccessEntry::new(&Request::new(()), "a"),
+            queue.push(Line::RefusedConnection {
                 client: IpAddr::from([192, 0, 2, 1]),
-                service: None,
-                status: StatusCode::OK,
-                latency: Duration::ZERO,
+                error: String::new(),
             });
         }
         drop(unblock);

@@ -20,6 +20,7 @@ use std::net::SocketAddr;
 use std::sync::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
@@ -280,6 +281,43 @@ async fn trusted_proxy_without_header_is_reset_once_proxy_protocol_is_on() {
     node.enable_proxy_protocol().await;
     let result = exchange(&mut connect(port).await, REQUEST).await;
     assert_eq!(result.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+}
+
+/// Passes each line of the log to a test.
+struct LogWriter(mpsc::UnboundedSender<String>);
+
+impl io::Write for LogWriter {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let _ = self.0.send(String::from_utf8_lossy(line).into_owned());
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn unexpected_proxy_header_is_in_the_access_log() {
+    // The access log has its own thread, so the subscriber must be global.
+    let (sender, mut lines) = mpsc::unbounded_channel();
+    let writer = Mutex::new(LogWriter(sender));
+    tracing_subscriber::fmt().with_writer(writer).init();
+
+    let mut node = Node::start("127.0.0.0/8").await;
+    Arc::make_mut(&mut node.routes.edge).access_log = true;
+    node.mesh.activate(2, Arc::new(node.routes.clone())).await;
+
+    for port in [node.routes.edge.http_port, node.routes.edge.https_port] {
+        let mut stream = connect(port).await;
+        stream.write_all(PROXY_HEADER).await.unwrap();
+
+        let mut line = String::new();
+        while !line.contains("refused a connection") {
+            line = within("a line in the log", lines.recv()).await.unwrap();
+        }
+        assert!(line.contains("127.0.0.1"), "{line}");
+    }
 }
 
 fn relayed_addresses() -> ClientAddresses {

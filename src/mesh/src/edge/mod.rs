@@ -22,7 +22,7 @@ pub mod request;
 pub mod stats;
 mod tls;
 
-pub use access_log::flush_access_log;
+pub use access_log::{flush_access_log, log_refused_connection};
 pub use admission::{Admission, Shortage};
 
 use crate::http::{self, ClientInfo, ClientStream, ProxyContext, RawStream};
@@ -187,6 +187,9 @@ impl Edge {
             Ok(opened) => opened,
             Err(error) => {
                 tracing::debug!(client = %info.remote_addr, %error, "closed a new connection");
+                if !has_client_left(&error) {
+                    log_refused_connection(&routing.table().edge, info.remote_addr.ip(), &error);
+                }
                 return;
             }
         };
@@ -287,6 +290,14 @@ impl Edge {
             handle: Box::new(handle),
         })
     }
+}
+
+/// Returns true if the client has ended the connection itself, as every TCP health check does.
+fn has_client_left(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
+    )
 }
 
 /// Completes when a client has had its time to finish a handshake or a close after `stop`. A silent

@@ -63,8 +63,8 @@ pub use validate::validate_request;
 
 use super::connector::Connector;
 use super::copy::IDLE_TIMEOUT;
-use super::edge::Admission;
 use super::edge::request::EdgeClient;
+use super::edge::{Admission, log_refused_connection};
 use super::listeners::ConnectionPermits;
 use super::routing::RoutingState;
 use bytes::Bytes;
@@ -228,9 +228,16 @@ pub async fn serve(
             biased;
             // This comes first, because a flood can use up the task's budget in every poll.
             () = aborted.as_mut() => break true,
-            // The client detects errors on its own connection. But if the response body failed, a
-            // body that is delimited by end of file would look complete.
-            result = connection.as_mut() => break result.is_err_and(|e| is_body_error(&*e)),
+            result = connection.as_mut() => {
+                let Err(error) = result else {
+                    break false;
+                };
+                log_parse_error(&context.routing, &client_info, &*error);
+
+                // The client detects errors on its own connection. But if the response body failed,
+                // a body that is delimited by end of file would look complete.
+                break is_body_error(&*error);
+            }
             () = may_close.as_mut(), if !closing => {
                 closing = true;
                 connection.as_mut().graceful_shutdown();
@@ -289,6 +296,24 @@ fn new_server(executor: StreamExecutor) -> auto::Builder<StreamExecutor> {
 /// user error.
 fn is_body_error(error: &(dyn std::error::Error + 'static)) -> bool {
     error.downcast_ref().is_some_and(hyper::Error::is_user)
+}
+
+/// Logs `error` if hyper has refused a request head, which the proxy then never receives.
+fn log_parse_error(
+    routing: &RoutingState,
+    client_info: &ClientInfo,
+    error: &(dyn std::error::Error + 'static),
+) {
+    if !error.downcast_ref().is_some_and(hyper::Error::is_parse) {
+        return;
+    }
+
+    let client = client_info.remote_addr.ip();
+    tracing::debug!(port = client_info.port.1, %client, %error, "refused a request head");
+
+    if client_info.edge.is_some() {
+        log_refused_connection(&routing.table().edge, client, &error);
+    }
 }
 
 /// Activity on one client connection.
