@@ -91,6 +91,14 @@ pub fn overlaps(a: Ipv4Net, b: Ipv4Net) -> bool {
     a.contains(&b.network()) || b.contains(&a.network())
 }
 
+/// Returns true if a node with this route or address cannot use `subnet`.
+///
+/// The longest prefix wins, so a route within the subnet takes packets away from it. A broader route
+/// does not: the subnet works, and hides only its own addresses behind that route.
+pub fn route_conflicts(route: Ipv4Net, subnet: Ipv4Net) -> bool {
+    subnet.contains(&route)
+}
+
 /// Returns true if a container with these settings may be a router, a VPN client or a transparent
 /// proxy. `sysctls` are the names of its sysctls.
 pub fn manages_own_network<'a>(
@@ -550,16 +558,6 @@ pub struct NodeNetwork {
     /// The destinations of the node's own routes, except the default route and the routes of
     /// cluster networks. There are at most [`crate::limits::MAX_NODE_ROUTES`].
     pub routes: Vec<Ipv4Net>,
-}
-
-impl NodeNetwork {
-    /// Returns a route of the node that overlaps `prefix`, if there is one.
-    pub fn overlapping_route(&self, prefix: Ipv4Net) -> Option<Ipv4Net> {
-        self.routes
-            .iter()
-            .copied()
-            .find(|route| overlaps(*route, prefix))
-    }
 }
 
 /// A node's standalone containers on attachable networks. That node writes this record.

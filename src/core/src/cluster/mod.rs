@@ -50,7 +50,7 @@ use peer_model::command_log::LogMessage;
 use peer_model::disk::DiskSpace;
 use peer_model::ids::{ClusterId, NodeId, ObjectId};
 use peer_model::limits::MAX_MESSAGE_BYTES;
-use peer_model::network::{NetworkSpec, is_node_local};
+use peer_model::network::{NetworkSpec, is_node_local, route_conflicts};
 use peer_model::object::ObjectKind;
 use peer_model::record::{Key, Record, Term, Value};
 use peer_model::time::MonoTime;
@@ -242,7 +242,8 @@ impl ClusterState {
     /// Returns a node's addresses on the ingress network, or `None` if it cannot use that network.
     pub fn ingress_of(&self, node: NodeId) -> Option<Ingress> {
         let id = ObjectId::ingress(self.id);
-        let network = self.store.description(node)?.network.available()?;
+        let description = self.store.description(node)?;
+        let network = description.network.available()?;
         let subnet = self.store.subnet(id)?.prefix;
         let block = (*self.store.node_blocks(node)?.blocks.get(&id)?)?;
 
@@ -252,7 +253,13 @@ impl ClusterState {
         }
 
         // The machine already uses these addresses for something else.
-        if network.overlapping_route(subnet).is_some() {
+        let machine = NodeInput {
+            hostname: description.hostname.as_str(),
+            address: description.addr.ip(),
+            network: Some(network),
+            attachments: None,
+        };
+        if machine.routes().any(|route| route_conflicts(route, subnet)) {
             return None;
         }
 

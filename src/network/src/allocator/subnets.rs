@@ -1,7 +1,11 @@
 //! Allocation of a subnet to each network.
 //!
-//! A bridge puts its subnet into the node's routing table. A subnet must therefore overlap neither
-//! another network nor any node's own routes.
+//! A bridge puts its subnet into the node's routing table. A subnet that the leader chooses
+//! therefore overlaps neither another network nor any node's own routes. An operator may request one
+//! inside a broader route, but none that [conflicts](route_conflicts) with a route.
+//!
+//! A route never moves an allocated subnet. The new subnet could hide machines that the nodes reach
+//! through their default routes, and one node's route would cut them off from all nodes.
 //!
 //! The *address pools* are the cluster's configured ranges, from which subnets are taken.
 //!
@@ -10,7 +14,8 @@
 use super::{AllocatorInput, NodeInput};
 use ipnet::Ipv4Net;
 use peer_model::ids::ObjectId;
-use peer_model::network::{INGRESS_NETWORK, NetworkSpec, NetworkSpecError, Subnet, overlaps};
+use peer_model::network::{INGRESS_NETWORK, NetworkSpec, NetworkSpecError, Subnet};
+use peer_model::network::{overlaps, route_conflicts};
 use peer_model::object::Object;
 use peer_model::time::WallTime;
 use serde::{Deserialize, Serialize};
@@ -42,7 +47,7 @@ pub enum SubnetError {
         /// The other network's name.
         network: String,
     },
-    /// The requested subnet overlaps a node's address or one of its routes.
+    /// The requested subnet contains a node's address or one of its routes.
     #[error(
         "subnet {requested} overlaps {route}, which node {node} already uses: choose another \
          subnet, or omit it"
@@ -83,7 +88,7 @@ impl<'a> SubnetPlan<'a> {
         let node_routes = input
             .nodes
             .values()
-            .flat_map(|node| routes_of(node).map(|route| (route, node.hostname)));
+            .flat_map(|node| node.routes().map(|route| (route, node.hostname)));
         let mut plan = Self {
             subnets: BTreeMap::new(),
             errors: BTreeMap::new(),
@@ -172,14 +177,14 @@ impl<'a> SubnetPlan<'a> {
     }
 
     /// Returns the prefix of the ingress network. No container has an interface on that network, so
-    /// it can move when the pools change or a node with an overlapping route joins.
+    /// it can move when an operator replaces it or changes the pools.
     fn ingress_prefix(&self) -> Option<Ipv4Net> {
         let settings = &self.input.settings;
         let ingress = self.input.ingress;
 
-        // The operator's choice comes first.
+        // The operator's choice comes first. The request was checked against the nodes' routes.
         if let Some(requested) = self.input.ingress_subnet
-            && self.check(requested).is_ok()
+            && self.overlapping_network(requested).is_none()
         {
             return Some(requested);
         }
@@ -189,7 +194,7 @@ impl<'a> SubnetPlan<'a> {
         if let Some(current) = current {
             let pools = &settings.address_pools;
             let is_in_pool = pools.iter().any(|pool| pool.contains(&current));
-            if is_in_pool && self.check(current).is_ok() {
+            if is_in_pool && self.overlapping_network(current).is_none() {
                 return Some(current);
             }
         }
@@ -240,7 +245,7 @@ impl<'a> SubnetPlan<'a> {
         })
     }
 
-    /// Checks that `requested` overlaps neither a planned subnet nor a node's route.
+    /// Checks that `requested` overlaps no planned subnet, and conflicts with no node's route.
     fn check(&self, requested: Ipv4Net) -> Result<(), SubnetError> {
         if let Some(other) = self.overlapping_network(requested) {
             return Err(SubnetError::OverlapsNetwork {
@@ -250,14 +255,16 @@ impl<'a> SubnetPlan<'a> {
             });
         }
 
-        match self.overlapping_route(requested) {
-            Some((route, node)) => Err(SubnetError::OverlapsNode {
-                requested,
-                route,
-                node: node.to_owned(),
-            }),
-            None => Ok(()),
+        for (&route, &node) in &self.node_routes {
+            if route_conflicts(route, requested) {
+                return Err(SubnetError::OverlapsNode {
+                    requested,
+                    route,
+                    node: node.to_owned(),
+                });
+            }
         }
+        Ok(())
     }
 
     /// Returns a planned subnet that overlaps `prefix`.
@@ -284,16 +291,18 @@ impl<'a> SubnetPlan<'a> {
     }
 }
 
-/// Iterates over a node's routes and its own address.
-fn routes_of<'a>(node: &NodeInput<'a>) -> impl Iterator<Item = Ipv4Net> + use<'a> {
-    let address = match node.address {
-        IpAddr::V4(address) => Some(Ipv4Net::from(address)),
-        IpAddr::V6(_) => None,
-    };
-    node.network
-        .into_iter()
-        .flat_map(|network| network.routes.iter().copied())
-        .chain(address)
+impl<'a> NodeInput<'a> {
+    /// Iterates over the node's routes and its own address.
+    pub fn routes(&self) -> impl Iterator<Item = Ipv4Net> + use<'a> {
+        let address = match self.address {
+            IpAddr::V4(address) => Some(Ipv4Net::from(address)),
+            IpAddr::V6(_) => None,
+        };
+        self.network
+            .into_iter()
+            .flat_map(|network| network.routes.iter().copied())
+            .chain(address)
+    }
 }
 
 /// Iterates over the prefixes of length `len` in `pool`, starting at number `start` and wrapping

@@ -12,6 +12,7 @@ const SERVICE: ServiceId = ServiceId::from_u128(1);
 #[derive(Clone, Default)]
 struct Records {
     settings: NetworkSettings,
+    ingress_subnet: Option<Ipv4Net>,
     networks: Vec<Object>,
     nodes: BTreeMap<NodeId, NodeNetwork>,
     values: BTreeMap<Key, Value>,
@@ -60,6 +61,11 @@ impl Records {
         id
     }
 
+    /// Makes `route` the only route of the first node.
+    fn set_route(&mut self, route: &str) {
+        self.nodes.get_mut(&node_id(1)).unwrap().routes = vec![route.parse().unwrap()];
+    }
+
     fn add_tasks(&mut self, count: usize) {
         for _ in 0..count {
             let number = self.tasks.len() as u128;
@@ -104,7 +110,7 @@ impl Records {
         let networks = self.networks.iter().collect();
         let input = AllocatorInput {
             ingress: INGRESS,
-            ingress_subnet: None,
+            ingress_subnet: self.ingress_subnet,
             settings,
             networks,
             subnets,
@@ -332,36 +338,70 @@ fn running_task_gets_ingress_address_when_port_is_published() {
 }
 
 #[test]
-fn subnets_avoid_routes_of_nodes() {
+fn chosen_subnets_avoid_routes_of_nodes() {
+    let mut records = Records::with_nodes(1);
+    records.set_route("10.0.0.0/8");
+    let automatic = records.add_network("automatic", "");
+    records.settle(0);
+
+    let second_pool = records.settings.address_pools[1];
+    for network in [automatic, INGRESS] {
+        assert!(second_pool.contains(&records.subnet(network).unwrap().prefix));
+    }
+}
+
+#[test]
+fn requested_subnet_may_be_inside_a_route_but_not_contain_one() {
+    let mut records = Records::with_nodes(1);
+    records.set_route("10.9.0.0/24");
+    let network = records.add_network("front", &subnet_field("10.9.0.0/24"));
+    records.add_tasks(1);
+    records.settle(0);
+
+    let reason = "network front has no subnet: subnet 10.9.0.0/24 overlaps 10.9.0.0/24, which node db1 already uses";
+    assert!(
+        records.pending_reasons()[0].starts_with(reason),
+        "{:?}",
+        records.pending_reasons()
+    );
+
+    records.set_route("10.0.0.0/8");
+    records.settle(0);
+    assert!(records.subnet(network).is_some());
+}
+
+#[test]
+fn ingress_network_stays_when_a_route_appears() {
+    for requested in [None, Some("10.192.0.0/16".parse().unwrap())] {
+        let mut records = Records {
+            ingress_subnet: requested,
+            ..Records::with_nodes(1)
+        };
+        records.settle(0);
+
+        for route in ["10.0.0.0/8", "10.192.0.0/16", "10.192.7.0/24"] {
+            records.set_route(route);
+            records.settle(0);
+            let prefix = records.subnet(INGRESS).unwrap().prefix;
+            assert_eq!(prefix.to_string(), "10.192.0.0/16", "{route}");
+        }
+    }
+}
+
+#[test]
+fn ingress_network_moves_with_the_pools_and_keeps_its_tasks() {
     let mut records = Records {
         publishes: true,
         ..Records::with_nodes(1)
     };
     records.add_tasks(1);
     records.settle(0);
-    assert_eq!(
-        records.subnet(INGRESS).unwrap().prefix.to_string(),
-        "10.192.0.0/16"
-    );
 
-    records.nodes.get_mut(&node_id(1)).unwrap().routes = vec!["10.0.0.0/8".parse().unwrap()];
-    let automatic = records.add_network("automatic", "");
-    records.add_network("chosen", &subnet_field("10.9.0.0/24"));
-    records.add_tasks(1);
+    let pool: Ipv4Net = "10.20.0.0/16".parse().unwrap();
+    records.settings.address_pools = vec![pool];
     records.settle(0);
-    let second_pool = records.settings.address_pools[1];
-    assert!(second_pool.contains(&records.subnet(automatic).unwrap().prefix));
-    assert!(
-        second_pool.contains(&records.tasks[0].0.addresses[&INGRESS]),
-        "the ingress network has moved"
-    );
+    assert!(pool.contains(&records.tasks[0].0.addresses[&INGRESS]));
     assert_eq!(records.tasks[0].0.desired, DesiredState::Running);
-    let reason = "network chosen has no subnet: subnet 10.9.0.0/24 overlaps 10.0.0.0/8, which node db1 already uses";
-    assert!(
-        records.pending_reasons()[0].starts_with(reason),
-        "{:?}",
-        records.pending_reasons()
-    );
 }
 
 #[test]
