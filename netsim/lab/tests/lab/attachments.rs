@@ -482,19 +482,28 @@ fn overlapping_subnet_replaces_a_leftover_bridge_but_not_a_route() {
         bridges(&cluster, 1).is_empty()
     });
 
-    let change_route = |verb| {
-        let command = ["ip", "route", verb, "10.201.0.128/25", "dev", "lo"].map(str::to_owned);
-        assert!(cluster.lab.exec(1, &command).unwrap().status.success());
+    let sh = |script: &str| {
+        let command = ["sh", "-ec", script].map(str::to_owned);
+        let output = cluster.lab.exec(1, &command).unwrap();
+        assert!(output.status.success(), "{script}: {output:?}");
     };
 
-    change_route("add");
+    sh("ip route add 10.201.0.128/25 dev lo");
     let refused = try_docker(&cluster, 1, &run);
     let expected = "network front overlaps this node's route to 10.201.0.128/25";
     assert!(
         String::from_utf8_lossy(&refused.stderr).contains(expected),
         "{refused:?}"
     );
-    change_route("del");
+    sh("ip route del 10.201.0.128/25 dev lo");
+
+    // A broader route is no obstacle.
+    sh("ip route add 10.200.0.0/15 dev lo");
+    docker(&cluster, 1, &run);
+    cluster.wait_until(1, "the idle bridge is removed again", || {
+        bridges(&cluster, 1).is_empty()
+    });
+    sh("ip route del 10.200.0.0/15 dev lo");
 
     cluster.docker(
         1,

@@ -564,9 +564,9 @@ impl DockerEngine {
         Ok(true)
     }
 
-    /// Removes idle cluster bridges that overlap `subnet`. Fails if a route still overlaps it.
+    /// Removes idle cluster bridges that overlap `subnet`. Fails if a route conflicts with it.
     async fn make_room(&self, name: &str, subnet: Ipv4Net) -> Result<(), OpError> {
-        if routes::find_overlap(subnet).is_none() {
+        if !routes::has_overlap(subnet) {
             return Ok(());
         }
 
@@ -595,10 +595,10 @@ impl DockerEngine {
             }
         }
 
-        if let Some((route, interface)) = routes::find_overlap(subnet) {
+        if let Some((route, interface)) = routes::find_conflict(subnet) {
             return Err(refused(format!(
                 "subnet {subnet} of network {name} overlaps this node's route to {route} on \
-                 {interface}: choose another subnet"
+                 {interface}: remove that route, or choose another subnet"
             )));
         }
         Ok(())

@@ -1,10 +1,19 @@
-//! The node's IPv4 routes. A bridge adds a route for its subnet, which must not hide another one.
+//! The node's IPv4 routes and network devices.
 
-use peer_model::network::{Ipv4Net, SUBNET_PREFIX_LENGTHS, overlaps};
+use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE, Ipv4Net, overlaps, route_conflicts};
 use std::net::Ipv4Addr;
 
-/// Returns the destination and the interface of a route in the main table that overlaps `subnet`.
-pub fn find_overlap(subnet: Ipv4Net) -> Option<(Ipv4Net, String)> {
+/// Returns true if a route in the main table overlaps `subnet`.
+pub fn has_overlap(subnet: Ipv4Net) -> bool {
+    let routes = list().unwrap_or_default();
+    routes
+        .iter()
+        .any(|(route, _)| route.prefix_len() > 0 && overlaps(*route, subnet))
+}
+
+/// Returns the destination and the interface of a route in the main table that conflicts with
+/// `subnet`. The routes of the cluster network's own devices do not count.
+pub fn find_conflict(subnet: Ipv4Net) -> Option<(Ipv4Net, String)> {
     find_in(&std::fs::read_to_string("/proc/net/route").ok()?, subnet)
 }
 
@@ -32,12 +41,11 @@ pub fn device_names(table: &str) -> impl Iterator<Item = &str> {
 }
 
 fn find_in(table: &str, subnet: Ipv4Net) -> Option<(Ipv4Net, String)> {
-    // Shorter prefixes are default routes. A VPN often installs one as two halves.
-    let is_specific = |route: Ipv4Net| route.prefix_len() >= *SUBNET_PREFIX_LENGTHS.start();
     table
         .lines()
         .filter_map(parse)
-        .find(|(route, _)| is_specific(*route) && overlaps(*route, subnet))
+        .filter(|(_, device)| !device.starts_with(BRIDGE_PREFIX) && device != INGRESS_INTERFACE)
+        .find(|(route, _)| route_conflicts(*route, subnet))
 }
 
 /// Returns the destination and the interface in one line of `/proc/net/route`.
@@ -73,15 +81,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overlap_is_found_with_all_but_default_routes() {
+    fn only_foreign_routes_within_a_subnet_conflict() {
         let table = "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT
             eth0 00000000 0100090A 0003 0 0 0 00000000 0 0 0
             tun0 00000000 0100090A 0003 0 0 0 00000080 0 0 0
+            pb-0123456789ab 00000A0A 00000000 0001 0 0 0 0000FFFF 0 0 0
+            peer-ingress 00000B0A 00000000 0001 0 0 0 0000FFFF 0 0 0
             eth1 0000090A 00000000 0001 0 0 0 0000FFFF 0 0 0";
         let found = |subnet: &str| find_in(table, subnet.parse().unwrap());
         let expected = Some(("10.9.0.0/16".parse().unwrap(), "eth1".to_owned()));
-        assert_eq!(found("10.9.4.0/24"), expected);
+        assert_eq!(found("10.9.4.0/24"), None);
+        assert_eq!(found("10.9.0.0/16"), expected);
         assert_eq!(found("10.0.0.0/8"), expected);
         assert_eq!(found("10.10.0.0/16"), None);
+        assert_eq!(found("10.11.0.0/16"), None);
     }
 }
