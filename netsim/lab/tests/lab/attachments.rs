@@ -505,6 +505,16 @@ fn overlapping_subnet_replaces_a_leftover_bridge_but_not_a_route() {
     });
     sh("ip route del 10.200.0.0/15 dev lo");
 
+    // An engine that has lost its state leaves a device like this one.
+    sh("ip link add pb-000000000000 type bridge
+        ip address add 10.201.0.1/24 dev pb-000000000000
+        ip link set pb-000000000000 up");
+    docker(&cluster, 1, &run);
+    sh("! ip link show pb-000000000000");
+    cluster.wait_until(1, "the new bridge is removed", || {
+        bridges(&cluster, 1).is_empty()
+    });
+
     cluster.docker(
         1,
         &[

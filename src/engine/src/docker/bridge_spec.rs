@@ -17,7 +17,7 @@ pub const LABEL_SETTINGS: &str = "peer.network.settings";
 /// Only bridges that are connected to the router have it.
 pub const LABEL_BLOCK: &str = "peer.network.block";
 
-const BRIDGE_NAME: &str = "com.docker.network.bridge.name";
+pub const BRIDGE_NAME: &str = "com.docker.network.bridge.name";
 
 /// The fields of a cluster network's spec that apply on a node.
 #[derive(Deserialize)]

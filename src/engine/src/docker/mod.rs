@@ -31,6 +31,7 @@ mod ping;
 mod pull;
 mod remount;
 mod routes;
+mod stale_bridges;
 mod volumes;
 
 pub use api_socket::TaskConnection;

@@ -14,6 +14,7 @@
 
 use super::attachments::{self, NetworkClaim, NetworkRequest};
 use super::bridge_spec::{self, LABEL_BLOCK, LABEL_SETTINGS};
+use super::stale_bridges;
 use super::{CALL_TIMEOUT, DockerEngine, create, lock, refused, routes, status, to_op_error};
 use bollard::models::{
     ContainerSummary, ContainerSummaryStateEnum as ListState, LocalNodeState, Mount, Network,
@@ -564,8 +565,15 @@ impl DockerEngine {
         Ok(true)
     }
 
-    /// Removes idle cluster bridges that overlap `subnet`. Fails if a route conflicts with it.
+    /// Removes stale bridge devices, and idle cluster bridges that overlap `subnet`. Fails if a
+    /// route conflicts with it. The caller must hold the change lock.
     async fn make_room(&self, name: &str, subnet: Ipv4Net) -> Result<(), OpError> {
+        // Only a node with a router has the engine to itself, and in its own namespace.
+        if self.router().is_some() {
+            let networks = self.list_network_details().await?;
+            stale_bridges::remove(&networks).await?;
+        }
+
         if !routes::has_overlap(subnet) {
             return Ok(());
         }

@@ -1,0 +1,100 @@
+//! Removal of bridge devices that belong to no network of the engine.
+//!
+//! The engine leaves its bridges in the kernel when it stops. If it then starts with other state, as
+//! after a change of `data-root` or `userns-remap`, they remain with their routes. The engine would
+//! adopt one for a new network, but would never delete it, because it did not create it.
+
+use super::bridge_spec::BRIDGE_NAME;
+use super::{refused, routes};
+use bollard::models::Network;
+use peer_model::engine::OpError;
+use peer_model::ids::ObjectId;
+use peer_model::network::{BRIDGE_PREFIX, bridge_name};
+use std::io;
+
+/// Deletes the bridge devices of cluster networks that none of the engine's `networks` uses.
+///
+/// The engine must be in this network namespace, and no bridge may be created meanwhile.
+pub async fn remove(networks: &[Network]) -> Result<(), OpError> {
+    let devices = std::fs::read_to_string("/proc/net/dev").unwrap_or_default();
+
+    for device in find(&devices, networks) {
+        if let Err(error) = delete_device(device).await {
+            return Err(refused(format!(
+                "cannot delete the leftover bridge {device}: {error}; run `ip link del {device}` \
+                 on the node"
+            )));
+        }
+        tracing::warn!(device, "deleted a bridge that the engine no longer has");
+    }
+    Ok(())
+}
+
+/// Returns the stale bridges in the text of `/proc/net/dev`.
+fn find<'a>(devices: &'a str, networks: &[Network]) -> Vec<&'a str> {
+    let in_use: Vec<&str> = networks
+        .iter()
+        .filter_map(|network| network.options.as_ref()?.get(BRIDGE_NAME))
+        .map(String::as_str)
+        .collect();
+
+    routes::device_names(devices)
+        .filter(|device| is_bridge_name(device) && !in_use.contains(device))
+        .collect()
+}
+
+/// Returns true if `device` has the form of a [`bridge_name`].
+fn is_bridge_name(device: &str) -> bool {
+    let Some(id) = device.strip_prefix(BRIDGE_PREFIX) else {
+        return false;
+    };
+
+    let length = bridge_name(ObjectId::from_u128(0)).len();
+    device.len() == length && id.bytes().all(|byte| byte.is_ascii_alphanumeric())
+}
+
+/// Deletes a network device. Succeeds if it does not exist.
+#[cfg(target_os = "linux")]
+async fn delete_device(name: &str) -> io::Result<()> {
+    use futures_util::TryStreamExt;
+
+    let (connection, handle, _) = rtnetlink::new_connection()?;
+    tokio::spawn(connection);
+
+    let mut links = std::pin::pin!(handle.link().get().match_name(name).execute());
+    let result = match links.try_next().await {
+        Ok(Some(link)) => handle.link().del(link.header.index).execute().await,
+        Ok(None) => Ok(()),
+        Err(error) => Err(error),
+    };
+
+    // The engine may have been removing the device too.
+    match result {
+        Err(error) if !routes::lacks_device(name) => Err(io::Error::other(error.to_string())),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+async fn delete_device(_name: &str) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::HashMap;
+
+    #[test]
+    fn only_cluster_bridges_without_a_network_are_stale() {
+        let used = bridge_name(ObjectId::from_u128(1));
+        let stale = bridge_name(ObjectId::from_u128(2));
+        let devices = format!("docker0: 0\n pb-lan: 0\n{used}: 0\n{stale}: 0\n");
+        let network = Network {
+            options: Some(HashMap::from([(BRIDGE_NAME.to_owned(), used)])),
+            ..Network::default()
+        };
+
+        assert_eq!(find(&devices, &[network]), [stale.as_str()]);
+    }
+}
