@@ -211,6 +211,8 @@ string_enum! {
         DirectPortBlocked = "direct-port-blocked",
         /// A network has no subnet.
         SubnetMissing = "subnet-missing",
+        /// A network's subnet overlaps a node's route or address.
+        SubnetOverlap = "subnet-overlap",
         /// A task waits for an address that a task on a down node still has.
         AddressesHeld = "addresses-held",
         /// A container has resolved a name that several stacks use.

@@ -181,6 +181,8 @@ string_enum! {
         NoEffect = "no_effect",
         /// Some nodes do not take part in the cluster network, so their networks are local.
         NetworksAreLocal = "networks_are_local",
+        /// The requested subnet is inside a node's route.
+        SubnetOverlap = "subnet_overlap",
         /// A published port routes to another service.
         PortConflict = "port_conflict",
         /// A job keeps the old version of a renewed secret or config.

@@ -15,8 +15,8 @@ use peer_model::spec::PublishMode;
 use peer_model::time::Now;
 use peer_network::allocator::{SubnetError, SubnetPlan};
 
-/// Checks that the leader can give a new network its subnet. Returns a warning if some nodes will
-/// not be connected to the network.
+/// Checks that the leader can give a new network its subnet. Returns warnings if some nodes will
+/// not be connected to the network, or if the subnet hides a part of a node's route.
 pub fn check(network: &Object, cluster: &ClusterState) -> Result<Vec<Warning>, RequestError> {
     if is_node_local(&network.spec_json) {
         return Ok(Vec::new());
@@ -24,9 +24,19 @@ pub fn check(network: &Object, cluster: &ClusterState) -> Result<Vec<Warning>, R
 
     // The chosen subnet is discarded, because only the leader allocates one.
     let spec = NetworkSpec::parse(&network.spec_json).map_err(SubnetError::from)?;
-    SubnetPlan::new(&cluster.allocator_input()).choose(network.id, &spec)?;
+    let input = cluster.allocator_input();
+    let plan = SubnetPlan::new(&input);
+    let subnet = plan.choose(network.id, &spec)?;
 
-    Ok(local_networks_warning(cluster).into_iter().collect())
+    let mut warnings = Vec::from_iter(local_networks_warning(cluster));
+    if let Some((route, node)) = plan.overlapping_route(subnet) {
+        let message = format!(
+            "subnet {subnet} is inside the route to {route} on {node}: a node that uses the \
+             network cannot reach other machines in {subnet}"
+        );
+        warnings.push(Warning::new(WarningCode::SubnetOverlap, message));
+    }
+    Ok(warnings)
 }
 
 /// Returns a warning if some members take no part in the cluster network. It names the first one.

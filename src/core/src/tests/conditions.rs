@@ -770,6 +770,45 @@ fn full_network_names_the_down_node_until_it_is_removed() {
     assert!(!is_reported(&cluster));
 }
 
+#[test]
+fn route_that_overlaps_a_subnet_is_reported_until_it_is_removed() {
+    let mut node = SingleNode::new_leader();
+    node.request(create_network("back", "10.9.0.0/24")).unwrap();
+    node.advance(SEC);
+
+    let mut with_routes = |routes: &[&str]| {
+        let routes = routes.iter().map(|route| route.parse().unwrap()).collect();
+        node.handle(Event::Network(io::NetworkEvent::Routes(routes)));
+        node.advance(SEC);
+
+        let cluster = &node.core.cluster;
+        let uses_ingress = cluster.ingress_of(cluster.me()).is_some();
+        (
+            texts(&node.core, ConditionKind::SubnetOverlap),
+            uses_ingress,
+        )
+    };
+
+    let (reported, uses_ingress) = with_routes(&["10.0.0.0/8"]);
+    let text = reported.concat();
+    assert!(uses_ingress);
+    assert!(text.contains("10.9.0.0/24 hides"), "{text}");
+    assert!(text.contains("10.192.0.0/16 hides"), "{text}");
+    assert!(text.contains("10.0.0.0/8 on one"), "{text}");
+
+    let (reported, uses_ingress) = with_routes(&["10.192.7.0/24"]);
+    assert!(!uses_ingress);
+    assert_eq!(reported.len(), 1, "{reported:?}");
+    assert!(
+        reported[0].contains("10.192.0.0/16 contains"),
+        "{reported:?}"
+    );
+
+    let (reported, uses_ingress) = with_routes(&[]);
+    assert!(uses_ingress);
+    assert!(reported.is_empty(), "{reported:?}");
+}
+
 /// Two leaders can accept overlapping subnets. The older network keeps its subnet.
 #[test]
 fn network_without_a_subnet_is_reported_until_it_gets_one() {

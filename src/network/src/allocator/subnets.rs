@@ -278,7 +278,7 @@ impl<'a> SubnetPlan<'a> {
     }
 
     /// Returns a node's address or route that overlaps `prefix`, with that node's name.
-    fn overlapping_route(&self, prefix: Ipv4Net) -> Option<(Ipv4Net, &'a str)> {
+    pub fn overlapping_route(&self, prefix: Ipv4Net) -> Option<(Ipv4Net, &'a str)> {
         self.node_routes
             .iter()
             .map(|(route, node)| (*route, *node))

@@ -27,6 +27,7 @@ mod nodes;
 mod private_ports;
 mod routes;
 mod services;
+mod subnets;
 mod tasks;
 mod volumes;
 
@@ -52,6 +53,7 @@ impl Query<'_> {
         nodes::collect(self, &mut conditions);
         certificates::collect(self, &mut conditions);
         cluster::missing_subnets(self, &mut conditions);
+        subnets::collect(self, &mut conditions);
         cluster::held_addresses(self, &mut conditions);
         volumes::collect(self, &mut conditions);
         volumes::data_left_behind(self, &mut conditions);

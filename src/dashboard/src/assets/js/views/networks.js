@@ -7,7 +7,13 @@ import { compareNames, formatCount, sortedByName } from "../format.js";
 import { model } from "../model.js";
 import { hasEnded, status } from "../status.js";
 
-const NETWORK_KINDS = ["network-failed", "peers-unreachable", "subnet-missing", "addresses-held"];
+const NETWORK_KINDS = [
+  "network-failed",
+  "peers-unreachable",
+  "subnet-missing",
+  "subnet-overlap",
+  "addresses-held",
+];
 
 export function networksView() {
   const description = `Container traffic between nodes is ${model.cluster.encrypted ? "" : "not "}encrypted.`;
