@@ -172,6 +172,8 @@ pub struct Router {
     are_links_current: bool,
     /// If false, the next [`Router::sync`] reads the local routes from the kernel.
     are_routes_known: bool,
+    /// The last subnet of the ingress link. It is kept while the node has no such link.
+    ingress_subnet: Option<Ipv4Net>,
     /// If true, the next [`Router::sync`] repairs the open tunnel. A new tunnel needs no repair.
     tunnel_needs_repair: bool,
 }
@@ -209,6 +211,7 @@ impl Router {
             is_router_guard_current: false,
             are_links_current: false,
             are_routes_known: false,
+            ingress_subnet: None,
             tunnel_needs_repair: false,
         })
     }
@@ -517,6 +520,17 @@ impl Router {
             .context("cannot delete an unused link");
 
         if let Some(ingress) = ingress {
+            let new = ingress.subnet;
+            let old = self.ingress_subnet.replace(new).unwrap_or(new);
+            if old != new {
+                tracing::warn!(
+                    %old,
+                    %new,
+                    "the ingress network has moved; this node cannot reach other machines in its \
+                     new subnet"
+                );
+            }
+
             let is_new = self
                 .links
                 .connect_ingress(ingress, self.settings.config.accepts_ingress)
