@@ -68,6 +68,8 @@ pub use client::{
 #[cfg(target_os = "linux")]
 pub use daemon::run_daemon;
 #[cfg(target_os = "linux")]
+pub use forwarding::uplink;
+#[cfg(target_os = "linux")]
 pub use router::check_support;
 
 use peer_network::NetworkTable;

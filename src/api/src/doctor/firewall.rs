@@ -1,13 +1,17 @@
-//! Evaluation of a machine's input filter for the first TCP or UDP packet from another machine.
+//! Evaluation of a machine's input filter for the first TCP or UDP packet to a port.
 //!
-//! The packet's source and interface are unknown, and rules can contain matches that this module
+//! The [`packet`]'s origin is only partly known, and rules can contain matches that this module
 //! does not implement. Such a rule may or may not apply, and both cases are followed. The port
 //! counts as blocked only if no case accepts the packet, so an unusual rule set causes no false
 //! alarm. The probes between nodes find what this check misses.
 
+mod packet;
+
+pub use packet::Sender;
+
+use packet::{Packet, Uplink, selects_zone};
 use peer_api_types::{Check, Finding};
 use peer_linux::tool::run;
-use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE};
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -43,10 +47,12 @@ pub struct Firewall {
     /// The output of `iptables -S`.
     iptables: String,
     nftables: Vec<NftObject>,
+    /// Known only with firewalld. Other firewalls have no zone that the interface would select.
+    uplink: Option<Uplink>,
 }
 
 impl Firewall {
-    /// Reads the rules for the address family of `ip`.
+    /// Reads the rules for packets to `ip`.
     pub async fn read(ip: IpAddr) -> Self {
         let (tool, family) = if ip.is_ipv4() {
             ("iptables", "ip")
@@ -59,18 +65,38 @@ impl Firewall {
             run(tool, &["-w", "5", "-S"], ""),
             run("nft", &["-j", "list", "ruleset"], "")
         );
-        Self {
+        let mut firewall = Self {
             tool,
             family,
             iptables: iptables.unwrap_or_default(),
             nftables: parse_nftables(&nft.unwrap_or_default()),
+            uplink: None,
+        };
+
+        if firewall.has_firewalld() {
+            firewall.uplink = Uplink::find(ip).await;
         }
+        firewall
     }
 
-    /// Returns how to open `port` if the rules certainly block it, and `None` otherwise.
-    pub fn fix(&self, port: Port) -> Option<String> {
-        iptables_fix(self.tool, &self.iptables, port)
-            .or_else(|| nftables_fix(self.family, &self.nftables, port))
+    fn has_firewalld(&self) -> bool {
+        let mut chains = self
+            .nftables
+            .iter()
+            .filter_map(|object| object.chain.as_ref());
+        is_firewalld(&self.iptables) || chains.any(|chain| chain.table == "firewalld")
+    }
+
+    /// Returns how to open `port` if the rules certainly block it for `sender`, and else `None`.
+    pub fn fix(&self, port: Port, sender: Sender) -> Option<String> {
+        let packet = Packet {
+            port,
+            sender,
+            uplink: self.uplink.as_ref(),
+        };
+
+        iptables_fix(self.tool, &self.iptables, packet)
+            .or_else(|| nftables_fix(self.family, &self.nftables, packet))
     }
 
     /// Returns a finding if this machine drops new connections to a port of the edge.
@@ -79,7 +105,7 @@ impl Firewall {
             protocol: "tcp",
             number,
         };
-        let fix = self.fix(port)?;
+        let fix = self.fix(port, Sender::Client)?;
 
         let problem = format!(
             "this machine's firewall drops incoming packets to port {port}, which serves the routes"
@@ -89,10 +115,11 @@ impl Firewall {
 
     /// Returns a finding if this machine drops new UDP packets to the agent's port.
     pub fn check_agent_port(&self, number: u16) -> Option<Finding> {
-        let fix = self.fix(Port {
+        let port = Port {
             protocol: "udp",
             number,
-        })?;
+        };
+        let fix = self.fix(port, Sender::Node)?;
 
         let problem = format!(
             "this machine's firewall drops incoming packets to UDP port {number}, which other \
@@ -148,17 +175,6 @@ impl Match {
             other => other,
         }
     }
-}
-
-/// Returns true for loopback and for the interfaces of containers. The packet arrives on neither.
-fn is_local_interface(name: &str) -> bool {
-    // Docker appends a network's short id. Another bridge, such as `br-lan`, can be the uplink.
-    if let Some(id) = name.strip_prefix("br-") {
-        return id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    }
-
-    name.starts_with(BRIDGE_PREFIX)
-        || ["lo", "docker0", "docker_gwbridge", INGRESS_INTERFACE].contains(&name)
 }
 
 /// What a rule does with a packet that matches it.
@@ -249,15 +265,15 @@ impl Table {
     }
 }
 
-/// Evaluates the output of `iptables -S`. Returns how to open `port` if the rules certainly block
-/// it, and `None` otherwise.
-fn iptables_fix(tool: &str, listing: &str, port: Port) -> Option<String> {
+/// Evaluates the output of `iptables -S`. Returns how to open the packet's port if the rules
+/// certainly block it, and `None` otherwise.
+fn iptables_fix(tool: &str, listing: &str, packet: Packet<'_>) -> Option<String> {
     let mut table = Table::default();
     for line in listing.lines() {
         if let ["-A", chain, words @ ..] = &words(line)[..]
-            && let Some((matches, verdict)) = iptables_rule(words, port)
+            && let Some((matches, verdict)) = iptables_rule(words, packet)
         {
-            table.push(chain, matches, verdict);
+            table.push(chain, packet.meets_rule(chain, matches), verdict);
         }
     }
 
@@ -266,17 +282,29 @@ fn iptables_fix(tool: &str, listing: &str, port: Port) -> Option<String> {
         return None;
     }
 
+    if is_firewalld(listing) {
+        return Some(packet.firewalld_fix());
+    }
+
     // This matches ufw's chains for both families: `ufw-user-input` and `ufw6-user-input`.
     let is_ufw = policy_drops && listing.contains("-user-input");
     if is_ufw {
-        return Some(format!("run `ufw allow {port}`"));
+        return Some(format!("run `ufw allow {}`", packet.port));
     }
 
-    let Port { protocol, number } = port;
+    let Port { protocol, number } = packet.port;
     Some(format!(
         "run `{tool} -I INPUT -p {protocol} --dport {number} -j ACCEPT`, and add that rule to the \
          saved rules"
     ))
+}
+
+/// Returns true if the output of `iptables -S` has the rules of firewalld's iptables backend.
+fn is_firewalld(listing: &str) -> bool {
+    listing
+        .lines()
+        .filter_map(|line| line.strip_prefix("-A INPUT -j "))
+        .any(selects_zone)
 }
 
 /// Splits a rule into words. A quoted text, such as a comment, becomes one empty word.
@@ -311,7 +339,7 @@ fn after_closing_quote(text: &str) -> &str {
 }
 
 /// Evaluates the words of one rule, after its chain. Returns `None` if the rule has no target.
-fn iptables_rule(words: &[&str], port: Port) -> Option<(Match, Verdict)> {
+fn iptables_rule(words: &[&str], packet: Packet<'_>) -> Option<(Match, Verdict)> {
     let mut matches = Match::Yes;
 
     for (index, option) in words.iter().enumerate() {
@@ -325,7 +353,7 @@ fn iptables_rule(words: &[&str], port: Port) -> Option<(Match, Verdict)> {
         }
 
         let is_negated = index > 0 && words[index - 1] == "!";
-        let condition = iptables_condition(option, value, port);
+        let condition = iptables_condition(option, value, packet);
         matches = matches.min(condition.negated_if(is_negated));
     }
 
@@ -345,22 +373,22 @@ fn iptables_verdict(option: &str, value: &str) -> Option<Verdict> {
     }
 }
 
-/// Returns whether an option matches a new packet from another machine to `port`.
-fn iptables_condition(option: &str, value: &str, port: Port) -> Match {
+/// Returns whether an option matches the packet.
+fn iptables_condition(option: &str, value: &str, packet: Packet<'_>) -> Match {
     let lists = |wanted: &str| Match::of(value.split(',').any(|item| item == wanted));
 
     match (option, value) {
         ("-m", "tcp" | "udp" | "multiport" | "comment" | "conntrack" | "state" | "addrtype")
         | ("--comment", _) => Match::Yes,
-        ("-p", _) => lists(port.protocol),
+        ("-p", _) => lists(packet.port.protocol),
         ("--dport" | "--dports", _) => Match::of(
             value
                 .split(',')
-                .any(|range| range_contains(range, port.number)),
+                .any(|range| range_contains(range, packet.port.number)),
         ),
         ("--ctstate" | "--state", _) => lists("NEW"),
         ("--dst-type", _) => lists("LOCAL"),
-        ("-i", _) => Match::unless(is_local_interface(value)),
+        ("-i", _) => packet.arrives_on(value),
         ("-s" | "-d", _) => Match::unless(value.starts_with("127.")),
         _ => Match::Maybe,
     }
@@ -423,14 +451,14 @@ fn parse_nftables(json: &str) -> Vec<NftObject> {
 }
 
 /// Evaluates the input chains of `family` and `inet` in the ruleset. Returns how to open
-/// `port` in the first chain that certainly blocks it, or `None` if there is no such chain.
-fn nftables_fix(family: &str, objects: &[NftObject], port: Port) -> Option<String> {
+/// the packet's port in the first chain that certainly blocks it, or `None` if there is no such chain.
+fn nftables_fix(family: &str, objects: &[NftObject], packet: Packet<'_>) -> Option<String> {
     let mut tables: BTreeMap<(&str, &str), Table> = BTreeMap::new();
     for rule in objects.iter().filter_map(|object| object.rule.as_ref()) {
-        if let Some((matches, verdict)) = nft_rule(&rule.expr, family, port) {
+        if let Some((matches, verdict)) = nft_rule(&rule.expr, family, packet) {
             tables.entry((&rule.family, &rule.table)).or_default().push(
                 &rule.chain,
-                matches,
+                packet.meets_rule(&rule.chain, matches),
                 verdict,
             );
         }
@@ -448,7 +476,7 @@ fn nftables_fix(family: &str, objects: &[NftObject], port: Port) -> Option<Strin
             None => policy_drops,
         };
         if drops {
-            return Some(chain.fix(port));
+            return Some(chain.fix(packet));
         }
     }
 
@@ -476,8 +504,8 @@ impl NftChain {
         any_item(flags, |flag| Match::of(is_unknown(flag))) == Match::Yes
     }
 
-    /// Returns how to open `port` in this chain.
-    fn fix(&self, port: Port) -> String {
+    /// Returns how to open the packet's port in this chain.
+    fn fix(&self, packet: Packet<'_>) -> String {
         let Self {
             family,
             table,
@@ -485,12 +513,10 @@ impl NftChain {
             ..
         } = self;
         if table == "firewalld" {
-            return format!(
-                "run `firewall-cmd --permanent --add-port={port} && firewall-cmd --reload`"
-            );
+            return packet.firewalld_fix();
         }
 
-        let Port { protocol, number } = port;
+        let Port { protocol, number } = packet.port;
         format!(
             "run `nft insert rule {family} {table} {name} {protocol} dport {number} accept`, and \
              add that rule to /etc/nftables.conf"
@@ -502,7 +528,7 @@ impl NftChain {
 fn nft_rule(
     statements: &[BTreeMap<String, Value>],
     family: &str,
-    port: Port,
+    packet: Packet<'_>,
 ) -> Option<(Match, Verdict)> {
     let mut matches = Match::Yes;
     for (kind, body) in statements.iter().flatten() {
@@ -511,14 +537,14 @@ fn nft_rule(
             "accept" | "queue" => return Some((matches, Verdict::Accept)),
             "drop" => return Some((matches, Verdict::Drop)),
             "reject" => {
-                let applies = reject_applies(body, family, port);
+                let applies = reject_applies(body, family, packet);
                 return Some((matches.min(applies), Verdict::Drop));
             }
             "return" => return Some((matches, Verdict::Return)),
             "jump" => return Some((matches, Verdict::Jump(target()?))),
             "goto" => return Some((matches, Verdict::Goto(target()?))),
             "vmap" => return Some((matches.min(verdict_map_applies(body)), Verdict::Accept)),
-            "match" => matches = matches.min(nft_condition(body, family, port)),
+            "match" => matches = matches.min(nft_condition(body, family, packet)),
             "counter" | "log" | "comment" => {}
             _ => matches = matches.min(Match::Maybe),
         }
@@ -528,9 +554,9 @@ fn nft_rule(
 
 /// Returns whether a `reject` statement applies to the packet. The type of its response implies a
 /// condition, which `nft` may not list.
-fn reject_applies(reject: &Value, family: &str, port: Port) -> Match {
+fn reject_applies(reject: &Value, family: &str, packet: Packet<'_>) -> Match {
     match reject["type"].as_str() {
-        Some("tcp reset") => Match::of(port.protocol == "tcp"),
+        Some("tcp reset") => Match::of(packet.port.protocol == "tcp"),
         Some("icmp") => Match::of(family == "ip"),
         Some("icmpv6") => Match::of(family == "ip6"),
         _ => Match::Yes,
@@ -550,8 +576,8 @@ fn verdict_map_applies(map: &Value) -> Match {
     Match::unless(entries.iter().all(is_other_state))
 }
 
-/// Returns whether a comparison matches a new packet from another machine to `port`.
-fn nft_condition(condition: &Value, family: &str, port: Port) -> Match {
+/// Returns whether a comparison matches the packet.
+fn nft_condition(condition: &Value, family: &str, packet: Packet<'_>) -> Match {
     let is_negated = match condition["op"].as_str() {
         Some("==" | "in") => false,
         Some("!=") => true,
@@ -563,16 +589,19 @@ fn nft_condition(condition: &Value, family: &str, port: Port) -> Match {
         // A match on another protocol's header fails even if it is negated.
         ("icmp" | "icmpv6" | "igmp" | "sctp", _) => return Match::No,
         (header @ ("ip" | "ip6"), _) if header != family => return Match::No,
-        (header @ ("tcp" | "udp"), _) if header != port.protocol => return Match::No,
-        ("tcp" | "udp" | "th", "dport") => any_item(right, |item| has_port(item, port.number)),
-        ("meta", "l4proto") | ("ip", "protocol") => lists_name(right, port.protocol),
+        (header @ ("tcp" | "udp"), _) if header != packet.port.protocol => return Match::No,
+        ("tcp" | "udp" | "th", "dport") => {
+            any_item(right, |item| has_port(item, packet.port.number))
+        }
+        ("meta", "l4proto") | ("ip", "protocol") => lists_name(right, packet.port.protocol),
         // `nexthdr` can also name an IPv6 extension header.
-        ("ip6", "nexthdr") => lists_name(right, port.protocol).min(Match::Maybe),
+        ("ip6", "nexthdr") => lists_name(right, packet.port.protocol).min(Match::Maybe),
         ("ct", "state") => lists_name(right, "new"),
         // The packet is assumed to reach the port directly, without destination NAT.
         ("ct", "status") => Match::unless(right == "dnat"),
         ("meta", "iif" | "iifname") => any_item(right, |item| {
-            Match::unless(item.as_str().is_some_and(is_local_interface))
+            item.as_str()
+                .map_or(Match::Maybe, |name| packet.arrives_on(name))
         }),
         _ => Match::Maybe,
     };
@@ -627,10 +656,15 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    const AGENT_PORT: Port = Port {
-        protocol: "udp",
-        number: 7373,
-    };
+    const AGENT_PORT: Packet<'static> = from_node("udp", 7373);
+
+    const fn from_node(protocol: &'static str, number: u16) -> Packet<'static> {
+        Packet {
+            port: Port { protocol, number },
+            sender: Sender::Node,
+            uplink: None,
+        }
+    }
 
     const UFW: &str = "-P INPUT DROP
 -A INPUT -j ufw-before-input
@@ -770,13 +804,13 @@ mod tests {
         }
     }
 
-    /// Returns whether a chain of the family `inet` with one rule blocks `port` for `family`.
-    fn is_blocked_by(expr: &Value, family: &str, port: Port) -> bool {
+    /// Returns whether a chain of the family `inet` with one rule blocks `packet` for `family`.
+    fn is_blocked_by(expr: &Value, family: &str, packet: Packet<'_>) -> bool {
         let ruleset = json!({ "nftables": [
             { "chain": { "family": "inet", "table": "t", "name": "in", "hook": "input" } },
             { "rule": { "family": "inet", "table": "t", "chain": "in", "expr": expr } },
         ] });
-        nftables_fix(family, &parse_nftables(&ruleset.to_string()), port).is_some()
+        nftables_fix(family, &parse_nftables(&ruleset.to_string()), packet).is_some()
     }
 
     #[test]
@@ -866,11 +900,8 @@ mod tests {
         assert!(iptables_fix("iptables", listing, AGENT_PORT).is_some());
     }
 
-    fn tcp(number: u16) -> Port {
-        Port {
-            protocol: "tcp",
-            number,
-        }
+    fn tcp(number: u16) -> Packet<'static> {
+        from_node("tcp", number)
     }
 
     #[test]
@@ -894,6 +925,7 @@ mod tests {
             family: "ip",
             iptables: String::new(),
             nftables: firewalld(&json!("docker0")),
+            uplink: None,
         };
         assert_eq!(firewall.check_strict_forwarding(), None);
 
@@ -922,6 +954,7 @@ mod tests {
             family: "ip",
             iptables: "-P INPUT DROP\n-A INPUT -p tcp -m tcp --dport 443 -j ACCEPT\n".to_owned(),
             nftables: Vec::new(),
+            uplink: None,
         };
 
         assert_eq!(firewall.check_edge_port(443), None);

@@ -4,7 +4,7 @@
 //! Connections that the kernel forwards never pass the input filter, so their ports are not
 //! checked.
 
-use super::firewall::{Firewall, Port};
+use super::firewall::{Firewall, Port, Sender};
 use peer_api_types::{Check, Finding, ForwardingPath};
 use peer_mesh::{MeshView, PortView, ReplicaState};
 use std::net::{IpAddr, Ipv4Addr};
@@ -85,7 +85,7 @@ fn check_port(firewall: &Firewall, view: &PortView) -> Option<Finding> {
         protocol: view.protocol.as_str(),
         number: view.port,
     };
-    let fix = firewall.fix(port)?;
+    let fix = firewall.fix(port, Sender::Client)?;
 
     let problem = format!(
         "this machine's firewall drops incoming packets to the published port {port}, which the \

@@ -403,7 +403,7 @@ impl Monitor {
 
 /// Returns the interface of the preferred default route in the text of `/proc/net/route`. The
 /// kernel lists the routes to one destination by their metric.
-fn uplink(routes: &str) -> Option<&str> {
+pub fn uplink(routes: &str) -> Option<&str> {
     routes.lines().find_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         match fields[..] {

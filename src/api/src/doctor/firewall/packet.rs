@@ -1,0 +1,257 @@
+//! The packet that the filter is evaluated for, and what is known about its origin.
+//!
+//! firewalld applies the rules of one zone, which it selects by the packet's source or interface.
+//! A port that is open in another zone is still closed, so the interface must be known there.
+
+use super::{Match, Port};
+use peer_linux::tool::run;
+use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE};
+use std::net::IpAddr;
+
+/// The first packet of a connection or a flow.
+#[derive(Debug, Clone, Copy)]
+pub struct Packet<'a> {
+    /// Its destination.
+    pub port: Port,
+    /// Its origin.
+    pub sender: Sender,
+    /// The interface on which packets from other machines arrive, if it is known.
+    pub uplink: Option<&'a Uplink>,
+}
+
+/// The origin of a packet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Sender {
+    /// Another node. The firewall may list its address.
+    Node,
+    /// Any other machine. No zone of firewalld lists its address.
+    Client,
+}
+
+impl Packet<'_> {
+    /// Returns whether the packet arrives on the interface `pattern`, which can end in a wildcard.
+    pub(super) fn arrives_on(self, pattern: &str) -> Match {
+        let prefix = pattern.strip_suffix(['+', '*']);
+        let Some(uplink) = self.uplink else {
+            return Match::unless(is_local_interface(pattern));
+        };
+        match prefix {
+            Some(prefix) => Match::of(uplink.name.starts_with(prefix)),
+            // A name that starts with `@` refers to a set, whose elements are not read.
+            None if pattern.starts_with('@') => Match::Maybe,
+            None => Match::of(uplink.name == pattern),
+        }
+    }
+
+    /// Returns whether a rule in `chain` applies, given the result of its conditions.
+    pub(super) fn meets_rule(self, chain: &str, conditions: Match) -> Match {
+        if self.sender != Sender::Client || self.uplink.is_none() {
+            return conditions;
+        }
+
+        // The interface is known, so an undecided rule in these chains selects a zone by source.
+        if selects_zone(chain) && conditions == Match::Maybe {
+            return Match::No;
+        }
+        conditions
+    }
+
+    /// Returns how to open the port in firewalld.
+    pub(super) fn firewalld_fix(self) -> String {
+        let port = self.port;
+        let command = |zone_flag: &str| {
+            format!(
+                "firewall-cmd --permanent {zone_flag}--add-port={port} && firewall-cmd --reload"
+            )
+        };
+
+        let uplink = self.uplink;
+        let Some(Uplink { name, zone }) = uplink else {
+            return format!("run `{}`", command(""));
+        };
+
+        let zone_flag = match zone {
+            Some(zone) => format!("--zone={zone} "),
+            None => String::new(),
+        };
+        format!("run `{}` to open it on {name}", command(&zone_flag))
+    }
+}
+
+/// Returns true for the chains in which firewalld selects a zone or a policy, with either backend.
+pub(super) fn selects_zone(chain: &str) -> bool {
+    let name = chain.strip_prefix("filter_").unwrap_or(chain);
+    name.starts_with("INPUT_ZONES") || name.starts_with("INPUT_POLICIES")
+}
+
+/// The interface that leads to other machines.
+#[derive(Debug)]
+pub struct Uplink {
+    /// The name of the device.
+    pub name: String,
+    /// Its zone in firewalld. `None` means the default zone.
+    pub zone: Option<String>,
+}
+
+impl Uplink {
+    /// Finds the interface that receives the packets for `ip`, and its zone.
+    pub async fn find(ip: IpAddr) -> Option<Self> {
+        let name = receiving_interface(ip)?;
+
+        // The command fails for an interface that is not bound to a zone.
+        let query = format!("--get-zone-of-interface={name}");
+        let output = run("firewall-cmd", &[query.as_str()], "").await;
+        let zone = output.ok().map(|zone| zone.trim().to_owned());
+        Some(Self { name, zone })
+    }
+}
+
+/// Returns the interface that has `ip`, or else that of the default route, or else the first one.
+fn receiving_interface(ip: IpAddr) -> Option<String> {
+    let mut interfaces = if_addrs::get_if_addrs().ok()?;
+    interfaces.retain(|interface| !is_local_interface(&interface.name));
+    let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
+
+    let with_ip = interfaces.iter().find(|interface| interface.ip() == ip);
+    let name = match (with_ip, peer_netd::uplink(&routes)) {
+        (Some(interface), _) => interface.name.as_str(),
+        (None, Some(name)) => name,
+        (None, None) => interfaces.first()?.name.as_str(),
+    };
+
+    // An address can have a label, such as `eth0:1`.
+    name.split(':').next().map(str::to_owned)
+}
+
+/// Returns true for the interfaces on which no packet from another machine arrives.
+fn is_local_interface(name: &str) -> bool {
+    is_container_bridge(name) || ["lo", INGRESS_INTERFACE].contains(&name)
+}
+
+fn is_container_bridge(name: &str) -> bool {
+    // Docker appends a network's short id. Another bridge, such as `br-lan`, can be the uplink.
+    if let Some(id) = name.strip_prefix("br-") {
+        return id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    }
+
+    name.starts_with(BRIDGE_PREFIX) || ["docker0", "docker_gwbridge"].contains(&name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Firewall, parse_nftables};
+    use super::*;
+    use serde_json::{Value, json};
+
+    /// firewalld's iptables backend. Port 9001 is open only in the default zone, 9002 in the zone
+    /// of eth0, and every port for one subnet.
+    const IPTABLES_BACKEND: &str = "-P INPUT ACCEPT
+-A INPUT -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -j ACCEPT
+-A INPUT -i lo -j ACCEPT
+-A INPUT -j INPUT_ZONES
+-A INPUT -j REJECT --reject-with icmp-host-prohibited
+-A INPUT_ZONES -s 10.9.0.0/24 -g IN_trusted
+-A INPUT_ZONES -i wg+ -g IN_trusted
+-A INPUT_ZONES -i eth0 -g IN_external
+-A INPUT_ZONES -g IN_public
+-A IN_trusted -j ACCEPT
+-A IN_external -p tcp -m tcp --dport 9002 -j ACCEPT
+-A IN_public -p tcp -m tcp --dport 9001 -j ACCEPT
+";
+
+    /// Returns the same zones for the nftables backend.
+    fn nftables_backend() -> String {
+        let rule = |chain: &str, expr: Value| {
+            json!({ "rule": {
+                "family": "inet", "table": "firewalld", "chain": chain, "expr": expr,
+            } })
+        };
+        let equals = |left: Value, right: Value| json!({ "match": { "op": "==", "left": left, "right": right } });
+        let header = |protocol: &str, field: &str| json!({ "payload": { "protocol": protocol, "field": field } });
+        let interface = |name: &str| equals(json!({ "meta": { "key": "iifname" } }), json!(name));
+        let port = |number: u16| equals(header("tcp", "dport"), json!(number));
+        let goto = |zone: &str| json!({ "goto": { "target": zone } });
+
+        let subnet = json!({ "prefix": { "addr": "10.9.0.0", "len": 24 } });
+        let source = equals(header("ip", "saddr"), subnet);
+        let accept = json!({ "accept": null });
+        let zones = "filter_INPUT_ZONES";
+        let objects = [
+            json!({ "chain": {
+                "family": "inet", "table": "firewalld", "name": "filter_INPUT", "hook": "input",
+            } }),
+            rule("filter_INPUT", json!([{ "jump": { "target": zones } }])),
+            rule("filter_INPUT", json!([{ "reject": null }])),
+            rule(zones, json!([source, goto("trusted")])),
+            rule(zones, json!([interface("wg*"), goto("trusted")])),
+            rule(zones, json!([interface("eth0"), goto("external")])),
+            rule(zones, json!([goto("public")])),
+            rule("trusted", json!([accept])),
+            rule("external", json!([port(9002), accept])),
+            rule("public", json!([port(9001), accept])),
+        ];
+        json!({ "nftables": objects }).to_string()
+    }
+
+    /// Returns firewalld with each of its backends, on a machine with this uplink.
+    fn firewalls(name: &str, zone: Option<&str>) -> [Firewall; 2] {
+        let firewall = |iptables: &str, nftables: &str| Firewall {
+            tool: "iptables",
+            family: "ip",
+            iptables: iptables.to_owned(),
+            nftables: parse_nftables(nftables),
+            uplink: Some(Uplink {
+                name: name.to_owned(),
+                zone: zone.map(str::to_owned),
+            }),
+        };
+        [
+            firewall(IPTABLES_BACKEND, ""),
+            firewall("", &nftables_backend()),
+        ]
+    }
+
+    fn tcp(number: u16) -> Port {
+        Port {
+            protocol: "tcp",
+            number,
+        }
+    }
+
+    #[test]
+    fn port_that_is_open_only_in_other_zones_gets_command_for_zone_of_uplink() {
+        for firewall in firewalls("eth0", Some("external")) {
+            assert!(firewall.has_firewalld());
+            assert_eq!(
+                firewall.fix(tcp(9001), Sender::Client).unwrap(),
+                "run `firewall-cmd --permanent --zone=external --add-port=9001/tcp && firewall-cmd \
+                 --reload` to open it on eth0"
+            );
+            assert_eq!(firewall.fix(tcp(9002), Sender::Client), None);
+        }
+    }
+
+    #[test]
+    fn uplink_without_zone_is_in_default_zone() {
+        for firewall in firewalls("eth1", None) {
+            assert_eq!(firewall.fix(tcp(9001), Sender::Client), None);
+
+            let fix = firewall.fix(tcp(9002), Sender::Client).unwrap();
+            assert!(fix.contains("--permanent --add-port=9002/tcp"), "{fix}");
+        }
+    }
+
+    #[test]
+    fn wildcard_selects_zone_of_uplink() {
+        for firewall in firewalls("wg0", None) {
+            assert_eq!(firewall.fix(tcp(80), Sender::Client), None);
+        }
+    }
+
+    #[test]
+    fn zone_with_sources_may_admit_other_nodes() {
+        for firewall in firewalls("eth0", Some("external")) {
+            assert_eq!(firewall.fix(tcp(7373), Sender::Node), None);
+        }
+    }
+}
