@@ -1,8 +1,8 @@
 //! Check that the machine's firewall admits clients to the ports of the edge, and to the published
 //! ports that the agent proxies.
 //!
-//! Connections that the kernel forwards never pass the input filter, so their ports are not
-//! checked.
+//! Connections that the kernel forwards never pass the input filter. Their ports are checked only
+//! for the port's local replicas, whose connections the agent proxies.
 
 use super::firewall::{Firewall, Port, Sender};
 use peer_api_types::{Check, Finding, ForwardingPath};
@@ -15,7 +15,7 @@ const MAX_REPORTED_PORTS: usize = 8;
 /// Returns a finding for each port of the edge and each proxied port that the firewall certainly
 /// blocks. The ports listen on `publish_on`.
 pub async fn check(mesh: &MeshView, edge_ports: &[u16], publish_on: IpAddr) -> Vec<Finding> {
-    let has_ports = !edge_ports.is_empty() || mesh.ports.iter().any(is_proxied);
+    let has_ports = !edge_ports.is_empty() || !mesh.ports.is_empty();
     if publish_on.is_loopback() || !has_ports {
         return Vec::new();
     }
@@ -36,7 +36,12 @@ pub async fn check(mesh: &MeshView, edge_ports: &[u16], publish_on: IpAddr) -> V
         .iter()
         .filter(|view| is_proxied(view))
         .filter_map(|view| check_port(&firewall, view));
-    limit(closed_edge.chain(closed))
+    let closed_to_replicas = mesh
+        .ports
+        .iter()
+        .filter(|view| is_proxied_for_own_replica(view))
+        .filter_map(|view| check_port_for_replicas(&firewall, view));
+    limit(closed_edge.chain(closed).chain(closed_to_replicas))
 }
 
 /// Returns the first findings for closed ports, and one more finding if some are omitted.
@@ -50,7 +55,7 @@ fn limit(mut closed: impl Iterator<Item = Finding>) -> Vec<Finding> {
                 "this machine's firewall drops incoming packets to more than {MAX_REPORTED_PORTS} \
                  published ports, so not all of them are listed"
             ),
-            "open each port for which `peer mesh ls` on the node shows the path `userspace`",
+            "open the listed ports, and run `peer doctor` again",
         ));
     }
 
@@ -63,8 +68,7 @@ fn is_proxied(view: &PortView) -> bool {
         return false;
     }
 
-    // The agent has no socket for a range, or for a port that it could not bind.
-    if view.last_port.is_some() || view.blocked.is_some() {
+    if !has_socket(view) {
         return false;
     }
 
@@ -80,11 +84,42 @@ fn is_proxied(view: &PortView) -> bool {
         .any(|replica| replica.state == ReplicaState::Routable)
 }
 
-fn check_port(firewall: &Firewall, view: &PortView) -> Option<Finding> {
-    let port = Port {
+/// Returns true if the kernel forwards a port, except for the connections of a local replica.
+fn is_proxied_for_own_replica(view: &PortView) -> bool {
+    if ForwardingPath::from(view.path) != ForwardingPath::Kernel || !has_socket(view) {
+        return false;
+    }
+
+    view.replicas
+        .iter()
+        .any(|replica| replica.local && replica.state == ReplicaState::Routable)
+}
+
+/// The agent has no socket for a range, or for a port that it could not bind.
+fn has_socket(view: &PortView) -> bool {
+    view.last_port.is_none() && view.blocked.is_none()
+}
+
+fn port_of(view: &PortView) -> Port {
+    Port {
         protocol: view.protocol.as_str(),
         number: view.port,
-    };
+    }
+}
+
+fn check_port_for_replicas(firewall: &Firewall, view: &PortView) -> Option<Finding> {
+    let port = port_of(view);
+    let fix = firewall.fix(port, Sender::Container)?;
+
+    let problem = format!(
+        "this machine's firewall keeps the replicas of the published port {port} from connecting \
+         to that port on their own node; other clients are not affected"
+    );
+    Some(Finding::warning(Check::Firewall, problem, fix))
+}
+
+fn check_port(firewall: &Firewall, view: &PortView) -> Option<Finding> {
+    let port = port_of(view);
     let fix = firewall.fix(port, Sender::Client)?;
 
     let problem = format!(
@@ -133,6 +168,18 @@ mod tests {
         assert!(is_proxied(&port("userspace", ReplicaState::Routable)));
         assert!(!is_proxied(&port("userspace", ReplicaState::Draining)));
         assert!(!is_proxied(&port("kernel", ReplicaState::Routable)));
+    }
+
+    #[test]
+    fn kernel_port_is_checked_only_for_local_replica() {
+        let mut view = port("kernel", ReplicaState::Routable);
+        assert!(is_proxied_for_own_replica(&view));
+
+        view.replicas[0].local = false;
+        assert!(!is_proxied_for_own_replica(&view));
+
+        let proxied = port("userspace", ReplicaState::Routable);
+        assert!(!is_proxied_for_own_replica(&proxied));
     }
 
     #[test]

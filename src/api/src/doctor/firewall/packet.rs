@@ -26,12 +26,19 @@ pub enum Sender {
     Node,
     /// Any other machine. No zone of firewalld lists its address.
     Client,
+    /// A container of this machine.
+    Container,
 }
 
 impl Packet<'_> {
     /// Returns whether the packet arrives on the interface `pattern`, which can end in a wildcard.
     pub(super) fn arrives_on(self, pattern: &str) -> Match {
         let prefix = pattern.strip_suffix(['+', '*']);
+        if self.sender == Sender::Container {
+            let may_be_bridge = prefix.is_some() || is_container_bridge(pattern);
+            return Match::unless(!may_be_bridge);
+        }
+
         let Some(uplink) = self.uplink else {
             return Match::unless(is_local_interface(pattern));
         };
@@ -65,7 +72,7 @@ impl Packet<'_> {
             )
         };
 
-        let uplink = self.uplink;
+        let uplink = self.uplink.filter(|_| self.sender != Sender::Container);
         let Some(Uplink { name, zone }) = uplink else {
             return format!("run `{}`", command(""));
         };
@@ -252,6 +259,22 @@ mod tests {
     fn zone_with_sources_may_admit_other_nodes() {
         for firewall in firewalls("eth0", Some("external")) {
             assert_eq!(firewall.fix(tcp(7373), Sender::Node), None);
+        }
+    }
+
+    #[test]
+    fn container_is_admitted_only_by_rule_for_its_bridge() {
+        for (interface, is_admitted) in [("pb-+", true), ("docker0", true), ("eth0", false)] {
+            let firewall = Firewall {
+                tool: "iptables",
+                family: "ip",
+                iptables: format!("-P INPUT DROP\n-A INPUT -i {interface} -j ACCEPT"),
+                nftables: Vec::new(),
+                uplink: None,
+            };
+
+            let fix = firewall.fix(tcp(80), Sender::Container);
+            assert_eq!(fix.is_none(), is_admitted, "{interface}");
         }
     }
 }
