@@ -169,16 +169,19 @@ fn failed_checks_change_nothing(machines: &Fixture) {
 fn failed_join_is_undone(machines: &Fixture) {
     let add = format!("{PEER} node add root@node3");
     let expected = [
+        "run `iptables -I INPUT -p udp --dport 7373 -j ACCEPT`",
         "the agent exited",
         "--advertise-addr missing0",
         "uninstalled peer",
     ];
+    machines.run(3, "iptables -w -A INPUT -p udp --dport 7373 -j DROP");
     machines.run(3, "echo earlier >/usr/local/bin/peer");
     assert_fails(
         machines,
         &format!("{add} --advertise-addr missing0"),
         &expected,
     );
+    machines.run(3, "iptables -w -D INPUT -p udp --dport 7373 -j DROP");
     assert_eq!(
         machines.run(3, "cat /usr/local/bin/peer && rm /usr/local/bin/peer"),
         "earlier\n"

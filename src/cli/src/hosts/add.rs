@@ -13,7 +13,8 @@ use crate::node;
 use crate::ssh::{Destination, SshAgent, printable_line};
 use clap::Args;
 use peer_api_types::{
-    ClusterStatus, IssueTokenRequest, IssueTokenResponse, Node, NodeRole, NodeSpec, UpdateResponse,
+    Check, ClusterStatus, Diagnosis, IssueTokenRequest, IssueTokenResponse, Node, NodeRole,
+    NodeSpec, UpdateResponse,
 };
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -264,6 +265,10 @@ impl NodeAdder<'_> {
             shell.stage(file, console).await?;
         }
 
+        for shell in &mut self.shells {
+            warn_about_firewall(shell, console).await?;
+        }
+
         Ok(states)
     }
 
@@ -375,6 +380,27 @@ impl NodeAdder<'_> {
         node::update(&node.id, edit, client, console).await?;
         Ok(())
     }
+}
+
+/// Prints the problems of the host's firewall, each with its fix. They are only warnings, because
+/// a single node needs no open port, and the agent may use another interface than the checked one.
+async fn warn_about_firewall(shell: &mut HostShell, console: &mut Console) -> Result<(), CliError> {
+    let output = shell.step("diagnose", &[]).await?;
+    let Ok(diagnosis) = serde_json::from_str::<Diagnosis>(&output) else {
+        console.warn(&format!(
+            "{}: cannot check the firewall; run `peer doctor` on the host",
+            shell.name
+        ));
+        return Ok(());
+    };
+
+    for finding in diagnosis.findings {
+        if finding.check == Check::Firewall {
+            let text = printable_line(&format!("{}; {}", finding.problem, finding.fix));
+            console.warn(&format!("{}: {text}", shell.name));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the id of the cluster. Fails if the cluster cannot admit a node.

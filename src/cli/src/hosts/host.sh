@@ -147,6 +147,14 @@ check_new_node() {
     esac
 }
 
+# Prints the result of `peer doctor` for this machine. The socket does not exist, so that an agent
+# does not check its whole cluster. The command fails for that reason too.
+diagnose() {
+    binary=$(unit_binary)
+    [ -x "$binary" ] || binary=$work/new-binary
+    timeout 45 "$binary" -H "unix://$work/no-agent" doctor --data-dir "$data" --format json 2>/dev/null || true
+}
+
 install_agent() {
     if [ -e "$data" ] || [ -e /etc/peer ] || getent group peer >/dev/null; then purge=; else purge=--purge; fi
     # A host without the unit may still have a binary, which the installer replaces.
