@@ -178,6 +178,7 @@ install_files() {
     # An interruption must not separate the remaining steps.
     trap '' HUP INT TERM
     [ -n "$root" ] || getent group peer >/dev/null || groupadd --system peer
+    mkdir -p "$root/etc/peer"
     commit
     if [ -s "$work/staged" ]; then echo "Installed $version."; else echo "$version is already installed."; fi
     has_systemd || return 0

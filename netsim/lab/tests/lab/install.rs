@@ -147,7 +147,7 @@ fn tarball_and_package_install_start_upgrade_under_load_and_uninstall() {
     machines.run(
         1,
         r#"printf 'PEER_START=--join node1\nPEER_TOKEN=%s\n' "$(cat token)" |
-           ssh node2 'mkdir -p /etc/peer && cat > /etc/peer/peer.env &&
+           ssh node2 'cat > /etc/peer/peer.env &&
                       systemctl enable --now peer'"#,
     );
 
