@@ -8,6 +8,7 @@
 //! container's [API socket](super::api_socket). The engine must see the same mounts as the agent,
 //! which is normally true when both run on one machine.
 
+use super::id_mapping::{FileOwner, IdMapping};
 use super::{lock, refused};
 use bollard::models::{Mount, MountType};
 use peer_model::engine::{ContainerOwner, ContainerPlan, ObservedContainer, OpError};
@@ -91,6 +92,7 @@ impl MountedFiles {
         &self,
         owner: ContainerOwner,
         plan: &ContainerPlan,
+        ids: IdMapping,
     ) -> Result<Vec<Mount>, OpError> {
         if plan.files.is_empty() {
             return Ok(Vec::new());
@@ -102,7 +104,7 @@ impl MountedFiles {
 
         let mut mounts = Vec::new();
         for (number, file) in plan.files.iter().enumerate() {
-            match write_resolved_file(&dir, number, file) {
+            match write_resolved_file(&dir, number, file, ids) {
                 Ok(mount) => mounts.push(mount),
                 Err(error) => {
                     self.remove(owner, &plan.name);
@@ -259,12 +261,13 @@ fn write_resolved_file(
     dir: &Path,
     number: usize,
     resolved: &ResolvedFile,
+    ids: IdMapping,
 ) -> Result<Mount, OpError> {
     let file = &resolved.file;
     let bytes = resolved.bytes().map_err(refused)?;
 
     let path = dir.join(number.to_string());
-    write(&path, bytes, file.uid, file.gid, file.mode).map_err(|error| {
+    write(&path, bytes, file, ids).map_err(|error| {
         refused(MountError::Write {
             file: Box::new(file.clone()),
             error,
@@ -280,7 +283,13 @@ fn write_resolved_file(
     })
 }
 
-fn write(path: &Path, bytes: &[u8], uid: u32, gid: u32, mode: u32) -> io::Result<()> {
+fn write(path: &Path, bytes: &[u8], spec: &FileRef, ids: IdMapping) -> io::Result<()> {
+    let mode = spec.mode;
+    let FileOwner { uid, gid } = ids.to_node(FileOwner {
+        uid: spec.uid,
+        gid: spec.gid,
+    })?;
+
     let mut file = OpenOptions::new()
         .write(true)
         .create_new(true)
@@ -369,6 +378,7 @@ mod tests {
             dir.path(),
             0,
             &resolved(FileContent::Plain(b"hush".to_vec())),
+            IdMapping::Identity,
         )
         .unwrap();
         let path = dir.path().join("0");
@@ -379,6 +389,24 @@ mod tests {
             (Some(path.display().to_string()), Some(true))
         );
         assert_eq!(mount.target.as_deref(), Some("/run/secrets/token"));
+    }
+
+    #[test]
+    fn file_of_remapped_root_belongs_to_its_ids_on_the_node() {
+        // Only root can give a file away, so any other user maps to itself.
+        let user = rustix::process::geteuid();
+        let uid = if user.is_root() { 1_000 } else { user.as_raw() };
+        let gid = rustix::process::getegid().as_raw();
+        let ids = IdMapping::Shifted(FileOwner { uid, gid });
+
+        let mut secret = resolved(FileContent::Plain(b"hush".to_vec()));
+        secret.file.uid = 0;
+        secret.file.gid = 0;
+        let dir = tempfile::tempdir().unwrap();
+        write_resolved_file(dir.path(), 0, &secret, ids).unwrap();
+
+        let metadata = fs::metadata(dir.path().join("0")).unwrap();
+        assert_eq!((metadata.uid(), metadata.gid()), (uid, gid));
     }
 
     #[test]
@@ -412,14 +440,20 @@ mod tests {
     #[test]
     fn sealed_or_removed_secret_is_not_mounted() {
         let dir = tempfile::tempdir().unwrap();
-        let removed_error = write_resolved_file(dir.path(), 0, &resolved(FileContent::Removed))
-            .unwrap_err()
-            .to_string();
+        let removed_error = write_resolved_file(
+            dir.path(),
+            0,
+            &resolved(FileContent::Removed),
+            IdMapping::Identity,
+        )
+        .unwrap_err()
+        .to_string();
         assert_eq!(removed_error, "secret token was removed");
         let template_error = write_resolved_file(
             dir.path(),
             0,
             &resolved(FileContent::TemplateError("no secret x".into())),
+            IdMapping::Identity,
         )
         .unwrap_err()
         .to_string();
@@ -428,10 +462,15 @@ mod tests {
             "failed to expand the template in secret token: no secret x"
         );
         assert!(
-            write_resolved_file(dir.path(), 0, &resolved(FileContent::Encrypted(vec![1])))
-                .unwrap_err()
-                .to_string()
-                .contains("decrypted")
+            write_resolved_file(
+                dir.path(),
+                0,
+                &resolved(FileContent::Encrypted(vec![1])),
+                IdMapping::Identity
+            )
+            .unwrap_err()
+            .to_string()
+            .contains("decrypted")
         );
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }

@@ -19,6 +19,7 @@ mod drift;
 mod events;
 mod fencing;
 mod files;
+mod id_mapping;
 mod image_ledger;
 mod images;
 mod inherited_dns;
@@ -103,6 +104,8 @@ struct Inner {
     claims: attachments::Requests,
     /// The engine's version, as of its last connection.
     version: Mutex<String>,
+    /// The engine's mapping of user and group ids, as of its last connection.
+    id_mapping: Mutex<id_mapping::IdMapping>,
     /// Ids of the containers that this agent created but has not started, by name. Starting them
     /// needs no ownership check.
     unstarted: Mutex<BTreeMap<String, String>>,
@@ -129,6 +132,7 @@ impl DockerEngine {
             claims: attachments::Requests::default(),
             problems: OnceLock::new(),
             version: Mutex::default(),
+            id_mapping: Mutex::default(),
             unstarted: Mutex::default(),
         };
         Self {
@@ -239,7 +243,8 @@ impl DockerEngine {
         let plan = &plan;
 
         let resolv_conf = self.resolv_conf_mount(&plan.networks, &plan.spec.container.dns)?;
-        let mut files = self.inner.files.write_files(owner, plan)?;
+        let ids = *lock(&self.inner.id_mapping);
+        let mut files = self.inner.files.write_files(owner, plan, ids)?;
         let hides_dns_options = resolv_conf.is_some();
         if let Some(resolv_conf) = resolv_conf
             && !create::has_mount_at(plan, dns::RESOLV_CONF)
@@ -556,6 +561,8 @@ impl Engine for DockerEngine {
 
     async fn info(&self) -> Result<EngineInfo, OpError> {
         let info = self.system_info().await?;
+        *lock(&self.inner.id_mapping) = id_mapping::IdMapping::of(&info);
+
         let labels = engine_labels(
             &info.labels.unwrap_or_default(),
             &info.generic_resources.unwrap_or_default(),
