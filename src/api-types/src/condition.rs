@@ -197,6 +197,8 @@ string_enum! {
         NetworkFailed = "network-failed",
         /// A node does not forward the packets of its containers.
         ForwardingFailed = "forwarding-failed",
+        /// No rule masquerades the packets that a node's containers send to the outside.
+        EgressMissing = "egress-missing",
         /// A node cannot reach other nodes on the cluster network.
         PeersUnreachable = "peers-unreachable",
         /// A node cannot open a published port.

@@ -767,11 +767,17 @@ impl Core {
                     .set_routes(routes, &mut self.cluster.store, now)
             }
             NetworkEvent::Forwarding(problem) => {
-                let kind = peer_model::problem::ConditionKind::ForwardingFailed;
-                let problems = problem.into_iter().collect();
-                let store = &mut self.cluster.store;
-                self.description
-                    .set_problems(kind, problems, store, &mut self.outbox, now);
+                // The daemon reports only its most serious problem, which replaces both kinds.
+                for kind in [
+                    peer_model::problem::ConditionKind::ForwardingFailed,
+                    peer_model::problem::ConditionKind::EgressMissing,
+                ] {
+                    let of_kind = problem.iter().filter(|problem| problem.kind == kind);
+                    let problems = of_kind.cloned().collect();
+                    let store = &mut self.cluster.store;
+                    self.description
+                        .set_problems(kind, problems, store, &mut self.outbox, now);
+                }
             }
             NetworkEvent::AmbiguousNames(names) => {
                 let kind = peer_model::problem::ConditionKind::NameAmbiguous;

@@ -40,16 +40,23 @@ fn parse_routes(text: &str) -> Vec<Ipv4Net> {
 /// Parses a line of `/proc/net/route`. Returns `None` for default routes and for the routes of the
 /// cluster network.
 fn parse_route(line: &str) -> Option<Ipv4Net> {
-    let fields: Vec<&str> = line.split_whitespace().collect();
-    let [device, destination, _, _, _, _, _, mask, ..] = fields[..] else {
-        return None;
-    };
+    let (device, prefix) = parse_device_route(line)?;
     if device.starts_with(BRIDGE_PREFIX) || device == INGRESS_INTERFACE {
         return None;
     }
 
-    let prefix = Ipv4Net::with_netmask(parse_address(destination)?, parse_address(mask)?).ok()?;
     (prefix.prefix_len() >= MIN_PREFIX_LEN).then_some(prefix)
+}
+
+/// Returns the device and the destination in a line of `/proc/net/route`.
+pub fn parse_device_route(line: &str) -> Option<(&str, Ipv4Net)> {
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    let [device, destination, _, _, _, _, _, mask, ..] = fields[..] else {
+        return None;
+    };
+
+    let prefix = Ipv4Net::with_netmask(parse_address(destination)?, parse_address(mask)?).ok()?;
+    Some((device, prefix))
 }
 
 /// Parses an address in `/proc/net/route`, which prints the bytes in network order as one number.

@@ -10,7 +10,8 @@
 //! and the published ports. Until the engine's rules are back, the *fallback* rules let those pass.
 //! They are appended, so every rule of the operator comes first.
 
-use super::DEFAULT_BRIDGE;
+use super::{DEFAULT_BRIDGE, egress};
+use ipnet::Ipv4Net;
 use peer_io_util::engine_config::{EngineFirewall, engine_instance};
 use peer_linux::netlink::Netlink;
 use peer_linux::tool::{ToolError, run};
@@ -208,6 +209,7 @@ pub struct EngineRules {
     /// The known rules that the last listing lacked.
     missing: BTreeSet<Rule>,
     awaited: AwaitedRules,
+    untranslated: Option<Ipv4Net>,
 }
 
 impl EngineRules {
@@ -223,7 +225,14 @@ impl EngineRules {
             known: KnownRules::default(),
             missing: BTreeSet::new(),
             awaited: AwaitedRules::new(BTreeSet::new(), Instant::now()),
+            untranslated: None,
         })
+    }
+
+    /// Returns a subnet that neither the engine nor the operator masquerades, as of the last
+    /// listing.
+    pub fn untranslated_subnet(&self) -> Option<Ipv4Net> {
+        self.untranslated
     }
 
     /// Returns true if rules for `bridges` have disappeared, and updates the fallback rules.
@@ -267,6 +276,12 @@ impl EngineRules {
         let listing = Listing::read().await?;
         let known_before = self.known.clone();
         self.follow_engine();
+
+        self.untranslated = if self.settings.iptables {
+            None
+        } else {
+            egress::find_untranslated(&self.bridges, &listing.nat).await
+        };
 
         let missing_before = std::mem::take(&mut self.missing);
         let expected = expected_rules(self.settings, &self.bridges);

@@ -10,13 +10,14 @@
 //! - The [`dns_probe`] goes across a container's bridge too, but is a datagram.
 //!
 //! A probe that fails is repeated on other [`ports`], because a firewall may allow only some.
-//! [`engine_rules`] covers the containers' access to the outside, and [`routes`] the foreign routes
-//! that hide containers.
+//! [`engine_rules`] and [`egress`] cover the containers' access to the outside, and [`routes`] the
+//! foreign routes that hide containers.
 //!
 //! A fault is reported after [`MAX_FAILURES`] consecutive rounds. Counting rounds instead of time
 //! keeps a stalled process from causing an alarm, and lets the other repairs finish first.
 
 mod dns_probe;
+mod egress;
 mod engine_rules;
 mod ports;
 mod probe;
@@ -28,6 +29,7 @@ pub use engine_rules::{RULES_FILE, uninstall};
 use crate::{RouterConfig, SharedTable, read};
 use engine_rules::{Bridge, EngineRules};
 use futures_util::future::join_all;
+use ipnet::Ipv4Net;
 use peer_linux::forwarding_probe::PORT;
 use peer_linux::namespace::Namespace;
 use peer_model::network::bridge_name;
@@ -66,6 +68,8 @@ enum Check {
     Container(Ipv4Addr),
     /// The node forwards DNS queries on the bridge of this container.
     Dns(Ipv4Addr),
+    /// A rule masquerades this subnet. It is last, because it is only a warning.
+    Egress(Ipv4Net),
 }
 
 impl Check {
@@ -108,6 +112,7 @@ impl Check {
                  -I DOCKER-USER -i pb-+ -o pb-+ -j RETURN`"
                     .to_owned(),
             ),
+            Self::Egress(subnet) => return egress::problem(*subnet),
         };
 
         let cause = format!("{cause}, so other nodes avoid its replicas");
@@ -174,7 +179,9 @@ impl Monitor {
                 problems.send_replace(problem);
             }
 
-            let interval = if self.failures.is_empty() {
+            // A setting of the engine can last, and needs no quick recovery.
+            let mut failing = self.failures.keys();
+            let interval = if failing.all(|check| matches!(check, Check::Egress(_))) {
                 IDLE_INTERVAL
             } else {
                 FAILING_INTERVAL
@@ -226,6 +233,7 @@ impl Monitor {
         if self.engine_rules.are_missing(bridges, is_unconfirmed).await {
             failed.push(Check::EngineRules);
         }
+        failed.extend(self.engine_rules.untranslated_subnet().map(Check::Egress));
         Ok(failed)
     }
 
