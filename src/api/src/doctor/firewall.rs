@@ -451,7 +451,7 @@ fn parse_nftables(json: &str) -> Vec<NftObject> {
 }
 
 /// Evaluates the input chains of `family` and `inet` in the ruleset. Returns how to open
-/// the packet's port in the first chain that certainly blocks it, or `None` if there is no such chain.
+/// the port in the first chain that certainly blocks it, or `None` if there is no such chain.
 fn nftables_fix(family: &str, objects: &[NftObject], packet: Packet<'_>) -> Option<String> {
     let mut tables: BTreeMap<(&str, &str), Table> = BTreeMap::new();
     for rule in objects.iter().filter_map(|object| object.rule.as_ref()) {

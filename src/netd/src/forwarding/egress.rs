@@ -1,8 +1,8 @@
 //! Detection of containers that have no way to the outside, because the engine is configured with
 //! `iptables: false`.
 //!
-//! The operator must then translate the containers' source addresses. Only a rule's source subnet is
-//! evaluated, so an unusual rule causes no false alarm.
+//! The operator must then translate the containers' source addresses. Only a rule's source subnet
+//! is evaluated, so an unusual rule causes no false alarm.
 
 use super::engine_rules::Bridge;
 use crate::host;
