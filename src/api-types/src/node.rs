@@ -165,7 +165,8 @@ string_enum! {
         Down = "down",
         /// The node and its engine respond.
         Ready = "ready",
-        /// The node was stopped deliberately and is expected to return.
+        /// The node is expected to return: it was stopped deliberately, or the responding agent has
+        /// just started.
         Disconnected = "disconnected",
     }
 }
@@ -238,7 +239,8 @@ string_enum! {
         Alive = "alive",
         /// The node missed a probe.
         Suspect = "suspect",
-        /// The node was stopped deliberately and is expected to return.
+        /// The node is expected to return: it was stopped deliberately, or the responding agent has
+        /// just started.
         Away = "away",
         /// The node does not respond.
         Down = "down",

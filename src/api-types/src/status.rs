@@ -104,7 +104,8 @@ pub struct NodeCounts {
     pub total: usize,
     /// Nodes that are ready.
     pub ready: usize,
-    /// Nodes that were stopped deliberately and are expected to return.
+    /// Nodes that are expected to return: they were stopped deliberately, or the responding agent
+    /// has just started.
     pub away: usize,
     /// Nodes that do not respond.
     pub down: usize,

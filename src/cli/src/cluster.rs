@@ -340,18 +340,18 @@ fn format_nodes(nodes: NodeCounts) -> String {
     let NodeCounts {
         total,
         ready,
-        away: stopped,
+        away,
         down,
     } = nodes;
 
     let mut parts = vec![format!("{ready} ready")];
-    if stopped > 0 {
-        parts.push(format!("{stopped} stopped"));
+    if away > 0 {
+        parts.push(format!("{away} disconnected"));
     }
     parts.push(format!("{down} down"));
 
     // The remaining nodes are alive, but their Docker Engine is unreachable.
-    let engine_unreachable = total.saturating_sub(ready + stopped + down);
+    let engine_unreachable = total.saturating_sub(ready + away + down);
     if engine_unreachable > 0 {
         parts.push(format!("{engine_unreachable} with an unreachable engine"));
     }
@@ -569,7 +569,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn status_counts_stopped_nodes_separately() {
+    async fn status_counts_disconnected_nodes_separately() {
         let agent = FakeAgent::start(|_| {
             let mut status = sample_status();
             status["Nodes"] = json!({ "Total": 5, "Ready": 2, "Away": 1, "Down": 2 });
@@ -581,7 +581,7 @@ mod tests {
             .unwrap();
         assert!(
             out.text()
-                .contains("Nodes:      5 (2 ready, 1 stopped, 2 down)\n"),
+                .contains("Nodes:      5 (2 ready, 1 disconnected, 2 down)\n"),
             "{}",
             out.text()
         );

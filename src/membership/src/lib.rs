@@ -151,6 +151,9 @@ pub struct Member {
     pub liveness: Liveness,
     /// When `liveness` last changed, or when the member was first seen.
     pub since: MonoTime,
+    /// True if the member is away or down only because this node has had no contact with it since
+    /// this node started or was partitioned.
+    pub is_presumed_alive: bool,
 }
 
 /// The failure detector's current evidence about another member.

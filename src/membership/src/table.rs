@@ -61,6 +61,7 @@ impl MemberInfo {
             addr: self.addr,
             liveness: self.liveness,
             since: self.since,
+            is_presumed_alive: self.presumed_alive,
         }
     }
 

@@ -201,6 +201,9 @@ fn status(view: &NodeView) -> NodeStatus {
     match view.liveness {
         Liveness::Alive => {}
         Liveness::Suspect => notes.push("suspect: missed a probe".to_owned()),
+        Liveness::Away if view.awaits_contact => {
+            notes.push("no contact since the responding agent started".to_owned());
+        }
         Liveness::Away => notes.push(
             "stopped gracefully and expected to return: its tasks stay assigned for now".to_owned(),
         ),
@@ -307,6 +310,9 @@ mod tests {
             rendered(&view)["ManagerStatus"]["Reachability"],
             "unreachable"
         );
+        view.awaits_contact = true;
+        let message = rendered(&view)["Status"]["Message"].to_string();
+        assert!(message.contains("no contact since"), "{message}");
         view.liveness = Liveness::Alive;
         view.description = None;
         assert_eq!(rendered(&view)["Status"]["State"], "unknown");

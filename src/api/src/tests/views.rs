@@ -65,6 +65,7 @@ pub fn node(n: u8, hostname: &str) -> NodeView {
         name: String::new(),
         index: Hlc::new(NOW, 1),
         liveness: Liveness::Alive,
+        awaits_contact: false,
         last_seen: None,
         is_self: n == 1,
         is_leader: n == 1,

@@ -4,8 +4,8 @@
 //! # Terms
 //!
 //! - A member's [`Liveness`] is *alive*, *suspect* (it has missed a probe), *away* (its agent
-//!   stopped gracefully) or *down*. It is *reachable* if it is alive or suspect, and *present*
-//!   unless it is down.
+//!   stopped gracefully, or this agent has just started) or *down*. It is *reachable* if it is
+//!   alive or suspect, and *present* unless it is down.
 //! - To *ban* a removed node is to make the transport refuse its connections.
 //! - A *generation* is one run of the agent. Gossip carries its number, so that other nodes notice
 //!   a restart.
@@ -135,6 +135,13 @@ impl Members {
                 .member(node)
                 .map_or(Liveness::Down, |member| member.liveness)
         }
+    }
+
+    /// Returns true if the node is away only because this agent has just started, and has had no
+    /// contact with it yet.
+    pub fn awaits_contact(&self, node: NodeId) -> bool {
+        let member = self.detector.member(node);
+        member.is_some_and(|member| member.liveness == Liveness::Away && member.is_presumed_alive)
     }
 
     /// Returns true if the node is alive or suspect.

@@ -93,6 +93,7 @@ impl Query<'_> {
                 name: store.node_name(id).to_owned(),
                 index: self.index(&Key::NodeSpec(id)),
                 liveness: members.liveness(id),
+                awaits_contact: members.awaits_contact(id),
                 last_seen: last_seen.get(&id).copied(),
                 is_self: id == cluster.me(),
                 is_leader: leader == Some(id),

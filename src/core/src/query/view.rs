@@ -191,6 +191,9 @@ pub struct NodeView {
     pub index: Hlc,
     /// The node's state according to the local failure detector.
     pub liveness: Liveness,
+    /// True if the node is away only because the local agent has just started, and has had no
+    /// contact with it yet.
+    pub awaits_contact: bool,
     /// When the last direct message from the node arrived, by the local wall clock. `None` if this
     /// generation has received none.
     pub last_seen: Option<WallTime>,

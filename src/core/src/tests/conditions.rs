@@ -192,6 +192,26 @@ fn unschedulable_service_is_reported_on_every_node_after_grace() {
 }
 
 #[test]
+fn agent_is_reported_as_stopped_only_after_its_leave() {
+    let mut cluster = Cluster::new(&[Full, Full, Full]);
+    cluster.isolate(&[2]);
+    cluster.restart(2);
+    cluster.run(SEC);
+
+    let reports = texts(&cluster.cores[2], ConditionKind::NodeDown);
+    assert_eq!(reports.len(), 2, "{reports:?}");
+    for report in reports {
+        assert!(report.contains("no contact with it since"), "{report}");
+    }
+
+    let now = cluster.mono;
+    let core = &mut cluster.cores[0];
+    core.cluster.members.detector.handle_leaving(id(1), now);
+    let expected = "node node1: the agent was stopped";
+    assert_reports(core, ConditionKind::NodeDown, expected);
+}
+
+#[test]
 fn global_service_without_eligible_node_is_reported() {
     let mut scenario = Scenario::new(r#""Mode": {"Global": {}},"#, UNMET_CONSTRAINT);
     scenario.wait(15);

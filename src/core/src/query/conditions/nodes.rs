@@ -70,16 +70,26 @@ fn unmatched_ports(description: &NodeDescription) -> Vec<NodeProblem> {
         .collect()
 }
 
-/// Reports a node that is down or shuts down, or whose agent was stopped.
+/// Reports a node that does not respond or shuts down, or whose agent was stopped.
 fn absence(node: &NodeView, hostname: &str) -> Option<Condition> {
     let subject = Subject::node(hostname);
+
+    // The node's description is from before this agent's start, so it may be outdated.
+    if node.awaits_contact {
+        return Some(Condition::error(
+            ConditionKind::NodeDown,
+            subject,
+            "there has been no contact with it since the local agent started",
+            "wait a few seconds, and then check the network, and run `peer doctor` on both nodes",
+        ));
+    }
 
     let description = node.description.as_ref();
     if description.is_some_and(|description| description.is_shutting_down) {
         return Some(Condition::error(
             ConditionKind::NodeDown,
             subject,
-            "the machine was shut down, or is rebooting",
+            "it last reported that its machine was shutting down or rebooting",
             format!(
                 "wait for the machine or start it, and then run `peer doctor` there; if it will not \
                  return, run `peer node rm {hostname}`"

@@ -192,8 +192,8 @@ fn long_hold(query: &Query<'_>, view: &VolumeView) -> Option<Condition> {
             ConditionKind::VolumeHeld,
             subject,
             format!(
-                "the agent on {coordinator} stopped while the volume was being {activity}, and its \
-                 tasks stay stopped until a leader ends the hold"
+                "the agent on {coordinator} stopped or became unreachable while the volume was \
+                 being {activity}, and its tasks stay stopped until a leader ends the hold"
             ),
             "wait until `peer status` shows a leader, and then repeat the command",
         ));
