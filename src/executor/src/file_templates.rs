@@ -15,7 +15,7 @@ pub(super) fn expand_file_templates(plan: &mut ContainerPlan) {
     let lookup = |function: &str, name: &str| match function {
         "secret" => file_content(&unexpanded, ObjectKind::Secret, name),
         "config" => file_content(&unexpanded, ObjectKind::Config, name),
-        _ => Ok(variable_value(&plan.env, name)),
+        _ => Ok(variable_value(&plan.env, name).into_bytes()),
     };
 
     for file in plan.files.iter_mut().filter(|file| file.is_template) {
@@ -23,10 +23,8 @@ pub(super) fn expand_file_templates(plan: &mut ContainerPlan) {
             continue;
         };
 
-        let expanded = as_utf8(bytes)
-            .and_then(|text| Ok(template::expand_content(text, &plan.context, &lookup)?));
-        file.content = match expanded {
-            Ok(text) => FileContent::Plain(text.into_bytes()),
+        file.content = match template::expand_content(bytes, &plan.context, &lookup) {
+            Ok(expanded) => FileContent::Plain(expanded),
             Err(reason) => FileContent::TemplateError(reason.to_string()),
         };
         file.is_template = false;
@@ -38,7 +36,7 @@ fn file_content(
     files: &[ResolvedFile],
     kind: ObjectKind,
     name: &str,
-) -> Result<String, template::CustomError> {
+) -> Result<Vec<u8>, template::CustomError> {
     let target = target_path(kind, name);
     let found = files
         .iter()
@@ -46,7 +44,7 @@ fn file_content(
 
     let kind = kind.as_str();
     match found.map(|resolved| &resolved.content) {
-        Some(FileContent::Plain(bytes)) => as_utf8(bytes).map(str::to_owned),
+        Some(FileContent::Plain(bytes)) => Ok(bytes.clone()),
         Some(_) => Err(format!("{kind} {name} is not available").into()),
         None => Err(format!("the service has no {kind} with the target {name}").into()),
     }
@@ -59,10 +57,6 @@ fn variable_value(env: &[String], name: &str) -> String {
         .find(|(key, _)| *key == name)
         .map(|(_, value)| value.to_owned())
         .unwrap_or_default()
-}
-
-fn as_utf8(bytes: &[u8]) -> Result<&str, template::CustomError> {
-    std::str::from_utf8(bytes).map_err(|_| "the content is not valid UTF-8".into())
 }
 
 #[cfg(test)]
@@ -130,6 +124,21 @@ mod tests {
             content,
             is_template,
         }
+    }
+
+    #[test]
+    fn template_and_included_secret_keep_bytes_that_are_not_utf8() {
+        let plain = |bytes: &[u8]| FileContent::Plain(bytes.to_vec());
+        let secret = plain(b"\xff\x00\xc3");
+        let config = plain(b"caf\xe9={{secret \"key\"}}");
+        let mut plan = plan(vec![
+            file(ObjectKind::Secret, 1, "/run/secrets/key", secret, false),
+            file(ObjectKind::Config, 2, "/etc/app", config, true),
+        ]);
+
+        expand_file_templates(&mut plan);
+
+        assert_eq!(plan.files[1].content, plain(b"caf\xe9=\xff\x00\xc3"));
     }
 
     #[test]

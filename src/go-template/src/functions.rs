@@ -1,6 +1,7 @@
 //! Built-in template functions: those of Go, and those that Docker adds for `--format`.
 
 use crate::FunctionError;
+use crate::bytes::{escape_bytes, unescape_bytes};
 use serde_json::{Number, Value};
 use std::cmp::Ordering;
 use std::iter::Peekable;
@@ -56,8 +57,9 @@ pub fn call(name: &str, args: &[Value]) -> Result<Value, FunctionError> {
         ("index", [collection, keys @ ..]) if !keys.is_empty() => index(collection, keys)?,
         ("slice", [Value::String(text), bounds @ ..]) if bounds.len() <= 2 => {
             // As in Go, the bounds count bytes.
-            let range = slice_range(bounds, text.len())?;
-            String::from_utf8_lossy(&text.as_bytes()[range]).into()
+            let bytes = unescape_bytes(text);
+            let range = slice_range(bounds, bytes.len())?;
+            escape_bytes(&bytes[range]).into()
         }
         ("slice", [Value::Array(list), bounds @ ..]) if bounds.len() <= 2 => {
             let range = slice_range(bounds, list.len())?;
@@ -159,7 +161,9 @@ fn values_equal(left: &Value, right: &Value) -> Result<bool, FunctionError> {
 
 fn compare(left: &Value, right: &Value) -> Result<Ordering, FunctionError> {
     match (left, right) {
-        (Value::String(left), Value::String(right)) => Ok(left.cmp(right)),
+        (Value::String(left), Value::String(right)) => {
+            Ok(unescape_bytes(left).cmp(&unescape_bytes(right)))
+        }
         (Value::Number(left), Value::Number(right)) => compare_numbers(left, right),
         _ => Err(FunctionError::Incomparable(
             type_name(left),
@@ -181,7 +185,7 @@ fn compare_numbers(left: &Number, right: &Number) -> Result<Ordering, FunctionEr
 fn length(value: &Value) -> Result<usize, FunctionError> {
     match value {
         Value::Null => Ok(0),
-        Value::String(text) => Ok(text.len()),
+        Value::String(text) => Ok(unescape_bytes(text).len()),
         Value::Array(list) => Ok(list.len()),
         Value::Object(map) => Ok(map.len()),
         other => Err(FunctionError::NoLength(type_name(other))),
@@ -385,7 +389,7 @@ impl Directive {
             ('s' | 'v', _, None) => Ok(format_go_value(arg)),
             ('d', Value::Number(number), None) if is_whole(number) => Ok(number.to_string()),
             ('t', Value::Bool(flag), None) => Ok(flag.to_string()),
-            ('q', Value::String(text), None) => Ok(format!("{text:?}")),
+            ('q', Value::String(text), None) => Ok(quote(text)),
             _ => Err(FunctionError::InvalidVerb(self.verb, type_name(arg))),
         }
     }
@@ -405,6 +409,19 @@ impl Directive {
         let fill = if self.pads_with_zeros { "0" } else { " " };
         Ok(format!("{}{text}", fill.repeat(missing)))
     }
+}
+
+/// Implements `%q`. As in Go, a byte that is not part of valid UTF-8 becomes `\xNN`.
+fn quote(text: &str) -> String {
+    let mut inner = String::new();
+
+    for chunk in unescape_bytes(text).utf8_chunks() {
+        let quoted = format!("{:?}", chunk.valid());
+        inner.push_str(&quoted[1..quoted.len() - 1]);
+        inner.push_str(&chunk.invalid().escape_ascii().to_string());
+    }
+
+    format!("\"{inner}\"")
 }
 
 fn take_digits(chars: &mut Peekable<Chars<'_>>) -> String {

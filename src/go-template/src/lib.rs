@@ -8,14 +8,16 @@
 //! The nesting depth, the number of evaluation steps and the output size are all limited.
 //!
 //! `lexer` and `parse` build a [`Template`], `render` evaluates it, and `functions` implements the
-//! built-in functions.
+//! built-in functions. `bytes` represents the strings that are not UTF-8.
 
+mod bytes;
 mod error;
 mod functions;
 mod lexer;
 mod parse;
 mod render;
 
+pub use bytes::escape_bytes;
 pub use error::{FunctionError, ParseError, RenderError, SyntaxError};
 pub use functions::format_go_value;
 pub use render::{CustomError, RenderContext};
@@ -141,8 +143,15 @@ impl Template {
     }
 
     /// Renders the template. Fails on a type error, an undefined variable or an exceeded limit.
+    pub fn render_bytes(&self, data: &RenderContext<'_>) -> Result<Vec<u8>, RenderError> {
+        let output = render::render(self, data, render::Branches::Taken).output?;
+        Ok(bytes::unescape_bytes(&output))
+    }
+
+    /// Like [`Self::render_bytes`], but replaces invalid UTF-8 with U+FFFD.
     pub fn render(&self, data: &RenderContext<'_>) -> Result<String, RenderError> {
-        render::render(self, data, render::Branches::Taken).output
+        let output = self.render_bytes(data)?;
+        Ok(String::from_utf8_lossy(&output).into_owned())
     }
 
     /// Evaluates every branch with sample data, regardless of the conditions. An error means that

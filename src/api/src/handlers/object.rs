@@ -150,10 +150,7 @@ fn template_problem(spec: &str, data: &[u8]) -> Option<(&'static str, String)> {
         ));
     }
 
-    let Ok(text) = std::str::from_utf8(data) else {
-        return Some(("Data", "a template must be text (UTF-8)".to_owned()));
-    };
-    template::check_content(text)
+    template::check_content(data)
         .err()
         .map(|reason| ("Data", reason.to_string()))
 }

@@ -12,7 +12,7 @@ use crate::ids::{ID_TEXT_LEN, NodeId, PublicId, TaskId};
 use crate::limits::{MAX_SPEC_BYTES, MAX_TEMPLATE_STEPS};
 use crate::task::Slot;
 pub use go_template::CustomError;
-use go_template::{ParseError, RenderContext, RenderError, Template};
+use go_template::{ParseError, RenderContext, RenderError, Template, escape_bytes};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -63,6 +63,8 @@ const MAP_FIELDS: [&str; 5] = [
 const LABEL_PREFIX: &str = ".Service.Labels.";
 /// Length of the sample names with which a template is checked: that of the longest DNS label.
 const SAMPLE_NAME_LEN: usize = 63;
+/// Length of the sample for a secret, a config or a variable. `slice` fails on a short value.
+const SAMPLE_CONTENT_LEN: usize = 1024;
 
 /// Functions available in spec fields: Swarm's `join SEPARATOR TEXT...`.
 const SPEC_FUNCTIONS: &[&str] = &["join"];
@@ -90,7 +92,7 @@ pub enum TemplateError {
 
 /// Implements `secret`, `config` and `env` for one task. It receives the function name and its
 /// argument.
-pub type Lookup<'l> = &'l dyn Fn(&str, &str) -> Result<String, CustomError>;
+pub type Lookup<'l> = &'l dyn Fn(&str, &str) -> Result<Vec<u8>, CustomError>;
 
 /// Expands the templates in a spec field.
 pub fn expand(text: &str, context: &TemplateContext) -> Result<String, TemplateError> {
@@ -174,16 +176,17 @@ impl StepCounter {
     }
 }
 
-/// Expands the templates in the content of a secret or config.
+/// Expands the templates in the content of a secret or config. As in Go, the content and the
+/// values that it includes can have any bytes.
 pub fn expand_content(
-    text: &str,
+    content: &[u8],
     context: &TemplateContext,
     lookup: Lookup<'_>,
-) -> Result<String, TemplateError> {
+) -> Result<Vec<u8>, TemplateError> {
     let call = |name: &str, args: &[Value]| call_function(name, args, lookup);
 
-    parse_and_check_fields(text, CONTENT_FUNCTIONS)?
-        .render(&RenderContext {
+    parse_and_check_fields(&escape_bytes(content), CONTENT_FUNCTIONS)?
+        .render_bytes(&RenderContext {
             root: &context.to_json(),
             missing_text: "",
             strict: false,
@@ -192,12 +195,13 @@ pub fn expand_content(
         .map_err(TemplateError::Render)
 }
 
-/// Checks that [`expand_content`] can expand `text`, assuming that all lookups succeed.
-pub fn check_content(text: &str) -> Result<(), TemplateError> {
-    let call =
-        |name: &str, args: &[Value]| call_function(name, args, &|_, _| Ok("sample".to_owned()));
+/// Checks that [`expand_content`] can expand `content`, assuming that all lookups succeed.
+pub fn check_content(content: &[u8]) -> Result<(), TemplateError> {
+    let call = |name: &str, args: &[Value]| {
+        call_function(name, args, &|_, _| Ok(vec![b'x'; SAMPLE_CONTENT_LEN]))
+    };
 
-    parse_and_check_fields(text, CONTENT_FUNCTIONS)?
+    parse_and_check_fields(&escape_bytes(content), CONTENT_FUNCTIONS)?
         .check_all_branches(&RenderContext {
             root: &sample_data(),
             missing_text: "",
@@ -225,7 +229,7 @@ fn is_known_field(names: &[String]) -> bool {
 }
 
 fn call_spec_function(name: &str, args: &[Value]) -> Option<Result<Value, CustomError>> {
-    call_function(name, args, &|_, _| Ok(String::new()))
+    call_function(name, args, &|_, _| Ok(Vec::new()))
 }
 
 /// Calls one of the [`CONTENT_FUNCTIONS`]. Returns `None` for any other name.
@@ -237,7 +241,7 @@ fn call_function(
     match (name, args) {
         ("join", _) => Some(join(args)),
         ("secret" | "config" | "env", [Value::String(argument)]) => {
-            Some(lookup(name, argument).map(Value::String))
+            Some(lookup(name, argument).map(|bytes| Value::String(escape_bytes(&bytes))))
         }
         ("secret" | "config" | "env", _) => {
             Some(Err(format!("expected one name: {name} \"name\"").into()))
@@ -418,17 +422,17 @@ mod tests {
     #[test]
     fn content_template_reads_secrets_configs_and_env() {
         let lookup = |kind: &str, name: &str| match (kind, name) {
-            ("secret", "token") => Ok("hush".to_owned()),
-            ("env", name) => Ok(name.to_lowercase()),
+            ("secret", "token") => Ok(b"hush".to_vec()),
+            ("env", name) => Ok(name.to_lowercase().into_bytes()),
             _ => Err(format!("the task has no {kind} {name}").into()),
         };
-        let text = r#"{{.Service.Name}}: {{secret "token"}} {{env "LEVEL"}}"#;
+        let text = br#"{{.Service.Name}}: {{secret "token"}} {{env "LEVEL"}}"#;
         assert_eq!(check_content(text), Ok(()));
         assert_eq!(
-            expand_content(text, &context(), &lookup).as_deref(),
-            Ok("web: hush level")
+            expand_content(text, &context(), &lookup).unwrap(),
+            b"web: hush level"
         );
-        let missing = r#"{{config "nginx.conf"}}"#;
+        let missing = br#"{{config "nginx.conf"}}"#;
         assert_eq!(check_content(missing), Ok(()));
         assert_eq!(
             expand_content(missing, &context(), &lookup)
@@ -436,9 +440,10 @@ mod tests {
                 .to_string(),
             "config: the task has no config nginx.conf"
         );
-        assert!(check_content("{{secret}}").is_err());
+        assert_eq!(check_content(br#"{{slice (secret "key") 0 32}}"#), Ok(()));
+        assert!(check_content(b"{{secret}}").is_err());
         assert!(
-            check_content("{{.Service.Nmae}}")
+            check_content(b"{{.Service.Nmae}}")
                 .unwrap_err()
                 .to_string()
                 .contains("unknown template")
