@@ -12,16 +12,18 @@
 use super::cluster_client::{ClusterClient, POLL_INTERVAL};
 use super::nodes::{Machine, ROLE_LABEL};
 use super::plan::{Plan, find_by_name};
+use super::service::ServicePlan;
 use super::{Migration, secret_reader};
 use crate::console::Console;
 use crate::error::CliError;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{
-    CompareResponse, Network, NetworkCreateRequest, NodeSpec, ObjectSpec, Scope, StringMap,
+    CompareResponse, Network, NetworkCreateRequest, NodeSpec, Object, ObjectSpec, Scope, StringMap,
     omit_empty,
 };
 use peer_model::network::OVERLAY;
+use peer_model::spec::template;
 use std::time::{Duration, Instant};
 
 /// Swarm adds this option to every overlay.
@@ -55,6 +57,43 @@ pub async fn copy(migration: &Migration, console: &mut Console) -> Result<(), Cl
     }
 
     Ok(())
+}
+
+/// Reports the configs of `service` whose templates peer cannot expand. peer accepts such a config,
+/// and only rejects the tasks, which may be after Swarm has stopped the service.
+pub fn template_problems(service: &ServicePlan, configs: &[Object]) -> Vec<String> {
+    let mut problems = Vec::new();
+
+    for config in configs.iter().filter(|config| uses_config(service, config)) {
+        if let Some(error) = template_error(&config.spec) {
+            problems.push(format!(
+                "peer cannot expand the template of the config {}: {error}: give the service a \
+                 config without that in Swarm",
+                config.name()
+            ));
+        }
+    }
+
+    problems
+}
+
+fn uses_config(service: &ServicePlan, config: &Object) -> bool {
+    let container = service.original.container();
+    let mut references = container
+        .into_iter()
+        .flat_map(|container| container.configs.iter().flatten());
+    references.any(|reference| reference.id.as_ref() == Some(&config.id))
+}
+
+/// Returns why peer cannot expand a config, or `None` if it can or if the config is no template.
+fn template_error(spec: &ObjectSpec) -> Option<template::TemplateError> {
+    let driver = spec.templating.as_ref()?.name.as_deref()?;
+    if driver.is_empty() {
+        return None;
+    }
+
+    let content = STANDARD.decode(spec.data.as_deref()?).ok()?;
+    template::check_content(&content).err()
 }
 
 /// Fails if a copied network has received a subnet that overlaps one of Swarm's. The plan cannot

@@ -7,6 +7,7 @@
 use super::cluster_client::Inventory;
 use super::journal::{Phase, is_stopped};
 use super::nodes::{Machine, NodeMap, ROLE_LABEL, SWARM_NODE_LABEL, is_ready};
+use super::objects::template_problems;
 use super::secret_reader::{READER, is_readable};
 use super::service::ServicePlan;
 use crate::error::CliError;
@@ -176,6 +177,7 @@ impl Group {
                 .take_while(|other| other.name != service.name);
             own.extend(earlier.find_map(|other| service.second_instance_of(other)));
             own.extend(plan.secret_problems(service));
+            own.extend(template_problems(service, &plan.swarm.configs));
 
             for problem in own {
                 problems.push(format!("{}: {problem}", service.name));

@@ -11,6 +11,8 @@ use super::prepare::has_started;
 use super::revert::count_current;
 use super::service::{SOURCE_LABEL, ServicePlan};
 use crate::testing::{FakeAgent, from_json};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{Node, Service, ServiceSpec, Task};
 use peer_model::service::PORT_OWNER_LABEL;
 use serde_json::{Value, json};
@@ -290,6 +292,30 @@ fn plan_lists_each_problem_and_skips_jobs() {
         "{problems:#?}"
     );
     assert!(plan.render(false).contains("job: a job is not moved"));
+}
+
+#[test]
+fn config_template_that_peer_cannot_expand_is_a_problem() {
+    let problems = |driver: &str, content: &[u8]| {
+        let data = STANDARD.encode(content);
+        let spec = json!({"Name": "app", "Data": data, "Templating": {"Name": driver}});
+        let reference = json!({"ConfigID": "c1", "ConfigName": "app", "File": {"Name": "/app"}});
+
+        let mut swarm = swarm();
+        swarm.configs = from_json(json!([{"ID": "c1", "Spec": spec}]));
+        let task = json!({"ContainerSpec": {"Configs": [reference]}});
+        add(&mut swarm, "web", &["s1"], task);
+        add(&mut swarm, "other", &["s1"], json!({}));
+        plan(swarm).problems()
+    };
+    let unsupported = br#"{{printf "%x" (secret "key")}}"#;
+
+    assert_eq!(problems("golang", b"\xff{{secret \"key\"}}"), [""; 0]);
+    assert_eq!(problems("", unsupported), [""; 0]);
+
+    let found = problems("golang", unsupported);
+    assert_eq!(found.len(), 1, "{found:?}");
+    assert!(found[0].starts_with("web: peer cannot expand"), "{found:?}");
 }
 
 #[test]
