@@ -422,6 +422,12 @@ async fn revert(
     }
 
     for group in &groups {
+        revert::check(migration, group).await.map_err(|error| {
+            error.hint("nothing was changed; fix the cause, and run the command again")
+        })?;
+    }
+
+    for group in &groups {
         console.line(&format!(
             "Revert {}: {}",
             group.name(),

@@ -21,12 +21,40 @@ pub struct Machine {
 impl Machine {
     /// Returns true if both nodes are ready, and the operator lets Swarm's node accept new tasks.
     pub fn is_available(&self) -> bool {
-        let spec = &self.swarm.spec;
+        self.obstacle().is_none()
+    }
+
+    /// Returns why the machine is not available, with the next command.
+    pub fn obstacle(&self) -> Option<String> {
+        let host = self.swarm.hostname();
+        if !is_ready(&self.swarm) {
+            return Some(format!("{host} is not ready in Swarm: see docker node ls"));
+        }
 
         // A node that a revert has paused was active before.
-        let is_active =
-            spec.availability == Availability::Active || spec.labels.contains_key(PAUSED_LABEL);
-        is_ready(&self.swarm) && is_ready(&self.peer) && is_active
+        let spec = &self.swarm.spec;
+        if spec.availability != Availability::Active && !spec.labels.contains_key(PAUSED_LABEL) {
+            return Some(format!(
+                "{host} is not active in Swarm: run docker node update --availability active {host}"
+            ));
+        }
+
+        agent_obstacle(&self.peer)
+    }
+}
+
+/// Returns why one of peer's nodes is not ready, with the next command.
+pub fn agent_obstacle(node: &Node) -> Option<String> {
+    let host = node.hostname();
+    match node.status.state {
+        NodeState::Ready => None,
+        NodeState::Unknown => Some(format!(
+            "peer's agent on {host} cannot reach its Docker Engine: run peer doctor there"
+        )),
+        _ => Some(format!(
+            "peer's agent on {host} is stopped or unreachable: run systemctl start peer there, or \
+             peer doctor if it is running"
+        )),
     }
 }
 

@@ -12,14 +12,14 @@
 //! [`crate::migrate`] defines *group*, *early*, *late*, *journal*, *local data* and *binding*.
 
 use super::cluster_client::{
-    ClusterClient, Deadline, POLL_INTERVAL, is_running, last_error, may_have_container,
+    ClusterClient, Deadline, Inventory, POLL_INTERVAL, is_running, last_error, may_have_container,
 };
 use super::cutover::{
     has_stopped, must_wait, stop_deadline, volumes_to_wait_for, wait_for_volumes,
 };
 use super::handover::{self, Owner};
 use super::journal::{self, Journal, Phase};
-use super::nodes::{NodeMap, PAUSED_LABEL};
+use super::nodes::{NodeMap, PAUSED_LABEL, agent_obstacle};
 use super::plan::Group;
 use super::prepare::{WARM_UP_TIMEOUT, count_running, has_started, remove_pull_services};
 use super::service::{SOURCE_LABEL, ServicePlan};
@@ -64,6 +64,51 @@ impl<'a> SwarmState<'a> {
         let all = self.journaled.iter();
         all.filter(|service| !service.plan.may_run_twice).collect()
     }
+}
+
+/// Fails if a revert of `group` could not finish. Changes nothing.
+pub async fn check(migration: &Migration, group: &Group) -> Result<(), CliError> {
+    for service in &group.services {
+        check_can_stop(service, &migration.plan.peer)?;
+    }
+
+    let services: Vec<&ServicePlan> = group.services.iter().collect();
+    check_no_conflicts(&migration.peer, &services).await?;
+    read_swarm_state(migration, &services).await?;
+    Ok(())
+}
+
+/// Fails if a service with local data has a task that its agent cannot stop. A container outlives
+/// its agent, so Swarm's task would be a second writer.
+fn check_can_stop(service: &ServicePlan, peer: &Inventory) -> Result<(), CliError> {
+    if !service.is_on_peer || !service.has_local_data {
+        return Ok(());
+    }
+
+    let name = &service.name;
+    let Some(copy) = peer
+        .services
+        .iter()
+        .find(|copy| copy.name() == name.as_str())
+    else {
+        return Ok(());
+    };
+
+    for task in &peer.tasks {
+        if task.service_id != copy.id || !may_have_container(task) {
+            continue;
+        }
+
+        let node = peer.nodes.iter().find(|node| node.id == task.node_id);
+        if let Some(obstacle) = node.and_then(agent_obstacle) {
+            return Err(CliError::new(format!(
+                "{name} cannot return to Swarm while its container may still use its data, and \
+                 {obstacle}"
+            )));
+        }
+    }
+
+    Ok(())
 }
 
 /// Removes `services`, which belong to `group`, from peer, and restores their specs in Swarm.
@@ -483,14 +528,20 @@ async fn data_nodes(
             continue;
         };
 
-        let machine = migration.plan.nodes.by_peer_id(&volume.node_id);
-        let Some(machine) = machine.filter(|machine| machine.is_available()) else {
-            let name = &volume.name;
-            let host = &volume.hostname;
+        let name = &volume.name;
+        let host = &volume.hostname;
+        let Some(machine) = migration.plan.nodes.by_peer_id(&volume.node_id) else {
             return Err(CliError::new(format!(
-                "the volume {name} is on {host}, which is not a ready and active node of the Swarm"
+                "the volume {name} is on {host}, which is not a node of both clusters: move it to \
+                 one with peer volume move"
             )));
         };
+        if let Some(obstacle) = machine.obstacle() {
+            return Err(CliError::new(format!(
+                "the volume {name} is on {host}, but {obstacle}"
+            )));
+        }
+
         node.clone_from(&machine.swarm.id);
     }
 

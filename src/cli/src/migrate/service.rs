@@ -546,21 +546,22 @@ impl ServicePlan {
     fn check_data_nodes<'a>(&mut self, nodes: &'a NodeMap) -> BTreeMap<&'a str, &'a Machine> {
         let mut machines = BTreeMap::new();
         for id in &self.journal.data_nodes {
-            let machine = nodes.by_swarm_id(id);
-            let Some(machine) = machine.filter(|machine| machine.is_available()) else {
-                self.problems.push(format!(
-                    "{} has its data, but is not ready and active",
-                    nodes.hostname(id)
-                ));
+            let host = nodes.hostname(id);
+            let Some(machine) = nodes.by_swarm_id(id) else {
+                self.problems
+                    .push(format!("{host} has its data, but is not a node of peer"));
                 continue;
             };
+            if let Some(obstacle) = machine.obstacle() {
+                self.problems
+                    .push(format!("it has data on {host}, but {obstacle}"));
+                continue;
+            }
 
             let status = machine.peer.peer_status.as_ref();
             if status.is_some_and(|status| status.disk_pressure.is_some()) {
-                self.problems.push(format!(
-                    "{} has its data, but is short of disk space",
-                    nodes.hostname(id)
-                ));
+                self.problems
+                    .push(format!("{host} has its data, but is short of disk space"));
                 continue;
             }
 

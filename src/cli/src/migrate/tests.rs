@@ -10,13 +10,16 @@ use super::plan::{Group, Plan, Progress};
 use super::prepare::has_started;
 use super::revert::count_current;
 use super::service::{SOURCE_LABEL, ServicePlan};
-use crate::testing::{FakeAgent, from_json};
+use super::{MigrateArgs, Migration, Selection};
+use crate::testing::{FakeAgent, console, from_json};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use peer_api_types::{Node, Service, ServiceSpec, Task};
+use peer_api_types::{Availability, Node, NodeState, Service, ServiceSpec, Task};
 use peer_model::service::PORT_OWNER_LABEL;
+use peer_model::units::Nanos;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 fn node(id: &str, hostname: &str, address: &str, role: &str, state: &str) -> Node {
     from_json(json!({
@@ -488,6 +491,73 @@ fn revert_that_is_killed_while_both_clusters_run_a_service_still_finds_its_copy(
 
     assert_eq!(resumed.groups[0].progress(), Progress::Reverting);
     assert!(service(&resumed, "web").is_on_peer);
+}
+
+#[test]
+fn unavailable_machine_names_the_cluster_that_has_the_fault() {
+    let mut swarm = swarm();
+    let mut peer = peer();
+    swarm.nodes[0].status.state = NodeState::Down;
+    peer.nodes[1].status.state = NodeState::Disconnected;
+    swarm.nodes[2].spec.availability = Availability::Drain;
+
+    let map = NodeMap::new(&swarm.nodes, &peer.nodes);
+
+    for (id, expected) in [
+        ("s1", "node1 is not ready in Swarm"),
+        ("s2", "peer's agent on node2 is stopped"),
+        ("s3", "node3 is not active in Swarm"),
+    ] {
+        let obstacle = map.by_swarm_id(id).unwrap().obstacle().unwrap();
+        assert!(obstacle.starts_with(expected), "{obstacle}");
+    }
+}
+
+#[tokio::test]
+async fn dry_run_of_revert_fails_while_agent_with_data_is_stopped() {
+    let inventory = || {
+        let mut swarm = swarm();
+        add(&mut swarm, "shop_db", &["s2"], mount("volume", "data"));
+        swarm
+    };
+    let entry = Journal {
+        phase: Phase::Moved,
+        ..service(&plan(inventory()), "shop_db").journal.clone()
+    };
+
+    let mut moved = inventory();
+    journal::stop(&mut moved.services[0].spec);
+    entry.write(&mut moved.services[0].spec);
+
+    let mut peer = peer();
+    add(&mut peer, "shop_db", &["p2"], mount("volume", "data"));
+    peer.nodes[1].status.state = NodeState::Disconnected;
+
+    let agent = FakeAgent::start(|_| (200, json!([])));
+    let migration = Migration {
+        swarm: ClusterClient::swarm(agent.socket()),
+        peer: ClusterClient::peer(agent.client()),
+        lock: None,
+        plan: Plan::new(moved, peer, &[]).unwrap(),
+        timeout: Duration::ZERO,
+        with_registry_auth: false,
+    };
+    let args = MigrateArgs {
+        step: None,
+        selection: Selection { stacks: Vec::new() },
+        with_registry_auth: false,
+        dry_run: true,
+        yes: false,
+        timeout: Nanos(0),
+        swarm: String::new(),
+    };
+    let (mut console, _, _) = console(false);
+
+    let result = super::revert(&migration, &args, &mut console).await;
+
+    let error = result.unwrap_err();
+    assert!(error.message().contains("peer's agent on node2 is stopped"));
+    assert!(error.hint_text().unwrap().contains("nothing was changed"));
 }
 
 #[test]
