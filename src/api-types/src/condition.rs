@@ -181,6 +181,8 @@ string_enum! {
         OpenFilesExhausted = "open-files-exhausted",
         /// Two agents use the identity of one node.
         DuplicateNode = "duplicate-node",
+        /// Several live nodes have the same hostname.
+        DuplicateHostname = "duplicate-hostname",
         /// A machine no longer has the address that its node advertises.
         AddressLost = "address-lost",
         /// An agent cannot reach the process that enforces run permits after its death.

@@ -211,6 +211,55 @@ fn agent_is_reported_as_stopped_only_after_its_leave() {
     assert_reports(core, ConditionKind::NodeDown, expected);
 }
 
+/// Restarts a node's agent with another hostname.
+fn rename(cluster: &mut Cluster, node: usize, hostname: &str) {
+    let boot = Boot {
+        hostname: hostname.into(),
+        ..cluster.boot_config(node)
+    };
+    cluster.cores[node] = Core::boot(boot, cluster.now()).unwrap();
+
+    let event = EngineEvent::Reachable(EngineInfo::default());
+    cluster.handle(node, Event::Engine(event));
+}
+
+#[test]
+fn shared_hostname_is_reported_while_both_nodes_are_live() {
+    let kind = ConditionKind::DuplicateHostname;
+    let is_reported = |cluster: &Cluster| !texts(&cluster.cores[0], kind.clone()).is_empty();
+    let mut cluster = Cluster::new(&[Full, Full, Full]);
+    assert!(!is_reported(&cluster));
+
+    rename(&mut cluster, 2, "NODE1");
+    cluster.run_until(is_reported);
+    let addresses = "10.0.0.2:7373, 10.0.0.3:7373";
+    assert_reports(&cluster.cores[0], kind.clone(), addresses);
+
+    cluster.stopped.insert(2);
+    cluster.run_until(|cluster| !is_reported(cluster));
+}
+
+#[test]
+fn service_with_volume_and_old_hostname_is_reported_after_rename() {
+    let spec = r#"{"Name": "db", "TaskTemplate": {
+        "Placement": {"Constraints": ["node.hostname==node0"]},
+        "ContainerSpec": {"Image": "postgres",
+            "Mounts": [{"Type": "volume", "Source": "data", "Target": "/d"}]}}}"#;
+    let mut cluster = Cluster::new(&[Full]);
+    cluster.request(0, create(spec.to_owned())).unwrap();
+    cluster.run(SEC);
+
+    rename(&mut cluster, 0, "renamed");
+
+    cluster.run_until(|cluster| {
+        let conditions = cluster.cores[0].query().conditions();
+        conditions.iter().any(|condition| {
+            let names_volume = condition.cause.contains("volume data is on renamed");
+            names_volume && condition.severity == Severity::Error
+        })
+    });
+}
+
 #[test]
 fn global_service_without_eligible_node_is_reported() {
     let mut scenario = Scenario::new(r#""Mode": {"Global": {}},"#, UNMET_CONSTRAINT);

@@ -1,6 +1,6 @@
 //! Conditions of nodes, including the problems that they report about themselves.
 
-use super::local;
+use super::{list, local};
 use crate::cluster::ClusterState;
 use crate::query::Query;
 use crate::query::view::NodeView;
@@ -15,7 +15,10 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     let port_owners = LazyCell::new(|| port_owners(query.cluster));
     let mut unmatched_everywhere: Option<Vec<NodeProblem>> = None;
 
-    for node in query.nodes() {
+    let nodes = query.nodes();
+    duplicate_hostnames(&nodes, conditions);
+
+    for node in nodes {
         let hostname = query.hostname(node.id);
         conditions.extend(absence(&node, &hostname));
 
@@ -57,6 +60,39 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     let own = query.observed_problems();
     for problem in own.into_iter().chain(local::failing_disk(query)) {
         conditions.push(problem.to_condition(&hostname));
+    }
+}
+
+/// Adds a warning for each hostname that several live nodes have. Other nodes do not count, because
+/// a machine that joins again leaves one behind, which has its own condition.
+fn duplicate_hostnames(nodes: &[NodeView], conditions: &mut Vec<Condition>) {
+    let mut by_hostname: BTreeMap<String, Vec<&NodeDescription>> = BTreeMap::new();
+    for node in nodes {
+        if node.liveness <= Liveness::Suspect
+            && let Some(description) = &node.description
+        {
+            // Constraints ignore the case.
+            let hostname = description.hostname.to_ascii_lowercase();
+            by_hostname.entry(hostname).or_default().push(description);
+        }
+    }
+
+    for namesakes in by_hostname.values() {
+        let [first, _, ..] = namesakes[..] else {
+            continue;
+        };
+
+        let addresses = list(namesakes.iter().map(|node| node.addr.to_string()));
+        conditions.push(Condition::warning(
+            ConditionKind::DuplicateHostname,
+            Subject::node(&first.hostname),
+            format!(
+                "the nodes at {addresses} share this hostname, so a constraint on it selects all \
+                 of them, and commands need a node's id"
+            ),
+            "give each machine its own name with `hostnamectl set-hostname` or the agent's \
+             `--hostname`, and restart its agent",
+        ));
     }
 }
 
