@@ -255,7 +255,8 @@ fn service_with_volume_and_old_hostname_is_reported_after_rename() {
         let conditions = cluster.cores[0].query().conditions();
         conditions.iter().any(|condition| {
             let names_volume = condition.cause.contains("volume data is on renamed");
-            names_volume && condition.severity == Severity::Error
+            let names_fix = condition.fix.contains("`peer service update db`");
+            names_volume && names_fix && condition.severity == Severity::Error
         })
     });
 }

@@ -5,6 +5,7 @@
 
 use super::age;
 use crate::cluster::ClusterState;
+use crate::planning::node_info;
 use crate::query::Query;
 use peer_api_types::Severity;
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -161,7 +162,29 @@ impl<'a> LiveTask<'a> {
         }
 
         let fix = placement_fix(self.service_name);
-        TaskHealth::Blocked(self.waiting(&self.task.message, &fix))
+        let mut obstacle = self.waiting(&self.task.message, &fix);
+
+        // The task's message only suggests moving the data, which cannot help if no node matches.
+        if self.placement_excludes_data() {
+            obstacle.fix = format!(
+                "if a constraint is outdated, for example after a node was renamed, change it with \
+                 `peer service update {}`; otherwise {}",
+                self.service_name, obstacle.fix
+            );
+        }
+        TaskHealth::Blocked(obstacle)
+    }
+
+    /// Returns true if the node of one of the task's volumes does not meet its placement rules.
+    fn placement_excludes_data(&self) -> bool {
+        let ClusterState { store, specs, .. } = self.query.cluster;
+        let claims = specs.claims(self.task, store);
+
+        claims
+            .iter()
+            .filter_map(|claim| store.volume(&claim.name))
+            .filter_map(|binding| node_info(binding.node, self.query.cluster))
+            .any(|node| !node.meets_placement(self.spec))
     }
 
     fn health_with_status(&self, status: &TaskStatus) -> TaskHealth {
