@@ -20,6 +20,10 @@ use peer_model::tls::{
     UnsealedExternalAccount,
 };
 use peer_store::Store;
+use std::time::Duration;
+
+/// How far the leader's clock may be behind that of a CA that has just issued a certificate.
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(5 * 60);
 
 /// Validates a change of the ACME settings, after the changes `earlier` of the same batch.
 pub fn update_settings(
@@ -103,6 +107,9 @@ pub fn add(
     if old.is_none() && added_count(&cluster.store) >= MAX_ADDED_CERTIFICATES {
         return Err(TlsError::TooManyCertificates.into());
     }
+    if let Some(old) = old {
+        check_replacement_has_started(old, &chain, cluster, now)?;
+    }
 
     // A new certificate for an exposed key is still exposed.
     let context = id.seal_context();
@@ -129,6 +136,54 @@ pub fn add(
         issuance: None,
     });
     Ok(write.warn(warnings))
+}
+
+/// Refuses to replace a valid certificate that is in use with one that is not valid yet.
+fn check_replacement_has_started(
+    old: &Certificate,
+    new: &CertificateChain,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> Result<(), TlsError> {
+    if new.not_before <= now + CLOCK_TOLERANCE {
+        return Ok(());
+    }
+
+    // Clients already refuse the old one, so the replacement breaks nothing.
+    if !old.is_valid(now) {
+        return Ok(());
+    }
+
+    let hosts = hosts_using(&old.id, cluster, now);
+    if hosts.is_empty() {
+        return Ok(());
+    }
+
+    let reason = format!(
+        "its validity starts only at {}, and it would replace the one in use for {}: add it under \
+         another name, so that the old one is served until then",
+        new.not_before.rfc3339_seconds(),
+        list_hosts(&hosts)
+    );
+    Err(TlsError::invalid("certificate", reason))
+}
+
+/// Returns the hosts for which the nodes serve the stored certificate `id`.
+fn hosts_using(id: &CertificateId, cluster: &ClusterState, now: WallTime) -> Vec<HostName> {
+    let records = TlsRecords::new(&cluster.store, now);
+
+    let mut hosts = Vec::new();
+    for (host, served) in records.all_served(&cluster.route_hosts()) {
+        if served.id == *id {
+            hosts.push(host);
+        }
+    }
+    hosts
+}
+
+fn list_hosts(hosts: &[HostName]) -> String {
+    let names: Vec<String> = hosts.iter().map(HostName::to_string).collect();
+    list_names(names)
 }
 
 fn added_count(store: &Store) -> usize {
@@ -165,19 +220,15 @@ fn in_use_warning(
     cluster: &ClusterState,
     now: WallTime,
 ) -> Option<Warning> {
-    let records = TlsRecords::new(&cluster.store, now);
-
-    let mut hosts = Vec::new();
-    for (host, served) in records.all_served(&cluster.route_hosts()) {
-        if served.id == *id && successor.is_none_or(|chain| !chain.covers(&host)) {
-            hosts.push(host.to_string());
-        }
+    let mut hosts = hosts_using(id, cluster, now);
+    if let Some(chain) = successor {
+        hosts.retain(|host| !chain.covers(host));
     }
     if hosts.is_empty() {
         return None;
     }
 
-    let hosts = list_names(hosts);
+    let hosts = list_hosts(&hosts);
     let cause = match successor {
         Some(_) => format!("the old certificate was in use for {hosts}, which the new one lacks"),
         None => format!("the certificate was in use for {hosts}"),

@@ -242,3 +242,45 @@ fn replacement_or_removal_warns_about_hosts_that_lose_their_certificate() {
     let reply = cluster.submit(Request::RemoveCertificate("own".to_owned()));
     assert!(reply.unwrap().warnings[0].message.contains("other.test"));
 }
+
+/// Adds a certificate for [`HOST`] whose validity starts after `delay`.
+fn add_future(cluster: &mut Cluster, name: &str, serial: &str, delay: Duration) -> Reply {
+    let mut certificate = cluster.new_certificate(HOST, serial, delay + 10 * HOUR);
+    certificate.chain.not_before = cluster.now().wall + delay;
+
+    cluster.submit(Request::AddCertificate {
+        name: name.to_owned(),
+        certificate: Box::new(certificate),
+    })
+}
+
+#[test]
+fn future_certificate_needs_another_name_than_the_one_in_use() {
+    let mut cluster = Cluster::new(&[Full]);
+    cluster.create_routes(&[HOST]);
+    cluster.add_certificate(HOST, "0a", 2 * HOUR);
+
+    let error = add_future(&mut cluster, "own", "0b", HOUR).unwrap_err();
+    assert!(error.to_string().contains(HOST), "{error}");
+    assert_eq!(cluster.served(0, HOST), Some("0a"));
+
+    add_future(&mut cluster, "next", "0b", HOUR).unwrap();
+    assert_eq!(cluster.served(0, HOST), Some("0a"));
+
+    cluster.skip(HOUR);
+    assert_eq!(cluster.served(0, HOST), Some("0b"));
+}
+
+#[test]
+fn future_certificate_replaces_an_unused_or_invalid_one_or_within_clock_tolerance() {
+    let mut cluster = Cluster::new(&[Full]);
+    cluster.add_certificate(HOST, "0a", HOUR);
+    add_future(&mut cluster, "own", "0b", HOUR).expect("the old one is unused");
+
+    cluster.create_routes(&[HOST]);
+    add_future(&mut cluster, "own", "0c", HOUR).expect("the old one is not valid");
+
+    cluster.add_certificate(HOST, "0d", HOUR);
+    add_future(&mut cluster, "own", "0e", MINUTE).expect("the clock may be behind");
+    assert_eq!(cluster.served(0, HOST), Some("0e"));
+}
