@@ -86,8 +86,10 @@ pub enum SiteCertError {
     KeyTooLarge,
     /// rustls cannot sign with the key.
     #[error(
-        "the type of the private key is not supported: use RSA with 2048, 3072 or 4096 bits, \
-         ECDSA with P-256 or P-384, or Ed25519"
+        "the type or the encoding of the private key is not supported: use RSA with 2048, 3072 or \
+         4096 bits, ECDSA with P-256 or P-384, or Ed25519; an ECDSA key must name its curve and \
+         include its uncompressed public key: convert it with \
+         `openssl ec -in KEY -param_enc named_curve -conv_form uncompressed -out NEW_KEY`"
     )]
     UnsupportedKey,
     /// The key belongs to none of the certificates.

@@ -91,6 +91,15 @@ fn read_names_the_problem_of_a_key() {
 }
 
 #[test]
+fn read_names_the_conversion_for_a_key_without_its_public_part() {
+    let chain = include_str!("testdata/p256-sec1.txt");
+    let key = include_str!("testdata/p256-no-public.txt");
+
+    let error = read(chain, key).unwrap_err().to_string();
+    assert!(error.contains("`openssl ec -in KEY"), "{error}");
+}
+
+#[test]
 fn read_requires_a_bounded_number_of_dns_names() {
     let site = self_signed(&["10.0.0.1"]);
     let result = read(&site.chain_pem, &site.key_pem);
