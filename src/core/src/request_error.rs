@@ -486,7 +486,9 @@ impl RequestError {
             Self::ReferenceNotFound { kind, .. } => Some(references_field(*kind)),
             Self::PortInUse { .. } => Some(PORTS_FIELD),
             Self::ObjectRenamed => Some("Name"),
-            Self::Edge(EdgeError::RouteInUse { field, .. }) => Some(field),
+            Self::Edge(
+                EdgeError::RouteInUse { field, .. } | EdgeError::RedirectLoop { field, .. },
+            ) => Some(field),
             Self::Edge(EdgeError::PortNeededByRoutes { .. }) => Some(PORTS_FIELD),
             _ => None,
         }
@@ -598,6 +600,17 @@ pub enum EdgeError {
     /// The settings are invalid.
     #[error(transparent)]
     InvalidSettings(#[from] EdgeSettingsError),
+    /// A redirect would lead back to itself.
+    #[error(
+        "{field}: the redirects would form the loop {chain}: first remove one of these routes, or \
+         give it a target"
+    )]
+    RedirectLoop {
+        /// The JSON path of the route's label.
+        field: String,
+        /// The host and the path of each route in the loop.
+        chain: String,
+    },
 }
 
 impl EdgeError {
@@ -606,7 +619,9 @@ impl EdgeError {
         match self {
             Self::RouteInUse { .. } => ErrorCode::Conflict,
             Self::PortPublished { .. } | Self::PortNeededByRoutes { .. } => ErrorCode::PortInUse,
-            Self::TooManyRoutes(_) | Self::InvalidSettings(_) => ErrorCode::InvalidArgument,
+            Self::TooManyRoutes(_) | Self::InvalidSettings(_) | Self::RedirectLoop { .. } => {
+                ErrorCode::InvalidArgument
+            }
         }
     }
 }

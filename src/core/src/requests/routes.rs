@@ -25,10 +25,13 @@ use peer_model::ids::ServiceId;
 use peer_model::limits::MAX_CLUSTER_ROUTES;
 use peer_model::record::{Key, Value};
 use peer_model::service::Service;
-use peer_model::spec::{PublishedPort, Route, ServiceSpec, TlsMode};
+use peer_model::spec::{PublishedPort, Route, RouteAction, ServiceSpec, TlsMode};
 use peer_model::time::WallTime;
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The length of the longest loop of redirects that is detected. It bounds the time of the check.
+const MAX_LOOP_ROUTES: usize = 20;
 
 /// The new state of one service, which may not exist yet, beside the cluster's records.
 pub struct RouteCheck<'a> {
@@ -51,6 +54,11 @@ fn address(route: &Route) -> (&HostName, &str) {
     (&route.host, route.path.as_str())
 }
 
+fn by_address<'a>(routes: impl IntoIterator<Item = &'a Route>) -> RoutesByAddress<'a> {
+    let routes = routes.into_iter();
+    routes.map(|route| (address(route), route)).collect()
+}
+
 impl<'a> RouteCheck<'a> {
     /// Rejects routes and ports that conflict with each other, or with those of other services.
     pub fn run(&self) -> Result<(), EdgeError> {
@@ -59,6 +67,7 @@ impl<'a> RouteCheck<'a> {
             self.check_addresses(&added)?;
             self.check_total()?;
         }
+        self.check_redirects()?;
 
         for port in self.store.edge_settings().ports() {
             if publishes_tcp(self.ports, port) {
@@ -80,11 +89,24 @@ impl<'a> RouteCheck<'a> {
 
     /// Returns the routes whose host and path the service does not have yet.
     fn added_routes(&self) -> RoutesByAddress<'a> {
-        let routes = self.spec.routes.iter();
-        let mut added: RoutesByAddress<'a> = routes.map(|route| (address(route), route)).collect();
+        let mut added = by_address(&self.spec.routes);
 
         for old in self.old_routes() {
             added.remove(&address(old));
+        }
+        added
+    }
+
+    /// Returns the redirects that the service does not have yet, or has with another destination.
+    fn added_redirects(&self) -> RoutesByAddress<'a> {
+        let old = by_address(self.old_routes());
+
+        let mut added = RoutesByAddress::new();
+        for route in &self.spec.routes {
+            let old_action = old.get(&address(route)).map(|old| &old.action);
+            if route.proxy().is_none() && old_action != Some(&route.action) {
+                added.insert(address(route), route);
+            }
         }
         added
     }
@@ -128,6 +150,34 @@ impl<'a> RouteCheck<'a> {
         Ok(())
     }
 
+    /// Rejects a new redirect that is part of a loop.
+    fn check_redirects(&self) -> Result<(), EdgeError> {
+        let added = self.added_redirects();
+        if added.is_empty() {
+            return Ok(());
+        }
+
+        let others = self.routes_of_others().map(|(_, route)| route);
+        let mut routes = by_address(others);
+        routes.extend(by_address(&self.spec.routes));
+
+        // A loop shows only from the route with its longest path, which may be an old one.
+        for &start in routes.values() {
+            let Some(chain) = redirect_loop(start, &routes) else {
+                continue;
+            };
+
+            if let Some(own) = chain.iter().find_map(|&route| added.get(&address(route))) {
+                let addresses = chain.iter().map(|route| route.address().to_string());
+                return Err(EdgeError::RedirectLoop {
+                    field: format!("Labels.{}", own.label_key()),
+                    chain: addresses.collect::<Vec<_>>().join(" -> "),
+                });
+            }
+        }
+        Ok(())
+    }
+
     /// Rejects the service's publication of the edge's `port` if the cluster would have a route.
     fn check_published_edge_port(&self, port: u16) -> Result<(), EdgeError> {
         let needed_by = |service: &str| EdgeError::PortNeededByRoutes {
@@ -149,6 +199,46 @@ impl<'a> RouteCheck<'a> {
             None => Ok(()),
         }
     }
+}
+
+/// Follows the redirects of a request for the address of `start`. If they lead back to `start`,
+/// returns the routes on the way, with `start` at both ends.
+fn redirect_loop<'a>(start: &'a Route, routes: &RoutesByAddress<'a>) -> Option<Vec<&'a Route>> {
+    let mut chain = vec![start];
+    let mut current = start;
+
+    for _ in 0..MAX_LOOP_ROUTES {
+        let RouteAction::Redirect(host) = &current.action else {
+            return None;
+        };
+        current = exact_host_route(host, &start.path, routes)?;
+        chain.push(current);
+
+        if address(current) == address(start) {
+            return Some(chain);
+        }
+    }
+    None
+}
+
+/// Returns the route of exactly this host that has the longest prefix of `path`.
+///
+/// Wildcards are left out. `*.example.com` may redirect to `www.example.com`, whose own route a
+/// stack's deploy creates later.
+fn exact_host_route<'a>(
+    host: &'a HostName,
+    path: &'a str,
+    routes: &RoutesByAddress<'a>,
+) -> Option<&'a Route> {
+    let mut prefix = path;
+    while let Some((parent, _)) = prefix.rsplit_once('/') {
+        if let Some(&route) = routes.get(&(host, prefix)) {
+            return Some(route);
+        }
+        prefix = parent;
+    }
+
+    routes.get(&(host, "/")).copied()
 }
 
 /// Fails if a service other than `own` publishes the TCP port `port`.

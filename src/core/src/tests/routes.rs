@@ -200,6 +200,46 @@ fn route_moves_within_a_stack_if_it_is_added_before_it_is_removed() {
 }
 
 #[test]
+fn redirect_that_closes_a_loop_is_refused() {
+    let mut edge = Edge::new();
+    let a_to_b = "host=a.test,redirect=b.test";
+    let reply = edge.deploy("a", &[a_to_b, "host=b.test,redirect=a.test"], &[]);
+    assert!(matches!(refusal(reply), EdgeError::RedirectLoop { .. }));
+
+    // This loop spans two services, and exists only below /old.
+    let others = [
+        "host=b.test,path=/old,redirect=c.test",
+        "host=c.test,redirect=a.test",
+    ];
+    edge.deploy("b", &others, &[]).unwrap();
+    edge.deploy("a", &["host=a.test,target=1"], &[]).unwrap();
+
+    let expected = EdgeError::RedirectLoop {
+        field: "Labels.peer.route.r0".to_owned(),
+        chain: "b.test/old -> c.test -> a.test -> b.test/old".to_owned(),
+    };
+    assert_eq!(refusal(edge.deploy("a", &[a_to_b], &[])), expected);
+
+    edge.deploy("a", &[a_to_b, "host=a.test,path=/old,target=1"], &[])
+        .expect("the longer path ends the redirects");
+}
+
+#[test]
+fn service_remains_updatable_in_a_loop_that_a_rollback_has_restored() {
+    let mut edge = Edge::new();
+    let a_to_b = "host=a.test,redirect=b.test";
+    let b_to_a = "host=b.test,redirect=a.test";
+    edge.deploy("a", &[a_to_b], &[]).unwrap();
+    edge.deploy("a", &[], &[]).unwrap();
+    edge.deploy("b", &[b_to_a], &[]).unwrap();
+
+    edge.roll_back_automatically("a");
+
+    edge.deploy("b", &[b_to_a, "host=c.test,redirect=d.test"], &[])
+        .unwrap();
+}
+
+#[test]
 fn route_is_refused_while_a_tcp_port_of_the_edge_is_published() {
     for port in ["443/tcp/ingress", "443/tcp/host"] {
         let mut edge = Edge::new();
