@@ -45,8 +45,8 @@ pub enum HostNameError {
     MisplacedWildcard,
     /// A label is empty, is too long, or has an invalid character.
     #[error(
-        "expected 1 to {MAX_LABEL_BYTES} letters, digits and hyphens between the dots, \
-         with no hyphen at either end"
+        "expected 1 to {MAX_LABEL_BYTES} letters, digits, hyphens and underscores between the \
+         dots, with no hyphen at either end"
     )]
     InvalidLabel,
 }
@@ -129,7 +129,7 @@ fn is_valid_label(label: &str) -> bool {
 
     label
         .bytes()
-        .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+        .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_'))
 }
 
 /// Accepts only the canonical form, so that a decoded name encodes to the same bytes.
@@ -200,6 +200,7 @@ mod tests {
         assert_eq!(host("App.Example.COM.").as_str(), "app.example.com");
         assert_eq!(host("*.Example.com").as_str(), "*.example.com");
         assert_eq!(host("localhost").as_str(), "localhost");
+        assert_eq!(host("My_App.example.com").as_str(), "my_app.example.com");
         assert_eq!(host("1.xn--bcher-kva.de").as_str(), "1.xn--bcher-kva.de");
     }
 
@@ -224,7 +225,7 @@ mod tests {
             ("app*.example.com", HostNameError::MisplacedWildcard),
             ("a..com", HostNameError::InvalidLabel),
             ("-a.com", HostNameError::InvalidLabel),
-            ("a_b.com", HostNameError::InvalidLabel),
+            ("a b.com", HostNameError::InvalidLabel),
             (long_label.as_str(), HostNameError::InvalidLabel),
         ] {
             assert_eq!(HostName::parse(text), Err(expected), "{text}");

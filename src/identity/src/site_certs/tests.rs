@@ -113,6 +113,14 @@ fn read_requires_a_bounded_number_of_dns_names() {
 }
 
 #[test]
+fn read_keeps_a_name_with_an_underscore() {
+    let site = self_signed(&["my_app.example.com"]);
+
+    let certificate = read(&site.chain_pem, &site.key_pem).unwrap();
+    assert!(certificate.chain.hosts.contains("my_app.example.com"));
+}
+
+#[test]
 fn read_ignores_byte_order_marks() {
     let site = self_signed(&["app.example.com"]);
     let joined = format!("\u{feff}{}\u{feff}{}", site.chain_pem, site.key_pem);

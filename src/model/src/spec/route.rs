@@ -178,6 +178,12 @@ impl Route {
         };
 
         let tls = options.tls()?;
+        if tls == TlsMode::Auto && host.contains('_') {
+            let reason = "public CAs issue no certificate for a name with an underscore: use \
+                          another name, tls=custom with your own certificate, or tls=off";
+            return Err(invalid("host", host, reason));
+        }
+
         Ok(Self {
             name: address.to_string(),
             host: address.host,

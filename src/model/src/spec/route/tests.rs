@@ -62,6 +62,20 @@ fn route_without_tls_allows_plain_http() {
 }
 
 #[test]
+fn host_with_underscore_is_refused_only_if_its_certificate_would_be_ordered() {
+    for text in [
+        "host=a_b.com,target=1,tls=off",
+        "host=*.a_b.com,target=1,tls=custom",
+        "host=a.com,redirect=a_b.com",
+    ] {
+        assert_eq!(Route::parse(text).unwrap().to_string(), text);
+    }
+
+    let error = Route::parse("host=a_b.com,target=1").unwrap_err();
+    assert!(error.to_string().contains("tls=custom"), "{error}");
+}
+
+#[test]
 fn invalid_route_reports_specific_error() {
     let long_path = format!("host=a.com,target=1,path=/{}", "a".repeat(256));
     let long_text = "x".repeat(1_025);
