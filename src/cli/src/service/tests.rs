@@ -306,8 +306,8 @@ fn private_port_opens_only_if_it_is_removed_and_added_again() {
             "prefer=local,listen=127.0.0.1",
         ),
         (
-            "--publish-rm 53/udp --publish-add published=53,target=53,allow=::1",
-            "listen=127.0.0.1,allow=::1",
+            "--publish-rm 53/udp --publish-add published=53,target=53,allow=127.0.0.2",
+            "listen=127.0.0.1,allow=127.0.0.2",
         ),
     ] {
         assert_eq!(
@@ -325,6 +325,21 @@ fn private_port_opens_only_if_it_is_removed_and_added_again() {
 
     let open = labels_after("--publish-rm 53 --publish-rm 53/udp --publish-add 53:53").unwrap();
     assert_eq!(open.get("peer.port.53"), None);
+}
+
+#[test]
+fn listen_that_contradicts_a_kept_allow_is_refused_with_the_way_to_drop_it() {
+    let allow = "published=80,target=8080,allow=10.77.0.254";
+    let listen = "published=80,target=8080,listen=127.0.0.1";
+    let private = create_spec(&["--name", "web", "-p", allow, "x"]).unwrap();
+
+    let kept = updated_spec(private.clone(), &["--publish-add", listen]).unwrap();
+    let error = peer_model::spec::parse(&kept.to_string()).unwrap_err();
+    assert!(error.to_string().contains("--publish-rm"), "{error}");
+
+    let args = ["--publish-rm", "8080", "--publish-add", listen];
+    let dropped = updated_spec(private, &args).unwrap();
+    assert_eq!(dropped["Labels"]["peer.port.80"], "listen=127.0.0.1");
 }
 
 #[test]

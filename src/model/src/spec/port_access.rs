@@ -66,7 +66,8 @@ pub enum PortAccessError {
     #[error(
         "listen and allow together admit no client: a client must have the IP version of the \
          address to which it connects, and both or neither must be loopback addresses; change or \
-         remove one of the two options"
+         remove one of the two options. `--publish-add` keeps an earlier allow or listen: to drop \
+         it, also pass `--publish-rm` for the port"
     )]
     AdmitsNoClient,
 }
