@@ -24,7 +24,7 @@ Options:
   --binary FILE   Install a bare binary, and the peer.service beside this script
   --sha256 HEX    The checksum of that binary
   --uninstall     Stop the agent and remove the program. Data and containers are kept
-  --purge         Also delete /var/lib/peer, /etc/peer and the group peer
+  --purge         Also delete the agent's data, /etc/peer and the group peer
   --force         Purge even if this node has not left its cluster
 
 Environment:
@@ -217,24 +217,104 @@ print_next_steps() {
     [ -z "$root" ] || return 0
     if ! has_systemd; then
         echo "systemd is not running. To run an agent on this machine: peer start"
-    elif [ ! -e /var/lib/peer/identity.json ] && ! systemctl is-active --quiet peer.service; then
+    elif systemctl is-active --quiet peer.service; then
+        return 0
+    elif is_member; then
+        echo "This node is a member of a cluster. To start its agent: systemctl enable --now peer"
+    else
         echo "To check this machine:          peer doctor"
         echo "To create a cluster on it:      systemctl enable --now peer"
         echo "To create a cluster over SSH:   peer node add --init USER@HOST..."
     fi
 }
 
+# BEGIN REMOVAL FUNCTIONS. scripts/release copies them into the package's prerm and postrm scripts.
+
+# Prints the unit and its overrides. It reads the files, because systemd no longer has the unit when
+# a purge follows a removal.
+unit_text() {
+    for file in "$root/etc/systemd/system/peer.service" "$root"/etc/systemd/system/peer.service.d/*.conf \
+        "$root"/run/systemd/system/peer.service.d/*.conf; do
+        [ ! -f "$file" ] || awk 1 "$file"
+    done
+}
+
+# Prints the files from which the unit takes its variables.
+environment_text() {
+    { echo /etc/peer/peer.env && unit_text | sed -n 's/^ *EnvironmentFile *= *-\{0,1\}//p'; } |
+        while read -r file; do [ ! -f "$root$file" ] || awk 1 "$root$file"; done
+}
+
+# Prints each directory that a --data-dir in the unit's configuration names. No name has a space.
+configured_directories() {
+    { unit_text && environment_text; } | sed '/^[[:space:]]*[#;]/d' | tr "\\\\\"'=" ' ' |
+        awk '{ for (i = 1; i <= NF; i++) { if (is_value) print $i; is_value = ($i == "--data-dir") } }' |
+        sed 's|^/*|/|; s|\(.\)/*$|\1|' | sort -u
+}
+
+# Prints each directory that may hold the agent's data. The default always counts, because the
+# options may have changed since the last start.
+data_directories() { { echo /var/lib/peer && configured_directories; } | sort -u; }
+
+is_member() {
+    for directory in $(data_directories); do
+        [ ! -e "$root$directory/identity.json" ] || return 0
+    done
+    return 1
+}
+
+# Usage: delete_agent_files DIRECTORY. Deletes only the files that an agent creates, and only if an
+# agent has used the directory. An operator has chosen it, so it may hold other files too.
+delete_agent_files() {
+    [ -f "$1/lock" ] || return 0
+    [ -f "$1/settings.json" ] || [ -f "$1/identity.json" ] || [ -f "$1/left-cluster" ] || return 0
+
+    # The files that identify the directory come last, so that an interrupted purge can be repeated.
+    rm -rf "$1/resolv-conf"
+    for file in node-keys state.redb first.bin restored-from addr member.json forgetting reserve \
+        dashboard-addr downloaded-images.json volumes.json engine-rules network.sock ports.sock \
+        watchdog.sock identity.json left-cluster settings.json lock; do
+        rm -f "$1/$file" "$1/$file.new"
+    done
+}
+
+# Deletes the agent's data and options. Sets $kept, with a warning, if data may remain.
+purge_data() {
+    kept=
+    default=$(realpath -m "$root/var/lib")/peer
+    for directory in $(data_directories); do
+        path=$(realpath -m "$root$directory")
+        case $path in
+            "$default" | "$default"/*) continue ;;
+            # A symbolic link must not lead the deletion out of DESTDIR.
+            "${root:+$(realpath -m "$root")}"/*) delete_agent_files "$path" ;;
+        esac
+
+        if [ ! -d "$path" ]; then
+            echo "warning: cannot find the data directory $path, so nothing was deleted there" >&2
+            kept=1
+        elif [ -n "$(find "$path" -mindepth 1 -maxdepth 1 ! -name lost+found)" ]; then
+            echo "warning: $path still has files that are not clearly peer's; check them, and delete them by hand" >&2
+            kept=1
+        fi
+    done
+
+    # The default directory may be a mount point, which can only be emptied.
+    rm -rf "$default" || [ -z "$(ls -A "$default")" ]
+    rm -rf "$root/etc/peer" "$root/run/peer" "$root/run/peer-files-0"
+}
+
 # Removes what outlives a stopped agent: the network daemon and the rules for published ports.
-# scripts/release copies this function into the package's prerm script.
 remove_networking() {
     # The daemon removes its devices and rules, and exits, within 4 s after its socket is deleted.
-    if [ -S /var/lib/peer/network.sock ]; then
-        rm -f /var/lib/peer/network.sock
+    for directory in $(data_directories); do
+        [ -S "$directory/network.sock" ] || continue
+        rm -f "$directory/network.sock"
         for _ in $(seq 75); do
             grep -q '@peer-router$' /proc/net/unix || break
             sleep 0.2
         done
-    fi
+    done
     if grep -qs '@peer-router$' /proc/net/unix; then
         echo "warning: a network daemon (peer net) is still running, so its rules were kept" >&2
         echo "stop its agent, and delete network.sock in that agent's data directory" >&2
@@ -250,16 +330,33 @@ remove_networking() {
     fi
 }
 
+# END REMOVAL FUNCTIONS
+
+check_no_other_agent() {
+    if has_systemd && systemctl is-active --quiet peer.service; then return; fi
+    for directory in $(data_directories); do
+        [ ! -f "$root$directory/lock" ] || flock -n "$root$directory/lock" true ||
+            fail "an agent is running outside the systemd unit" "nothing was changed; stop that agent first"
+    done
+}
+
+check_node_has_left() {
+    ! is_member || fail "this node is still a member of a cluster, which could lose its quorum" \
+        "nothing was changed; run peer leave first, or add --force and then run peer node rm on another node"
+
+    # The identity may be on a disk that is not mounted.
+    for directory in $(configured_directories) $([ ! -L "$root/var/lib/peer" ] || echo /var/lib/peer); do
+        [ -d "$root$directory" ] ||
+            fail "cannot find the data directory $directory, so this node may still be a member of a cluster" \
+                "nothing was changed; mount its disk, or add --force"
+    done
+}
+
 uninstall() {
-    if [ -f "$root/var/lib/peer/lock" ] && ! flock -n "$root/var/lib/peer/lock" true &&
-        ! { has_systemd && systemctl is-active --quiet peer.service; }; then
-        fail "an agent is running outside the systemd unit" "nothing was changed; stop that agent first"
-    fi
-    member=
-    [ ! -e "$root/var/lib/peer/identity.json" ] || member=1
-    [ -z "$member" ] || [ -z "$purge" ] || [ -n "$force" ] ||
-        fail "this node is still a member of a cluster, which could lose its quorum" \
-            "nothing was changed; run peer leave first, or add --force and then run peer node rm on another node"
+    check_no_other_agent
+    [ -z "$purge" ] || [ -n "$force" ] || check_node_has_left
+    directories=$(data_directories | paste -sd ' ')
+
     trap '' HUP INT TERM
     if has_package; then
         dpkg --remove peer || fail "dpkg cannot remove peer" "fix the problem that dpkg reports, and run this command again"
@@ -269,6 +366,10 @@ uninstall() {
         systemctl reset-failed peer.service 2>/dev/null || true
     fi
     [ -n "$root" ] || [ ! -e "$binary" ] || remove_networking
+    # The unit may name the data directory, so it is deleted afterwards.
+    member=
+    ! is_member || member=1
+    [ -z "$purge" ] || purge_data
     rm -rf "$unit" "$share/doc/peer" "$share/man/man1/peer.1" "$share"/man/man1/peer-*.1 \
         "$share/bash-completion/completions/peer" "$share/zsh/site-functions/_peer" \
         "$share/fish/vendor_completions.d/peer.fish" "$binary"
@@ -279,17 +380,15 @@ uninstall() {
     done
     ! has_systemd || systemctl daemon-reload
     if [ -z "$purge" ]; then
-        echo "Removed peer. Its data in /var/lib/peer and /etc/peer was kept."
-        echo "To delete it, run the install.sh of any release with --uninstall --purge."
+        echo "Removed peer. Its options in /etc/peer and its data were kept: $directories"
+        echo "To delete them, run the install.sh of any release with --uninstall --purge."
         [ -z "$member" ] || echo "warning: this node has not left its cluster, which now counts it as down" >&2
         return
     fi
     [ "$(package_state)" != config-files ] || dpkg --purge peer
-    # The data directory may be a mount point, which can only be emptied.
-    rm -rf "$root/var/lib/peer" || [ -z "$(ls -A "$root/var/lib/peer")" ]
-    rm -rf "$root/etc/peer" "$root/run/peer" "$root/run/peer-files-0"
     [ -n "$root" ] || flock -n /run/peer-install.lock rm /run/peer-install.lock || true
     [ -n "$root" ] || ! getent group peer >/dev/null || groupdel peer
+    [ -z "$kept" ] || fail "removed peer, but some of its data may remain" "check the directories in the warnings above"
     echo "Removed peer and its data. Volumes and images were kept."
 }
 
