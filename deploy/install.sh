@@ -263,6 +263,10 @@ is_member() {
     return 1
 }
 
+# Stops the unit from starting at boot. A member keeps this link when peer is removed, so that it
+# starts again after a new installation. On any other machine, that start could create a cluster.
+disable_unit() { rm -f "$root/etc/systemd/system/multi-user.target.wants/peer.service"; }
+
 # Usage: delete_agent_files DIRECTORY. Deletes only the files that an agent creates, and only if an
 # agent has used the directory. An operator has chosen it, so it may hold other files too.
 delete_agent_files() {
@@ -280,6 +284,8 @@ delete_agent_files() {
 
 # Deletes the agent's data and options. Sets $kept, with a warning, if data may remain.
 purge_data() {
+    disable_unit
+
     kept=
     default=$(realpath -m "$root/var/lib")/peer
     for directory in $(data_directories); do
@@ -362,13 +368,14 @@ uninstall() {
         dpkg --remove peer || fail "dpkg cannot remove peer" "fix the problem that dpkg reports, and run this command again"
     fi
     if has_systemd && [ -f "$unit" ]; then
-        systemctl disable --quiet --now peer.service || fail "cannot stop the agent" "check: systemctl status peer"
+        systemctl stop peer.service || fail "cannot stop the agent" "check: systemctl status peer"
         systemctl reset-failed peer.service 2>/dev/null || true
     fi
     [ -n "$root" ] || [ ! -e "$binary" ] || remove_networking
+
     # The unit may name the data directory, so it is deleted afterwards.
     member=
-    ! is_member || member=1
+    if is_member; then member=1; else disable_unit; fi
     [ -z "$purge" ] || purge_data
     rm -rf "$unit" "$share/doc/peer" "$share/man/man1/peer.1" "$share"/man/man1/peer-*.1 \
         "$share/bash-completion/completions/peer" "$share/zsh/site-functions/_peer" \
