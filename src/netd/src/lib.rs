@@ -71,6 +71,8 @@ pub use daemon::run_daemon;
 pub use forwarding::uplink;
 #[cfg(target_os = "linux")]
 pub use router::check_support;
+#[cfg(target_os = "linux")]
+pub use scope::runs_in_agent_unit;
 
 use peer_network::NetworkTable;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};

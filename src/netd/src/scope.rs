@@ -21,8 +21,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Reap `daemon` only afterwards, so that no other process can have its id.
 pub async fn move_daemon(daemon: &Child) {
     let Some(pid) = daemon.id() else { return };
-    let cgroups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    if !is_agent_unit(&cgroups) {
+    if !runs_in_agent_unit() {
         return;
     }
 
@@ -32,6 +31,12 @@ pub async fn move_daemon(daemon: &Child) {
              as a left-over process, which is harmless: {error}"
         );
     }
+}
+
+/// Returns true if this process runs in the system's unit `peer.service`.
+pub fn runs_in_agent_unit() -> bool {
+    let cgroups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    is_agent_unit(&cgroups)
 }
 
 /// Returns true if the contents of `/proc/self/cgroup` name the system's unit `peer.service`.

@@ -100,6 +100,38 @@ fn upgrade(machines: &Fixture, node: usize, file: &str) {
     );
 }
 
+/// Removes peer from a member and installs it again, which must keep the unit enabled.
+fn reinstall(machines: &Fixture, node: usize, file: &str) {
+    machines.run(node, "sh release/install.sh --uninstall");
+    machines.run(node, &format!("sh release/install.sh {file}"));
+    machines.run(node, "systemctl is-enabled peer");
+}
+
+/// Checks what `peer doctor` reports about the unit. The agent must be stopped, and runs afterwards.
+fn diagnose_unit(machines: &Fixture, node: usize) {
+    let wait_for_finding = |text: &str| {
+        machines.wait_until(&format!("peer doctor reports: {text}"), || {
+            let output = machines.try_run(node, "peer doctor");
+            String::from_utf8_lossy(&output.stdout).contains(text)
+        });
+    };
+
+    machines.run(
+        node,
+        "mv /var/lib/peer /var/lib/moved && ln -s moved /var/lib/peer",
+    );
+    machines.try_run(node, "systemctl start peer");
+    wait_for_finding("/var/lib/peer is a symbolic link");
+
+    machines.run(
+        node,
+        "systemctl disable --now peer && rm /var/lib/peer && mv /var/lib/moved /var/lib/peer && \
+         systemctl start peer",
+    );
+    wait_for_finding("peer.service is not enabled");
+    machines.run(node, "systemctl enable peer");
+}
+
 fn uninstall(machines: &Fixture, node: usize, binary: &str) {
     machines.run(node, "sh release/install.sh --uninstall");
     machines.run(
@@ -179,6 +211,12 @@ fn tarball_and_package_install_start_upgrade_under_load_and_uninstall() {
     machines.reboot(2);
     wait_serving(&machines);
     assert_eq!(machines.run(2, "peer node ls -q"), nodes);
+
+    for (node, file, _) in INSTALLATIONS {
+        reinstall(&machines, node, file);
+        diagnose_unit(&machines, node);
+    }
+    wait_serving(&machines);
 
     for (node, _, binary) in INSTALLATIONS {
         uninstall(&machines, node, binary);

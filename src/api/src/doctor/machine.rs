@@ -56,12 +56,24 @@ impl Machine {
             findings
         };
 
-        let (engine, network, disk) = tokio::join!(
+        let (engine, network, units, disk) = tokio::join!(
             engine,
             self.check_network(),
+            self.check_units(),
             check_data_disk(&self.data_dir)
         );
-        super::group(engine.into_iter().chain(network).chain(disk).collect())
+        let findings = engine.into_iter().chain(network).chain(units).chain(disk);
+        super::group(findings.collect())
+    }
+
+    #[cfg(target_os = "linux")]
+    async fn check_units(&self) -> Vec<Finding> {
+        super::units::check(self).await
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    async fn check_units(&self) -> Vec<Finding> {
+        Vec::new()
     }
 
     /// Returns whether the node is meant to take part in the cluster network.

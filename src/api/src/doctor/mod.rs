@@ -4,6 +4,7 @@
 //!
 //! - `machine` checks one machine, with or without an agent. `firewall` evaluates its packet
 //!   filter. `proxied_ports` applies that to the published ports of a running agent.
+//! - `units` checks the systemd units of a machine.
 //! - `systems` adds a note, which is not a problem, if a machine has an untested part.
 //! - `stream` runs those checks on other nodes.
 //! - `cluster` compares the nodes' reports, and examines the paths between nodes.
@@ -20,6 +21,8 @@ mod stream;
 mod systems;
 #[cfg(test)]
 mod tests;
+#[cfg(target_os = "linux")]
+mod units;
 
 pub use machine::Machine;
 pub use peer_api_types::{Check, Finding};
