@@ -192,8 +192,10 @@ fn add_other_hosts(lab: &Lab) -> Result<()> {
     let routes: Vec<String> = (1..HOST_COUNT)
         .map(|number| format!("--route host=host{number}.example.com,{ROUTE_OPTIONS}"))
         .collect();
+
+    // Without --detach, the command has the agent look up each host, which slows the next seconds.
     let args = format!(
-        "service create -q --name others --replicas 0 {} {}",
+        "service create -q --detach --name others --replicas 0 {} {}",
         routes.join(" "),
         image("1")
     );
