@@ -285,18 +285,21 @@ fn exclusive_resources(spec: &ServiceSpec) -> Vec<String> {
 
 /// Orders the services so that each comes after its dependencies and after any service that
 /// releases an address that it needs. Where these rules allow it, a service that hands over a route
-/// comes last, so that the host always has a route.
+/// comes after the one that takes it, so that the host always has a route.
 fn deploy_order(services: &[ServicePlan]) -> Vec<&ServicePlan> {
     let mut remaining: Vec<&ServicePlan> = services.iter().collect();
-    remaining
-        .sort_by_cached_key(|giver| services.iter().any(|other| takes_route_from(other, giver)));
-
     let mut ordered = Vec::new();
 
     while !remaining.is_empty() {
+        let is_blocked =
+            |service: &ServicePlan| remaining.iter().any(|other| must_precede(other, service));
+        let awaits_taker =
+            |giver: &ServicePlan| remaining.iter().any(|other| takes_route_from(other, giver));
+
         let unblocked = remaining
             .iter()
-            .position(|service| !remaining.iter().any(|other| must_precede(other, service)));
+            .position(|&service| !is_blocked(service) && !awaits_taker(service))
+            .or_else(|| remaining.iter().position(|&service| !is_blocked(service)));
 
         // Services that swap ports have no valid order. Take the first one; the agent then reports
         // the conflict.
@@ -397,6 +400,18 @@ mod tests {
             taken_over(obsolete, &taker).as_deref(),
             Some("route a.test")
         );
+
+        // A service that both takes and gives a route comes between the other two.
+        let second_route: ServiceSpec =
+            from_json(json!({"Labels": {"peer.route.b": "host=b.test,target=80"}}));
+        let chain = [
+            plan("a", with_route("peer.route.a"), ServiceSpec::default()),
+            plan("b", second_route.clone(), with_route("peer.route.a")),
+            plan("c", ServiceSpec::default(), second_route),
+        ];
+        let order = deploy_order(&chain);
+        assert_eq!(order[0].service.name, "c");
+        assert_eq!(order[1].service.name, "b");
 
         let mut services = [giver, taker];
         assert_eq!(deploy_order(&services)[0].service.name, "z");
