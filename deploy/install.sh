@@ -179,6 +179,8 @@ install_files() {
     trap '' HUP INT TERM
     [ -n "$root" ] || getent group peer >/dev/null || groupadd --system peer
     mkdir -p "$root/etc/peer"
+    # A member's data may have been deleted by hand since peer was removed.
+    [ -e "$unit" ] || is_member || disable_unit
     commit
     if [ -s "$work/staged" ]; then echo "Installed $version."; else echo "$version is already installed."; fi
     has_systemd || return 0
@@ -228,7 +230,7 @@ print_next_steps() {
     fi
 }
 
-# BEGIN REMOVAL FUNCTIONS. scripts/release copies them into the package's prerm and postrm scripts.
+# BEGIN REMOVAL FUNCTIONS. scripts/release copies them into the package's scripts.
 
 # Prints the unit and its overrides. It reads the files, because systemd no longer has the unit when
 # a purge follows a removal.
