@@ -3,44 +3,57 @@
 use super::list;
 use crate::query::Query;
 use peer_api_types::{Condition, ConditionKind, Subject};
-use peer_model::network::{Ipv4Net, Subnet, overlaps, route_conflicts};
+use peer_model::network::{Ipv4Net, Subnet};
 use peer_network::allocator::AllocatorInput;
 use std::collections::BTreeMap;
 
 /// Adds a condition for each subnet that is inside a route, and for each that contains one.
 pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     let input = query.cluster.allocator_input();
-
-    let mut hostnames: BTreeMap<Ipv4Net, Vec<&str>> = BTreeMap::new();
-    for node in input.nodes.values() {
-        for route in node.routes() {
-            hostnames.entry(route).or_default().push(node.hostname);
-        }
-    }
+    let routes = describe_routes(&input);
 
     for subnet in input.subnets.values() {
-        let mut conflicting = Vec::new();
-        let mut broader = Vec::new();
-        for (&route, nodes) in &hostnames {
-            if !overlaps(route, subnet.prefix) {
-                continue;
-            }
-
-            let uses = nodes.iter().map(|node| format!("{route} on {node}"));
-            if route_conflicts(route, subnet.prefix) {
-                conflicting.extend(uses);
-            } else {
-                broader.extend(uses);
-            }
-        }
-
+        let conflicting = routes_within(subnet.prefix, &routes);
         if !conflicting.is_empty() {
             conditions.push(conflict(subnet, &list(conflicting), &input));
         }
+
+        let broader = routes_around(subnet.prefix, &routes);
         if !broader.is_empty() {
             conditions.push(inside_route(subnet, &list(broader), &input));
         }
     }
+}
+
+/// Returns a text for each route and address of the nodes, such as "10.0.0.0/8 on db1, db2".
+fn describe_routes(input: &AllocatorInput<'_>) -> BTreeMap<Ipv4Net, String> {
+    let mut hostnames: BTreeMap<Ipv4Net, Vec<String>> = BTreeMap::new();
+    for node in input.nodes.values() {
+        for route in node.routes() {
+            let nodes = hostnames.entry(route.trunc()).or_default();
+            nodes.push(node.hostname.to_owned());
+        }
+    }
+
+    hostnames
+        .into_iter()
+        .map(|(route, nodes)| (route, format!("{route} on {}", list(nodes))))
+        .collect()
+}
+
+/// Returns the texts of the routes that equal `prefix` or are inside it.
+fn routes_within(prefix: Ipv4Net, routes: &BTreeMap<Ipv4Net, String>) -> Vec<String> {
+    // Prefixes are ordered by their address, and then by their length.
+    let last = Ipv4Net::from(prefix.broadcast());
+    let within = routes.range(prefix..=last);
+    within.map(|(_, text)| text.clone()).collect()
+}
+
+/// Returns the texts of the routes that are broader than `prefix` and contain it.
+fn routes_around(prefix: Ipv4Net, routes: &BTreeMap<Ipv4Net, String>) -> Vec<String> {
+    std::iter::successors(prefix.supernet(), Ipv4Net::supernet)
+        .filter_map(|route| routes.get(&route).cloned())
+        .collect()
 }
 
 /// Describes a subnet that some nodes cannot use.
