@@ -75,14 +75,14 @@ fn conflict(subnet: &Subnet, routes: &str, input: &AllocatorInput<'_>) -> Condit
     )
 }
 
-/// Describes a subnet that works, but hides a part of a broader route.
+/// Describes a subnet that hides a part of a broader route.
 fn inside_route(subnet: &Subnet, routes: &str, input: &AllocatorInput<'_>) -> Condition {
     let prefix = subnet.prefix;
 
     Condition::warning(
         ConditionKind::SubnetOverlap,
         Subject::network(&subnet.name),
-        format!("it works, but its subnet {prefix} hides a part of a node's route ({routes})"),
+        format!("its subnet {prefix} hides a part of a node's route ({routes})"),
         format!(
             "if other machines have addresses in {prefix}, {}",
             how_to_move(subnet, input)
