@@ -862,7 +862,7 @@ fn route_that_overlaps_a_subnet_is_reported_until_it_is_removed() {
     let (reported, uses_ingress) = with_routes(&["10.0.0.0/8"]);
     let text = reported.concat();
     assert!(uses_ingress);
-    assert!(text.contains("10.9.0.0/24 hides"), "{text}");
+    assert!(!text.contains("10.9.0.0/24"), "{text}");
     assert!(text.contains("10.192.0.0/16 hides"), "{text}");
     assert!(text.contains("10.0.0.0/8 on one"), "{text}");
 
@@ -873,6 +873,10 @@ fn route_that_overlaps_a_subnet_is_reported_until_it_is_removed() {
         reported[0].contains("10.192.0.0/16 contains"),
         "{reported:?}"
     );
+
+    let (reported, _) = with_routes(&["10.9.0.0/24"]);
+    let text = reported.concat();
+    assert!(text.contains("10.9.0.0/24 contains"), "{text}");
 
     let (reported, uses_ingress) = with_routes(&[]);
     assert!(uses_ingress);

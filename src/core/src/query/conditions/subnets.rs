@@ -3,14 +3,17 @@
 use super::list;
 use crate::query::Query;
 use peer_api_types::{Condition, ConditionKind, Subject};
-use peer_model::network::{Ipv4Net, Subnet};
+use peer_model::network::{Ipv4Net, NetworkSpec, Subnet};
 use peer_network::allocator::AllocatorInput;
-use std::collections::BTreeMap;
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// Adds a condition for each subnet that is inside a route, and for each that contains one.
+/// Adds a condition for each subnet that contains a route, and for each that the leader has chosen
+/// and that is inside one.
 pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     let input = query.cluster.allocator_input();
     let routes = describe_routes(&input);
+    let requested = LazyCell::new(|| requested_subnets(&input));
 
     for subnet in input.subnets.values() {
         let conflicting = routes_within(subnet.prefix, &routes);
@@ -18,11 +21,22 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
             conditions.push(conflict(subnet, &list(conflicting), &input));
         }
 
+        // Some clouds route all of 10.0.0.0/8. An operator who chooses a part of such a route needs
+        // no permanent warning.
         let broader = routes_around(subnet.prefix, &routes);
-        if !broader.is_empty() {
+        if !broader.is_empty() && !requested.contains(&subnet.prefix) {
             conditions.push(inside_route(subnet, &list(broader), &input));
         }
     }
+}
+
+/// Returns the subnets that operators have set with `--subnet`.
+fn requested_subnets(input: &AllocatorInput<'_>) -> BTreeSet<Ipv4Net> {
+    let networks = input.networks.iter();
+    networks
+        .filter_map(|network| NetworkSpec::parse(&network.spec_json).ok()?.subnet)
+        .chain(input.ingress_subnet)
+        .collect()
 }
 
 /// Returns a text for each route and address of the nodes, such as "10.0.0.0/8 on db1, db2".
