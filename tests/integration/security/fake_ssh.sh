@@ -32,6 +32,7 @@ describe() { echo "x86_64 binary"; }
 stage() { echo "peer 9"; }
 start_node() { echo "$1" >token.new && mv token.new token; }
 check_new_node() { :; }
+diagnose() { echo '{}'; }
 commit_node() { :; }
 compare() { :; }
 try_new_binary() { :; }

@@ -6,6 +6,7 @@ use crate::support::agent_process::AgentProcess;
 use crate::support::cli::{CliCommand, Output, PEER, command};
 use crate::support::tls::Credentials;
 use crate::support::{http, wait_until};
+use peer_api_types::{Check, Finding};
 use peer_demo::{address, free_tcp_addr};
 use serde_json::{Value, json};
 use std::fs;
@@ -124,6 +125,22 @@ async fn add_labels_a_member_only_for_the_host_with_its_key() {
     let output = cluster.run("node add --label zone=dmz forwarder").await;
     output.expect_error("whose SSH destination is root@two");
     assert_eq!(cluster.labels("node2").await, labels);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn add_prints_firewall_finding_of_host_without_control_characters() {
+    let cluster = Cluster::start().await;
+    let finding = Finding::warning(Check::Firewall, "7373/udp is closed\x1b[2J", "open it");
+    let diagnosis = json!({ "Findings": [finding] });
+    let step = format!("diagnose() {{ printf %s '{diagnosis}'; }}");
+    cluster.define_host("two", 2, &step);
+
+    let output = cluster.run("node add root@two").await;
+
+    let warning = "root@two: 7373/udp is closed";
+    assert!(output.stderr.contains(warning), "{output:?}");
+    assert!(!output.stderr.contains('\x1b'), "{output:?}");
+    output.expect_success();
 }
 
 #[tokio::test(flavor = "multi_thread")]
