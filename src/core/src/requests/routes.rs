@@ -8,6 +8,7 @@
 //! - A host and a path belong to one service, or to several of one stack. Docker's CLI writes the
 //!   services of a stack in any order, so a route that moves may be added before it is removed.
 //!   Only an update may do that, because that CLI prints no warning for a service that it creates.
+//!   `peer stack deploy` checks its files itself, so it may also create one, and gets no warning.
 //! - While the cluster has a route, no service publishes a TCP port of the edge, in any mode.
 //!
 //! An automatic rollback passes no check, so it can break both. The route table then selects a
@@ -32,6 +33,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The length of the longest loop of redirects that is detected. It bounds the time of the check.
 const MAX_LOOP_ROUTES: usize = 20;
+/// The label in which `peer stack deploy` records its timestamp. See `peer_compose`.
+const DEPLOY_STAMP_LABEL: &str = "com.peer.stack.deployed";
 
 /// The new state of one service, which may not exist yet, beside the cluster's records.
 pub struct RouteCheck<'a> {
@@ -134,7 +137,7 @@ impl<'a> RouteCheck<'a> {
 
     fn may_share_route_with(&self, other: &Service) -> bool {
         let is_new = self.store.service(self.id).is_none();
-        if is_new {
+        if is_new && !is_from_stack_deploy(self.id, self.spec, self.store, self.specs) {
             return false;
         }
 
@@ -258,6 +261,27 @@ fn check_unpublished(
     }
 }
 
+/// Returns true if `peer stack deploy` writes `spec` to the service `id`. That command refuses
+/// files that would leave a route with two services, so a route that it shares is moving.
+///
+/// Other commands keep the timestamp of the last deploy, or remove it.
+fn is_from_stack_deploy(
+    id: ServiceId,
+    spec: &ServiceSpec,
+    store: &Store,
+    specs: &SpecCache,
+) -> bool {
+    let Some(stamp) = spec.labels.get(DEPLOY_STAMP_LABEL) else {
+        return false;
+    };
+    let Some(service) = store.service(id) else {
+        return true;
+    };
+
+    let old = specs.get(store.effective_revision(service));
+    old.is_some_and(|old| old.labels.get(DEPLOY_STAMP_LABEL) != Some(stamp))
+}
+
 /// Returns a warning if another service than `id` has the host and the path of a route of `spec`.
 pub fn shared_route_warning(
     id: ServiceId,
@@ -266,7 +290,7 @@ pub fn shared_route_warning(
     specs: &SpecCache,
 ) -> Option<Warning> {
     let own: BTreeSet<_> = spec.routes.iter().map(address).collect();
-    if own.is_empty() {
+    if own.is_empty() || is_from_stack_deploy(id, spec, store, specs) {
         return None;
     }
 

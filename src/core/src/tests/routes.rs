@@ -200,6 +200,28 @@ fn route_moves_within_a_stack_if_it_is_added_before_it_is_removed() {
 }
 
 #[test]
+fn route_that_peer_stack_deploy_shares_causes_no_warning() {
+    let deployed = |stack: &str, name: &str, stamp: &str| {
+        let namespace = format!(r#""com.docker.stack.namespace": "{stack}""#);
+        let labels = format!(r#""Labels": {{{namespace}, "com.peer.stack.deployed": "{stamp}", "#);
+        spec_json(name, &[SHOP], &[]).replace(r#""Labels": {"#, &labels)
+    };
+    let mut edge = Edge::new();
+    edge.apply("old", deployed("a", "old", "1")).unwrap();
+
+    let reply = edge.apply("foreign", deployed("b", "foreign", "2"));
+    assert!(matches!(refusal(reply), EdgeError::RouteInUse { .. }));
+
+    // The first write creates the service. The last keeps the timestamp, as other commands do.
+    for (stamp, is_expected) in [("2", false), ("3", false), ("3", true)] {
+        let receipt = edge.apply("new", deployed("a", "new", stamp)).unwrap();
+
+        let warnings = format!("{:?}", receipt.warnings);
+        assert_eq!(warnings.contains("also has"), is_expected, "{warnings}");
+    }
+}
+
+#[test]
 fn redirect_that_closes_a_loop_is_refused() {
     let mut edge = Edge::new();
     let a_to_b = "host=a.test,redirect=b.test";
