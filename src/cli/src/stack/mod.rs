@@ -12,6 +12,7 @@ mod error_paths;
 mod plan;
 mod report;
 mod rollback;
+mod route_moves;
 mod sequence;
 
 use super::client::{Client, no_such, with_query};
@@ -464,6 +465,9 @@ async fn apply_stack(
         sequence::warn_about_kept_services(&plan, console);
     }
 
+    let mut sequence = Sequence::new(&plan, args, wait_options);
+    sequence.check_redirects()?;
+
     let mut writer = apply::Writer {
         client,
         applied,
@@ -472,7 +476,6 @@ async fn apply_stack(
     };
     let versions = writer.write_resources(&plan, console).await?;
 
-    let mut sequence = Sequence::new(&plan, args, wait_options);
     tokio::select! {
         result = sequence.run(&mut writer, &versions, console) => result?,
         _ = tokio::signal::ctrl_c() => return Err(CliError::interrupted()),

@@ -1,27 +1,92 @@
 //! The order in which a deploy writes and removes services.
 //!
 //! A service waits only for its own dependencies, for a service that must first release one of its
-//! ports, and for a service that takes over one of its routes. It waits only for services that come
-//! earlier in [`deploy_order`], so the waits form no cycle.
+//! ports or drop a redirect, and for a service that takes over one of its routes. It waits only for
+//! services that are written or come earlier in [`deploy_order`], so the waits form no cycle.
 
 use super::DeployArgs;
 use super::apply::Writer;
 use super::dependency::{DependencyWait, Readiness};
 use super::plan::{ObjectVersions, Plan, ServiceAction, ServicePlan};
+use super::route_moves::{needs_task_for_route, reverses_redirect, share_route};
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
 use crate::progress::{Operation, POLL_INTERVAL, WaitOptions, WaitTarget};
 use crate::route::routes_of;
 use peer_api_types::{MountType, PublishMode, Service, ServiceSpec};
-use peer_compose::Dependency;
+use peer_compose::{Condition, Dependency};
 use peer_model::spec::SHARED_LABEL;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What a service waits for before it hands over a route. If that fails, it keeps the route.
+const READY_FOR_ROUTE: Dependency = Dependency {
+    condition: Condition::Healthy,
+    required: true,
+};
+
+/// A service and its relations to the other services, which are given by their short names.
+struct Step<'a> {
+    plan: &'a ServicePlan,
+    /// The services that must be written before this one.
+    predecessors: BTreeSet<&'a str>,
+    /// The services that get a route from this one.
+    takers: BTreeSet<&'a str>,
+    /// The takers that need a ready task to serve that route.
+    takers_with_tasks: BTreeSet<&'a str>,
+    /// The services from which this one gets a route.
+    givers: BTreeSet<&'a str>,
+}
+
+impl<'a> Step<'a> {
+    fn new(plan: &'a ServicePlan, services: &'a [ServicePlan]) -> Self {
+        let mut step = Self {
+            plan,
+            predecessors: BTreeSet::new(),
+            takers: BTreeSet::new(),
+            takers_with_tasks: BTreeSet::new(),
+            givers: BTreeSet::new(),
+        };
+
+        for other in services {
+            let name = other.service.short_name.as_str();
+            if name == step.short_name() {
+                continue;
+            }
+
+            if must_precede(other, plan) {
+                step.predecessors.insert(name);
+            }
+            if takes_route_from(plan, other) {
+                step.givers.insert(name);
+            }
+            if let Some(old) = &plan.old
+                && share_route(&old.spec, &other.service.spec)
+            {
+                step.takers.insert(name);
+                if needs_task_for_route(&old.spec, &other.service.spec) {
+                    step.takers_with_tasks.insert(name);
+                }
+            }
+        }
+
+        step
+    }
+
+    fn short_name(&self) -> &'a str {
+        &self.plan.service.short_name
+    }
+
+    /// Returns true if this service waits for `other`, provided that `other` comes earlier.
+    fn follows(&self, other: &str) -> bool {
+        self.predecessors.contains(other) || self.takers.contains(other)
+    }
+}
 
 /// The progress of a deploy through its services.
 pub struct Sequence<'a> {
     /// The services that have not been written yet, in the order of [`deploy_order`].
-    pending: Vec<&'a ServicePlan>,
+    pending: Vec<Step<'a>>,
     /// The services that have been written, by short name.
     pub deployed: BTreeMap<&'a str, WaitTarget<'a>>,
     /// The services that `--prune` has yet to remove.
@@ -45,6 +110,31 @@ impl<'a> Sequence<'a> {
         }
     }
 
+    /// Fails if the order would write a redirect while the opposite one still exists. The agent
+    /// would refuse that in the middle of the deploy.
+    pub fn check_redirects(&self) -> Result<(), CliError> {
+        for (position, step) in self.pending.iter().enumerate() {
+            for later in &self.pending[position + 1..] {
+                if step.follows(later.short_name())
+                    && drops_opposite_redirect(later.plan, step.plan)
+                {
+                    let first = step.short_name();
+                    let second = later.short_name();
+                    let message = format!(
+                        "service {first} reverses a redirect of {second}, but must be deployed \
+                         before it, so the redirects would form a loop"
+                    );
+                    let hint = format!(
+                        "deploy without the new redirect of {first}, and then deploy again with it"
+                    );
+                    return Err(CliError::new(message).hint(hint));
+                }
+            }
+        }
+
+        Ok(())
+    }
+
     /// Writes each service as soon as it may start. Fails if a required dependency fails.
     pub async fn run(
         &mut self,
@@ -54,8 +144,8 @@ impl<'a> Sequence<'a> {
     ) -> Result<(), CliError> {
         loop {
             for next in std::mem::take(&mut self.pending) {
-                if self.may_start(next, writer.client, console).await? {
-                    self.deploy(next, writer, versions, console).await?;
+                if self.may_start(&next, writer.client, console).await? {
+                    self.deploy(next.plan, writer, versions, console).await?;
                 } else {
                     self.pending.push(next);
                 }
@@ -68,34 +158,29 @@ impl<'a> Sequence<'a> {
         }
     }
 
-    /// Polls the dependencies of `next`. `pending` must hold only the services that come before it.
+    /// Polls the services that `next` waits for. `pending` must hold only earlier services.
     async fn may_start(
         &mut self,
-        next: &'a ServicePlan,
+        next: &Step<'a>,
         client: &Client,
         console: &mut Console,
     ) -> Result<bool, CliError> {
         let mut is_blocked = self
             .pending
             .iter()
-            .any(|other| must_precede(other, next) || takes_route_from(other, next));
+            .any(|other| next.follows(other.short_name()));
 
-        for (name, &dependency) in &next.service.depends_on {
-            let Some(target) = self.deployed.get(name.as_str()) else {
+        for (name, dependency) in self.conditions_of(next) {
+            let Some(target) = self.deployed.get(name) else {
                 continue;
             };
 
-            // As with `docker stack deploy`, a detached deploy of the short syntax does not wait.
-            if self.is_detached && dependency == Dependency::SHORT {
-                continue;
-            }
-
             let wait = self
                 .waits
-                .entry((name.as_str(), dependency))
+                .entry((name, dependency))
                 .or_insert_with(|| DependencyWait::new(dependency));
             let readiness = wait
-                .poll(&next.service.name, target, client, console)
+                .poll(&next.plan.service.name, target, client, console)
                 .await?;
             is_blocked |= readiness == Readiness::Waiting;
         }
@@ -103,7 +188,37 @@ impl<'a> Sequence<'a> {
         Ok(!is_blocked)
     }
 
-    /// Writes `next`. A pruned service with one of its ports, routes or volumes is removed first.
+    /// Returns the conditions that other services must meet before `next` is written.
+    fn conditions_of(&self, next: &Step<'a>) -> Vec<(&'a str, Dependency)> {
+        let plan: &'a ServicePlan = next.plan;
+
+        let mut conditions = Vec::new();
+        for (name, &dependency) in &plan.service.depends_on {
+            // As with `docker stack deploy`, a detached deploy of the short syntax does not wait.
+            if self.is_detached && dependency == Dependency::SHORT {
+                continue;
+            }
+            conditions.push((name.as_str(), dependency));
+        }
+
+        // If services swap routes, the first write leaves a route without a service. A wait would
+        // prolong that.
+        let ends_gap = next
+            .givers
+            .iter()
+            .any(|&giver| self.deployed.contains_key(giver));
+        if self.is_detached || ends_gap {
+            return conditions;
+        }
+
+        for &taker in &next.takers_with_tasks {
+            conditions.push((taker, READY_FOR_ROUTE));
+        }
+        conditions
+    }
+
+    /// Writes `next`. A pruned service with one of its ports or volumes, or with the opposite
+    /// redirect, is removed first. One that only hands over a route serves it until the end.
     async fn deploy(
         &mut self,
         next: &'a ServicePlan,
@@ -112,7 +227,8 @@ impl<'a> Sequence<'a> {
         console: &mut Console,
     ) -> Result<(), CliError> {
         for obsolete in std::mem::take(&mut self.to_prune) {
-            if taken_over(obsolete, next).is_some() {
+            let would_loop = reverses_redirect(&obsolete.spec, None, &next.service.spec);
+            if would_loop || taken_over(obsolete, next).is_some() {
                 writer.prune(obsolete, console).await?;
             } else {
                 self.to_prune.push(obsolete);
@@ -139,7 +255,7 @@ impl<'a> Sequence<'a> {
     }
 }
 
-/// Fails if two services in the files have the same route. The agent accepts that within a stack,
+/// Fails if two services in the files have the same route. The agent accepts that silently,
 /// because it cannot distinguish it from a route that is moving.
 pub fn check_distinct_routes(services: &[ServicePlan]) -> Result<(), CliError> {
     let mut owners = BTreeMap::new();
@@ -254,7 +370,7 @@ pub fn warn_about_kept_services(plan: &Plan<'_>, console: &mut Console) {
     }
 }
 
-/// Describes a port, a route or a volume of `obsolete` that `next` needs, if there is one.
+/// Describes a port or a volume of `obsolete` that `next` needs, if there is one.
 fn taken_over(obsolete: &Service, next: &ServicePlan) -> Option<String> {
     let needed = exclusive_resources(&next.service.spec);
     exclusive_resources(&obsolete.spec)
@@ -262,9 +378,9 @@ fn taken_over(obsolete: &Service, next: &ServicePlan) -> Option<String> {
         .find(|resource| needed.contains(resource))
 }
 
-/// Describes the routes and published ports of a spec, and the named volumes that it writes to.
+/// Describes the published ports of a spec, and the named volumes that it writes to.
 fn exclusive_resources(spec: &ServiceSpec) -> Vec<String> {
-    let mut resources = route_addresses(spec);
+    let mut resources = Vec::new();
     for (protocol, number) in published_ports(spec) {
         resources.push(format!("port {number}/{protocol}"));
     }
@@ -286,20 +402,21 @@ fn exclusive_resources(spec: &ServiceSpec) -> Vec<String> {
 /// Orders the services so that each comes after its dependencies and after any service that
 /// releases an address that it needs. Where these rules allow it, a service that hands over a route
 /// comes after the one that takes it, so that the host always has a route.
-fn deploy_order(services: &[ServicePlan]) -> Vec<&ServicePlan> {
-    let mut remaining: Vec<&ServicePlan> = services.iter().collect();
+fn deploy_order(services: &[ServicePlan]) -> Vec<Step<'_>> {
+    let mut remaining: Vec<Step<'_>> = services
+        .iter()
+        .map(|plan| Step::new(plan, services))
+        .collect();
     let mut ordered = Vec::new();
 
     while !remaining.is_empty() {
-        let is_blocked =
-            |service: &ServicePlan| remaining.iter().any(|other| must_precede(other, service));
-        let awaits_taker =
-            |giver: &ServicePlan| remaining.iter().any(|other| takes_route_from(other, giver));
+        let names: BTreeSet<&str> = remaining.iter().map(Step::short_name).collect();
+        let is_free = |step: &Step<'_>| step.predecessors.is_disjoint(&names);
 
         let unblocked = remaining
             .iter()
-            .position(|&service| !is_blocked(service) && !awaits_taker(service))
-            .or_else(|| remaining.iter().position(|&service| !is_blocked(service)));
+            .position(|step| is_free(step) && step.takers.is_disjoint(&names))
+            .or_else(|| remaining.iter().position(is_free));
 
         // Services that swap ports have no valid order. Take the first one; the agent then reports
         // the conflict.
@@ -309,45 +426,48 @@ fn deploy_order(services: &[ServicePlan]) -> Vec<&ServicePlan> {
     ordered
 }
 
-/// Returns true if `first` must be deployed before `second`.
+/// Returns true if `first` must be deployed before `second`, which is another service.
 fn must_precede(first: &ServicePlan, second: &ServicePlan) -> bool {
     let dependencies = &second.service.depends_on;
-    dependencies.contains_key(&first.service.short_name) || releases_address_to(first, second)
+    dependencies.contains_key(&first.service.short_name)
+        || releases_resource_to(first, second)
+        || drops_opposite_redirect(first, second)
 }
 
-/// Returns true if the deployed version of `first` has a port or a route that `second` cannot get
+/// Returns true if the deployed version of `first` has a port or a volume that `second` cannot use
 /// before `first` has released it.
-fn releases_address_to(first: &ServicePlan, second: &ServicePlan) -> bool {
+fn releases_resource_to(first: &ServicePlan, second: &ServicePlan) -> bool {
     let Some(old) = &first.old else {
         return false;
     };
-    if first.service.name == second.service.name {
-        return false;
-    }
     if share_port(&old.spec, &second.service.spec) {
         return true;
     }
-
-    // Only an existing service can share a route while it moves.
-    second.old.is_none() && share_route(&old.spec, &second.service.spec)
-}
-
-/// Returns true if `taker` exists, and gets a route that the deployed version of `giver` has.
-fn takes_route_from(taker: &ServicePlan, giver: &ServicePlan) -> bool {
-    if taker.old.is_none() || taker.service.name == giver.service.name {
+    if !takes_route_from(second, first) {
         return false;
     }
 
-    let old = giver.old.as_ref();
-    old.is_some_and(|old| share_route(&old.spec, &taker.service.spec))
+    // If a volume moves with the route, both services must not write to it during the wait.
+    let kept = exclusive_resources(&first.service.spec);
+    let needed = exclusive_resources(&second.service.spec);
+    exclusive_resources(&old.spec)
+        .iter()
+        .any(|resource| needed.contains(resource) && !kept.contains(resource))
 }
 
-/// Returns true if both specs have a route for the same host and path.
-fn share_route(a: &ServiceSpec, b: &ServiceSpec) -> bool {
-    let routes_of_b = route_addresses(b);
-    route_addresses(a)
-        .iter()
-        .any(|route| routes_of_b.contains(route))
+/// Returns true if `first` drops a redirect that would form a loop with one of `second`.
+fn drops_opposite_redirect(first: &ServicePlan, second: &ServicePlan) -> bool {
+    let Some(old) = &first.old else {
+        return false;
+    };
+
+    reverses_redirect(&old.spec, Some(&first.service.spec), &second.service.spec)
+}
+
+/// Returns true if `taker` gets a route that the deployed version of `giver` has.
+fn takes_route_from(taker: &ServicePlan, giver: &ServicePlan) -> bool {
+    let old = giver.old.as_ref();
+    old.is_some_and(|old| share_route(&old.spec, &taker.service.spec))
 }
 
 /// Returns true if both specs publish the same port.
@@ -395,12 +515,6 @@ mod tests {
         let giver = plan("a", with_route("peer.route.old"), ServiceSpec::default());
         let taker = plan("z", ServiceSpec::default(), with_route("peer.route.new"));
 
-        let obsolete = giver.old.as_ref().unwrap();
-        assert_eq!(
-            taken_over(obsolete, &taker).as_deref(),
-            Some("route a.test")
-        );
-
         // A service that both takes and gives a route comes between the other two.
         let second_route: ServiceSpec =
             from_json(json!({"Labels": {"peer.route.b": "host=b.test,target=80"}}));
@@ -410,16 +524,16 @@ mod tests {
             plan("c", ServiceSpec::default(), second_route),
         ];
         let order = deploy_order(&chain);
-        assert_eq!(order[0].service.name, "c");
-        assert_eq!(order[1].service.name, "b");
+        assert_eq!(order[0].short_name(), "c");
+        assert_eq!(order[1].short_name(), "b");
 
         let mut services = [giver, taker];
-        assert_eq!(deploy_order(&services)[0].service.name, "z");
+        assert_eq!(deploy_order(&services)[0].short_name(), "z");
         check_distinct_routes(&services).unwrap();
 
-        // A service that does not exist yet must wait for the release.
+        // A service that does not exist yet comes first too.
         services[1].old = None;
-        assert_eq!(deploy_order(&services)[0].service.name, "a");
+        assert_eq!(deploy_order(&services)[0].short_name(), "z");
 
         services[0].service.spec = with_route("peer.route.old");
         let error = check_distinct_routes(&services).unwrap_err();
@@ -452,7 +566,7 @@ mod tests {
         let order = |services: &[ServicePlan]| -> Vec<String> {
             deploy_order(services)
                 .into_iter()
-                .map(|plan| plan.service.name.clone())
+                .map(|step| step.short_name().to_owned())
                 .collect()
         };
         let moved = [
