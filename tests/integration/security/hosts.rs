@@ -128,7 +128,7 @@ async fn add_labels_a_member_only_for_the_host_with_its_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn add_prints_firewall_finding_of_host_without_control_characters() {
+async fn add_prints_firewall_finding_safely_and_repeats_it_when_a_join_fails() {
     let cluster = Cluster::start().await;
     let finding = Finding::warning(Check::Firewall, "7373/udp is closed\x1b[2J", "open it");
     let diagnosis = json!({ "Findings": [finding] });
@@ -141,6 +141,15 @@ async fn add_prints_firewall_finding_of_host_without_control_characters() {
     assert!(output.stderr.contains(warning), "{output:?}");
     assert!(!output.stderr.contains('\x1b'), "{output:?}");
     output.expect_success();
+
+    // The closed port is not on the host that fails.
+    cluster.define_host("three", 3, "membership() { :; }; start_node() { false; }");
+    let output = cluster.run("node add root@two root@three").await;
+
+    let (_, hint) = output.stderr.split_once("hint:").expect("a hint");
+    assert!(hint.contains(warning), "{output:?}");
+    assert!(hint.contains("; open it"), "{output:?}");
+    output.expect_error("A firewall may be the cause");
 }
 
 #[tokio::test(flavor = "multi_thread")]

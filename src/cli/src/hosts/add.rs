@@ -107,6 +107,8 @@ struct NodeAdder<'a> {
     shells: Vec<HostShell>,
     /// The id of the token for the host that is joining.
     token_id: Option<String>,
+    /// The problems of all hosts' firewalls, each with its host and its fix.
+    firewall_warnings: Vec<String>,
 }
 
 /// Runs `peer node add`.
@@ -123,6 +125,7 @@ pub async fn run(args: &AddArgs, client: &Client, console: &mut Console) -> Resu
         cluster,
         shells: Vec::new(),
         token_id: None,
+        firewall_warnings: Vec::new(),
     };
     let result = interruptible(adder.add_all(console)).await;
 
@@ -187,12 +190,7 @@ impl NodeAdder<'_> {
                         "created"
                     };
                     let added = self.add(index, needs_installation, console).await;
-                    let node = added.map_err(|error| {
-                        error.hint(
-                            "correct the problem and repeat the command; it keeps the hosts that \
-                             have joined",
-                        )
-                    })?;
+                    let node = added.map_err(|error| error.hint(self.failure_hint()))?;
                     console.line(&format!(
                         "{} {verb} the cluster, with the address {}",
                         node.name, node.addr
@@ -202,6 +200,19 @@ impl NodeAdder<'_> {
         }
 
         Ok(())
+    }
+
+    /// Returns what to do after a host has failed. It repeats the firewall warnings of all hosts,
+    /// because a closed port on the node that the host contacts also prevents the join.
+    fn failure_hint(&self) -> String {
+        let retry =
+            "correct the problem and repeat the command; it keeps the hosts that have joined";
+        if self.firewall_warnings.is_empty() {
+            return retry.to_owned();
+        }
+
+        let warnings = self.firewall_warnings.join("\n  ");
+        format!("{retry}. A firewall may be the cause:\n  {warnings}")
     }
 
     /// Checks all hosts, and uploads the release to those that need it.
@@ -266,7 +277,8 @@ impl NodeAdder<'_> {
         }
 
         for shell in &mut self.shells {
-            warn_about_firewall(shell, console).await?;
+            let warnings = warn_about_firewall(shell, console).await?;
+            self.firewall_warnings.extend(warnings);
         }
 
         Ok(states)
@@ -382,25 +394,32 @@ impl NodeAdder<'_> {
     }
 }
 
-/// Prints the problems of the host's firewall, each with its fix. They are only warnings, because
-/// a single node needs no open port, and the agent may use another interface than the checked one.
-async fn warn_about_firewall(shell: &mut HostShell, console: &mut Console) -> Result<(), CliError> {
+/// Prints and returns the problems of the host's firewall, each with its fix. They are only
+/// warnings, because a single node needs no open port, and the agent may use another interface than
+/// the checked one.
+async fn warn_about_firewall(
+    shell: &mut HostShell,
+    console: &mut Console,
+) -> Result<Vec<String>, CliError> {
     let output = shell.step("diagnose", &[]).await?;
     let Ok(diagnosis) = serde_json::from_str::<Diagnosis>(&output) else {
         console.warn(&format!(
             "{}: cannot check the firewall; run `peer doctor` on the host",
             shell.name
         ));
-        return Ok(());
+        return Ok(Vec::new());
     };
 
+    let mut warnings = Vec::new();
     for finding in diagnosis.findings {
         if finding.check == Check::Firewall {
             let text = printable_line(&format!("{}; {}", finding.problem, finding.fix));
-            console.warn(&format!("{}: {text}", shell.name));
+            let warning = format!("{}: {text}", shell.name);
+            console.warn(&warning);
+            warnings.push(warning);
         }
     }
-    Ok(())
+    Ok(warnings)
 }
 
 /// Returns the id of the cluster. Fails if the cluster cannot admit a node.
