@@ -9,39 +9,59 @@ use crate::host;
 use ipnet::Ipv4Net;
 use peer_linux::tool::run;
 use peer_model::problem::{ConditionKind, NodeProblem};
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::Ipv4Addr;
 
 /// The targets of iptables and the statements of nftables that translate a source address.
 const SOURCE_NAT: [&str; 4] = ["MASQUERADE", "SNAT", "masquerade", "snat"];
+/// The number of subnets that the problem names. With more, its texts could exceed their limit.
+const MAX_NAMED_SUBNETS: usize = 16;
 
-/// Returns the first subnet of `bridges` that no rule translates. `iptables_nat` is the output of
-/// `iptables -t nat -S`.
-pub async fn find_untranslated(bridges: &[Bridge], iptables_nat: &str) -> Option<Ipv4Net> {
+/// Returns the subnets of `bridges` that no rule translates, or `None` if the rules or the routes
+/// cannot be read. `iptables_nat` is the output of `iptables -t nat -S`.
+pub async fn find_untranslated(
+    bridges: &[Bridge],
+    iptables_nat: &str,
+) -> Option<BTreeSet<Ipv4Net>> {
     let ruleset = run("nft", &["list", "ruleset"], "").await.ok()?;
     let routes = fs::read_to_string("/proc/thread-self/net/route").ok()?;
 
     let mut rules = foreign_lines(&ruleset);
     rules.extend(iptables_nat.lines());
-    first_untranslated(bridges, &routes, &rules)
+    Some(untranslated(bridges, &routes, &rules))
 }
 
-/// Returns the problem of a node that does not translate `subnet`.
-pub fn problem(subnet: Ipv4Net) -> NodeProblem {
+/// Returns the problem of a node that does not translate `subnets`.
+pub fn problem(subnets: &BTreeSet<Ipv4Net>) -> NodeProblem {
+    let named: Vec<String> = subnets
+        .iter()
+        .take(MAX_NAMED_SUBNETS)
+        .map(Ipv4Net::to_string)
+        .collect();
+    let words = named.join(" ");
+
+    let mut list = named.join(", ");
+    let omitted = subnets.len() - named.len();
+    if omitted > 0 {
+        list.push_str(&format!(" and {omitted} more"));
+    }
+
     NodeProblem::warning(
         ConditionKind::EgressMissing,
         format!(
-            "Docker runs with \"iptables\": false and no rule masquerades {subnet}, so its \
-             containers cannot reach other machines or the internet"
+            "Docker runs with \"iptables\": false and no rule masquerades {list}, so containers \
+             there cannot reach other machines or the internet"
         ),
         format!(
-            "on the node, remove that setting and restart Docker, or run `iptables -t nat -A \
-             POSTROUTING -s {subnet} ! -d {subnet} -j MASQUERADE` and save that rule"
+            "on the node, remove that setting and restart Docker, or run `for net in {words}; do \
+             iptables -t nat -A POSTROUTING -s $net ! -d $net -j MASQUERADE; done` and save the \
+             rules"
         ),
     )
 }
 
-fn first_untranslated(bridges: &[Bridge], routes: &str, rules: &[&str]) -> Option<Ipv4Net> {
+fn untranslated(bridges: &[Bridge], routes: &str, rules: &[&str]) -> BTreeSet<Ipv4Net> {
     let needs_egress = |device: &str| {
         bridges
             .iter()
@@ -53,7 +73,8 @@ fn first_untranslated(bridges: &[Bridge], routes: &str, rules: &[&str]) -> Optio
         .filter_map(host::parse_device_route)
         .filter(|(device, _)| needs_egress(device))
         .map(|(_, subnet)| subnet)
-        .find(|subnet| !rules.iter().any(|rule| may_translate(rule, *subnet)))
+        .filter(|subnet| !rules.iter().any(|rule| may_translate(rule, *subnet)))
+        .collect()
 }
 
 /// Returns the lines of `nft list ruleset` outside peer's tables, which serve only its own traffic.
@@ -97,6 +118,7 @@ fn parse_source(text: &str) -> Option<Ipv4Net> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use peer_model::problem::MAX_TEXT_CHARS;
 
     /// The route to 10.1.0.0/24.
     const ROUTES: &str = "pb-a 0000010A 00000000 0001 0 0 0 00FFFFFF 0 0 0";
@@ -106,7 +128,7 @@ mod tests {
             name: "pb-a".to_owned(),
             is_internal,
         };
-        first_untranslated(&[bridge], ROUTES, rules).is_some()
+        !untranslated(&[bridge], ROUTES, rules).is_empty()
     }
 
     #[test]
@@ -122,6 +144,33 @@ mod tests {
         ] {
             assert_eq!(is_reported(false, &[rule]), !is_translated, "{rule}");
         }
+    }
+
+    #[test]
+    fn problem_names_every_untranslated_subnet() {
+        let bridges = ["pb-a", "docker0"].map(|name| Bridge {
+            name: name.to_owned(),
+            is_internal: false,
+        });
+        let routes = format!("docker0 000011AC 00000000 0001 0 0 0 0000FFFF 0 0 0\n{ROUTES}");
+
+        let NodeProblem { cause, fix, .. } = problem(&untranslated(&bridges, &routes, &[]));
+
+        assert!(cause.contains("10.1.0.0/24, 172.17.0.0/16, so"), "{cause}");
+        assert!(fix.contains("in 10.1.0.0/24 172.17.0.0/16; do"), "{fix}");
+    }
+
+    #[test]
+    fn problem_with_many_subnets_counts_the_rest_and_is_not_cut() {
+        let subnets: BTreeSet<Ipv4Net> = (100..200)
+            .map(|byte| format!("192.168.{byte}.128/25").parse().unwrap())
+            .collect();
+
+        let NodeProblem { cause, fix, .. } = problem(&subnets);
+
+        assert!(cause.contains("192.168.115.128/25 and 84 more"), "{cause}");
+        assert!(cause.len() < MAX_TEXT_CHARS, "{cause}");
+        assert!(fix.len() < MAX_TEXT_CHARS, "{fix}");
     }
 
     #[test]

@@ -209,7 +209,7 @@ pub struct EngineRules {
     /// The known rules that the last listing lacked.
     missing: BTreeSet<Rule>,
     awaited: AwaitedRules,
-    untranslated: Option<Ipv4Net>,
+    untranslated: BTreeSet<Ipv4Net>,
 }
 
 impl EngineRules {
@@ -225,14 +225,14 @@ impl EngineRules {
             known: KnownRules::default(),
             missing: BTreeSet::new(),
             awaited: AwaitedRules::new(BTreeSet::new(), Instant::now()),
-            untranslated: None,
+            untranslated: BTreeSet::new(),
         })
     }
 
-    /// Returns a subnet that neither the engine nor the operator masquerades, as of the last
+    /// Returns the subnets that neither the engine nor the operator masquerades, as of the last
     /// listing.
-    pub fn untranslated_subnet(&self) -> Option<Ipv4Net> {
-        self.untranslated
+    pub fn untranslated_subnets(&self) -> &BTreeSet<Ipv4Net> {
+        &self.untranslated
     }
 
     /// Returns true if rules for `bridges` have disappeared, and updates the fallback rules.
@@ -278,9 +278,11 @@ impl EngineRules {
         self.follow_engine();
 
         self.untranslated = if self.settings.iptables {
-            None
+            BTreeSet::new()
         } else {
-            egress::find_untranslated(&self.bridges, &listing.nat).await
+            egress::find_untranslated(&self.bridges, &listing.nat)
+                .await
+                .unwrap_or_default()
         };
 
         let missing_before = std::mem::take(&mut self.missing);

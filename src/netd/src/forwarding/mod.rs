@@ -68,12 +68,13 @@ enum Check {
     Container(Ipv4Addr),
     /// The node forwards DNS queries on the bridge of this container.
     Dns(Ipv4Addr),
-    /// A rule masquerades this subnet. It is last, because it is only a warning.
-    Egress(Ipv4Net),
+    /// A rule masquerades each bridge's subnet. It is last, because it is only a warning.
+    Egress,
 }
 
 impl Check {
-    fn problem(&self) -> NodeProblem {
+    /// Describes the failure. `untranslated` has the subnets that no rule masquerades.
+    fn problem(&self, untranslated: &BTreeSet<Ipv4Net>) -> NodeProblem {
         let restart = "restart Docker on the node: `systemctl restart docker`".to_owned();
         let find_rule = "on the node, look for a rule that drops forwarded packets with \
                          `iptables-save` and `nft list ruleset`; a list of allowed ports must have \
@@ -112,7 +113,7 @@ impl Check {
                  -I DOCKER-USER -i pb-+ -o pb-+ -j RETURN`"
                     .to_owned(),
             ),
-            Self::Egress(subnet) => return egress::problem(*subnet),
+            Self::Egress => return egress::problem(untranslated),
         };
 
         let cause = format!("{cause}, so other nodes avoid its replicas");
@@ -174,14 +175,15 @@ impl Monitor {
                 .failures
                 .iter()
                 .find(|(_, count)| **count >= MAX_FAILURES);
-            let problem = confirmed.map(|(check, _)| check.problem());
+            let untranslated = self.engine_rules.untranslated_subnets();
+            let problem = confirmed.map(|(check, _)| check.problem(untranslated));
             if *problems.borrow() != problem {
                 problems.send_replace(problem);
             }
 
             // A setting of the engine can last, and needs no quick recovery.
             let mut failing = self.failures.keys();
-            let interval = if failing.all(|check| matches!(check, Check::Egress(_))) {
+            let interval = if failing.all(|check| matches!(check, Check::Egress)) {
                 IDLE_INTERVAL
             } else {
                 FAILING_INTERVAL
@@ -233,7 +235,9 @@ impl Monitor {
         if self.engine_rules.are_missing(bridges, is_unconfirmed).await {
             failed.push(Check::EngineRules);
         }
-        failed.extend(self.engine_rules.untranslated_subnet().map(Check::Egress));
+        if !self.engine_rules.untranslated_subnets().is_empty() {
+            failed.push(Check::Egress);
+        }
         Ok(failed)
     }
 
