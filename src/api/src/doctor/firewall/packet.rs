@@ -4,7 +4,7 @@
 //! A port that is open in another zone is still closed, so the interface must be known there.
 
 use super::{Match, Port};
-use peer_linux::tool::run;
+use peer_linux::tool::{ToolError, run};
 use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE};
 use std::net::IpAddr;
 
@@ -77,11 +77,18 @@ impl Packet<'_> {
             return format!("run `{}`", command(""));
         };
 
-        let zone_flag = match zone {
-            Some(zone) => format!("--zone={zone} "),
-            None => String::new(),
-        };
-        format!("run `{}` to open it on {name}", command(&zone_flag))
+        match zone {
+            Zone::Named(zone) => {
+                let zone_flag = format!("--zone={zone} ");
+                format!("run `{}` to open it on {name}", command(&zone_flag))
+            }
+            Zone::Default => format!("run `{}` to open it on {name}", command("")),
+            Zone::Unknown => format!(
+                "run `{}`; the zone of {name} is unknown because `firewall-cmd \
+                 --get-zone-of-interface={name}` failed, so replace ZONE with it",
+                command("--zone=ZONE ")
+            ),
+        }
     }
 }
 
@@ -96,8 +103,34 @@ pub(super) fn selects_zone(chain: &str) -> bool {
 pub struct Uplink {
     /// The name of the device.
     pub name: String,
-    /// Its zone in firewalld. `None` means the default zone.
-    pub zone: Option<String>,
+    /// Its zone in firewalld.
+    pub zone: Zone,
+}
+
+/// The zone of an interface in firewalld.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Zone {
+    /// The interface is bound to this zone.
+    Named(String),
+    /// The interface is bound to no zone, so the default zone applies.
+    Default,
+    /// The query failed.
+    Unknown,
+}
+
+impl Zone {
+    /// Interprets the result of `firewall-cmd --get-zone-of-interface`.
+    fn from_query(result: Result<String, ToolError>) -> Self {
+        match result {
+            Ok(name) => Self::Named(name.trim().to_owned()),
+            // Usage errors have the same exit code, 2. The text is not translated, but some
+            // versions put colour codes around it.
+            Err(ToolError::Failed { stderr: Some(line) }) if line.contains("no zone") => {
+                Self::Default
+            }
+            Err(_) => Self::Unknown,
+        }
+    }
 }
 
 impl Uplink {
@@ -105,10 +138,9 @@ impl Uplink {
     pub async fn find(ip: IpAddr) -> Option<Self> {
         let name = receiving_interface(ip)?;
 
-        // The command fails for an interface that is not bound to a zone.
         let query = format!("--get-zone-of-interface={name}");
         let output = run("firewall-cmd", &[query.as_str()], "").await;
-        let zone = output.ok().map(|zone| zone.trim().to_owned());
+        let zone = Zone::from_query(output);
         Some(Self { name, zone })
     }
 }
@@ -201,7 +233,7 @@ mod tests {
     }
 
     /// Returns firewalld with each of its backends, on a machine with this uplink.
-    fn firewalls(name: &str, zone: Option<&str>) -> [Firewall; 2] {
+    fn firewalls(name: &str, zone: &Zone) -> [Firewall; 2] {
         let firewall = |iptables: &str, nftables: &str| Firewall {
             tool: "iptables",
             family: "ip",
@@ -209,7 +241,7 @@ mod tests {
             nftables: parse_nftables(nftables),
             uplink: Some(Uplink {
                 name: name.to_owned(),
-                zone: zone.map(str::to_owned),
+                zone: zone.clone(),
             }),
         };
         [
@@ -227,7 +259,7 @@ mod tests {
 
     #[test]
     fn port_that_is_open_only_in_other_zones_gets_command_for_zone_of_uplink() {
-        for firewall in firewalls("eth0", Some("external")) {
+        for firewall in firewalls("eth0", &Zone::Named("external".to_owned())) {
             assert!(firewall.has_firewalld());
             assert_eq!(
                 firewall.fix(tcp(9001), Sender::Client).unwrap(),
@@ -240,7 +272,7 @@ mod tests {
 
     #[test]
     fn uplink_without_zone_is_in_default_zone() {
-        for firewall in firewalls("eth1", None) {
+        for firewall in firewalls("eth1", &Zone::Default) {
             assert_eq!(firewall.fix(tcp(9001), Sender::Client), None);
 
             let fix = firewall.fix(tcp(9002), Sender::Client).unwrap();
@@ -249,15 +281,44 @@ mod tests {
     }
 
     #[test]
+    fn only_the_answer_no_zone_means_default_zone() {
+        for (stderr, zone) in [
+            ("no zone", Zone::Default),
+            ("\x1b[91mno zone\x1b[00m", Zone::Default),
+            ("FirewallD is not running", Zone::Unknown),
+        ] {
+            let error = ToolError::Failed {
+                stderr: Some(stderr.to_owned()),
+            };
+            assert_eq!(Zone::from_query(Err(error)), zone, "{stderr}");
+        }
+
+        let missing = ToolError::NotInstalled("firewall-cmd");
+        assert_eq!(Zone::from_query(Err(missing)), Zone::Unknown);
+
+        let bound = Zone::from_query(Ok("external\n".to_owned()));
+        assert_eq!(bound, Zone::Named("external".to_owned()));
+    }
+
+    #[test]
+    fn fix_reports_unknown_zone() {
+        for firewall in firewalls("eth0", &Zone::Unknown) {
+            let fix = firewall.fix(tcp(9001), Sender::Client).unwrap();
+            assert!(fix.contains("--zone=ZONE --add-port=9001/tcp"), "{fix}");
+            assert!(fix.contains("the zone of eth0 is unknown"), "{fix}");
+        }
+    }
+
+    #[test]
     fn wildcard_selects_zone_of_uplink() {
-        for firewall in firewalls("wg0", None) {
+        for firewall in firewalls("wg0", &Zone::Default) {
             assert_eq!(firewall.fix(tcp(80), Sender::Client), None);
         }
     }
 
     #[test]
     fn zone_with_sources_may_admit_other_nodes() {
-        for firewall in firewalls("eth0", Some("external")) {
+        for firewall in firewalls("eth0", &Zone::Named("external".to_owned())) {
             assert_eq!(firewall.fix(tcp(7373), Sender::Node), None);
         }
     }
