@@ -26,3 +26,7 @@ pub mod nft_share;
 pub mod nft_table;
 pub mod removal;
 pub mod tool;
+
+/// Prefix of the name of the bridge port that leads to a node's router. It replaces the prefix of
+/// the bridge's own name.
+pub const ROUTER_PORT_PREFIX: &str = "pr-";

@@ -508,9 +508,23 @@ fn overlapping_subnet_replaces_a_leftover_bridge_but_not_a_route() {
     // An engine that has lost its state leaves a device like this one.
     sh("ip link add pb-000000000000 type bridge
         ip address add 10.201.0.1/24 dev pb-000000000000
-        ip link set pb-000000000000 up");
+        ip link set pb-000000000000 up
+        ip link add pr-000000000000 master pb-000000000000 type veth peer name old-router");
+
+    // A container of another engine keeps the bridge.
+    sh("ip link add busy0 master pb-000000000000 type veth peer name busy1");
+    let refused = try_docker(&cluster, 1, &run);
+    assert!(
+        String::from_utf8_lossy(&refused.stderr).contains("has ports in use (busy0)"),
+        "{refused:?}"
+    );
+    sh("ip link show pb-000000000000");
+
+    // The router's port does not.
+    sh("ip link del busy0");
     docker(&cluster, 1, &run);
     sh("! ip link show pb-000000000000");
+    sh("ip link del pr-000000000000");
     cluster.wait_until(1, "the new bridge is removed", || {
         bridges(&cluster, 1).is_empty()
     });

@@ -459,7 +459,7 @@ impl DockerEngine {
                 }
             }
             if let Some(overlay) = &network.overlay {
-                self.make_room(&network.name, overlay.subnet.prefix).await?;
+                self.make_room(network, overlay.subnet.prefix).await?;
             }
 
             let client = self.client(CALL_TIMEOUT)?;
@@ -566,12 +566,14 @@ impl DockerEngine {
     }
 
     /// Removes stale bridge devices, and idle cluster bridges that overlap `subnet`. Fails if a
-    /// route conflicts with it. The caller must hold the change lock.
-    async fn make_room(&self, name: &str, subnet: Ipv4Net) -> Result<(), OpError> {
+    /// route or a bridge in use conflicts with it. The caller must hold the change lock.
+    async fn make_room(&self, network: &ResolvedNetwork, subnet: Ipv4Net) -> Result<(), OpError> {
+        let name = &network.name;
+
         // Only a node with a router has the engine to itself, and in its own namespace.
         if self.router().is_some() {
             let networks = self.list_network_details().await?;
-            stale_bridges::remove(&networks).await?;
+            stale_bridges::remove(&networks, network, subnet).await?;
         }
 
         if !routes::has_overlap(subnet) {

@@ -3,22 +3,50 @@
 //! The engine leaves its bridges in the kernel when it stops. If it then starts with other state, as
 //! after a change of `data-root` or `userns-remap`, they remain with their routes. The engine would
 //! adopt one for a new network, but would never delete it, because it did not create it.
+//!
+//! A stale bridge is kept while it has a port other than the router's. Such a port can belong to a
+//! running container, for example of another engine on the node.
 
 use super::bridge_spec::BRIDGE_NAME;
 use super::{refused, routes};
 use bollard::models::Network;
 use peer_model::engine::OpError;
 use peer_model::ids::ObjectId;
-use peer_model::network::{BRIDGE_PREFIX, bridge_name};
+use peer_model::network::{BRIDGE_PREFIX, Ipv4Net, bridge_name, overlaps};
+use peer_model::object::ResolvedNetwork;
 use std::io;
 
-/// Deletes the bridge devices of cluster networks that none of the engine's `networks` uses.
+/// Deletes the bridge devices of cluster networks that none of the engine's `networks` uses. Fails
+/// if one that is still in use blocks the bridge of `new`, whose subnet is `subnet`.
 ///
 /// The engine must be in this network namespace, and no bridge may be created meanwhile.
-pub async fn remove(networks: &[Network]) -> Result<(), OpError> {
+pub async fn remove(
+    networks: &[Network],
+    new: &ResolvedNetwork,
+    subnet: Ipv4Net,
+) -> Result<(), OpError> {
     let devices = std::fs::read_to_string("/proc/net/dev").unwrap_or_default();
 
     for device in find(&devices, networks) {
+        let ports = foreign_ports(device).await.map_err(|error| {
+            refused(format!(
+                "cannot list the ports of the leftover bridge {device}: {error}"
+            ))
+        })?;
+
+        if !ports.is_empty() {
+            if device == bridge_name(new.id) || has_overlapping_route(device, subnet) {
+                return Err(OpError::Busy(format!(
+                    "network {} is blocked by the bridge {device}, which this node's Docker Engine \
+                     does not manage and which has ports in use ({}): stop the containers on it, \
+                     which may belong to another engine, or run `ip link del {device}` on the node",
+                    new.name,
+                    ports.join(", ")
+                )));
+            }
+            continue;
+        }
+
         if let Err(error) = delete_device(device).await {
             return Err(refused(format!(
                 "cannot delete the leftover bridge {device}: {error}; run `ip link del {device}` \
@@ -51,6 +79,54 @@ fn is_bridge_name(device: &str) -> bool {
 
     let length = bridge_name(ObjectId::from_u128(0)).len();
     device.len() == length && id.bytes().all(|byte| byte.is_ascii_alphanumeric())
+}
+
+/// Returns true if a route to `device` overlaps `subnet`.
+fn has_overlapping_route(device: &str, subnet: Ipv4Net) -> bool {
+    let routes = routes::list().unwrap_or_default();
+    routes
+        .iter()
+        .any(|(route, interface)| interface == device && overlaps(*route, subnet))
+}
+
+/// Returns the names of the ports of `bridge`, except the one that leads to the router.
+#[cfg(target_os = "linux")]
+async fn foreign_ports(bridge: &str) -> io::Result<Vec<String>> {
+    use futures_util::TryStreamExt;
+    use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
+
+    let (connection, handle, _) = rtnetlink::new_connection()?;
+    tokio::spawn(connection);
+
+    let dump = handle.link().get().execute();
+    let links = dump.try_collect::<Vec<LinkMessage>>().await;
+    let links = links.map_err(|error| io::Error::other(error.to_string()))?;
+
+    // The engine may have been removing the device.
+    let name = LinkAttribute::IfName(bridge.to_owned());
+    let Some(device) = links.iter().find(|link| link.attributes.contains(&name)) else {
+        return Ok(Vec::new());
+    };
+
+    let membership = LinkAttribute::Controller(device.header.index);
+    let ports = links
+        .iter()
+        .filter(|link| link.attributes.contains(&membership));
+
+    let mut names = Vec::new();
+    for attribute in ports.flat_map(|port| &port.attributes) {
+        if let LinkAttribute::IfName(port) = attribute
+            && !port.starts_with(peer_linux::ROUTER_PORT_PREFIX)
+        {
+            names.push(port.clone());
+        }
+    }
+    Ok(names)
+}
+
+#[cfg(not(target_os = "linux"))]
+async fn foreign_ports(_bridge: &str) -> io::Result<Vec<String>> {
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 /// Deletes a network device. Succeeds if it does not exist.

@@ -9,6 +9,7 @@
 use crate::Context;
 use futures_util::TryStreamExt;
 use ipnet::Ipv4Net;
+use peer_linux::ROUTER_PORT_PREFIX;
 use peer_linux::namespace::Namespace;
 use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE, NETWORK_MTU, Subnet, bridge_name};
 use peer_network::table::Ingress;
@@ -24,8 +25,6 @@ use std::{fs, io};
 
 /// Name of the router's end of [`INGRESS_INTERFACE`]. Its other links are named like their bridges.
 pub const INGRESS_LINK: &str = "ingress";
-/// Replaces [`BRIDGE_PREFIX`] in the name of the bridge port that leads to the router.
-const PORT_PREFIX: &str = "pr-";
 /// The metric of a [`LocalRoute`]. It distinguishes them from the tunnel's and the kernel's routes.
 const ROUTE_METRIC: u32 = 7;
 const LOOPBACK_INDEX: u32 = 1;
@@ -217,7 +216,7 @@ impl Links {
         let address =
             Ipv4Net::new(subnet.router, subnet.prefix.prefix_len()).map_err(io::Error::other)?;
 
-        let port_name = name.replacen(BRIDGE_PREFIX, PORT_PREFIX, 1);
+        let port_name = name.replacen(BRIDGE_PREFIX, ROUTER_PORT_PREFIX, 1);
         let (port, _) = self
             .ensure_pair(&name, &port_name, address, address.to_string())
             .await?;
@@ -411,7 +410,7 @@ pub async fn uninstall() -> io::Result<()> {
 
         // The name of a bridge port ends with 12 characters of the network's id.
         let is_port = name
-            .strip_prefix(PORT_PREFIX)
+            .strip_prefix(ROUTER_PORT_PREFIX)
             .is_some_and(|id| id.len() == 12);
         if !is_port && name != INGRESS_INTERFACE {
             continue;
