@@ -30,9 +30,13 @@ pub fn check(network: &Object, cluster: &ClusterState) -> Result<Vec<Warning>, R
 
     let mut warnings = Vec::from_iter(local_networks_warning(cluster));
     if let Some((route, node)) = plan.overlapping_route(subnet) {
+        // The nodes report only the destinations of their routes, so a route to an engine's bridge
+        // looks like any other.
         let message = format!(
-            "subnet {subnet} is inside the route to {route} on {node}: a node that uses the \
-             network cannot reach other machines in {subnet}"
+            "subnet {subnet} is inside the route to {route} on {node}: if that is a local Docker \
+             network, such as docker0, the node will reject every task on this network, and you \
+             must choose another subnet; otherwise a node that uses the network cannot reach other \
+             machines in {subnet}"
         );
         warnings.push(Warning::new(WarningCode::SubnetOverlap, message));
     }

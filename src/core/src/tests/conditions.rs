@@ -841,6 +841,21 @@ fn full_network_names_the_down_node_until_it_is_removed() {
 }
 
 #[test]
+fn subnet_inside_a_route_warns_of_rejected_tasks() {
+    let mut node = SingleNode::new_leader();
+    let routes = vec!["172.17.0.0/16".parse().unwrap()];
+    node.handle(Event::Network(io::NetworkEvent::Routes(routes)));
+    node.advance(SEC);
+
+    let request = create_network("back", "172.17.5.0/24");
+    let warnings = node.request(request).unwrap().warnings;
+
+    let text = format!("{warnings:?}");
+    assert!(text.contains("172.17.0.0/16 on one"), "{text}");
+    assert!(text.contains("will reject every task"), "{text}");
+}
+
+#[test]
 fn route_that_overlaps_a_subnet_is_reported_until_it_is_removed() {
     let mut node = SingleNode::new_leader();
     node.request(create_network("back", "10.9.0.0/24")).unwrap();
