@@ -67,8 +67,8 @@ pub fn template_problems(service: &ServicePlan, configs: &[Object]) -> Vec<Strin
     for config in configs.iter().filter(|config| uses_config(service, config)) {
         if let Some(error) = template_error(&config.spec) {
             problems.push(format!(
-                "peer cannot expand the template of the config {}: {error}: give the service a \
-                 config without that in Swarm",
+                "peer cannot expand the template of the config {}: {error}: in Swarm, replace the \
+                 config with one that peer can expand",
                 config.name()
             ));
         }
@@ -85,10 +85,17 @@ fn uses_config(service: &ServicePlan, config: &Object) -> bool {
     references.any(|reference| reference.id.as_ref() == Some(&config.id))
 }
 
+/// Returns true if a config or a secret has a template driver.
+pub fn is_template(spec: &ObjectSpec) -> bool {
+    spec.templating
+        .as_ref()
+        .and_then(|driver| driver.name.as_deref())
+        .is_some_and(|name| !name.is_empty())
+}
+
 /// Returns why peer cannot expand a config, or `None` if it can or if the config is no template.
 fn template_error(spec: &ObjectSpec) -> Option<template::TemplateError> {
-    let driver = spec.templating.as_ref()?.name.as_deref()?;
-    if driver.is_empty() {
+    if !is_template(spec) {
         return None;
     }
 

@@ -7,7 +7,7 @@
 use super::cluster_client::Inventory;
 use super::journal::{Phase, is_stopped};
 use super::nodes::{Machine, NodeMap, ROLE_LABEL, SWARM_NODE_LABEL, is_ready};
-use super::objects::template_problems;
+use super::objects::{is_template, template_problems};
 use super::secret_reader::{READER, is_readable};
 use super::service::ServicePlan;
 use crate::error::CliError;
@@ -650,6 +650,13 @@ impl Plan {
             if !is_readable(secret) {
                 lines.push(format!(
                     "secret {}: it has a template or a driver, and is not copied",
+                    secret.name()
+                ));
+            }
+            if is_template(&secret.spec) {
+                lines.push(format!(
+                    "secret {}: its template is not checked, because Swarm does not reveal it; \
+                     peer secret create warns if peer cannot expand it",
                     secret.name()
                 ));
             }

@@ -322,6 +322,20 @@ fn config_template_that_peer_cannot_expand_is_a_problem() {
 }
 
 #[test]
+fn plan_reports_that_the_template_of_a_secret_is_not_checked() {
+    let mut swarm = swarm();
+    swarm.secrets = from_json(json!([
+        {"ID": "k1", "Spec": {"Name": "url", "Templating": {"Name": "golang"}}},
+        {"ID": "k2", "Spec": {"Name": "vault", "Driver": {"Name": "vault"}}},
+    ]));
+
+    let text = plan(swarm).render(false);
+
+    assert!(text.contains("url: its template is not checked"), "{text}");
+    assert!(!text.contains("vault: its template"), "{text}");
+}
+
+#[test]
 fn journal_restores_the_spec_and_locates_the_data_of_a_stopped_service() {
     for mode in [
         json!({"Replicated": {"Replicas": 1}}),
