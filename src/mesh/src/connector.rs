@@ -17,9 +17,6 @@ use std::sync::Arc;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
-/// An established byte stream to a replica.
-pub type ReplicaStream = MeshStream;
-
 /// Opens streams to local and remote replicas.
 pub struct Connector {
     tunnels: Arc<dyn TunnelOpener>,
@@ -40,11 +37,11 @@ impl Connector {
         backend: &Backend,
         kind: TunnelKind,
         has_data: bool,
-    ) -> io::Result<ReplicaStream> {
+    ) -> io::Result<MeshStream> {
         let agent = match backend.address {
             BackendAddress::Local(ip) => {
                 let stream = connect_local(SocketAddr::new(ip, backend.target), has_data).await?;
-                return Ok(ReplicaStream::Tcp(stream));
+                return Ok(MeshStream::Tcp(stream));
             }
             BackendAddress::Remote { agent, .. } => agent,
         };
@@ -53,7 +50,7 @@ impl Connector {
             let (send, recv) = self.tunnels.open(backend.node, agent).await?;
             let mut stream = tokio::io::join(recv, send);
             tunnel::handshake(&mut stream, kind, backend.task, backend.target).await?;
-            Ok(ReplicaStream::Quic(TunnelStream::new(stream)))
+            Ok(MeshStream::Quic(TunnelStream::new(stream)))
         };
         timeout(TUNNEL_TIMEOUT, open_tunnel)
             .await

@@ -1,6 +1,5 @@
 //! Userspace proxy for the connections of a plain TCP port.
 
-use super::connector::ReplicaStream;
 use super::copy::{
     IDLE_TIMEOUT, close_gracefully, copy_with_timeout, cork_until_close, reset_on_close,
 };
@@ -8,6 +7,7 @@ use super::http::ProxyContext;
 use super::proxy_protocol;
 use super::retry::Attempts;
 use super::routing::{RoutingState, Selection, TrackedConnection};
+use super::stream::MeshStream;
 use super::traffic::{TaskCounters, WatchedReplica};
 use super::tunnel::{self, TunnelKind};
 use peer_model::spec::PortOptions;
@@ -108,7 +108,7 @@ async fn connect_replica(
     options: &PortOptions,
     client: &TcpStream,
     from: SocketAddr,
-) -> io::Result<ReplicaStream> {
+) -> io::Result<MeshStream> {
     let has_data = options.proxy_protocol.is_some() || has_pending_data(client);
     let connector = &context.connector;
     let mut replica =
@@ -129,7 +129,7 @@ async fn transfer(
     backend: &Backend,
     connection: &TrackedConnection,
     client: &mut TcpStream,
-    replica: &mut ReplicaStream,
+    replica: &mut MeshStream,
     traffic: Option<Arc<TaskCounters>>,
     denied: impl Future<Output = ()>,
 ) {
@@ -156,7 +156,7 @@ async fn transfer(
     }
 
     close_gracefully(client);
-    if let ReplicaStream::Tcp(stream) = &*replica {
+    if let MeshStream::Tcp(stream) = &*replica {
         close_gracefully(stream);
     }
 }

@@ -7,10 +7,10 @@
 //!
 //! The [crate's documentation](crate#terms) defines *flow*, *backend*, *deregistered* and *tunnel*.
 
-use super::connector::ReplicaStream;
 use super::http::ProxyContext;
 use super::retry::{MAX_ATTEMPTS, REPLICA_WAIT_TIMEOUT};
 use super::routing::{DRAIN_IDLE_TIME, RoutingState, Selection, TrackedConnection};
+use super::stream::MeshStream;
 use super::tunnel::TunnelKind;
 use super::udp_framing::{self, MAX_DATAGRAM_BYTES, REPLIED_TIMEOUT, UNREPLIED_TIMEOUT};
 use peer_routing::{Backend, BackendAddress, Port};
@@ -564,7 +564,7 @@ async fn wait_until_deregistered_and_idle(
 enum Upstream {
     Local(UdpSocket),
     /// A tunnel that carries framed datagrams.
-    Remote(ReplicaStream),
+    Remote(MeshStream),
 }
 
 impl Upstream {

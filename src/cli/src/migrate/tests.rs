@@ -100,6 +100,21 @@ fn service<'a>(plan: &'a Plan, name: &str) -> &'a ServicePlan {
         .unwrap()
 }
 
+/// Returns a Swarm that runs `shop_db` with a volume, and the journal that marks it as moved.
+fn moved_database() -> (Inventory, Journal) {
+    let inventory = || {
+        let mut swarm = swarm();
+        add(&mut swarm, "shop_db", &["s2"], mount("volume", "data"));
+        swarm
+    };
+    let entry = Journal {
+        phase: Phase::Moved,
+        ..service(&plan(inventory()), "shop_db").journal.clone()
+    };
+
+    (inventory(), entry)
+}
+
 #[test]
 fn nodes_pair_by_hostname_or_address_and_prefer_ready_nodes() {
     let ready = |id, hostname, address| node(id, hostname, address, "manager", "ready");
@@ -376,17 +391,7 @@ fn journal_restores_the_spec_and_locates_the_data_of_a_stopped_service() {
 
 #[test]
 fn moved_service_that_was_scaled_up_in_swarm_is_a_problem() {
-    let inventory = || {
-        let mut swarm = swarm();
-        add(&mut swarm, "shop_db", &["s2"], mount("volume", "data"));
-        swarm
-    };
-    let entry = Journal {
-        phase: Phase::Moved,
-        ..service(&plan(inventory()), "shop_db").journal.clone()
-    };
-
-    let mut scaled = inventory();
+    let (mut scaled, entry) = moved_database();
     entry.write(&mut scaled.services[0].spec);
 
     let problems = plan(scaled).problems().concat();
@@ -529,17 +534,7 @@ fn unavailable_machine_names_the_cluster_that_has_the_fault() {
 
 #[tokio::test]
 async fn dry_run_of_revert_fails_while_agent_with_data_is_stopped() {
-    let inventory = || {
-        let mut swarm = swarm();
-        add(&mut swarm, "shop_db", &["s2"], mount("volume", "data"));
-        swarm
-    };
-    let entry = Journal {
-        phase: Phase::Moved,
-        ..service(&plan(inventory()), "shop_db").journal.clone()
-    };
-
-    let mut moved = inventory();
+    let (mut moved, entry) = moved_database();
     journal::stop(&mut moved.services[0].spec);
     entry.write(&mut moved.services[0].spec);
 

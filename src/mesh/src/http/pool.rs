@@ -16,8 +16,8 @@ pub use lease::ClientLeases;
 use super::body::RequestBody;
 use super::early_response::ReadBeforeFailure;
 use super::stream_end::{ControlledStream, ReplicaEnd};
-use crate::connector::ReplicaStream;
 use crate::routing::RoutingState;
+use crate::stream::MeshStream;
 use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1, http2};
 use hyper::{Request, Response};
@@ -298,7 +298,7 @@ impl Pool {
         backend: &Backend,
         h2: bool,
         leases: &ClientLeases,
-        stream: ReplicaStream,
+        stream: MeshStream,
     ) -> Result<PooledConnection, hyper::Error> {
         let key = PoolKey::new(frontend, backend, h2);
 
@@ -436,7 +436,7 @@ mod tests {
 
         for (idle_time, is_reused) in [(IDLE_TIMEOUT / 2, true), (IDLE_TIMEOUT, false)] {
             let stream = TcpStream::connect((LOCALHOST, target)).await.unwrap();
-            let stream = ReplicaStream::Tcp(stream);
+            let stream = MeshStream::Tcp(stream);
             let opened = pool.open(frontend, &backend, false, &leases, stream).await;
             opened.unwrap().release();
 

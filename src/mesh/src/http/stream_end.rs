@@ -6,7 +6,7 @@
 //! After a protocol upgrade, a stream that is dropped before its FIN was sent is reset.
 
 use super::early_response::ReadBeforeFailure;
-use crate::connector::ReplicaStream;
+use crate::stream::MeshStream;
 use futures_util::task::AtomicWaker;
 use std::io;
 use std::pin::Pin;
@@ -125,7 +125,7 @@ impl ReplicaEnd {
 
 /// The stream that a [`ReplicaEnd`] controls.
 pub struct ControlledStream {
-    inner: ReadBeforeFailure<ReplicaStream>,
+    inner: ReadBeforeFailure<MeshStream>,
     end: ReplicaEnd,
     /// True while the FIN waits for room in a tunnel.
     is_fin_pending: bool,
@@ -133,7 +133,7 @@ pub struct ControlledStream {
 
 impl ControlledStream {
     /// Puts `stream` under the control of `end`.
-    pub fn new(stream: ReplicaStream, end: ReplicaEnd) -> Self {
+    pub fn new(stream: MeshStream, end: ReplicaEnd) -> Self {
         Self {
             inner: ReadBeforeFailure::new(stream),
             end,
@@ -278,13 +278,13 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn early_response_is_read_after_failed_write_and_ends_with_error() {
-        use super::{ControlledStream, ReplicaEnd, ReplicaStream};
+        use super::{ControlledStream, MeshStream, ReplicaEnd};
 
         let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
         let socket = TcpStream::connect(address).await.unwrap();
         let end = ReplicaEnd::default();
-        let mut stream = ControlledStream::new(ReplicaStream::Tcp(socket), end.clone());
+        let mut stream = ControlledStream::new(MeshStream::Tcp(socket), end.clone());
 
         let (mut replica, _) = listener.accept().await.unwrap();
         replica.write_all(b"early").await.unwrap();

@@ -35,8 +35,10 @@ impl Packet<'_> {
     pub(super) fn arrives_on(self, pattern: &str) -> Match {
         let prefix = pattern.strip_suffix(['+', '*']);
         if self.sender == Sender::Container {
-            let may_be_bridge = prefix.is_some() || is_container_bridge(pattern);
-            return Match::unless(!may_be_bridge);
+            if prefix.is_some() || is_container_bridge(pattern) {
+                return Match::Maybe;
+            }
+            return Match::No;
         }
 
         let Some(uplink) = self.uplink else {
