@@ -280,7 +280,8 @@ impl EventLoop {
         inputs.commands.close();
         self.end_pending_requests();
 
-        if self.exit_reason == Some(ExitReason::Stopped) {
+        // Without a reason, the agent was aborted and waits for no client.
+        if self.exit_reason.is_some() {
             self.close_mesh(&mut inputs.net).await;
         }
         self.drivers.net.close().await;

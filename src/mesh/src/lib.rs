@@ -134,7 +134,8 @@ pub trait DataPlane: Send + Sync {
     }
 
     /// Closes all sockets permanently, also the network daemon's copies, so that clients try another
-    /// node. HTTP connections close between requests. Called as soon as this node is removed.
+    /// node. HTTP connections close between requests, and a request that waits for a replica gets
+    /// an error response. Called as soon as this node is removed.
     fn stop_listening(&self) {}
 
     /// Shuts down gracefully. Stops accepting connections, closes HTTP connections between

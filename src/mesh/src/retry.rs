@@ -42,7 +42,8 @@ impl Attempts {
         self.failed.push(task);
     }
 
-    /// Selects a replica that has not failed yet. Returns `None` if there is none by the deadline.
+    /// Selects a replica that has not failed yet. Returns `None` if there is none by the deadline,
+    /// or after a pause on a node that was removed.
     ///
     /// If no replica is left, waits for a new route table or for [`RETRY_DELAY`], and then tries
     /// all replicas again. A new table may contain a replica that has just become ready.
@@ -75,6 +76,11 @@ impl Attempts {
             let retry_at = (Instant::now() + RETRY_DELAY).min(self.deadline);
             let _ = tokio::time::timeout_at(retry_at, table_changed).await;
             if Instant::now() >= self.deadline {
+                return None;
+            }
+
+            // The other nodes reject a removed node, and its agent exits before the deadline.
+            if routing.withdrawal().is_cancelled() {
                 return None;
             }
 

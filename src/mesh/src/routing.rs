@@ -26,6 +26,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tracked::ConnectionActivity;
 
 pub use peer_model::limits::DRAIN_IDLE_TIME;
@@ -47,6 +48,7 @@ pub struct RoutingState {
     table_changed: Notify,
     /// Every connection waits for this, so it is separate from the frequent `table_changed`.
     access_changed: Notify,
+    withdrawal: CancellationToken,
 }
 
 struct Inner {
@@ -134,6 +136,7 @@ impl RoutingState {
             certificates: ArcSwap::default(),
             table_changed: Notify::new(),
             access_changed: Notify::new(),
+            withdrawal: CancellationToken::new(),
         })
     }
 
@@ -181,6 +184,12 @@ impl RoutingState {
             self.access_changed.notify_waiters();
         }
         earlier_connects
+    }
+
+    /// Returns the token that is cancelled when this node is removed. All sockets then close
+    /// permanently, and clients stop waiting for a replica. Tables are still applied and confirmed.
+    pub fn withdrawal(&self) -> &CancellationToken {
+        &self.withdrawal
     }
 
     /// Completes at the first table change after this call.

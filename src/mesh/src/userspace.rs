@@ -43,8 +43,6 @@ pub struct UserspaceDataPlane {
     tasks: TaskTracker,
     /// Cancelled to stop listening and to close HTTP connections between requests.
     closing: CancellationToken,
-    /// Cancelled by [`DataPlane::stop_listening`].
-    withdrawal: CancellationToken,
     /// The latest table and its version. A table that is replaced before it is applied is skipped.
     tables: watch::Sender<(u64, Arc<RouteTable>)>,
     drains: mpsc::UnboundedSender<TaskId>,
@@ -98,7 +96,6 @@ impl UserspaceDataPlane {
         };
         let relays = RelayAcceptor::new(server.clone());
         let listeners = Listeners::new(bind, ranges, server, events.clone(), holder);
-        let withdrawal = listeners.withdrawal();
         let (tables, latest_table) = watch::channel((0, Arc::default()));
         let listen = listeners.run(latest_table);
         tasks.spawn(closing.clone().run_until_cancelled_owned(listen));
@@ -120,7 +117,6 @@ impl UserspaceDataPlane {
             relays,
             tasks,
             closing,
-            withdrawal,
             tables,
             drains,
             connection_permits,
@@ -203,7 +199,7 @@ impl DataPlane for UserspaceDataPlane {
     }
 
     fn stop_listening(&self) {
-        self.withdrawal.cancel();
+        self.routing.withdrawal().cancel();
     }
 
     fn close(&self) -> BoxFuture<'static, ()> {

@@ -3,10 +3,14 @@
 use super::harness::{start_pair, start_with_config};
 use crate::support::agent_process::AgentProcess;
 use crate::support::cli::CliCommand;
-use crate::support::{TIMEOUT, wait_until};
+use crate::support::{TIMEOUT, free_port, http, wait_until};
 use peer_agent::ExitReason;
 use peer_core::io::{Request, RequestError};
+use peer_demo::address;
+use std::net::SocketAddr;
 use std::path::Path;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 fn assert_erased(data_dir: &Path) {
@@ -76,6 +80,35 @@ async fn node_that_left_is_erased_and_neither_rejoins_nor_creates_a_cluster() {
         .await
         .wait_for_ready_nodes(1)
         .await;
+}
+
+/// Regression test: the agent exited while the request was waiting for a replica.
+#[tokio::test(flavor = "multi_thread")]
+async fn leaving_node_responds_to_accepted_request() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = AgentProcess::start(dir.path(), 1, "").await;
+    node.wait_for_ready_nodes(1).await;
+
+    let port = free_port();
+    let publish = format!("--publish published={port},target=5000,protocol=http");
+    let create = format!("service create -d --name web --replicas 0 {publish} demo/greeter:1");
+    node.peer(&create).run().await.expect_success();
+
+    let server = SocketAddr::new(address(1), port);
+    let mut client = wait_until("the port opens", async || TcpStream::connect(server).await).await;
+    let request = b"GET / HTTP/1.1\r\nhost: web\r\nconnection: close\r\n\r\n";
+    client.write_all(request).await.unwrap();
+
+    // The proxy refuses this request itself. It has then accepted the earlier connection too.
+    let later = http::request("CONNECT", "web:443", None);
+    assert_eq!(later.send(server).await.status, 501);
+
+    node.peer("leave --force").run().await.expect_success();
+
+    let mut status_line = [0; 12];
+    let reading = client.read_exact(&mut status_line);
+    timeout(TIMEOUT, reading).await.unwrap().unwrap();
+    assert_eq!(&status_line, b"HTTP/1.1 503");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -30,7 +30,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 /// Interval between attempts to bind a port that another program owns, and between checks of the
 /// machine's addresses.
@@ -65,8 +64,6 @@ pub struct Listeners {
     /// Like `problems`, for the ports of the edge.
     edge_problems: BTreeMap<u16, String>,
     swarm_flows: SwarmFlows,
-    /// See [`Self::withdrawal`].
-    withdrawal: CancellationToken,
 }
 
 /// Returns the addresses on which each port should have a socket. `machine` has the machine's
@@ -172,14 +169,7 @@ impl Listeners {
             edge_ports: BTreeMap::new(),
             edge_problems: BTreeMap::new(),
             swarm_flows: SwarmFlows::default(),
-            withdrawal: CancellationToken::new(),
         }
-    }
-
-    /// Returns the token whose cancellation closes all sockets permanently. Tables are still
-    /// applied and confirmed afterwards.
-    pub fn withdrawal(&self) -> CancellationToken {
-        self.withdrawal.clone()
     }
 
     /// Applies each of `tables`. The caller drops the future to stop.
@@ -188,7 +178,7 @@ impl Listeners {
         // If the cluster has no port any more, it may never send another table.
         let mut awaits_table = !self.sockets.is_empty();
         let mut rebind = Instant::now() + HOLD_TIME;
-        let withdrawal = self.withdrawal();
+        let withdrawal = self.server.context.routing.withdrawal().clone();
 
         // Each table stays in this queue until all connections that were routed with earlier tables
         // have connected.
@@ -235,7 +225,7 @@ impl Listeners {
 
     /// Opens the desired sockets, closes all others, and reports the ports that have a problem.
     async fn reconcile_listeners(&mut self) {
-        if self.withdrawal.is_cancelled() {
+        if self.server.context.routing.withdrawal().is_cancelled() {
             self.sockets.reconcile(&BTreeMap::new(), &self.server).await;
             return;
         }
