@@ -2,6 +2,7 @@
 
 use crate::backup::{new_key, run_all};
 use crate::support::agent_process::AgentProcess;
+use crate::support::cli::{CliCommand, Output};
 use crate::support::http::{self, Connection, Response};
 use crate::support::tls::Credentials;
 use crate::support::{free_port, wait_until};
@@ -11,9 +12,12 @@ use peer_io_util::clock::Clock;
 use peer_model::ids::CommandId;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
 use tokio::net::TcpStream;
 
 const HOST: &str = "app.example.com";
+const REQUEST_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A site with a certificate from a CA of its own.
 struct Site {
@@ -53,6 +57,16 @@ impl Site {
         let stream = self.credentials.connect(addr, HOST).await?;
         let mut connection = Connection::over(stream, HOST).await?;
         connection.send(http::get("/")).await
+    }
+
+    /// Waits until node 1 serves this greeting over plain HTTP.
+    async fn wait_for_greeting(&self, greeting: &str) {
+        wait_until(&format!("the site says {greeting}"), async || {
+            let response = self.get_over_http(1).await?;
+            anyhow::ensure!(response.body.contains(greeting), "{response:?}");
+            anyhow::Ok(())
+        })
+        .await;
     }
 
     async fn wait_until_served_by(&self, node: usize) {
@@ -153,4 +167,75 @@ async fn route_with_added_certificate_is_served_by_every_node_and_restored_from_
     site.wait_until_served_by(4).await;
     assert_eq!(restored.get("/peer/tls/certificates").await, certificates);
     assert_eq!(restored.get("/peer/tls/settings").await, settings);
+}
+
+/// Returns a service of a Compose file that runs the greeter with this tag.
+fn stack_service(tag: &str, greeting: &str, has_route: bool) -> Value {
+    let mut service = json!({
+        "image": format!("demo/greeter:{tag}"),
+        "environment": {"GREETING": greeting},
+        "deploy": {"restart_policy": {"max_attempts": 1, "delay": "10ms"}},
+    });
+
+    if has_route {
+        let route = format!("host={HOST},target=5000,tls=off");
+        service["deploy"]["labels"] = json!({"peer.route.web": route});
+    }
+    service
+}
+
+async fn deploy_stack(agent: &AgentProcess, dir: &Path, services: Value) -> Output {
+    let file = dir.join("stack.yml");
+    std::fs::write(&file, json!({ "services": services }).to_string()).unwrap();
+
+    let line = format!("stack deploy --prune -c {} shop", file.display());
+    agent.peer(&line).run().await
+}
+
+/// Requests the site from node 1 until `deploy` ends. Panics if a request fails.
+async fn serve_during(site: &Site, deploy: impl Future<Output = Output>) -> Output {
+    let requests = async {
+        loop {
+            let response = site.get_over_http(1).await.unwrap();
+            assert_eq!(response.status, 200, "{response:?}");
+            tokio::time::sleep(REQUEST_INTERVAL).await;
+        }
+    };
+
+    tokio::select! {
+        output = deploy => output,
+        output = requests => output,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn route_moves_only_to_a_service_that_works_and_fails_no_request() {
+    let dir = tempfile::tempdir().unwrap();
+    let agent = AgentProcess::start(dir.path(), 1, "").await;
+    agent.wait_for_ready_nodes(1).await;
+
+    let site = Site::new();
+    let ports = json!({ "HttpPort": site.http_port, "HttpsPort": site.https_port });
+    let response = http::post("/peer/tls/settings", &ports).send(&agent.socket);
+    response.await.expect_json(200);
+
+    let services = json!({"blue": stack_service("1", "Blue", true)});
+    let output = deploy_stack(&agent, dir.path(), services).await;
+    output.expect_success();
+    site.wait_for_greeting("Blue").await;
+
+    let services = json!({
+        "blue": stack_service("1", "Blue", false),
+        "green": stack_service("bad", "Green", true),
+    });
+    let output = serve_during(&site, deploy_stack(&agent, dir.path(), services)).await;
+    output.expect_error("shop_green");
+    site.wait_for_greeting("Blue").await;
+
+    // This deploy also prunes the old service.
+    let services = json!({"green": stack_service("2", "Green", true)});
+    let output = serve_during(&site, deploy_stack(&agent, dir.path(), services)).await;
+    assert!(!output.stderr.contains("also has"), "{output:?}");
+    output.expect_success();
+    site.wait_for_greeting("Green").await;
 }
