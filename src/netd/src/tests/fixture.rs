@@ -103,6 +103,19 @@ fn path_of(namespace: &Namespace) -> String {
     )
 }
 
+/// Returns true if a thread of `process` has neither stopped nor exited. See proc_pid_status(5).
+fn has_active_thread(process: Pid) -> bool {
+    let Ok(threads) = std::fs::read_dir(format!("/proc/{}/task", process.as_raw_pid())) else {
+        return false;
+    };
+
+    let active_states = ["State:\tR", "State:\tS", "State:\tD"];
+    threads
+        .flatten()
+        .filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok())
+        .any(|status| active_states.iter().any(|state| status.contains(state)))
+}
+
 pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + DEADLINE;
     while !condition() {
@@ -352,8 +365,13 @@ impl Node {
             .and_then(Pid::from_raw)
     }
 
-    pub fn signal_daemon(&self, signal: Signal) {
-        rustix::process::kill_process(self.daemon().unwrap(), signal).unwrap();
+    /// Sends `SIGKILL` or `SIGSTOP` to the daemon, and waits until the signal has taken effect.
+    pub fn halt_daemon(&self, signal: Signal) {
+        let daemon = self.daemon().unwrap();
+        rustix::process::kill_process(daemon, signal).unwrap();
+
+        // One thread receives the signal. The others continue until that thread is scheduled.
+        wait_until("the daemon has halted", || !has_active_thread(daemon));
     }
 
     /// Describes the node's links, routes and rules.

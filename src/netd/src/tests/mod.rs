@@ -586,7 +586,7 @@ fn drain_waits_for_dns_answers_and_active_connections() {
         assert_eq!(request(&connection), "10.1.0.20 from 10.1.0.10");
     }
     // A new daemon continues the drain.
-    b.signal_daemon(Signal::KILL);
+    b.halt_daemon(Signal::KILL);
     drop(connection);
     b.expect(&NetworkEvent::Drained { task });
 }
@@ -637,7 +637,7 @@ fn restarts_of_agent_and_daemon_fail_no_query_or_request() {
             // A query that the daemon has already read dies with it, and this client never repeats
             // one. Those that arrive afterwards must be answered.
             let between_queries = query_in_flight.lock().unwrap();
-            a.signal_daemon(signal);
+            a.halt_daemon(signal);
             drop(between_queries);
 
             expect_progress();
