@@ -11,11 +11,25 @@
 use super::TaskContext;
 use super::state_machine::{Step, TaskMachine};
 use peer_model::engine::ContainerState;
-use peer_model::task::{TaskPhase, is_outage};
+use peer_model::invariants::status_moves_forward;
+use peer_model::task::{TaskPhase, TaskStatus, is_outage};
 use peer_model::time::WallTime;
 use std::time::Duration;
 
 impl TaskMachine {
+    /// Implements [`Executor::resume_from`](super::Executor::resume_from).
+    pub(super) fn resume_from(&mut self, stored: &TaskStatus) -> bool {
+        let is_later =
+            stored.node == self.status.node && !status_moves_forward(stored, &self.status);
+        if self.step != Step::AwaitListing || !is_later {
+            return false;
+        }
+
+        self.status = stored.clone();
+        self.published_status = Some(stored.clone());
+        true
+    }
+
     /// Chooses the task's first step, once the engine's containers have been listed.
     pub(super) fn adopt(&mut self, ctx: &mut TaskContext<'_>) {
         self.catch_up_with_containers(ctx);

@@ -330,6 +330,19 @@ impl Executor {
         self.request_list_if_needed(now);
     }
 
+    /// Replaces an assignment's [stored status](Assignment::stored_status) with a later one, which
+    /// this node had lost with its disk. Returns true if `stored` is now the task's status.
+    ///
+    /// Has no effect once the engine's containers have been listed: the status then describes them.
+    pub fn resume_from(&mut self, stored: &TaskStatus) -> bool {
+        let machine = self.tasks.get_mut(&stored.task);
+        let has_resumed = machine.is_some_and(|machine| machine.resume_from(stored));
+        if has_resumed {
+            self.reindex(stored.task);
+        }
+        has_resumed
+    }
+
     fn add_task(&mut self, assignment: Assignment, now: Now) {
         let machine = TaskMachine::new(assignment, self.node.owner.node, now);
         self.tasks.insert(machine.id, Box::new(machine));

@@ -17,7 +17,8 @@
 //! - No container starts while one of its volumes is held, or is bound to another node. After a
 //!   restart, the [`BindingCheck`] must have ended too.
 //! - The executor is the source of a local task's status. A stored status that differs is replaced,
-//!   unless the executor only [repeats a start](repeats_start).
+//!   unless the executor [resumes from it](Executor::resume_from) or only
+//!   [repeats a start](repeats_start).
 
 use super::binding_check::BindingCheck;
 use super::served_ports::ServedPortsIndex;
@@ -512,6 +513,13 @@ impl LocalTasks {
             return;
         }
 
+        if let Some(stored) = store.status(id)
+            && self.executor.resume_from(stored)
+        {
+            self.unwritten_statuses.remove(&id);
+            return;
+        }
+
         if let Some(status) = self.executor.status(id)
             && store.status(id) != Some(status)
         {
@@ -528,9 +536,7 @@ impl LocalTasks {
                 continue;
             }
 
-            // No container starts during this wait, so this one was adopted. If the disk was
-            // restored, another node may have a later status.
-            if status.phase == TaskPhase::Starting && self.sync_deadline.is_some() {
+            if self.sync_deadline.is_some() && may_hide_later_status(before, &status) {
                 self.unwritten_statuses.insert(task, status);
                 continue;
             }
@@ -549,6 +555,18 @@ impl LocalTasks {
         }
 
         store.write(changes, Term::ZERO, now);
+    }
+}
+
+/// Returns true if `new` may be behind a status that this node has lost with its disk, and that
+/// another node will return. Applies while this node waits for current records.
+fn may_hide_later_status(stored: Option<&TaskStatus>, new: &TaskStatus) -> bool {
+    match new.phase {
+        // The executor reports this before it has seen the engine's containers.
+        TaskPhase::Accepted => stored.is_none(),
+        // No container starts during the wait, so this one was adopted.
+        TaskPhase::Starting => true,
+        _ => false,
     }
 }
 

@@ -111,11 +111,37 @@ fn forgotten_status_of_local_task_is_overwritten() {
     assert_eq!(node.core.cluster.store.status(current.task), Some(&current));
 }
 
+/// Regression (`lab faults rewind`): the status returned before the engine's first listing, and the
+/// node replaced it with the earlier one from its restored disk.
+#[test]
+fn later_status_that_returns_before_first_listing_is_kept() {
+    let mut node = SingleNode::new_leader();
+    node.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
+    node.create(1);
+    node.advance(Duration::from_secs(1));
+
+    let now = node.now();
+    let store = &mut node.core.cluster.store;
+    let mut later = store.statuses().next().unwrap().clone();
+    later.phase = TaskPhase::Running;
+    let change = (
+        Key::TaskStatus(later.task),
+        Some(Value::TaskStatus(later.clone())),
+    );
+    store.write(vec![change], Term::ZERO, now);
+
+    node.advance(Duration::from_secs(1));
+    assert_eq!(node.core.cluster.store.status(later.task), Some(&later));
+
+    // The engine does not have the container, so the status must not remain.
+    node.observe_orphan();
+    let status = node.core.cluster.store.status(later.task).unwrap();
+    assert_ne!(status.phase, TaskPhase::Running);
+}
+
 /// Regression (`lab faults rewind`): a restored node reported a serving task as starting.
 #[test]
 fn start_of_task_that_is_stored_as_running_is_not_written() {
-    use peer_model::task::TaskPhase;
-
     let mut node = SingleNode::new_leader();
     node.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
     node.create(1);
