@@ -399,7 +399,7 @@ NEEDS = [
     ),
     Need(
         "musl",
-        tests=["*/network::names_resolve_from_the_first_query"],
+        tests=["*/network::names_resolve_from_the_first_query", "long/lab-mixed-engines"],
         programs={"musl-gcc": "musl-tools", "pgrep": "procps"},
     ),
     Need("IPv6", tests=["lab/mesh::*_mesh_balances_udp_*", "lab/private_ports::*"], set_up=check_ipv6),
