@@ -93,3 +93,4 @@ pub mod url_path;
 pub mod volume;
 pub mod voter_set;
 pub mod wire;
+pub mod words;

@@ -5,11 +5,10 @@
 mod ports;
 mod process;
 mod security;
-mod words;
 
+pub use peer_model::words::{ShellWords, UnclosedQuote, split_fields};
 pub use ports::{
     Port, PortError, Ports, options_label_of, port_label, remove_options, store_restrictions,
 };
 pub use process::{EmptyCapability, UlimitError, parse_capability, parse_ulimit};
 pub use security::{SecurityOptionError, apply_security_option};
-pub use words::{ShellWords, UnclosedQuote, split_fields};

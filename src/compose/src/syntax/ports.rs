@@ -4,7 +4,7 @@
 //! The long form also accepts routing mesh options (`protocol=http,sticky=source`), and the
 //! restrictions of a private port (`listen=127.0.0.1`). Both are stored in a service label.
 
-use super::words::{UnclosedQuote, split_fields};
+use super::{UnclosedQuote, split_fields};
 use peer_api_types::{PortConfig, Protocol, PublishMode, ServiceSpec, omit_empty};
 use peer_model::spec::{PortAccess, PortAccessError, PortLabel, PortOptions, PortOptionsError};
 use std::collections::BTreeMap;
