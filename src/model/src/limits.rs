@@ -44,6 +44,27 @@ pub const MAX_DIRECT_PUSH_NODES: usize = 32;
 pub const MAX_REPLICAS: u64 = 10_000;
 /// Maximum number of completions of one job.
 pub const MAX_JOB_COMPLETIONS: u64 = 50_000;
+
+/// Maximum number of completions of a scheduled job. The record of a run lists all of its tasks.
+pub const MAX_SCHEDULED_COMPLETIONS: u32 = 1_000;
+
+/// Maximum number of steps of a pre-start hook. Each is a revision of the hook's job.
+pub const MAX_PRE_START_STEPS: usize = 16;
+
+/// Maximum number of runs in the history of a job.
+pub const MAX_RUN_HISTORY: usize = 50;
+
+/// Maximum number of one-off commands of one service that run at the same time.
+pub const MAX_RUNNING_COMMANDS: usize = 32;
+
+/// Number of finished one-off commands that a service keeps, with their logs.
+pub const COMMAND_HISTORY: usize = 4;
+
+/// Maximum timeout of a run, and maximum deadline of a schedule.
+pub const MAX_RUN_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
+/// How long a one-off command continues without a sign of life from its client.
+pub const RUN_CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum product of a service's replicas and the size of its spec. The leader and the executors
 /// read the spec once for each task.
 pub const MAX_SERVICE_BYTES: usize = 128 * 1024 * 1024;

@@ -18,13 +18,16 @@ mod edit;
 mod error;
 mod json_cursor;
 mod labels;
+mod one_off;
 mod parse;
 mod placement;
 mod port_access;
 mod port_groups;
 mod port_options;
+mod pre_start;
 mod references;
 mod route;
+mod schedule;
 mod schema;
 mod sealed_env;
 mod security;
@@ -49,15 +52,21 @@ pub use docker_socket::{DOCKER_SOCKET_LABEL, DockerSocket};
 pub use edit::{with_image, with_replaced_file_refs, with_replicas};
 pub use error::{SpecError, SwarmError};
 pub use labels::node_label_warnings;
+pub use one_off::{ONE_OFF_SLOT, OneOff, is_valid_run_timeout};
 pub use parse::{parse, parse_with_warnings};
 pub use placement::{PlacementError, is_in_network};
 pub use port_access::{PortAccess, PortAccessError, PortLabel};
 pub use port_groups::{PortGroup, group_ports, probed_ports};
 pub use port_options::{AppProtocol, PortOptions, PortOptionsError, ProxyProtocol};
+pub use pre_start::{PRE_START_LABEL, PRE_START_TIMEOUT_LABEL, PreStart};
 pub use references::{BRIDGE_NETWORK, HOST_NETWORK, target_path};
 pub use route::{
     PlainHttp, ProxyRoute, ROUTE_LABEL_PREFIX, Route, RouteAction, RouteAddress, RouteError,
     TlsMode,
+};
+pub use schedule::{
+    Overlap, SCHEDULE_DEADLINE_LABEL, SCHEDULE_LABEL, SCHEDULE_OVERLAP_LABEL,
+    SCHEDULE_SUSPEND_LABEL, SCHEDULE_TIMEOUT_LABEL, SCHEDULE_TIMEZONE_LABEL, Schedule,
 };
 pub use sealed_env::{env_json, has_env_placeholder, with_env_placeholder, with_restored_env};
 pub use security::{Seccomp, SecurityOptions, SelinuxLabel};
@@ -99,6 +108,10 @@ pub struct ServiceSpec {
     /// How updates to this spec are released, or `None` for a plain rolling update. It comes from
     /// [`CANARY_LABEL`] and the labels below it.
     pub canary: Option<CanaryPolicy>,
+    /// When the job runs, from [`SCHEDULE_LABEL`]. Without a schedule, each update runs a job.
+    pub schedule: Option<Schedule>,
+    /// What must succeed before tasks with a new template start, from [`PRE_START_LABEL`].
+    pub pre_start: Option<PreStart>,
 }
 
 /// How clients on a service's networks find its tasks.

@@ -14,8 +14,10 @@ use super::error::Findings;
 use super::json_cursor::{JsonCursor, quoted};
 use super::placement::parse_placement;
 use super::port_access::check_private_ports;
+use super::pre_start::parse_pre_start;
 use super::references::parse_network_refs;
 use super::route::parse_routes;
+use super::schedule::parse_schedule;
 use super::size;
 use super::storage::check_storage;
 use super::{
@@ -90,6 +92,8 @@ fn parse_service(root: &JsonCursor<'_>, findings: &mut Findings) -> Result<Servi
         task,
         endpoint_mode,
         canary: None,
+        schedule: None,
+        pre_start: None,
     };
 
     // Docker's spec has no fields for these settings, so they come from labels.
@@ -97,6 +101,8 @@ fn parse_service(root: &JsonCursor<'_>, findings: &mut Findings) -> Result<Servi
     spec.task.container.docker_socket = docker_socket(&spec)?;
     spec.task.container.stop_after_disconnect = stop_after_disconnect(root, &spec)?;
     spec.routes = parse_routes(&spec)?;
+    spec.schedule = parse_schedule(&spec)?;
+    spec.pre_start = parse_pre_start(&spec)?;
     check_storage(&spec, &mut findings.warnings)?;
     check_port_labels(&spec, findings)?;
     spec.task.container.host_port_addresses = check_private_ports(&spec)?;
@@ -155,10 +161,14 @@ fn parse_name(field: &JsonCursor<'_>) -> Result<String, SpecError> {
 }
 
 /// Applies the rules for jobs. As in Swarm, the restart condition `any` is treated as `on-failure`.
+/// For a scheduled job it is `none`, because a run that restarts forever would block the later ones.
 /// Update and rollback configs produce a warning.
 fn apply_job_rules(root: &JsonCursor<'_>, spec: &mut ServiceSpec, findings: &mut Findings) {
     if spec.task.restart.condition == RestartCondition::Any {
-        spec.task.restart.condition = RestartCondition::OnFailure;
+        spec.task.restart.condition = match spec.schedule {
+            Some(_) => RestartCondition::None,
+            None => RestartCondition::OnFailure,
+        };
     }
 
     for config in [root.field("UpdateConfig"), root.field("RollbackConfig")] {

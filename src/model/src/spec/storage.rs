@@ -17,7 +17,7 @@ use crate::task::Slot;
 use crate::volume::is_valid_volume_name;
 use peer_api_types::{Warning, WarningCode};
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 /// Volume label or service label. With `true`, the volume, or every volume of the service, may be
@@ -27,6 +27,10 @@ pub const DISPOSABLE_LABEL: &str = "peer.volume.disposable";
 pub const SHARED_LABEL: &str = "peer.volume.shared";
 /// Service label, `true` or `false`, that overrides [`ServiceSpec::is_stateless`].
 pub const STATELESS_LABEL: &str = "peer.stateless";
+/// Label of an owned job whose owner has several slots. The job's single task then binds only the
+/// volumes that its owner binds.
+pub(super) const UNBOUND_LABEL: &str = "com.peer.owner-has-several-slots";
+
 /// Service label with the name of the service's stack.
 const STACK_LABEL: &str = "com.docker.stack.namespace";
 
@@ -185,11 +189,11 @@ impl ServiceSpec {
         service: PublicId,
         slot: Slot,
     ) -> Vec<VolumeClaim> {
-        let has_one_slot = match current.mode {
-            Mode::Replicated(tasks) | Mode::ReplicatedJob { total: tasks, .. } => tasks <= 1,
-            Mode::Global | Mode::GlobalJob => return Vec::new(),
-        };
+        if matches!(current.mode, Mode::Global | Mode::GlobalJob) {
+            return Vec::new();
+        }
 
+        let has_one_slot = current.has_one_slot();
         let mut claims = Vec::new();
         for mount in &self.task.container.mounts {
             let Some(source) = mount.claimed_source(current, has_one_slot) else {
@@ -212,6 +216,37 @@ impl ServiceSpec {
         claims
     }
 
+    /// Returns true if no other slot uses the volumes of the first one.
+    pub(super) fn has_one_slot(&self) -> bool {
+        if self.flag_label(UNBOUND_LABEL) == Some(true) {
+            return false;
+        }
+
+        match self.mode {
+            Mode::Replicated(tasks) | Mode::ReplicatedJob { total: tasks, .. } => tasks <= 1,
+            Mode::Global | Mode::GlobalJob => false,
+        }
+    }
+
+    /// Returns true if the operator allows other writers on the service's volumes.
+    pub fn shares_volumes(&self) -> bool {
+        self.flag_label(SHARED_LABEL) == Some(true)
+    }
+
+    /// Returns the volumes to which only the task in `slot` may write. A one-off task of the
+    /// service cannot run beside it.
+    pub fn exclusive_volumes(&self, service: PublicId, slot: Slot) -> BTreeSet<String> {
+        if self.shares_volumes() {
+            return BTreeSet::new();
+        }
+
+        let claims = self.volume_claims(self, service, slot).into_iter();
+        claims
+            .filter(|claim| claim.is_writable)
+            .map(|claim| claim.name)
+            .collect()
+    }
+
     /// Returns the claims of slot 1 under a placeholder for the service's id. They show whether the
     /// spec claims volumes, but not necessarily their real names.
     pub(super) fn sample_volume_claims(&self) -> Vec<VolumeClaim> {
@@ -219,7 +254,12 @@ impl ServiceSpec {
     }
 
     /// Expands templates that use only the service and the slot.
-    fn expand_for_slot(&self, text: &str, service_id: PublicId, slot: Slot) -> Option<String> {
+    pub(super) fn expand_for_slot(
+        &self,
+        text: &str,
+        service_id: PublicId,
+        slot: Slot,
+    ) -> Option<String> {
         if !text.contains("{{") {
             return Some(text.to_owned());
         }
@@ -249,8 +289,7 @@ impl ServiceSpec {
     /// Returns a bound volume that this service and `other` keep writing to at the same time,
     /// unless one of them has [`SHARED_LABEL`].
     pub fn second_writer(&self, other: &ServiceSpec) -> Option<SecondWriter> {
-        let is_declared = |spec: &ServiceSpec| spec.flag_label(SHARED_LABEL) == Some(true);
-        if is_declared(self) || is_declared(other) {
+        if self.shares_volumes() || other.shares_volumes() {
             return None;
         }
 
