@@ -173,6 +173,12 @@ bugs! {
     SendsAnyCertificateKey = "sends-any-certificate-key",
     /// A node does not update its data plane when a certificate or an account changes.
     IgnoresNewCertificate = "ignores-new-certificate",
+    /// The task of a recorded run starts without a committed grant.
+    StartsBeforeGrantCommitted = "starts-before-grant-committed",
+    /// The leader does not record up to which time it has followed a schedule.
+    RepeatsScheduledInstant = "repeats-scheduled-instant",
+    /// The tasks of a new revision start without waiting for the pre-start hook.
+    IgnoresPreStart = "ignores-pre-start",
 }
 
 pub use switch::*;

@@ -79,6 +79,7 @@ pub mod pushed_image;
 pub mod rebalance;
 pub mod record;
 pub mod rollout;
+pub mod run;
 pub mod sealed;
 pub mod service;
 pub mod spec;

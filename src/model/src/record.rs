@@ -38,6 +38,7 @@ use crate::object::{Object, ObjectKind};
 use crate::progress::Progress;
 use crate::pushed_image::PushedImage;
 use crate::rebalance::{Rebalance, RebalancePolicy};
+use crate::run::JobRuns;
 use crate::sealed::{ClusterKey, KeyGrant, KeyId, MetricsToken};
 use crate::time::WallTime;
 use crate::tls::{
@@ -245,6 +246,9 @@ pub enum Key {
     CanaryReport(ServiceId, RevisionId),
     /// The verdicts on a service. Written by the leader.
     Progress(ServiceId),
+    /// The runs of the second service, a job, which the first one owns. A scheduled job is named
+    /// twice. Written by operators and by the leader.
+    JobRuns(ServiceId, ServiceId),
     /// A key that this build cannot read, usually because a later release has introduced its kind.
     Unknown(Box<RawKey>),
 }
@@ -352,6 +356,8 @@ pub enum Value {
     Progress(Box<Progress>),
     /// Value of [`Key::EdgeSettings`].
     EdgeSettings(EdgeSettings),
+    /// Value of [`Key::JobRuns`].
+    JobRuns(Box<JobRuns>),
     /// A value that this build cannot read. It can appear under any key.
     Unknown(Box<RawValue>),
 }
@@ -448,6 +454,7 @@ impl Key {
             }
             (Key::Rollout(id), Value::Rollout(rollout)) => rollout.service == *id,
             (Key::Progress(id), Value::Progress(progress)) => progress.service == *id,
+            (Key::JobRuns(..), Value::JobRuns(runs)) => runs.key() == *self,
             (Key::Task(id), Value::Task(task)) => task.id == *id,
             (Key::TaskStatus(id), Value::TaskStatus(status)) => status.task == *id,
             (Key::Audit(id), Value::Audit(entry))

@@ -9,7 +9,8 @@
 
 use crate::audit::Actor;
 use crate::ids::{PublicId, ServiceId};
-use crate::record::RevisionId;
+use crate::record::{Key, RevisionId};
+use crate::run::PreStartRun;
 use crate::sealed::Sealed;
 use crate::spec::{Protocol, PublishedPort};
 use crate::time::WallTime;
@@ -54,6 +55,14 @@ pub struct Service {
     /// The latest restriction of the ports, up to the last update or operator's rollback.
     #[serde(default)]
     pub restriction: Option<Restriction>,
+    /// For the job of a pre-start hook or of a one-off command, the service that it belongs to. Such
+    /// a job is internal: it is not listed, has no name in DNS, and is removed with its owner.
+    #[serde(default)]
+    pub owner: Option<ServiceId>,
+    /// The hook that must succeed before a task of `current` starts. Until it has, `previous` is the
+    /// revision that may run instead, or `None` if the service has never run.
+    #[serde(default)]
+    pub pre_start: Option<PreStartRun>,
 }
 
 /// A change of a service that removes a published port, makes one private, or changes the `listen`
@@ -123,6 +132,11 @@ impl Service {
     /// Returns the id that clients see.
     pub fn public_id(&self) -> PublicId {
         self.id.public(self.created)
+    }
+
+    /// Returns the key of the record of this job's runs.
+    pub fn runs_key(&self) -> Key {
+        Key::JobRuns(self.owner.unwrap_or(self.id), self.id)
     }
 
     /// Returns the progress from a backup, if it belongs to the current revision.

@@ -80,6 +80,9 @@ pub struct Task {
     /// publishes ports. Empty unless the task's node takes part in the cluster network. Only the
     /// ingress address can change after the task is assigned.
     pub addresses: Addresses,
+    /// The number of the [recorded run](crate::run) that the task belongs to, if it does.
+    #[serde(default)]
+    pub run: Option<u64>,
 }
 
 impl Task {

@@ -19,6 +19,7 @@ use peer_model::rebalance::Rebalance;
 use peer_model::record::WriteId;
 use peer_model::record::{Hlc, Key, RevisionId, Value};
 use peer_model::rollout::Rollout;
+use peer_model::run::{JobRuns, PreStartState};
 use peer_model::sealed::{ClusterKey, KeyId};
 use peer_model::service::{Revision, Service};
 use peer_model::spec::{Protocol, PublishMode};
@@ -133,6 +134,38 @@ impl Store {
             Value::Progress(progress) => Some(&**progress),
             _ => None,
         })
+    }
+
+    /// Returns the recorded runs of a scheduled or owned job.
+    pub fn job_runs(&self, job: &Service) -> Option<&JobRuns> {
+        self.job_runs_at(&job.runs_key())
+    }
+
+    fn job_runs_at(&self, key: &Key) -> Option<&JobRuns> {
+        match self.get(key)? {
+            Value::JobRuns(runs) => Some(runs),
+            _ => None,
+        }
+    }
+
+    /// Iterates over the runs of the jobs that `owner` owns, and over its own if it is scheduled.
+    pub fn runs_owned_by(&self, owner: ServiceId) -> impl Iterator<Item = &JobRuns> {
+        let first = Key::JobRuns(owner, ServiceId::from_u128(0));
+        let last = Key::JobRuns(owner, ServiceId::from_u128(u128::MAX));
+
+        let values = self.records.values_in(first..=last);
+        values.filter_map(|value| match value {
+            Value::JobRuns(runs) => Some(&**runs),
+            _ => None,
+        })
+    }
+
+    /// Returns the state of the hook that the service's current revision waits for.
+    pub fn pre_start_state(&self, service: &Service) -> PreStartState {
+        match service.pre_start {
+            Some(hook) => hook.state(self.job_runs_at(&Key::JobRuns(service.id, hook.job))),
+            None => PreStartState::Passed,
+        }
     }
 
     /// Returns the requests of operators for the latest canary release of `service` that had any.

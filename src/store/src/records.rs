@@ -56,6 +56,7 @@ pub(super) enum KeyKind {
     CanaryCommand,
     CanaryReport,
     Progress,
+    JobRuns,
     Unknown,
 }
 
@@ -85,6 +86,7 @@ impl KeyKind {
             Key::CanaryCommand(_) => KeyKind::CanaryCommand,
             Key::CanaryReport(..) => KeyKind::CanaryReport,
             Key::Progress(_) => KeyKind::Progress,
+            Key::JobRuns(..) => KeyKind::JobRuns,
             Key::RemovedNodes(_) => KeyKind::RemovedNodes,
             Key::Admission(_) => KeyKind::Admission,
             Key::JoinToken(_) => KeyKind::JoinToken,

@@ -215,6 +215,7 @@ record_kinds! {
     53 => AcmeAccount(directory), version 1, Feature::BASE;
     54 => Certificate(id), version 1, Feature::BASE;
     55 => CertificateOrder(host), version 1, Feature::BASE;
+    60 => JobRuns(owner, job), version 1, Feature::BASE;
     101 => Rollout(service), version 1, Feature::BASE;
     102 => Task(task), version 1, Feature::BASE;
     103 => Subnet(network), version 1, Feature::BASE;
