@@ -53,7 +53,7 @@ pub(super) fn build_container_config(
     let task = &assignment.task;
     let context = TemplateContext {
         service_id: assignment.service_id,
-        service_name: assignment.service_name.clone(),
+        service_name: template_service_name(assignment, spec),
         service_labels: spec.labels.clone(),
         node_id: node.owner.node,
         node_hostname: node.hostname.clone(),
@@ -93,6 +93,14 @@ pub(super) fn build_container_config(
 
     expand_file_templates(&mut plan);
     plan
+}
+
+/// Returns the value of `.Service.Name`. The spec of a one-off task has the name of its owner.
+fn template_service_name(assignment: &Assignment, spec: &ServiceSpec) -> String {
+    match assignment.task.run {
+        Some(_) => spec.name.clone(),
+        None => assignment.service_name.clone(),
+    }
 }
 
 /// Returns the spec's environment plus one variable per reserved generic resource.

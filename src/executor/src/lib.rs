@@ -71,7 +71,7 @@ use index::{IndexKeys, TaskIndex};
 use named_resources::NamedResources;
 use peer_model::engine::*;
 use peer_model::generic_resources;
-use peer_model::ids::{PublicId, TaskId};
+use peer_model::ids::{PublicId, ServiceId, TaskId};
 use peer_model::node::EngineState;
 use peer_model::object::{ResolvedFile, ResolvedNetwork};
 use peer_model::spec::ServiceSpec;
@@ -116,6 +116,8 @@ pub struct Assignment {
     pub networks: Vec<ResolvedNetwork>,
     /// The node-local volumes that belong to the task's slot alone, and that it writes to.
     pub volumes: Vec<String>,
+    /// For a one-off task that must not share `volumes` with its owner, that service.
+    pub volume_owner: Option<ServiceId>,
     /// If set, no image is pulled and no container is created, and the task's status shows this
     /// reason. The spec, `auth` and `files` may be sealed. An existing container is not affected.
     pub create_blocked: Option<String>,

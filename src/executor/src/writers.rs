@@ -8,7 +8,7 @@
 //! are gone. The wait has no timeout, because a second writer can destroy the data.
 
 use super::state_machine::TaskMachine;
-use super::{Executor, TaskContext, is_running};
+use super::{Assignment, Executor, TaskContext, is_running};
 use peer_model::ids::{ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use std::time::Duration;
@@ -29,7 +29,7 @@ impl Executor {
                 if writer == task || !self.may_be_writing(writer) {
                     continue;
                 }
-                if self.is_sharing(writer, volume, assignment.task.service) {
+                if self.is_sharing(writer, volume, service_of_volumes(assignment)) {
                     continue;
                 }
 
@@ -82,8 +82,13 @@ impl Executor {
 
     fn service_of(&self, task: TaskId) -> Option<ServiceId> {
         let assignment = self.tasks.get(&task)?.assignment.as_ref()?;
-        Some(assignment.task.service)
+        Some(service_of_volumes(assignment))
     }
+}
+
+/// Returns the service for which a task uses its volumes.
+fn service_of_volumes(assignment: &Assignment) -> ServiceId {
+    assignment.volume_owner.unwrap_or(assignment.task.service)
 }
 
 impl TaskMachine {

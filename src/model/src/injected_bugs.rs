@@ -175,7 +175,7 @@ bugs! {
     IgnoresNewCertificate = "ignores-new-certificate",
     /// The task of a recorded run starts without a committed grant.
     StartsBeforeGrantCommitted = "starts-before-grant-committed",
-    /// The leader does not record up to which time it has followed a schedule.
+    /// A leader whose clock is behind the last recorded instant follows the schedule again.
     RepeatsScheduledInstant = "repeats-scheduled-instant",
     /// The tasks of a new revision start without waiting for the pre-start hook.
     IgnoresPreStart = "ignores-pre-start",

@@ -129,6 +129,26 @@ impl RestoredRun {
 }
 
 impl Service {
+    /// Returns a service without ports or history, which is created at `created`.
+    pub fn new(id: ServiceId, name: String, current: RevisionId, created: WallTime) -> Self {
+        Self {
+            id,
+            name,
+            created,
+            updated: created,
+            current,
+            previous: None,
+            before_last_write: None,
+            rolled_back: false,
+            ports: Vec::new(),
+            retired_ports: Vec::new(),
+            restored_run: None,
+            restriction: None,
+            owner: None,
+            pre_start: None,
+        }
+    }
+
     /// Returns the id that clients see.
     pub fn public_id(&self) -> PublicId {
         self.id.public(self.created)

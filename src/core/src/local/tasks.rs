@@ -322,6 +322,7 @@ impl LocalTasks {
             create_blocked: config.create_blocked.or(data_wait.clone()),
             start_blocked: data_wait.or(start_blocked),
             volumes: written,
+            volume_owner: volume_owner(service, effective),
             stored_status: stored_status.cloned(),
         };
         self.executor.assign(assignment, now);
@@ -556,6 +557,15 @@ impl LocalTasks {
 
         store.write(changes, Term::ZERO, now);
     }
+}
+
+/// Returns [`Assignment::volume_owner`] for a task of `service`, which has this `spec`.
+fn volume_owner(service: Option<&Service>, spec: Option<&Arc<ServiceSpec>>) -> Option<ServiceId> {
+    if spec?.shares_volumes() {
+        return None;
+    }
+
+    service?.owner
 }
 
 /// Returns true if `new` may be behind a status that this node has lost with its disk, and that
