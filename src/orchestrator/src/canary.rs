@@ -279,6 +279,9 @@ impl ServiceReconciler<'_> {
         let Some(canary) = self.active_canary() else {
             return BTreeSet::new();
         };
+        if self.awaits_pre_start() {
+            return BTreeSet::new();
+        }
         let (Some(policy), Mode::Replicated(replicas)) = (&spec.canary, spec.mode) else {
             return BTreeSet::new();
         };
@@ -371,6 +374,10 @@ impl ServiceReconciler<'_> {
         while let Some(canary) = self.active_canary().cloned() {
             if let Some(rejection) = self.reason_to_reject(&canary, spec, policy, soft_state) {
                 self.reject_canary(&rejection);
+                return;
+            }
+
+            if self.awaits_pre_start() {
                 return;
             }
 
@@ -665,6 +672,14 @@ impl ServiceReconciler<'_> {
         let since = soft_state.starting_since(task.id);
         let is_overdue = self.is_overdue(Some(task.slot), since, start_timeout(spec));
         is_overdue.then(|| format!("timeout while starting canary task {}", task.id))
+    }
+
+    /// Rolls the active release back because of a failure outside of its tasks.
+    pub(super) fn fail_canary(&mut self, reason: String) {
+        self.reject_canary(&Rejection {
+            outcome: CanaryOutcome::RolledBack,
+            reason,
+        });
     }
 
     /// Withdraws the traffic from the release and starts the automatic rollback.

@@ -7,11 +7,13 @@
 
 use peer_model::canary::{Canary, CanaryCommand, Verdict};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
+use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::object::FileRef;
 use peer_model::progress::Progress;
 use peer_model::rebalance::{Moves, RebalancePolicy};
 use peer_model::record::RevisionId;
 use peer_model::rollout::Rollout;
+use peer_model::run::{JobRuns, PreStartState};
 use peer_model::service::Service;
 use peer_model::spec::ServiceSpec;
 use peer_model::task::{Slot, Task, TaskStatus};
@@ -35,6 +37,10 @@ pub trait Records {
     fn canary_command(&self, service: ServiceId) -> Option<&CanaryCommand>;
     /// Returns the remaining moves of a service's rebalancing.
     fn moves(&self, service: ServiceId) -> Option<&Moves>;
+    /// Iterates over the committed runs of the jobs that a service owns, and over its own if it has
+    /// a schedule.
+    fn runs_owned_by(&self, owner: ServiceId) -> Box<dyn Iterator<Item = &JobRuns> + '_>;
+
     /// Iterates over the tasks that match `filter`, in a deterministic order.
     fn tasks(&self, filter: TaskFilter) -> Box<dyn Iterator<Item = &Task> + '_>;
     /// Returns a task.
@@ -128,6 +134,32 @@ impl<'a> ReconcileInput<'a> {
         self.records
             .rollout(service.id)
             .filter(|rollout| rollout.to == service.current)
+    }
+
+    /// Returns whether the service is a job that runs only what its [`JobRuns`] list.
+    pub(super) fn has_recorded_runs(&self, service: &Service) -> bool {
+        let spec = self.specs.get(&service.current);
+        service.owner.is_some() || spec.is_some_and(|spec| spec.schedule.is_some())
+    }
+
+    /// Returns the committed runs of a job.
+    pub(super) fn job_runs(&self, job: &Service) -> Option<&'a JobRuns> {
+        self.runs_of(job.owner.unwrap_or(job.id), job.id)
+    }
+
+    fn runs_of(&self, owner: ServiceId, job: ServiceId) -> Option<&'a JobRuns> {
+        let mut owned = self.records.runs_owned_by(owner);
+        owned.find(|runs| runs.job == job)
+    }
+
+    /// Returns the state of the hook that the service's current revision waits for.
+    pub(super) fn pre_start_state(&self, service: &Service) -> PreStartState {
+        match service.pre_start {
+            Some(hook) if !is_injected(Bug::IgnoresPreStart) => {
+                hook.state(self.runs_of(service.id, hook.job))
+            }
+            _ => PreStartState::Passed,
+        }
     }
 
     /// Returns the remaining moves of a service's rebalancing, if there are any.

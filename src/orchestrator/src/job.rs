@@ -2,6 +2,7 @@
 //!
 //! Each revision is a separate run (Docker's `JobIteration`). An update stops the remaining tasks
 //! of the previous run and starts again.
+//! A job with recorded runs differs: see [`crate::runs`].
 //!
 //! A slot is complete when one of its tasks has exited successfully. Each slot runs *at least*
 //! once. It gets a new task if its node was lost, drained or restarted while the task was running,
@@ -21,11 +22,12 @@
 
 use super::ServiceReconciler;
 use super::progress::SlotVerdict;
+use super::runs::GrantState;
 use super::slot_index::Mark;
 use super::soft_state::SoftState;
 use peer_model::ids::TaskId;
 use peer_model::service::JobSlot;
-use peer_model::spec::{Mode, ServiceSpec};
+use peer_model::spec::{Mode, ONE_OFF_SLOT, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,15 +65,6 @@ impl ServiceReconciler<'_> {
         soft_state: &mut SoftState,
         new_id: &mut dyn FnMut() -> TaskId,
     ) {
-        // An update of a job starts a new run instead of a rollout.
-        self.rollout = None;
-
-        // Mark every slot as desired, so that the task reaper keeps its tasks. They are the only
-        // record of which slots have completed.
-        for slot in self.tasks.slots() {
-            self.index.set(Mark::Desired, slot, true);
-        }
-
         self.end_previous_runs();
         for id in self.tasks_on_lost_nodes(soft_state) {
             self.stop_task_on_lost_node(id, soft_state);
@@ -84,7 +77,7 @@ impl ServiceReconciler<'_> {
 
         self.mark_job_slots(spec, soft_state);
         for slot in self.slots_to_start(spec) {
-            let revision = self.service.current;
+            let revision = self.target_revision();
             self.index.set(Mark::Desired, slot, true);
             // The task replaces no other task (`None`). If it must wait for its volumes, it is only
             // prepared: it gets the desired state `Ready` instead.
@@ -94,17 +87,17 @@ impl ServiceReconciler<'_> {
         self.place_pending_tasks();
         // Record the node of each volume that has none yet.
         self.bind_volumes();
-        self.start_tasks_waiting_for_volumes(soft_state);
+        self.start_prepared_tasks(soft_state);
     }
 
-    /// Starts the prepared tasks whose volumes have become usable.
-    fn start_tasks_waiting_for_volumes(&mut self, soft_state: &SoftState) {
+    /// Starts the prepared tasks whose volumes have become usable, and that lack no grant.
+    fn start_prepared_tasks(&mut self, soft_state: &SoftState) {
         for id in self
             .tasks
             .ids_where(|task| task.desired == DesiredState::Ready)
         {
             let task = self.tasks[id].clone();
-            if self.can_use_volumes(&task, soft_state) {
+            if !self.needs_grant(&task) && self.can_use_volumes(&task, soft_state) {
                 self.start(id);
             }
         }
@@ -112,11 +105,26 @@ impl ServiceReconciler<'_> {
 
     /// Removes the unfinished tasks of earlier runs. As in Swarm, their finished tasks become the
     /// slots' history, so their logs stay available.
-    fn end_previous_runs(&mut self) {
+    pub(super) fn end_previous_runs(&mut self) {
+        // An update of a job starts a new run instead of a rollout.
+        self.rollout = None;
+
+        // Mark every slot as desired, so that the task reaper keeps its tasks. They are the only
+        // record of which slots have completed.
+        for slot in self.tasks.slots() {
+            self.index.set(Mark::Desired, slot, true);
+        }
+
         for id in self
             .tasks
             .live_ids_where(|task| !self.is_in_current_run(task))
         {
+            // The logs of a recorded run stay available even if it was stopped.
+            if self.tasks[id].run.is_some() {
+                self.shut_down(id, "its run has ended");
+                continue;
+            }
+
             let desired = if self.has_job_result(id) {
                 DesiredState::Shutdown
             } else {
@@ -154,7 +162,11 @@ impl ServiceReconciler<'_> {
         }
     }
 
-    fn is_in_current_run(&self, task: &Task) -> bool {
+    pub(super) fn is_in_current_run(&self, task: &Task) -> bool {
+        if self.has_recorded_runs {
+            return self.active_run.is_some_and(|run| run.includes(task));
+        }
+
         task.revision == self.service.current
     }
 
@@ -201,6 +213,15 @@ impl ServiceReconciler<'_> {
             }
         }
 
+        for grant in self.active_run.into_iter().flat_map(|run| &run.grants) {
+            let state = states.entry(grant.slot).or_default();
+            match self.grant_state(grant, soft_state) {
+                GrantState::Live | GrantState::Replaceable => {}
+                GrantState::AwaitsRecord => state.stopping = true,
+                GrantState::Spent => state.failed = true,
+            }
+        }
+
         for state in states.values_mut() {
             state
                 .active
@@ -213,8 +234,9 @@ impl ServiceReconciler<'_> {
     fn mark_job_slots(&mut self, spec: &ServiceSpec, soft_state: &SoftState) {
         let states = self.job_slot_states(soft_state);
 
-        // The run consists of the replica slots below `total`, or of the node slots.
-        let (total, node_slots) = match spec.mode {
+        // The run consists of the replica slots below `total`, or of the other slots.
+        let (total, other_slots) = match spec.mode {
+            _ if self.service.owner.is_some() => (0, BTreeSet::from([ONE_OFF_SLOT])),
             Mode::ReplicatedJob { total, .. } => (total, BTreeSet::new()),
             // As in Swarm, a global job also runs on nodes that join or return later.
             _ => (0, self.node_slots(spec)),
@@ -224,7 +246,7 @@ impl ServiceReconciler<'_> {
         // loaded, so all slots start as open, and the loop below corrects the loaded ones. Slots
         // are numbered from 0, as in Swarm. The docker CLI's progress display depends on this.
         if self.has_all_slots {
-            let all_slots = (0..total).map(Slot::Replica).chain(node_slots.clone());
+            let all_slots = (0..total).map(Slot::Replica).chain(other_slots.clone());
             let open = all_slots
                 .filter(|slot| !self.ended_before_restore(*slot))
                 .collect();
@@ -233,10 +255,8 @@ impl ServiceReconciler<'_> {
 
         for slot in self.tasks.slots() {
             let state = states.get(&slot);
-            let is_in_run = match slot {
-                Slot::Replica(number) => number < total,
-                Slot::Node(_) => node_slots.contains(&slot),
-            };
+            let is_numbered = matches!(slot, Slot::Replica(number) if number < total);
+            let is_in_run = is_numbered || other_slots.contains(&slot);
             let is_open = is_in_run
                 && !self.ended_before_restore(slot)
                 && state.is_none_or(JobSlotState::needs_task);

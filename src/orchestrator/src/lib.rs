@@ -9,6 +9,8 @@
 //! | `replacement_rules` | Why a task is replaced, and in which update order |
 //! | `disruption_budget` | How many tasks are replaced at the same time |
 //! | `job` | Services that run to completion |
+//! | `runs` | The recorded runs of a job: its schedule, its grants, its timeout and its result |
+//! | `pre_start` | Holds a rollout back until its pre-start hook has succeeded |
 //! | `slots` | Selects the slots that a service should have, and groups their tasks by role |
 //! | `placement` | Assigns tasks to nodes |
 //! | `task_overlay` | Collects the changes of tasks |
@@ -76,6 +78,7 @@ mod job;
 mod one_shot;
 mod orchestrator;
 mod placement;
+mod pre_start;
 mod progress;
 mod provisional;
 mod rebalance;
@@ -83,6 +86,7 @@ mod replacement_rules;
 mod reservations;
 mod rolling_update;
 mod rollout_status;
+mod runs;
 mod slot_index;
 mod slots;
 mod soft_state;
@@ -110,6 +114,7 @@ use peer_model::progress::Progress;
 use peer_model::rebalance::{Moves, Rebalance};
 use peer_model::record::RevisionId;
 use peer_model::rollout::{Rollout, RolloutState};
+use peer_model::run::{JobRuns, PreStartState, Run};
 use peer_model::service::Service;
 use peer_model::spec::{ServiceSpec, UpdateConfig};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
@@ -163,6 +168,8 @@ pub enum Change {
     PutVolume(VolumeBinding),
     /// Starts a rebalancing, or updates its remaining moves.
     PutRebalance(Rebalance),
+    /// Updates the runs of a job. The caller stores them only once they are committed.
+    PutRuns(JobRuns),
 }
 
 /// The state that the services of one plan share.
@@ -203,6 +210,14 @@ struct ServiceReconciler<'a> {
     volumes: &'a mut VolumeTable,
     /// The remaining moves of the service's rebalancing, including the changes so far.
     moves: Moves,
+    /// True for a job that runs only what its [`JobRuns`] list.
+    has_recorded_runs: bool,
+    /// The active run in the committed record.
+    active_run: Option<&'a Run>,
+    /// The next version of that record, if it must change.
+    changed_runs: Option<JobRuns>,
+    /// The state of the hook that the current revision waits for.
+    pre_start: PreStartState,
     now: Now,
 }
 
@@ -276,6 +291,10 @@ impl<'a> ServiceReconciler<'a> {
             rollback_cause: None,
             volumes,
             moves,
+            has_recorded_runs: input.has_recorded_runs(service),
+            active_run: input.job_runs(service).and_then(JobRuns::active),
+            changed_runs: None,
+            pre_start: input.pre_start_state(service),
             now: *now,
         }
     }
@@ -288,9 +307,9 @@ impl<'a> ServiceReconciler<'a> {
         new_id: &mut dyn FnMut() -> TaskId,
         plan: &mut Plan,
     ) -> Result<(), NeedsAllSlots> {
-        // The decisions of a canary release depend on all canary slots.
+        // The decisions of a canary release or of a recorded run depend on all of its slots.
         let had_canary = self.canary_in_progress().is_some();
-        if had_canary && !self.has_all_slots {
+        if (had_canary || self.has_recorded_runs) && !self.has_all_slots {
             return Err(NeedsAllSlots);
         }
 
@@ -306,7 +325,9 @@ impl<'a> ServiceReconciler<'a> {
             return Ok(());
         }
 
-        if spec.mode.is_job() {
+        if self.has_recorded_runs {
+            self.reconcile_runs(spec, soft_state, new_id);
+        } else if spec.mode.is_job() {
             self.reconcile_job(spec, soft_state, new_id);
         } else {
             self.settle_canary_tasks();
@@ -315,6 +336,7 @@ impl<'a> ServiceReconciler<'a> {
             self.require_all_slots_if_rollout_changed(initial_state)?;
 
             let has_canary = had_canary || self.active_canary().is_some();
+            self.follow_pre_start(spec);
             self.advance_canary(spec, soft_state);
             self.count_failures(soft_state);
             self.record_rollback_cause();
@@ -380,6 +402,7 @@ impl<'a> ServiceReconciler<'a> {
             }));
         }
 
+        plan.changes.extend(self.changed_runs.map(Change::PutRuns));
         plan.changes.extend(self.tasks.into_changes());
     }
 
@@ -404,6 +427,10 @@ impl<'a> ServiceReconciler<'a> {
 
     /// Returns the revision that all slots should run in the end.
     fn target_revision(&self) -> RevisionId {
+        if let Some(run) = self.active_run {
+            return run.revision;
+        }
+
         match &self.rollout {
             Some(rollout) => rollout.target(self.service.rolled_back),
             None => self.service.current,
@@ -432,11 +459,14 @@ impl<'a> ServiceReconciler<'a> {
 
     /// Returns the revision for a slot's newly created tasks.
     ///
-    /// While a rollout is paused, this is the revision from before the rollout. A bad release
-    /// therefore does not spread when nodes fail, as it does in Swarm.
+    /// While a rollout is paused or waits for its hook, this is the revision from before the
+    /// rollout. A bad release therefore does not spread when nodes fail, as it does in Swarm.
     fn revision_for_new_tasks(&self, slot: Slot) -> RevisionId {
         if let Some(kept) = self.kept_revision(slot) {
             return kept;
+        }
+        if let Some(earlier) = self.revision_before_pre_start() {
+            return earlier;
         }
 
         let mut pinned = None;
@@ -536,6 +566,11 @@ impl<'a> ServiceReconciler<'a> {
             return false;
         }
 
+        // A previous leader may have started a task that is only prepared according to its record.
+        if self.is_granted(task) && self.never_restarts(task.revision) {
+            return true;
+        }
+
         let status = self.tasks.status(task.id);
         self.specs
             .get(&task.revision)
@@ -545,11 +580,12 @@ impl<'a> ServiceReconciler<'a> {
     /// Returns whether the restart policy forbids a planned move of a long-running task. A move is
     /// no restart after a failure, so a limit on such restarts does not prevent it.
     fn must_not_move(&self, task: &Task) -> bool {
-        let never_restarts = self
-            .specs
-            .get(&task.revision)
-            .is_some_and(|spec| spec.task.restart.never_restarts());
-        never_restarts && self.must_not_run_again(task)
+        self.never_restarts(task.revision) && self.must_not_run_again(task)
+    }
+
+    fn never_restarts(&self, revision: RevisionId) -> bool {
+        let spec = self.specs.get(&revision);
+        spec.is_some_and(|spec| spec.task.restart.never_restarts())
     }
 
     /// Returns whether the task has ended and will not run again. Until then, it keeps its

@@ -44,6 +44,12 @@ impl ServiceReconciler<'_> {
     /// Tries again to place the live tasks that have no node.
     pub(super) fn place_pending_tasks(&mut self) {
         for id in self.tasks.live_ids_where(|task| task.node.is_none()) {
+            // A previous leader has placed it, and that version of its record has yet to arrive.
+            let mut grants = self.active_run.into_iter().flat_map(|run| &run.grants);
+            if grants.any(|grant| grant.task == id) {
+                continue;
+            }
+
             let mut task = self.tasks[id].clone();
             self.place(&mut task);
             self.tasks.put(task);

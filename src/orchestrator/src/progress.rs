@@ -53,6 +53,10 @@ impl<'a> ServiceReconciler<'a> {
     /// Returns the service's record of verdicts, if it differs from the stored one. `spec` is that
     /// of the target revision.
     pub(super) fn judge(&mut self, spec: &ServiceSpec, soft_state: &SoftState) -> Option<Progress> {
+        if self.has_recorded_runs {
+            return self.judge_recorded_job();
+        }
+
         if spec.mode.is_job() {
             self.judge_job_slots(soft_state);
         } else {
@@ -73,7 +77,9 @@ impl<'a> ServiceReconciler<'a> {
         }
 
         let slots = self.awaited_slots(spec);
-        let tasks = self.tasks_verdict(spec, slots);
+        let tasks = self
+            .verdict_of_owned_jobs()
+            .unwrap_or_else(|| self.tasks_verdict(spec, slots));
         let rollout = self.rollout_verdict(&tasks);
         let has_converged = tasks == RolloutVerdict::Converged;
 
@@ -89,6 +95,27 @@ impl<'a> ServiceReconciler<'a> {
             warning: self.warning(spec, slots),
             rollback_cause: self.rollback_cause.clone(),
         };
+        self.unless_stored(progress)
+    }
+
+    /// Like [`Self::judge`], for a job with recorded runs. A change of such a job starts nothing,
+    /// so it has converged at once. Each run has its own result.
+    fn judge_recorded_job(&self) -> Option<Progress> {
+        self.unless_stored(Progress {
+            service: self.service.id,
+            revision: self.service.current,
+            updated: self.service.updated,
+            outcomes: self.outcomes(&RolloutVerdict::Converged),
+            rollout: RolloutVerdict::Converged,
+            tasks: RolloutVerdict::Converged,
+            slots: 0,
+            is_complete: false,
+            warning: String::new(),
+            rollback_cause: None,
+        })
+    }
+
+    fn unless_stored(&self, progress: Progress) -> Option<Progress> {
         let stored = self.input.records.progress(self.service.id);
         (stored != Some(&progress)).then_some(progress)
     }
@@ -427,7 +454,10 @@ impl<'a> ServiceReconciler<'a> {
                  the task when they accept it: {}",
                 self.skipped_nodes()
             ));
-        } else if slots == 0 && matches!(spec.mode, Mode::Global | Mode::GlobalJob) {
+        } else if slots == 0
+            && !self.awaits_pre_start()
+            && matches!(spec.mode, Mode::Global | Mode::GlobalJob)
+        {
             let warning = "it has no tasks, because no available node meets its placement rules";
             warnings.push(warning.to_owned());
         }

@@ -75,6 +75,7 @@ pub fn provisional_tasks(
                 is_evicted: false,
                 message: String::new(),
                 addresses: Addresses::new(),
+                run: None,
             });
         }
     }

@@ -183,10 +183,13 @@ impl ServiceReconciler<'_> {
         Some(ReplacementCause::NodeUnsuitable(problem.to_string()))
     }
 
-    /// Returns whether the task is outdated, and neither a pause nor a canary release holds its
+    /// Returns whether the task is outdated, and no pause, hook or canary release holds its
     /// replacement back.
     pub(super) fn awaits_update(&self, task: &Task) -> bool {
-        !self.is_rollout_paused() && self.active_canary().is_none() && self.is_outdated(task)
+        let is_held_back =
+            self.is_rollout_paused() || self.awaits_pre_start() || self.active_canary().is_some();
+
+        !is_held_back && self.is_outdated(task)
     }
 
     /// Returns whether the rollout is paused, and the task returns to the revision from before the

@@ -298,7 +298,7 @@ impl ServiceReconciler<'_> {
     }
 
     /// Creates a task and tries to place it. The task gets the desired state `Ready` instead of
-    /// `desired` if it must wait for its volumes or for the task that it replaces.
+    /// `desired` if it must wait for its volumes, its grant or the task that it replaces.
     pub(super) fn create_task(
         &mut self,
         id: TaskId,
@@ -312,7 +312,7 @@ impl ServiceReconciler<'_> {
 
         // This includes a task that refills a slot after a node failure, because it also runs the
         // new revision.
-        let in_rollout = self.is_rollout_active();
+        let in_rollout = self.is_rollout_active() && !self.awaits_pre_start();
         let mut task = Task {
             id,
             service: self.service.id,
@@ -329,8 +329,12 @@ impl ServiceReconciler<'_> {
             is_evicted: false,
             message: String::new(),
             addresses: Addresses::new(),
+            run: self.active_run.map(|run| run.number),
         };
         if self.needs_volumes(&task) || self.needs_stop_first_fallback(&task) {
+            task.desired = DesiredState::Ready;
+        }
+        if self.needs_grant(&task) {
             task.desired = DesiredState::Ready;
         }
 

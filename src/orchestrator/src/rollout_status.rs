@@ -41,6 +41,9 @@ use std::time::Duration;
 
 /// How long to wait for the rollback target's record to be replicated before treating it as lost.
 const ROLLBACK_TARGET_GRACE: Duration = Duration::from_secs(10);
+/// The message of an update that is replacing tasks.
+pub(super) const UPDATING: &str = "update in progress";
+
 /// The message of a rollback that an operator has requested. An automatic one states its reason.
 const MANUAL_ROLLBACK: &str = "manually requested rollback";
 
@@ -86,7 +89,8 @@ impl ServiceReconciler<'_> {
             .collect();
         let is_manual_rollback = self.service.rolled_back;
         let to_monitor = self.unproven_tasks(spec, soft_state);
-        let has_work = !to_replace.is_empty() || !to_monitor.is_empty();
+        let has_work =
+            !to_replace.is_empty() || !to_monitor.is_empty() || self.pre_start_needs_rollout();
         if !has_work && !is_manual_rollback && self.canary_in_progress().is_none() {
             return;
         }
@@ -110,7 +114,7 @@ impl ServiceReconciler<'_> {
         let (state, message) = if is_manual_rollback {
             (RolloutState::RollbackStarted, MANUAL_ROLLBACK)
         } else {
-            (RolloutState::Updating, "update in progress")
+            (RolloutState::Updating, UPDATING)
         };
         self.rollout = Some(Rollout {
             service: self.service.id,
@@ -314,6 +318,9 @@ impl ServiceReconciler<'_> {
         if !self.is_rollout_active() || self.active_canary().is_some() {
             return;
         }
+        if self.awaits_pre_start() {
+            return;
+        }
         let Some(spec) = self.specs.get(&self.target_revision()) else {
             return;
         };
@@ -341,7 +348,8 @@ impl ServiceReconciler<'_> {
         rollout.failed.extend(new_failures);
         let failure_ratio = rollout.failed.len() as f64 / f64::from(rollout.total.max(1));
         if failure_ratio > config.max_failure_ratio {
-            self.apply_failure_action(config.failure_action, failed_task);
+            let reason = self.failure_reason(&self.tasks[failed_task]);
+            self.apply_failure_action(config.failure_action, &reason);
         }
     }
 
@@ -363,9 +371,8 @@ impl ServiceReconciler<'_> {
             .collect()
     }
 
-    /// Pauses the rollout or rolls it back, after `failed_task` has exceeded the failure ratio.
-    fn apply_failure_action(&mut self, action: FailureAction, failed_task: TaskId) {
-        let reason = self.failure_reason(&self.tasks[failed_task]);
+    /// Pauses the rollout or rolls it back, after a failure. `reason` ends the message.
+    pub(super) fn apply_failure_action(&mut self, action: FailureAction, reason: &str) {
         let Some(rollout) = &mut self.rollout else {
             return;
         };
@@ -553,6 +560,9 @@ impl ServiceReconciler<'_> {
     /// be placed in time.
     pub(super) fn finish_rollout(&mut self, spec: &ServiceSpec, soft_state: &SoftState) {
         if !self.is_rollout_active() || self.canary_in_progress().is_some() {
+            return;
+        }
+        if self.awaits_pre_start() || self.lends_volumes() {
             return;
         }
 

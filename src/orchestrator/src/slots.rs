@@ -87,6 +87,7 @@ impl ServiceReconciler<'_> {
             Mode::Global | Mode::GlobalJob => self.node_slots(spec),
             Mode::ReplicatedJob { .. } => BTreeSet::new(),
         };
+        self.remove_slots_held_by_jobs(spec, &mut desired);
         desired.extend(self.desired_canary_slots(spec, &desired));
 
         for slot in &desired {
@@ -134,6 +135,7 @@ impl ServiceReconciler<'_> {
             Slot::Replica(_) if self.is_canary_slot(task.slot) && self.is_outdated(task) => {
                 "canary release ended"
             }
+            Slot::Replica(_) if self.lends_volumes() => "a one-off task needs its volume",
             Slot::Replica(_) if was_just_promoted => "replaced by update",
             Slot::Replica(_) => "scaled down",
             Slot::Node(node) if self.is_drained(node) => "node is drained",

@@ -19,8 +19,9 @@ use peer_model::node::{EngineState, Liveness};
 use peer_model::progress::RolloutVerdict;
 use peer_model::rebalance::Moves;
 use peer_model::record::RevisionId;
+use peer_model::run::Run;
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
-use peer_model::time::MonoTime;
+use peer_model::time::{MonoTime, Now};
 use peer_scheduler::NodeInfo;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -54,6 +55,8 @@ pub(super) struct SoftState {
     rollback_target_missing: BTreeMap<ServiceId, MonoTime>,
     /// The latest timed canary step of each service.
     step_timers: BTreeMap<ServiceId, StepTimer>,
+    /// The timers of the latest active run of each job.
+    run_timers: BTreeMap<ServiceId, RunTimers>,
     /// When each down node was first seen down.
     down: BTreeMap<NodeId, MonoTime>,
     /// When each unreachable engine was first seen unreachable.
@@ -133,6 +136,20 @@ struct StepTimer {
     release: RevisionId,
     step: u8,
     end: MonoTime,
+}
+
+/// The timers of one recorded run. They use the monotonic clock, so that a jump of the wall clock
+/// stops no run.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RunTimers {
+    revision: RevisionId,
+    number: u64,
+    /// The number of the client's signals at `last_signal`.
+    signals: u64,
+    /// When the run times out.
+    pub deadline: MonoTime,
+    /// When this leader last saw a new signal from the run's client, or first saw the run.
+    pub last_signal: MonoTime,
 }
 
 /// An automatic rebalancing, and the pause before the next one.
@@ -230,6 +247,8 @@ impl SoftState {
     /// Updates the timers of all tasks, and drops those of deleted tasks.
     pub(super) fn observe_all_tasks(&mut self, records: &dyn Records, now: MonoTime) {
         self.tasks.retain(|id, _| records.task(*id).is_some());
+        self.run_timers
+            .retain(|job, _| records.service(*job).is_some());
         self.step_timers.retain(|service, _| {
             let rollout = records.rollout(*service);
             rollout.is_some_and(|rollout| rollout.active_canary().is_some())
@@ -294,6 +313,37 @@ impl SoftState {
             end,
         };
         self.step_timers.insert(service, timer);
+    }
+
+    /// Updates and returns the timers of a job's active run.
+    pub(super) fn observe_run(&mut self, job: ServiceId, run: &Run, now: Now) -> RunTimers {
+        // A new leader continues the timeout, or frequent elections would extend it forever.
+        let elapsed = now.wall.since(run.activated.unwrap_or(now.wall));
+        let signals = run.client.map_or(0, |client| client.signals);
+        let fresh = RunTimers {
+            revision: run.revision,
+            number: run.number,
+            signals,
+            deadline: now.mono + run.timeout.saturating_sub(elapsed),
+            last_signal: now.mono,
+        };
+
+        let timers = self.run_timers.entry(job).or_insert(fresh);
+        if timers.revision != run.revision || timers.number != run.number {
+            *timers = fresh;
+        }
+        if timers.signals != signals {
+            timers.signals = signals;
+            timers.last_signal = now.mono;
+        }
+
+        *timers
+    }
+
+    /// Returns since when a node has been down or without its engine, if it is.
+    pub(super) fn lost_since(&self, node: NodeId) -> Option<MonoTime> {
+        let down = self.down.get(&node).copied();
+        down.or(self.engine_down_since(node))
     }
 
     /// Updates the timers of all nodes.

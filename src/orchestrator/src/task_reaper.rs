@@ -102,12 +102,16 @@ impl ServiceReconciler<'_> {
         }
     }
 
-    /// Returns whether the task has completed in a job's current run. Such tasks are the only
-    /// record of the job's progress.
+    /// Returns whether the task has completed in a job's current run, or has a grant. Such tasks
+    /// are the only record of the job's progress.
     fn records_job_progress(&self, task: &Task) -> bool {
+        if self.is_granted(task) {
+            return true;
+        }
+
         let is_kept_result =
             self.phase(task.id) == TaskPhase::Complete && task.desired < DesiredState::Remove;
-        if !is_kept_result || task.revision != self.service.current {
+        if !is_kept_result || !self.is_in_current_run(task) {
             return false;
         }
 

@@ -248,6 +248,7 @@ impl EventRecorder {
             // These have no events. They are listed so that a new kind must be classified.
             Key::PushedImage(_)
             | Key::CanaryCommand(_)
+            | Key::JobRuns(..)
             | Key::CurrentKey
             | Key::ClusterKey(_)
             | Key::KeyGrant(..)

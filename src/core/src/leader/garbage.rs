@@ -442,7 +442,7 @@ fn is_report_needed(id: ServiceId, release: RevisionId, store: &Store) -> bool {
 }
 
 /// Returns the revisions that are older than the service's history, except for those that the
-/// service's record refers to.
+/// service's record or an unfinished run refers to.
 fn revisions_beyond_history(service: &Service, store: &Store) -> Vec<RevisionId> {
     let mut revisions: Vec<RevisionId> = store
         .revisions(service.id)
@@ -464,6 +464,10 @@ fn revisions_beyond_history(service: &Service, store: &Store) -> Vec<RevisionId>
         service.before_last_write,
     ];
     revisions.retain(|id| !referenced.contains(&Some(*id)));
+
+    if let Some(runs) = store.job_runs(service) {
+        revisions.retain(|id| runs.unfinished().all(|run| run.revision != *id));
+    }
     revisions
 }
 

@@ -4,8 +4,9 @@
 //! # Terms
 //!
 //! - The *cooldown* is the short pause after a plan, in which further changes accumulate.
-//! - A *binding* names the node that has a volume's data. Bindings and rebalancings are *ordered*
-//!   records, so a plan's changes of them take effect only once their entry is committed.
+//! - A *binding* names the node that has a volume's data. Bindings, rebalancings and the runs of
+//!   jobs are *ordered* records,
+//!   so a plan's changes of them take effect only once their entry is committed.
 //! - An *assessment* is the result of the traffic analysis of a canary release.
 //! - A *term* is one period of leadership.
 //!
@@ -80,16 +81,15 @@ pub struct Planner {
 struct OrderedChange {
     /// The version of the record that the plan has read, or `None` if there was no record.
     base: Option<Hlc>,
-    /// For a rebalancing, the version of the service that the plan has read.
+    /// For a rebalancing or a job's runs, the version of the service that the plan has read.
     service_version: Option<Hlc>,
     value: Value,
 }
 
-/// Returns the version of the service that `key` rebalances, if it is the key of a rebalancing and
-/// the service exists.
-fn rebalanced_service_version(key: &Key, store: &Store) -> Option<Hlc> {
+/// Returns the version of the service whose rebalancing or runs `key` names, if there is one.
+fn service_version(key: &Key, store: &Store) -> Option<Hlc> {
     match key {
-        Key::Rebalance(service) => store.index(&Key::Service(*service)),
+        Key::Rebalance(service) | Key::JobRuns(_, service) => store.index(&Key::Service(*service)),
         _ => None,
     }
 }
@@ -146,13 +146,13 @@ impl Planner {
             }
 
             // A command may have changed the service while this change waited for the log.
-            if rebalanced_service_version(&key, store) != change.service_version {
+            if service_version(&key, store) != change.service_version {
                 probes::hit("a command overtook a planned rebalancing");
                 continue;
             }
 
-            // A rebalancing can be large, so it ends the entry.
-            if let Key::Rebalance(service) = key {
+            // These records can be large, so each ends the entry.
+            if let Key::Rebalance(service) | Key::JobRuns(_, service) = key {
                 if store.service(service).is_none() {
                     continue;
                 }
@@ -215,6 +215,10 @@ impl Planner {
             Key::Progress(service) => self.orchestrator.progress_changed(*service),
             Key::CanaryCommand(service) => self.orchestrator.service_changed(*service),
             Key::Volume(name) => self.orchestrator.volume_changed(name),
+            Key::JobRuns(owner, job) => {
+                self.orchestrator.service_changed(*owner);
+                self.orchestrator.service_changed(*job);
+            }
 
             // These can affect every service.
             Key::DiskPressure(_)
@@ -315,7 +319,7 @@ impl Planner {
         for (key, value) in writes.ordered {
             let change = OrderedChange {
                 base: cluster.store.index(&key),
-                service_version: rebalanced_service_version(&key, &cluster.store),
+                service_version: service_version(&key, &cluster.store),
                 value,
             };
             self.ordered.insert(key, change);
@@ -484,6 +488,10 @@ impl PlanWrites {
             Change::PutVolume(binding) => {
                 let key = Key::Volume(binding.name.clone());
                 self.ordered.push((key, Value::Volume(binding)));
+            }
+            Change::PutRuns(runs) => {
+                let key = runs.key();
+                self.ordered.push((key, Value::JobRuns(Box::new(runs))));
             }
             Change::PutRebalance(rebalance) => {
                 let service = rebalance.service;

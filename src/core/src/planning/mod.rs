@@ -19,6 +19,7 @@ use peer_model::object::FileRef;
 use peer_model::progress::Progress;
 use peer_model::rebalance::Moves;
 use peer_model::rollout::Rollout;
+use peer_model::run::JobRuns;
 use peer_model::service::Service;
 use peer_model::task::{Task, TaskStatus};
 use peer_model::volume::VolumeBinding;
@@ -88,6 +89,10 @@ impl Records for ClusterState {
 
     fn moves(&self, service: ServiceId) -> Option<&Moves> {
         self.store.moves(service)
+    }
+
+    fn runs_owned_by(&self, owner: ServiceId) -> Box<dyn Iterator<Item = &JobRuns> + '_> {
+        Box::new(self.store.runs_owned_by(owner))
     }
 
     fn tasks(&self, filter: TaskFilter) -> Box<dyn Iterator<Item = &Task> + '_> {

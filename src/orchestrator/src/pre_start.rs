@@ -1,0 +1,156 @@
+//! The effect of a service's owned jobs on its own slots.
+//!
+//! The request that updates a service also queues the runs of its pre-start hook, and [`crate::runs`]
+//! executes them. This module only reads their committed results.
+//!
+//! # Invariants
+//!
+//! - Until the hook has succeeded, no task of the current revision is created, not even a canary,
+//!   and no task is replaced for being outdated. Empty slots get the revision from before.
+//! - A slot has no task while a one-off task needs its bound volumes. The executor delays the start
+//!   of either until the other has stopped.
+
+use super::ServiceReconciler;
+use super::rollout_status::UPDATING;
+use peer_model::progress::RolloutVerdict;
+use peer_model::record::RevisionId;
+use peer_model::rollout::RolloutState;
+use peer_model::run::PreStartState;
+use peer_model::spec::{FailureAction, ONE_OFF_SLOT, ServiceSpec};
+use peer_model::task::Slot;
+use std::collections::BTreeSet;
+
+/// The start of the message of a rollout whose hook has not finished.
+const WAITING: &str = "waiting for ";
+
+impl ServiceReconciler<'_> {
+    /// Returns whether the target revision must not run, because its hook has not succeeded.
+    pub(super) fn awaits_pre_start(&self) -> bool {
+        self.pre_start != PreStartState::Passed && self.target_revision() == self.service.current
+    }
+
+    /// Returns the revision for new tasks while the target revision waits for its hook.
+    pub(super) fn revision_before_pre_start(&self) -> Option<RevisionId> {
+        if !self.awaits_pre_start() {
+            return None;
+        }
+
+        let from = self.rollout.as_ref().and_then(|rollout| rollout.from);
+        from.filter(|from| self.specs.contains_key(from))
+            .or(self.service.previous)
+    }
+
+    /// Returns whether the hook needs a rollout to report its state, even if no task is outdated.
+    ///
+    /// A new service has one only after a failure. Its first tasks would otherwise count against
+    /// that rollout, although they may crash until another service has started.
+    pub(super) fn pre_start_needs_rollout(&self) -> bool {
+        match self.pre_start {
+            PreStartState::Passed => false,
+            PreStartState::Running(_) => self.service.previous.is_some(),
+            PreStartState::Failed(_) | PreStartState::Unknown(_) => true,
+        }
+    }
+
+    /// Shows the state of the hook in an update's message, and ends the update if it has failed.
+    pub(super) fn follow_pre_start(&mut self, spec: &ServiceSpec) {
+        let Some(rollout) = &mut self.rollout else {
+            return;
+        };
+        if rollout.state != RolloutState::Updating {
+            return;
+        }
+
+        match self.pre_start.clone() {
+            PreStartState::Passed if rollout.message.starts_with(WAITING) => {
+                UPDATING.clone_into(&mut rollout.message);
+            }
+            PreStartState::Passed => {}
+            PreStartState::Running(step) => rollout.message = format!("{WAITING}{step}"),
+            PreStartState::Failed(cause) => {
+                let action = match spec.update.failure_action {
+                    FailureAction::Rollback => FailureAction::Rollback,
+                    FailureAction::Pause | FailureAction::Continue => FailureAction::Pause,
+                };
+                self.fail_update(action, cause);
+            }
+            // After a rollback, the next deploy would run the hook again without being asked to.
+            PreStartState::Unknown(cause) => self.fail_update(FailureAction::Pause, cause),
+        }
+    }
+
+    fn fail_update(&mut self, action: FailureAction, cause: String) {
+        // A canary release cannot pause.
+        if self.active_canary().is_some() {
+            self.fail_canary(cause);
+        } else {
+            self.apply_failure_action(action, &format!("({cause})"));
+        }
+    }
+
+    /// Removes the slots that must have no task now, because of a hook or a command.
+    pub(super) fn remove_slots_held_by_jobs(&self, spec: &ServiceSpec, slots: &mut BTreeSet<Slot>) {
+        // The service has no revision that may run.
+        if self.awaits_pre_start() && self.service.previous.is_none() {
+            slots.clear();
+            return;
+        }
+
+        let lent = self.lent_volumes();
+        if lent.is_empty() {
+            return;
+        }
+
+        // During an update, the tasks can have other volumes than the target revision.
+        let service = self.service.public_id();
+        slots.retain(|slot| {
+            let running = self.tasks.live_in_slot(*slot).map(|task| task.revision);
+            let revisions = running.chain([self.revision_for_new_tasks(*slot)]);
+
+            revisions
+                .filter_map(|revision| self.specs.get(&revision))
+                .flat_map(|task_spec| task_spec.volume_claims(spec, service, *slot))
+                .all(|claim| !claim.is_writable || !lent.contains(&claim.name))
+        });
+    }
+
+    /// Returns whether a one-off task of this service has one of its bound volumes to itself.
+    pub(super) fn lends_volumes(&self) -> bool {
+        !self.lent_volumes().is_empty()
+    }
+
+    fn lent_volumes(&self) -> BTreeSet<String> {
+        let mut volumes = BTreeSet::new();
+
+        for runs in self.input.records.runs_owned_by(self.service.id) {
+            if runs.job != self.service.id
+                && let Some(run) = runs.active().filter(|run| run.takes_volumes())
+                && let Some(spec) = self.specs.get(&run.revision)
+            {
+                volumes.extend(spec.exclusive_volumes(self.service.public_id(), ONE_OFF_SLOT));
+            }
+        }
+
+        volumes
+    }
+
+    /// Returns the verdict on the tasks, if a hook or a command decides it.
+    pub(super) fn verdict_of_owned_jobs(&self) -> Option<RolloutVerdict> {
+        if self.lends_volumes() {
+            return Some(RolloutVerdict::InProgress);
+        }
+        if !self.awaits_pre_start() {
+            return None;
+        }
+
+        match &self.pre_start {
+            PreStartState::Passed => None,
+            PreStartState::Running(_) => Some(RolloutVerdict::InProgress),
+            // The tasks of the earlier revision have their own verdict.
+            _ if self.service.previous.is_some() => None,
+            PreStartState::Failed(cause) | PreStartState::Unknown(cause) => {
+                Some(RolloutVerdict::Failed(cause.clone()))
+            }
+        }
+    }
+}
