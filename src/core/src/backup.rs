@@ -24,6 +24,7 @@ use peer_model::limits;
 use peer_model::node::NodeDescription;
 use peer_model::object::{Object, ObjectKind, parse_object_meta};
 use peer_model::record::{Key, RevisionId, Value};
+use peer_model::run::PreStartState;
 use peer_model::sealed::Sealed;
 use peer_model::service::{JobSlot, RestoredRun, Revision, Service};
 use peer_model::spec::{self, Mode, ServiceSpec};
@@ -66,6 +67,7 @@ pub fn capture(cluster: &ClusterState, now: WallTime) -> Result<Backup, RequestE
         .collect::<Result<_, _>>()?;
     let services = store
         .services()
+        .filter(|service| service.owner.is_none())
         .map(|service| capture_service(service, cluster, now))
         .collect::<Result<_, _>>()?;
     let volumes = store
@@ -169,6 +171,7 @@ fn capture_service(
 
     // The rollout's record is not restored, so the service's own record must name the revision to
     // run. The revision that the rollout aimed for stays in the history.
+    let stored_current = service.current;
     let mut service = service.clone();
     if current != service.current {
         // The record's ports are those of the revision that is being replaced here.
@@ -178,6 +181,12 @@ fn capture_service(
         // The restored service has no rollback target.
         service.previous = None;
         service.current = current;
+    }
+
+    // A backup has no hook's job. Only a service that has never run keeps waiting for its hook.
+    if current != stored_current || cluster.store.pre_start_state(&service) == PreStartState::Passed
+    {
+        service.pre_start = None;
     }
 
     service.restored_run = capture_run(&service, cluster, now);
@@ -191,6 +200,11 @@ fn capture_run(service: &Service, cluster: &ClusterState, now: WallTime) -> Opti
 
     // A global service's task prepares its node, and the restored cluster has new nodes.
     if spec.mode == Mode::Global {
+        return None;
+    }
+
+    // A scheduled job waits for its next instant.
+    if spec.schedule.is_some() {
         return None;
     }
 
@@ -251,6 +265,13 @@ fn has_completed(
 
 /// Returns the revision that a service should run after a restore.
 fn revision_to_restore(service: &Service, cluster: &ClusterState) -> RevisionId {
+    // The current revision must not run before its hook has succeeded.
+    if cluster.store.pre_start_state(service) != PreStartState::Passed
+        && let Some(previous) = service.previous
+    {
+        return previous;
+    }
+
     // During a canary release, that is the stable revision. The restored service would otherwise
     // run the new one without the remaining steps.
     if let Some(rollout) = cluster.store.rollout(service.id)

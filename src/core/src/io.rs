@@ -29,7 +29,9 @@
 //! The [crate's documentation](crate#terms) defines the other terms.
 
 pub use crate::batch::Batch;
-pub use crate::request_error::{AdmissionError, CanaryError, EdgeError, QueueError, RequestError};
+pub use crate::request_error::{
+    AdmissionError, CanaryError, EdgeError, QueueError, RequestError, RunError,
+};
 pub use crate::ticket::{Fingerprint, InvalidTicket, Ticket};
 pub use peer_api_types::{ErrorCode, ResourceKind, Warning, WarningCode};
 use peer_crypto::{NodeSecrets, TokenSecret};
@@ -46,6 +48,7 @@ use peer_model::object::ObjectKind;
 use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::rebalance::{Moves, RebalancePolicy};
 use peer_model::record::{Hlc, Key, RevisionId, SwarmSettings, Value};
+use peer_model::spec::OneOff;
 use peer_model::time::WallTime;
 use peer_model::tls::{
     AcmeJob, AcmeReport, AcmeSettingsChange, CertificateTable, UnsealedCertificate,
@@ -735,6 +738,29 @@ pub enum Request {
     RemoveQueued(CommandId),
     /// Changes some settings of the edge, which serves the HTTP routes.
     UpdateEdgeSettings(EdgeSettingsChange),
+    /// Adds a run to a scheduled job. The receipt's id is the number of the run.
+    TriggerJob {
+        /// The job.
+        id: ServiceId,
+    },
+    /// Runs a one-off command in a new job, which the service owns. The receipt is that job's.
+    RunCommand {
+        /// The service whose settings the command uses.
+        id: ServiceId,
+        /// How the command's task differs from those of the service.
+        command: Box<OneOff>,
+        /// How long the command may take.
+        timeout: Duration,
+        /// If false, the command depends on the [`RunSignal`]s of its client.
+        is_detached: bool,
+    },
+    /// Passes a signal from the client of a command. It has no effect once the run has ended.
+    SignalRun {
+        /// The command's job.
+        id: ServiceId,
+        /// The signal.
+        signal: RunSignal,
+    },
 }
 
 impl Request {
@@ -745,6 +771,17 @@ impl Request {
             Err(parts) => Self::Batch(Batch::new(&parts)),
         }
     }
+}
+
+/// A message from the client of a one-off command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RunSignal {
+    /// The client is still there.
+    KeepAlive,
+    /// The client has attached to the container, which may now start.
+    Start,
+    /// The command must stop.
+    Cancel,
 }
 
 /// The purpose of a [`Request::Barrier`], which determines how long it waits.

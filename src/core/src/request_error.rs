@@ -387,6 +387,9 @@ pub enum RequestError {
     /// A route, a port or a setting conflicts with the rules of the edge.
     #[error(transparent)]
     Edge(#[from] EdgeError),
+    /// A job cannot be triggered, or a command cannot be run.
+    #[error(transparent)]
+    Run(#[from] RunError),
 }
 
 impl RequestError {
@@ -441,6 +444,7 @@ impl RequestError {
             Self::Queued { .. } => ErrorCode::Queued,
             Self::Queue(error) => error.code(),
             Self::Edge(error) => error.code(),
+            Self::Run(error) => error.code(),
             Self::ObjectRenamed => ErrorCode::ImmutableContent,
             Self::InvalidSpec(_)
             | Self::InvalidObject(_)
@@ -654,6 +658,75 @@ pub enum CanaryError {
          {0}` to undo it"
     )]
     AlreadyPromoted(String),
+}
+
+/// The reason why a request about runs or owned jobs is refused. A single string is a service's name.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum RunError {
+    /// Only a scheduled job can be triggered.
+    #[error("service {0} has no schedule: to run it again, use `peer service update --force {0}`")]
+    NotScheduled(String),
+    /// The job has an unfinished run, and its overlap policy is `skip`.
+    #[error("job {0} is still running: see `peer service runs {0}`")]
+    StillRunning(String),
+    /// The request needs another kind of service than the job of a hook or a command.
+    #[error("{0} is the job of a pre-start hook or of a command: use its service instead")]
+    Owned(String),
+    /// Only the job of a command accepts signals.
+    #[error("service {0} is not the job of a command")]
+    NotCommand(String),
+    /// Another service has the name that the hook's job needs.
+    #[error(
+        "the pre-start hook needs the name {0}, which another service has: remove that service"
+    )]
+    NameTaken(String),
+    /// The service has the maximum number of unfinished commands.
+    #[error(
+        "service {0} already runs {max} commands: see `peer service runs {0}`",
+        max = limits::MAX_RUNNING_COMMANDS
+    )]
+    TooManyCommands(String),
+    /// The command is empty.
+    #[error("the command is empty")]
+    EmptyCommand,
+    /// The timeout is out of range.
+    #[error("the timeout must be between 1s and {}h", limits::MAX_RUN_TIMEOUT.as_secs() / 3_600)]
+    InvalidTimeout,
+    /// The command would be a second writer on a bound volume.
+    #[error(
+        "a task of service {service} writes to volume {volume}: use --no-volumes, run the command \
+         in that task with `peer exec`, or scale the service to 0 first"
+    )]
+    VolumeInUse {
+        /// The service's name.
+        service: String,
+        /// The volume's name.
+        volume: String,
+    },
+    /// A rollback would start the tasks of a revision without its hook.
+    #[error(
+        "the pre-start hook of that revision has not succeeded: run it again with `peer service \
+         update --force {0}`"
+    )]
+    PreStartNotPassed(String),
+}
+
+impl RunError {
+    /// Returns the code that the API sends for this error.
+    pub fn code(&self) -> ErrorCode {
+        match self {
+            Self::StillRunning(_)
+            | Self::NameTaken(_)
+            | Self::TooManyCommands(_)
+            | Self::VolumeInUse { .. }
+            | Self::PreStartNotPassed(_) => ErrorCode::Conflict,
+            Self::NotScheduled(_)
+            | Self::Owned(_)
+            | Self::NotCommand(_)
+            | Self::EmptyCommand
+            | Self::InvalidTimeout => ErrorCode::InvalidArgument,
+        }
+    }
 }
 
 /// The reason why a node's queue refuses a request.

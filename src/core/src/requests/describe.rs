@@ -8,7 +8,7 @@
 
 use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};
-use crate::io::{Request, VolumeChange};
+use crate::io::{Request, RunSignal, VolumeChange};
 use peer_model::audit::{Actor, AuditEntry};
 use peer_model::ids::{NodeId, TokenId};
 use peer_model::object::ObjectKind;
@@ -123,6 +123,13 @@ pub fn action(request: &Request, cluster: &ClusterState) -> Option<String> {
         Request::AbortCanary { .. } => "service.abort",
         Request::RemoveService { .. } => "service.remove",
         Request::Rebalance { .. } => "service.rebalance",
+        Request::TriggerJob { .. } => "service.trigger",
+        Request::RunCommand { .. } => "service.run",
+        Request::SignalRun { signal, .. } => match signal {
+            RunSignal::Cancel => "service.cancel",
+            // These only continue a command that has its entry.
+            RunSignal::KeepAlive | RunSignal::Start => return None,
+        },
         Request::CreateObject { kind, .. } => return on_object(kind, "create"),
         Request::UpdateObject { kind, .. } => return on_object(kind, "update"),
         Request::RotateObject { kind, .. } => return on_object(kind, "rotate"),
@@ -217,7 +224,7 @@ fn object_name(write: &ValidatedWrite, cluster: &ClusterState) -> String {
         (_, Some(Value::Admission(admission))) => admission.hostname.clone(),
         (Key::IngressNetwork, _) => peer_model::network::INGRESS_NETWORK.to_owned(),
         (Key::NodeSpec(node), _) => store.hostname(*node),
-        (Key::Rebalance(id) | Key::CanaryCommand(id), _) => store
+        (Key::Rebalance(id) | Key::CanaryCommand(id) | Key::JobRuns(_, id), _) => store
             .service(*id)
             .map_or_else(|| id.to_string(), |service| service.name.clone()),
         // A change of the cluster itself has no object.

@@ -21,12 +21,14 @@ mod networks;
 mod nodes;
 mod objects;
 pub mod open;
+mod owned_jobs;
 mod pins;
 mod placement;
 mod ports;
 mod private_ports;
 pub mod queue;
 mod routes;
+mod runs;
 mod services;
 mod start;
 mod tls;
@@ -151,6 +153,16 @@ fn to_write(
         Request::RemoveService { id, created } => {
             ServiceValidator::new(cluster).remove(id, created)?
         }
+
+        // Runs.
+        Request::TriggerJob { id } => runs::trigger(id, cluster, now.wall)?,
+        Request::RunCommand {
+            id,
+            command,
+            timeout,
+            is_detached,
+        } => ServiceValidator::new(cluster).run_command(id, &command, timeout, is_detached, now)?,
+        Request::SignalRun { id, signal } => runs::signal(id, signal, &cluster.store, now.wall)?,
 
         // Secrets, configs and networks.
         Request::CreateObject {

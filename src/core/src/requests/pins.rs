@@ -111,6 +111,9 @@ fn targets(request: &Request) -> Vec<Target> {
         | Request::RollbackService {
             id, version: None, ..
         }
+        | Request::TriggerJob { id }
+        | Request::RunCommand { id, .. }
+        | Request::SignalRun { id, .. }
         | Request::PromoteCanary { id, .. }
         | Request::AbortCanary { id, .. } => vec![Target::Service(*id)],
         Request::Rebalance { id, .. } => vec![Target::Placement(*id)],

@@ -19,9 +19,11 @@
 //! - A service is newer than all revisions of its predecessor.
 
 use super::canary::{check_running_tasks, check_stable_ports};
+use super::owned_jobs::{HookAction, idle_hook_warning};
 use super::ports::{assign_ports, check_cluster_ports};
 use super::private_ports::{absent_nodes_warning, check_rollback_target, opening_warning};
 use super::routes::{RouteCheck, certificate_warnings, shared_route_warning};
+use super::runs::{schedule_changes, unscheduled_warning};
 use super::unbound_data;
 use super::write::ValidatedWrite;
 use super::writers::check_writers;
@@ -31,7 +33,7 @@ use crate::cluster::{
     ClusterState, Exposure, Members, SpecCache, StoreExt, dynamic_ports, reserved_ports,
 };
 use crate::entries::Changes;
-use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
+use crate::io::{RequestError, ResourceKind, RunError, Warning, WarningCode};
 use crate::planning::node_infos;
 use peer_crypto::Keyring;
 use peer_model::ids::{ClusterId, NodeId, ObjectId, PublicId, ServiceId};
@@ -40,6 +42,7 @@ use peer_model::limits::MAX_SERVICE_FILE_BYTES;
 use peer_model::object::{FileRef, NetworkRef, Object, ObjectKind};
 use peer_model::record::{Hlc, Key, RevisionId, Value};
 use peer_model::rollout::{Rollout, RolloutState};
+use peer_model::run::PreStartState;
 use peer_model::sealed::Sealed;
 use peer_model::service::{Restriction, Revision, Service};
 use peer_model::spec::{self, PublishedPort, ServiceSpec, SpecError, SwarmError};
@@ -52,18 +55,18 @@ use std::sync::Arc;
 
 /// Turns changes of services into writes.
 pub struct ServiceValidator<'a> {
-    cluster: ClusterId,
+    pub(super) cluster: ClusterId,
     /// Mutable only to allocate the timestamps of new revisions.
-    store: &'a mut Store,
-    specs: &'a SpecCache,
+    pub(super) store: &'a mut Store,
+    pub(super) specs: &'a SpecCache,
     members: &'a Members,
-    keyring: &'a Keyring,
+    pub(super) keyring: &'a Keyring,
     nodes: BTreeMap<NodeId, NodeInfo>,
 }
 
 /// A requested spec in the form in which it is stored, with a placeholder for the environment.
 /// Specs and credentials are compared in this form.
-struct StoredSpec {
+pub(super) struct StoredSpec {
     parsed: ServiceSpec,
     json: String,
     env: Option<Sealed>,
@@ -131,33 +134,50 @@ impl<'a> ServiceValidator<'a> {
         let created = self.creation_time(id, now.wall);
         let private_ports =
             Exposure::default().restricted_ports(&Exposure::new(&new.parsed, &ports));
-        let service = Service {
+        let current = self.new_revision(
             id,
-            name: new.parsed.name.clone(),
-            created,
+            Now {
+                wall: created,
+                ..now
+            },
+        );
+        let service = Service {
             updated: now.wall,
-            current: self.new_revision(
-                id,
-                Now {
-                    wall: created,
-                    ..now
-                },
-            ),
-            previous: None,
-            before_last_write: None,
-            restored_run: None,
             restriction: Restriction::after(None, private_ports, created),
-            rolled_back: false,
-            retired_ports: Vec::new(),
             ports,
+            ..Service::new(id, new.parsed.name.clone(), current, created)
         };
+
+        let runs = schedule_changes(&service, None, &new.parsed, self.store, now.wall);
+        let write = self.write_revision(service, new, HookAction::Run, now)?;
+        Ok(write.with(runs, warnings))
+    }
+
+    /// Returns the write of `service` with its new current revision, and of the runs of its hook.
+    fn write_revision(
+        &mut self,
+        mut service: Service,
+        new: StoredSpec,
+        action: HookAction,
+        now: Now,
+    ) -> Result<ValidatedWrite, RequestError> {
+        let hook = new.parsed.pre_start.clone();
         let revision = current_revision(&service, new);
-        Ok(write_service(service, Some(revision)).warn(warnings))
+
+        let runs = match (action, hook) {
+            (HookAction::Run, Some(hook)) => {
+                self.queue_pre_start(&mut service, &revision, &hook, now)?
+            }
+            (HookAction::Keep, _) => Changes::new(),
+            _ => self.drop_pre_start(&mut service, now.wall),
+        };
+
+        Ok(write_service(service, Some(revision)).with(runs, Vec::new()))
     }
 
     /// Returns the creation time of a new service. The last tasks of its predecessor may still need
     /// their revisions, so the time is later than all of those.
-    fn creation_time(&self, id: ServiceId, now: WallTime) -> WallTime {
+    pub(super) fn creation_time(&self, id: ServiceId, now: WallTime) -> WallTime {
         let times = self
             .store
             .revisions(id)
@@ -169,7 +189,7 @@ impl<'a> ServiceValidator<'a> {
     }
 
     /// Seals the environment and the credentials of a requested spec.
-    fn seal(
+    pub(super) fn seal(
         &self,
         service: ServiceId,
         spec: ServiceSpec,
@@ -208,7 +228,7 @@ impl<'a> ServiceValidator<'a> {
         new_object: Option<PublicId>,
         now: Now,
     ) -> Result<ValidatedWrite, RequestError> {
-        let mut service = self.find(id, version)?;
+        let mut service = self.find_unowned(id, version)?;
         let effective = self.store.effective_revision(&service);
         let old_spec = self.specs.get(effective).map(Arc::as_ref);
 
@@ -280,9 +300,13 @@ impl<'a> ServiceValidator<'a> {
         service.ports = ports;
         service.before_last_write = Some(effective);
         service.updated = now.wall;
-        Ok(self
-            .write_update(service, effective, new, now)
-            .warn(warnings))
+        let action = self.hook_action(&service, old_spec, &new.parsed);
+        warnings.extend(idle_hook_warning(old_spec, &new.parsed, action));
+        warnings.extend(unscheduled_warning(old_spec, &new.parsed));
+        let runs = schedule_changes(&service, old_spec, &new.parsed, self.store, now.wall);
+
+        let write = self.write_update(service, effective, new, action, now)?;
+        Ok(write.with(runs, warnings))
     }
 
     /// Returns the write of a valid update from the revision `effective`. It has a new revision
@@ -292,8 +316,9 @@ impl<'a> ServiceValidator<'a> {
         mut service: Service,
         effective: RevisionId,
         mut new: StoredSpec,
+        action: HookAction,
         now: Now,
-    ) -> ValidatedWrite {
+    ) -> Result<ValidatedWrite, RequestError> {
         let old = self.store.revision(service.id, effective);
         if new.registry_auth.is_none() {
             new.registry_auth = old.and_then(|old| old.registry_auth.clone());
@@ -304,12 +329,13 @@ impl<'a> ServiceValidator<'a> {
 
         // A new revision retries a failed update. It also runs a job again, as every update does in
         // Swarm. In all other cases, an update may get by with the existing revision.
-        let runs_again = self.has_failed_update(&service) || new.parsed.mode.is_job();
+        let runs_job = new.parsed.mode.is_job() && new.parsed.schedule.is_none();
+        let runs_again = self.has_failed_update(&service) || runs_job || action == HookAction::Run;
         if !runs_again && let Some(old) = old {
             // An update that changes nothing keeps the rollback target.
             let is_same_auth = old.registry_auth == new.registry_auth;
             if is_same_auth && old.spec_json == new.json {
-                return write_service(service, None);
+                return Ok(write_service(service, None));
             }
 
             // New credentials alone create no revision, because they affect only future pulls.
@@ -318,16 +344,18 @@ impl<'a> ServiceValidator<'a> {
                     registry_auth: new.registry_auth,
                     ..old.clone()
                 };
-                return write_service(service, Some(revision));
+                return Ok(write_service(service, Some(revision)));
             }
         }
 
-        service.previous = Some(self.rollback_target(&service, effective, is_same_spec));
+        // A revision whose hook has not succeeded is no rollback target.
+        if !self.awaits_pre_start(&service) {
+            service.previous = Some(self.rollback_target(&service, effective, is_same_spec));
+        }
         service.current = self.new_revision(service.id, now);
         service.rolled_back = false;
 
-        let revision = current_revision(&service, new);
-        write_service(service, Some(revision))
+        self.write_revision(service, new, action, now)
     }
 
     /// Returns the rollout of the service's current revision, if it has started.
@@ -345,12 +373,16 @@ impl<'a> ServiceValidator<'a> {
     /// Returns the revision to which a rollback returns after an update from `effective`.
     ///
     /// `is_same_spec` is true if the update repeats the spec of `effective`.
-    fn rollback_target(
+    pub(super) fn rollback_target(
         &self,
         service: &Service,
         effective: RevisionId,
         is_same_spec: bool,
     ) -> RevisionId {
+        if self.awaits_pre_start(service) {
+            return service.previous.unwrap_or(effective);
+        }
+
         // A paused update or a canary release never completed, so the target is the revision that
         // ran before it.
         let before_pause = self
@@ -490,7 +522,7 @@ impl<'a> ServiceValidator<'a> {
         to: Option<RevisionId>,
         now: Now,
     ) -> Result<ValidatedWrite, RequestError> {
-        let mut service = self.find(id, version)?;
+        let mut service = self.find_unowned(id, version)?;
         let effective = self.store.effective_revision(&service);
         let old_spec = self.specs.get(effective).map(Arc::as_ref);
 
@@ -501,6 +533,11 @@ impl<'a> ServiceValidator<'a> {
         let Some(spec) = self.restorable_spec(&service, target) else {
             return Err(no_previous_spec(&service.name));
         };
+        let has_passed_hook = self.store.pre_start_state(&service) == PreStartState::Passed;
+        if target == service.current && !has_passed_hook {
+            return Err(RunError::PreStartNotPassed(service.name).into());
+        }
+
         self.check_references(spec, old_spec, None)?;
         check_writers(
             spec,
@@ -521,9 +558,14 @@ impl<'a> ServiceValidator<'a> {
         service.updated = now.wall;
 
         // Docker's rollback after an update that changed nothing also changes nothing.
-        if old_spec != Some(spec) {
+        if old_spec != Some(spec) && !self.awaits_pre_start(&service) {
             service.previous = Some(effective);
         }
+
+        let mut runs = self.drop_pre_start(&mut service, now.wall);
+        runs.extend(schedule_changes(
+            &service, old_spec, spec, self.store, now.wall,
+        ));
 
         // A revision that an automatic rollback has rejected is still `current`. It needs a new id
         // to start a rollout with its own failure count. So does a job, whose revision is one run.
@@ -537,11 +579,11 @@ impl<'a> ServiceValidator<'a> {
                 ..old
             };
             service.current = revision.id;
-            return Ok(write_service(service, Some(revision)).warn(warnings));
+            return Ok(write_service(service, Some(revision)).with(runs, warnings));
         }
 
         service.current = target;
-        Ok(write_service(service, None).warn(warnings))
+        Ok(write_service(service, None).with(runs, warnings))
     }
 
     /// Returns the spec of `revision`, if the service can return to that revision.
@@ -571,11 +613,12 @@ impl<'a> ServiceValidator<'a> {
 
         // A later service of the same name must not inherit these.
         let dependents = [Key::Rebalance(id), Key::CanaryCommand(id)];
-        let deletions = dependents
+        let mut deletions: Changes = dependents
             .into_iter()
             .filter(|key| self.store.get(key).is_some())
             .map(|key| (key, None))
             .collect();
+        deletions.extend(self.removal_of_runs(&service)?);
 
         // No record remains to track the removal of the ports, so this warning is the only report.
         let effective = self.store.effective_revision(&service);
@@ -600,6 +643,11 @@ impl<'a> ServiceValidator<'a> {
 
         let services: Vec<Service> = self.store.services().cloned().collect();
         for service in services {
+            // The next run of a hook or a command gets its secrets from the owner.
+            if service.owner.is_some() {
+                continue;
+            }
+
             let stable_spec = self
                 .stable_revision(&service)
                 .and_then(|id| self.specs.get(id));
@@ -619,7 +667,7 @@ impl<'a> ServiceValidator<'a> {
             }
 
             // A new revision would run the job again.
-            if spec.mode.is_job() {
+            if spec.mode.is_job() && spec.schedule.is_none() {
                 warnings.push(job_warning(&service, object));
                 continue;
             }
@@ -661,7 +709,24 @@ impl<'a> ServiceValidator<'a> {
 
     /// Returns the revisions of a service whose objects of `kind` must not be removed.
     fn revisions_in_use(&self, service: &Service, kind: ObjectKind) -> BTreeSet<RevisionId> {
-        let mut revisions = BTreeSet::from([self.store.effective_revision(service)]);
+        let unfinished = self
+            .store
+            .job_runs(service)
+            .into_iter()
+            .flat_map(|runs| runs.unfinished());
+        let mut revisions: BTreeSet<RevisionId> = unfinished.map(|run| run.revision).collect();
+
+        // An owned job never runs a revision again.
+        if service.owner.is_some() {
+            return revisions;
+        }
+
+        revisions.insert(self.store.effective_revision(service));
+
+        // Until its hook has succeeded, the service gets new tasks of its previous revision.
+        if self.awaits_pre_start(service) {
+            revisions.extend(service.previous);
+        }
 
         // The stable revision of a canary release still gets new tasks.
         if let Some(stable) = self.stable_revision(service) {
@@ -850,9 +915,34 @@ impl<'a> ServiceValidator<'a> {
         Ok(service.clone())
     }
 
+    /// Like [`Self::find`], but also fails for the job of a hook or a command.
+    pub(super) fn find_unowned(
+        &self,
+        id: ServiceId,
+        version: Option<Hlc>,
+    ) -> Result<Service, RequestError> {
+        let service = self.find(id, version)?;
+        if service.owner.is_some() {
+            return Err(RunError::Owned(service.name).into());
+        }
+
+        Ok(service)
+    }
+
     /// Allocates the id of a new revision. The counter of its timestamp is the revision's number.
     fn new_revision(&mut self, service: ServiceId, now: Now) -> RevisionId {
-        let used_numbers = self.revision_numbers(service);
+        self.new_revision_after(service, &[], now)
+    }
+
+    /// Like [`Self::new_revision`], for a write that already has the revisions `unwritten`.
+    pub(super) fn new_revision_after(
+        &mut self,
+        service: ServiceId,
+        unwritten: &[RevisionId],
+        now: Now,
+    ) -> RevisionId {
+        let mut used_numbers = self.revision_numbers(service);
+        used_numbers.extend(unwritten.iter().map(|id| id.number()));
 
         // The numbers wrap around, and start at 1.
         let mut number = used_numbers.last().copied().unwrap_or(0).wrapping_add(1);
@@ -979,7 +1069,7 @@ fn no_previous_spec(name: &str) -> RequestError {
 }
 
 /// Returns the record of a revision that was just made the service's current one.
-fn current_revision(service: &Service, spec: StoredSpec) -> Revision {
+pub(super) fn current_revision(service: &Service, spec: StoredSpec) -> Revision {
     Revision {
         service: service.id,
         service_public_id: service.public_id(),

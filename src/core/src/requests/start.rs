@@ -74,6 +74,9 @@ fn route(request: &Request) -> Route {
         | Request::RollbackService { .. }
         | Request::PromoteCanary { .. }
         | Request::AbortCanary { .. }
+        | Request::TriggerJob { .. }
+        | Request::RunCommand { .. }
+        | Request::SignalRun { .. }
         | Request::RemoveService { .. }
         | Request::UpdateNode { .. }
         | Request::CreateObject { .. }

@@ -1,0 +1,126 @@
+//! Validation of the requests that change the [runs](peer_model::run) of an existing job.
+
+use super::write::ValidatedWrite;
+use crate::cluster::ClusterState;
+use crate::entries::Changes;
+use crate::io::{RequestError, ResourceKind, RunError, RunSignal, Warning, WarningCode};
+use peer_model::ids::ServiceId;
+use peer_model::run::{JobRuns, Run, RunCause, RunOutcome, RunResult};
+use peer_model::service::Service;
+use peer_model::spec::{Overlap, ServiceSpec};
+use peer_model::time::WallTime;
+use peer_store::Store;
+
+/// Validates an additional run of a scheduled job, which may be suspended.
+pub fn trigger(
+    id: ServiceId,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> Result<ValidatedWrite, RequestError> {
+    let job = find(id, &cluster.store)?;
+    let spec = cluster.specs.get(job.current);
+    let Some(schedule) = spec.and_then(|spec| spec.schedule.as_ref()) else {
+        return Err(RunError::NotScheduled(job.name.clone()).into());
+    };
+
+    let mut runs = stored_or_new(job, &cluster.store, now);
+    if runs.active().is_some() && schedule.overlap == Overlap::Skip {
+        return Err(RunError::StillRunning(job.name.clone()).into());
+    }
+
+    let reason = "replaced by a triggered run";
+    runs.finish_active(RunResult::new(RunOutcome::Cancelled, reason, now));
+
+    let run = Run::new(job.current, RunCause::Trigger, now, schedule.timeout);
+    let number = runs.push(run, now);
+
+    Ok(ValidatedWrite::new(
+        number,
+        runs.key(),
+        vec![runs.into_change()],
+    ))
+}
+
+/// Validates a signal from the client of a command.
+pub fn signal(
+    id: ServiceId,
+    signal: RunSignal,
+    store: &Store,
+    now: WallTime,
+) -> Result<ValidatedWrite, RequestError> {
+    let job = find(id, store)?;
+    let Some(runs) = store.job_runs(job).filter(|runs| is_command(runs)) else {
+        return Err(RunError::NotCommand(job.name.clone()).into());
+    };
+
+    let mut runs = runs.clone();
+    if signal == RunSignal::Cancel {
+        let reason = "cancelled by its client";
+        runs.finish_active(RunResult::new(RunOutcome::Cancelled, reason, now));
+    } else if let Some(client) = runs.active_mut().and_then(|run| run.client.as_mut()) {
+        client.signals += 1;
+        client.is_attached |= signal == RunSignal::Start;
+    }
+
+    let key = runs.key();
+    Ok(ValidatedWrite::new(
+        job.public_id(),
+        key,
+        vec![runs.into_change()],
+    ))
+}
+
+/// Returns true for the runs of a one-off command's job.
+pub fn is_command(runs: &JobRuns) -> bool {
+    runs.runs.iter().any(|run| run.cause == RunCause::Command)
+}
+
+/// Returns the change of a job's runs when its spec changes from `old` to `new`.
+///
+/// A schedule that is new, different or resumed starts now, so that it has missed no instant.
+pub fn schedule_changes(
+    job: &Service,
+    old: Option<&ServiceSpec>,
+    new: &ServiceSpec,
+    store: &Store,
+    now: WallTime,
+) -> Changes {
+    let old = old.and_then(|old| old.schedule.as_ref());
+
+    match (old, &new.schedule) {
+        (None, None) => Vec::new(),
+        (Some(_), None) => vec![(job.runs_key(), None)],
+        (Some(old), Some(new)) if old.has_same_instants(new) => Vec::new(),
+        (_, Some(_)) => {
+            let mut runs = stored_or_new(job, store, now);
+            runs.scheduled_until = runs.scheduled_until.max(now);
+            vec![runs.into_change()]
+        }
+    }
+}
+
+/// Returns a warning if a job loses its schedule, because that change runs it.
+pub fn unscheduled_warning(old: Option<&ServiceSpec>, new: &ServiceSpec) -> Option<Warning> {
+    if old?.schedule.is_none() || new.schedule.is_some() {
+        return None;
+    }
+
+    let message = format!(
+        "job {} no longer has a schedule, so it runs now, as after every update of a job",
+        new.name
+    );
+    Some(Warning::new(WarningCode::General, message))
+}
+
+fn stored_or_new(job: &Service, store: &Store, now: WallTime) -> JobRuns {
+    match store.job_runs(job) {
+        Some(runs) => runs.clone(),
+        None => JobRuns::new(job.id, job.id, now),
+    }
+}
+
+fn find(id: ServiceId, store: &Store) -> Result<&Service, RequestError> {
+    store
+        .service(id)
+        .ok_or_else(|| RequestError::not_found(ResourceKind::Service, id))
+}
