@@ -22,6 +22,9 @@ use peer_model::pushed_image::{ImageVersion, PushedImage};
 use peer_model::rebalance::{Rebalance, RebalancePolicy};
 use peer_model::record::{ClusterSettings, Key, Record, RevisionId, SwarmSettings, Value, WriteId};
 use peer_model::rollout::{Rollout, RolloutState};
+use peer_model::run::{
+    JobRuns, PreStartRun, Run, RunCause, RunClient, RunOutcome, RunResult, StartGrant,
+};
 use peer_model::sealed::{ClusterKey, KeyGrant, KeyId, MetricsToken, Sealed};
 use peer_model::service::{Restriction, RestrictionId, Revision, Service};
 use peer_model::spec::{Protocol, PublishMode, PublishedPort};
@@ -33,8 +36,11 @@ use peer_model::wire::envelope::{KINDS, RawKey, RawValue};
 use peer_model::wire::version::VersionRange;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 const SERVICE: ServiceId = ServiceId::from_u128(id(0xc1));
+const OTHER_SERVICE: ServiceId = ServiceId::from_u128(id(0xc3));
+const JOB: ServiceId = ServiceId::from_u128(id(0xc4));
 const NETWORK: ObjectId = ObjectId::from_u128(id(0xd1));
 const CONFIG: ObjectId = ObjectId::from_u128(id(0xd2));
 
@@ -259,6 +265,11 @@ fn service_samples() -> Vec<(Key, Value)> {
             id: RestrictionId(4_004),
             ports: vec![(Protocol::Udp, 5_353)],
         }),
+        owner: Some(OTHER_SERVICE),
+        pre_start: Some(PreStartRun {
+            job: JOB,
+            number: 4_005,
+        }),
         rolled_back: true,
         retired_ports: Vec::new(),
         ports: vec![PublishedPort {
@@ -367,6 +378,46 @@ fn canary_samples() -> Vec<(Key, Value)> {
     ]
 }
 
+fn run_samples() -> Vec<(Key, Value)> {
+    let grant = StartGrant {
+        slot: Slot::Replica(3_060),
+        task: TASK,
+        node: NODE,
+    };
+    let client = RunClient {
+        is_attached: true,
+        signals: 3_061,
+    };
+    let result = RunResult {
+        outcome: RunOutcome::TimedOut,
+        finished: wall(83),
+        exit_code: Some(-143),
+        message: "timed out".into(),
+    };
+
+    let run = Run {
+        number: 3_062,
+        revision: revision(44),
+        cause: RunCause::PreStart { step: 2, steps: 3 },
+        scheduled: wall(80),
+        activated: Some(wall(81)),
+        started: Some(wall(82)),
+        timeout: Duration::from_millis(3_063),
+        grants: vec![grant],
+        client: Some(client),
+        result: Some(result),
+        further_instants: 3_064,
+    };
+    let runs = JobRuns {
+        owner: SERVICE,
+        job: JOB,
+        scheduled_until: wall(84),
+        runs: vec![run],
+    };
+
+    vec![(Key::JobRuns(SERVICE, JOB), Value::JobRuns(Box::new(runs)))]
+}
+
 fn task_samples() -> Vec<(Key, Value)> {
     let task = Task {
         id: TASK,
@@ -384,6 +435,7 @@ fn task_samples() -> Vec<(Key, Value)> {
         is_evicted: false,
         message: "replaced".into(),
         addresses: [(NETWORK, ip(50))].into(),
+        run: Some(4_006),
     };
 
     let status = TaskStatus {
@@ -593,6 +645,7 @@ fn every_record_kind_matches_golden_bytes() {
         node_samples(),
         service_samples(),
         canary_samples(),
+        run_samples(),
         task_samples(),
         network_samples(),
         trust_samples(),

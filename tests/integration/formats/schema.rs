@@ -17,6 +17,7 @@ use peer_model::progress::RolloutVerdict;
 use peer_model::rebalance::RebalancePolicy;
 use peer_model::record::Value;
 use peer_model::rollout::RolloutState;
+use peer_model::run::{RunCause, RunOutcome};
 use peer_model::spec::{Protocol, PublishMode};
 use peer_model::task::{DesiredState, Slot, TaskPhase};
 use peer_model::tls::{CertificateId, LimitScope};
@@ -73,6 +74,8 @@ fn trace() -> Registry {
         Slot,
         peer_model::service::JobSlot,
         RolloutVerdict,
+        RunCause,
+        RunOutcome,
         TaskPhase,
         Value
     );

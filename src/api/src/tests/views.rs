@@ -102,6 +102,8 @@ pub fn spec(name: &str, replicas: u32, image: &str) -> ServiceSpec {
         routes: Vec::new(),
         endpoint_mode: peer_model::spec::EndpointMode::Vip,
         canary: None,
+        schedule: None,
+        pre_start: None,
     }
 }
 
@@ -196,6 +198,8 @@ pub fn service(name: &str, replicas: u32) -> ServiceView {
             before_last_write: None,
             restored_run: None,
             restriction: None,
+            owner: None,
+            pre_start: None,
             rolled_back: false,
             retired_ports: Vec::new(),
             ports: vec![port(30000)],
@@ -278,6 +282,7 @@ pub fn task(service: &ServiceView, slot: u32, id: u8, node: NodeId) -> TaskView 
             is_provisional: false,
             is_canary: false,
             is_evicted: false,
+            run: None,
             message: String::new(),
             addresses: Default::default(),
         },
