@@ -18,11 +18,19 @@ pub(crate) mod task;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{PortConfig, TlsInfo, Version};
-use peer_model::record::Hlc;
+use peer_model::record::{Hlc, RevisionId};
 use peer_model::spec::PublishedPort;
 
 fn version(index: Hlc) -> Version {
     Version { index: index.0 }
+}
+
+/// Returns Docker's `JobIteration`, by which clients find the tasks of one run. It is the timestamp
+/// of the revision plus the number of the recorded run. Neither decreases, so each run has its own.
+fn job_iteration(revision: RevisionId, run: Option<u64>) -> Version {
+    Version {
+        index: revision.hlc.0.saturating_add(run.unwrap_or(0)),
+    }
 }
 
 fn port_config(port: &PublishedPort) -> PortConfig {

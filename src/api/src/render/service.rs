@@ -2,7 +2,7 @@
 
 use super::network::NetworkIndex;
 use super::raw_object::RawObject;
-use super::{port_config, spec, version};
+use super::{job_iteration, port_config, spec, version};
 use peer_api_types::{Endpoint, JobStatus, Service, ServiceStatus, UpdateStatus};
 use peer_core::view::ServiceView;
 use peer_model::rollout::RolloutState;
@@ -37,15 +37,26 @@ pub fn service(
             desired_tasks: view.desired.into(),
             completed_tasks: view.completed.into(),
         }),
-        job_status: view.spec.mode.is_job().then(|| JobStatus {
-            job_iteration: version(view.effective.hlc),
-            last_execution: view.effective.hlc.wall().rfc3339(),
-        }),
+        job_status: view.spec.mode.is_job().then(|| job_status(view)),
         peer_port_conflicts: view.port_conflicts.values().cloned().collect(),
         peer_remaining_moves: Some(view.remaining_moves).filter(|moves| *moves > 0),
         peer_progress: with_status.then(|| view.progress.clone()),
         peer_canary: view.canary.clone(),
         ..Service::default()
+    }
+}
+
+fn job_status(view: &ServiceView) -> JobStatus {
+    let Some(run) = &view.current_run else {
+        return JobStatus {
+            job_iteration: job_iteration(view.effective, None),
+            last_execution: view.effective.hlc.wall().rfc3339(),
+        };
+    };
+
+    JobStatus {
+        job_iteration: job_iteration(run.revision, Some(run.number)),
+        last_execution: run.started.unwrap_or(run.scheduled).rfc3339(),
     }
 }
 

@@ -6,7 +6,7 @@
 
 use super::network::NetworkIndex;
 use super::raw_object::RawObject;
-use super::{port_config, spec, version};
+use super::{job_iteration, port_config, spec, version};
 use crate::attempts::past_id;
 use peer_api_types::{ContainerStatus, PortConfig, PortStatus, Task, TaskState, TaskStatus};
 use peer_core::view::TaskView;
@@ -182,8 +182,7 @@ pub fn task(
         status,
         desired_state: row.desired().clone(),
         networks_attachments,
-        // The revision's timestamp, from a hybrid logical clock, serves as the job's iteration.
-        job_iteration: is_job_task(row.view).then(|| version(task.revision.hlc)),
+        job_iteration: is_job_task(row.view).then(|| job_iteration(task.revision, task.run)),
         peer_restarts_exhausted: is_current
             && (row.view.is_lost || reported.is_some_and(|status| status.will_not_restart)),
         // True if the task's own node created it while there was no leader.

@@ -215,6 +215,7 @@ pub fn service(name: &str, replicas: u32) -> ServiceView {
         running: replicas,
         desired: replicas,
         completed: 0,
+        current_run: None,
         port_conflicts: BTreeMap::new(),
         virtual_ips: Default::default(),
         remaining_moves: 0,

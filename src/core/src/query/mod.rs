@@ -20,6 +20,7 @@ mod networks;
 mod nodes;
 mod progress;
 mod routes;
+mod runs;
 mod services;
 mod tasks;
 mod trust;

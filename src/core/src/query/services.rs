@@ -17,10 +17,18 @@ use peer_model::ids::ServiceId;
 use peer_model::rebalance::Moves;
 use peer_model::record::{Key, RevisionId};
 use peer_model::rollout::Rollout;
+use peer_model::run::{Run, RunOutcome};
 use peer_model::service::{Revision, Service};
 use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
 use std::collections::BTreeSet;
+
+/// Identifies one run of a job. Without recorded runs, each revision is one run.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RunKey {
+    revision: RevisionId,
+    number: Option<u64>,
+}
 
 /// Task counts of one service.
 #[derive(Default)]
@@ -29,20 +37,34 @@ struct TaskCounts {
     running: u32,
     /// The number of desired tasks that have not ended permanently.
     unfinished: u32,
-    /// The slots that have completed successfully. For a job, each revision is one run.
-    completed: BTreeSet<(RevisionId, Slot)>,
+    /// The slots that have completed successfully, in each run of a job.
+    completed: BTreeSet<(RunKey, Slot)>,
     /// The reason why a task is still unscheduled, or an empty string.
     unscheduled_reason: String,
 }
 
 impl TaskCounts {
     /// Returns the number of slots that have completed one run of a job.
-    fn completed_of(&self, run: RevisionId) -> u32 {
-        let of_run = self
-            .completed
-            .iter()
-            .filter(|(revision, _)| *revision == run);
+    fn completed_of(&self, revision: RevisionId, number: Option<u64>) -> u32 {
+        let run = RunKey { revision, number };
+        let of_run = self.completed.iter().filter(|(key, _)| *key == run);
         u32::try_from(of_run.count()).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the number of slots that have completed a recorded run of a job with this `mode`.
+    fn completed_of_recorded(&self, run: &Run, mode: &Mode) -> u32 {
+        let counted = self.completed_of(run.revision, Some(run.number));
+        let Mode::ReplicatedJob { total, .. } = *mode else {
+            return counted;
+        };
+
+        // The task history may have lost the run's tasks.
+        if run.outcome() == Some(RunOutcome::Succeeded) {
+            return total;
+        }
+
+        // An update may have reduced the total since the run began.
+        counted.min(total)
     }
 }
 
@@ -112,7 +134,11 @@ impl Query<'_> {
 
         let is_complete = status.is_some_and(|status| status.phase == TaskPhase::Complete);
         if is_complete && task.desired < DesiredState::Remove {
-            counts.completed.insert((task.revision, task.slot));
+            let run = RunKey {
+                revision: task.revision,
+                number: task.run,
+            };
+            counts.completed.insert((run, task.slot));
         }
 
         if !task.desired.is_live() {
@@ -159,12 +185,17 @@ impl Query<'_> {
             Mode::ReplicatedJob { concurrent, .. } => concurrent,
             Mode::Global | Mode::GlobalJob => counts.unfinished,
         };
-        let completed = if spec.mode.is_job() {
+        let current_run = self.latest_executed_run(service);
+        let completed = if let Some(run) = current_run {
+            counts.completed_of_recorded(run, &spec.mode)
+        } else if spec.mode.is_job() {
             let restored = service
                 .restored_progress()
                 .map_or(0, |run| run.completed.len());
             let restored = u32::try_from(restored).unwrap_or(u32::MAX);
-            counts.completed_of(effective).saturating_add(restored)
+            counts
+                .completed_of(effective, None)
+                .saturating_add(restored)
         } else {
             0
         };
@@ -188,6 +219,7 @@ impl Query<'_> {
             running: counts.running,
             desired,
             completed,
+            current_run: current_run.cloned(),
             port_conflicts: self.routes.port_conflicts_of(service.id, store),
             virtual_ips: virtual_ips
                 .map(|record| record.addresses.clone())

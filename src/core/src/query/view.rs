@@ -22,6 +22,7 @@ use peer_model::progress::RolloutVerdict;
 use peer_model::rebalance::RebalancePolicy;
 use peer_model::record::{Hlc, RevisionId, SwarmSettings, Term};
 use peer_model::rollout::Rollout;
+use peer_model::run::Run;
 use peer_model::service::{Revision, Service};
 use peer_model::spec::{Mode, Route, ServiceSpec};
 use peer_model::task::{Task, TaskPhase, TaskStatus};
@@ -64,6 +65,9 @@ pub struct ServiceView {
     pub desired: u32,
     /// For a job, the number of slots or nodes that have completed the current run successfully.
     pub completed: u32,
+    /// For a job with recorded runs, the current run: the active one, or else the last one that was
+    /// not skipped or missed.
+    pub current_run: Option<Run>,
     /// The service's ports that route to another service, each with a warning.
     pub port_conflicts: BTreeMap<Port, String>,
     /// The virtual IP on each of the service's networks, including the ingress network.
