@@ -7,7 +7,7 @@ use crate::agent_handle::AgentHandle;
 use crate::filters::Filters;
 use crate::{attempts, caller};
 use futures_util::future::BoxFuture;
-use peer_api_types::{CanaryStatus, Condition, QueuedRequest, Warning};
+use peer_api_types::{CanaryStatus, Condition, QueuedRequest, RunList, Warning};
 use peer_core::io::{Fingerprint, Reply, Request, RequestError};
 use peer_core::view::{
     AcmeView, CertificateView, ClusterView, HostCertificateView, LogStatus, NetworkStatusView,
@@ -382,6 +382,9 @@ pub trait Backend: Send + Sync + 'static {
         service: ServiceId,
     ) -> BoxFuture<'_, Result<Option<CanaryStatus>, RequestError>>;
 
+    /// Returns the runs of a service and of the jobs that it owns, unless the service is gone.
+    fn runs(&self, service: ServiceId) -> BoxFuture<'_, Result<Option<RunList>, RequestError>>;
+
     /// Returns the routes, their certificates and their settings.
     fn https(&self) -> BoxFuture<'_, Result<HttpsSnapshot, RequestError>>;
 
@@ -499,6 +502,10 @@ impl Backend for AgentHandle {
         service: ServiceId,
     ) -> BoxFuture<'_, Result<Option<CanaryStatus>, RequestError>> {
         Box::pin(self.query(move |core| core.query().canary(service)))
+    }
+
+    fn runs(&self, service: ServiceId) -> BoxFuture<'_, Result<Option<RunList>, RequestError>> {
+        Box::pin(self.query(move |core| core.query().runs(service)))
     }
 
     fn https(&self) -> BoxFuture<'_, Result<HttpsSnapshot, RequestError>> {

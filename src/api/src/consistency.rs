@@ -14,6 +14,7 @@
 
 use crate::Api;
 use crate::agent_handle::{self, ClientOptions};
+use crate::handlers::run;
 use crate::response::{self, ApiError, ApiResult};
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::{IntoResponse, Response};
@@ -166,6 +167,12 @@ impl Admitted<'_> {
             ("DELETE", ["configs" | "networks" | "secrets", _]) => Ok(response::no_content()),
             ("POST", ["networks", "create"]) => response::network_created(receipt),
             ("POST", [_, "create"]) => response::created(receipt),
+            ("POST", ["peer", "services", _, "run"]) => run::command_created(receipt),
+            ("POST", ["peer", "services", _, "signal"]) => Ok(response::no_content()),
+            // The job was removed since, so only the client's reference to it is known.
+            ("POST", ["peer", "services", job, "trigger"]) => {
+                run::triggered((*job).to_owned(), &receipt)
+            }
             _ => response::updated(receipt),
         }
     }

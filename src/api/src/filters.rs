@@ -127,6 +127,11 @@ impl Filters {
 
     /// Returns whether a service passes the filters of `GET /services`.
     pub fn matches_service(&self, service: &Service, spec: &ServiceSpec) -> bool {
+        // The job of a hook or a command is internal. A client that manages a stack would remove it.
+        if service.owner.is_some() && !self.names_exactly(service) {
+            return false;
+        }
+
         let has_id_prefix = |prefix: &str| service.public_id().to_string().starts_with(prefix);
         let has_mode = |modes: &BTreeSet<String>| modes.contains(spec.mode.as_str());
 
@@ -135,6 +140,14 @@ impl Filters {
             && self.matches_labels("label", &spec.labels)
             && self.values("mode").is_none_or(has_mode)
             && self.equals("runtime", "container")
+    }
+
+    /// Returns whether a filter has the service's whole id or its whole name.
+    fn names_exactly(&self, service: &Service) -> bool {
+        let has_value =
+            |key: &str, text: &str| self.values(key).is_some_and(|values| values.contains(text));
+
+        has_value("name", &service.name) || has_value("id", &service.public_id().to_string())
     }
 
     /// Fails if a value of `key` is not in `known`, ignoring ASCII case.

@@ -4,7 +4,7 @@ use super::containers::{self, Dispatched};
 use super::handlers::{attach, identity, image};
 use super::handlers::{
     audit, autolock, backup, canary, cert, cluster_network, events, logs, network, node, object,
-    peer, queue, rebalance, service, standalone, swarm, system, task, tls, token, volume,
+    peer, queue, rebalance, run, service, standalone, swarm, system, task, tls, token, volume,
 };
 use super::passthrough::{EngineProxy, without_engine};
 use super::request::{self, ParsedRequest};
@@ -233,6 +233,12 @@ async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedReq
             canary::promote(api, service, call).await
         }
         ("POST", ["peer", "services", service, "abort"]) => canary::abort(api, service, call).await,
+        ("GET", ["peer", "services", service, "runs"]) => run::list(api, service).await,
+        ("POST", ["peer", "services", service, "trigger"]) => run::trigger(api, service).await,
+        ("POST", ["peer", "services", service, "run"]) => {
+            run::run_command(api, service, call).await
+        }
+        ("POST", ["peer", "services", job, "signal"]) => run::signal(api, job, call).await,
         ("POST", ["peer", "secrets", reference, "renew"]) => {
             object::renew(api, ObjectKind::Secret, reference, call).await
         }

@@ -219,7 +219,7 @@ fn read_filter(method: &str, segments: &[&str]) -> Option<Filter> {
             | ["peer", "routes"]
             | ["peer", "tls", "certificates" | "settings"]
             | ["peer", "volumes", _]
-            | ["peer", "services", _, "history" | "canary"],
+            | ["peer", "services", _, "history" | "canary" | "runs"],
         ) => Some(Filter::Redact),
         _ => None,
     }

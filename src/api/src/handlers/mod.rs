@@ -19,6 +19,7 @@ pub mod object;
 pub mod peer;
 pub mod queue;
 pub mod rebalance;
+pub mod run;
 pub mod service;
 pub mod standalone;
 pub mod swarm;

@@ -3,7 +3,7 @@
 use super::views;
 use crate::backend::{Backend, HttpsSnapshot, Selection, Snapshot, SnapshotScope};
 use futures_util::future::{BoxFuture, ready};
-use peer_api_types::CanaryStatus;
+use peer_api_types::{CanaryStatus, RunList};
 use peer_core::io::{Fingerprint, Reply, Request, RequestError, ResourceKind, WriteReceipt};
 use peer_core::view::{ObjectView, RevisionView, ServiceView};
 use peer_model::access::{ApiClient, UnsealedApiCa};
@@ -375,6 +375,10 @@ impl Backend for FakeAgent {
 
     fn canary(&self, _: ServiceId) -> BoxFuture<'_, Result<Option<CanaryStatus>, RequestError>> {
         Box::pin(ready(Ok(None)))
+    }
+
+    fn runs(&self, _: ServiceId) -> BoxFuture<'_, Result<Option<RunList>, RequestError>> {
+        Box::pin(ready(Ok(Some(RunList::default()))))
     }
 
     fn https(&self) -> BoxFuture<'_, Result<HttpsSnapshot, RequestError>> {

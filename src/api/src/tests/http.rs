@@ -72,7 +72,7 @@ impl Server {
     }
 }
 
-fn filters(value: &Value) -> String {
+pub fn filters(value: &Value) -> String {
     value
         .to_string()
         .bytes()

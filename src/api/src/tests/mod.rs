@@ -7,6 +7,7 @@ mod events;
 mod fake;
 mod http;
 mod passthrough;
+mod runs;
 mod tls;
 pub mod views;
 mod visualizer;
