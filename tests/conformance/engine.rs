@@ -83,6 +83,7 @@ pub fn plan(task: TaskId, image: &str) -> ContainerPlan {
         files: Vec::new(),
         networks: Vec::new(),
         hidden_hostnames: Default::default(),
+        stdin_once: false,
         context: TemplateContext {
             service_id: PublicId::from_u128(7),
             service_name: "web".to_owned(),

@@ -827,16 +827,19 @@ pub enum ContainerAccess {
     CopyIn,
     /// Runs a command in it.
     Exec,
+    /// Connects to the standard streams of its main process.
+    Attach,
 }
 
 impl ContainerAccess {
     /// All kinds of access.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 6] = [
         Self::Inspect,
         Self::Logs,
         Self::CopyOut,
         Self::CopyIn,
         Self::Exec,
+        Self::Attach,
     ];
 
     /// Returns the action in the audit log.
@@ -847,6 +850,7 @@ impl ContainerAccess {
             Self::CopyOut => "container.copy-out",
             Self::CopyIn => "container.copy-in",
             Self::Exec => "container.exec",
+            Self::Attach => "container.attach",
         }
     }
 

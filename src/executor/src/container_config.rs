@@ -83,6 +83,7 @@ pub(super) fn build_container_config(
             .as_deref()
             .map(|text| expand_template(text, &context)),
         env: env(spec, &context, named_resources),
+        stdin_once: container.open_stdin && task.run.is_some(),
         host_ports: spec.host_ports().cloned().collect(),
         files: assignment.files.clone(),
         networks: assignment.networks.clone(),

@@ -86,6 +86,7 @@ mod tests {
             files,
             networks: Vec::new(),
             hidden_hostnames: Default::default(),
+            stdin_once: false,
             context: TemplateContext {
                 service_id: PublicId::from_u128(1),
                 service_name: "web".to_owned(),

@@ -111,6 +111,8 @@ pub struct ContainerPlan {
     pub hostname: Option<String>,
     /// Environment as `KEY=value` entries, with templates expanded.
     pub env: Vec<String>,
+    /// Whether standard input closes when the first attached client ends its input.
+    pub stdin_once: bool,
     /// Host-mode ports to bind on this node.
     pub host_ports: Vec<PublishedPort>,
     /// Secret and config files, with their content.

@@ -2,8 +2,8 @@
 //!
 //! An entry has the client, the kind of access and the task's slot. It also has the program of an
 //! exec and the path of a copy, but no arguments or environment, because those may contain secrets.
-//! Every exec and every copy gets an entry. Tools poll a container's state and logs, so a client's
-//! repeated reads get one entry per hour.
+//! Every exec, attach and copy gets an entry. Tools poll a container's state and logs, so a
+//! client's repeated reads get one entry per hour.
 
 use super::route::Operation;
 use crate::Api;
@@ -110,7 +110,9 @@ pub async fn record(
         Operation::CopyOut => ContainerAccess::CopyOut,
         Operation::CopyIn => ContainerAccess::CopyIn,
         Operation::CreateExec => ContainerAccess::Exec,
+        Operation::Attach => ContainerAccess::Attach,
         Operation::Stats
+        | Operation::Resize
         | Operation::StartExec
         | Operation::ResizeExec
         | Operation::InspectExec => return Ok(()),

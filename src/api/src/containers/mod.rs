@@ -1,5 +1,5 @@
-//! Access to the container of any task from any full node: `docker exec`, `logs`, `cp` and
-//! `inspect`.
+//! Access to the container of any task from any full node: `docker exec`, `attach`, `logs`, `cp`
+//! and `inspect`.
 //!
 //! `route` lists the engine's routes that work across nodes. `resolve` finds the task that a
 //! reference means, and `audit` records the access. `stream` carries the request to the task's
@@ -263,7 +263,7 @@ async fn send_to_node(
 
     // A hostile node must not redirect the client, or upgrade a connection that needs no upgrade.
     let status = response.status();
-    let is_unexpected_upgrade = status.is_informational() && operation != Operation::StartExec;
+    let is_unexpected_upgrade = status.is_informational() && !operation.may_upgrade();
     if status.is_redirection() || is_unexpected_upgrade {
         return Err(node_failed(hostname, FetchError::Status(status)));
     }

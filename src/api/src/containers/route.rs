@@ -16,10 +16,19 @@ pub enum Operation {
     StatPath,
     CopyOut,
     CopyIn,
+    Attach,
+    Resize,
     CreateExec,
     StartExec,
     ResizeExec,
     InspectExec,
+}
+
+impl Operation {
+    /// Returns whether the request may upgrade its connection to the streams of a process.
+    pub fn may_upgrade(self) -> bool {
+        matches!(self, Self::Attach | Self::StartExec)
+    }
 }
 
 /// The method and the path of a request, parsed.
@@ -49,6 +58,8 @@ impl<'a> Route<'a> {
             ("HEAD", "containers", "archive") => Operation::StatPath,
             ("GET", "containers", "archive") => Operation::CopyOut,
             ("PUT", "containers", "archive") => Operation::CopyIn,
+            ("POST", "containers", "attach") => Operation::Attach,
+            ("POST", "containers", "resize") => Operation::Resize,
             ("POST", "containers", "exec") => Operation::CreateExec,
             ("POST", "exec", "start") => Operation::StartExec,
             ("POST", "exec", "resize") => Operation::ResizeExec,
@@ -83,7 +94,7 @@ impl<'a> Route<'a> {
     }
 
     /// Gives a request the path of this route. Keeps its query, and only the headers that describe
-    /// its body. Only the start of an exec instance may upgrade the connection.
+    /// its body. An upgrade stays only if [`Operation::may_upgrade`].
     pub fn rewrite(
         self,
         version: Option<ApiVersion>,
@@ -120,7 +131,7 @@ impl<'a> Route<'a> {
             }
         }
 
-        if operation == Operation::StartExec && request.headers().contains_key(header::UPGRADE) {
+        if operation.may_upgrade() && request.headers().contains_key(header::UPGRADE) {
             headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
             headers.insert(header::UPGRADE, HeaderValue::from_static("tcp"));
         }

@@ -280,6 +280,41 @@ async fn every_exec_is_audited_and_repeated_reads_once() {
 }
 
 #[tokio::test]
+async fn attach_keeps_upgrade_and_is_audited() {
+    let server = start(None).await;
+
+    let request = Request::post("/containers/web.2/attach?stream=1").header("upgrade", "tcp");
+    let response = send(&server.socket(), request.body(Body::empty()).unwrap()).await;
+    let seen = response.json();
+    assert_eq!(
+        seen["Uri"],
+        format!("/containers/{CURRENT}/attach?stream=1")
+    );
+    assert!(
+        seen["Headers"]
+            .as_str()
+            .unwrap()
+            .contains(r#""upgrade": "tcp""#)
+    );
+
+    let resized = server
+        .call("POST", "/containers/web.2/resize?h=1", "")
+        .await;
+    assert_eq!(
+        resized.json()["Uri"],
+        format!("/containers/{CURRENT}/resize?h=1")
+    );
+
+    let expected = CoreRequest::RecordContainerAccess {
+        access: ContainerAccess::Attach,
+        slot: "web.2".to_owned(),
+        detail: String::new(),
+    };
+    assert_eq!(*server.agent.requests.lock().unwrap(), [expected]);
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn unavailable_node_is_named_in_the_error() {
     let server = start(None).await;
     let message = server.get("/containers/db.1/logs").await.message();

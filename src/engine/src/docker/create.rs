@@ -34,6 +34,7 @@ pub(super) fn body(
         user: spec.user.clone(),
         tty: Some(spec.tty),
         open_stdin: Some(spec.open_stdin),
+        stdin_once: plan.stdin_once.then_some(true),
         env: non_empty(plan.env.clone()),
         entrypoint: non_empty(spec.command.clone()),
         cmd: non_empty(spec.args.clone()),
@@ -496,6 +497,7 @@ mod tests {
             host_ports: vec![host_port(8080), host_port(0)],
             files: Vec::new(),
             hidden_hostnames: Default::default(),
+            stdin_once: false,
             networks: vec![
                 network("front", &["web", "tasks.web"]),
                 network("back", &["web"]),
