@@ -676,6 +676,13 @@ impl TaskMachine {
 
     fn step_prepared(&mut self, ctx: &mut TaskContext<'_>) -> bool {
         self.advance_phase(TaskPhase::Ready, "prepared", ctx);
+
+        // The client of a command needs the container's id to attach before the start.
+        let assignment = self.assignment.as_ref();
+        if assignment.is_some_and(|assignment| assignment.task.run.is_some()) {
+            self.record_container(ctx);
+        }
+
         if self.desired() == DesiredState::Running {
             self.step = Step::Start;
             return true;
