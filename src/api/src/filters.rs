@@ -127,7 +127,7 @@ impl Filters {
 
     /// Returns whether a service passes the filters of `GET /services`.
     pub fn matches_service(&self, service: &Service, spec: &ServiceSpec) -> bool {
-        // The job of a hook or a command is internal. A client that manages a stack would remove it.
+        // The job of a hook or a command is internal. A stack deploy would otherwise prune it.
         if service.owner.is_some() && !self.names_exactly(service) {
             return false;
         }
