@@ -149,7 +149,8 @@ impl Core {
 
         let mut services = Vec::new();
         for service in store.services() {
-            if let Some(spec) = specs.get(service.current)
+            if service.owner.is_none()
+                && let Some(spec) = specs.get(service.current)
                 && spec.task.placement.constraints.iter().any(names_old)
             {
                 services.push(service.name.as_str());

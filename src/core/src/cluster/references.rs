@@ -55,7 +55,13 @@ impl<'a> Resolver<'a> {
             .collect::<Option<Vec<_>>>()?;
 
         // On an overlay network, the engine's aliases would hide the cluster's DNS answers.
-        if networks.iter().any(|network| network.overlay.is_some()) {
+        let has_overlay = networks.iter().any(|network| network.overlay.is_some());
+
+        // The task of a hook or a command has no aliases. Its service's record can be missing, and
+        // `service` is then the owner's name, so this rule must not depend on that record.
+        let is_one_off = task.run.is_some() && spec.schedule.is_none();
+
+        if has_overlay || is_one_off {
             for network in &mut networks {
                 network.aliases.clear();
             }

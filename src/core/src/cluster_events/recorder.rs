@@ -337,6 +337,11 @@ impl EventRecorder {
             };
         };
 
+        // The job of a hook or a command is internal. Only its tasks have events.
+        if service.owner.is_some() {
+            return Vec::new();
+        }
+
         // If the revision is not parsed yet, its own change triggers this function again.
         let Some(spec) = cluster.specs.get(service.current) else {
             return Vec::new();

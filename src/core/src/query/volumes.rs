@@ -114,7 +114,11 @@ impl Query<'_> {
                 let Some(service) = store.service(task.service) else {
                     continue;
                 };
-                view.services.insert(service.name.clone());
+
+                // A hook or a command uses the volume on behalf of its owner.
+                let owner = service.owner.and_then(|owner| store.service(owner));
+                view.services.insert(owner.unwrap_or(service).name.clone());
+
                 if view.is_available && self.is_last_attempt_of_job(task) {
                     view.uninterruptible_job = Some(service.name.clone());
                 }
@@ -138,7 +142,7 @@ impl Query<'_> {
     /// Adds each service to the volumes that its first replica claims, even if it has no task.
     fn add_claims_of_services(&self, views: &mut BTreeMap<&str, VolumeView>) {
         let ClusterState { store, specs, .. } = self.cluster;
-        for service in store.services() {
+        for service in store.services().filter(|service| service.owner.is_none()) {
             let Some(spec) = specs.get(store.effective_revision(service)) else {
                 continue;
             };

@@ -6,7 +6,7 @@ use crate::cluster::{ClusterState, StoreExt};
 use crate::io::{RequestError, ResourceKind};
 use peer_model::image::ImageRef;
 use peer_model::pushed_image::{ImageVersion, PushedImage};
-use peer_model::record::{Key, Value};
+use peer_model::record::{Key, RevisionId, Value};
 use peer_model::service::Service;
 use std::collections::BTreeSet;
 
@@ -76,7 +76,19 @@ pub fn services_using(image: &PushedImage, cluster: &ClusterState) -> Vec<String
 }
 
 fn uses_image(service: &Service, image: &PushedImage, cluster: &ClusterState) -> bool {
-    let Some(spec) = cluster.specs.get(cluster.store.effective_revision(service)) else {
+    let runs = cluster.store.job_runs(service).into_iter();
+    let mut unfinished = runs.flat_map(|runs| runs.unfinished());
+    if unfinished.any(|run| revision_uses_image(run.revision, image, cluster)) {
+        return true;
+    }
+
+    // An owned job never runs a revision again.
+    let effective = cluster.store.effective_revision(service);
+    service.owner.is_none() && revision_uses_image(effective, image, cluster)
+}
+
+fn revision_uses_image(revision: RevisionId, image: &PushedImage, cluster: &ClusterState) -> bool {
+    let Some(spec) = cluster.specs.get(revision) else {
         return false;
     };
     let used = ImageRef::parse(&spec.task.container.image);

@@ -735,6 +735,13 @@ impl NetworkRoutes {
         let mut by_network: BTreeMap<ObjectId, Vec<&str>> = BTreeMap::new();
         for reference in specs.flat_map(|spec| &spec.task.container.networks) {
             let network = resolver.network_id(reference);
+
+            // An owned job has no name. Its tasks must still be recomputed with their networks.
+            if service.owner.is_some() {
+                by_network.entry(network).or_default();
+                continue;
+            }
+
             let names = by_network
                 .entry(network)
                 .or_insert_with(|| vec![&service.name]);
