@@ -39,6 +39,11 @@ pub fn check_writers(
             continue;
         }
 
+        // An owned job has the volumes of its owner, which is checked itself.
+        if service.owner.is_some() {
+            continue;
+        }
+
         let Some(writer) = new.second_writer(other) else {
             continue;
         };
