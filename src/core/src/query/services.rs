@@ -181,6 +181,8 @@ impl Query<'_> {
         let spec_json_of = |id| Some(self.spec_json(store.revision(service.id, id)?));
 
         let desired = match spec.mode {
+            // Between its runs, a scheduled job needs no task.
+            _ if spec.schedule.is_some() => counts.unfinished,
             Mode::Replicated(replicas) => replicas,
             Mode::ReplicatedJob { concurrent, .. } => concurrent,
             Mode::Global | Mode::GlobalJob => counts.unfinished,

@@ -61,7 +61,8 @@ pub struct ServiceView {
     pub progress: ServiceProgress,
     /// The number of running tasks, excluding those being stopped and those on nodes that are down.
     pub running: u32,
-    /// The desired number of tasks. For a job, the number that may run concurrently.
+    /// The desired number of tasks. For a job, the number that may run concurrently. For a
+    /// scheduled job, the unfinished tasks of its active run.
     pub desired: u32,
     /// For a job, the number of slots or nodes that have completed the current run successfully.
     pub completed: u32,
@@ -83,7 +84,7 @@ impl ServiceView {
     /// completions.
     pub fn desired_now(&self) -> u32 {
         match self.spec.mode {
-            Mode::ReplicatedJob { concurrent, total } => {
+            Mode::ReplicatedJob { concurrent, total } if self.spec.schedule.is_none() => {
                 concurrent.min(total.saturating_sub(self.completed))
             }
             _ => self.desired,
