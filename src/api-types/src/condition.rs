@@ -239,6 +239,18 @@ string_enum! {
         DataLeftBehind = "data-left-behind",
 
         // Services.
+        /// A pre-start hook has failed, and holds back its service.
+        PreStartFailed = "pre-start-failed",
+        /// The outcome of a pre-start hook is unknown, which holds back its service.
+        PreStartUnknown = "pre-start-unknown",
+        /// No node can take the task of a scheduled run, a hook or a command.
+        RunBlocked = "run-blocked",
+        /// The latest run of a scheduled job has failed, has timed out or has an unknown outcome.
+        RunFailed = "run-failed",
+        /// Runs of a scheduled job were missed, skipped or replaced since its last success.
+        RunsMissed = "runs-missed",
+        /// A schedule starts no runs, because a leader's clock was ahead.
+        ScheduleAhead = "schedule-ahead",
         /// The tasks of a service fail again and again.
         CrashLoop = "crash-loop",
         /// A service has fewer ready tasks than it should have.

@@ -20,6 +20,7 @@ mod networks;
 mod nodes;
 mod progress;
 mod routes;
+mod run_summary;
 mod runs;
 mod services;
 mod tasks;

@@ -12,6 +12,7 @@
 pub use super::certificate_view::{
     AcmeView, CertificateState, CertificateStatus, CertificateView, HostCertificateView,
 };
+pub use super::run_summary::{RecentRun, RunSummary};
 use peer_api_types::ServiceProgress;
 use peer_api_types::canary::CanaryStatus;
 use peer_model::ids::{ClusterId, NodeId, ObjectId, PublicId, TaskId};

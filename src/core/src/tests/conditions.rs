@@ -445,6 +445,42 @@ fn ended_task_is_judged_by_mode_and_restart_policy() {
 }
 
 #[test]
+fn idle_scheduled_job_has_no_condition_and_needs_no_task() {
+    let job = r#""Mode": {"ReplicatedJob": {}}, "Labels": {"peer.schedule": "0 0 29 2 *"},"#;
+    let mut scenario = Scenario::new(job, "");
+
+    scenario.wait(600);
+    assert_eq!(kinds(scenario.core()), []);
+
+    let query = scenario.core().query();
+    assert_eq!(query.services()[0].desired_now(), 0);
+    assert!(query.run_summaries()[0].next.is_some());
+}
+
+#[test]
+fn hook_without_a_node_is_reported_on_its_service() {
+    let hook = r#""Labels": {"peer.pre-start": "migrate"},"#;
+    let mut scenario = Scenario::new(hook, UNMET_CONSTRAINT);
+
+    scenario.wait(30);
+    let core = scenario.core();
+    assert_eq!(
+        kinds(core),
+        [ConditionKind::RunBlocked, ConditionKind::ReplicasMissing]
+    );
+    assert_reports(
+        core,
+        ConditionKind::RunBlocked,
+        "service web: a run cannot start",
+    );
+    assert_reports(
+        core,
+        ConditionKind::ReplicasMissing,
+        "wait for the pre-start hook",
+    );
+}
+
+#[test]
 fn target_port_that_never_opens_is_reported() {
     let mut scenario = Scenario::new("", "");
     scenario.set_status(|status| {

@@ -26,6 +26,7 @@ mod local;
 mod nodes;
 mod private_ports;
 mod routes;
+mod runs;
 mod services;
 mod subnets;
 mod tasks;
@@ -58,6 +59,7 @@ impl Query<'_> {
         volumes::collect(self, &mut conditions);
         volumes::data_left_behind(self, &mut conditions);
         services::collect(self, &mut conditions);
+        runs::collect(self, &mut conditions);
         routes::collect(self, &mut conditions);
         private_ports::collect(self, &mut conditions);
         finish(conditions)

@@ -4,6 +4,7 @@
 //! of the list does not depend on the number of replicas.
 
 use super::routes::unreachable_route;
+use super::runs::{awaited_hook, volume_borrower};
 use super::tasks::{
     BLOCKED_GRACE, LiveTask, Obstacle, PROGRESS_GRACE, TaskHealth, placement_fix, replacement_pause,
 };
@@ -17,6 +18,7 @@ use peer_model::ids::NodeId;
 use peer_model::node::Availability;
 use peer_model::record::{Key, RevisionId};
 use peer_model::rollout::Rollout;
+use peer_model::run::{JobRuns, PreStartState};
 use peer_model::service::Service;
 use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::task::{Slot, Task, TaskPhase};
@@ -34,23 +36,32 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
         };
 
         let survey = ServiceSurvey::new(*query, service, spec);
+        for node in survey.nodes.intersection(&drained) {
+            conditions.extend(survey.stuck_drain(*node));
+        }
+
+        if service.owner.is_some() {
+            continue;
+        }
+        conditions.extend(paused_task(query, service));
+        conditions.extend(misplaced_labels(service, spec));
+
+        // A scheduled job has no tasks between its runs. `runs` reports their results.
+        if spec.schedule.is_some() {
+            continue;
+        }
+
         conditions.extend(survey.crash_loop());
         conditions.extend(survey.failed_job());
         conditions.extend(survey.missing_replicas());
         conditions.extend(survey.provisional_replicas());
         conditions.extend(survey.closed_ports());
-        conditions.extend(paused_task(query, service));
         conditions.extend(survey.port_conflict());
-        conditions.extend(misplaced_labels(service, spec));
         conditions.extend(survey.paused_rollout());
         conditions.extend(survey.stuck_rollout(&drained));
         conditions.extend(survey.outdated_tasks());
         conditions.extend(survey.rollback());
         conditions.extend(survey.waiting_canary());
-
-        for node in survey.nodes.intersection(&drained) {
-            conditions.extend(survey.stuck_drain(*node));
-        }
     }
 }
 
@@ -130,6 +141,10 @@ struct ServiceSurvey<'a> {
     effective: RevisionId,
     /// The spec of the effective revision.
     spec: &'a ServiceSpec,
+    /// The state of the hook that holds back the effective revision.
+    hook: PreStartState,
+    /// The owned job that has one of the service's volumes to itself.
+    volume_borrower: Option<&'a str>,
     /// The number of slots that have a live task, or a completed one of a job.
     slots: usize,
     crash_loops: Tally,
@@ -165,6 +180,8 @@ impl<'a> ServiceSurvey<'a> {
             service,
             effective: query.cluster.store.effective_revision(service),
             spec,
+            hook: awaited_hook(&query, service),
+            volume_borrower: volume_borrower(&query, service),
             slots: 0,
             crash_loops: Tally::default(),
             failed_slots: Tally::default(),
@@ -183,13 +200,26 @@ impl<'a> ServiceSurvey<'a> {
 
         let store = &query.cluster.store;
         let mut by_slot: BTreeMap<Slot, Vec<&Task>> = BTreeMap::new();
+        let active_run = store.job_runs(service).and_then(JobRuns::active);
         for task in store.tasks_of(service.id) {
+            // The tasks of earlier runs have the same slots.
+            if active_run.is_some_and(|run| !run.includes(task)) {
+                continue;
+            }
+
             by_slot.entry(task.slot).or_default().push(task);
 
             let reported = store
                 .status_of(task)
                 .map_or(task.updated, |status| status.since);
             survey.last_change = survey.last_change.max(task.updated).max(reported);
+        }
+
+        // The leader creates or replaces tasks only after a hook or a command has ended.
+        for runs in store.runs_owned_by(service.id) {
+            if let Some(result) = runs.runs.last().and_then(|run| run.result.as_ref()) {
+                survey.last_change = survey.last_change.max(result.finished);
+            }
         }
 
         for (slot, tasks) in &by_slot {
@@ -401,6 +431,18 @@ impl<'a> ServiceSurvey<'a> {
             return None;
         }
 
+        // A hook or a command keeps slots empty on purpose.
+        if let Some(job) = self.volume_borrower {
+            return self.waiting_tasks(&format!("{job}, which is using their volume"));
+        }
+        if self.service.previous.is_none() {
+            match &self.hook {
+                PreStartState::Passed => {}
+                PreStartState::Running(step) => return self.waiting_tasks(step),
+                PreStartState::Failed(_) | PreStartState::Unknown(_) => return None,
+            }
+        }
+
         let name = &self.service.name;
         let is_global = matches!(self.spec.mode, Mode::Global | Mode::GlobalJob);
         if is_global && self.slots == 0 {
@@ -425,6 +467,25 @@ impl<'a> ServiceSurvey<'a> {
                 desired - self.slots
             ),
             "check the quorum and the leader with `peer status`",
+        ))
+    }
+
+    /// Reports the slots that stay empty until `awaited` has ended.
+    fn waiting_tasks(&self, awaited: &str) -> Option<Condition> {
+        let is_global = self.spec.mode == Mode::Global;
+        let has_empty_slot = self.slots < self.desired_slots() || (is_global && self.slots == 0);
+        if !has_empty_slot {
+            return None;
+        }
+
+        Some(Condition::warning(
+            ConditionKind::ReplicasMissing,
+            self.subject(),
+            format!("its tasks wait for {awaited}"),
+            format!(
+                "follow the run with `peer service runs {}`",
+                self.service.name
+            ),
         ))
     }
 
@@ -503,6 +564,11 @@ impl<'a> ServiceSurvey<'a> {
     }
 
     fn paused_rollout(&self) -> Option<Condition> {
+        // A hook that has paused the update has its own condition.
+        if self.hook != PreStartState::Passed {
+            return None;
+        }
+
         let rollout = self.rollout().filter(|rollout| rollout.state.is_paused())?;
         let name = &self.service.name;
 
@@ -521,6 +587,11 @@ impl<'a> ServiceSurvey<'a> {
     fn outdated_tasks(&self) -> Option<Condition> {
         // The rollout may not have begun yet.
         if age(&self.query, self.service.updated) < BLOCKED_GRACE {
+            return None;
+        }
+
+        // The tasks keep their revision until the hook has succeeded.
+        if self.hook != PreStartState::Passed {
             return None;
         }
 
@@ -606,6 +677,11 @@ impl<'a> ServiceSurvey<'a> {
             return None;
         }
 
+        // The rollout waits for a run, which has a timeout.
+        if self.hook != PreStartState::Passed || self.volume_borrower.is_some() {
+            return None;
+        }
+
         let summary = "its rollout makes no progress";
         if let Some(obstacle) = &self.missing.example {
             return Some(with_obstacle(kind, self.subject(), summary, obstacle));
@@ -627,6 +703,19 @@ impl<'a> ServiceSurvey<'a> {
 
         if let Some(obstacle) = self.blocked_successors.get(&node) {
             return Some(with_obstacle(kind, subject, &summary, obstacle));
+        }
+
+        if self.unmovable.contains(&node)
+            && self.query.cluster.store.job_runs(self.service).is_some()
+        {
+            return Some(Condition::warning(
+                kind,
+                subject,
+                format!(
+                    "its drain waits for a run of {name}, which must not start again elsewhere"
+                ),
+                format!("wait until the run ends, which `peer service runs {name}` shows"),
+            ));
         }
 
         if self.unmovable.contains(&node) {
