@@ -218,6 +218,11 @@ impl<'a> ExpectedTable<'a> {
 
     /// Adds the names and the virtual IPs of a service.
     fn add_service(&mut self, service: &ServiceView) {
+        // The job of a hook or a command has no name and no virtual IP.
+        if service.service.owner.is_some() {
+            return;
+        }
+
         let tasks: Vec<&Task> = self
             .tasks
             .iter()
