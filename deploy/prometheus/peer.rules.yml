@@ -95,6 +95,12 @@ groups:
         annotations:
           summary: "The canary release of {{ $labels.service }} was rolled back"
           description: "`peer service history {{ $labels.service }}` shows the reason. The alert ends with the service's next update."
+      - alert: PeerJobFailed
+        expr: max by (job, service, state) (peer_job_last_run_info{state!="succeeded"}) == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "The last run of {{ $labels.service }} did not succeed: {{ $labels.state }}"
+          description: "`peer service runs {{ $labels.service }}` shows the cause. The alert ends when a run succeeds."
       - alert: PeerVolumeUnavailable
         expr: max by (job, volume, node) (peer_volume_unavailable) == 1
         for: 2m

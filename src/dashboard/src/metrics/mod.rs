@@ -1,10 +1,11 @@
 //! `GET /metrics` in the OpenMetrics text format, for Prometheus.
 //!
 //! `notices` and `recorder` accumulate counters and histograms from the start of the agent.
-//! `canary`, `network`, `routes` and `sampled` read everything else at scrape time. `scrape`
-//! collects and encodes them.
+//! `canary`, `jobs`, `network`, `routes` and `sampled` read everything else at scrape time.
+//! `scrape` collects and encodes them.
 
 mod canary;
+mod jobs;
 mod network;
 mod notices;
 mod recorder;
@@ -22,7 +23,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use peer_api::{ApiResult, Snapshot, SnapshotScope};
 use peer_core::Core;
-use peer_core::view::{HealthView, HostCertificateView};
+use peer_core::view::{HealthView, HostCertificateView, RunSummary};
 use peer_model::disk::DiskSpace;
 use peer_model::host::HostName;
 use scrape::Scrape;
@@ -38,6 +39,7 @@ struct CoreSample {
     table_sizes: Option<network::TableSizes>,
     disk_space: Option<DiskSpace>,
     certificates: BTreeMap<HostName, HostCertificateView>,
+    runs: Vec<RunSummary>,
 }
 
 impl CoreSample {
@@ -48,6 +50,7 @@ impl CoreSample {
             table_sizes: core.query().network_table().map(network::table_sizes),
             disk_space: core.query().disk_space(),
             certificates: core.query().host_certificates(),
+            runs: core.query().run_summaries(),
         }
     }
 }
@@ -71,6 +74,7 @@ pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: Header
         table_sizes,
         disk_space,
         certificates,
+        runs,
     } = dashboard.agent.query(CoreSample::capture).await?;
     let router = dashboard.routers.local_stats().await;
     let mesh = dashboard.mesh.view();
@@ -78,6 +82,7 @@ pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: Header
     let mut scrape = Scrape::new();
     sampled::cluster(&mut scrape, &snapshot);
     canary::releases(&mut scrape, &snapshot.services);
+    jobs::scheduled(&mut scrape, &runs);
     sampled::volumes(&mut scrape, &snapshot);
     sampled::disk_space(&mut scrape, disk_space, &snapshot);
     sampled::health(&mut scrape, &health, &snapshot);

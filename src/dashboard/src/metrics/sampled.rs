@@ -215,6 +215,7 @@ fn services(scrape: &mut Scrape, snapshot: &Snapshot) {
         snapshot
             .services
             .iter()
+            .filter(|view| view.service.owner.is_none())
             .map(move |view| (labels(&[("service", &view.service.name)]), value(view)))
             .collect::<Vec<_>>()
     };
