@@ -46,6 +46,7 @@ const FILES: &[(&str, &str)] = embed![
     "js/views/node.js",
     "js/views/rollout.js",
     "js/views/routes.js",
+    "js/views/runs.js",
     "js/views/service.js",
     "js/views/stacks.js",
     "js/views/tasks.js",

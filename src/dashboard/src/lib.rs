@@ -30,6 +30,7 @@ mod logs;
 mod metrics;
 pub mod node_stats;
 mod routes;
+mod runs;
 mod snapshot;
 mod stream;
 mod usage;

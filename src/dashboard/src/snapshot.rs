@@ -6,7 +6,7 @@
 use crate::address_use::{self, AddressUse};
 use crate::node_stats::{Usage, Utilization};
 use peer_api::Snapshot;
-use peer_core::view::{NetworkView, NodeView, ServiceView, TaskView, VolumeView};
+use peer_core::view::{NetworkView, NodeView, RunSummary, ServiceView, TaskView, VolumeView};
 use peer_model::ids::{NodeId, ObjectId, TaskId};
 use peer_model::network::{Addresses, NetworkSupport};
 use peer_model::node::Liveness;
@@ -26,7 +26,7 @@ const MEMORY_STEP: u64 = 1 << 26;
 const STACK_LABEL: &str = "com.docker.stack.namespace";
 
 /// JSON values by key. The keys are `cluster`, `node/ID`, `usage/ID` (a node's resource usage),
-/// `network/ID`, `volume/NAME`, `service/ID` and `task/ID`.
+/// `network/ID`, `volume/NAME`, `service/ID`, `runs/ID` (a service's runs) and `task/ID`.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct DashboardSnapshot(pub BTreeMap<String, Value>);
 
@@ -61,6 +61,11 @@ impl DashboardSnapshot {
 
         entries.extend(services_and_tasks(snapshot));
         Self(entries)
+    }
+
+    /// Adds the schedule, the hook and the recent runs of each service that has any.
+    pub fn add_runs(&mut self, summaries: &[RunSummary]) {
+        self.0.extend(summaries.iter().map(crate::runs::entry));
     }
 
     /// Builds the entries of the `changed` tasks and their services. A task that is not in
@@ -126,6 +131,11 @@ fn services_and_tasks(snapshot: &Snapshot) -> Vec<(String, Value)> {
     let mut entries = Vec::new();
     let mut canaries = BTreeMap::new();
     for view in &snapshot.services {
+        // The job of a hook or a command appears only among its owner's runs.
+        if view.service.owner.is_some() {
+            continue;
+        }
+
         let key = format!("service/{}", view.service.public_id());
         entries.push((key, service(view, &networks)));
 
@@ -345,7 +355,7 @@ fn task(view: &TaskView, is_canary: bool, networks: &Networks<'_>) -> Value {
     };
     let status = view.status.as_ref();
 
-    json!({
+    let mut entry = json!({
         "id": view.task.id.to_string(),
         "service": view.service_id.to_string(),
         "slot": slot,
@@ -362,7 +372,14 @@ fn task(view: &TaskView, is_canary: bool, networks: &Networks<'_>) -> Value {
         "current": view.up_to_date,
         "canary": is_canary,
         "provisional": view.task.is_provisional,
-    })
+    });
+
+    // An owned job has no entry from which the page could take its name.
+    if view.task.run.is_some() && !view.service_name.is_empty() {
+        entry["job"] = json!(view.service_name);
+    }
+
+    entry
 }
 
 /// Renders usage as `[used, total]` pairs. Unavailable values are null.

@@ -15,6 +15,7 @@ use peer_api::agent_handle::AgentHandle;
 use peer_api::events::{EventBatch, EventLog};
 use peer_api::{ApiError, ApiResult, Selection, Snapshot, SnapshotScope};
 use peer_core::io::RequestError;
+use peer_core::view::RunSummary;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::node::Liveness;
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,6 +81,8 @@ struct CoreChanges {
     /// services.
     tasks: Option<BTreeSet<TaskId>>,
     snapshot: Snapshot,
+    /// Empty if only tasks have changed.
+    runs: Vec<RunSummary>,
 }
 
 impl CoreChanges {
@@ -102,11 +105,16 @@ impl CoreChanges {
             }
             None => Snapshot::capture(core, SnapshotScope::STATUS),
         };
+        let runs = match tasks {
+            Some(_) => Vec::new(),
+            None => core.query().run_summaries(),
+        };
 
         Some(Self {
             change_count,
             tasks,
             snapshot,
+            runs,
         })
     }
 }
@@ -216,10 +224,12 @@ impl Broadcaster {
                 state.snapshot.apply(update)
             }
             None => {
-                let current = DashboardSnapshot::build(
+                let mut current = DashboardSnapshot::build(
                     &changes.snapshot,
                     &self.usage.lock().unwrap_or_else(PoisonError::into_inner),
                 );
+                current.add_runs(&changes.runs);
+
                 let delta = current.diff(&state.snapshot);
                 state.polls = 0;
                 state.snapshot = current;

@@ -2,7 +2,7 @@
 
 import { follow, forgetToken, token } from "./api.js";
 
-const KINDS = ["node", "usage", "network", "volume", "service", "task"];
+const KINDS = ["node", "usage", "network", "volume", "service", "runs", "task"];
 const MAX_EVENTS = 500;
 
 /** The `cluster` entry, the `events` (newest first), and a map by id for each of `KINDS`. */

@@ -18,7 +18,7 @@ export const hasEnded = (task) => ["complete", "shutdown", "failed", "rejected"]
 export const isLive = (task) => task.desired === "ready" || task.desired === "running" || !hasEnded(task);
 
 export const taskName = (task) =>
-  (model.service.get(task.service)?.name ?? "removed") + (task.slot === null ? "" : "." + task.slot);
+  (model.service.get(task.service)?.name ?? task.job ?? "removed") + (task.slot === null ? "" : "." + task.slot);
 
 export const nodeName = (id) => model.node.get(id)?.name ?? id ?? "";
 

@@ -40,6 +40,7 @@ import { eventsCard } from "./events.js";
 import { historyTab } from "./history.js";
 import { logsTab } from "./logs.js";
 import { rolloutActions, rolloutTab } from "./rollout.js";
+import { runProperties, runsCard } from "./runs.js";
 import { addressesText, bySlot, tasksCard } from "./tasks.js";
 import { usageCharts } from "./usage.js";
 
@@ -125,6 +126,7 @@ function overviewTab(service) {
       banner(rolloutStatus(service), rolloutText(service), { "data-part": "update" }, rolloutLink),
     conditionBanners(conditionsOf("service", service.name)),
     h("div.columns", aboutCard(service), actionsCard(service)),
+    runsCard(service),
     usageCharts("services", service.id),
     tasksCard(tasksOfService(service.id).sort(bySlot), { showsNode: true }),
     eventsCard("Events", isRelevant),
@@ -137,6 +139,7 @@ const aboutCard = (service) =>
     properties([
       ["Image", service.image],
       ["Tasks", `${service.running} running, ${service.desired} desired, ${service.mode}`],
+      ...runProperties(service),
       ["Stack", stackLink(service.stack)],
       ["Ports", portTags(service)],
       ["Virtual IPs", addressesText(service.virtualIps)],
