@@ -428,6 +428,8 @@ impl LeaderState {
                 progressed = true;
             }
         }
+
+        self.planner.observe_clock(cluster, now);
         if self.planner.is_due(now.mono) {
             progressed |= self.planner.plan(cluster, rng, outbox, now);
         }

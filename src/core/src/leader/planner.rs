@@ -5,8 +5,8 @@
 //!
 //! - The *cooldown* is the short pause after a plan, in which further changes accumulate.
 //! - A *binding* names the node that has a volume's data. Bindings, rebalancings and the runs of
-//!   jobs are *ordered* records,
-//!   so a plan's changes of them take effect only once their entry is committed.
+//!   jobs are *ordered* records, so a plan's changes of them take effect only once their entry is
+//!   committed.
 //! - An *assessment* is the result of the traffic analysis of a canary release.
 //! - A *term* is one period of leadership.
 //!
@@ -53,6 +53,9 @@ const COOLDOWN_PER_TASK: Duration = Duration::from_micros(4);
 /// The maximum number of planned changes in one entry. A binding takes less than 1 kB.
 const MAX_BINDINGS_PER_ENTRY: usize = 1_024;
 
+/// The largest forward step of the wall clock that leaves the timers of schedules as they are.
+const MAX_CLOCK_STEP: Duration = Duration::from_millis(100);
+
 /// Schedules and runs the plans of one term.
 pub struct Planner {
     orchestrator: Orchestrator,
@@ -75,6 +78,8 @@ pub struct Planner {
     assessments: BTreeMap<ServiceId, StepAssessment>,
     /// Cached scheduling information about all nodes. Cleared when any node changes.
     nodes: Option<BTreeMap<NodeId, NodeInfo>>,
+    /// The clocks at the previous call of [`Planner::observe_clock`].
+    last_now: Option<Now>,
 }
 
 /// A planned change of an ordered record.
@@ -126,6 +131,7 @@ impl Planner {
             awaits_entry: false,
             assessments: BTreeMap::new(),
             nodes: None,
+            last_now: None,
         }
     }
 
@@ -268,6 +274,27 @@ impl Planner {
         }
 
         self.schedule();
+    }
+
+    /// Schedules a plan of the scheduled jobs if the wall clock has jumped forward, because their
+    /// timers use the monotonic clock. After a jump back, a timer only expires early.
+    pub fn observe_clock(&mut self, cluster: &ClusterState, now: Now) {
+        let Some(last) = self.last_now.replace(now) else {
+            return;
+        };
+
+        // Without a jump, going back by the elapsed monotonic time gives the previous reading.
+        if now.wall_at(last.mono).since(last.wall) <= MAX_CLOCK_STEP {
+            return;
+        }
+
+        for service in cluster.store.services() {
+            let spec = cluster.specs.get(service.current);
+            if spec.is_some_and(|spec| spec.schedule.is_some()) {
+                self.orchestrator.service_changed(service.id);
+                self.schedule();
+            }
+        }
     }
 
     /// Makes the allocator visit a service in the next plan.
