@@ -38,6 +38,7 @@ impl DriverHarness {
             engine_latency_us: 20_000,
             drift_ppm: 100,
             wall_offset_ms: 0,
+            wall_start_s: None,
             client_interval_ms: 0,
             keep_nodes_down: false,
             tombstone_retention_s: None,

@@ -137,7 +137,8 @@ impl Node {
     fn new(index: usize, plan: &Plan, rng: &mut Rng) -> Self {
         let conditions = &plan.conditions;
         let ppm = random_error(rng, u64::from(conditions.drift_ppm));
-        let offset_ms = random_error(rng, conditions.wall_offset_ms);
+        let start_ms = i64::from(conditions.wall_start_s.unwrap_or(0)) * 1_000;
+        let offset_ms = start_ms + random_error(rng, conditions.wall_offset_ms);
         let id = NodeId::from_u128(rng.next_u128());
 
         let restores_disks = plan

@@ -1,7 +1,7 @@
 //! Builds and edits Docker `ServiceSpec` JSON for the simulated operators.
 
 use super::engine::SECOND_PORT;
-use super::plan::{Change, NetworkAttachment, NetworkParams, ServiceParams};
+use super::plan::{Change, JobParams, NetworkAttachment, NetworkParams, ServiceParams};
 use peer_model::ids::PublicId;
 use peer_model::spec::{CANARY_LABEL, STOP_AFTER_DISCONNECT_LABEL};
 use serde_json::{Value, json};
@@ -50,6 +50,37 @@ pub fn spec_json(name: &str, params: &ServiceParams) -> String {
     add_container_options(&mut spec["TaskTemplate"]["ContainerSpec"], params);
 
     spec.to_string()
+}
+
+/// Returns the JSON spec of a job with these settings.
+pub fn job_json(name: &str, params: &JobParams) -> String {
+    let mode = match params.replicas {
+        Some(tasks) => {
+            json!({"ReplicatedJob": {"MaxConcurrent": tasks, "TotalCompletions": tasks}})
+        }
+        None => json!({"GlobalJob": {}}),
+    };
+    let condition = if params.restarts {
+        "on-failure"
+    } else {
+        "none"
+    };
+
+    let spec = json!({
+        "Name": name,
+        "Labels": params.labels,
+        "TaskTemplate": {
+            "ContainerSpec": {"Image": "job:1", "Args": arguments(&params.command)},
+            "RestartPolicy": {"Condition": condition, "Delay": 500 * NANOS_PER_MS},
+        },
+        "Mode": mode,
+    });
+    spec.to_string()
+}
+
+/// Splits a command into its arguments.
+pub fn arguments(command: &str) -> Vec<String> {
+    command.split_whitespace().map(str::to_owned).collect()
 }
 
 fn update_config_json(params: &ServiceParams, failure_action: &str) -> Value {
@@ -135,6 +166,10 @@ fn add_labels(spec: &mut Value, params: &ServiceParams) {
         spec["Labels"][format!("{CANARY_LABEL}.min-requests")] =
             json!(params.min_requests.to_string());
     }
+
+    for (key, value) in &params.labels {
+        spec["Labels"][key] = json!(value);
+    }
 }
 
 /// Adds the volume and the health check to a `ContainerSpec`.
@@ -206,6 +241,7 @@ pub fn apply_change(
             spec["TaskTemplate"]["ContainerSpec"]["Secrets"] =
                 json!([{"SecretID": id, "SecretName": name, "File": file}]);
         }
+        Change::Label { key, value } => spec["Labels"][key] = json!(value),
         Change::Force => {
             let count = spec["TaskTemplate"]["ForceUpdate"].as_u64().unwrap_or(0);
             spec["TaskTemplate"]["ForceUpdate"] = json!(count + 1);
@@ -249,6 +285,7 @@ mod tests {
                 network: "front".into(),
                 aliases: vec!["app".into()],
             }],
+            labels: [("team".into(), "shop".into())].into(),
         };
         let first = spec_json("web", &params);
         let spec = peer_model::spec::parse(&first).unwrap();

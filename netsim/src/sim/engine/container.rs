@@ -220,6 +220,10 @@ impl Container {
         now: u64,
         fate: &StartFate,
     ) -> Option<(u64, EngineSimEvent)> {
+        if let Some(exit) = self.commanded_exit(now) {
+            return Some(exit);
+        }
+
         if self.behavior == ImageBehavior::Crashing {
             let code = i64::from(!fate.exits_cleanly);
             return Some((now + fate.crash_after_us, self.exit_event(code)));
@@ -246,6 +250,20 @@ impl Container {
         }
 
         None
+    }
+
+    /// Returns the exit of the command `exit CODE MS` after a start at `now`, with its true time.
+    fn commanded_exit(&self, now: u64) -> Option<(u64, EngineSimEvent)> {
+        let [program, code, after_ms] = self.plan.spec.container.args.as_slice() else {
+            return None;
+        };
+        if program != "exit" {
+            return None;
+        }
+
+        let after_ms: u32 = after_ms.parse().ok()?;
+        let event = self.exit_event(code.parse().ok()?);
+        Some((now + u64::from(after_ms) * MS, event))
     }
 
     /// Returns the event that ends the container's current run.

@@ -155,6 +155,7 @@ fn random_conditions(profile: Profile, rng: &mut Rng) -> Conditions {
         } else {
             choose(rng, &[50, 5_000, 600_000])
         },
+        wall_start_s: None,
         client_interval_ms: 100,
         keep_nodes_down: rng.permille(500),
         tombstone_retention_s: choose(rng, &[None, Some(15), Some(40)]),

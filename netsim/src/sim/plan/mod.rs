@@ -8,7 +8,8 @@ mod op;
 
 pub use fault::{Fault, PlannedFault, Stall};
 pub use op::{
-    CaParams, Change, NetworkAttachment, NetworkParams, Op, PlannedOp, ServiceParams, UnknownKind,
+    CaParams, Change, JobParams, NetworkAttachment, NetworkParams, Op, PlannedOp, ServiceParams,
+    UnknownKind,
 };
 
 use super::exemptions::Exemption;
@@ -81,6 +82,10 @@ pub struct Conditions {
     pub drift_ppm: u32,
     /// Maximum initial offset of a node's wall clock in either direction.
     pub wall_offset_ms: u64,
+    /// The time on the nodes' wall clocks at the start, in seconds after 2026-01-01 00:00 UTC. It
+    /// does not apply to the clock of the certificate authority.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wall_start_s: Option<u32>,
     /// Mean time between client requests to published ports, or 0 for no clients.
     pub client_interval_ms: u64,
     /// Whether nodes that are down when the faults end stay down, as long as a majority of the

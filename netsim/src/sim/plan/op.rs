@@ -1,6 +1,7 @@
 //! The operator requests of a plan.
 
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// An operator request and its timing.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -58,6 +59,34 @@ pub enum Op {
     RemoveService {
         /// The service's name.
         service: String,
+    },
+    /// Creates a job. [`Op::Update`] and [`Op::RemoveService`] apply to it too.
+    CreateJob {
+        /// The job's name.
+        service: String,
+        /// The job's settings.
+        spec: JobParams,
+    },
+    /// Adds a run to a scheduled job.
+    Trigger {
+        /// The job's name.
+        service: String,
+    },
+    /// Runs a one-off command with the settings of a service.
+    RunCommand {
+        /// The service's name.
+        service: String,
+        /// The command, as in [`JobParams::command`].
+        command: String,
+        /// How long the command may take.
+        timeout_s: u64,
+        /// If false, the command waits for [`Op::AttachCommand`].
+        detached: bool,
+    },
+    /// Signals that the client of a command has attached. The client sends no further signal.
+    AttachCommand {
+        /// The name of the command's job, such as `web.run-1`.
+        job: String,
     },
     /// Sets a node's availability.
     Availability {
@@ -279,6 +308,24 @@ pub struct NetworkAttachment {
     pub aliases: Vec<String>,
 }
 
+/// The settings from which the simulator builds the spec of a job.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct JobParams {
+    /// Number of tasks of a run, which all run at once, or `None` for a global job.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u64>,
+    /// `exit CODE MS` exits with that code after that many milliseconds. Any other command runs
+    /// until it is stopped.
+    pub command: String,
+    /// Whether the restart condition is `on-failure` instead of `none`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restarts: bool,
+    /// The job's labels, such as `peer.schedule`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+}
+
 /// The settings from which the simulator builds a service spec.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -349,6 +396,9 @@ pub struct ServiceParams {
     /// The service's networks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<NetworkAttachment>,
+    /// Further labels of the service, such as `peer.pre-start`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
 }
 
 impl ServiceParams {
@@ -379,6 +429,7 @@ impl ServiceParams {
             dns_round_robin: false,
             volume: None,
             networks: Vec::new(),
+            labels: BTreeMap::new(),
         }
     }
 }
@@ -415,4 +466,11 @@ pub enum Change {
     Env(String),
     /// Mounts the secret with this name instead of any other. Does not apply if it does not exist.
     Secret(String),
+    /// Sets a label of the service.
+    Label {
+        /// The label's key.
+        key: String,
+        /// The label's value.
+        value: String,
+    },
 }

@@ -87,6 +87,7 @@ pub(super) fn plan(nodes: usize, seed: u64) -> Plan {
         engine_latency_us: 20_000,
         drift_ppm: 100,
         wall_offset_ms: 50,
+        wall_start_s: None,
         client_interval_ms: 0,
         keep_nodes_down: false,
         tombstone_retention_s: None,
