@@ -59,10 +59,10 @@ pub fn check_rollout_progress(
 }
 
 /// Returns whether this task is stopped in order to be replaced. Always false for a task of a
-/// global service. The caller must check that the service still exists.
+/// global service or of a recorded run. The caller must check that the service still exists.
 pub fn is_replaced(task: &Task) -> bool {
     let is_global = matches!(task.slot, Slot::Node(_));
-    if is_global || loses_slot(task) {
+    if is_global || task.run.is_some() || loses_slot(task) {
         return false;
     }
 

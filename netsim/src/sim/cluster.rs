@@ -725,6 +725,12 @@ impl Cluster {
             return self.engine_process(ctx, n, number);
         }
 
+        if let EngineSimEvent::Exits { name, code: 0, .. } = &event
+            && let Some(task) = self.running_task(n, name)
+        {
+            self.check.runs.record_success(task);
+        }
+
         let (engine, host) = self.nodes[n].engine_and_host();
         if let Some(event) = engine.handle(ctx, host, event) {
             self.dispatch(ctx, n, Event::Engine(event));
@@ -782,6 +788,7 @@ impl Cluster {
 
         if let Some(task) = starting.and_then(|name| self.running_task(n, name)) {
             check::tasks::check_started(ctx, &self.nodes, n, task);
+            self.check.check_run_started(ctx, &self.nodes[n], task);
             self.check
                 .volumes
                 .check_started(ctx, &mut self.nodes, n, task);

@@ -8,6 +8,7 @@ use super::plan::Plan;
 use super::trace::Trace;
 use super::world::World;
 use peer_model::probes;
+use peer_model::run::Run;
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -34,6 +35,8 @@ pub struct Outcome {
     pub failed_requests: u64,
     /// The number of containers of each image that were running at the end.
     pub running_images: BTreeMap<String, usize>,
+    /// The last committed runs of each job, by its name.
+    pub job_runs: BTreeMap<String, Vec<Run>>,
     /// Number of messages sent between nodes.
     pub messages: u64,
     /// Number of bytes sent between nodes.
@@ -141,6 +144,7 @@ fn collect_outcome(plan: &Plan, world: World) -> Outcome {
         requests: clients.served,
         failed_requests: clients.failed,
         running_images: count_running_images(&cluster.nodes),
+        job_runs: cluster.check.runs.runs_by_name(),
         messages: cluster.net.sent,
         bytes: cluster.net.bytes,
         trace_text,

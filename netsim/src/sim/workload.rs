@@ -1,6 +1,7 @@
 //! Simulated operators. Each sends a planned request to one node, as the CLI would.
 
 use super::check::addresses::network_id;
+use super::check::runs::{active_schedule, is_behind_schedule};
 use super::clock::{MS, SECOND};
 use super::cluster::Cluster;
 use super::context::Context;
@@ -14,7 +15,7 @@ use super::spec;
 use super::volumes::{self, VolumeMoves};
 use peer_core::Core;
 use peer_core::inspect::Inspector;
-use peer_core::io::Request;
+use peer_core::io::{Request, RunSignal};
 use peer_crypto::TokenSecret;
 use peer_model::canary::CanaryPhase;
 use peer_model::ids::{ObjectId, ServiceId};
@@ -22,7 +23,7 @@ use peer_model::network::NetworkSettingsChange;
 use peer_model::node::Availability;
 use peer_model::object::ObjectKind;
 use peer_model::rollout::Rollout;
-use peer_model::spec::Mode;
+use peer_model::spec::{Mode, OneOff, SCHEDULE_SUSPEND_LABEL};
 use peer_model::tls::{AcmeSettingsChange, TLS_LABEL};
 use peer_model::trust::Role;
 use peer_model::wire::codec;
@@ -367,6 +368,35 @@ pub fn end_waiting_releases(ctx: &mut Context, cluster: &mut Cluster) {
     }
 }
 
+/// Suspends a schedule, so that the cluster can come to rest. A schedule that is behind stays
+/// active, because the leader must catch up with it (J4).
+pub fn suspend_schedule(ctx: &mut Context, cluster: &mut Cluster) {
+    let Some((leader, core)) = cluster.nodes.leader_core(ctx.now) else {
+        return;
+    };
+
+    let now = cluster.nodes[leader].clock.now(ctx.now).wall;
+    let job =
+        core.inspect().store().services().find(|job| {
+            active_schedule(core, job).is_some() && !is_behind_schedule(core, job, now)
+        });
+    let Some(job) = job else {
+        return;
+    };
+
+    let op = Op::Update {
+        service: job.name.clone(),
+        change: Change::Label {
+            key: SCHEDULE_SUSPEND_LABEL.to_owned(),
+            value: "true".to_owned(),
+        },
+    };
+    if let Some(request) = build_request(cluster, leader, &op, &BTreeMap::new()) {
+        log_op(ctx, Some(leader), &op);
+        cluster.request(ctx, leader, request);
+    }
+}
+
 /// Returns the operation without which the canary release of a rollout does not continue.
 fn awaited_canary_op(ctx: &Context, inspector: Inspector<'_>, rollout: &Rollout) -> Option<Op> {
     let canary = rollout.active_canary()?;
@@ -451,6 +481,32 @@ fn build_request(
         }
         Op::Rebalance { service } => builder.rebalance(service),
         Op::RebalancePolicy { to } => Some(Request::SetRebalancePolicy(to.parse().ok()?)),
+
+        Op::CreateJob { service, spec } => Some(Request::CreateService {
+            spec_json: spec::job_json(service, spec),
+            auth: None,
+        }),
+        Op::Trigger { service } => Some(Request::TriggerJob {
+            id: builder.service_id(service),
+        }),
+        Op::RunCommand {
+            service,
+            command,
+            timeout_s,
+            detached,
+        } => Some(Request::RunCommand {
+            id: builder.service_id(service),
+            command: Box::new(OneOff {
+                command: spec::arguments(command),
+                ..OneOff::default()
+            }),
+            timeout: Duration::from_secs(*timeout_s),
+            is_detached: *detached,
+        }),
+        Op::AttachCommand { job } => Some(Request::SignalRun {
+            id: builder.service_id(job),
+            signal: RunSignal::Start,
+        }),
 
         Op::Availability { target, to } => builder.set_availability(*target, to),
         Op::Promote { target } => builder.set_role(*target, Role::Full),

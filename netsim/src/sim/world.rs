@@ -314,6 +314,7 @@ fn make_operator_repairs(ctx: &mut Context, cluster: &mut Cluster) {
     faults::power_off_stranded_node(ctx, cluster);
     faults::repair_stranded_worker(ctx, cluster);
     workload::end_waiting_releases(ctx, cluster);
+    workload::suspend_schedule(ctx, cluster);
     volumes::release_lost(ctx, cluster);
     acme::end_long_backoff(ctx, cluster);
 }

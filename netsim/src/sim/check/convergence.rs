@@ -19,6 +19,7 @@ use super::desired_state::{
     unfinished_drain,
 };
 use super::network::stale_table;
+use super::runs::unfinished_job;
 use super::survivors::remaining_provisional;
 use super::volumes::remaining_hold;
 use super::{Checkers, live_tasks};
@@ -191,6 +192,7 @@ impl ConvergenceChecker {
         let leader_time = nodes[leader].clock.now(now).wall;
         self.unconverged_keys(nodes, check, core)
             .or_else(|| remaining_pressure(nodes, core))
+            .or_else(|| unfinished_job(core, leader_time))
             .or_else(|| unconverged_service(nodes, now, core))
             .or_else(|| unfinished_drain(nodes, core))
             .or_else(|| remaining_hold(core))

@@ -95,7 +95,7 @@ impl ServiceState<'_> {
             return Some(Violation::new("reason", message));
         }
 
-        // Plans do not generate jobs yet.
+        // A job keeps no task running. J4 checks that its runs have finished.
         if matches!(
             self.service.spec.mode,
             Mode::ReplicatedJob { .. } | Mode::GlobalJob

@@ -28,6 +28,7 @@ mod rebalance;
 mod records;
 pub mod releases;
 mod rollout;
+pub mod runs;
 mod survivors;
 pub mod tasks;
 mod tokens;
@@ -59,6 +60,7 @@ use rebalance::RebalanceChecker;
 use records::RecordChecker;
 use releases::ReleaseChecker;
 use rollout::BudgetChecker;
+use runs::RunChecker;
 use survivors::SurvivorChecker;
 use tasks::TaskChecker;
 use tokens::TokenChecker;
@@ -112,6 +114,8 @@ pub struct Checkers {
     pub canaries: CanaryChecker,
     /// Checks the verdicts on canary releases.
     pub analysis: AnalysisChecker,
+    /// Checks schedules, pre-start hooks and commands.
+    pub runs: RunChecker,
     /// The change counter of each router when its table was last checked.
     checked_tables: Vec<u64>,
     tasks: TaskChecker,
@@ -145,6 +149,7 @@ impl Checkers {
             certificates: CertificateChecker::default(),
             canaries: CanaryChecker::default(),
             analysis: AnalysisChecker::default(),
+            runs: RunChecker::default(),
             checked_tables: vec![0; nodes],
             tasks: TaskChecker::new(nodes),
             progress: vec![Progress::default(); nodes],
@@ -233,6 +238,11 @@ impl Checkers {
         self.certificates.check_issued(ctx, &self.log, certificate);
     }
 
+    /// Checks a container of `task` that `node` has just started against the runs and the hooks.
+    pub fn check_run_started(&mut self, ctx: &mut Context, node: &Node, task: TaskId) {
+        self.runs.check_started(ctx, &self.log, node, task);
+    }
+
     /// Checks the entries that node `n` has applied or appended during an event.
     pub fn check_log(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize) {
         let node = &nodes[n];
@@ -279,6 +289,8 @@ impl Checkers {
             self.releases.record_committed(&record);
             self.keys.check_record(ctx, n, &record);
             self.canaries.record_committed(ctx, core, &record);
+            self.runs
+                .check_committed(ctx, &self.log, entry.position, &record);
         }
     }
 
@@ -351,6 +363,7 @@ impl Checkers {
 
             if let Some(Value::Task(task)) = &record.value {
                 self.budgets.record_stop_order(core, task);
+                self.runs.record_task(task);
             }
             if let Some(Value::Progress(progress)) = &record.value {
                 verdicts::check_verdict(ctx, n, core, progress);
@@ -449,6 +462,7 @@ fn describe_write(nodes: &Nodes, record: &Record) -> String {
         Some(value @ (Value::Volume(_) | Value::Rebalance(_) | Value::CanaryCommand(_))) => {
             format!("write {}: {value:?}", record.seq)
         }
+        Some(Value::JobRuns(runs)) => format!("write {}: {:?}", record.seq, runs.runs.last()),
         Some(Value::Rollout(rollout)) if rollout.canary.is_some() => {
             format!("write {}: {rollout:?}", record.seq)
         }

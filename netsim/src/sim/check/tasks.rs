@@ -210,7 +210,7 @@ impl TaskChecker {
     }
 
     /// Checks P11 for a newly assigned task. A rollout may repeat a slot, because an operator has
-    /// requested it.
+    /// requested it. So may another run of a job.
     fn check_not_repeated(&self, core: &Core, task: &Task) -> Option<Violation> {
         let store = core.inspect().store();
         let spec = core.inspect().parsed_spec(task.revision)?;
@@ -221,6 +221,7 @@ impl TaskChecker {
         let earlier = store.tasks_in(task.service, task.slot).find(|other| {
             other.id != task.id
                 && other.revision == task.revision
+                && other.run == task.run
                 && self.started.contains(&other.id)
         })?;
         let message = format!(
