@@ -45,6 +45,9 @@ const EXPECTED_INVARIANTS: &[(&str, &str)] = &[
     ("ignores-order-backoff", "A2"),
     ("sends-any-certificate-key", "A3"),
     ("ignores-new-certificate", "A4"),
+    ("starts-before-grant-committed", "J1"),
+    ("repeats-scheduled-instant", "J2"),
+    ("ignores-pre-start", "J3"),
 ];
 
 #[test]

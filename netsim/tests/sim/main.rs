@@ -17,6 +17,7 @@ mod drivers;
 mod linearity;
 mod model;
 mod releases;
+mod runs;
 mod simulator;
 mod trust;
 
