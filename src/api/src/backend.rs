@@ -177,6 +177,12 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
+    /// Iterates over the services without the jobs of their hooks and commands.
+    pub fn listed_services(&self) -> impl Iterator<Item = &ServiceView> {
+        let services = self.services.iter();
+        services.filter(|view| view.service.owner.is_none())
+    }
+
     /// Copies the lists selected by `scope` from the core.
     pub fn capture(core: &Core, scope: SnapshotScope) -> Self {
         let mut snapshot = Self {

@@ -336,7 +336,7 @@ async fn services_using(
     let snapshot = api.backend.snapshot(SnapshotScope::SERVICES).await?;
 
     let mut users = Vec::new();
-    for view in &snapshot.services {
+    for view in snapshot.listed_services() {
         if mounted_objects(view, kind).any(|mounted| id.parse() == Ok(mounted)) {
             users.push(ServiceRef {
                 id: view.service.public_id().to_string(),

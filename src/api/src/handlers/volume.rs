@@ -128,7 +128,7 @@ async fn collect(api: &Api, snapshot: &Snapshot) -> VolumeList {
     }
     unreachable.sort();
 
-    for service in &snapshot.services {
+    for service in snapshot.listed_services() {
         for name in mounted_names(service) {
             if let Some(volume) = volumes.get_mut(name) {
                 volume.services.push(service.service.name.clone());

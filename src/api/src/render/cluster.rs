@@ -149,7 +149,7 @@ pub fn status(snapshot: &Snapshot, agent_version: &str, mesh: &str) -> ClusterSt
             .map(|node| node_summary(snapshot, *node))
             .collect(),
         nodes: node_counts(&snapshot.nodes),
-        services: snapshot.services.len(),
+        services: snapshot.listed_services().count(),
         tasks: snapshot.tasks.len(),
         tasks_here: count_tasks(&is_local),
         tasks_running: count_tasks(&TaskView::is_running),

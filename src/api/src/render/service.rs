@@ -15,7 +15,13 @@ pub fn service(
     with_status: bool,
     insert_defaults: bool,
 ) -> Service<RawObject, RawObject> {
-    let rendered_spec = spec::spec(&view.spec_json, insert_defaults);
+    let mut rendered_spec = spec::spec(&view.spec_json, insert_defaults);
+
+    // The stored spec of an owned job has its owner's name, for templates.
+    if view.service.owner.is_some() {
+        rendered_spec.set("Name", &view.service.name);
+    }
+
     Service {
         id: view.service.public_id().to_string(),
         version: version(view.index),

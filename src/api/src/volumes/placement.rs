@@ -90,7 +90,7 @@ pub fn group<'a>(snapshot: &'a Snapshot, volume: &'a VolumeView) -> Vec<&'a Volu
 fn volumes_by_slot(snapshot: &Snapshot) -> Vec<Vec<String>> {
     let mut mount_sets = Vec::new();
 
-    for ServiceView { service, spec, .. } in &snapshot.services {
+    for ServiceView { service, spec, .. } in snapshot.listed_services() {
         if spec.task.container.mounts.len() <= 1 {
             continue;
         }
