@@ -6,6 +6,7 @@
 //! - `watch` keeps the core's view of the containers current. Lists are authoritative, and change
 //!   notifications only trigger a new list.
 //! - `readiness` probes the port of a container that has no health check.
+//! - `connect` opens a connection to a port of a task.
 //! - [`logs`] defines requests for container logs and their lines.
 //! - [`usage`] reads the CPU time and memory of a container.
 //! - [`images`] defines how images are copied between engines.
@@ -38,6 +39,7 @@
     reason = "this crate performs I/O"
 )]
 
+mod connect;
 pub mod demo;
 pub mod docker;
 pub mod images;
@@ -51,6 +53,7 @@ pub mod usage;
 pub mod volumes;
 mod watch;
 
+pub use connect::TaskPortError;
 pub use demo::DemoEngine;
 pub use docker::DockerEngine;
 pub use docker::networks::Bridges;

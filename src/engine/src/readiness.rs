@@ -1,14 +1,14 @@
 //! TCP readiness probe for containers that have no health check.
 
+use super::connect::socket_in;
 use super::refused;
 use futures_util::future::join_all;
 use peer_model::engine::OpError;
 use std::collections::BTreeSet;
 use std::future::Future;
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(25);
@@ -96,21 +96,9 @@ async fn is_open(address: SocketAddr, sandbox: Option<&str>) -> bool {
 
     // A closed port refuses at once. The node's firewall may drop the node's own connections to
     // containers and still forward those of clients, so repeat the attempt from inside.
-    let Some(Ok(socket)) = sandbox.map(socket_in) else {
+    let Some(Ok(socket)) = sandbox.map(|path| socket_in(path, address.ip())) else {
         return false;
     };
     let connected = timeout(CONNECT_TIMEOUT, socket.connect(address)).await;
     matches!(connected, Ok(Ok(_)))
-}
-
-/// Opens a socket in a container's network namespace.
-#[cfg(target_os = "linux")]
-fn socket_in(sandbox: &str) -> io::Result<TcpSocket> {
-    let path = peer_io_util::engine_config::engine_path(sandbox);
-    peer_linux::namespace::Namespace::open(&path)?.run(TcpSocket::new_v4)
-}
-
-#[cfg(not(target_os = "linux"))]
-fn socket_in(_sandbox: &str) -> io::Result<TcpSocket> {
-    Err(io::ErrorKind::Unsupported.into())
 }

@@ -158,6 +158,18 @@ impl ContainerStore {
         })
     }
 
+    /// Returns whether the named container is configured to listen on `port`.
+    pub fn has_port(&self, owner: ContainerOwner, name: &str, port: u16) -> bool {
+        self.with_containers(|containers| {
+            let Ok(Some(container)) = containers.get_owned(owner, name) else {
+                return false;
+            };
+
+            let process = ProcessConfig::from_container(container);
+            process.port == port || process.late_port == Some(port)
+        })
+    }
+
     /// Creates a container. Succeeds without change if the same attempt of the task already has a
     /// container.
     pub fn create(

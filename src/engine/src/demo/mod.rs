@@ -165,6 +165,11 @@ impl DemoEngine {
         });
     }
 
+    /// Returns whether the named container is configured to listen on `port`.
+    pub(crate) fn has_port(&self, owner: ContainerOwner, name: &str, port: u16) -> bool {
+        self.store.has_port(owner, name, port)
+    }
+
     async fn probe(
         &self,
         owner: ContainerOwner,

@@ -40,6 +40,7 @@ pub use attachments::{NetworkClaim, NetworkRequest};
 pub use cleanup::{DiskSpaceError, EngineRoot, measure_file_system};
 pub(crate) use image_ledger::replace_file;
 
+use super::connect::Sandbox;
 use super::readiness::{ProbeTarget, probe};
 use super::{
     ChangeStream, Engine, LiveRestoreStream, not_owned_error, owned_task, refused, truncate_message,
@@ -535,6 +536,16 @@ impl DockerEngine {
         }
 
         Ok(networks)
+    }
+
+    /// Returns the network namespace of the named container, if it has one.
+    pub(crate) async fn sandbox(
+        &self,
+        owner: ContainerOwner,
+        name: &str,
+    ) -> Result<Option<Sandbox>, OpError> {
+        let container = self.find(owner, name).await?;
+        Ok(container.and_then(|container| observe::sandbox(&container.inspect)))
     }
 
     async fn probe(

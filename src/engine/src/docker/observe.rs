@@ -9,6 +9,7 @@
 //! notification.
 
 use super::{DockerEngine, check_output, inherited_dns, lock, owned_task, to_op_error};
+use crate::connect::Sandbox;
 use crate::readiness::ProbeTarget;
 use crate::truncate_message;
 use bollard::models::{
@@ -607,6 +608,19 @@ pub(super) fn probe_target(inspect: &ContainerInspectResponse) -> ProbeTarget {
             ProbeTarget::Failed(format!("the container exited with {code}: {error}"))
         }
     }
+}
+
+/// Returns the container's network namespace, if it has one.
+pub(super) fn sandbox(inspect: &ContainerInspectResponse) -> Option<Sandbox> {
+    let settings = inspect.network_settings.as_ref()?;
+    let path = settings
+        .sandbox_key
+        .clone()
+        .filter(|path| !path.is_empty())?;
+
+    let endpoints = settings.networks.iter().flat_map(HashMap::values);
+    let addresses = endpoints.filter_map(endpoint_address).collect();
+    Some(Sandbox { path, addresses })
 }
 
 fn address_of(inspect: &ContainerInspectResponse) -> Option<IpAddr> {
