@@ -829,17 +829,20 @@ pub enum ContainerAccess {
     Exec,
     /// Connects to the standard streams of its main process.
     Attach,
+    /// Connects to one of its TCP ports.
+    PortForward,
 }
 
 impl ContainerAccess {
     /// All kinds of access.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Inspect,
         Self::Logs,
         Self::CopyOut,
         Self::CopyIn,
         Self::Exec,
         Self::Attach,
+        Self::PortForward,
     ];
 
     /// Returns the action in the audit log.
@@ -851,13 +854,14 @@ impl ContainerAccess {
             Self::CopyIn => "container.copy-in",
             Self::Exec => "container.exec",
             Self::Attach => "container.attach",
+            Self::PortForward => "container.port-forward",
         }
     }
 
-    /// Returns true for the reads that monitoring tools repeat. The API omits a recent repetition
-    /// of such a read from the audit log.
+    /// Returns true for the reads that monitoring tools repeat, and for forwarded connections. The
+    /// API omits a recent repetition of such an access from the audit log.
     pub fn is_polled(self) -> bool {
-        matches!(self, Self::Inspect | Self::Logs)
+        matches!(self, Self::Inspect | Self::Logs | Self::PortForward)
     }
 }
 

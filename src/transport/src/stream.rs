@@ -60,10 +60,12 @@ pub enum StreamKind {
     Doctor = 11,
     /// The TLS connection of a route's client, from a worker that has no key for the host.
     EdgeRelay = 12,
+    /// A TCP connection to a port of one of the server's tasks.
+    Forward = 13,
 }
 
 impl StreamKind {
-    const ALL: [Self; 12] = [
+    const ALL: [Self; 13] = [
         Self::MeshConnection,
         Self::Logs,
         Self::MeshRequests,
@@ -76,6 +78,7 @@ impl StreamKind {
         Self::Images,
         Self::Doctor,
         Self::EdgeRelay,
+        Self::Forward,
     ];
 
     fn from_byte(byte: u8) -> Option<Self> {
@@ -97,7 +100,8 @@ impl StreamKind {
             | Self::Probe
             | Self::Volumes
             | Self::Containers
-            | Self::Doctor => false,
+            | Self::Doctor
+            | Self::Forward => false,
         }
     }
 

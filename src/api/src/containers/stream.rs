@@ -168,20 +168,8 @@ impl ContainerService {
 
         tokio::select! {
             _ = client_gone => {}
-            () = self.wait_for_demotion(from) => {}
+            () = wait_for_demotion(&self.agent, from) => {}
             () = engine.serve(Box::new(server.stream)) => {}
-        }
-    }
-
-    /// Returns when `node` is no longer a full node, or when this agent has stopped.
-    async fn wait_for_demotion(&self, node: NodeId) {
-        loop {
-            tokio::time::sleep(ROLE_CHECK_INTERVAL).await;
-
-            let role = self.agent.query(move |core| core.query().role(node)).await;
-            if !matches!(role, Ok(Role::Full)) {
-                return;
-            }
         }
     }
 
@@ -193,6 +181,18 @@ impl ContainerService {
             ServerStatus::Ready => Ok(Box::new(client.stream)),
             ServerStatus::Busy => Err(ConnectError::Busy),
             ServerStatus::NoEngine => Err(ConnectError::NoEngine),
+        }
+    }
+}
+
+/// Returns when `node` is no longer a full node, or when this agent has stopped.
+pub(super) async fn wait_for_demotion(agent: &AgentHandle, node: NodeId) {
+    loop {
+        tokio::time::sleep(ROLE_CHECK_INTERVAL).await;
+
+        let role = agent.query(move |core| core.query().role(node)).await;
+        if !matches!(role, Ok(Role::Full)) {
+            return;
         }
     }
 }
