@@ -15,7 +15,7 @@ use crate::trace::TraceWriter;
 use crate::{ExitReason, bootstrap, cluster_network};
 use peer_acme::Issuer;
 use peer_api::agent_handle::{AgentCondition, Command};
-use peer_api::containers::ContainerService;
+use peer_api::containers::{ContainerService, ForwardService};
 use peer_api::events::EventLog;
 use peer_api::logs::LogService;
 use peer_api::network_probe::ProbeService;
@@ -92,6 +92,7 @@ pub struct StreamHandlers {
     pub volumes: VolumeService,
     pub images: Arc<peer_api::images::ImageService>,
     pub containers: ContainerService,
+    pub forwards: ForwardService,
     pub api: Arc<TlsServer>,
 }
 
@@ -527,6 +528,7 @@ impl EventLoop {
         let StreamHandlers {
             runtime,
             containers,
+            forwards,
             logs,
             node_stats,
             probes,
@@ -568,6 +570,7 @@ impl EventLoop {
                 StreamKind::Doctor => doctor.serve(send, recv).await,
                 StreamKind::Volumes => volumes.serve(send, recv).await,
                 StreamKind::Containers => Box::pin(containers.serve(from, send, recv)).await,
+                StreamKind::Forward => Box::pin(forwards.serve(from, send, recv)).await,
                 StreamKind::Images => Box::pin(images.serve(from, is_full, send, recv)).await,
                 StreamKind::Relay => {
                     if let Some(addr) = net.remote_addr(from) {

@@ -14,7 +14,7 @@ use crate::{
 };
 use anyhow::Context;
 use peer_api::agent_handle::{AgentHandle, Command};
-use peer_api::containers::ContainerService;
+use peer_api::containers::{ContainerService, ForwardService};
 use peer_api::doctor::DoctorService;
 use peer_api::events::EventLog;
 use peer_api::images::{ImageResolver, ImageService};
@@ -117,6 +117,7 @@ struct EngineServices {
     logs: LogService,
     volumes: VolumeService,
     containers: ContainerService,
+    forwards: ForwardService,
     images: Arc<ImageService>,
 }
 
@@ -490,6 +491,7 @@ impl Startup {
             events: observers.events.clone(),
             dashboard_link,
             containers: Arc::new(services.containers.clone()),
+            forwards: Some(services.forwards.clone()),
             mesh: mesh.clone(),
             routers: Arc::new(probes.clone()),
             doctor: Arc::new(doctor.clone()),
@@ -535,6 +537,7 @@ impl Startup {
             streams: StreamHandlers {
                 runtime: Handle::current(),
                 containers: services.containers,
+                forwards: services.forwards,
                 logs: services.logs,
                 node_stats,
                 probes,
@@ -609,6 +612,7 @@ impl Startup {
                 net.clone(),
                 stop.clone(),
             ),
+            forwards: ForwardService::new(engine.clone(), owner, handle.clone(), net.clone()),
             images: ImageService::new(
                 owner.node,
                 docker,

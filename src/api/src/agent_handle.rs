@@ -89,6 +89,7 @@ pub struct AgentCondition {
     failure: OnceLock<RequestError>,
     is_worker: AtomicBool,
     applied_index: AtomicU64,
+    port_forwards: AtomicU64,
     /// `None` until the advertised address differs from that at the agent's start.
     changed_address: Mutex<Option<IpAddr>>,
 }
@@ -119,6 +120,16 @@ impl AgentCondition {
     /// Publishes the index of the latest log entry that this node has applied.
     pub fn set_applied_index(&self, index: u64) {
         self.applied_index.store(index, Ordering::Relaxed);
+    }
+
+    /// Counts a connection that this node has forwarded to a task for an API client.
+    pub fn count_port_forward(&self) {
+        self.port_forwards.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns the number of forwarded connections since the agent started.
+    pub fn port_forwards(&self) -> u64 {
+        self.port_forwards.load(Ordering::Relaxed)
     }
 
     /// Sets the error of all commands that the loop drops from now on. Only the first call has an

@@ -49,6 +49,7 @@ impl RouteKind {
             | ("GET", ["peer", "status" | "doctor" | "dashboard" | "mesh" | "queue"])
             | ("GET", ["peer", "network", "check"])
             | ("DELETE", ["peer", "queue", _])
+            | ("POST", ["peer", "forward", _])
             | ("POST", ["swarm", "init" | "join" | "leave" | "unlock"])
             | ("POST", ["peer", "backup" | "recover" | "stop"]) => Self::Local,
 

@@ -141,6 +141,8 @@ pub struct ApiDependencies {
     pub net: Option<peer_transport::Net>,
     /// Connects to the containers of any node's tasks.
     pub containers: Arc<dyn ContainerNodes>,
+    /// Connects to the ports of any node's tasks. Tests with a fake agent have none.
+    pub forwards: Option<containers::ForwardService>,
     /// A human-readable description of the data plane.
     pub mesh_description: String,
     /// Creates local bridges for standalone containers on cluster networks. `None` without a Docker

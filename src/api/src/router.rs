@@ -128,6 +128,11 @@ async fn handle_agent_path(api: &Arc<Api>, segments: &[&str], request: Request) 
         return image::upload(api, request).await;
     }
 
+    // This handler takes over the connection.
+    if let ("POST", ["peer", "forward", target]) = (method.as_str(), segments) {
+        return Box::pin(containers::forward::connect(api, target, request)).await;
+    }
+
     // Read the whole body even if it is unused. Responding while the client is still sending breaks
     // its connection.
     let call = ParsedRequest::read(request).await?;
@@ -205,6 +210,7 @@ async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedReq
         ("GET", ["peer", "doctor"]) => crate::doctor::diagnose(api).await,
         ("POST", ["peer", "identity", "proof"]) => identity::prove(api, call),
         ("GET", ["peer", "dashboard"]) => peer::dashboard(api),
+        ("GET", ["peer", "forward", target]) => containers::forward::check(api, target).await,
         ("GET", ["peer", "mesh"]) => peer::mesh(api).await,
         ("GET", ["peer", "network", "check"]) => cluster_network::check(api).await,
         ("GET", ["peer", "network", "settings"]) => cluster_network::settings(api).await,

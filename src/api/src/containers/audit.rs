@@ -3,7 +3,7 @@
 //! An entry has the client, the kind of access and the task's slot. It also has the program of an
 //! exec and the path of a copy, but no arguments or environment, because those may contain secrets.
 //! Every exec, attach and copy gets an entry. Tools poll a container's state and logs, so a
-//! client's repeated reads get one entry per hour.
+//! client's repeated reads get one entry per hour. So do its forwarded connections to one port.
 
 use super::route::Operation;
 use crate::Api;
@@ -26,7 +26,7 @@ const MAX_RECENT_READS: usize = 16_384;
 /// A longer program or path is cut.
 const MAX_DETAIL_CHARS: usize = 256;
 
-/// A client's name, the kind of access and the slot's name.
+/// A client's name, the kind of access and the slot's name with the detail.
 type ReadKey = (String, ContainerAccess, String);
 
 /// The time of the last entry for each kind of read. Cheap to clone.
@@ -118,15 +118,28 @@ pub async fn record(
         | Operation::InspectExec => return Ok(()),
     };
 
-    // A task's name is its slot, a dot and its id.
-    let slot = task_name
+    record_access(api, access, task_name, detail).await
+}
+
+/// Returns the name of a task's slot. A task's name is its slot, a dot and its id.
+pub fn slot_name(task_name: &str) -> &str {
+    task_name
         .rsplit_once('.')
         .map_or(task_name, |(slot, _)| slot)
-        .to_owned();
+}
+
+/// Like [`record`], for an access that is not one of the engine's routes.
+pub async fn record_access(
+    api: &Api,
+    access: ContainerAccess,
+    task_name: &str,
+    detail: &str,
+) -> Result<(), ApiError> {
+    let slot = slot_name(task_name).to_owned();
 
     let read = access
         .is_polled()
-        .then(|| (current_actor().client, access, slot.clone()));
+        .then(|| (current_actor().client, access, format!("{slot}:{detail}")));
     if let Some(read) = &read
         && api.recent_reads.contains(read)
     {

@@ -3,7 +3,7 @@
 //!
 //! `route` lists the engine's routes that work across nodes. `resolve` finds the task that a
 //! reference means, and `audit` records the access. `stream` carries the request to the task's
-//! node.
+//! node. `forward` and `forward_stream` do the same for the connections of `peer port-forward`.
 //!
 //! Invariants:
 //!
@@ -14,12 +14,15 @@
 //!   redirect the client.
 
 mod audit;
+pub(crate) mod forward;
+mod forward_stream;
 mod network_ids;
 mod resolve;
 mod route;
 mod stream;
 
 pub(crate) use audit::RecentReads;
+pub use forward_stream::ForwardService;
 pub(crate) use network_ids::with_cluster_network_ids;
 #[cfg(test)]
 pub(crate) use stream::TaskEngine;

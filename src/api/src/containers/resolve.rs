@@ -16,7 +16,7 @@ use peer_model::task::{DesiredState, Slot};
 /// service, such as `db`, and `docker inspect db` would then return a container.
 const MIN_PREFIX_LEN: usize = 12;
 /// A name has at most 63 characters.
-const MAX_SERVICE_NAME_DOTS: usize = 63;
+pub const MAX_SERVICE_NAME_DOTS: usize = 63;
 const TASKS: SnapshotScope = SnapshotScope {
     tasks: true,
     ..SnapshotScope::CLUSTER

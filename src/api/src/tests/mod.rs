@@ -200,6 +200,7 @@ impl Server {
             volumes: Arc::new(UnreachableVolumes),
             images: None,
             net: None,
+            forwards: None,
             containers: Arc::new(containers::FakeNodes(dir.path().to_owned())),
             mesh_description: "userspace".to_owned(),
             bridges,

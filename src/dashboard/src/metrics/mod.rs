@@ -91,6 +91,11 @@ pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: Header
         "Open QUIC connections to other nodes",
         dashboard.node_stats.link_count(),
     );
+    scrape.counter(
+        "port_forward_connections",
+        "Connections that this node has forwarded to tasks for peer port-forward",
+        dashboard.agent.condition().port_forwards(),
+    );
     dashboard.counters.add_to(&mut scrape);
     sampled::mesh(&mut scrape, &mesh, &snapshot);
     routes::traffic(&mut scrape, &mesh.routes);
