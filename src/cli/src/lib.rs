@@ -6,7 +6,7 @@
 //!
 //! - Commands: `service`, `stack`, `node`, `network`, `volume`, `secret_config`, `cluster`,
 //!   `leave`, `migrate`, `cert`, `mesh`, `route`, `tls`, `events`, `audit`, `backup`, `queue`,
-//!   `doctor` and `completions`.
+//!   `port_forward`, `doctor` and `completions`.
 //! - Arguments: this file builds the command tree. `unsupported_flags` explains Docker flags that
 //!   `peer` lacks, and `completer` completes names in the shell. `command_flags` has `--queue` and
 //!   `--request-id`.
@@ -57,6 +57,7 @@ mod mesh;
 mod migrate;
 mod network;
 mod node;
+mod port_forward;
 mod progress;
 mod pushed_image;
 mod queue;
@@ -147,6 +148,7 @@ enum Command {
     Secret(secret_config::SecretCommand),
     #[command(subcommand)]
     Config(secret_config::ConfigCommand),
+    PortForward(port_forward::PortForwardArgs),
     Token(token::TokenArgs),
     Status(cluster::StatusArgs),
     Doctor(doctor::DoctorArgs),
@@ -278,6 +280,7 @@ async fn run_client_command(
         Command::Stack(command) => stack::run(&command, client, console).await,
         Command::Secret(command) => secret_config::secret(&command, client, console).await,
         Command::Config(command) => secret_config::config(&command, client, console).await,
+        Command::PortForward(args) => port_forward::run(&args, client, console).await,
         Command::Token(args) => token::run(&args, client, console).await,
         Command::Dashboard(_) => cluster::dashboard(client, console).await,
         Command::Events(args) => events::events(&args, client, console).await,
