@@ -409,6 +409,7 @@ NEEDS = [
             "lab/book::*",
             "lab/examples::*",
             "lab/migrate::*",
+            "lab/port_forward::*",
             "lab/volumes::*",
             "long/examples::*",
         ],

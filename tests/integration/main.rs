@@ -38,6 +38,7 @@ mod logging;
 mod networks;
 mod overload;
 mod peer_cli;
+mod port_forward;
 mod queue;
 mod remote_api;
 mod rollouts;

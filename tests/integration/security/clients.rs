@@ -666,13 +666,17 @@ async fn full_node_reads_logs_and_moves_volumes_of_a_worker() {
 async fn worker_cannot_open_stats_volume_or_container_streams() {
     let dir = tempfile::tempdir().unwrap();
     let node = found(dir.path()).await;
-    // The requests for the checks of `peer doctor`, a node's resource usage, its list of volumes
-    // and its containers.
+    // The requests for the checks of `peer doctor`, a node's resource usage, its list of volumes,
+    // its containers and a port of a task.
     let requests = [
         (StreamKind::Doctor, codec::encode(&())),
         (StreamKind::Stats, codec::encode(&0u32)),
         (StreamKind::Volumes, codec::encode(&0u32)),
         (StreamKind::Containers, codec::encode(&())),
+        (
+            StreamKind::Forward,
+            codec::encode(&(peer_model::ids::TaskId::from_u128(1), 80u16)),
+        ),
     ];
 
     for (role, is_served) in [(Role::Worker, false), (Role::Full, true)] {

@@ -36,6 +36,7 @@ mod maintenance;
 mod mesh;
 mod migrate;
 mod network;
+mod port_forward;
 mod private_ports;
 mod release_image;
 mod scale;
