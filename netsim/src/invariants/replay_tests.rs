@@ -158,6 +158,8 @@ impl TraceBuilder {
             previous: Some(revision(1)),
             before_last_write: Some(revision(1)),
             restored_run: None,
+            owner: None,
+            pre_start: None,
             restriction: None,
             rolled_back: false,
             retired_ports: Vec::new(),
@@ -210,6 +212,7 @@ fn task(number: u128, slot: u32) -> Task {
         is_provisional: false,
         is_canary: false,
         is_evicted: false,
+        run: None,
         message: String::new(),
         addresses: Default::default(),
     }

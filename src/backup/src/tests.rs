@@ -48,6 +48,8 @@ fn sample(secret: Vec<u8>) -> Backup {
         previous: Some(id),
         before_last_write: None,
         restored_run: None,
+        owner: None,
+        pre_start: None,
         restriction: None,
         rolled_back: true,
         retired_ports: Vec::new(),

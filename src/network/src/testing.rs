@@ -30,6 +30,7 @@ pub fn task(number: u128) -> Task {
         is_provisional: false,
         is_canary: false,
         is_evicted: false,
+        run: None,
         message: String::new(),
         addresses: Addresses::new(),
     }

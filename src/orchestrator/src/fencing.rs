@@ -260,6 +260,7 @@ mod tests {
             is_provisional: false,
             is_canary: false,
             is_evicted: false,
+            run: None,
             message: String::new(),
             addresses: Default::default(),
         }

@@ -204,6 +204,8 @@ impl Harness {
             previous: None,
             before_last_write: None,
             restored_run: None,
+            owner: None,
+            pre_start: None,
             restriction: None,
             rolled_back: false,
             retired_ports: Vec::new(),

@@ -610,6 +610,7 @@ fn task_is_routable_when_desired_and_running_on_node_that_is_not_down() {
         is_provisional: false,
         is_canary: false,
         is_evicted: false,
+        run: None,
         message: String::new(),
         addresses: Default::default(),
     };

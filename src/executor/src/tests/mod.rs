@@ -57,6 +57,8 @@ pub(super) fn spec() -> ServiceSpec {
         routes: Vec::new(),
         endpoint_mode: peer_model::spec::EndpointMode::Vip,
         canary: None,
+        schedule: None,
+        pre_start: None,
     }
 }
 
@@ -94,6 +96,7 @@ pub(super) fn assignment(id: u128, desired: DesiredState, spec: ServiceSpec) -> 
             is_provisional: false,
             is_canary: false,
             is_evicted: false,
+            run: None,
             message: String::new(),
             addresses: Default::default(),
         },
@@ -108,6 +111,7 @@ pub(super) fn assignment(id: u128, desired: DesiredState, spec: ServiceSpec) -> 
         create_blocked: None,
         start_blocked: None,
         stored_status: None,
+        volume_owner: None,
     }
 }
 
