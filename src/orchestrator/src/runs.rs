@@ -218,8 +218,14 @@ impl ServiceReconciler<'_> {
     /// Combines the results of a run's slots, none of which has a task that is still working.
     /// Returns `None` while a lost node may still return.
     fn result_of_tasks(&mut self, run: &Run, soft_state: &SoftState) -> Option<RunResult> {
+        // A task that was rejected at once has ended without a grant.
+        for task in self.tasks.live() {
+            if !run.is_granted(task) && self.is_failing(task.id) {
+                return Some(self.result(RunOutcome::Failed, self.task_error(task)));
+            }
+        }
+
         if run.grants.is_empty() {
-            // A task that was rejected at once can end before its grant is committed.
             let has_tasks = self.tasks.live().next().is_some();
             let reason = "no available node meets the job's placement rules";
             return (!has_tasks).then(|| self.result(RunOutcome::Failed, reason));
