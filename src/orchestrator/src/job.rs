@@ -218,7 +218,11 @@ impl ServiceReconciler<'_> {
             match self.grant_state(grant, soft_state) {
                 GrantState::Live | GrantState::Replaceable => {}
                 GrantState::AwaitsRecord => state.stopping = true,
-                GrantState::Spent => state.failed = true,
+                GrantState::Spent => {
+                    // This leader may have the granted task's record from before its placement.
+                    state.active.clear();
+                    state.failed = true;
+                }
             }
         }
 

@@ -125,7 +125,12 @@ impl ServiceReconciler<'_> {
             let task = &self.tasks[id];
 
             match run.grant_of(task.slot) {
-                Some(grant) if grant.task == id => {}
+                Some(grant) if grant.task == id => {
+                    // The record of its placement was lost with its node.
+                    if self.grant_state(grant, soft_state) == GrantState::Replaceable {
+                        self.shut_down(id, "its node is down");
+                    }
+                }
                 Some(grant) if self.grant_state(grant, soft_state) != GrantState::Replaceable => {
                     self.shut_down(id, "another task has its slot");
                 }
