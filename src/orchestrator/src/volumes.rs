@@ -284,12 +284,15 @@ impl ServiceReconciler<'_> {
     ///
     /// Before a move, an operator may change a constraint so that it excludes the volume's node. If
     /// the move then fails, the service runs as before, and the update keeps waiting. If the move
-    /// succeeds, the slot is updated, even if the update has paused in the meantime.
+    /// succeeds, the slot is updated, even if the update has paused in the meantime, unless its
+    /// pre-start hook has not succeeded.
     fn revision_after_move(&self, slot: Slot, new_revision: RevisionId) -> Option<RevisionId> {
         let last = self.stopped_by_hold(slot)?;
         let node = self.binding_of(last).ok().flatten()?.node;
         let other_revision = if self.is_with_data(last) {
             last.revision
+        } else if self.awaits_pre_start() {
+            return None;
         } else {
             self.slot_revision(slot)
         };
