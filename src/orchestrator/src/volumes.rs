@@ -502,6 +502,11 @@ impl ServiceReconciler<'_> {
         };
 
         for service in self.input.records.services() {
+            // The job of a past hook or command has the constraints that its owner had then.
+            if service.owner.is_some() {
+                continue;
+            }
+
             let Some(spec) = self.specs.get(&service.current) else {
                 continue;
             };
