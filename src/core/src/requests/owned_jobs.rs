@@ -83,7 +83,9 @@ impl ServiceValidator<'_> {
         if !self.awaits_pre_start(service) {
             return HookAction::Drop;
         }
-        if new.pre_start != old.pre_start {
+
+        // Another timeout is no reason to repeat a step that is running, or that may have run.
+        if hook_steps(new) != hook_steps(old) {
             return HookAction::Run;
         }
 
@@ -337,6 +339,10 @@ impl ServiceValidator<'_> {
     }
 }
 
+fn hook_steps(spec: &ServiceSpec) -> Option<&[OneOff]> {
+    spec.pre_start.as_ref().map(|hook| hook.steps.as_slice())
+}
+
 fn hook_job_name(owner: &Service) -> String {
     format!("{}.pre-start", owner.name)
 }
@@ -351,8 +357,8 @@ pub(super) fn idle_hook_warning(
     new: &ServiceSpec,
     action: HookAction,
 ) -> Option<Warning> {
-    let steps = &new.pre_start.as_ref()?.steps;
-    let old_steps = old?.pre_start.as_ref().map(|hook| &hook.steps);
+    let steps = hook_steps(new)?;
+    let old_steps = hook_steps(old?);
     if action == HookAction::Run || old_steps == Some(steps) {
         return None;
     }
