@@ -406,3 +406,6 @@ fn unknown_state(title: &str, cause: &str) -> PreStartState {
          `peer service update --force`"
     ))
 }
+
+#[cfg(test)]
+mod tests;

@@ -213,3 +213,6 @@ pub(super) fn timeout_label(spec: &ServiceSpec, key: &str) -> Result<Option<Dura
     );
     Err(SpecError::in_label(key, reason))
 }
+
+#[cfg(test)]
+mod tests;

@@ -207,3 +207,6 @@ fn split_command(line: &str) -> Result<Vec<String>, StepError> {
 
     Ok(words)
 }
+
+#[cfg(test)]
+mod tests;

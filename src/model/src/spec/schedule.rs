@@ -282,3 +282,6 @@ fn parse_suspend(text: Option<&str>) -> Result<bool, SpecError> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;
