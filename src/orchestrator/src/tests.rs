@@ -1,7 +1,9 @@
-//! Test harness for the orchestrator: one service, one leader and simulated executors.
+//! Test harness for the orchestrator: one service with its owned jobs, one leader and simulated
+//! executors.
 //!
 //! The executors follow their assignments unless a test configures a failure.
 
+use self::run_records::RunRecords;
 use super::*;
 use peer_model::canary::CanaryCommand;
 use peer_model::limits::START_TIMEOUT;
@@ -26,11 +28,14 @@ mod failures;
 mod jobs;
 mod last_attempt;
 mod outages;
+mod pre_start;
 mod progress;
 mod properties;
 mod provisional;
 mod rebalance;
 mod rolling_updates;
+mod run_records;
+mod runs;
 mod volumes;
 
 const TICK: Duration = Duration::from_millis(100);
@@ -70,6 +75,7 @@ struct Harness {
     nodes: BTreeMap<NodeId, NodeInfo>,
     orchestrator: Orchestrator,
     placement: PlacementRecords,
+    runs: RunRecords,
     mono: MonoTime,
     /// Milliseconds by which the leader's wall clock has been set back.
     clock_set_back_ms: u64,
@@ -95,6 +101,7 @@ struct InputSnapshot {
     status: BTreeMap<TaskId, TaskStatus>,
     nodes: BTreeMap<NodeId, NodeInfo>,
     placement: PlacementRecords,
+    runs: RunRecords,
 }
 
 /// The records about volumes and rebalancing.
@@ -223,6 +230,7 @@ impl Harness {
             nodes: cluster(nodes, |_, _| {}),
             orchestrator: Orchestrator::default(),
             placement: PlacementRecords::default(),
+            runs: RunRecords::default(),
             mono: MonoTime(1_000_000),
             clock_set_back_ms: 0,
             last_task_id: 0,
@@ -267,6 +275,7 @@ impl Harness {
             status: self.status.clone(),
             nodes: self.nodes.clone(),
             placement: self.placement.clone(),
+            runs: self.runs.clone(),
         };
         if let Some(old) = self.last_input.replace(snapshot) {
             self.report_changes(&old);
@@ -286,8 +295,14 @@ impl Harness {
         );
 
         // The verdicts change no task, so every plan stores them, even if a test discards the rest.
-        if let Some(progress) = plan.progress.last() {
-            self.progress = Some(progress.clone());
+        for progress in &plan.progress {
+            if progress.service == self.service.id {
+                self.progress = Some(progress.clone());
+            } else {
+                self.runs
+                    .progress
+                    .insert(progress.service, progress.clone());
+            }
         }
         (self.orchestrator, self.last_task_id) = (orchestrator, last_task_id);
         plan
@@ -303,6 +318,12 @@ impl Harness {
             || (&old.command, &old.assessment) != (&self.command, &self.assessment)
         {
             self.orchestrator.service_changed(self.service.id);
+        }
+        for (job, runs) in &self.runs.committed {
+            if old.runs.committed.get(job) != Some(runs) {
+                self.orchestrator.service_changed(runs.owner);
+                self.orchestrator.service_changed(*job);
+            }
         }
         if old.placement.moves != self.placement.moves {
             self.orchestrator.moves_changed(self.service.id);
@@ -353,6 +374,8 @@ impl Harness {
                 let uncommitted = self.placement.uncommitted.get(&binding.name);
                 uncommitted.is_none_or(|old| (old.node, old.hold) != (binding.node, binding.hold))
             }
+            // The core drops such a change, because the earlier one replaces its base.
+            Change::PutRuns(runs) => !self.runs.uncommitted.contains_key(&runs.job),
             _ => true,
         });
         (plan, last_task_id)
@@ -390,6 +413,7 @@ impl Harness {
                 old.desired.is_live() && !new.desired.is_live() && self.is_serving(old);
             let mut others = after
                 .values()
+                .filter(|t| t.service == old.service && t.run.is_none())
                 .filter(|t| t.slot == old.slot && t.desired.is_live())
                 .peekable();
             if was_stopped && others.peek().is_some() {
@@ -426,6 +450,7 @@ impl Harness {
         let plan = self.plan();
         self.check_invariants(&plan);
         self.check_canary_invariants(&plan);
+        self.check_run_invariants(&plan);
         // A new rebalancing is the input of the next reconciliation.
         let is_new = |moves: &Moves| {
             moves
@@ -453,6 +478,7 @@ impl Harness {
                         .insert(binding.name.clone(), binding);
                 }
                 Change::PutRebalance(rebalance) => self.placement.moves = rebalance.moves,
+                Change::PutRuns(runs) => drop(self.runs.uncommitted.insert(runs.job, runs)),
             }
         }
         if needs_second_plan {
@@ -552,6 +578,9 @@ impl Harness {
                 }
                 _ => continue,
             };
+            if next == TaskPhase::Starting && task.run.is_some() {
+                self.runs.started.push(task.id);
+            }
             status.phase = next;
             status.since = now;
             if behavior != Behavior::Crashes && status.has_ended() {
@@ -570,6 +599,7 @@ impl Harness {
             self.placement
                 .volumes
                 .append(&mut self.placement.uncommitted);
+            self.runs.commit();
             self.mono = self.mono + TICK;
         }
         self.reconcile_and_apply();
@@ -656,27 +686,36 @@ impl Harness {
 
 impl Records for Harness {
     fn services(&self) -> Box<dyn Iterator<Item = &Service> + '_> {
-        Box::new([&self.service].into_iter())
+        Box::new([&self.service].into_iter().chain(self.runs.jobs.values()))
     }
 
     fn service(&self, id: ServiceId) -> Option<&Service> {
-        (id == self.service.id).then_some(&self.service)
+        self.services().find(|service| service.id == id)
     }
 
-    fn rollout(&self, _: ServiceId) -> Option<&Rollout> {
-        self.rollout.as_ref()
+    fn rollout(&self, id: ServiceId) -> Option<&Rollout> {
+        self.rollout.as_ref().filter(|_| id == self.service.id)
     }
 
-    fn progress(&self, _: ServiceId) -> Option<&Progress> {
-        self.progress.as_ref()
+    fn progress(&self, id: ServiceId) -> Option<&Progress> {
+        if id == self.service.id {
+            self.progress.as_ref()
+        } else {
+            self.runs.progress.get(&id)
+        }
     }
 
     fn canary_command(&self, _: ServiceId) -> Option<&CanaryCommand> {
         self.command.as_ref()
     }
 
-    fn moves(&self, _: ServiceId) -> Option<&Moves> {
-        Some(&self.placement.moves)
+    fn moves(&self, id: ServiceId) -> Option<&Moves> {
+        (id == self.service.id).then_some(&self.placement.moves)
+    }
+
+    fn runs_owned_by(&self, owner: ServiceId) -> Box<dyn Iterator<Item = &JobRuns> + '_> {
+        let all = self.runs.committed.values();
+        Box::new(all.filter(move |runs| runs.owner == owner))
     }
 
     fn tasks(&self, filter: TaskFilter) -> Box<dyn Iterator<Item = &Task> + '_> {

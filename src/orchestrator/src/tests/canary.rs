@@ -67,6 +67,7 @@ impl Harness {
                     rollout = Some(new);
                 }
                 Change::RemoveRollout(_) => rollout = None,
+                Change::PutTask(task) if task.service != self.service.id => {}
                 Change::PutTask(task) if !self.tasks.contains_key(&task.id) => {
                     let Some((rollout, canary)) =
                         rollout.and_then(|r| Some((r, r.canary.as_ref()?)))
