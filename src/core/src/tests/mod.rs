@@ -24,6 +24,7 @@ mod recovery;
 mod removal;
 mod restored_ports;
 mod routes;
+mod runs;
 mod sealing;
 mod services;
 mod tls;
