@@ -6,6 +6,7 @@
 
 use super::Query;
 use crate::cluster::ClusterState;
+use crate::requests::images::images_of;
 use peer_model::disk::DiskSpace;
 use peer_model::record::RevisionId;
 use peer_model::service::Service;
@@ -41,9 +42,11 @@ impl Query<'_> {
             }
 
             // No registry has the earlier versions of a pushed image.
-            let image = &spec.task.container.image;
-            if self.keeps_image_of(service, revision) || self.pushed_version(image).is_some() {
-                images.insert(image.clone());
+            let keeps_all = self.keeps_image_of(service, revision);
+            for image in images_of(spec) {
+                if keeps_all || self.pushed_version(image).is_some() {
+                    images.insert(image.to_owned());
+                }
             }
         }
 

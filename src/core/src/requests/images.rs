@@ -8,7 +8,17 @@ use peer_model::image::ImageRef;
 use peer_model::pushed_image::{ImageVersion, PushedImage};
 use peer_model::record::{Key, RevisionId, Value};
 use peer_model::service::Service;
+use peer_model::spec::ServiceSpec;
 use std::collections::BTreeSet;
+
+/// Returns the images that a spec names: that of its tasks, and those of its pre-start steps.
+pub fn images_of(spec: &ServiceSpec) -> Vec<&str> {
+    let steps = spec.pre_start.iter().flat_map(|hook| &hook.steps);
+
+    let mut images = vec![spec.task.container.image.as_str()];
+    images.extend(steps.filter_map(|step| step.image.as_deref()));
+    images
+}
 
 /// Makes `current` the latest version of a name. Keeps the earlier versions that a rollback may
 /// need.
@@ -35,7 +45,8 @@ fn versions_to_keep(
 ) -> Vec<ImageVersion> {
     let specs = cluster.specs.all().values();
     let pinned: BTreeSet<&str> = specs
-        .filter_map(|spec| ImageRef::parse(&spec.task.container.image).digest)
+        .flat_map(|spec| images_of(spec))
+        .filter_map(|image| ImageRef::parse(image).digest)
         .collect();
 
     old.previous
@@ -91,7 +102,14 @@ fn revision_uses_image(revision: RevisionId, image: &PushedImage, cluster: &Clus
     let Some(spec) = cluster.specs.get(revision) else {
         return false;
     };
-    let used = ImageRef::parse(&spec.task.container.image);
+
+    images_of(spec)
+        .into_iter()
+        .any(|used| depends_on_name(ImageRef::parse(used), image))
+}
+
+/// Returns whether the reference `used` needs the record of `image`.
+fn depends_on_name(used: ImageRef<'_>, image: &PushedImage) -> bool {
     if image.version_of(used).is_none() {
         return false;
     }

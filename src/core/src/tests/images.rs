@@ -57,6 +57,28 @@ fn push_keeps_only_the_earlier_versions_that_revisions_use() {
 }
 
 #[test]
+fn image_of_a_pre_start_step_is_kept() {
+    let mut node = SingleNode::new_leader();
+    push(&mut node, 'a').unwrap();
+
+    let steps = format!(r#"[{{"command": "migrate", "image": "{}"}}]"#, pinned('a'));
+    let labels = format!(r#""Labels": {{"peer.pre-start": {steps:?}}}, "TaskTemplate""#);
+    let request = Request::CreateService {
+        spec_json: SPEC.replace(r#""TaskTemplate""#, &labels),
+        auth: None,
+    };
+    node.request(request).unwrap();
+    push(&mut node, 'b').unwrap();
+
+    assert!(node.core.query().images_in_use().contains(&pinned('a')));
+    let removal = node.request(Request::RemoveImage("app:1".into()));
+    assert!(matches!(
+        removal,
+        Err(RequestError::ImageInUse { services, .. }) if services.contains(&"web".to_owned())
+    ));
+}
+
+#[test]
 fn image_cannot_be_removed_while_a_service_uses_it() {
     let mut node = SingleNode::new_leader();
     push(&mut node, 'a').unwrap();
