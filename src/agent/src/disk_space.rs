@@ -20,6 +20,9 @@ const MEASURE_INTERVAL: Duration = Duration::from_secs(4);
 const ROOT_REFRESH_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// The pause after a cleanup. It limits the load on an engine whose disk stays full.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(20);
+/// How often old copies are removed while the disk has enough space. The first time is this long
+/// after the start, so that the node has received the current records.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 /// Starts the tasks, and returns the queue of their measurements. The built-in engine has no disk.
 pub async fn start(
@@ -90,19 +93,23 @@ async fn measure(
     }
 }
 
-/// Removes unused images when triggered, and keeps the ledger's file current.
+/// Removes unused images when triggered, and old copies regularly. Keeps the ledger's file current.
 async fn clean_up(
     engine: DockerEngine,
     agent: AgentHandle,
     mut triggers: watch::Receiver<Option<EngineRoot>>,
 ) {
+    let mut expiry_at = Instant::now() + EXPIRY_INTERVAL;
+
     while triggers.changed().await.is_ok() {
         let root = triggers.borrow_and_update().clone();
-        if let Some(root) = &root {
+        if root.is_some() || expiry_at <= Instant::now() {
+            expiry_at = Instant::now() + EXPIRY_INTERVAL;
+
             let Ok(kept) = agent.query(|core| core.query().images_in_use()).await else {
                 return;
             };
-            if let Err(error) = engine.remove_unused_images(root, &kept).await {
+            if let Err(error) = engine.remove_unused_images(root.as_ref(), &kept).await {
                 tracing::warn!(%error, "cannot remove unused images; retrying later");
             }
         }

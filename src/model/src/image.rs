@@ -9,7 +9,7 @@ use peer_api_types::{DistributionInspect, OciPlatform, Platform, ServiceSpec, om
 /// The registry of an image whose reference names none.
 pub const DOCKER_HUB: &str = "docker.io";
 /// The registry in a [local tag](ImageRef::local_tag). The domain is reserved for private use.
-const LOCAL_REGISTRY: &str = "peer.internal";
+pub const LOCAL_REGISTRY: &str = "peer.internal";
 const DEFAULT_TAG: &str = "latest";
 const MAX_NAME_CHARS: usize = 255;
 const MAX_TAG_CHARS: usize = 128;

@@ -12,6 +12,7 @@ use bollard::query_parameters::RemoveImageOptionsBuilder;
 use peer_io_util::clock::wall;
 use peer_model::disk::DiskSpace;
 use peer_model::engine::OpError;
+use peer_model::image::LOCAL_REGISTRY;
 use peer_model::time::WallTime;
 use serde::Deserialize;
 use std::cmp::Reverse;
@@ -23,6 +24,10 @@ use std::time::Duration;
 /// An image is kept for this long after a task needed it, because its container may not exist yet.
 /// It exceeds the time for which the result of a pull is cached.
 const MIN_IDLE: Duration = Duration::from_secs(15);
+
+/// A copy from another node or from a push is removed after this time without use, even if the disk
+/// has enough space.
+const MAX_COPY_IDLE: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The socket of the system's containerd. It may also be written with the prefix `/var`.
 const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
@@ -155,6 +160,17 @@ fn is_recent(image: &DownloadedImage, started: WallTime) -> bool {
     started.since(image.last_used) < MIN_IDLE && image.last_used.since(wall()) < MIN_IDLE
 }
 
+/// Returns whether an image has only the tags of copies, and no task has needed it for long.
+fn is_expired_copy(image: &DownloadedImage, now: WallTime) -> bool {
+    let is_copy = !image.names.is_empty()
+        && image
+            .names
+            .iter()
+            .all(|name| name.split('/').next() == Some(LOCAL_REGISTRY));
+
+    is_copy && now.since(image.last_used) >= MAX_COPY_IDLE
+}
+
 impl DockerEngine {
     /// Returns the directory in which the engine stores its data.
     pub async fn root(&self) -> Result<EngineRoot, OpError> {
@@ -186,10 +202,11 @@ impl DockerEngine {
     }
 
     /// Removes unused images that this agent downloaded, least recently used first, until the file
-    /// system has enough space. `kept` has the references of the images that must stay.
+    /// system has enough space. Old copies are removed in any case, and only those if there is no
+    /// `root`. `kept` has the references of the images that must stay.
     pub async fn remove_unused_images(
         &self,
-        root: &EngineRoot,
+        root: Option<&EngineRoot>,
         kept: &BTreeSet<String>,
     ) -> Result<(), OpError> {
         let started = wall();
@@ -202,6 +219,9 @@ impl DockerEngine {
         candidates.retain(|(_, image)| {
             !is_recent(image, started) && !pinned.iter().any(|kept| image.matches(kept))
         });
+        if root.is_none() {
+            candidates.retain(|(_, image)| is_expired_copy(image, started));
+        }
         if candidates.is_empty() {
             return Ok(());
         }
@@ -217,11 +237,14 @@ impl DockerEngine {
         }
 
         candidates.sort_by_key(|(_, image)| image.last_used);
-        for (id, _) in candidates.iter().filter(|(id, _)| !in_use.contains(id)) {
-            if !root.measure().await.is_ok_and(DiskSpace::needs_cleanup) {
-                break;
+        for (id, image) in candidates.iter().filter(|(id, _)| !in_use.contains(id)) {
+            let needs_space = match root {
+                Some(root) => root.measure().await.is_ok_and(DiskSpace::needs_cleanup),
+                None => false,
+            };
+            if needs_space || is_expired_copy(image, started) {
+                self.remove_if_unclaimed(id, started).await?;
             }
-            self.remove_if_unclaimed(id, started).await?;
         }
         Ok(())
     }
@@ -329,6 +352,22 @@ mod tests {
             .await
             .is_err()
         );
+    }
+
+    #[test]
+    fn only_copies_expire() {
+        let is_expired = |name: &str, last_used: WallTime| {
+            let image = DownloadedImage {
+                names: [name.to_owned()].into(),
+                last_used,
+                ..DownloadedImage::default()
+            };
+            is_expired_copy(&image, wall())
+        };
+
+        assert!(is_expired("peer.internal/app:ab", WallTime(0)));
+        assert!(!is_expired("peer.internal/app:ab", wall()));
+        assert!(!is_expired("nginx:1", WallTime(0)));
     }
 
     #[test]
