@@ -3,7 +3,7 @@
 use super::pull::local_name;
 use super::{CALL_TIMEOUT, DockerEngine, lock, status, to_op_error};
 use crate::images::archive::ArchiveFilter;
-use crate::images::{ImageArchive, ImageDetails, ImageError, PeerImages};
+use crate::images::{BaseImage, ImageArchive, ImageDetails, ImageError, PeerImages};
 use crate::refused;
 use bollard::models::{ImageInspect, SystemInfo};
 use bollard::query_parameters::{ImportImageOptions, RemoveImageOptions, TagImageOptionsBuilder};
@@ -201,23 +201,43 @@ impl DockerEngine {
     /// Loads one image from an untrusted archive of at most `max_bytes`, and returns its id.
     ///
     /// The image gets only the local tag of `image`. If `image` has no digest, the id is its
-    /// digest. Nothing is loaded if `expected_id` is set and differs. Cancel-safe.
+    /// digest. Nothing is loaded if `expected_id` is set and differs. The archive may omit
+    /// the layers of `base`. Cancel-safe.
     pub async fn load_image(
         &self,
         image: &str,
         expected_id: Option<&str>,
         archive: ImageArchive<'_>,
         max_bytes: u64,
+        base: Option<&BaseImage>,
     ) -> Result<String, ImageError> {
+        let known_layers = base.map_or(0, |base| base.known_layers);
+        let base_to_export = match base {
+            Some(base) if uses_containerd_store(&self.system_info().await?) => Some(base),
+            _ => None,
+        };
+
         let download = self.begin_download().await;
         let (sender, parts) = mpsc::channel(QUEUE_CAPACITY);
-        let mut filter = ArchiveFilter::new(archive, max_bytes, sender);
+        let mut filter = ArchiveFilter::new(sender);
         let mut loading = std::pin::pin!(self.load_archive(parts));
 
         // The engine receives the files while they are checked, but loads nothing without the
         // manifest.
+        let copying = async {
+            let mut files = filter
+                .copy_image(archive, max_bytes, expected_id, known_layers)
+                .await?;
+            if let Some(base) = base_to_export {
+                let export = self.save_image(&base.engine_id)?;
+                filter
+                    .fill_in_layers(&mut files, export, known_layers)
+                    .await?;
+            }
+            Ok::<_, ImageError>(files)
+        };
         let copied = tokio::select! {
-            files = filter.copy_files(expected_id) => files,
+            files = copying => files,
             result = &mut loading => return Err(early_end_error(result)),
         };
         let files = match copied {
@@ -248,6 +268,12 @@ impl DockerEngine {
 
         loaded?;
         finished?;
+        if !self.has_image(&tag).await? {
+            return Err(
+                refused("the engine reported no error, but has not stored the image").into(),
+            );
+        }
+
         self.finish_download(download, &tag, &pinned).await;
         Ok(id)
     }

@@ -23,6 +23,7 @@ mod id_mapping;
 mod image_ledger;
 mod images;
 mod inherited_dns;
+mod layers;
 mod leftovers;
 mod links;
 mod logs;

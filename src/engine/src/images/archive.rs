@@ -7,34 +7,16 @@
 //! Invariant: the new archive has a manifest only if the config has the expected digest. The engine
 //! verifies every layer against that config. Without a manifest, the engine loads nothing.
 
+use super::tar_stream::{ArchiveReader, ArchiveWriter, ManifestEntry, invalid, missing_file_error};
 use super::{ImageArchive, ImageError};
-use futures_util::StreamExt;
 use hyper::body::Bytes;
 use ring::digest;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
-use tar::{EntryType, Header, PaxExtensions};
 use tokio::sync::mpsc;
 
-const BLOCK: usize = 512;
-const MANIFEST: &str = "manifest.json";
-/// An image has at most 127 layers, and its archive has up to four entries for each.
-const MAX_ENTRIES: usize = 4_096;
-/// The maximum size of the manifest and of an extended header, which are read into memory.
-const MAX_METADATA_BYTES: u64 = 256 * 1024;
 /// Larger files are not hashed, so they cannot be the config.
 const MAX_CONFIG_BYTES: u64 = 8 * 1024 * 1024;
-
-/// One image in `manifest.json`.
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ManifestEntry {
-    config: String,
-    layers: Option<Vec<String>>,
-    #[serde(skip_deserializing)]
-    repo_tags: Vec<String>,
-}
 
 /// A file that was copied to the new archive.
 #[derive(Clone)]
@@ -45,22 +27,14 @@ struct CopiedFile {
 }
 
 /// The state of one copy.
-pub(crate) struct ArchiveFilter<'a> {
-    input: ImageArchive<'a>,
-    /// The part of the latest chunk that has not been read.
-    unread: Bytes,
-    remaining_bytes: u64,
-    output: mpsc::Sender<Bytes>,
+pub(crate) struct ArchiveFilter {
+    writer: ArchiveWriter,
     /// A random number in the name of each new file. The containerd store locks a file's name while
     /// it reads the file, so concurrent loads with equal names would block each other.
     load_id: u64,
-    /// The copied files, by their names in the source's archive.
-    files: BTreeMap<String, CopiedFile>,
-    /// The targets of links. The engine stores a repeated layer as a link.
-    links: BTreeMap<String, String>,
 }
 
-/// The files of the image in a complete archive, by their new names.
+/// The files of an image, by their new names.
 pub(crate) struct ImageFiles {
     /// The digest of the config.
     pub id: String,
@@ -68,139 +42,37 @@ pub(crate) struct ImageFiles {
     layers: Vec<String>,
 }
 
-fn invalid(reason: impl ToString) -> ImageError {
-    ImageError::InvalidArchive(crate::truncate_message(&reason.to_string()))
+/// The copied files, by their names in the source's archive.
+type CopiedFiles = BTreeMap<String, CopiedFile>;
+
+fn find_file(files: &CopiedFiles, path: &str) -> Result<CopiedFile, ImageError> {
+    let file = files.get(path).cloned();
+    file.ok_or_else(|| missing_file_error(path))
 }
 
-/// Returns the error for a file that only the manifest names. The containerd store does not
-/// download a layer that it has already unpacked, and later exports the image without its files.
-/// See <https://github.com/moby/moby/issues/49473>.
-fn missing_file_error(path: &str) -> ImageError {
-    invalid(format!(
-        "it lacks the file {path:?}; an engine with the containerd image store cannot export \
-         some images that share layers with another image: push the image from another machine, \
-         or use a registry"
-    ))
-}
-
-/// Returns a path relative to the archive's root. The target of a link starts with `../`.
-fn relative_path(path: &[u8]) -> String {
-    String::from_utf8_lossy(path)
-        .trim_start_matches("../")
-        .trim_start_matches("./")
-        .to_owned()
-}
-
-/// Returns the number of bytes between the end of a file and the next block.
-fn padding(size: u64) -> usize {
-    (size.wrapping_neg() % BLOCK as u64) as usize
-}
-
-/// Returns the size in the records of an extended header, if they contain one.
-fn pax_size(records: &[u8]) -> Option<u64> {
-    let record = PaxExtensions::new(records)
-        .map_while(Result::ok)
-        .find(|record| record.key() == Ok("size"))?;
-    record.value().ok()?.parse().ok()
-}
-
-impl<'a> ArchiveFilter<'a> {
-    /// Creates a filter that reads at most `max_bytes` of `input`.
-    pub fn new(input: ImageArchive<'a>, max_bytes: u64, output: mpsc::Sender<Bytes>) -> Self {
+impl ArchiveFilter {
+    /// Creates a filter that writes the new archive to `output`.
+    pub fn new(output: mpsc::Sender<Bytes>) -> Self {
         Self {
-            input,
-            unread: Bytes::new(),
-            remaining_bytes: max_bytes,
-            output,
+            writer: ArchiveWriter { output },
             load_id: RandomState::new().hash_one(0_u8),
-            files: BTreeMap::new(),
-            links: BTreeMap::new(),
         }
     }
 
-    /// Copies all files, and returns those of the archive's first image. Fails if `expected_id` is
-    /// set and the image has another one.
-    pub async fn copy_files(
+    /// Copies all files of `input`, and returns those of its first image. Fails if `expected_id` is
+    /// set and the image has another one. The first `known_layers` need not be in `input`.
+    pub async fn copy_image(
         &mut self,
+        input: ImageArchive<'_>,
+        max_bytes: u64,
         expected_id: Option<&str>,
+        known_layers: usize,
     ) -> Result<ImageFiles, ImageError> {
-        let mut manifest: Option<Vec<u8>> = None;
-        let mut extended_size = None;
+        let mut reader = ArchiveReader::new(input, max_bytes);
+        let files = self.copy_files(&mut reader, "blob").await?;
+        let entry = reader.first_image()?;
 
-        for index in 0..MAX_ENTRIES {
-            let block = self.read_exact(BLOCK).await?;
-            let is_end_marker = block.iter().all(|byte| *byte == 0);
-            if is_end_marker {
-                let manifest = manifest.ok_or_else(|| invalid("it has no manifest"))?;
-                return self.select_image(&manifest, expected_id);
-            }
-
-            let header = Header::from_byte_slice(&block);
-            let size = match extended_size.take() {
-                Some(size) => size,
-                None => header.entry_size().map_err(invalid)?,
-            };
-            let path = relative_path(&header.path_bytes());
-
-            match header.entry_type() {
-                EntryType::Regular if path == MANIFEST => {
-                    manifest = Some(self.read_metadata(size).await?)
-                }
-                EntryType::Regular => {
-                    let name = format!("{:x}-{index}.blob", self.load_id);
-                    let file = self.copy_file(name, size).await?;
-                    self.files.insert(path, file);
-                }
-                // The size of a layer over 8 GiB is in an extended header.
-                EntryType::XHeader => {
-                    let records = self.read_metadata(size).await?;
-                    extended_size = pax_size(&records);
-                }
-                EntryType::Symlink | EntryType::Link if size == 0 => {
-                    let target = header.link_name_bytes().unwrap_or_default();
-                    self.links.insert(path, relative_path(&target));
-                }
-                EntryType::Directory if size == 0 => {}
-                other => {
-                    return Err(invalid(format!(
-                        "it has an unexpected entry of the type {other:?}"
-                    )));
-                }
-            }
-        }
-
-        Err(invalid(format!("it has more than {MAX_ENTRIES} entries")))
-    }
-
-    /// Ends the new archive with a manifest that gives the image this one tag.
-    pub async fn finish(mut self, files: ImageFiles, tag: String) -> Result<(), ImageError> {
-        let entry = ManifestEntry {
-            config: files.config,
-            layers: Some(files.layers),
-            repo_tags: vec![tag],
-        };
-        let mut manifest = serde_json::to_vec(&[entry]).map_err(invalid)?;
-        let size = manifest.len() as u64;
-        self.write_header(MANIFEST, size).await?;
-
-        // Two blocks of zeros end the archive.
-        manifest.resize(manifest.len() + padding(size) + 2 * BLOCK, 0);
-        self.write(manifest.into()).await
-    }
-
-    /// Finds the files of the first image in the source's `manifest`, and checks its id.
-    fn select_image(
-        &self,
-        manifest: &[u8],
-        expected_id: Option<&str>,
-    ) -> Result<ImageFiles, ImageError> {
-        let entries: Vec<ManifestEntry> = serde_json::from_slice(manifest).map_err(invalid)?;
-        let entry = entries
-            .into_iter()
-            .next()
-            .ok_or_else(|| invalid("it has no image"))?;
-
-        let config = self.find_file(&entry.config)?;
+        let config = find_file(&files, &entry.config)?;
         let id = config
             .digest
             .ok_or_else(|| invalid("the image's config is too large"))?;
@@ -213,8 +85,13 @@ impl<'a> ArchiveFilter<'a> {
         }
 
         let mut layers = Vec::new();
-        for path in entry.layers.unwrap_or_default() {
-            layers.push(self.find_file(&path)?.name);
+        for (index, path) in entry.layers.iter().flatten().enumerate() {
+            if index < known_layers {
+                // The classic store does not open the file of a layer that it has.
+                layers.push(format!("{index}.omitted"));
+            } else {
+                layers.push(find_file(&files, path)?.name);
+            }
         }
 
         Ok(ImageFiles {
@@ -224,106 +101,71 @@ impl<'a> ArchiveFilter<'a> {
         })
     }
 
-    /// Returns the copy of the file at `path` in the source's archive. Follows one link.
-    fn find_file(&self, path: &str) -> Result<CopiedFile, ImageError> {
-        let target = self.links.get(path).map_or(path, String::as_str);
-        self.files
-            .get(target)
-            .cloned()
-            .ok_or_else(|| missing_file_error(path))
+    /// Takes the first `known_layers` of `image` from `base`, which is an export of the local
+    /// engine. The containerd store needs the file of every layer.
+    pub async fn fill_in_layers(
+        &mut self,
+        image: &mut ImageFiles,
+        base: ImageArchive<'_>,
+        known_layers: usize,
+    ) -> Result<(), ImageError> {
+        let mut reader = ArchiveReader::new(base, u64::MAX);
+        let files = self.copy_files(&mut reader, "base").await?;
+        let paths = reader.first_image()?.layers.unwrap_or_default();
+
+        for (name, path) in image.layers.iter_mut().zip(&paths).take(known_layers) {
+            *name = find_file(&files, path)?.name;
+        }
+        Ok(())
     }
 
-    /// Copies the next `size` bytes to a file with this name in the new archive.
-    async fn copy_file(&mut self, name: String, size: u64) -> Result<CopiedFile, ImageError> {
-        self.write_header(&name, size).await?;
+    /// Ends the new archive with a manifest that gives the image this one tag.
+    pub async fn finish(self, files: ImageFiles, tag: String) -> Result<(), ImageError> {
+        let entry = ManifestEntry {
+            config: files.config,
+            layers: Some(files.layers),
+            repo_tags: vec![tag],
+        };
+        self.writer.finish(entry).await
+    }
 
-        let mut hasher = (size <= MAX_CONFIG_BYTES).then(|| digest::Context::new(&digest::SHA256));
-        let mut remaining = size;
-        while remaining > 0 {
-            let part = self
-                .read(usize::try_from(remaining).unwrap_or(usize::MAX))
-                .await?;
-            remaining -= part.len() as u64;
-            if let Some(hasher) = &mut hasher {
-                hasher.update(&part);
+    /// Copies each file to the new archive, under a generated name with this extension.
+    async fn copy_files(
+        &mut self,
+        reader: &mut ArchiveReader<'_>,
+        extension: &str,
+    ) -> Result<CopiedFiles, ImageError> {
+        let mut files = CopiedFiles::new();
+
+        while let Some(file) = reader.next_file().await? {
+            let name = format!("{:x}-{}.{extension}", self.load_id, file.index);
+            self.writer.write_header(&name, file.size).await?;
+
+            let may_be_config = file.size <= MAX_CONFIG_BYTES;
+            let mut hasher = may_be_config.then(|| digest::Context::new(&digest::SHA256));
+            while let Some(part) = reader.next_part().await? {
+                if let Some(hasher) = &mut hasher {
+                    hasher.update(&part);
+                }
+                self.writer.write(part).await?;
             }
-            self.write(part).await?;
+            self.writer.write_padding(file.size).await?;
+
+            let digest = hasher.map(|hasher| format!("sha256:{}", hex::encode(hasher.finish())));
+            files.insert(file.path, CopiedFile { name, digest });
         }
 
-        self.read_exact(padding(size)).await?;
-        self.write(vec![0; padding(size)].into()).await?;
-
-        Ok(CopiedFile {
-            name,
-            digest: hasher.map(|hasher| format!("sha256:{}", hex::encode(hasher.finish()))),
-        })
-    }
-
-    async fn read_metadata(&mut self, size: u64) -> Result<Vec<u8>, ImageError> {
-        if size > MAX_METADATA_BYTES {
-            return Err(invalid(format!(
-                "it has {size} bytes of metadata, more than {MAX_METADATA_BYTES}"
-            )));
-        }
-
-        let data = self.read_exact(size as usize).await?;
-        self.read_exact(padding(size)).await?;
-        Ok(data)
-    }
-
-    async fn read_exact(&mut self, length: usize) -> Result<Vec<u8>, ImageError> {
-        let mut data = Vec::with_capacity(length);
-        while data.len() < length {
-            let part = self.read(length - data.len()).await?;
-            data.extend_from_slice(&part);
-        }
-        Ok(data)
-    }
-
-    /// Returns between 1 and `max_length` bytes.
-    async fn read(&mut self, max_length: usize) -> Result<Bytes, ImageError> {
-        while self.unread.is_empty() {
-            let Some(chunk) = self.input.next().await else {
-                return Err(invalid("it is incomplete"));
-            };
-            self.unread = chunk?;
-
-            let remaining = self.remaining_bytes.checked_sub(self.unread.len() as u64);
-            self.remaining_bytes =
-                remaining.ok_or_else(|| invalid("it is much larger than the image"))?;
-        }
-
-        Ok(self.unread.split_to(max_length.min(self.unread.len())))
-    }
-
-    async fn write_header(&mut self, name: &str, size: u64) -> Result<(), ImageError> {
-        let mut header = Header::new_gnu();
-        header.set_path(name).map_err(invalid)?;
-        header.set_entry_type(EntryType::Regular);
-        header.set_size(size);
-        header.set_mode(0o644);
-        header.set_cksum();
-
-        self.write(Bytes::copy_from_slice(header.as_bytes())).await
-    }
-
-    async fn write(&mut self, part: Bytes) -> Result<(), ImageError> {
-        if part.is_empty() {
-            return Ok(());
-        }
-
-        self.output
-            .send(part)
-            .await
-            .map_err(|_| ImageError::LoadEnded)
+        Ok(files)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures_util::stream;
+    use crate::images::tar_stream::{BLOCK, MANIFEST, MAX_ENTRIES};
+    use futures_util::{StreamExt, stream};
     use std::io::Read;
+    use tar::{EntryType, Header};
 
     const CONFIG: &str = r#"{"os":"linux"}"#;
     const HOSTILE_MANIFEST: &str = r#"[
@@ -381,9 +223,11 @@ mod tests {
         )
         .boxed();
         let result = async {
-            let mut filter = ArchiveFilter::new(chunks, max_bytes, sender);
+            let mut filter = ArchiveFilter::new(sender);
             filter.load_id = 0xa;
-            let files = filter.copy_files(Some(&config_id())).await?;
+            let files = filter
+                .copy_image(chunks, max_bytes, Some(&config_id()), 0)
+                .await?;
             filter.finish(files, "own:tag".to_owned()).await
         };
         let result = result.await;
@@ -471,11 +315,25 @@ mod tests {
         assert_rejected(&input, u64::MAX, "containerd image store").await;
     }
 
+    #[tokio::test]
+    async fn only_known_layers_are_taken_from_the_base() {
+        let input = || stream::iter([Ok(Bytes::from(archive(CONFIG)))]).boxed();
+        let (sender, _receiver) = mpsc::channel(10_000);
+        let mut filter = ArchiveFilter::new(sender);
+        filter.load_id = 0xa;
+
+        let mut image = filter.copy_image(input(), u64::MAX, None, 1).await.unwrap();
+        assert_eq!(image.layers, ["0.omitted", "a-2.blob"]);
+
+        filter.fill_in_layers(&mut image, input(), 1).await.unwrap();
+        assert_eq!(image.layers, ["a-2.base", "a-2.blob"]);
+    }
+
     #[test]
     fn each_load_has_its_own_file_names() {
         let load_id = || {
             let (sender, _receiver) = mpsc::channel(1);
-            ArchiveFilter::new(stream::empty().boxed(), 0, sender).load_id
+            ArchiveFilter::new(sender).load_id
         };
 
         assert_ne!(load_id(), load_id());

@@ -8,6 +8,12 @@
 //! [local tag](peer_model::image::ImageRef::local_tag), which only this agent writes.
 
 pub(crate) mod archive;
+mod gzip;
+mod pack;
+mod tar_stream;
+
+pub use gzip::decompress;
+pub use pack::pack;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
@@ -32,6 +38,15 @@ pub struct ImageDetails {
     pub os: String,
     /// The CPU architecture, such as `amd64`.
     pub arch: String,
+}
+
+/// An image in the receiver's engine that starts with the same layers as the image to transfer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BaseImage {
+    /// The engine's own id of the image.
+    pub engine_id: String,
+    /// The number of layers at the start that both images have. The transfer omits them.
+    pub known_layers: usize,
 }
 
 /// The reason why an image could not be copied. The engine then has no new image or tag.

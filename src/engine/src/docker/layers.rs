@@ -1,0 +1,115 @@
+//! Finds the layers that a transfer of an image can omit.
+//!
+//! An engine identifies a layer together with all layers below it. Only a common prefix of two
+//! images' diff ids can therefore be reused.
+
+use super::{CALL_TIMEOUT, DockerEngine, to_op_error};
+use crate::images::{BaseImage, ImageArchive, ImageError, pack};
+use bollard::query_parameters::ListImagesOptions;
+use peer_model::engine::OpError;
+use peer_model::image::ImageRef;
+use std::cmp::Reverse;
+use std::time::Duration;
+
+/// The number of local images that are compared. Each costs one request to the engine.
+const MAX_CANDIDATES: usize = 32;
+/// How long the search for a base may take. The sender waits 10 s for the response.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
+
+fn common_prefix(first: &[String], second: &[String]) -> usize {
+    let pairs = first.iter().zip(second);
+    pairs.take_while(|(first, second)| first == second).count()
+}
+
+/// Returns whether one of `tags` has the repository of `image`, on any registry.
+fn has_repository_of(tags: &[String], image: &str) -> bool {
+    let image = ImageRef::parse(image).familiar();
+    tags.iter()
+        .any(|tag| ImageRef::parse(tag).familiar().repository() == image.repository())
+}
+
+impl DockerEngine {
+    /// Returns the diff ids of an image's layers, lowest first.
+    pub async fn image_layers(&self, engine_id: &str) -> Result<Vec<String>, OpError> {
+        let image = self
+            .client(CALL_TIMEOUT)?
+            .inspect_image(engine_id)
+            .await
+            .map_err(|error| to_op_error(&error))?;
+
+        Ok(image
+            .root_fs
+            .and_then(|root| root.layers)
+            .unwrap_or_default())
+    }
+
+    /// Returns the local image that has the longest prefix of `layers`, which are the diff ids of
+    /// `image`. A failed or slow search only makes the transfer larger, so it is no error.
+    pub async fn find_base(&self, image: &str, layers: &[String]) -> Option<BaseImage> {
+        if layers.is_empty() {
+            return None;
+        }
+
+        let mut best = None;
+        let searching = self.search_base(image, layers, &mut best);
+        if let Ok(Err(error)) = tokio::time::timeout(SEARCH_TIMEOUT, searching).await {
+            tracing::debug!(image, %error, "cannot search for the known layers of an image");
+        }
+        best
+    }
+
+    async fn search_base(
+        &self,
+        image: &str,
+        layers: &[String],
+        best: &mut Option<BaseImage>,
+    ) -> Result<(), OpError> {
+        let mut candidates = self
+            .client(CALL_TIMEOUT)?
+            .list_images(None::<ListImagesOptions>)
+            .await
+            .map_err(|error| to_op_error(&error))?;
+
+        // The latest version of the same image is the most likely base.
+        candidates.sort_by_cached_key(|candidate| {
+            Reverse((
+                has_repository_of(&candidate.repo_tags, image),
+                candidate.created,
+            ))
+        });
+        candidates.truncate(MAX_CANDIDATES);
+
+        let mut most_layers = 0;
+        for candidate in candidates {
+            // The image may have been removed since the list.
+            let Ok(own_layers) = self.image_layers(&candidate.id).await else {
+                continue;
+            };
+
+            let known_layers = common_prefix(&own_layers, layers);
+            if known_layers > most_layers {
+                most_layers = known_layers;
+                *best = Some(BaseImage {
+                    engine_id: candidate.id,
+                    known_layers,
+                });
+            }
+            if most_layers == layers.len() {
+                break;
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Returns the compressed archive of an image, without its first `known_layers`.
+    pub fn pack_image(
+        &self,
+        engine_id: &str,
+        known_layers: usize,
+    ) -> Result<ImageArchive<'static>, ImageError> {
+        let engine = self.clone();
+        let engine_id = engine_id.to_owned();
+        pack(move || Ok(engine.save_image(&engine_id)?), known_layers)
+    }
+}
