@@ -22,13 +22,31 @@ pub struct ClusterImage {
     pub services: Vec<String>,
 }
 
+/// The body of `POST /peer/images/layers`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ImageLayers {
+    /// The diff ids of an image's layers, lowest first, as in `RootFS` of `docker image inspect`.
+    pub layers: Vec<String>,
+}
+
+/// The response of `POST /peer/images/layers`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct KnownLayers {
+    /// The number of layers at the start of the image that the node has.
+    pub count: usize,
+    /// The ID of the image in the node's engine that has those layers. Empty if there are none.
+    pub base: String,
+}
+
 /// One line in the response of a push. The last line has either `Result` or `Error`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct PushProgress {
     /// The hostnames of the nodes that are receiving the image.
     pub nodes: Vec<String>,
-    /// The number of bytes of the image's archive that each of them was sent.
+    /// The number of bytes of the image's archive that were sent to the fastest of them.
     pub bytes: u64,
     /// The result of a successful push.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -36,6 +54,9 @@ pub struct PushProgress {
     /// The reason why the push failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<ErrorBody>,
+    /// True if an upload that omitted layers could not be loaded. The client should send all.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub needs_all_layers: bool,
 }
 
 /// The result of a successful push.
@@ -48,6 +69,10 @@ pub struct PushResult {
     pub nodes: Vec<String>,
     /// The reason for each copy that failed. Such a node fetches the image when a task needs it.
     pub failed_copies: Vec<String>,
+    /// The number of bytes that the client has uploaded.
+    pub uploaded_bytes: u64,
+    /// The number of bytes that were sent to all other nodes together.
+    pub copied_bytes: u64,
     /// The warnings of the write.
     #[serde(flatten)]
     pub warnings: Warnings,

@@ -58,6 +58,7 @@ impl RouteKind {
             }
 
             ("POST", ["peer", "secrets", _, "compare"])
+            | ("POST", ["peer", "images", "layers"])
             | ("GET", ["networks" | "distribution", ..]) => Self::Read,
 
             ("POST", ["networks", "create"]) | ("DELETE", ["networks", _]) => Self::CommandOrLocal,

@@ -262,6 +262,7 @@ async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedReq
         ("POST", ["peer", "volumes", name, "export"]) => volume::export(api, name, call).await,
         ("GET", ["peer", "images"]) => image::list(api).await,
         ("POST", ["peer", "images", "push"]) => image::push(api, call).await,
+        ("POST", ["peer", "images", "layers"]) => image::known_layers(api, call).await,
         ("DELETE", ["peer", "images", name @ ..]) => image::remove(api, &name.join("/")).await,
         ("GET", ["peer", "certs"]) => cert::list(api).await,
         ("POST", ["peer", "certs"]) => cert::issue(api, call).await,

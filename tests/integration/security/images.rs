@@ -22,11 +22,15 @@ async fn worker_cannot_find_read_or_write_other_images() {
         let hostile = node.start_hostile(role).await;
         for (request, expected) in [
             (codec::encode(&(0u32, &image)), expected),
-            (codec::encode(&(1u32, &image)), expected),
-            (codec::encode(&(2u32, &image, 1u64)), expected),
-            (codec::encode(&(1u32, "app:1")), DENIED),
+            (codec::encode(&(1u32, &image, 0u64)), expected),
+            (codec::encode(&(3u32, &image)), expected),
             (
-                codec::encode(&(1u32, format!("../containers/{image}"))),
+                codec::encode(&(2u32, &image, 1u64, Vec::<String>::new())),
+                expected,
+            ),
+            (codec::encode(&(1u32, "app:1", 0u64)), DENIED),
+            (
+                codec::encode(&(1u32, format!("../containers/{image}"), 0u64)),
                 DENIED,
             ),
         ] {

@@ -3,15 +3,15 @@
 use crate::Api;
 use crate::agent_handle::{ACTOR, current_actor};
 use crate::images::{ImageService, PushSource};
-use crate::request::{ParsedRequest, Query};
+use crate::request::{self, ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult};
 use crate::volumes::transfer::discard_upload;
 use axum::extract::Request;
 use axum::http::header::EXPECT;
 use futures_util::StreamExt;
-use peer_api_types::{ClusterImage, DistributionInspect, PushProgress};
+use peer_api_types::{ClusterImage, DistributionInspect, ImageLayers, KnownLayers, PushProgress};
 use peer_core::io::Request as CoreRequest;
-use peer_engine::images::ImageError;
+use peer_engine::images::{BaseImage, ImageError};
 use peer_model::image::ImageRef;
 use peer_model::pushed_image::{PushedImage, normalize_name};
 use std::sync::Arc;
@@ -88,12 +88,7 @@ pub async fn push(api: &Api, call: &ParsedRequest) -> ApiResult {
     let name = parse_name(call.query.text("name").unwrap_or_default())?;
     let id = call.query.text("id").unwrap_or_default();
     let pinned = format!("{name}@{id}");
-    if ImageRef::parse(&pinned).validate().is_err() || !id.starts_with("sha256:") {
-        return Err(ApiError::invalid_field(
-            "id",
-            "expected an image ID like sha256:<hex>",
-        ));
-    }
+    check_id("id", id)?;
 
     let engine = service(api)?.engine_for_push()?;
     let found = engine.find_image(&pinned).await.map_err(ImageError::from)?;
@@ -104,18 +99,66 @@ pub async fn push(api: &Api, call: &ParsedRequest) -> ApiResult {
     start_push(api, name, PushSource::Engine(engine_id, details))
 }
 
-/// Checks that this node can accept an upload, and returns the image's name.
-fn check_upload(api: &Api, uri: &axum::http::Uri) -> Result<String, ApiError> {
-    service(api)?.engine_for_push()?;
-    let query = Query::from_uri(uri)?;
-    parse_name(query.text("name").unwrap_or_default())
+/// Validates the image ID in a parameter. It becomes part of a request to the engine.
+fn check_id(field: &'static str, id: &str) -> Result<(), ApiError> {
+    let digits = id.strip_prefix("sha256:").unwrap_or_default();
+    if digits.len() == 64 && digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return Ok(());
+    }
+
+    Err(ApiError::invalid_field(
+        field,
+        "expected an image ID like sha256:<hex>",
+    ))
 }
 
-/// Handles `POST /peer/images/upload`. The body is an archive of `docker save` of any size.
+/// Handles `POST /peer/images/layers`, which reports the layers that an upload can omit.
+pub async fn known_layers(api: &Api, call: &ParsedRequest) -> ApiResult {
+    let name = parse_name(call.query.text("name").unwrap_or_default())?;
+    let image: ImageLayers = request::json(&call.body)?;
+
+    let engine = service(api)?.engine_for_push()?;
+    let known = match engine.find_base(&name, &image.layers).await {
+        Some(base) => KnownLayers {
+            base: base.engine_id,
+            count: base.known_layers,
+        },
+        None => KnownLayers::default(),
+    };
+    response::ok(&known)
+}
+
+/// Checks that this node can accept an upload, and returns the image's name and its base.
+fn check_upload(api: &Api, uri: &axum::http::Uri) -> Result<(String, Option<BaseImage>), ApiError> {
+    service(api)?.engine_for_push()?;
+    let query = Query::from_uri(uri)?;
+    let name = parse_name(query.text("name").unwrap_or_default())?;
+
+    let Ok(known_layers) = query.text("omitted").unwrap_or("0").parse::<usize>() else {
+        return Err(ApiError::invalid_field(
+            "omitted",
+            "expected a number of layers",
+        ));
+    };
+    if known_layers == 0 {
+        return Ok((name, None));
+    }
+
+    let engine_id = query.text("base").unwrap_or_default();
+    check_id("base", engine_id)?;
+    let base = BaseImage {
+        engine_id: engine_id.to_owned(),
+        known_layers,
+    };
+    Ok((name, Some(base)))
+}
+
+/// Handles `POST /peer/images/upload`. The body is an archive of `docker save`, which may be
+/// compressed with gzip.
 pub async fn upload(api: &Api, request: Request) -> ApiResult {
     let (parts, body) = request.into_parts();
-    let name = match check_upload(api, &parts.uri) {
-        Ok(name) => name,
+    let (name, base) = match check_upload(api, &parts.uri) {
+        Ok(checked) => checked,
         Err(error) => {
             tokio::spawn(discard_upload(body.into_data_stream()));
             return Err(error);
@@ -128,7 +171,7 @@ pub async fn upload(api: &Api, request: Request) -> ApiResult {
         let _ = tokio::time::timeout(CONTINUE_TIMEOUT, upload.as_mut().peek()).await;
     }
 
-    start_push(api, name, PushSource::Upload(upload))
+    start_push(api, name, PushSource::Upload(upload, base))
 }
 
 /// Runs a push for as long as the client reads its response, which has one JSON object per line.
@@ -169,7 +212,10 @@ async fn run_push(
     let mut last = PushProgress::default();
     match result {
         Ok(result) => last.result = Some(result),
-        Err(error) => last.error = Some(*error.body),
+        Err(error) => {
+            last.error = Some(*error.body);
+            last.needs_all_layers = progress.borrow().needs_all_layers;
+        }
     }
     // The client may be gone.
     let _ = out.send(last).await;

@@ -8,7 +8,7 @@ use super::{ImageService, available_peers};
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::{StreamExt, TryStreamExt};
 use peer_engine::DockerEngine;
-use peer_engine::images::{ImageDetails, ImageError, PeerImages, ReportProgress};
+use peer_engine::images::{BaseImage, ImageDetails, ImageError, PeerImages, ReportProgress};
 use peer_model::ids::NodeId;
 use peer_model::image::ImageRef;
 use peer_model::pushed_image::ImageVersion;
@@ -326,8 +326,39 @@ impl Fetch<'_> {
     }
 
     /// Loads the image from a source. Returns false if the source is busy.
-    async fn read_from(&self, Source { peer, expected }: &Source) -> Result<bool, ImageError> {
-        let request = Request::Read(self.image.to_owned());
+    async fn read_from(&self, source: &Source) -> Result<bool, ImageError> {
+        let request = Request::Layers(self.image.to_owned());
+        let layers = match source.peer.request(&self.service.net, &request).await? {
+            (Response::Layers(layers), _) => layers,
+            (Response::Busy, _) => return Ok(false),
+            (other, _) => return Err(other.into_error()),
+        };
+
+        if let Some(base) = self.engine.find_base(self.image, &layers).await {
+            match self.read_layers(source, Some(&base)).await {
+                // All layers would not help a source that is gone or too slow.
+                result @ (Ok(_) | Err(ImageError::Transfer(_))) => return result,
+                Err(error) => tracing::info!(
+                    image = self.image,
+                    %error,
+                    "cannot load only the missing layers; fetching all layers"
+                ),
+            }
+        }
+
+        self.read_layers(source, None).await
+    }
+
+    /// Loads the layers that `base` lacks. Returns false if the source is busy.
+    async fn read_layers(
+        &self,
+        Source { peer, expected }: &Source,
+        base: Option<&BaseImage>,
+    ) -> Result<bool, ImageError> {
+        let request = Request::Read {
+            image: self.image.to_owned(),
+            known_layers: base.map_or(0, |base| base.known_layers),
+        };
         let stream = match peer.request(&self.service.net, &request).await? {
             (Response::Ready, client) => client.stream,
             (Response::Busy, _) => return Ok(false),
@@ -349,6 +380,7 @@ impl Fetch<'_> {
                 expected.id.as_deref(),
                 archive.boxed(),
                 max_archive_bytes(size),
+                base,
             )
             .await?;
 

@@ -9,6 +9,10 @@
 //! - `spare` keeps a second copy of each image that tasks run.
 //! - `server` executes the requests of other nodes.
 //! - `protocol` defines their messages.
+//! - [`traffic`] counts the bytes.
+//!
+//! A transfer is compressed, and omits the layers that the receiver has. If such a transfer fails,
+//! it is repeated once with all layers.
 //!
 //! A receiver takes an image's id only from a record or from a full node, and verifies the archive
 //! against it. The source itself therefore needs no trust.
@@ -19,6 +23,7 @@ mod push;
 mod resolver;
 mod server;
 mod spare;
+pub mod traffic;
 
 pub(crate) use push::PushSource;
 pub use resolver::ImageResolver;

@@ -1,12 +1,13 @@
 //! Protocol for copying images between nodes, with one QUIC stream per request.
 //!
 //! The client sends a [`Request`], and the server sends a [`Response`]. An archive follows
-//! [`Response::Ready`] as plain bytes. It needs no checksum, because the receiver verifies the
-//! image itself.
+//! [`Response::Ready`] or [`Response::Accepted`] as a gzip stream, without frames. The receiver
+//! verifies the image itself.
 
+use super::traffic;
 use axum::body::Bytes;
 use futures_util::{StreamExt, stream};
-use peer_engine::images::{ImageArchive, ImageDetails, ImageError};
+use peer_engine::images::{ImageArchive, ImageDetails, ImageError, decompress};
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_ERROR_CHARS;
 use peer_transport::Net;
@@ -50,12 +51,19 @@ impl Protocol for ImageProtocol {
 pub(super) enum Request {
     /// Requests [`Response::Found`].
     Find(String),
-    /// Requests [`Response::Ready`] and the image's archive.
-    Read(String),
-    /// Offers an image whose digest is its id. After [`Response::Ready`], the client sends the
+    /// Requests [`Response::Ready`] and the image's archive, without its first `known_layers`.
+    Read { image: String, known_layers: usize },
+    /// Offers an image whose digest is its id. After [`Response::Accepted`], the client sends the
     /// archive. The last response is [`Response::Stored`]. The server then keeps the image until
     /// the client closes the stream. Only a full node may send this.
-    Write { image: String, size: u64 },
+    Write {
+        image: String,
+        size: u64,
+        /// The diff ids of the layers. If the list is empty, the server requests all layers.
+        layers: Vec<String>,
+    },
+    /// Requests [`Response::Layers`].
+    Layers(String),
 }
 
 /// A message of the server.
@@ -70,6 +78,12 @@ pub(super) enum Response {
     /// The server is at its limit of requests or of transfers.
     Busy,
     Failed(String),
+    /// The diff ids of the image's layers, lowest first.
+    Layers(Vec<String>),
+    /// The server awaits the archive, without its first `known_layers`.
+    Accepted {
+        known_layers: usize,
+    },
 }
 
 impl Response {
@@ -84,7 +98,11 @@ impl Response {
             Self::Missing => "the node does not have the image".to_owned(),
             Self::Denied => "the node refused the request".to_owned(),
             Self::Busy => "the node has too many requests".to_owned(),
-            Self::Found(_) | Self::Ready | Self::Stored => "unexpected message".to_owned(),
+            Self::Found(_)
+            | Self::Ready
+            | Self::Stored
+            | Self::Layers(_)
+            | Self::Accepted { .. } => "unexpected message".to_owned(),
         })
     }
 }
@@ -148,10 +166,12 @@ pub(super) fn max_archive_bytes(size: u64) -> u64 {
 
 /// Sends one part of an archive.
 pub(super) async fn send_part(stream: &mut ByteStream, part: &[u8]) -> Result<(), ImageError> {
-    within(SEND_TIMEOUT, stream.write_all(part)).await
+    within(SEND_TIMEOUT, stream.write_all(part)).await?;
+    traffic::SENT.add(part.len());
+    Ok(())
 }
 
-/// Receives the archive of an image of `size` bytes.
+/// Receives and unpacks the archive of an image of `size` bytes.
 pub(super) fn receive_archive<'a>(
     reader: impl AsyncRead + Send + Unpin + 'a,
     size: u64,
@@ -165,7 +185,7 @@ pub(super) fn receive_archive<'a>(
         let part = receive_part(&mut reader, part_deadline).await?;
         Ok(part.map(|part| (part, (reader, RECEIVE_TIMEOUT))))
     });
-    parts.boxed()
+    decompress(parts.boxed())
 }
 
 /// Returns the next part of an archive, or `None` at the end of the stream.
@@ -177,7 +197,10 @@ async fn receive_part(
 
     match timeout_at(deadline, reader.read_buf(&mut part)).await {
         Ok(Ok(0)) => Ok(None),
-        Ok(Ok(_)) => Ok(Some(part.into())),
+        Ok(Ok(length)) => {
+            traffic::RECEIVED.add(length);
+            Ok(Some(part.into()))
+        }
         Ok(Err(error)) => Err(connection_error(error)),
         Err(_) => Err(ImageError::Transfer(
             "the transfer has stalled or is too slow".to_owned(),
@@ -200,14 +223,22 @@ mod tests {
         };
         let requests = [
             ("Find", Request::Find(image())),
-            ("Read", Request::Read(image())),
+            (
+                "Read",
+                Request::Read {
+                    image: image(),
+                    known_layers: 3,
+                },
+            ),
             (
                 "Write",
                 Request::Write {
                     image: image(),
                     size: 1_002,
+                    layers: vec!["sha256:03".into()],
                 },
             ),
+            ("Layers", Request::Layers(image())),
         ];
         let responses = [
             ("Found", Response::Found(details)),
@@ -217,6 +248,8 @@ mod tests {
             ("Denied", Response::Denied),
             ("Busy", Response::Busy),
             ("Failed", Response::Failed("disk full".into())),
+            ("Layers", Response::Layers(vec!["sha256:03".into()])),
+            ("Accepted", Response::Accepted { known_layers: 4 }),
         ];
         peer_golden::check("image-stream.txt", |golden| {
             golden.variants("Request", &requests);

@@ -7,6 +7,7 @@ use super::protocol::{
     ImageProtocol, Peer, RECEIVE_TIMEOUT, RESPONSE_TIMEOUT, Request, Response, connection_error,
     engine_timeout, send_part,
 };
+use super::traffic::{self, ByteCounter};
 use super::{ImageService, available_peers};
 use crate::response::ApiError;
 use axum::body::Bytes;
@@ -18,18 +19,21 @@ use peer_api_types::{PushProgress, PushResult, Warnings};
 use peer_core::io::Request as CoreRequest;
 use peer_core::view::NodeView;
 use peer_engine::DockerEngine;
-use peer_engine::images::{ImageArchive, ImageDetails, ImageError};
+use peer_engine::images::{BaseImage, ImageArchive, ImageDetails, ImageError, decompress};
 use peer_model::engine::OpError;
 use peer_model::node::Availability;
 use peer_model::pushed_image::ImageVersion;
 use peer_model::trust::Role;
 use peer_transport::stream::Client;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 /// The number of other nodes that get a copy at once. The remaining ones fetch the image on demand.
 const MAX_COPIES: usize = 4;
+/// The size limit for an upload after it is unpacked.
+const MAX_UPLOAD_BYTES: u64 = 128 * 1024 * 1024 * 1024;
 
 /// The body of a client's request.
 type Upload = BoxStream<'static, Result<Bytes, axum::Error>>;
@@ -38,8 +42,8 @@ type Upload = BoxStream<'static, Result<Bytes, axum::Error>>;
 pub(crate) enum PushSource {
     /// The image in this node's engine, with the engine's own id.
     Engine(String, ImageDetails),
-    /// An archive from the client.
-    Upload(Upload),
+    /// An archive from the client, which omits the layers of the base.
+    Upload(Upload, Option<BaseImage>),
 }
 
 impl From<ImageError> for ApiError {
@@ -75,6 +79,8 @@ fn upload_archive(upload: Upload) -> ImageArchive<'static> {
 /// The copy on one node.
 struct Destination {
     peer: Peer,
+    /// The number of layers at the start of the image that the node has.
+    known_layers: usize,
     state: Result<OpenCopy, ImageError>,
 }
 
@@ -152,10 +158,16 @@ impl ImageService {
         let host = host.unwrap_or_else(|| node.to_string());
         progress.send_modify(|progress| progress.nodes = vec![host.clone()]);
 
-        let id = store_locally(engine, name, source, progress).await?;
+        let uploaded = ByteCounter::new();
+        let id = store_locally(engine, name, source, &uploaded, progress).await?;
         let reference = format!("{name}@{id}");
         let completing = self.copy_and_record(engine, name, id, host, progress);
-        engine.keep_image_during(&reference, completing).await
+        let result = engine.keep_image_during(&reference, completing).await?;
+
+        Ok(PushResult {
+            uploaded_bytes: uploaded.get(),
+            ..result
+        })
     }
 
     /// Completes a push whose image is stored on this node, which has the hostname `host`.
@@ -178,14 +190,22 @@ impl ImageService {
         };
 
         // The streams stay open until the record is written, so that the nodes keep their copies.
-        let destinations = self
-            .copy(engine, &reference, &engine_id, details.size, progress)
-            .await?;
+        let copying = Copying {
+            service: self,
+            engine,
+            reference: &reference,
+            engine_id: &engine_id,
+            size: details.size,
+            progress,
+            sent: ByteCounter::new(),
+        };
+        let destinations = copying.run().await?;
+        let copied_bytes = copying.sent.get();
 
         let mut nodes = vec![self.node];
         let mut hosts = vec![host];
         let mut failed_copies = Vec::new();
-        for Destination { peer, state } in &destinations {
+        for Destination { peer, state, .. } in &destinations {
             match state {
                 Ok(_) => {
                     nodes.push(peer.node);
@@ -226,60 +246,144 @@ impl ImageService {
             reference,
             nodes: hosts,
             failed_copies,
+            uploaded_bytes: 0,
+            copied_bytes,
             warnings: Warnings::never_null(receipt.warnings),
         })
     }
+}
 
-    /// Saves the image once, and sends it to several nodes at the same time.
-    async fn copy(
-        &self,
-        engine: &DockerEngine,
-        reference: &str,
-        engine_id: &str,
-        size: u64,
-        progress: &watch::Sender<PushProgress>,
-    ) -> Result<Vec<Destination>, ApiError> {
-        let peers = self
+/// The copies of one image from this node to others.
+struct Copying<'a> {
+    service: &'a ImageService,
+    engine: &'a DockerEngine,
+    /// The name, with the image's id as its digest.
+    reference: &'a str,
+    engine_id: &'a str,
+    size: u64,
+    progress: &'a watch::Sender<PushProgress>,
+    /// The compressed bytes that were sent to all nodes together.
+    sent: ByteCounter,
+}
+
+impl Copying<'_> {
+    /// Sends each node the layers that it lacks. A node that cannot load them gets all layers.
+    async fn run(&self) -> Result<Vec<Destination>, ApiError> {
+        let mut peers = self
+            .service
             .agent
-            .query(|core| available_peers(core.query(), destination_rank));
-        let request = &Request::Write {
-            image: reference.to_owned(),
-            size,
-        };
-        let peers = peers.await?.into_iter().take(MAX_COPIES);
-        let mut destinations = join_all(peers.map(|peer| self.offer(peer, request))).await;
+            .query(|core| available_peers(core.query(), destination_rank))
+            .await?;
+        peers.truncate(MAX_COPIES);
+        let layers = self.engine.image_layers(self.engine_id).await;
+        let layers = layers.map_err(ImageError::from)?;
 
-        let mut archive = engine.save_image(engine_id).map_err(ImageError::from)?;
+        let mut destinations = Vec::new();
+        let mut retries = Vec::new();
+        for destination in self.copy_to(peers, layers).await? {
+            if destination.state.is_err() && destination.known_layers > 0 {
+                retries.push(destination.peer);
+            } else {
+                destinations.push(destination);
+            }
+        }
+
+        destinations.extend(self.copy_to(retries, Vec::new()).await?);
+        Ok(destinations)
+    }
+
+    /// Offers an image with these `layers` to `peers`, and sends what they request.
+    async fn copy_to(
+        &self,
+        peers: Vec<Peer>,
+        layers: Vec<String>,
+    ) -> Result<Vec<Destination>, ImageError> {
+        let request = &Request::Write {
+            image: self.reference.to_owned(),
+            size: self.size,
+            layers,
+        };
+        let offers = peers.into_iter().map(|peer| self.offer(peer, request));
+        let destinations = join_all(offers).await;
+
+        let receiving = destinations
+            .iter()
+            .filter(|destination| destination.is_receiving())
+            .map(|destination| destination.peer.host.clone())
+            .collect();
+        self.progress.send_replace(PushProgress {
+            nodes: receiving,
+            ..PushProgress::default()
+        });
+
+        // The nodes that need the same layers share one export.
+        let mut groups: BTreeMap<usize, Vec<Destination>> = BTreeMap::new();
+        for destination in destinations {
+            groups
+                .entry(destination.known_layers)
+                .or_default()
+                .push(destination);
+        }
+        let mut sends = Vec::new();
+        for (known_layers, group) in groups {
+            sends.push(self.send(known_layers, group));
+        }
+
+        let mut destinations = Vec::new();
+        for group in join_all(sends).await {
+            destinations.extend(group?);
+        }
+        Ok(destinations)
+    }
+
+    /// Sends one archive to several nodes at the same time, and waits until they have loaded it.
+    async fn send(
+        &self,
+        known_layers: usize,
+        mut destinations: Vec<Destination>,
+    ) -> Result<Vec<Destination>, ImageError> {
+        let limit = engine_timeout(self.size);
+        let mut archive = self.engine.pack_image(self.engine_id, known_layers)?;
         let mut sent_bytes = 0;
-        report_copies(progress, &destinations, sent_bytes);
 
         while destinations.iter().any(Destination::is_receiving) {
-            let Ok(saved) = timeout(engine_timeout(size), archive.try_next()).await else {
+            let Ok(saved) = timeout(limit, archive.try_next()).await else {
                 let reason = "this node's engine has stopped sending the image";
-                return Err(ImageError::Transfer(reason.to_owned()).into());
+                return Err(ImageError::Transfer(reason.to_owned()));
             };
             let Some(part) = saved? else { break };
 
-            let sends = destinations
-                .iter_mut()
-                .map(|destination| destination.send(&part));
+            let mut sends = Vec::new();
+            for destination in &mut destinations {
+                if destination.is_receiving() {
+                    self.sent.add(part.len());
+                    sends.push(destination.send(&part));
+                }
+            }
             join_all(sends).await;
 
             sent_bytes += part.len() as u64;
-            report_copies(progress, &destinations, sent_bytes);
+            self.progress
+                .send_modify(|progress| progress.bytes = progress.bytes.max(sent_bytes));
         }
 
         let loads = destinations
             .iter_mut()
-            .map(|destination| destination.wait_until_stored(engine_timeout(size)));
+            .map(|destination| destination.wait_until_stored(limit));
         join_all(loads).await;
         Ok(destinations)
     }
 
     /// Sends the [`Request::Write`] to one node.
     async fn offer(&self, peer: Peer, request: &Request) -> Destination {
-        let state = match peer.request(&self.net, request).await {
-            Ok((Response::Ready, client)) => Ok(OpenCopy {
+        let response = peer.request(&self.service.net, request).await;
+        let known_layers = match &response {
+            Ok((Response::Accepted { known_layers }, _)) => *known_layers,
+            _ => 0,
+        };
+
+        let state = match response {
+            Ok((Response::Accepted { .. }, client)) => Ok(OpenCopy {
                 client,
                 is_stored: false,
             }),
@@ -290,7 +394,11 @@ impl ImageService {
             Ok((other, _)) => Err(other.into_error()),
             Err(error) => Err(error),
         };
-        Destination { peer, state }
+        Destination {
+            peer,
+            known_layers,
+            state,
+        }
     }
 }
 
@@ -310,41 +418,38 @@ fn destination_rank(node: &NodeView) -> impl Ord + use<> {
     )
 }
 
-/// Reports that `bytes` were sent to the destinations that are still receiving.
-fn report_copies(progress: &watch::Sender<PushProgress>, destinations: &[Destination], bytes: u64) {
-    let nodes = destinations
-        .iter()
-        .filter(|destination| destination.is_receiving())
-        .map(|destination| destination.peer.host.clone())
-        .collect();
-
-    progress.send_replace(PushProgress {
-        nodes,
-        bytes,
-        ..PushProgress::default()
-    });
-}
-
 /// Gives the image its local tag in this node's engine, and returns its id.
 async fn store_locally(
     engine: &DockerEngine,
     name: &str,
     source: PushSource,
+    uploaded: &ByteCounter,
     progress: &watch::Sender<PushProgress>,
 ) -> Result<String, ImageError> {
-    let archive = match source {
+    let (archive, base) = match source {
         PushSource::Engine(_, ImageDetails { id: Some(id), .. }) => {
             engine.tag_if_present(&format!("{name}@{id}")).await?;
             return Ok(id);
         }
         // In the containerd store, only the archive has the id.
-        PushSource::Engine(engine_id, _) => engine.save_image(&engine_id)?,
-        PushSource::Upload(upload) => upload_archive(upload),
+        PushSource::Engine(engine_id, _) => (engine.save_image(&engine_id)?, None),
+        PushSource::Upload(upload, base) => {
+            let packed = upload_archive(upload).inspect_ok(move |part| {
+                uploaded.add(part.len());
+                traffic::RECEIVED.add(part.len());
+            });
+            (decompress(packed.boxed()), base)
+        }
     };
 
     let archive = archive
         .inspect_ok(|part| progress.send_modify(|progress| progress.bytes += part.len() as u64));
-    engine
-        .load_image(name, None, archive.boxed(), u64::MAX)
-        .await
+    let loaded = engine
+        .load_image(name, None, archive.boxed(), MAX_UPLOAD_BYTES, base.as_ref())
+        .await;
+
+    if loaded.is_err() && base.is_some() {
+        progress.send_modify(|progress| progress.needs_all_layers = true);
+    }
+    loaded
 }

@@ -111,14 +111,28 @@ impl ImageService {
 
         match request {
             Request::Find(image) => respond(server, find_image(engine, &image).await).await,
-            Request::Read(image) => self.send_image(engine, from, &image, server).await,
-            Request::Write { image, size } => accept_push(engine, &image, size, server).await,
+            Request::Layers(image) => respond(server, list_layers(engine, &image).await).await,
+            Request::Read {
+                image,
+                known_layers,
+            } => {
+                self.send_image(engine, from, &image, known_layers, server)
+                    .await
+            }
+            Request::Write {
+                image,
+                size,
+                layers,
+            } => accept_push(engine, &image, size, &layers, server).await,
         }
     }
 
     /// Returns whether the node `from` may send `request`.
     async fn is_permitted(&self, from: NodeId, is_full: bool, request: &Request) -> bool {
-        let (Request::Find(image) | Request::Read(image) | Request::Write { image, .. }) = request;
+        let (Request::Find(image)
+        | Request::Layers(image)
+        | Request::Read { image, .. }
+        | Request::Write { image, .. }) = request;
 
         // The reference becomes part of the path of a request to the engine.
         let reference = ImageRef::parse(image);
@@ -147,6 +161,7 @@ impl ImageService {
         engine: &DockerEngine,
         to: NodeId,
         image: &str,
+        known_layers: usize,
         server: &mut Server<ImageProtocol>,
     ) -> Result<(), ImageError> {
         let Some(_permit) = self.limits.try_read(to) else {
@@ -160,7 +175,7 @@ impl ImageService {
         respond(server, Response::Ready).await?;
 
         let sending = async {
-            let mut archive = engine.save_image(&engine_id)?;
+            let mut archive = engine.pack_image(&engine_id, known_layers)?;
             while let Some(part) = archive.try_next().await? {
                 send_part(&mut server.stream, &part).await?;
             }
@@ -181,14 +196,29 @@ async fn find_image(engine: &DockerEngine, image: &str) -> Response {
     }
 }
 
+/// Handles [`Request::Layers`].
+async fn list_layers(engine: &DockerEngine, image: &str) -> Response {
+    let layers = match engine.find_image(image).await {
+        Ok(Some((engine_id, _))) => engine.image_layers(&engine_id).await,
+        Ok(None) => return Response::Missing,
+        Err(error) => Err(error),
+    };
+
+    match layers {
+        Ok(layers) => Response::Layers(layers),
+        Err(error) => Response::Failed(error.to_string()),
+    }
+}
+
 /// Handles [`Request::Write`].
 async fn accept_push(
     engine: &DockerEngine,
     image: &str,
     size: u64,
+    layers: &[String],
     server: &mut Server<ImageProtocol>,
 ) -> Result<(), ImageError> {
-    if let Err(error) = store_image(engine, image, size, server).await {
+    if let Err(error) = store_image(engine, image, size, layers, server).await {
         return respond(server, Response::Failed(error.to_string())).await;
     }
     respond(server, Response::Stored).await?;
@@ -204,17 +234,27 @@ async fn store_image(
     engine: &DockerEngine,
     image: &str,
     size: u64,
+    layers: &[String],
     server: &mut Server<ImageProtocol>,
 ) -> Result<(), ImageError> {
     if engine.tag_if_present(image).await? {
         return Ok(());
     }
-    respond(server, Response::Ready).await?;
+
+    let base = engine.find_base(image, layers).await;
+    let known_layers = base.as_ref().map_or(0, |base| base.known_layers);
+    respond(server, Response::Accepted { known_layers }).await?;
 
     let archive = receive_archive(&mut server.stream, size);
     let expected_id = ImageRef::parse(image).digest;
     engine
-        .load_image(image, expected_id, archive, max_archive_bytes(size))
+        .load_image(
+            image,
+            expected_id,
+            archive,
+            max_archive_bytes(size),
+            base.as_ref(),
+        )
         .await?;
     Ok(())
 }

@@ -103,6 +103,7 @@ pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: Header
     network::addresses(&mut scrape, &snapshot);
     network::router(&mut scrape, &snapshot, table_sizes, router.as_ref());
     dashboard.recorder.add_to(&mut scrape);
+    sampled::images(&mut scrape);
     sampled::process(&mut scrape);
 
     Ok(([(CONTENT_TYPE, OPENMETRICS)], scrape.encode()).into_response())

@@ -2,6 +2,7 @@
 
 use super::scrape::{Labels, Scrape, labels};
 use peer_api::Snapshot;
+use peer_api::images::traffic;
 use peer_core::view::{ClusterView, HealthView, LogStatus, NodeView, ServiceView};
 use peer_io_util::clock::wall;
 use peer_mesh::{MeshView, PortView};
@@ -31,6 +32,20 @@ pub fn cluster(scrape: &mut Scrape, snapshot: &Snapshot) {
     store(scrape, &snapshot.cluster);
     tasks(scrape, snapshot);
     services(scrape, snapshot);
+}
+
+/// Adds the traffic of image transfers.
+pub fn images(scrape: &mut Scrape) {
+    scrape.counter(
+        "image_sent_bytes",
+        "Compressed bytes of images that this node has sent to other nodes",
+        traffic::SENT.get(),
+    );
+    scrape.counter(
+        "image_received_bytes",
+        "Compressed bytes of images that this node has received from other nodes and from clients",
+        traffic::RECEIVED.get(),
+    );
 }
 
 fn conditions(scrape: &mut Scrape, snapshot: &Snapshot) {
