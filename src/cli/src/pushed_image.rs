@@ -7,17 +7,27 @@ use super::client::{ApiError, Client, ResponseStream, parse_response, with_query
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::list::{self, ListArgs, Row};
-use super::transfer::{IDLE_TIMEOUT, ProgressLines, StatusLine, Upload, reported_failure};
+use super::transfer::{
+    IDLE_TIMEOUT, ProgressLines, StatusLine, UPLOAD_PART_BYTES, Upload, reported_failure,
+};
 use super::units::format_ago;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
-use peer_api_types::{ClusterImage, PushProgress, PushResult, UpdateResponse, percent_encode};
+use futures_util::{StreamExt, stream};
+use hyper::body::Bytes;
+use peer_api_types::{
+    ClusterImage, ImageLayers, KnownLayers, PushProgress, PushResult, UpdateResponse,
+    percent_encode,
+};
+use peer_engine::images::{ImageArchive, ImageError, pack};
 use peer_model::image::ImageRef;
 use peer_model::units::format_size;
 use serde::Deserialize;
 use std::process::Stdio;
 use std::time::Instant;
+use tokio::io::AsyncReadExt;
 use tokio::process::Command;
+use tokio::sync::mpsc;
 
 /// Manage the images that the cluster stores without a registry
 #[derive(Debug, Subcommand)]
@@ -67,8 +77,8 @@ Examples:
 
 /// Remove the name of a pushed image
 ///
-/// The command fails if a service uses the image. The nodes delete their copies when they need the
-/// disk space and no kept revision uses the image.
+/// The command fails if a service uses the image. The nodes delete their copies once no kept
+/// revision uses the image: after a day, or earlier if they need the disk space.
 #[derive(Debug, Args)]
 #[command(visible_alias = "remove", after_help = RM_EXAMPLES)]
 pub struct Rm {
@@ -156,6 +166,8 @@ async fn remove(image: &str, client: &Client, console: &mut Console) -> Result<(
 struct LocalImage {
     id: String,
     size: u64,
+    #[serde(rename = "RootFS", default)]
+    root_fs: ImageLayers,
 }
 
 fn docker_error(error: &std::io::Error) -> CliError {
@@ -218,12 +230,14 @@ async fn push(image: &str, client: &Client, console: &mut Console) -> Result<(),
         // The agent's engine does not have the image.
         Err(error) if error.is_not_found() => upload(&name, &local, client, console).await,
         Err(error) => Err(error.for_single_attempt().into()),
-        Ok(response) => follow_progress(response, &name, local.size, console).await,
+        Ok(response) => follow_progress(response, &name, console).await,
     };
     let PushResult {
         reference,
         nodes,
         failed_copies,
+        uploaded_bytes,
+        copied_bytes,
         warnings,
     } = result?;
 
@@ -235,8 +249,10 @@ async fn push(image: &str, client: &Client, console: &mut Console) -> Result<(),
     let size = format_size(local.size);
     let seconds = started.elapsed().as_secs_f64();
     console.note(&format!(
-        "{name}: pushed {size} to {} in {seconds:.1} s",
-        nodes.join(", ")
+        "{name}: pushed {size} to {} in {seconds:.1} s (sent {} to the cluster, {} between nodes)",
+        nodes.join(", "),
+        format_size(uploaded_bytes),
+        format_size(copied_bytes)
     ));
 
     console.print_warnings(&warnings);
@@ -246,43 +262,115 @@ async fn push(image: &str, client: &Client, console: &mut Console) -> Result<(),
     console.line(&reference)
 }
 
-/// Streams the output of `docker image save` to the agent.
+/// Uploads the layers that the agent's engine lacks, or all if it cannot load only those.
 async fn upload(
     name: &str,
     local: &LocalImage,
     client: &Client,
     console: &mut Console,
 ) -> Result<PushResult, CliError> {
-    let mut save = Command::new("docker");
-    // If it fails, docker prints the reason, and the agent rejects the incomplete archive.
-    save.args(["image", "save", &local.id])
+    let path = with_query("/peer/images/layers", &[("name", name)]);
+    let mut known: KnownLayers = client.post(&path, &local.root_fs).await?;
+
+    loop {
+        let omitted = known.count.to_string();
+        let parameters = [
+            ("name", name),
+            ("base", known.base.as_str()),
+            ("omitted", omitted.as_str()),
+        ];
+        let path = with_query("/peer/images/upload", &parameters);
+        let archive = pack_local(&local.id, known.count)?;
+        let response = client
+            .post_stream(&path, Some(archive), IDLE_TIMEOUT)
+            .await
+            .map_err(ApiError::for_single_attempt)?;
+
+        let last_line = read_progress(response, name, console).await?;
+        if !last_line.needs_all_layers || known.count == 0 {
+            return into_result(last_line, name);
+        }
+
+        console.note(&format!(
+            "{name}: the node cannot reuse its layers; sending all layers"
+        ));
+        known = KnownLayers::default();
+    }
+}
+
+/// Returns the compressed archive of a local image, without its first `known_layers`.
+fn pack_local(id: &str, known_layers: usize) -> Result<Upload, CliError> {
+    let id = id.to_owned();
+    let mut archive = pack(move || save_local(&id), known_layers)
+        .map_err(|error| CliError::new(error.to_string()))?;
+
+    let (sender, parts) = mpsc::channel(1);
+    tokio::spawn(async move {
+        // After a failure, the agent rejects the incomplete archive.
+        while let Some(Ok(part)) = archive.next().await {
+            if sender.send(part).await.is_err() {
+                break;
+            }
+        }
+    });
+    Ok(Upload::Parts(parts))
+}
+
+/// Returns the output of `docker image save`. If that fails, docker prints the reason.
+fn save_local(id: &str) -> Result<ImageArchive<'static>, ImageError> {
+    let child = Command::new("docker")
+        .args(["image", "save", id])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
-        .kill_on_drop(true);
-    let mut child = save.spawn().map_err(|error| docker_error(&error))?;
-    let output = child
-        .stdout
-        .take()
-        .ok_or_else(|| std::io::Error::other("it has no output"))
-        .and_then(|output| output.into_owned_fd())
-        .map_err(|error| docker_error(&error))?;
-    let archive = Upload::new(tokio::fs::File::from_std(output.into()));
+        .kill_on_drop(true)
+        .spawn()
+        .map_err(save_error)?;
 
-    let path = with_query("/peer/images/upload", &[("name", name)]);
-    let response = client
-        .post_stream(&path, Some(archive), IDLE_TIMEOUT)
-        .await
-        .map_err(ApiError::for_single_attempt)?;
-    follow_progress(response, name, local.size, console).await
+    let parts = stream::try_unfold(child, |mut child| async move {
+        let mut part = Vec::with_capacity(UPLOAD_PART_BYTES);
+        if let Some(output) = &mut child.stdout {
+            output.read_buf(&mut part).await.map_err(save_error)?;
+        }
+
+        if part.is_empty() {
+            return Ok::<_, ImageError>(None);
+        }
+        Ok(Some((Bytes::from(part), child)))
+    });
+    Ok(parts.boxed())
+}
+
+fn save_error(error: std::io::Error) -> ImageError {
+    ImageError::Transfer(format!("cannot run docker image save: {error}"))
 }
 
 /// Prints the progress of a push, and returns its result.
 async fn follow_progress(
     response: ResponseStream,
     name: &str,
-    size: u64,
     console: &mut Console,
 ) -> Result<PushResult, CliError> {
+    into_result(read_progress(response, name, console).await?, name)
+}
+
+/// Returns the result or the error in the last line of a push.
+fn into_result(last_line: PushProgress, name: &str) -> Result<PushResult, CliError> {
+    if let Some(error) = last_line.error {
+        let error = reported_failure(&format!("cannot push {name}"), &error);
+        return Err(error.hint("it is safe to repeat the command"));
+    }
+
+    last_line
+        .result
+        .ok_or_else(|| CliError::new("the agent's response ended without a result"))
+}
+
+/// Prints the progress of a push, and returns its last line.
+async fn read_progress(
+    response: ResponseStream,
+    name: &str,
+    console: &mut Console,
+) -> Result<PushProgress, CliError> {
     let mut status = StatusLine::new();
     let mut lines = ProgressLines::new(response);
 
@@ -297,23 +385,14 @@ async fn follow_progress(
         };
 
         let progress: PushProgress = parse_response(&line)?;
-        if let Some(result) = progress.result {
-            break Ok(result);
-        }
-        if let Some(error) = progress.error {
-            let error = reported_failure(&format!("cannot push {name}"), &error);
-            break Err(error.hint("it is safe to repeat the command"));
+        if progress.result.is_some() || progress.error.is_some() {
+            break Ok(progress);
         }
 
         if !progress.nodes.is_empty() {
-            // The archive is larger than the image, because it has a header for each file.
-            let sent = format_size(progress.bytes.min(size));
-            let total = format_size(size);
+            let sent = format_size(progress.bytes);
             let nodes = progress.nodes.join(", ");
-            status.update(
-                &format!("{name}: copying to {nodes}: {sent} of {total}"),
-                console,
-            );
+            status.update(&format!("{name}: copying to {nodes}: {sent}"), console);
         }
     };
 

@@ -12,6 +12,7 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 use tokio::fs::File;
 use tokio::io::{AsyncRead, ReadBuf};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 /// How long the agent may send nothing during a transfer. Its own timeouts are shorter.
@@ -20,20 +21,23 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Moves a terminal's cursor to the start of the line, and erases that line.
 const ERASE_LINE: &str = "\r\x1b[K";
-const UPLOAD_PART_BYTES: usize = 256 * 1024;
+/// The size of the parts in which an upload is read.
+pub const UPLOAD_PART_BYTES: usize = 256 * 1024;
 /// Maximum size of one line of progress.
 const MAX_LINE_BYTES: usize = 64 * 1024;
 
-/// A request body that is read from a file or from standard input.
-pub struct Upload {
-    input: File,
-    buffer: Vec<u8>,
+/// A request body of unknown length.
+pub enum Upload {
+    /// The content of a file or of standard input.
+    File { input: File, buffer: Vec<u8> },
+    /// The parts that another task produces.
+    Parts(mpsc::Receiver<Bytes>),
 }
 
 impl Upload {
     /// Creates a body with the content of `input`.
     pub fn new(input: File) -> Self {
-        Self {
+        Self::File {
             input,
             buffer: vec![0; UPLOAD_PART_BYTES],
         }
@@ -48,7 +52,14 @@ impl Body for Upload {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<std::io::Result<Frame<Bytes>>>> {
-        let Self { input, buffer } = self.get_mut();
+        let (input, buffer) = match self.get_mut() {
+            Self::File { input, buffer } => (input, buffer),
+            Self::Parts(parts) => {
+                let part = ready!(parts.poll_recv(context));
+                return Poll::Ready(part.map(|part| Ok(Frame::data(part))));
+            }
+        };
+
         let mut part = ReadBuf::new(buffer);
         ready!(Pin::new(input).poll_read(context, &mut part))?;
 
