@@ -23,6 +23,7 @@ CORE_LAB_TESTS = [
     "exec::task_containers_are_reachable_from_other_nodes",
     "images::images_reach_all_nodes_without_a_registry",
     "images::services_survive_the_loss_of_the_only_node_that_had_their_image",
+    "images::small_change_on_large_base_sends_only_missing_layers",
     "lifecycle::service_lifecycle_works_with_kernel_mesh",
     "network::tasks_reach_and_resolve_only_their_own_networks",
     "volumes::volume_has_one_writer_and_is_never_lost_silently",

@@ -118,6 +118,81 @@ fn images_reach_all_nodes_without_a_registry() {
     cluster.tear_down();
 }
 
+/// Builds `layered:1` on node 1: a base of 100 MiB that does not compress, and a small layer.
+fn build_layered(cluster: &Cluster, version: u32) {
+    let dir = cluster.lab.config.dir.display();
+    cluster.run(
+        1,
+        &format!(
+            r#"set -e -o pipefail; mkdir -p {dir}/layered; cd {dir}/layered
+            if ! docker image inspect base:1 >/dev/null 2>&1; then
+                cp ../image/greeter .; head -c 100M /dev/urandom >random-data
+                tar -c greeter random-data | docker import - base:1; rm greeter random-data
+            fi
+            echo {version} >version
+            printf '%s\n' 'FROM base:1' 'COPY version /' 'ENTRYPOINT ["/greeter", "{version}"]' \
+                >Dockerfile
+            DOCKER_BUILDKIT=0 docker build -q -t layered:1 ."#
+        ),
+    );
+}
+
+/// Returns the bytes that a node's interface has sent and received.
+fn interface_bytes(cluster: &Cluster, node: usize) -> u64 {
+    let counters = cluster.run(node, "sed -n 's/^ *eth0://p' /proc/net/dev");
+    let counters: Vec<u64> = counters
+        .split_whitespace()
+        .map(|counter| counter.parse().unwrap())
+        .collect();
+
+    let received = counters[0];
+    let sent = counters[8];
+    received + sent
+}
+
+/// Pushes `layered:1` from the engine of node 1 through node 2, and returns the output.
+fn push_layered(cluster: &Cluster) -> String {
+    let host = agent_host(cluster, 2);
+    cluster.run(1, &format!("peer -H {host} image push layered:1 2>&1"))
+}
+
+#[test]
+fn small_change_on_large_base_sends_only_missing_layers() {
+    let cluster = Cluster::up(3);
+    cluster.wait_voters(1, 3);
+    let counters = || [1, 2, 3].map(|node| interface_bytes(&cluster, node));
+
+    // The engine of node 1 acts as a laptop's.
+    build_layered(&cluster, 1);
+    push_layered(&cluster);
+    let before = counters();
+    assert!(before[2] > 100 << 20, "{before:?}");
+
+    // The upload uses a Unix socket, so only the summary shows its size.
+    build_layered(&cluster, 2);
+    let first_copies = copies(&cluster, 3, "layered");
+    let summary = push_layered(&cluster);
+    let (_, sent) = summary.split_once("(sent ").unwrap();
+    assert!(!sent.contains("MiB"), "{summary}");
+
+    // A task fetches the new layer on demand.
+    let mut new_copies = copies(&cluster, 3, "layered");
+    new_copies.retain(|tag| !first_copies.contains(tag));
+    assert_eq!(new_copies.len(), 1);
+    cluster.docker(3, &["image", "rm", &new_copies[0]]);
+    create_on(&cluster, 3, "layered", "layered:1");
+    cluster.wait_container(3, "layered");
+
+    let after = counters();
+    for (before, after) in before.into_iter().zip(after) {
+        assert!(after - before < 2 << 20, "{before} bytes, then {after}");
+    }
+
+    let repeated = push_layered(&cluster);
+    assert!(repeated.contains(", 0B between nodes)"), "{repeated}");
+    cluster.tear_down();
+}
+
 /// Each image starts on node 3 only: one was built there, one has lost its pushed copies, and one
 /// came from a registry that is gone.
 #[test]
