@@ -695,7 +695,7 @@ pub enum RunError {
     /// The command would be a second writer on a bound volume.
     #[error(
         "a task of service {service} writes to volume {volume}: use --no-volumes, run the command \
-         in that task with `peer exec`, or scale the service to 0 first"
+         in that task with `peer service exec`, or scale the service to 0 first"
     )]
     VolumeInUse {
         /// The service's name.
