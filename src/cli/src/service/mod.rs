@@ -17,6 +17,7 @@ mod references;
 mod revision_summary;
 mod routes;
 mod running;
+mod session;
 mod stats;
 #[cfg(test)]
 mod tests;
