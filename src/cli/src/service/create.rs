@@ -26,6 +26,8 @@ Examples:
   peer service create --name agent --mode global acme/agent:7 --verbose
   peer service create --name migrate --mode replicated-job --restart-max-attempts 3 \
 acme/web:7 ./migrate
+  peer service create --name web --pre-start './manage.py migrate' acme/web:7
+  peer service create --name report --schedule '0 3 * * *' acme/web:7 ./report
   peer service create -d --name api --health-cmd 'curl -f localhost' \\
       --update-order start-first --update-failure-action rollback acme/api:3";
 
@@ -40,15 +42,14 @@ pub struct Create {
     #[arg(long)]
     name: Option<String>,
     /// Service mode: replicated, global (one task per node), replicated-job or global-job (run to
-    /// completion)
+    /// completion). The default is replicated, or replicated-job with --schedule
     #[arg(
         long,
         value_name = "MODE",
         value_parser = ["replicated", "global", "replicated-job", "global-job"],
-        hide_possible_values = true,
-        default_value = "replicated"
+        hide_possible_values = true
     )]
-    mode: String,
+    mode: Option<String>,
     /// Publish a port on every node (e.g. 80:8080[/udp] or published=80,target=8080,mode=host). The
     /// long form also accepts routing mesh options: protocol=http|h2c, sticky=source, prefer=local,
     /// proxy-protocol=v1|v2, preview=true. For a private port, listen=ADDRESS|CIDR selects the
@@ -179,8 +180,14 @@ impl Create {
     }
 
     fn mode(&self) -> ServiceMode {
+        let kind = match self.mode.as_deref() {
+            Some(name) => ModeKind::from(name),
+            None if self.shared.runs.sets_schedule() => ModeKind::ReplicatedJob,
+            None => ModeKind::Replicated,
+        };
+
         let mut mode = ServiceMode::default();
-        match ModeKind::from(self.mode.as_str()) {
+        match kind {
             ModeKind::Global => mode.global = Some(Default::default()),
             ModeKind::GlobalJob => mode.global_job = Some(Default::default()),
             ModeKind::ReplicatedJob => {

@@ -18,7 +18,7 @@ pub enum SpecCommand {
 
 /// Field paths and their flags. A trailing `+` means that `service update` appends `-add` to the
 /// flag. The first match wins, so a path must come before its parent.
-const FLAGS: [(&str, &str); 79] = [
+const FLAGS: [(&str, &str); 87] = [
     ("Name", "--name"),
     ("Labels.peer.devices", "--device+"),
     ("Labels.peer.privileged", "--privileged"),
@@ -29,6 +29,14 @@ const FLAGS: [(&str, &str); 79] = [
         "--stop-after-disconnect",
     ),
     ("Labels.peer.canary", "--canary"),
+    ("Labels.peer.pre-start.timeout", "--pre-start-timeout"),
+    ("Labels.peer.pre-start", "--pre-start"),
+    ("Labels.peer.schedule.timezone", "--schedule-timezone"),
+    ("Labels.peer.schedule.overlap", "--schedule-overlap"),
+    ("Labels.peer.schedule.deadline", "--schedule-deadline"),
+    ("Labels.peer.schedule.timeout", "--schedule-timeout"),
+    ("Labels.peer.schedule.suspend", "--schedule-suspend"),
+    ("Labels.peer.schedule", "--schedule"),
     ("Labels.peer.port", "--publish+"),
     ("Labels.peer.route", "--route+"),
     ("Labels", "--label+"),

@@ -3,6 +3,7 @@
 //! An omitted flag leaves the spec unchanged, so `create` applies the same code to an empty spec.
 
 use super::canary::CanaryFlags;
+use super::run_flags::RunFlags;
 use super::values;
 use crate::error::CliError;
 use clap::{ArgAction, Args};
@@ -286,6 +287,10 @@ pub struct ServiceFlags {
     )]
     rollback_max_failure_ratio: Option<f64>,
 
+    /// The flags for hooks and schedules.
+    #[command(flatten)]
+    pub runs: RunFlags,
+
     /// The flags that are not stored in the spec.
     #[command(flatten)]
     pub options: CommandOptions,
@@ -346,7 +351,7 @@ pub struct WaitArgs {
     )]
     pub quiet: Option<bool>,
     /// Fail if the service has not converged after this time (e.g. 2m); the operation continues in
-    /// the background
+    /// the background. The time of the service's pre-start hook does not count
     #[arg(long, value_name = "DURATION")]
     pub timeout: Option<Nanos>,
 }
@@ -374,6 +379,7 @@ impl ServiceFlags {
     pub fn apply(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
         self.apply_mode(spec)?;
         self.apply_labels(spec);
+        self.runs.apply(spec);
         self.canary.apply(spec)?;
         self.apply_container(spec.container_mut())?;
 

@@ -15,7 +15,11 @@ use peer_api_types::{
     ResourceRequirements, Service, ServiceSpec, StringMap, UpdateConfig, UpdateState, UpdateStatus,
 };
 use peer_compose::syntax::port_label;
-use peer_model::spec::STOP_AFTER_DISCONNECT_LABEL;
+use peer_model::spec::{
+    PRE_START_LABEL, PRE_START_TIMEOUT_LABEL, SCHEDULE_DEADLINE_LABEL, SCHEDULE_LABEL,
+    SCHEDULE_OVERLAP_LABEL, SCHEDULE_SUSPEND_LABEL, SCHEDULE_TIMEOUT_LABEL,
+    SCHEDULE_TIMEZONE_LABEL, STOP_AFTER_DISCONNECT_LABEL,
+};
 use peer_model::units::{format_duration, format_size};
 use std::fmt::Write;
 
@@ -157,6 +161,7 @@ fn format_pretty(service: &Service, networks: &StringMap, now: Timestamp) -> Str
     }
     write_map(&mut out, "Labels:", " ", "=", spec.labels.as_ref());
     write_mode(&mut out, spec);
+    write_schedule_and_hook(&mut out, spec);
 
     if let Some(status) = &service.update_status {
         write_update_status(&mut out, status, now);
@@ -268,6 +273,21 @@ fn write_mode(out: &mut PrettyWriter, spec: &ServiceSpec) {
             " At Most Once:\t",
             format!("stops after {after} without contact"),
         );
+    }
+}
+
+fn write_schedule_and_hook(out: &mut PrettyWriter, spec: &ServiceSpec) {
+    for (title, key) in [
+        ("Schedule:\t", SCHEDULE_LABEL),
+        (" Time Zone:\t", SCHEDULE_TIMEZONE_LABEL),
+        (" Overlap:\t", SCHEDULE_OVERLAP_LABEL),
+        (" Deadline:\t", SCHEDULE_DEADLINE_LABEL),
+        (" Timeout:\t", SCHEDULE_TIMEOUT_LABEL),
+        (" Suspended:\t", SCHEDULE_SUSPEND_LABEL),
+        ("Pre-Start Hook:\t", PRE_START_LABEL),
+        (" Timeout:\t", PRE_START_TIMEOUT_LABEL),
+    ] {
+        out.optional_field(title, spec.label(key).unwrap_or_default());
     }
 }
 

@@ -1077,3 +1077,28 @@ fn peer_only_flags_use_labels_and_generic_resources_use_spec() {
         );
     }
 }
+
+#[test]
+fn schedule_implies_job_and_none_removes_its_options() {
+    let flags = [
+        "--schedule",
+        "@daily",
+        "--schedule-timezone",
+        "Asia/Tokyo",
+        "-l",
+        "a=b",
+        IMAGE,
+    ];
+    let spec = create_spec(&flags).unwrap();
+    assert_eq!(spec["Mode"]["ReplicatedJob"]["TotalCompletions"], 1);
+    assert_eq!(spec["Labels"]["peer.schedule.timezone"], "Asia/Tokyo");
+
+    let reset = updated_spec(spec.clone(), &["--schedule-timezone", "default"]).unwrap();
+    assert_eq!(
+        reset["Labels"],
+        json!({ "a": "b", "peer.schedule": "@daily" })
+    );
+
+    let removed = updated_spec(spec, &["--schedule", "none"]).unwrap();
+    assert_eq!(removed["Labels"], json!({ "a": "b" }));
+}
