@@ -12,6 +12,8 @@ const BAR_WIDTH: u64 = 50;
 pub const OVERALL_LINE: &str = "overall progress";
 /// Id of the line that shows the step of a canary release.
 pub const CANARY_LINE: &str = "canary";
+/// Id of the line that shows the state of the pre-start hook.
+pub const HOOK_LINE: &str = "pre-start hook";
 /// Id of the line that counts down the monitor period.
 pub const VERIFY_LINE: &str = "verify";
 /// Id of the line that shows the reason for a rollback.
@@ -85,13 +87,14 @@ impl ProgressDisplay {
         }
     }
 
-    /// Joins the overall, canary, verify and rollback lines into one, for commands that wait for
-    /// several services.
+    /// Joins the hook, overall, canary, verify and rollback lines into one, for commands that wait
+    /// for several services.
     pub fn summary(&self) -> String {
         let mut parts = Vec::new();
         for line in &self.lines {
             let part = match line.id.as_str() {
                 CANARY_LINE => format!("{CANARY_LINE} {}", line.text),
+                HOOK_LINE => format!("{HOOK_LINE} {}", line.text),
                 OVERALL_LINE | VERIFY_LINE | ROLLBACK_LINE => line.text.trim_end().to_owned(),
                 _ => continue,
             };

@@ -11,6 +11,7 @@
 mod canary;
 mod counts;
 mod display;
+mod hook;
 mod verdict;
 
 pub use display::ProgressDisplay;
@@ -20,10 +21,11 @@ use super::client::{ApiError, Client, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::list::encode_filters;
-use super::task_error;
+use super::{runs, task_error};
 use canary::CanaryProgress;
 use counts::{MAX_ERROR_CHARS, RolloutState, TaskCounts, awaited_node};
 use display::{OVERALL_LINE, ROLLBACK_LINE, VERIFY_LINE};
+use hook::{HookProgress, with_hook_output};
 use jiff::Timestamp;
 use peer_api_types::{CanaryStatus, Node, Service, Task, TaskState, UpdateState, VerdictState};
 use peer_model::spec::DEFAULT_MONITOR;
@@ -84,8 +86,14 @@ impl WaitOptions {
 
     /// Returns true if the timeout has expired.
     pub fn has_timed_out(&self) -> bool {
+        self.has_timed_out_despite(Duration::ZERO)
+    }
+
+    /// Returns true if the timeout has expired at least `extension` ago.
+    fn has_timed_out_despite(&self, extension: Duration) -> bool {
         self.deadline
-            .is_some_and(|deadline| Instant::now() >= deadline)
+            .and_then(|deadline| Instant::now().checked_duration_since(deadline))
+            .is_some_and(|overdue| overdue >= extension)
     }
 }
 
@@ -167,8 +175,10 @@ impl WatchedService<'_> {
     fn status_line(&self) -> String {
         match &self.outcome {
             Some(Ok(())) if self.watcher.canary.active().is_some() => self.watcher.summary(),
+            Some(Ok(())) if self.watcher.next_run.is_some() => self.watcher.summary(),
             Some(Ok(())) => "converged".to_owned(),
-            Some(Err(error)) => error.message().to_owned(),
+            // Further lines have the output of a hook.
+            Some(Err(error)) => error.message().lines().next().unwrap_or("").to_owned(),
             None => self.watcher.summary(),
         }
     }
@@ -259,6 +269,9 @@ struct ServiceWatcher<'a> {
     /// The warnings of the last poll, which are printed if the service converges.
     warnings: Vec<String>,
     canary: CanaryProgress,
+    hook: HookProgress,
+    /// For a scheduled job, the sentence about its next run.
+    next_run: Option<String>,
 }
 
 /// Displays each alternative of `advice` on its own line, because a terminal cuts long lines off.
@@ -318,6 +331,8 @@ impl<'a> ServiceWatcher<'a> {
             last_response: Instant::now(),
             warnings: Vec::new(),
             canary: CanaryProgress::default(),
+            hook: HookProgress::default(),
+            next_run: None,
         }
     }
 
@@ -377,7 +392,11 @@ impl<'a> ServiceWatcher<'a> {
             Err(PollError::Fatal(error)) => return Some(Err(error)),
         }
 
-        if self.target.options.has_timed_out() {
+        if self
+            .target
+            .options
+            .has_timed_out_despite(self.hook.elapsed())
+        {
             return Some(Err(self.timeout_error()));
         }
         None
@@ -407,6 +426,9 @@ impl<'a> ServiceWatcher<'a> {
             return Err(poll.error(self.target, self.client).await.into());
         }
 
+        self.hook
+            .observe(&poll, &mut self.display, self.client)
+            .await?;
         self.canary.observe(&poll.service);
         self.canary.update_display(&mut self.display, console);
         self.show_rollback(&poll);
@@ -414,6 +436,11 @@ impl<'a> ServiceWatcher<'a> {
 
         match self.canary.active().cloned() {
             Some(release) => self.show_canary_tasks(&poll.service, &release).await?,
+            // The tasks of a scheduled job belong to its runs, and not to this change.
+            None if runs::is_scheduled(&poll.service.spec) => {
+                let list = runs::fetch(self.target.id, self.client).await?;
+                self.next_run = Some(runs::describe_next(&poll.service, &list));
+            }
             None => self.show_tasks(&poll, console.now()).await?,
         }
         if self.task_error.is_some() {
@@ -456,7 +483,7 @@ impl<'a> ServiceWatcher<'a> {
                 .canary
                 .failure(self.target.display_name, &poll.verdict.cause)
         {
-            return error;
+            return with_hook_output(error, poll, self.client).await;
         }
 
         poll.error(self.target, self.client).await
@@ -686,7 +713,10 @@ impl<'a> ServiceWatcher<'a> {
 
     /// Ends the wait for a service that has converged.
     fn finish(&mut self, console: &mut Console) -> Result<(), CliError> {
-        let text = format!("Service {} converged", self.target.id);
+        let text = match &self.next_run {
+            Some(next_run) => next_run.clone(),
+            None => format!("Service {} converged", self.target.id),
+        };
         self.display.set(VERIFY_LINE, &text);
         self.display.draw(console)?;
 

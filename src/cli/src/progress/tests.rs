@@ -125,6 +125,7 @@ fn scripted_agent(states: Vec<PollState>) -> FakeAgent {
                 let revision = |number: u64| json!({ "Number": number, "Current": number == 2, "Fallback": number == current.fallback, "Verdict": { "State": "superseded" } });
                 (200, (1..=3).map(revision).collect())
             }
+            "/peer/services/abc/runs" => (200, json!({})),
             "/nodes" => (
                 200,
                 (1..=3)

@@ -1,5 +1,6 @@
 //! Reads the cluster's verdict on the change that a command waits for.
 
+use super::hook::with_hook_output;
 use super::{Operation, WaitTarget};
 use crate::client::{ApiError, Client, service_path, with_query};
 use crate::error::CliError;
@@ -33,6 +34,16 @@ pub async fn has_reached(
         VerdictState::InProgress => false,
         _ => return Err(poll.error(target, client).await),
     };
+
+    // A change of a scheduled job starts no task.
+    if crate::runs::is_scheduled(&poll.service.spec) {
+        if milestone == Milestone::Completed {
+            return Err(CliError::new(
+                "it has a schedule, so a deploy does not run it",
+            ));
+        }
+        return Ok(has_converged);
+    }
 
     // A global service that no node satisfies converges without running anything.
     if has_converged && poll.progress.desired_tasks == 0 {
@@ -151,7 +162,8 @@ impl ServicePoll {
                 "use the same version of peer as the agent, or add --detach".to_owned(),
             ),
         };
-        CliError::new(message).hint(hint)
+
+        with_hook_output(CliError::new(message).hint(hint), self, client).await
     }
 }
 

@@ -6,11 +6,12 @@ use crate::console::Console;
 use crate::error::CliError;
 use crate::image::familiar_name;
 use crate::list::{self as listing, ListArgs, Row, short_id};
+use crate::runs;
 use crate::table::natural_cmp;
 use clap::Args;
 use peer_api_types::{ModeKind, PortConfig, PublishMode, Service};
 use peer_compose::syntax::port_label;
-use peer_model::spec::PortLabel;
+use peer_model::spec::{PortLabel, SCHEDULE_LABEL};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -104,6 +105,15 @@ fn replicas_cell(service: &Service) -> String {
     let completed = status.completed_tasks;
 
     let mut cell = format!("{}/{desired}", status.running_tasks);
+    if let Some(schedule) = spec.label(SCHEDULE_LABEL) {
+        let state = if runs::is_suspended(spec) {
+            "suspended"
+        } else {
+            "schedule"
+        };
+        return format!("{cell} ({state}: {schedule})");
+    }
+
     match spec.mode_kind() {
         Some(ModeKind::ReplicatedJob) => {
             let total = spec

@@ -10,6 +10,10 @@ pub async fn is_repeated_by_rollback(service: &Service, client: &Client) -> Resu
         return Ok(false);
     };
 
+    if crate::runs::is_scheduled(previous) {
+        return Ok(false);
+    }
+
     // As in Swarm, every change of a job starts a new run.
     if service.job_status.is_some() {
         return Ok(true);

@@ -58,7 +58,9 @@ pub use placement::{PlacementError, is_in_network};
 pub use port_access::{PortAccess, PortAccessError, PortLabel};
 pub use port_groups::{PortGroup, group_ports, probed_ports};
 pub use port_options::{AppProtocol, PortOptions, PortOptionsError, ProxyProtocol};
-pub use pre_start::{PRE_START_LABEL, PRE_START_TIMEOUT_LABEL, PreStart};
+pub use pre_start::{
+    DEFAULT_PRE_START_TIMEOUT, PRE_START_LABEL, PRE_START_TIMEOUT_LABEL, PreStart,
+};
 pub use references::{BRIDGE_NETWORK, HOST_NETWORK, target_path};
 pub use route::{
     PlainHttp, ProxyRoute, ROUTE_LABEL_PREFIX, Route, RouteAction, RouteAddress, RouteError,

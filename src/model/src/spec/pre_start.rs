@@ -19,7 +19,8 @@ pub const PRE_START_LABEL: &str = "peer.pre-start";
 /// Service label with [`PreStart::timeout`].
 pub const PRE_START_TIMEOUT_LABEL: &str = "peer.pre-start.timeout";
 
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+/// The default of [`PreStart::timeout`].
+pub const DEFAULT_PRE_START_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// Words that only a shell would interpret. A program would get them as arguments.
 const SHELL_OPERATORS: [&str; 7] = ["&&", "||", "|", ";", "<", ">", ">>"];
@@ -105,7 +106,7 @@ pub(super) fn parse_pre_start(spec: &ServiceSpec) -> Result<Option<PreStart>, Sp
 
     Ok(Some(PreStart {
         steps: parse_steps(text)?,
-        timeout: timeout.unwrap_or(DEFAULT_TIMEOUT),
+        timeout: timeout.unwrap_or(DEFAULT_PRE_START_TIMEOUT),
     }))
 }
 

@@ -1,0 +1,149 @@
+//! Reads the runs of scheduled jobs, pre-start hooks and one-off commands.
+
+use crate::client::{ApiError, ApiResult, Client, service_path};
+use crate::error::CliError;
+use crate::progress::{POLL_INTERVAL, UNREACHABLE_TIMEOUT};
+use peer_api_types::{
+    RunCreated, RunList, RunState, RunStatus, Service, ServiceSpec, percent_encode,
+};
+use peer_model::spec::{SCHEDULE_LABEL, SCHEDULE_SUSPEND_LABEL};
+use std::time::Instant;
+
+/// Returns the path of one of peer's own endpoints of a service.
+pub fn endpoint(service: &str, action: &str) -> String {
+    format!("/peer/services/{}/{action}", percent_encode(service))
+}
+
+/// Returns the runs of a service, and those of the jobs that it owns.
+pub async fn fetch(service: &str, client: &Client) -> ApiResult<RunList> {
+    client.get(&endpoint(service, "runs")).await
+}
+
+/// Returns true for the spec of a scheduled job.
+pub fn is_scheduled(spec: &ServiceSpec) -> bool {
+    spec.label(SCHEDULE_LABEL).is_some()
+}
+
+/// Returns true if the spec has a schedule that starts no runs.
+pub fn is_suspended(spec: &ServiceSpec) -> bool {
+    spec.label(SCHEDULE_SUSPEND_LABEL) == Some("true")
+}
+
+/// Returns true if the run has its result.
+pub fn has_ended(run: &RunStatus) -> bool {
+    !matches!(run.state, RunState::Pending | RunState::Running)
+}
+
+/// Returns the run's state, followed by its message if it has one.
+pub fn describe(run: &RunStatus) -> String {
+    let state = match &run.state {
+        RunState::TimedOut => "timed out",
+        RunState::Unknown => "outcome unknown",
+        other => other.as_str(),
+    };
+
+    if run.message.is_empty() {
+        state.to_owned()
+    } else if run.message.starts_with(state) {
+        run.message.clone()
+    } else {
+        format!("{state}: {}", run.message)
+    }
+}
+
+/// Returns a sentence about the next run of the scheduled job `job`.
+pub fn describe_next(job: &Service, list: &RunList) -> String {
+    let name = job.name();
+    if is_suspended(&job.spec) {
+        return format!("The schedule of {name} is suspended");
+    }
+
+    match &list.next {
+        Some(next) => format!("Job {name} runs next at {}", format_time(next)),
+        None => format!("Job {name} has no planned run"),
+    }
+}
+
+/// Formats an RFC 3339 time in whole seconds. Other text is returned unchanged.
+pub fn format_time(text: &str) -> String {
+    match text.parse::<jiff::Timestamp>() {
+        Ok(time) => time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string(),
+        Err(_) => text.to_owned(),
+    }
+}
+
+/// Identifies one run.
+pub struct RunRef {
+    pub job_id: String,
+    /// The name of the job.
+    pub job: String,
+    pub number: u64,
+}
+
+impl RunRef {
+    /// Returns the reference to a run that was just added.
+    pub async fn of_created(created: RunCreated, client: &Client) -> Result<Self, CliError> {
+        let RunCreated { job_id, number } = created;
+
+        match client.get::<Service>(&service_path(&job_id)).await {
+            Ok(job) => Ok(Self {
+                job_id,
+                job: job.name().to_owned(),
+                number,
+            }),
+            Err(error) => {
+                let hint = format!("the run was added; see it with: peer service runs {job_id}");
+                Err(CliError::from(error).hint(hint))
+            }
+        }
+    }
+
+    /// Returns the run's current state. It waits for an agent that is restarting.
+    pub async fn read(&self, client: &Client) -> Result<RunStatus, CliError> {
+        let start = Instant::now();
+        loop {
+            match self.read_once(client).await {
+                Ok(Some(run)) => return Ok(run),
+                Ok(None) => {
+                    let Self { job, number, .. } = self;
+                    let message = format!("{job} has no run {number} in its history");
+                    let hint = format!("list the runs with: peer service runs {job}");
+                    return Err(CliError::new(message).hint(hint));
+                }
+                Err(ApiError::Unreachable { .. }) if start.elapsed() < UNREACHABLE_TIMEOUT => {}
+                Err(error) if error.is_not_found() => {
+                    return Err(CliError::new(format!("job {} was removed", self.job)));
+                }
+                Err(error) => return Err(error.into()),
+            }
+
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn read_once(&self, client: &Client) -> ApiResult<Option<RunStatus>> {
+        let list = fetch(&self.job_id, client).await?;
+
+        // The list also has the runs of the jobs that this one owns, with numbers of their own.
+        let is_own = |run: &RunStatus| run.job == self.job;
+        let mut runs = list.runs.into_iter();
+        Ok(runs.find(|run| is_own(run) && run.number == self.number))
+    }
+
+    /// Waits for the run's result, and passes each state before it to `observe`.
+    pub async fn result(
+        &self,
+        client: &Client,
+        mut observe: impl FnMut(&RunStatus),
+    ) -> Result<RunStatus, CliError> {
+        loop {
+            let run = self.read(client).await?;
+            if has_ended(&run) {
+                return Ok(run);
+            }
+
+            observe(&run);
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
