@@ -6,24 +6,29 @@ use crate::client::{Client, service_path, with_optional_query};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::list::short_id;
+use crate::runs::{self, RunRef};
 use crate::units::{Since, parse_since};
 use clap::Args;
-use peer_api_types::{Node, Service, Task, percent_encode};
+use peer_api_types::{Node, RunStatus, Service, Task, percent_encode};
 use std::collections::BTreeMap;
 
 const EXAMPLES: &str = "\
 Examples:
   peer service logs web
   peer service logs -f --tail 20 web
-  peer service logs --since 10m --timestamps web";
+  peer service logs --since 10m --timestamps web
+  peer service logs --run 12 report       a run from `peer service runs report`";
 
 /// Fetch the logs of a service or task
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Logs {
     /// Name or ID of a service or task
     #[arg(value_name = "SERVICE|TASK")]
     service: String,
+    /// Show only the tasks of this run of a job (see: peer service runs)
+    #[arg(long, value_name = "N", value_parser = parse_count::<u64>)]
+    run: Option<u64>,
     /// Follow log output
     #[arg(short, long)]
     follow: bool,
@@ -69,7 +74,75 @@ fn parse_tail(text: &str) -> Result<String, ValueError> {
 
 /// Runs `peer service logs`.
 pub async fn logs(args: &Logs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let resource_path = resolve_resource_path(&args.service, client).await?;
+    let resource_paths = match args.run {
+        Some(number) => task_paths_of_run(args, number, client).await?,
+        None => vec![resolve_resource_path(&args.service, client).await?],
+    };
+
+    for resource_path in &resource_paths {
+        print_logs(resource_path, args, client, console).await?;
+    }
+    Ok(())
+}
+
+/// Prints the output of a run that has ended. The lines of a single task have no prefix.
+pub async fn print_output(
+    run: &RunStatus,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let args = Logs {
+        tail: "all".to_owned(),
+        raw: run.tasks.len() == 1,
+        ..Logs::default()
+    };
+
+    for task in &run.tasks {
+        print_logs(&task_path(task), &args, client, console).await?;
+    }
+    Ok(())
+}
+
+/// Returns the API paths of the tasks of a run. Fails if there are none.
+async fn task_paths_of_run(
+    args: &Logs,
+    number: u64,
+    client: &Client,
+) -> Result<Vec<String>, CliError> {
+    let job: Service = client.get(&service_path(&args.service)).await?;
+    let reference = RunRef {
+        job: job.name().to_owned(),
+        job_id: job.id,
+        number,
+    };
+    let run = reference.read(client).await?;
+
+    let title = format!("run {number} of {}", run.job);
+    if run.tasks.is_empty() && run.started.is_empty() {
+        return Err(CliError::new(format!(
+            "{title} has not started ({})",
+            runs::describe(&run)
+        )));
+    }
+    if run.tasks.is_empty() {
+        let message = format!("{title} has no logs, because its tasks have left the task history");
+        return Err(CliError::new(message));
+    }
+    if args.follow && run.tasks.len() > 1 {
+        let hint = format!("follow all tasks with: peer service logs -f {}", run.job);
+        return Err(CliError::new(format!("--follow: {title} has several tasks")).hint(hint));
+    }
+
+    Ok(run.tasks.iter().map(|task| task_path(task)).collect())
+}
+
+/// Prints the logs of the service or task at `resource_path`.
+async fn print_logs(
+    resource_path: &str,
+    args: &Logs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let mut formatter = LineFormatter::default();
     if !args.no_resolve {
         let nodes: Vec<Node> = client.get("/nodes").await?;
@@ -79,7 +152,7 @@ pub async fn logs(args: &Logs, client: &Client, console: &mut Console) -> Result
             .collect();
     }
 
-    let path = logs_path(&resource_path, args, console.now());
+    let path = logs_path(resource_path, args, console.now());
     let mut stream = client.stream(&path).await?;
     let mut frames = FrameDecoder::default();
     while let Some(bytes) = stream.next().await? {

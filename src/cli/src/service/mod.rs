@@ -11,12 +11,15 @@ mod inspect;
 pub mod list;
 mod logs;
 mod mounts;
+pub mod one_off;
 pub mod one_shot;
 mod rebalance;
 mod references;
 mod revision_summary;
 mod routes;
+mod run_flags;
 mod running;
+mod runs;
 mod session;
 mod stats;
 #[cfg(test)]
@@ -74,6 +77,10 @@ pub enum ServiceCommand {
     Rebalance(rebalance::Rebalance),
     /// List the retained revisions of a service, newest first
     History(history::History),
+    /// List the runs of a scheduled job, or the hook steps and one-off commands of a service
+    Runs(runs::Runs),
+    /// Run a scheduled job now, wait for its result and print its output
+    Trigger(runs::Trigger),
     /// Fetch the logs of a service or task
     Logs(logs::Logs),
     /// Run a command in a running task of a service, on any node
@@ -172,6 +179,8 @@ pub async fn run(
         ServiceCommand::Abort(args) => canary::abort(&args, client, console).await,
         ServiceCommand::Rebalance(args) => rebalance::rebalance(&args, client, console).await,
         ServiceCommand::History(args) => history::history(&args, client, console).await,
+        ServiceCommand::Runs(args) => runs::list(&args, client, console).await,
+        ServiceCommand::Trigger(args) => runs::trigger(&args, client, console).await,
         ServiceCommand::Logs(args) => logs::logs(&args, client, console).await,
         ServiceCommand::Exec(args) => exec::exec(&args, &client.without_retries()).await,
         ServiceCommand::Stats(args) => stats::stats(&args, client, console).await,
@@ -324,8 +333,8 @@ async fn update(
     let is_retry = service
         .update_state()
         .is_some_and(|state| state.is_paused() || state.is_rollback());
-    // Every update runs a job again.
-    let is_job = service.job_status.is_some();
+    // Every update runs a job again, unless it has a schedule.
+    let is_job = service.job_status.is_some() && !crate::runs::is_scheduled(&spec);
 
     // The command still waits, because a repeated update must not succeed while its tasks fail.
     let is_unchanged = is_same_spec && image.auth.is_none();
