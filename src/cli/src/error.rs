@@ -8,6 +8,8 @@ pub struct CliError {
     message: String,
     hint: Option<String>,
     code: u8,
+    /// True if `code` is the exit status of another program.
+    is_passed_on: bool,
 }
 
 const EXIT_FAILURE: u8 = 1;
@@ -20,6 +22,8 @@ const EXIT_QUEUED: u8 = 4;
 const EXIT_OUTCOME_UNKNOWN: u8 = 5;
 /// The agent's node has left the cluster on request.
 const EXIT_LEFT: u8 = 6;
+/// `peer run` itself has failed. `docker run` has the same code.
+const EXIT_RUN_FAILURE: u8 = 125;
 /// 128 + SIGINT, following the shell convention.
 const EXIT_INTERRUPTED: u8 = 130;
 
@@ -30,6 +34,7 @@ impl CliError {
             message: message.into(),
             hint: None,
             code: EXIT_FAILURE,
+            is_passed_on: false,
         }
     }
 
@@ -101,7 +106,21 @@ impl CliError {
     pub fn exit_status(code: u8) -> Self {
         Self {
             code,
+            is_passed_on: true,
             ..Self::silent()
+        }
+    }
+
+    /// Gives a failure of `peer run` itself exit code 125, so that a script can distinguish it from
+    /// the status of the command.
+    pub(crate) fn for_one_off_command(self) -> Self {
+        if self.is_passed_on || self.is_interrupt() {
+            return self;
+        }
+
+        Self {
+            code: EXIT_RUN_FAILURE,
+            ..self
         }
     }
 

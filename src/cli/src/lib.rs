@@ -20,6 +20,7 @@
 //!
 //! Exit codes: 0 success, 1 failure, 2 usage error, 3 the agent's node was removed, 4 the change was
 //! queued, 5 the outcome of a change is unknown, 6 the agent's node has left, 130 interrupted.
+//! `peer run` exits with the status of its command, or with 125 if it fails itself.
 #![allow(
     rustdoc::broken_intra_doc_links,
     reason = "help texts use brackets for optional parts"
@@ -63,6 +64,7 @@ mod pushed_image;
 mod queue;
 mod remote;
 mod route;
+mod runs;
 mod secret_config;
 mod service;
 mod spec_diff;
@@ -149,6 +151,7 @@ enum Command {
     #[command(subcommand)]
     Config(secret_config::ConfigCommand),
     PortForward(port_forward::PortForwardArgs),
+    Run(Box<service::one_off::RunArgs>),
     Token(token::TokenArgs),
     Status(cluster::StatusArgs),
     Doctor(doctor::DoctorArgs),
@@ -175,7 +178,7 @@ enum Command {
 ///
 /// `L` lists the commands that the program adds to the client commands; `run_local` runs them.
 /// `peer doctor` calls `check_machine` if no agent runs its checks.
-/// Exits the process directly after printing help or an argument parsing error.
+/// Exits the process directly after printing the help or the version.
 pub fn run<L: Subcommand>(
     args: impl IntoIterator<Item = OsString>,
     run_local: impl FnOnce(L) -> Result<(), CliError>,
@@ -190,10 +193,28 @@ pub fn run<L: Subcommand>(
         return Ok(());
     }
 
+    parse_and_run(args.clone(), run_local, check_machine).map_err(|error| {
+        match unsupported_flags::subcommand_path(&Cli::<L>::command(), &args).as_str() {
+            "run" => error.for_one_off_command(),
+            _ => error,
+        }
+    })
+}
+
+fn parse_and_run<L: Subcommand>(
+    args: Vec<OsString>,
+    run_local: impl FnOnce(L) -> Result<(), CliError>,
+    check_machine: MachineCheck,
+) -> Result<(), CliError> {
     let ParsedArgs { cli, agent, policy } = match parse_or_explain(args) {
         Ok(parsed) => parsed,
         Err(ParseError::Unsupported(error)) => return Err(error),
-        Err(ParseError::Clap(error)) => error.exit(),
+        Err(ParseError::Clap(error)) if error.use_stderr() => {
+            // If stderr is closed, the failure cannot be reported anywhere.
+            let _ = error.print();
+            return Err(CliError::usage(""));
+        }
+        Err(ParseError::Clap(help)) => help.exit(),
     };
 
     let policy = policy?;
@@ -281,6 +302,7 @@ async fn run_client_command(
         Command::Secret(command) => secret_config::secret(&command, client, console).await,
         Command::Config(command) => secret_config::config(&command, client, console).await,
         Command::PortForward(args) => port_forward::run(&args, client, console).await,
+        Command::Run(args) => service::one_off::run(&args, client, console).await,
         Command::Token(args) => token::run(&args, client, console).await,
         Command::Dashboard(_) => cluster::dashboard(client, console).await,
         Command::Events(args) => events::events(&args, client, console).await,

@@ -184,7 +184,7 @@ pub fn explain(error: &clap::Error, root: &Command, args: &[OsString]) -> Option
 }
 
 /// Returns the subcommand path in `args`, for example "service create".
-fn subcommand_path(root: &Command, args: &[OsString]) -> String {
+pub fn subcommand_path(root: &Command, args: &[OsString]) -> String {
     // Only these flags can precede the command and take a value.
     const FLAGS_WITH_VALUES: [&str; 6] = [
         "-H",

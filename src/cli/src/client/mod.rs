@@ -378,7 +378,17 @@ impl Client {
         body: &impl Serialize,
     ) -> ApiResult<TokioIo<Upgraded>> {
         let body = json_body(path, body)?;
-        let mut request = build_request(Method::POST, path, Some(&body), None)?;
+        self.send_upgrade(path, Some(&body)).await
+    }
+
+    /// Like [`Self::upgrade`], without a body. The engine would pass a body that it does not expect
+    /// to the container as input.
+    pub(crate) async fn upgrade_empty(&self, path: &str) -> ApiResult<TokioIo<Upgraded>> {
+        self.send_upgrade(path, None).await
+    }
+
+    async fn send_upgrade(&self, path: &str, body: Option<&Value>) -> ApiResult<TokioIo<Upgraded>> {
+        let mut request = build_request(Method::POST, path, body, None)?;
         let headers = request.headers_mut();
         headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
         headers.insert(UPGRADE, HeaderValue::from_static("tcp"));
