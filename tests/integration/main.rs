@@ -43,6 +43,7 @@ mod queue;
 mod remote_api;
 mod rollouts;
 mod routes;
+mod runs;
 mod security;
 mod snapshots;
 mod stack;

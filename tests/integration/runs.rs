@@ -1,0 +1,145 @@
+//! Tests of pre-start hooks, scheduled jobs and one-off commands through the CLI, against
+//! in-process agents with the built-in engine.
+
+use crate::support::cli::{CliCommand, CliHarness, PEER};
+use crate::support::http;
+use serde_json::Value;
+
+const FAST: &str = "--update-monitor 100ms --rollback-monitor 100ms";
+/// The built-in engine ignores commands, so the image decides the result of a step.
+const GOOD_HOOK: &str = r#"--pre-start [{"image":"demo/job:1"}]"#;
+const BAD_HOOK: &str = r#"--pre-start [{"image":"demo/greeter:bad"}]"#;
+
+fn parse_lines(output: &str) -> Vec<Value> {
+    let lines = output.lines();
+    lines
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect()
+}
+
+/// Waits until `count` runs of `service` have succeeded, and returns those runs.
+async fn wait_for_successes(cli: &CliHarness, service: &str, count: usize) -> Vec<Value> {
+    let successes = |output: &str| {
+        let mut runs = parse_lines(output);
+        runs.retain(|run| run["State"] == "succeeded");
+        runs
+    };
+
+    let args = format!("service runs --format json {service}");
+    let output = cli
+        .wait_for_output(0, &args, |output| successes(output).len() >= count)
+        .await;
+    successes(&output)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hook_runs_before_first_task_and_its_failure_keeps_old_tasks() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let create =
+        format!("service create --name web --replicas 2 {FAST} {GOOD_HOOK} demo/greeter:1");
+    cli.run(0, &create).await;
+
+    let runs = parse_lines(&cli.run(0, "service runs --format json web").await);
+    assert_eq!(runs.len(), 1, "{runs:?}");
+    assert_eq!(runs[0]["Cause"], "pre_start");
+    assert_eq!(runs[0]["State"], "succeeded");
+
+    let time = |value: &Value| value.as_str().unwrap().parse::<jiff::Timestamp>().unwrap();
+    let old_tasks = cli.wait_for_running("web", 2).await;
+    let tasks = http::get("/tasks")
+        .send(&cli.demo.socket(0))
+        .await
+        .expect_json(200);
+    let mut replicas = tasks.as_array().unwrap().clone();
+    replicas.retain(|task| task["Status"]["State"] == "running");
+    assert_eq!(replicas.len(), 2);
+    for task in &replicas {
+        assert!(
+            time(&task["CreatedAt"]) >= time(&runs[0]["Finished"]),
+            "{task}"
+        );
+    }
+
+    let update = format!("service update {BAD_HOOK} --image demo/greeter:2 web");
+    let output = cli.try_run(0, &update).await;
+    assert_eq!(output.code, Some(1));
+    for part in [
+        "pre-start hook failed",
+        "last output of the hook:\n  | ",
+        "--run 2 web.pre-start",
+    ] {
+        assert!(output.stderr.contains(part), "{part:?}: {output:?}");
+    }
+
+    for view in cli.wait_for_running("web", 2).await {
+        assert!(old_tasks.iter().any(|old| old.task.id == view.task.id));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scheduled_job_runs_at_distinct_instants() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let mut create = cli.command(0, "service create --name tick");
+    create.args(["--schedule", "* * * * * *", "demo/job:1"]);
+    let output = create.run().await.expect_success();
+    assert!(output.contains("Job tick runs next at "), "{output}");
+    assert!(!output.contains("complete"), "{output}");
+
+    let runs = wait_for_successes(&cli, "tick", 2).await;
+    assert_ne!(runs[0]["Scheduled"], runs[1]["Scheduled"]);
+    assert_eq!(runs[0]["ExitCode"], 0);
+    assert!(
+        cli.run(0, "service ls")
+            .await
+            .contains("(schedule: * * * * * *)")
+    );
+
+    let update = "service update --schedule-timezone Mars/Olympus tick";
+    cli.try_run(0, update)
+        .await
+        .expect_error("--schedule-timezone: ");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn trigger_prints_output_and_exits_with_result() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let create = "service create --name report --schedule @daily --schedule-suspend demo/job:1";
+    cli.run(0, create).await;
+    assert_eq!(cli.run(0, "service runs -q report").await, "");
+
+    let output = cli.run(0, "service trigger report").await;
+    assert_ne!(output, "");
+
+    cli.run(0, "service update --image demo/greeter:bad report")
+        .await;
+    let failed = cli.try_run(0, "service trigger report").await;
+    assert_eq!(failed.code, Some(1));
+    failed.expect_error("run 2 of report: failed");
+
+    assert_eq!(
+        cli.run(0, "service logs --raw --run 1 report").await,
+        output
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn detached_command_runs_without_replicas() {
+    let cli = CliHarness::start(PEER, 1).await;
+    cli.run(0, "service create --name web --replicas 0 demo/job:1")
+        .await;
+
+    assert_eq!(cli.run(0, "run -d web greet").await, "web.run-1\n");
+    let runs = wait_for_successes(&cli, "web", 1).await;
+    assert_eq!(runs[0]["Cause"], "command");
+    assert_ne!(cli.run(0, "service logs web.run-1").await, "");
+
+    for args in [
+        "run missing greet",
+        "run web",
+        "run --timeout soon web greet",
+    ] {
+        let output = cli.try_run(0, args).await;
+        assert_eq!(output.code, Some(125), "{args}");
+        assert_eq!(output.stdout, "");
+    }
+}
