@@ -195,8 +195,7 @@ struct AttachedCommand<'a> {
 
 /// How the wait for a command's task ends.
 enum Preparation {
-    /// The task with this id has a container that has not started.
-    Ready(String),
+    Ready(PreparedTask),
     /// The run has ended without starting, for example because its image is missing.
     Ended(Box<RunStatus>),
 }
@@ -210,13 +209,14 @@ impl AttachedCommand<'_> {
             Preparation::Ended(run) => return Ok(*run),
         };
 
-        let container = format!("/containers/{}", percent_encode(&task));
+        // The path has the task's id, because the container's id is only a claim of its node.
+        let container = format!("/containers/{}", percent_encode(&task.id));
         let stdin = u8::from(self.session.is_interactive);
         let attach = format!("{container}/attach?stream=1&stdout=1&stderr=1&stdin={stdin}");
         let connection = self.client.upgrade_empty(&attach).await?;
         self.send(RunSignal::Start, self.client).await?;
 
-        let resizer = self.resize_once_started(&task, &container);
+        let resizer = self.resize_once_started(&task.id, &container);
         let mut session = pin!(self.session.run(connection, resizer));
 
         // The output does not end if the container never starts, so the run is watched too.
@@ -227,7 +227,7 @@ impl AttachedCommand<'_> {
                 return run;
             }
         };
-        self.check_session(end, &container).await?;
+        self.check_session(end, &task).await?;
 
         let result = timeout(RESULT_TIMEOUT, self.reference.result(self.client, |_| {})).await;
         result.map_err(|_| self.no_result_error())?
@@ -243,12 +243,8 @@ impl AttachedCommand<'_> {
             }
 
             for id in &run.tasks {
-                if self
-                    .read_task(id)
-                    .await
-                    .is_some_and(|task| is_attachable(&task))
-                {
-                    return Ok(Preparation::Ready(id.clone()));
+                if let Some(task) = self.read_task(id).await.and_then(prepared) {
+                    return Ok(Preparation::Ready(task));
                 }
             }
 
@@ -294,11 +290,11 @@ impl AttachedCommand<'_> {
     async fn check_session(
         &self,
         end: io::Result<SessionEnd>,
-        container: &str,
+        task: &PreparedTask,
     ) -> Result<(), CliError> {
         let cause = match end {
             Ok(SessionEnd::Interrupted) => return Err(CliError::interrupted()),
-            Ok(SessionEnd::OutputEnded) if self.has_exited(container).await => return Ok(()),
+            Ok(SessionEnd::OutputEnded) if self.has_exited(task).await => return Ok(()),
             Ok(SessionEnd::OutputEnded) => "the connection ended before the command".to_owned(),
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
                 return Err(CliError::silent());
@@ -313,8 +309,9 @@ impl AttachedCommand<'_> {
 
     /// Returns true if the container has exited. An agent that stops also ends the output, in the
     /// same way as the command's exit.
-    async fn has_exited(&self, container: &str) -> bool {
-        let path = format!("{container}/json");
+    async fn has_exited(&self, task: &PreparedTask) -> bool {
+        // Unlike the other routes, this one does not accept a task's id.
+        let path = format!("/containers/{}/json", percent_encode(&task.container_id));
         let start = Instant::now();
         loop {
             match self.client.get::<Container>(&path).await {
@@ -372,12 +369,26 @@ impl AttachedCommand<'_> {
     }
 }
 
-/// Returns true if the task has a container that waits for its start.
-fn is_attachable(task: &Task) -> bool {
-    let container = task.status.container_status.as_ref();
-    let has_container = container.is_some_and(|container| !container.container_id.is_empty());
+/// A task whose container waits for its start.
+struct PreparedTask {
+    id: String,
+    container_id: String,
+}
 
-    has_container && task.status.state == TaskState::Ready && !task.desired_state.is_terminal()
+fn prepared(task: Task) -> Option<PreparedTask> {
+    if task.status.state != TaskState::Ready || task.desired_state.is_terminal() {
+        return None;
+    }
+
+    let container_id = task.status.container_status?.container_id;
+    if container_id.is_empty() {
+        return None;
+    }
+
+    Some(PreparedTask {
+        id: task.id,
+        container_id,
+    })
 }
 
 /// The response of `GET /containers/{id}/json`.

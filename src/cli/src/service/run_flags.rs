@@ -91,8 +91,8 @@ const NONE: &str = "none";
 
 /// Sets the label `key`. [`NONE`] removes it together with its options, which are invalid alone.
 ///
-/// An empty value is stored, so that the agent refuses it. It may come from an unset shell variable,
-/// which must neither skip a migration nor run a job at once.
+/// An empty value is stored, so that the agent refuses it. It may come from an unset shell
+/// variable, which must neither skip a migration nor run a job at once.
 fn set_or_remove_family(spec: &mut ServiceSpec, key: &str, value: Option<&str>) {
     let Some(value) = value else { return };
     let labels = spec.labels_mut();
