@@ -284,6 +284,26 @@ fn is_digest(text: &str) -> bool {
     is_valid_algorithm && is_valid_hex
 }
 
+/// Converts a kernel architecture name (`x86_64`), as engines report it, to the Go name (`amd64`)
+/// that images use.
+pub fn normalize_arch(name: &str) -> &str {
+    const ALIASES: [(&str, &str); 8] = [
+        ("x86_64", "amd64"),
+        ("x86-64", "amd64"),
+        ("aarch64", "arm64"),
+        ("armv6l", "arm"),
+        ("armv7l", "arm"),
+        ("armhf", "arm"),
+        ("i386", "386"),
+        ("i686", "386"),
+    ];
+
+    ALIASES
+        .iter()
+        .find(|(alias, _)| name.eq_ignore_ascii_case(alias))
+        .map_or(name, |(_, normalized)| normalized)
+}
+
 /// The registry returned no digest for this image. The text is the docker CLI's warning.
 #[derive(Debug, thiserror::Error)]
 #[error(

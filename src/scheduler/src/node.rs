@@ -1,6 +1,7 @@
 //! The scheduler's view of a node: readiness, constraint matching and platform matching.
 
 use peer_model::ids::NodeId;
+use peer_model::image::normalize_arch;
 use peer_model::node::{Availability, EngineState, Liveness, NodeDescription, NodeSpec};
 use peer_model::spec::{Constraint, NodeAttribute, ServiceSpec, is_in_network};
 use peer_model::trust::Role;
@@ -218,26 +219,6 @@ fn id_equals(id: NodeId, expected: &str) -> bool {
 
 fn same_arch(a: &str, b: &str) -> bool {
     normalize_arch(a).eq_ignore_ascii_case(normalize_arch(b))
-}
-
-/// Converts a kernel architecture name (`x86_64`), as engines report it, to the Go name (`amd64`)
-/// that images use.
-fn normalize_arch(name: &str) -> &str {
-    const ALIASES: [(&str, &str); 8] = [
-        ("x86_64", "amd64"),
-        ("x86-64", "amd64"),
-        ("aarch64", "arm64"),
-        ("armv6l", "arm"),
-        ("armv7l", "arm"),
-        ("armhf", "arm"),
-        ("i386", "386"),
-        ("i686", "386"),
-    ];
-
-    ALIASES
-        .iter()
-        .find(|(alias, _)| name.eq_ignore_ascii_case(alias))
-        .map_or(name, |(_, normalized)| normalized)
 }
 
 #[cfg(test)]
