@@ -5,8 +5,8 @@ use crate::resources::FileKind;
 use crate::syntax::{PortError, SecurityOptionError, UnclosedQuote};
 use crate::yaml::YamlError;
 use peer_api_types::ModeKind;
-use peer_model::spec::RouteError;
 use peer_model::spec::devices::HardwareError;
+use peer_model::spec::{RouteError, SpecError};
 use peer_model::units::UnitError;
 use std::num::ParseIntError;
 use std::path::PathBuf;
@@ -105,6 +105,9 @@ pub enum ComposeError {
     /// The value at this key path is invalid.
     #[error("{0}: {1}")]
     Key(String, KeyError),
+    /// This name of a project or a folder has no character that a stack name can have.
+    #[error("cannot derive a stack name from {0:?}: set name in the Compose file")]
+    NoStackName(String),
     /// The profiles exclude all services.
     #[error("no services to deploy")]
     NoServices,
@@ -192,9 +195,30 @@ pub enum KeyError {
     /// A service has no image.
     #[error("image is missing")]
     MissingImage,
-    /// The service with this name has `build` but no image.
-    #[error("not supported: a cluster runs images from a registry")]
-    BuildWithoutImage(String),
+    /// A service has `build` but no image.
+    #[error("peer stack builds no images, and the service has no image key")]
+    BuildWithoutImage,
+    /// A built image cannot have this name.
+    #[error("{0:?} is not a valid name for a built image: set image to NAME[:TAG]")]
+    InvalidBuildName(String),
+    /// Two different builds have this image name.
+    #[error("another service builds {0} differently: give each build its own image name")]
+    ConflictingBuilds(String),
+    /// A build has `dockerfile_inline`.
+    #[error("not supported: put the text into a file, and name that in dockerfile")]
+    InlineDockerfile,
+    /// A bind mount has this relative source, which is not the service's source code.
+    #[error("{0} is a path on this machine, which the nodes cannot mount")]
+    LocalBindMount(String),
+    /// A pre-start step has `per_replica: true`.
+    #[error("not supported: a step runs once for the service")]
+    PerReplica,
+    /// A service has both `pre_start` and the label that it is converted to.
+    #[error("the service also has the label peer.pre-start: remove one of them")]
+    PreStartWithLabel,
+    /// The agent would refuse the steps in `pre_start`, for this reason.
+    #[error("{0}")]
+    InvalidPreStart(Box<SpecError>),
     /// This address of a port is malformed.
     #[error("{0:?} is not an IP address")]
     InvalidAddress(String),
@@ -324,13 +348,15 @@ impl KeyError {
     fn hint(&self) -> Option<String> {
         let hint = match self {
             Self::MissingImage => {
-                "a cluster runs images from a registry: build and push one, then set the image key"
+                "set the image key, or add a build key and run: peer deploy".to_owned()
+            }
+            Self::BuildWithoutImage => {
+                "to build the image and deploy it, run: peer deploy".to_owned()
+            }
+            Self::LocalBindMount(_) => {
+                "use configs for a file, a named volume for data, or an absolute path on the nodes"
                     .to_owned()
             }
-            Self::BuildWithoutImage(service) => format!(
-                "build and push the image (docker build --push -t REGISTRY/{service} ...), then \
-                 set image: REGISTRY/{service}"
-            ),
             Self::ImpossibleDependency(obstacle) => obstacle.hint().to_owned(),
             Self::UndefinedNetwork(name) => {
                 format!("define it at the top level: networks: {{{name}: {{}}}}")

@@ -5,6 +5,7 @@ use crate::context::LoadReport;
 use crate::document::{LIST_OR_MAP_KEYS, list_to_mapping, read_compose_file};
 use crate::error::{ComposeError, ExtendsError};
 use crate::interpolate::Environment;
+use crate::project::{expand_build, is_url};
 use crate::volumes::split_short_syntax;
 use serde_json::Value;
 use std::path::Path;
@@ -108,6 +109,10 @@ fn dir_of(file: &Path) -> &Path {
 /// Makes the service's relative paths absolute. They are relative to `dir`, the directory of the
 /// file that defines the service.
 fn make_paths_absolute(service: &mut Value, dir: &Path) {
+    if let Some(build) = service.get_mut("build") {
+        make_build_context_absolute(build, dir);
+    }
+
     match service.get_mut("env_file") {
         Some(Value::Array(files)) => {
             for file in files {
@@ -125,6 +130,16 @@ fn make_paths_absolute(service: &mut Value, dir: &Path) {
         for volume in volumes {
             make_bind_source_absolute(volume, dir);
         }
+    }
+}
+
+fn make_build_context_absolute(build: &mut Value, dir: &Path) {
+    expand_build(build);
+    let Value::Object(build) = build else { return };
+
+    let context = build.entry("context").or_insert(Value::from("."));
+    if !context.as_str().is_some_and(is_url) {
+        make_absolute(context, dir);
     }
 }
 
@@ -171,7 +186,13 @@ const STRING_MAP_KEYS: [&str; 3] = ["environment", "labels", "sysctls"];
 /// As in Docker Compose, mappings are merged by key, and lists are concatenated without duplicates.
 /// Commands and all other values are replaced.
 fn merge(into: &mut Value, mut from: Value, key: &str) {
-    if into.is_object() != from.is_object() && LIST_OR_MAP_KEYS.contains(&key) {
+    if key == "build" {
+        expand_build(into);
+        expand_build(&mut from);
+    }
+
+    let is_list_or_map = key == "args" || LIST_OR_MAP_KEYS.contains(&key);
+    if into.is_object() != from.is_object() && is_list_or_map {
         list_to_mapping(into);
         list_to_mapping(&mut from);
     }

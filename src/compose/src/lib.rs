@@ -13,6 +13,7 @@
 //! - `field` reads typed values from that tree, and keeps their paths for error messages.
 //! - `service`, `deploy`, `devices`, `environment`, `ports`, `volumes` and `resources` convert the
 //!   tree to API types.
+//! - `pre_start` converts hooks, and `project` reads `name` and `build` for [`load_project`].
 //! - `dependencies` checks `depends_on`, and orders the services by it.
 //! - `error` defines the error types.
 //! - [`syntax`] parses the values that command-line flags also use.
@@ -35,6 +36,8 @@ mod interpolate;
 mod load;
 mod merge;
 mod ports;
+mod pre_start;
+mod project;
 mod resources;
 mod service;
 pub mod syntax;
@@ -46,7 +49,8 @@ mod yaml;
 pub use dependencies::{Condition, Dependency};
 pub use error::{ComposeError, ExtendsError, KeyError, LoadError, Obstacle, ReadError};
 pub use interpolate::{EnvFileError, InterpolationError, Variables};
-pub use load::{LoadOptions, Stack, load};
+pub use load::{LoadOptions, Stack, load, load_project};
+pub use project::Build;
 pub use resources::{Content, FileKind, FileObject, Network, is_predefined_network};
 pub use service::Service;
 pub use yaml::YamlError;

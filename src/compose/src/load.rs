@@ -5,16 +5,21 @@ use crate::document::{read_compose_file, read_text};
 use crate::error::{ComposeError, LoadError};
 use crate::field::{self, Field};
 use crate::interpolate::{self, Environment, Variables};
+use crate::project::{self, Build};
 use crate::resources::{self, FileKind, FileObject, Network};
 use crate::service::{self, DeclaredResources, Service, UsedResources};
 use crate::{dependencies, extends, merge, volumes};
 use serde_json::{Map, Value};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// A stack loaded from Compose files.
 #[derive(Debug)]
 pub struct Stack {
+    /// Stack name.
+    pub name: String,
+    /// The images to build, by name and tag. Only [`load_project`] returns any.
+    pub builds: BTreeMap<String, Build>,
     /// Networks that at least one service uses.
     pub networks: Vec<Network>,
     /// Secrets that the files define, and external ones that a service uses.
@@ -27,11 +32,19 @@ pub struct Stack {
     pub warnings: Vec<String>,
 }
 
+impl Stack {
+    /// Returns true if `image`, with or without a digest, is one of [`Self::builds`].
+    pub fn builds_image(&self, image: &str) -> bool {
+        let name = image.split_once('@').map_or(image, |(name, _)| name);
+        self.builds.contains_key(name)
+    }
+}
+
 /// Inputs of [`load`].
 pub struct LoadOptions<'a> {
     /// Compose files, or `-` for stdin. Later files override earlier ones.
     pub files: &'a [PathBuf],
-    /// Stack name.
+    /// Stack name. If it is empty, [`load_project`] takes it from the files or their folder.
     pub stack: &'a str,
     /// Enabled profiles.
     pub profiles: &'a [String],
@@ -43,6 +56,25 @@ pub struct LoadOptions<'a> {
 
 /// Loads a stack. Fails if a file is unreadable, has unknown keys or has invalid values.
 pub fn load(options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
+    load_as(Reading::Stack, options)
+}
+
+/// Like [`load`], but reads `name` and `build`, and leaves out bind mounts of source code. Also
+/// fails for any other bind mount of a relative path.
+pub fn load_project(options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
+    load_as(Reading::Project, options)
+}
+
+/// The command whose rules apply to the files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reading {
+    /// `peer stack deploy`, which matches `docker stack deploy`.
+    Stack,
+    /// `peer deploy`.
+    Project,
+}
+
+fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
     let mut report = LoadReport::default();
 
     let first = options.files.first().ok_or(ComposeError::NoFile)?;
@@ -62,6 +94,21 @@ pub fn load(options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
         merge::merge_file(&mut merged, value, &context, &mut report);
     }
 
+    let name = if reading == Reading::Project && options.stack.is_empty() {
+        project::stack_name(&merged, &dir)?
+    } else {
+        options.stack.to_owned()
+    };
+    let context = Context {
+        stack: &name,
+        ..context
+    };
+
+    let mut builds = BTreeMap::new();
+    if reading == Reading::Project {
+        builds = project::extract_builds(&mut merged, options.profiles, &context, &mut report)?;
+    }
+
     let converted = convert(&merged, options.profiles, &context, &mut report);
 
     // Report unknown keys first, because a misspelled key often causes the other errors.
@@ -70,18 +117,32 @@ pub fn load(options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
         return Err(LoadError(errors));
     }
     let mut stack = converted?;
+    stack.builds = builds;
 
+    // A project cannot move to docker stack deploy, so the differences do not matter.
+    if reading == Reading::Project {
+        report.applied.clear();
+    }
     if options.env_files.is_empty() {
-        warn_about_dotenv_variables(&variables, &mut report);
+        warn_about_dotenv_variables(reading, &variables, &mut report);
     }
     stack.warnings = warnings(report);
     Ok(stack)
 }
 
 /// Warns if the stack uses variables from `.env`, a file that the user did not name.
-fn warn_about_dotenv_variables(variables: &Environment, report: &mut LoadReport) {
+fn warn_about_dotenv_variables(reading: Reading, variables: &Environment, report: &mut LoadReport) {
     let names = variables.used_from_files();
     if names.is_empty() {
+        return;
+    }
+
+    if reading == Reading::Project {
+        let message = format!(
+            "using {}; if these values are for development, name another file with --env-file",
+            names.join(", ")
+        );
+        report.warn(".env", message);
         return;
     }
 
@@ -240,6 +301,8 @@ fn convert(
     configs.retain(|file| file.content.is_some() || used.configs.contains(&file.short_name));
 
     Ok(Stack {
+        name: context.stack.to_owned(),
+        builds: BTreeMap::new(),
         networks,
         secrets,
         configs,
@@ -310,7 +373,7 @@ fn convert_services(
 }
 
 /// Returns true if `service` belongs to no profile, or to one of the `enabled` profiles.
-fn is_enabled(service: &Field<'_>, enabled: &[String]) -> Result<bool, ComposeError> {
+pub fn is_enabled(service: &Field<'_>, enabled: &[String]) -> Result<bool, ComposeError> {
     let profiles = service
         .optional("profiles", Field::texts)?
         .unwrap_or_default();

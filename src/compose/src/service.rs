@@ -9,7 +9,7 @@ use crate::resources::{
 };
 use crate::syntax::{Port, PortError, apply_security_option, parse_capability, store_restrictions};
 use crate::volumes::{Volume, mounts};
-use crate::{IMAGE_LABEL, deploy, devices, environment, ports};
+use crate::{IMAGE_LABEL, deploy, devices, environment, ports, pre_start};
 use peer_api_types::{
     ConfigReference, ContainerSpec, DnsConfig, Driver, FileTarget, HealthConfig,
     NetworkAttachmentConfig, Privileges, PublishMode, SecretReference, ServiceSpec, Ulimit,
@@ -34,6 +34,19 @@ pub struct Service {
 }
 
 impl Service {
+    /// Returns true if the tasks or a pre-start step use `image`, which is a name and a tag.
+    pub fn uses_image(&self, image: &str) -> bool {
+        self.spec.image() == image || pre_start::names_image(&self.spec, image)
+    }
+
+    /// Makes the tasks and the pre-start steps that use `image` use `reference` instead.
+    pub fn replace_image(&mut self, image: &str, reference: &str) {
+        if self.spec.image() == image {
+            self.spec.container_mut().image = Some(reference.to_owned());
+        }
+        pre_start::replace_image(&mut self.spec, image, reference);
+    }
+
     /// Returns the spec with the references to secrets and configs completed. `version` returns the
     /// id and the full name of the current version of a secret or config.
     pub fn spec_with_ids<'a>(
@@ -138,6 +151,7 @@ const KNOWN_KEYS: &[&str] = &[
     "logging",
     "deploy",
     "depends_on",
+    "pre_start",
     "profiles",
     "extends",
     "restart",
@@ -179,11 +193,7 @@ const IGNORED_KEYS: &[&str] = &[
 
 /// Returns the service's image as written. A `build` key causes a warning, or an error if there is
 /// no image.
-fn image(
-    short_name: &str,
-    field: &Field<'_>,
-    report: &mut LoadReport,
-) -> Result<String, ComposeError> {
+fn image(field: &Field<'_>, report: &mut LoadReport) -> Result<String, ComposeError> {
     match (field.get("image"), field.get("build")) {
         (Some(image), None) => image.text(),
         (Some(image), Some(build)) => {
@@ -194,14 +204,14 @@ fn image(
             report.warn(&build.path, warning);
             image.text()
         }
-        (None, Some(build)) => Err(build.error(KeyError::BuildWithoutImage(short_name.to_owned()))),
+        (None, Some(build)) => Err(build.error(KeyError::BuildWithoutImage)),
         (None, None) => Err(field.error(KeyError::MissingImage)),
     }
 }
 
 /// Returns an image reference as the docker CLI sends it: with a tag or a digest, and without the
 /// prefix of Docker Hub.
-fn normalize_image(text: &str) -> String {
+pub fn normalize_image(text: &str) -> String {
     let is_image_id = text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let mut image = ImageRef::parse(text).with_default_tag();
     if is_image_id || image.name.is_empty() {
@@ -233,7 +243,7 @@ pub fn convert_service(
 
     // An image error is returned last, so that unknown keys in the rest of the service are still
     // found.
-    let image = image(short_name, field, report);
+    let image = image(field, report);
     let image_name = image.as_deref().unwrap_or_default();
 
     let labels = service_labels(image_name, field, context, report)?;
@@ -252,6 +262,7 @@ pub fn convert_service(
     task.networks = Some(networks(short_name, field, &ports, declared, used, report)?);
 
     deploy::convert_deploy(field, &mut spec, report)?;
+    pre_start::convert(field, &mut spec, context, report)?;
     publish(&ports, &mut spec).map_err(|reason| field.error(reason))?;
     let depends_on = dependencies::parse(field, report)?;
 

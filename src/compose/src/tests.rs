@@ -264,13 +264,10 @@ fn misspelled_key_is_reported_instead_of_missing_value() {
     let error = load("services: {web: {build: .}}");
     assert_eq!(
         error.to_string(),
-        "services.web.build: not supported: a cluster runs images from a registry"
+        "services.web.build: peer stack builds no images, and the service has no image key"
     );
     assert!(
-        error
-            .hint()
-            .unwrap()
-            .ends_with("then set image: REGISTRY/web"),
+        error.hint().unwrap().ends_with("run: peer deploy"),
         "{error:?}"
     );
 }

@@ -93,6 +93,16 @@ pub fn target(entry: &Field<'_>) -> Option<String> {
     parse(entry, &mut LoadReport::default()).ok()?.target
 }
 
+/// Returns the source of an entry of a service's `volumes` as written, if it is a bind mount.
+pub fn bind_source(entry: &Field<'_>) -> Option<String> {
+    let mount = parse(entry, &mut LoadReport::default()).ok()?;
+    if mount.kind != Some(MountType::Bind) {
+        return None;
+    }
+
+    mount.source.filter(|source| !is_windows_path(source))
+}
+
 /// Converts an entry of a service's `volumes`, and resolves its source.
 fn mount(
     field: &Field<'_>,

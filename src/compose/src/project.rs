@@ -1,0 +1,310 @@
+//! The parts of a Compose file that refer to the developer's folder: `name`, `build`, and bind
+//! mounts of local paths.
+//!
+//! [`extract_builds`] removes them from the merged files. What remains is an ordinary stack.
+
+use crate::context::{Context, LoadReport};
+use crate::error::{ComposeError, KeyError};
+use crate::field::Field;
+use crate::load::is_enabled;
+use crate::service::normalize_image;
+use crate::volumes;
+use peer_model::image::ImageRef;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+/// The inputs of one `docker build`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Build {
+    /// An absolute path, or the URL of a Git repository.
+    pub context: PathBuf,
+    /// An absolute path, or a path in the Git repository.
+    pub dockerfile: Option<PathBuf>,
+    /// The build arguments.
+    pub args: BTreeMap<String, String>,
+    /// The stage to build.
+    pub target: Option<String>,
+}
+
+const APPLIED_KEYS: [&str; 4] = ["context", "dockerfile", "args", "target"];
+
+/// Converts the short form of `build`, which is only the context, to the long form.
+pub fn expand_build(build: &mut Value) {
+    if build.is_string() {
+        *build = json!({ "context": build.take() });
+    }
+}
+
+/// Returns true if a build context is not a local folder.
+pub fn is_url(context: &str) -> bool {
+    context.contains("://") || context.starts_with("git@")
+}
+
+/// Returns the stack name that the files' `name` gives, or else the one that `dir` gives. As in
+/// Docker Compose, it has only lowercase letters, digits, hyphens and underscores.
+pub fn stack_name(merged: &Value, dir: &Path) -> Result<String, ComposeError> {
+    let text = match &merged["name"] {
+        Value::Null => dir.file_name().unwrap_or_default().display().to_string(),
+        name => Field::new("name", name).text()?,
+    };
+
+    let mut name = text.to_ascii_lowercase();
+    name.retain(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_');
+    let name = name.trim_matches(['-', '_']);
+
+    if name.is_empty() {
+        return Err(ComposeError::NoStackName(text));
+    }
+    Ok(name.to_owned())
+}
+
+/// Replaces each enabled service's `build` with an `image`, and removes the bind mounts of its
+/// source code. Returns the builds by image name.
+pub fn extract_builds(
+    merged: &mut Value,
+    profiles: &[String],
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) -> Result<BTreeMap<String, Build>, ComposeError> {
+    let mut builds = BTreeMap::new();
+    let Some(Value::Object(services)) = merged.get_mut("services") else {
+        return Ok(builds);
+    };
+
+    // The images come first, because a service can use the image that a later one builds.
+    for (name, service) in services.iter_mut() {
+        if let Some(build) = service.get_mut("build") {
+            expand_build(build);
+        }
+
+        let field = Field::new(format!("services.{name}"), service);
+        let Some(build_field) = field.get("build") else {
+            continue;
+        };
+        if !is_enabled(&field, profiles)? {
+            continue;
+        }
+
+        let image = image_name(name, &field, context)?;
+        let build = parse_build(&build_field, context, report)?;
+        if builds.get(&image).is_some_and(|other| *other != build) {
+            return Err(build_field.error(KeyError::ConflictingBuilds(image)));
+        }
+
+        service["image"] = json!(image);
+        service["build"] = Value::Null;
+        builds.insert(image, build);
+    }
+
+    for (name, service) in services.iter_mut() {
+        let field = Field::new(format!("services.{name}"), service);
+        if field.get("volumes").is_none() || !is_enabled(&field, profiles)? {
+            continue;
+        }
+
+        let image = normalize_image(&field.non_empty("image")?.unwrap_or_default());
+        let kept = deployable_volumes(&field, builds.get(&image), context, report)?;
+        service["volumes"] = Value::Array(kept);
+    }
+
+    Ok(builds)
+}
+
+/// Returns the name and tag of the image that a service builds.
+fn image_name(
+    short_name: &str,
+    service: &Field<'_>,
+    context: &Context<'_>,
+) -> Result<String, ComposeError> {
+    let text = match service.non_empty("image")? {
+        Some(image) => image,
+        None => context.scoped(short_name).to_ascii_lowercase(),
+    };
+
+    let reference = ImageRef::parse(&text);
+    if reference.digest.is_some() || reference.validate().is_err() {
+        return Err(service.error(KeyError::InvalidBuildName(text)));
+    }
+    Ok(normalize_image(&text))
+}
+
+fn parse_build(
+    field: &Field<'_>,
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) -> Result<Build, ComposeError> {
+    // Ignoring this key would build another Dockerfile.
+    if let Some(inline) = field.get("dockerfile_inline") {
+        return Err(inline.error(KeyError::InlineDockerfile));
+    }
+
+    for (key, value) in field.entries()? {
+        if !APPLIED_KEYS.contains(&key) && !key.starts_with("x-") {
+            report.warn(
+                &value.path,
+                "ignored: a build uses only context, dockerfile, args and target",
+            );
+        }
+    }
+
+    // An argument without a value takes it from the environment, or keeps the Dockerfile's default.
+    let mut args = BTreeMap::new();
+    for (name, value) in field.optional("args", Field::pairs)?.unwrap_or_default() {
+        let value = value.or_else(|| context.variables.get(&name).map(str::to_owned));
+        if let Some(value) = value {
+            args.insert(name, value);
+        }
+    }
+
+    let source = field.non_empty("context")?.unwrap_or_default();
+    let mut build = Build {
+        context: PathBuf::from(&source),
+        dockerfile: field.non_empty("dockerfile")?.map(PathBuf::from),
+        args,
+        target: field.non_empty("target")?,
+    };
+
+    if !is_url(&source) {
+        build.context = context.path(&source);
+        build.dockerfile = build.dockerfile.map(|file| build.context.join(file));
+    }
+    Ok(build)
+}
+
+/// Returns the service's `volumes` without the bind mounts of the source code of `build`.
+///
+/// Fails for any other bind mount of a local path. Such a path holds settings or data, so the
+/// service would be wrong without it, and a database would lose what it stores.
+fn deployable_volumes(
+    service: &Field<'_>,
+    build: Option<&Build>,
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) -> Result<Vec<Value>, ComposeError> {
+    let mut kept = Vec::new();
+
+    for entry in service.optional_items("volumes")? {
+        let Some(source) = volumes::bind_source(&entry) else {
+            kept.push(entry.value.clone());
+            continue;
+        };
+
+        let is_relative = Path::new(&source).is_relative();
+        let path = context.path(&source);
+        let is_source_code = build.is_some_and(|build| {
+            path.starts_with(&build.context) || (is_relative && build.context.starts_with(&path))
+        });
+
+        if is_source_code {
+            let message = format!(
+                "leaving out the bind mount of {source}, which the nodes do not have: the tasks \
+                 use the files in the image; data needs a named volume"
+            );
+            report.warn(&entry.path, message);
+        } else if is_relative {
+            return Err(entry.error(KeyError::LocalBindMount(source)));
+        } else {
+            kept.push(entry.value.clone());
+        }
+    }
+
+    Ok(kept)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{LoadError, LoadOptions, Stack, Variables, load_project};
+    use peer_model::spec::PRE_START_LABEL;
+
+    /// Loads `files` from a folder with the name `My Shop`.
+    fn load(files: &[&str]) -> Result<Stack, LoadError> {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("My Shop");
+        std::fs::create_dir(&dir).unwrap();
+
+        let mut paths = Vec::new();
+        for (index, content) in files.iter().enumerate() {
+            let path = dir.join(format!("{index}.yml"));
+            std::fs::write(&path, content).unwrap();
+            paths.push(path);
+        }
+
+        load_project(&LoadOptions {
+            files: &paths,
+            stack: "",
+            profiles: &[],
+            environment: Variables::from([("SET".to_owned(), "1".to_owned())]),
+            env_files: &[],
+        })
+    }
+
+    #[test]
+    fn build_in_both_forms_is_merged() {
+        let stack = load(&[
+            "services: {web: {build: ./web}}",
+            "services: {web: {build: {dockerfile: Prod, args: [SET, UNSET], ssh: [default]}}}",
+        ])
+        .unwrap();
+
+        assert_eq!(stack.name, "myshop");
+        assert_eq!(stack.services[0].spec.image(), "myshop_web:latest");
+
+        let build = &stack.builds["myshop_web:latest"];
+        assert!(build.context.ends_with("My Shop/web"));
+        assert_eq!(build.dockerfile, Some(build.context.join("Prod")));
+        assert_eq!(Vec::from_iter(build.args.keys()), ["SET"]);
+        assert!(stack.warnings[0].starts_with("services.web.build.ssh: ignored"));
+    }
+
+    #[test]
+    fn bind_mount_of_source_code_is_left_out() {
+        let file = "{name: app, services: {web: {build: ., volumes: ['.:/app', '/var/log:/log']}}}";
+        let stack = load(&[file]).unwrap();
+
+        let container = stack.services[0].spec.container().unwrap();
+        let mounts = container.mounts.as_ref().unwrap();
+        assert_eq!(stack.name, "app");
+        assert_eq!(mounts.len(), 1);
+        assert_eq!(mounts[0].source.as_deref(), Some("/var/log"));
+        assert!(stack.warnings[0].starts_with("services.web.volumes[0]: leaving out"));
+    }
+
+    #[test]
+    fn pre_start_step_uses_pinned_image() {
+        let file =
+            "services: {web: {build: ., image: app, pre_start: [{command: up, image: app}]}}";
+        let mut stack = load(&[file]).unwrap();
+
+        let service = &mut stack.services[0];
+        service.replace_image("app:latest", "app:latest@sha256:1");
+
+        assert_eq!(service.spec.image(), "app:latest@sha256:1");
+        assert_eq!(
+            service.spec.label(PRE_START_LABEL),
+            Some(r#"[{"command":"up","image":"app:latest@sha256:1"}]"#)
+        );
+    }
+
+    #[test]
+    fn service_that_cannot_be_deployed_is_refused() {
+        for (services, expected) in [
+            (
+                "a: {image: db, volumes: ['./data:/data']}",
+                "./data is a path",
+            ),
+            (
+                "a: {image: x, build: a}, b: {image: x, build: b}",
+                "another service builds",
+            ),
+            ("a: {image: x, pre_start: [{command: a && b}]}", "no shell"),
+            (
+                "a: {image: x, pre_start: [{command: a, per_replica: true}]}",
+                "per_replica: not",
+            ),
+        ] {
+            let error = load(&[&format!("services: {{{services}}}")]).unwrap_err();
+            assert!(error.to_string().contains(expected), "{error}");
+        }
+    }
+}
