@@ -7,6 +7,7 @@ use super::client::{ApiError, Client, ResponseStream, parse_response, with_query
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::list::{self, ListArgs, Row};
+use super::local_engine::docker;
 use super::transfer::{
     IDLE_TIMEOUT, ProgressLines, StatusLine, UPLOAD_PART_BYTES, Upload, reported_failure,
 };
@@ -26,7 +27,6 @@ use serde::Deserialize;
 use std::process::Stdio;
 use std::time::Instant;
 use tokio::io::AsyncReadExt;
-use tokio::process::Command;
 use tokio::sync::mpsc;
 
 /// Manage the images that the cluster stores without a registry
@@ -97,7 +97,14 @@ pub async fn run(
         ImageCommand::Ls(args) => ls(args, client, console).await,
         ImageCommand::Push(args) => {
             for image in &args.images {
-                push(image, client, console).await?;
+                let reference = push(image, client, console).await?;
+
+                let name = tagged_name(image)?;
+                console.note(&format!(
+                    "running services keep their image until: \
+                     peer service update --image {name} SERVICE"
+                ));
+                console.line(&reference)?;
             }
             Ok(())
         }
@@ -178,7 +185,7 @@ fn docker_error(error: &std::io::Error) -> CliError {
 }
 
 async fn inspect_local(image: &str) -> Result<LocalImage, CliError> {
-    let output = Command::new("docker")
+    let output = docker()
         .args(["image", "inspect", image])
         .stdin(Stdio::null())
         .output()
@@ -216,7 +223,8 @@ fn tagged_name(image: &str) -> Result<String, CliError> {
     Ok(reference.with_default_tag().to_string())
 }
 
-async fn push(image: &str, client: &Client, console: &mut Console) -> Result<(), CliError> {
+/// Pushes a local image. Returns its name, pinned to what was pushed.
+pub async fn push(image: &str, client: &Client, console: &mut Console) -> Result<String, CliError> {
     let name = tagged_name(image)?;
     let started = Instant::now();
     let local = inspect_local(&name).await?;
@@ -256,10 +264,7 @@ async fn push(image: &str, client: &Client, console: &mut Console) -> Result<(),
     ));
 
     console.print_warnings(&warnings);
-    console.note(&format!(
-        "running services keep their image until: peer service update --image {name} SERVICE"
-    ));
-    console.line(&reference)
+    Ok(reference)
 }
 
 /// Uploads the layers that the agent's engine lacks, or all if it cannot load only those.
@@ -318,7 +323,7 @@ fn pack_local(id: &str, known_layers: usize) -> Result<Upload, CliError> {
 
 /// Returns the output of `docker image save`. If that fails, docker prints the reason.
 fn save_local(id: &str) -> Result<ImageArchive<'static>, ImageError> {
-    let child = Command::new("docker")
+    let child = docker()
         .args(["image", "save", id])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
