@@ -10,6 +10,7 @@ pub async fn is_repeated_by_rollback(service: &Service, client: &Client) -> Resu
         return Ok(false);
     };
 
+    // Only its schedule or an operator starts a scheduled job.
     if crate::runs::is_scheduled(previous) {
         return Ok(false);
     }

@@ -20,6 +20,7 @@ use peer_compose::{
     Condition, Content, FileKind, FileObject, IMAGE_LABEL, Stack, is_predefined_network,
 };
 use peer_model::network::OVERLAY;
+use peer_model::spec::SCHEDULE_LABEL;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The changes that make the cluster match the Compose files.
@@ -154,7 +155,11 @@ pub async fn plan<'a>(
         };
 
         let mut service = service.clone();
-        pin_image(&mut service.spec, old, args.resolve_image, client, console).await;
+
+        // A built image is already pinned to the result of its push.
+        if !stack.builds_image(service.spec.image()) {
+            pin_image(&mut service.spec, old, args.resolve_image, client, console).await;
+        }
 
         let action = match old {
             None => ServiceAction::Create,
@@ -202,6 +207,11 @@ fn force_new_tasks(spec: &mut ServiceSpec) {
 
 /// Returns true if a service of the stack waits for `service` to complete.
 fn must_complete(service: &peer_compose::Service, stack: &Stack) -> bool {
+    // A deploy never runs a scheduled job.
+    if service.spec.label(SCHEDULE_LABEL).is_some() {
+        return false;
+    }
+
     stack
         .services
         .iter()

@@ -1,6 +1,7 @@
 //! Rollback of a stack deploy, for `peer stack rollback` and `--rollback-on-failure`.
 
 use super::applied::AppliedChanges;
+use super::hooks::{has_hook, hook_state};
 use super::{DeployArgs, RollbackArgs, deployed_services, no_such_stack};
 use crate::client::{Client, with_query};
 use crate::console::Console;
@@ -8,7 +9,9 @@ use crate::error::{CliError, combine_errors};
 use crate::progress::{self, Operation, WaitOptions, WaitTarget};
 use crate::service::one_shot::{is_repeated_by_rollback, repeat_warning};
 use jiff::Timestamp;
-use peer_api_types::{Revision, Service, ServiceSpec, UpdateResponse, UpdateState, percent_encode};
+use peer_api_types::{
+    Revision, RunState, Service, ServiceSpec, UpdateResponse, UpdateState, percent_encode,
+};
 use peer_compose::DEPLOY_STAMP_LABEL;
 
 /// Returns the spec's deploy timestamp, taken from the deploying client's clock. Specs from `docker
@@ -149,6 +152,10 @@ pub async fn revert_failed_deploy(
 
         if service.rollback_spec().is_none() {
             kept.push(format!("{name} (new)"));
+        } else if is_hook_outcome_unknown(service, client).await {
+            kept.push(format!(
+                "{name} (the outcome of its pre-start hook is unknown)"
+            ));
         } else if is_repeated_by_rollback(service, client).await? {
             kept.push(format!("{name} (its earlier revision must not run again)"));
         } else {
@@ -179,6 +186,17 @@ pub async fn revert_failed_deploy(
         "see what failed with: peer stack ps --no-trunc {stack}"
     ));
     Ok(parts.join("; "))
+}
+
+/// Returns true if the service's hook was lost with its node. After a rollback, the next deploy
+/// would run that hook again without a decision of the operator.
+async fn is_hook_outcome_unknown(service: &Service, client: &Client) -> bool {
+    if !has_hook(&service.spec) {
+        return false;
+    }
+
+    let state = hook_state(&service.id, client).await;
+    matches!(state, Ok(Some(RunState::Unknown)))
 }
 
 /// A service whose rollback the cluster has accepted.

@@ -3,10 +3,14 @@
 //! A service waits only for its own dependencies, for a service that must first release one of its
 //! ports or drop a redirect, and for a service that takes over one of its routes. It waits only for
 //! services that are written or come earlier in [`deploy_order`], so the waits form no cycle.
+//!
+//! A service also waits for all pre-start hooks, unless it has one or a service with one needs it.
+//! A failed migration therefore leaves the rest of the stack unchanged.
 
 use super::DeployArgs;
 use super::apply::Writer;
 use super::dependency::{DependencyWait, Readiness};
+use super::hooks::{self, has_hook};
 use super::plan::{ObjectVersions, Plan, ServiceAction, ServicePlan};
 use super::route_moves::{needs_task_for_route, reverses_redirect, share_route};
 use crate::client::Client;
@@ -93,6 +97,10 @@ pub struct Sequence<'a> {
     pub to_prune: Vec<&'a Service>,
     /// Services that have the same dependency share its wait.
     waits: BTreeMap<(&'a str, Dependency), DependencyWait>,
+    /// The services whose pre-start hook is not yet known to have succeeded.
+    open_hooks: BTreeSet<&'a str>,
+    /// See [`needed_for_hooks`].
+    before_hooks: BTreeSet<&'a str>,
     options: WaitOptions,
     is_detached: bool,
 }
@@ -100,8 +108,12 @@ pub struct Sequence<'a> {
 impl<'a> Sequence<'a> {
     /// Starts with all services of `plan` pending.
     pub fn new(plan: &'a Plan<'_>, args: &DeployArgs, options: WaitOptions) -> Self {
+        let pending = deploy_order(&plan.services);
+
         Self {
-            pending: deploy_order(&plan.services),
+            open_hooks: services_with_hooks(&pending),
+            before_hooks: needed_for_hooks(&pending),
+            pending,
             deployed: BTreeMap::new(),
             to_prune: plan.obsolete.iter().filter(|_| args.prune).collect(),
             waits: BTreeMap::new(),
@@ -165,6 +177,10 @@ impl<'a> Sequence<'a> {
         client: &Client,
         console: &mut Console,
     ) -> Result<bool, CliError> {
+        if !self.have_hooks_passed(next, client, console).await? {
+            return Ok(false);
+        }
+
         let mut is_blocked = self
             .pending
             .iter()
@@ -188,12 +204,56 @@ impl<'a> Sequence<'a> {
         Ok(!is_blocked)
     }
 
+    /// Polls the pre-start hooks that `next` waits for. Fails if one of them has failed.
+    async fn have_hooks_passed(
+        &mut self,
+        next: &Step<'a>,
+        client: &Client,
+        console: &mut Console,
+    ) -> Result<bool, CliError> {
+        let waits_for_all = !self.before_hooks.contains(next.short_name());
+        let dependencies = &next.plan.service.depends_on;
+
+        let mut have_passed = true;
+        for name in self.open_hooks.clone() {
+            if !waits_for_all && !dependencies.contains_key(name) {
+                continue;
+            }
+
+            // The order of the steps already delays a service until its dependency is written.
+            let Some(target) = self.deployed.get(name) else {
+                have_passed &= !waits_for_all;
+                continue;
+            };
+
+            if hooks::has_passed(target, client, console).await? {
+                self.open_hooks.remove(name);
+            } else {
+                have_passed = false;
+            }
+        }
+
+        Ok(have_passed)
+    }
+
     /// Returns the conditions that other services must meet before `next` is written.
     fn conditions_of(&self, next: &Step<'a>) -> Vec<(&'a str, Dependency)> {
         let plan: &'a ServicePlan = next.plan;
 
+        let may_run_hook = has_hook(&plan.service.spec) && plan.action != ServiceAction::Keep;
+
         let mut conditions = Vec::new();
         for (name, &dependency) in &plan.service.depends_on {
+            // A hook starts at once and is not retried, so its database must be ready.
+            if may_run_hook && dependency.condition == Condition::Started {
+                let ready = Dependency {
+                    condition: Condition::Healthy,
+                    ..dependency
+                };
+                conditions.push((name.as_str(), ready));
+                continue;
+            }
+
             // As with `docker stack deploy`, a detached deploy of the short syntax does not wait.
             if self.is_detached && dependency == Dependency::SHORT {
                 continue;
@@ -252,6 +312,32 @@ impl<'a> Sequence<'a> {
         };
         self.deployed.insert(&next.service.short_name, target);
         Ok(())
+    }
+}
+
+fn services_with_hooks<'a>(steps: &[Step<'a>]) -> BTreeSet<&'a str> {
+    steps
+        .iter()
+        .filter(|step| has_hook(&step.plan.service.spec))
+        .map(Step::short_name)
+        .collect()
+}
+
+/// Returns the services that have a pre-start hook, and all that they wait for, also indirectly.
+fn needed_for_hooks<'a>(steps: &[Step<'a>]) -> BTreeSet<&'a str> {
+    let mut needed = services_with_hooks(steps);
+
+    loop {
+        let count = needed.len();
+        for step in steps {
+            if needed.contains(step.short_name()) {
+                needed.extend(step.predecessors.union(&step.takers).copied());
+            }
+        }
+
+        if needed.len() == count {
+            return needed;
+        }
     }
 }
 
@@ -583,6 +669,31 @@ mod tests {
         assert_eq!(order(&ports_unchanged), ["a", "b", "web"]);
         let swapped = [service("web", 81, &[]), service("zoo", 80, &[])];
         assert_eq!(order(&swapped), ["web", "zoo"]);
+    }
+
+    #[test]
+    fn only_hooks_and_their_dependencies_precede_hooks() {
+        let service = |name: &str, dependency: &str, label: &str| ServicePlan {
+            service: peer_compose::Service {
+                short_name: name.to_owned(),
+                name: name.to_owned(),
+                spec: from_json(json!({"Labels": {label: "migrate"}})),
+                depends_on: BTreeMap::from([(dependency.to_owned(), Dependency::SHORT)]),
+            },
+            old: None,
+            auth: None,
+            action: ServiceAction::Create,
+        };
+        let services = [
+            service("db", "none", "other"),
+            service("pool", "db", "other"),
+            service("web", "pool", "peer.pre-start"),
+            service("worker", "db", "other"),
+        ];
+
+        let needed = needed_for_hooks(&deploy_order(&services));
+
+        assert_eq!(Vec::from_iter(needed), ["db", "pool", "web"]);
     }
 
     fn ports(published: u16) -> ServiceSpec {

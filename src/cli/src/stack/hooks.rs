@@ -1,0 +1,57 @@
+//! The wait of a deploy for a service's pre-start hook.
+
+use crate::client::{ApiError, Client};
+use crate::console::Console;
+use crate::error::CliError;
+use crate::progress::{self, Milestone, Operation, WaitTarget};
+use peer_api_types::{RunList, RunState, ServiceSpec, percent_encode};
+use peer_model::spec::PRE_START_LABEL;
+
+/// Returns true if a service with this spec has a pre-start hook.
+pub fn has_hook(spec: &ServiceSpec) -> bool {
+    spec.label(PRE_START_LABEL).is_some()
+}
+
+/// Returns the state of the step that the service waits for, or that has failed.
+pub async fn hook_state(service: &str, client: &Client) -> Result<Option<RunState>, ApiError> {
+    let path = format!("/peer/services/{}/runs", percent_encode(service));
+    let runs: RunList = client.get(&path).await?;
+    Ok(runs.pre_start.map(|step| step.state))
+}
+
+/// Returns whether the hook of `target` has succeeded. Fails if it has failed, or after the timeout.
+pub async fn has_passed(
+    target: &WaitTarget<'_>,
+    client: &Client,
+    console: &mut Console,
+) -> Result<bool, CliError> {
+    match poll(target, client).await {
+        Some(true) => return Ok(true),
+        Some(false) if !target.options.has_timed_out() => {
+            if !target.options.quiet {
+                let name = target.display_name;
+                console.note_once(&format!("{name}: waiting for the pre-start hook"));
+            }
+            return Ok(false);
+        }
+        _ => {}
+    }
+
+    // The ordinary wait explains a failure or a timeout, and outlasts a restart of the agent.
+    progress::wait_all(std::slice::from_ref(target), client, console).await?;
+    Ok(true)
+}
+
+/// Returns whether the hook has succeeded, or `None` after any kind of failure.
+async fn poll(target: &WaitTarget<'_>, client: &Client) -> Option<bool> {
+    match hook_state(target.id, client).await.ok()? {
+        Some(RunState::Pending | RunState::Running) => Some(false),
+        Some(_) => None,
+        None if target.operation == Operation::Unchanged => Some(true),
+        // A service that has rolled itself back waits for no step either. A task of the new
+        // revision proves that the hook has succeeded.
+        None => progress::has_reached(target, Milestone::Started, client)
+            .await
+            .ok(),
+    }
+}
