@@ -16,7 +16,7 @@
 //!   `inspect`, `template` and `units` format results. `error` defines the errors.
 //! - Shared by several commands: `progress` waits for a rollout, `tasks` and `task_error` print
 //!   tasks, `spec_diff` compares specs, `image` resolves image references, and `transfer` uploads
-//!   archives and follows their progress.
+//!   archives and follows their progress. `local_engine` runs the `docker` program.
 //!
 //! Exit codes: 0 success, 1 failure, 2 usage error, 3 the agent's node was removed, 4 the change was
 //! queued, 5 the outcome of a change is unknown, 6 the agent's node has left, 130 interrupted.
@@ -54,6 +54,7 @@ mod image;
 mod inspect;
 mod leave;
 mod list;
+mod local_engine;
 mod mesh;
 mod migrate;
 mod network;
@@ -128,6 +129,7 @@ enum AnyCommand<L: Subcommand> {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    Deploy(stack::FolderArgs),
     #[command(subcommand)]
     Service(service::ServiceCommand),
     #[command(subcommand)]
@@ -290,6 +292,7 @@ async fn run_client_command(
     match command {
         // These commands do not use the API. `run_client` handles them.
         Command::Completions(_) | Command::Man(_) | Command::DialStdio(_) => Ok(()),
+        Command::Deploy(args) => stack::deploy_folder(&args, client, console).await,
         Command::Service(command) => service::run(command, client, console).await,
         Command::Node(command) => node::run(command, client, console).await,
         Command::Network(command) => network::run(&command, client, console).await,

@@ -1,15 +1,16 @@
 //! `peer stack diff`: prints the [`Plan`] of a deploy.
 
-use super::DiffArgs;
 use super::plan::{self, ObjectAction, Plan, ServiceAction, ServicePlan};
 use super::report::Format;
 use super::sequence::check_kept_services;
+use super::{ComposeArgs, DiffArgs};
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
 use crate::spec_diff::Difference;
 use peer_api_types::ServiceSpec;
-use peer_compose::FileKind;
+use peer_compose::{FileKind, Stack};
+use peer_model::spec::PRE_START_LABEL;
 use serde::Serialize;
 
 /// The result for `--format`.
@@ -81,20 +82,30 @@ impl Change {
 pub async fn diff(args: &DiffArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let format = Format::parse(args.format.as_deref())?;
     let stack = args.compose.load(console)?;
-    let plan = plan::plan(&stack, &args.compose, client, console).await?;
+
+    let differs = compare(&stack, &args.compose, format, client, console).await?;
+    if args.exit_code && differs {
+        return Err(CliError::silent());
+    }
+    Ok(())
+}
+
+/// Prints what a deploy of `stack` would change. Returns true if it would change anything.
+pub async fn compare(
+    stack: &Stack,
+    args: &ComposeArgs,
+    format: Option<Format>,
+    client: &Client,
+    console: &mut Console,
+) -> Result<bool, CliError> {
+    let plan = plan::plan(stack, args, client, console).await?;
 
     let refusal = check_kept_services(&plan).err();
     if let Some(refusal) = &refusal {
         console.warn(&format!("a deploy without --prune is refused: {refusal}"));
     }
 
-    let mut changes = Vec::new();
-    for network in &plan.networks {
-        changes.push(Change::new(Action::Create, "network", &network.name));
-    }
-    changes.extend(object_changes(&plan));
-    changes.extend(service_changes(&plan, console));
-
+    let changes = all_changes(&plan, console);
     if let Some(format) = format {
         let report = DiffReport {
             changes: &changes,
@@ -110,10 +121,39 @@ pub async fn diff(args: &DiffArgs, client: &Client, console: &mut Console) -> Re
         }
     }
 
-    if args.exit_code && !changes.is_empty() {
-        return Err(CliError::silent());
+    Ok(!changes.is_empty())
+}
+
+/// Prints the plan that a deploy is about to apply. It omits the values of environment variables,
+/// because the output of a deploy often ends up in the log of a pipeline.
+pub fn print_plan(plan: &Plan<'_>, stack: &str, console: &mut Console) -> Result<(), CliError> {
+    let changes = all_changes(plan, console);
+    if changes.is_empty() {
+        return console.line(&format!("Stack {stack} has no changes"));
+    }
+
+    console.line(&format!("Changes of stack {stack}:"))?;
+    for mut change in changes {
+        for difference in &mut change.differences {
+            if difference.path.ends_with(".Env") || difference.path.ends_with(PRE_START_LABEL) {
+                difference.old = None;
+                difference.new = Some("(changed)".to_owned());
+            }
+        }
+        change.print(console)?;
     }
     Ok(())
+}
+
+fn all_changes(plan: &Plan<'_>, console: &mut Console) -> Vec<Change> {
+    let mut changes = Vec::new();
+    for network in &plan.networks {
+        changes.push(Change::new(Action::Create, "network", &network.name));
+    }
+
+    changes.extend(object_changes(plan));
+    changes.extend(service_changes(plan, console));
+    changes
 }
 
 /// Returns the changes of secrets and configs.

@@ -6,14 +6,21 @@
 
 mod applied;
 mod apply;
+mod build;
 mod dependency;
 mod diff;
 mod error_paths;
+mod failure_logs;
+mod folder;
+mod hooks;
 mod plan;
+mod platform;
 mod report;
 mod rollback;
 mod route_moves;
 mod sequence;
+
+pub use folder::{FolderArgs, deploy_folder};
 
 use super::client::{Client, no_such, with_query};
 use super::console::Console;
@@ -34,7 +41,7 @@ use peer_compose::{LoadError, LoadOptions, NAMESPACE_LABEL, Stack};
 use peer_model::units::Nanos;
 use report::{DeployReport, Format};
 use sequence::Sequence;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 const DEPLOY_EXAMPLES: &str = "\
@@ -168,6 +175,9 @@ pub struct DeployArgs {
     /// Format the result: json, or a Go template such as '{{.Succeeded}}'
     #[arg(long, value_name = "FORMAT")]
     format: Option<String>,
+    /// Prints the plan, and the logs of failing tasks. `peer deploy` sets it.
+    #[arg(skip)]
+    shows_details: bool,
 }
 
 /// Arguments of `peer stack diff`.
@@ -287,6 +297,15 @@ pub async fn run(
 impl ComposeArgs {
     /// Reads the Compose files, and prints their warnings.
     fn load(&self, console: &mut Console) -> Result<Stack, CliError> {
+        self.load_with(peer_compose::load, console)
+    }
+
+    /// Like [`Self::load`], with another function that reads the files.
+    fn load_with(
+        &self,
+        load: fn(&LoadOptions<'_>) -> Result<Stack, LoadError>,
+        console: &mut Console,
+    ) -> Result<Stack, CliError> {
         let files = if self.files.is_empty() {
             vec![default_compose_file()?]
         } else {
@@ -297,7 +316,7 @@ impl ComposeArgs {
         let environment = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
-        let stack = peer_compose::load(&LoadOptions {
+        let stack = load(&LoadOptions {
             files: &files,
             stack: &self.stack,
             profiles: &self.profile,
@@ -312,16 +331,20 @@ impl ComposeArgs {
     }
 }
 
+/// The names of a Compose file, in the order of preference.
+const COMPOSE_FILE_NAMES: [&str; 4] = [
+    "compose.yaml",
+    "compose.yml",
+    "docker-compose.yaml",
+    "docker-compose.yml",
+];
+
 /// Returns the Compose file in the current directory.
 fn default_compose_file() -> Result<PathBuf, CliError> {
-    const NAMES: [&str; 4] = [
-        "compose.yaml",
-        "compose.yml",
-        "docker-compose.yaml",
-        "docker-compose.yml",
-    ];
-
-    let found = NAMES.iter().map(PathBuf::from).find(|file| file.is_file());
+    let found = COMPOSE_FILE_NAMES
+        .iter()
+        .map(PathBuf::from)
+        .find(|file| file.is_file());
     found.ok_or_else(|| {
         CliError::usage(
             "no compose.yaml, compose.yml or docker-compose.yml found in the current directory",
@@ -375,10 +398,26 @@ async fn deploy(args: &DeployArgs, client: &Client, console: &mut Console) -> Re
         return deploy_or_roll_back(args, &mut applied, client, console).await;
     };
 
-    // Progress goes to stderr, where it is not redrawn.
+    reserve_stdout(console);
+    let result = deploy_or_roll_back(args, &mut applied, client, console).await;
+    print_report(&format, args, result, applied, client, console).await
+}
+
+/// Keeps stdout for [`print_report`]. Progress goes to stderr, where it is not redrawn.
+fn reserve_stdout(console: &mut Console) {
     console.is_terminal = false;
     console.is_stdout_reserved = true;
-    let result = deploy_or_roll_back(args, &mut applied, client, console).await;
+}
+
+/// Prints the report of a deploy, and returns its `result`.
+async fn print_report(
+    format: &Format,
+    args: &DeployArgs,
+    result: Result<(), CliError>,
+    applied: AppliedChanges,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     console.is_stdout_reserved = false;
 
     let report = DeployReport::read(&args.compose.stack, &result, applied, client).await;
@@ -393,12 +432,31 @@ async fn deploy_or_roll_back(
     console: &mut Console,
 ) -> Result<(), CliError> {
     let stack = args.compose.load(console)?;
+    apply_or_roll_back(args, &stack, applied, client, console).await
+}
+
+async fn apply_or_roll_back(
+    args: &DeployArgs,
+    stack: &Stack,
+    applied: &mut AppliedChanges,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let mut earlier_failures = BTreeSet::new();
+    if args.shows_details {
+        earlier_failures = failure_logs::earlier_failures(&stack.name, client).await;
+    }
 
     // The timestamp identifies this deploy. The client's clock is sufficient for that.
     let now = console.now();
-    let Err(failure) = apply_stack(args, &stack, now, applied, client, console).await else {
+    let Err(failure) = apply_stack(args, stack, now, applied, client, console).await else {
         return Ok(());
     };
+
+    // The logs come before the rollback, which can remove the failed tasks.
+    if args.shows_details && !failure.is_interrupt() {
+        failure_logs::print(&stack.name, &earlier_failures, client, console).await;
+    }
     applied.report(&failure, console);
 
     if !args.rollback_on_failure || failure.is_interrupt() {
@@ -467,6 +525,10 @@ async fn apply_stack(
 
     let mut sequence = Sequence::new(&plan, args, wait_options);
     sequence.check_redirects()?;
+
+    if args.shows_details {
+        diff::print_plan(&plan, &stack.name, console)?;
+    }
 
     let mut writer = apply::Writer {
         client,
@@ -827,6 +889,7 @@ mod tests {
         let text = format!("services: {{a: {service}, b: {service}}}\n{networks}");
         std::fs::write(&file, text).unwrap();
         let args = DeployArgs {
+            shows_details: false,
             compose: ComposeArgs {
                 files: vec![file],
                 profile: Vec::new(),

@@ -1,0 +1,233 @@
+//! Builds and pushes the images of `peer deploy`, and pins the services to them.
+
+use super::platform::{parse_platform, platform_for};
+use crate::client::Client;
+use crate::console::Console;
+use crate::error::CliError;
+use crate::{local_engine, pushed_image};
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+use peer_api_types::{Node, Platform};
+use peer_compose::{Build, Stack};
+use peer_model::image::ImageRef;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use std::process::Stdio;
+
+/// The flags of `peer deploy` that concern the images.
+#[derive(Debug, Args)]
+pub struct BuildArgs {
+    /// Set a build argument for all images
+    #[arg(long, value_name = "KEY=VALUE", value_parser = NonEmptyStringValueParser::new())]
+    build_arg: Vec<String>,
+    /// Build for this platform, such as linux/amd64 [default: that of the nodes]
+    #[arg(long, value_name = "PLATFORM", value_parser = parse_platform)]
+    platform: Option<String>,
+    /// Push the images that the local engine already has, without building them
+    #[arg(long, conflicts_with_all = ["build_arg", "no_cache"])]
+    no_build: bool,
+    /// Do not use the build cache
+    #[arg(long)]
+    no_cache: bool,
+    /// Build the images and show what would change, but push and deploy nothing
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+/// One run of `docker build`.
+struct BuildJob {
+    build: Build,
+    platform: String,
+    /// The names of the result.
+    images: Vec<String>,
+}
+
+/// The fields of `docker image inspect` that a deploy needs.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct BuiltImage {
+    id: String,
+    os: String,
+    architecture: String,
+    /// Set only by the containerd store, whose `id` differs from the one in the cluster.
+    descriptor: Option<IgnoredAny>,
+}
+
+/// Builds all images, then pushes them, and makes the services of `stack` use exactly these.
+pub async fn provide_images(
+    stack: &mut Stack,
+    args: &BuildArgs,
+    is_quiet: bool,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    if stack.builds.is_empty() {
+        return Ok(());
+    }
+
+    let nodes: Vec<Node> = client.get("/nodes").await?;
+    let jobs = build_jobs(stack, args, &nodes)?;
+    let local_platform = local_engine::select(console).await?;
+
+    let mut built = Vec::new();
+    for job in &jobs {
+        if !args.no_build {
+            build(job, args, &local_platform, is_quiet, console).await?;
+        }
+        for name in &job.images {
+            built.push((name, inspect(name, &job.platform).await?));
+        }
+    }
+
+    for (name, image) in built {
+        let digest = if args.dry_run {
+            image.id.clone()
+        } else {
+            push(name, client, console).await?
+        };
+        pin(stack, name, &digest, &image);
+
+        if args.dry_run && image.descriptor.is_some() {
+            console.note_once(
+                "With the containerd image store, a dry run shows every built image as changed.",
+            );
+        }
+    }
+
+    Ok(())
+}
+
+/// Groups the images that have the same build and platform.
+fn build_jobs(stack: &Stack, args: &BuildArgs, nodes: &[Node]) -> Result<Vec<BuildJob>, CliError> {
+    let mut jobs: Vec<BuildJob> = Vec::new();
+
+    for (image, build) in &stack.builds {
+        let platform = match &args.platform {
+            Some(platform) => platform.clone(),
+            None => platform_for(image, stack, nodes)?,
+        };
+
+        let same = jobs
+            .iter_mut()
+            .find(|job| job.build == *build && job.platform == platform);
+        match same {
+            Some(job) => job.images.push(image.clone()),
+            None => jobs.push(BuildJob {
+                build: build.clone(),
+                platform,
+                images: vec![image.clone()],
+            }),
+        }
+    }
+
+    Ok(jobs)
+}
+
+async fn build(
+    job: &BuildJob,
+    args: &BuildArgs,
+    local_platform: &str,
+    is_quiet: bool,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let names = job.images.join(", ");
+    console.note(&format!("Building {names} for {}", job.platform));
+
+    let mut command = local_engine::docker();
+    command.arg("build").stdin(Stdio::null()).kill_on_drop(true);
+
+    // An attestation has a timestamp, so it would give an unchanged image a new ID.
+    command.env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1");
+    command.env_remove("DOCKER_DEFAULT_PLATFORM");
+
+    // Standard output is for the result of the deploy.
+    if is_quiet {
+        command.arg("--quiet").stdout(Stdio::null());
+    } else {
+        command.stdout(std::io::stderr());
+    }
+
+    // Old builders refuse this flag, even for their own platform.
+    if job.platform != local_platform {
+        command.arg("--platform").arg(&job.platform);
+    }
+    if args.no_cache {
+        command.arg("--no-cache");
+    }
+    if let Some(dockerfile) = &job.build.dockerfile {
+        command.arg("--file").arg(dockerfile);
+    }
+    if let Some(target) = &job.build.target {
+        command.arg("--target").arg(target);
+    }
+
+    // The last value of an argument wins, so those of the command line follow those of the file.
+    for (name, value) in &job.build.args {
+        command.arg("--build-arg").arg(format!("{name}={value}"));
+    }
+    for argument in &args.build_arg {
+        command.arg("--build-arg").arg(argument);
+    }
+
+    for image in &job.images {
+        command.arg("--tag").arg(image);
+    }
+    command.arg("--").arg(&job.build.context);
+
+    let status = command
+        .status()
+        .await
+        .map_err(|error| CliError::new(format!("cannot run docker build: {error}")))?;
+    if !status.success() {
+        let message = format!("cannot build {names}: docker build ended with {status}");
+        return Err(CliError::new(message).hint("see its output above; no service was changed"));
+    }
+    Ok(())
+}
+
+/// Reads a local image. Fails if it cannot run on `platform`.
+async fn inspect(name: &str, platform: &str) -> Result<BuiltImage, CliError> {
+    let image: BuiltImage =
+        local_engine::query(&["image", "inspect", "--format", "{{json .}}", name])
+            .await
+            .map_err(|error| error.hint("list the local images with: docker image ls"))?;
+
+    // A variant, such as the v7 of linux/arm/v7, is not compared.
+    let actual = [image.os.as_str(), image.architecture.as_str()];
+    if !platform.split('/').take(2).eq(actual) {
+        let actual = actual.join("/");
+        let message = format!("the local image {name} is for {actual}, but must be for {platform}");
+        let hint = format!("build it with BuildKit and --platform {platform}");
+        return Err(CliError::new(message).hint(hint));
+    }
+
+    Ok(image)
+}
+
+/// Pushes an image, and returns the digest by which the cluster identifies it.
+async fn push(name: &str, client: &Client, console: &mut Console) -> Result<String, CliError> {
+    let reference = pushed_image::push(name, client, console).await?;
+
+    match ImageRef::parse(&reference).digest {
+        Some(digest) => Ok(digest.to_owned()),
+        None => Err(CliError::new(format!(
+            "cannot deploy {name}: the agent has returned no digest for it"
+        ))),
+    }
+}
+
+/// Pins the users of the image `name` to `digest`, and its services to nodes of its platform.
+fn pin(stack: &mut Stack, name: &str, digest: &str, image: &BuiltImage) {
+    for service in &mut stack.services {
+        if service.spec.image() == name {
+            let placement = service.spec.task_mut().placement.get_or_insert_default();
+            placement.platforms = Some(vec![Platform {
+                architecture: Some(image.architecture.clone()),
+                os: Some(image.os.clone()),
+                ..Platform::default()
+            }]);
+        }
+
+        service.replace_image(name, &format!("{name}@{digest}"));
+    }
+}

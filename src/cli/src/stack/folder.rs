@@ -1,0 +1,193 @@
+//! `peer deploy`: builds the images of a folder's Compose file, and deploys it as a stack.
+
+use super::applied::AppliedChanges;
+use super::build::{BuildArgs, provide_images};
+use super::report::Format;
+use super::{
+    COMPOSE_FILE_NAMES, ComposeArgs, DeployArgs, ResolveImage, apply_or_roll_back, diff,
+    parse_stack_name, print_report, reserve_stdout,
+};
+use crate::client::Client;
+use crate::console::Console;
+use crate::error::CliError;
+use clap::Args;
+use peer_compose::Stack;
+use peer_model::units::Nanos;
+use std::path::{Path, PathBuf};
+
+const EXAMPLES: &str = "\
+Examples:
+  peer deploy                                   deploy the compose.yaml of this folder
+  peer -H ssh://root@node1 deploy               from a machine outside the cluster
+  peer deploy --dry-run                         show what would change
+  peer deploy -c compose.yaml -c prod.yaml --build-arg VERSION=1.3 shop";
+
+/// Build the images of a Compose file and deploy it
+///
+/// Builds each service that has a build key on this machine, for the platform of the nodes. Pushes
+/// the images to the cluster without a registry, prints what will change, deploys the stack and
+/// waits for it. Pre-start hooks run before other services change. If the deploy fails, the command
+/// prints the last log lines of the failing tasks, rolls the stack back and exits with 1.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct FolderArgs {
+    /// Path to a Compose file, or - for standard input; later files override earlier ones [default:
+    /// compose.yaml or docker-compose.yml in this folder or above it]
+    #[arg(short = 'c', long = "compose-file", value_name = "FILE")]
+    files: Vec<PathBuf>,
+    /// Enable the services of a profile
+    #[arg(long, value_name = "NAME")]
+    profile: Vec<String>,
+    /// Read variables from this file instead of the .env next to the first Compose file
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
+    #[command(flatten)]
+    build: BuildArgs,
+    /// Query the registry to resolve the digests of images that are not built
+    #[arg(long, value_enum, default_value_t = ResolveImage::Always, value_name = "WHEN")]
+    resolve_image: ResolveImage,
+    /// Send registry authentication details to the agents
+    #[arg(long)]
+    with_registry_auth: bool,
+    /// Remove services that are no longer in the Compose files
+    #[arg(long)]
+    prune: bool,
+    /// Exit once the last service is written, and roll nothing back
+    #[arg(
+        short,
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        default_value_t = false
+    )]
+    detach: bool,
+    /// Suppress progress output
+    #[arg(short, long)]
+    quiet: bool,
+    /// Fail after waiting this long for the services; builds and pushes do not count
+    #[arg(long, value_name = "DURATION", default_value = "10m")]
+    timeout: Nanos,
+    /// Roll back the changed services if the deploy fails, unless this is set to false
+    #[arg(
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        default_value_t = true
+    )]
+    rollback_on_failure: bool,
+    /// Format the result: json, or a Go template such as '{{.Succeeded}}'
+    #[arg(long, value_name = "FORMAT")]
+    format: Option<String>,
+    /// Name of the stack [default: the name in the Compose file, or that of its folder]
+    #[arg(value_name = "STACK", value_parser = parse_stack_name)]
+    stack: Option<String>,
+}
+
+impl FolderArgs {
+    /// Returns the equivalent arguments of `peer stack deploy`. [`prepare`] fills in the files and
+    /// the stack's name, if they are empty.
+    fn deploy_args(&self) -> DeployArgs {
+        DeployArgs {
+            compose: ComposeArgs {
+                files: self.files.clone(),
+                profile: self.profile.clone(),
+                env_file: self.env_file.clone(),
+                resolve_image: self.resolve_image,
+                with_registry_auth: self.with_registry_auth,
+                stack: self.stack.clone().unwrap_or_default(),
+            },
+            prune: self.prune,
+            detach: self.detach,
+            quiet: self.quiet,
+            timeout: Some(self.timeout),
+            rollback_on_failure: self.rollback_on_failure && !self.detach,
+            format: self.format.clone(),
+            shows_details: true,
+        }
+    }
+}
+
+/// Runs `peer deploy`.
+pub async fn deploy_folder(
+    folder: &FolderArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let mut args = folder.deploy_args();
+    let format = Format::parse(args.format.as_deref())?;
+    if format.is_some() {
+        reserve_stdout(console);
+    }
+
+    let prepared = prepare(folder, &mut args.compose, client, console).await;
+    if folder.build.dry_run {
+        console.is_stdout_reserved = false;
+        diff::compare(&prepared?, &args.compose, format, client, console).await?;
+        return Ok(());
+    }
+
+    let mut applied = AppliedChanges::default();
+    let result = match prepared {
+        Ok(stack) => apply_or_roll_back(&args, &stack, &mut applied, client, console).await,
+        Err(error) => Err(error),
+    };
+
+    match format {
+        Some(format) => print_report(&format, &args, result, applied, client, console).await,
+        None => result,
+    }
+}
+
+/// Loads the stack, and provides its images. Completes `compose` with the files and the name.
+async fn prepare(
+    folder: &FolderArgs,
+    compose: &mut ComposeArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<Stack, CliError> {
+    if compose.files.is_empty() {
+        let dir = std::env::current_dir()
+            .map_err(|error| CliError::new(format!("cannot read the current folder: {error}")))?;
+        let file = find_compose_file(&dir)?;
+
+        note_unused_override(&file, console);
+        compose.files.push(file);
+    }
+
+    let mut stack = compose.load_with(peer_compose::load_project, console)?;
+    compose.stack = parse_stack_name(&stack.name).map_err(|error| {
+        CliError::usage(format!("invalid stack name {:?}: {error}", stack.name))
+            .hint("name the stack: peer deploy STACK")
+    })?;
+
+    provide_images(&mut stack, &folder.build, folder.quiet, client, console).await?;
+    Ok(stack)
+}
+
+/// Returns the Compose file in `dir`, or in the closest folder above it, as Docker Compose does.
+fn find_compose_file(dir: &Path) -> Result<PathBuf, CliError> {
+    let found = dir
+        .ancestors()
+        .flat_map(|dir| COMPOSE_FILE_NAMES.map(|name| dir.join(name)))
+        .find(|file| file.is_file());
+
+    found.ok_or_else(|| {
+        CliError::usage("no compose.yaml or docker-compose.yml found in this folder or above it")
+            .hint("specify the file: --compose-file FILE")
+    })
+}
+
+/// Names the override file that Docker Compose would add to `file`. It is usually for development.
+fn note_unused_override(file: &Path, console: &mut Console) {
+    for extension in ["override.yaml", "override.yml"] {
+        let other = file.with_extension(extension);
+        if other.is_file() {
+            console.note(&format!(
+                "Not reading {}: to deploy it too, name both files with -c",
+                other.display()
+            ));
+        }
+    }
+}
