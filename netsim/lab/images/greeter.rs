@@ -144,7 +144,11 @@ fn main() {
             let is_open = TcpStream::connect("127.0.0.1:5000").is_ok();
             std::process::exit(if is_open { 0 } else { 1 });
         }
-        ("--sick", _) | (_, "crash") => std::process::exit(1),
+        ("--sick", _) => std::process::exit(1),
+        (_, "crash") => {
+            eprintln!("greeter crashes on purpose");
+            std::process::exit(1);
+        }
         ("--udp", host) => {
             let text = std::env::args().nth(3).unwrap_or_default();
             let source = std::env::args().nth(4).unwrap_or("0.0.0.0".to_owned());

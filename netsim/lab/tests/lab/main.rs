@@ -18,6 +18,7 @@ mod canary_kernel;
 mod chaos;
 mod consistency;
 mod demo_command;
+mod deploy;
 mod differential;
 mod disk_space;
 mod docker_cli;

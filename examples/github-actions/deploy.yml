@@ -1,0 +1,44 @@
+name: Deploy
+
+on:
+  push:
+    branches: [main]
+
+permissions:
+  contents: read
+
+# One deploy runs at a time, and is not cancelled halfway.
+concurrency:
+  group: production
+  cancel-in-progress: false
+
+jobs:
+  deploy:
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    environment: production
+    env:
+      PEER_HOST: ssh://${{ vars.DEPLOY_TARGET }}
+    steps:
+      - uses: actions/checkout@v4
+
+      - name: Set up SSH
+        env:
+          SSH_KEY: ${{ secrets.DEPLOY_SSH_KEY }}
+          KNOWN_HOSTS: ${{ vars.DEPLOY_KNOWN_HOSTS }}
+        run: |
+          umask 077
+          mkdir -p ~/.ssh
+          printf '%s\n' "$SSH_KEY" > ~/.ssh/id_ed25519
+          printf '%s\n' "$KNOWN_HOSTS" >> ~/.ssh/known_hosts
+
+      # The node's own binary always has the cluster's version.
+      - name: Install peer
+        env:
+          TARGET: ${{ vars.DEPLOY_TARGET }}
+        run: |
+          ssh "$TARGET" 'cat "$(command -v peer)"' > "$RUNNER_TEMP/peer"
+          sudo install "$RUNNER_TEMP/peer" /usr/local/bin/peer
+
+      - name: Deploy
+        run: peer deploy
