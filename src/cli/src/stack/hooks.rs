@@ -1,10 +1,10 @@
 //! The wait of a deploy for a service's pre-start hook.
 
-use crate::client::{ApiError, Client};
+use crate::client::{ApiError, Client, service_path};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::progress::{self, Milestone, Operation, WaitTarget};
-use peer_api_types::{RunList, RunState, ServiceSpec, percent_encode};
+use peer_api_types::{RunList, RunState, Service, ServiceSpec, UpdateState, percent_encode};
 use peer_model::spec::PRE_START_LABEL;
 
 /// Returns true if a service with this spec has a pre-start hook.
@@ -19,7 +19,7 @@ pub async fn hook_state(service: &str, client: &Client) -> Result<Option<RunStat
     Ok(runs.pre_start.map(|step| step.state))
 }
 
-/// Returns whether the hook of `target` has succeeded. Fails if it has failed, or after the timeout.
+/// Returns whether the hook of `target` has succeeded. Fails after its failure or the timeout.
 pub async fn has_passed(
     target: &WaitTarget<'_>,
     client: &Client,
@@ -48,10 +48,22 @@ async fn poll(target: &WaitTarget<'_>, client: &Client) -> Option<bool> {
         Some(RunState::Pending | RunState::Running) => Some(false),
         Some(_) => None,
         None if target.operation == Operation::Unchanged => Some(true),
-        // A service that has rolled itself back waits for no step either. A task of the new
-        // revision proves that the hook has succeeded.
-        None => progress::has_reached(target, Milestone::Started, client)
-            .await
-            .ok(),
+        None => has_started_new_task(target, client).await,
     }
+}
+
+/// Returns whether a task of the new revision has started, which proves that its hook has
+/// succeeded. Returns `None` after any kind of failure.
+async fn has_started_new_task(target: &WaitTarget<'_>, client: &Client) -> Option<bool> {
+    let has_started = progress::has_reached(target, Milestone::Started, client)
+        .await
+        .ok()?;
+
+    // In a rollback, the old tasks count as started. This check is last, so that it misses none.
+    let service: Service = client.get(&service_path(target.id)).await.ok()?;
+    if service.update_state().is_some_and(UpdateState::is_rollback) {
+        return None;
+    }
+
+    Some(has_started)
 }
