@@ -124,25 +124,33 @@ impl ServiceReconciler<'_> {
         for id in self.tasks.live_ids_where(|task| run.includes(task)) {
             let task = &self.tasks[id];
 
-            match run.grant_of(task.slot) {
-                Some(grant) if grant.task == id => {
-                    // The record of its placement was lost with its node.
-                    if self.grant_state(grant, soft_state) == GrantState::Replaceable {
-                        self.shut_down(id, "its node is down");
-                    }
-                }
-                Some(grant) if self.grant_state(grant, soft_state) != GrantState::Replaceable => {
-                    self.shut_down(id, "another task has its slot");
-                }
-                // A global job runs on the nodes that are there.
-                _ if matches!(task.slot, Slot::Node(_))
-                    && self.is_on_lost_node(task, soft_state) =>
-                {
-                    self.shut_down(id, "its node is down");
-                }
-                _ => {}
+            if let Some(reason) = self.reason_for_no_start(task, run, soft_state) {
+                self.shut_down(id, reason);
             }
         }
+    }
+
+    fn reason_for_no_start(
+        &self,
+        task: &Task,
+        run: &Run,
+        soft_state: &SoftState,
+    ) -> Option<&'static str> {
+        if let Some(grant) = run.grant_of(task.slot) {
+            let is_replaceable = self.grant_state(grant, soft_state) == GrantState::Replaceable;
+
+            // A live task is replaceable if the record of its placement was lost with its node.
+            if grant.task == task.id {
+                return is_replaceable.then_some("its node is down");
+            }
+            if !is_replaceable {
+                return Some("another task has its slot");
+            }
+        }
+
+        // A global job runs on the nodes that are there.
+        let is_global = matches!(task.slot, Slot::Node(_));
+        (is_global && self.is_on_lost_node(task, soft_state)).then_some("its node is down")
     }
 
     /// Adds a grant to `runs` for each task of the active `run` that is ready to start.
