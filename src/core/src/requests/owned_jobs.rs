@@ -77,6 +77,10 @@ impl ServiceValidator<'_> {
         if new.pre_start.is_none() {
             return HookAction::Drop;
         }
+        if self.would_repeat_unknown_step(service, old, new) {
+            return HookAction::Keep;
+        }
+
         let Some(old) = old.filter(|old| !new.needs_replacement(old)) else {
             return HookAction::Run;
         };
@@ -89,8 +93,7 @@ impl ServiceValidator<'_> {
             return HookAction::Run;
         }
 
-        // Repeating a failed update retries it, but scaling does not. After an unknown outcome, the
-        // operator must force the update.
+        // Repeating a failed update retries it, but scaling does not.
         let has_failed = matches!(
             self.store.pre_start_state(service),
             PreStartState::Failed(_)
@@ -100,6 +103,28 @@ impl ServiceValidator<'_> {
         } else {
             HookAction::Keep
         }
+    }
+
+    /// Returns true if the hook's outcome is unknown, and the update has the same steps and the same
+    /// image without being forced. The rotation of a secret is such an update.
+    fn would_repeat_unknown_step(
+        &self,
+        service: &Service,
+        old: Option<&ServiceSpec>,
+        new: &ServiceSpec,
+    ) -> bool {
+        let PreStartState::Unknown(_) = self.store.pre_start_state(service) else {
+            return false;
+        };
+        if old.is_none_or(|old| old.task.force_update != new.task.force_update) {
+            return false;
+        }
+
+        // After the rollback of a canary release, `old` is not the spec for which the hook ran.
+        self.specs.get(service.current).is_some_and(|attempted| {
+            attempted.task.container.image == new.task.container.image
+                && hook_steps(attempted) == hook_steps(new)
+        })
     }
 
     /// Queues the steps of `hook` for `revision`, and makes `owner` wait for them.

@@ -176,6 +176,11 @@ fn update_queues_hook_depending_on_change_and_last_outcome() {
     for (path, value, expected) in [
         (image, json!("web:3"), [true; 4]),
         ("/TaskTemplate/ForceUpdate", json!(1), [true; 4]),
+        (
+            "/TaskTemplate/ContainerSpec/Env",
+            json!(["A=1"]),
+            [true, true, true, false],
+        ),
         ("/Mode/Replicated/Replicas", json!(3), [false; 4]),
         (image, json!("web:2"), [false, false, true, false]),
         (
