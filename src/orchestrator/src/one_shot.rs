@@ -7,6 +7,7 @@
 use super::ServiceReconciler;
 use peer_model::record::RevisionId;
 use peer_model::rollout::RolloutState;
+use peer_model::run::PreStartState;
 use peer_model::spec::RestartCondition;
 use peer_model::task::{Slot, Task, TaskPhase};
 
@@ -32,7 +33,11 @@ impl ServiceReconciler<'_> {
         // A successor is newer than the task that it replaces.
         let live = self.tasks.live_in_slot(slot);
         let current = live.min_by_key(|task| (task.created, task.id));
-        Some(current.map_or(rollout.to, |task| task.revision))
+        if let Some(current) = current {
+            return Some(current.revision);
+        }
+
+        (self.pre_start == PreStartState::Passed).then_some(rollout.to)
     }
 
     /// Returns whether the task has finished the work of the revision from before a rollout that

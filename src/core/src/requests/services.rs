@@ -533,8 +533,10 @@ impl<'a> ServiceValidator<'a> {
         let Some(spec) = self.restorable_spec(&service, target) else {
             return Err(no_previous_spec(&service.name));
         };
+        // No revision after `previous` has had a successful hook then.
+        let is_later = service.previous.is_none_or(|previous| target > previous);
         let has_passed_hook = self.store.pre_start_state(&service) == PreStartState::Passed;
-        if target == service.current && !has_passed_hook {
+        if is_later && !has_passed_hook {
             return Err(RunError::PreStartNotPassed(service.name).into());
         }
 

@@ -253,6 +253,16 @@ fn rollback_runs_no_hook_and_never_returns_to_unmigrated_revision() {
 }
 
 #[test]
+fn rollback_to_earlier_attempt_with_failed_hook_is_refused() {
+    let mut fixture = Fixture::updating(Some(RunOutcome::Failed));
+    let first_attempt = fixture.service().current;
+    fixture.update(&with_hook(3));
+
+    let error = run_error(fixture.roll_back(Some(first_attempt)));
+    assert_eq!(error, RunError::PreStartNotPassed("web".into()));
+}
+
+#[test]
 fn owned_jobs_are_removed_only_with_their_service() {
     let mut fixture = Fixture::new(&with_hook(1));
     let hook = fixture.runs().job;
