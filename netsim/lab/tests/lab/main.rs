@@ -21,6 +21,7 @@ mod demo_command;
 mod deploy;
 mod differential;
 mod disk_space;
+mod django;
 mod docker_cli;
 mod docker_socket;
 mod doctor;

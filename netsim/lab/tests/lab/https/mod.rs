@@ -14,8 +14,10 @@ mod wildcard;
 
 use crate::support::output_text;
 use netsim_lab::image;
-use pebble::MockDns;
-use site::{HOST, NODES, Setup, Site, WORKER, with_site};
+use site::WORKER;
+
+pub use pebble::MockDns;
+pub use site::{HOST, NODES, Setup, Site, repeat_during, with_site};
 
 #[test]
 fn one_order_serves_every_node_and_update_fails_no_request() {
