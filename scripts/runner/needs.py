@@ -412,6 +412,7 @@ NEEDS = [
             "lab/port_forward::*",
             "lab/volumes::*",
             "long/examples::*",
+            "long/runs::*",
         ],
         set_up=lambda: build_example_images(EXAMPLE_IMAGES),
     ),
@@ -422,8 +423,13 @@ NEEDS = [
         set_up=build_application_images,
     ),
     Need(
+        "the images of the Django example",
+        tests=["long/django::*"],
+        set_up=lambda: build_example_images(["django", "postgres"]),
+    ),
+    Need(
         "Pebble and h2load",
-        tests=["*/https::*"],
+        tests=["*/https::*", "long/django::*"],
         programs={"pebble": "pebble", "h2load": "nghttp2-client", "openssl": "openssl"},
     ),
     Need("a newer Pebble", tests=["long/https::extensions::renewal_*"], set_up=fetch_newer_pebble),

@@ -64,9 +64,12 @@ SUITES = [
         binaries=(LAB,),
         names=(
             "applications::*",
+            "django::*",
             "https::*::*",
             "mesh::no_avoidable_failure_when_replicas_exit_immediately",
             "network::one_node_runs_200_networks",
+            "runs::hook_*",
+            "runs::schedule_*",
             "examples::prometheus_discovers_same_targets_as_on_swarm",
         ),
     ),

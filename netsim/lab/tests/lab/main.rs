@@ -41,6 +41,7 @@ mod network;
 mod port_forward;
 mod private_ports;
 mod release_image;
+mod runs;
 mod scale;
 mod security;
 mod setup_teardown;
