@@ -376,7 +376,9 @@ struct PreparedTask {
 }
 
 fn prepared(task: Task) -> Option<PreparedTask> {
-    if task.status.state != TaskState::Ready || task.desired_state.is_terminal() {
+    // As in Swarm, a job's task has the desired state `complete` unless it must stop.
+    let must_stop = task.desired_state.rank() > TaskState::Complete.rank();
+    if task.status.state != TaskState::Ready || must_stop {
         return None;
     }
 
