@@ -72,6 +72,7 @@ pub(super) fn build_container_config(
         attempt,
         labels: labels(
             &container.labels,
+            &assignment.service_name,
             &context,
             attempt,
             node.owner,
@@ -180,6 +181,7 @@ fn expand_volume_options(options: &mut Value, context: &TemplateContext) {
 /// container's owner.
 fn labels(
     spec: &BTreeMap<String, String>,
+    service_name: &str,
     context: &TemplateContext,
     attempt: u32,
     owner: ContainerOwner,
@@ -195,10 +197,7 @@ fn labels(
             "com.docker.swarm.service.id",
             context.service_id.to_string(),
         ),
-        (
-            "com.docker.swarm.service.name",
-            context.service_name.clone(),
-        ),
+        ("com.docker.swarm.service.name", service_name.to_owned()),
         (LABEL_CLUSTER, owner.cluster.to_string()),
         (LABEL_NODE, owner.node.to_string()),
         (LABEL_TASK, context.task_id.to_string()),
