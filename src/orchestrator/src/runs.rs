@@ -24,7 +24,7 @@ use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::RUN_CLIENT_TIMEOUT;
 use peer_model::run::{JobRuns, Run, RunCause, RunOutcome, RunResult, StartGrant};
 use peer_model::spec::{Overlap, Schedule, ServiceSpec};
-use peer_model::task::{Slot, Task, TaskPhase, is_outage};
+use peer_model::task::{Slot, Task, TaskPhase, TaskStatus, is_outage};
 use peer_model::time::WallTime;
 use peer_model::units::format_duration;
 use std::time::Duration;
@@ -44,6 +44,12 @@ pub(super) enum GrantState {
     Replaceable,
     /// The task is gone, and the slot must not run again.
     Spent,
+}
+
+/// Returns whether a task ended with its engine or its machine. A process that failed by itself
+/// while only the agent was away has an exit code that no signal produces.
+fn was_interrupted(status: &TaskStatus) -> bool {
+    is_outage(&status.error) && !matches!(status.exit_code, Some(1..=128))
 }
 
 impl ServiceReconciler<'_> {
@@ -268,7 +274,7 @@ impl ServiceReconciler<'_> {
                 TaskPhase::Shutdown => {
                     self.result(RunOutcome::Failed, format!("stopped: {}", task.message))
                 }
-                _ if is_outage(&status.error) => {
+                _ if was_interrupted(status) => {
                     self.result(RunOutcome::Unknown, self.task_error(task))
                 }
                 _ => self.result(RunOutcome::Failed, self.task_error(task)),
