@@ -22,10 +22,12 @@ use std::collections::BTreeSet;
 const SHORTAGE_KINDS: [ConditionKind; 2] =
     [ConditionKind::ReplicasMissing, ConditionKind::CrashLoop];
 /// The kinds that a service in its desired state must not have.
-const FAULT_KINDS: [ConditionKind; 5] = [
+const FAULT_KINDS: [ConditionKind; 7] = [
     ConditionKind::ReplicasMissing,
     ConditionKind::CrashLoop,
     ConditionKind::JobFailed,
+    ConditionKind::PreStartFailed,
+    ConditionKind::PreStartUnknown,
     ConditionKind::RolloutPaused,
     ConditionKind::RolloutStuck,
 ];
@@ -150,6 +152,19 @@ impl<'a> ServiceTruth<'a> {
         }
     }
 
+    /// Returns the kinds that explain a paused rollout.
+    fn pause_kinds(&self) -> Vec<ConditionKind> {
+        let mut kinds = vec![ConditionKind::RolloutPaused];
+        if self.service.service.pre_start.is_some() {
+            kinds.extend([
+                ConditionKind::PreStartFailed,
+                ConditionKind::PreStartUnknown,
+            ]);
+        }
+
+        kinds
+    }
+
     fn requirements(&self) -> Vec<Requirement> {
         let mut required = Vec::new();
 
@@ -167,7 +182,7 @@ impl<'a> ServiceTruth<'a> {
         if is_paused(self.service) {
             required.push(Requirement {
                 subject: self.subject(),
-                kinds: vec![ConditionKind::RolloutPaused],
+                kinds: self.pause_kinds(),
                 causes: Vec::new(),
             });
         } else if self.is_rolling() {
