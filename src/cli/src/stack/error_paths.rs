@@ -7,6 +7,7 @@ use crate::console::Console;
 use crate::error::CliError;
 use crate::service::{label_key, last_field_name, lookup_field};
 use peer_api_types::{NetworkCreateResponse, Warnings};
+use peer_model::spec::SpecError;
 
 /// Maps a `ServiceSpec` path to the key within a Compose service.
 ///
@@ -230,6 +231,12 @@ pub fn service_error(error: ApiError, service: &str) -> CliError {
         Some(message) => CliError::new(message),
         None => error.into(),
     }
+}
+
+/// Converts an error of the spec parser, using Compose keys where possible.
+pub fn spec_error(error: &SpecError, service: &str) -> CliError {
+    let message = message_with_key((error.field.as_str(), error.reason.as_str()), service);
+    CliError::new(message.unwrap_or_else(|| format!("services.{service}: {error}")))
 }
 
 /// Converts an API error about a network, secret or config. `key_path` is its key, such as

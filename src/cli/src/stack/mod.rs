@@ -19,6 +19,7 @@ mod report;
 mod rollback;
 mod route_moves;
 mod sequence;
+mod validate;
 
 pub use folder::{FolderArgs, deploy_folder};
 

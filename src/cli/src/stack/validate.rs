@@ -1,0 +1,81 @@
+//! Validation of a stack's services with the agent's parser, before a deploy changes anything.
+//!
+//! A deploy writes one service at a time. Without this check, a mistake in the last service would
+//! be found only after the migrations have run and the other services have been updated.
+
+use super::error_paths::spec_error;
+use crate::error::{CliError, combine_errors};
+use peer_api_types::ServiceSpec;
+use peer_compose::Stack;
+use peer_model::spec::{CanonicalSpec, SpecError};
+use serde_json::json;
+
+/// Fails with one error for each service whose spec is invalid in any cluster.
+pub fn check_services(stack: &Stack) -> Result<(), CliError> {
+    let mut errors = Vec::new();
+    for service in &stack.services {
+        let is_built = stack.builds_image(service.spec.image());
+        if let Err(error) = check_spec(service.spec.clone(), is_built) {
+            errors.push(spec_error(&error, &service.short_name));
+        }
+    }
+
+    combine_errors(errors)
+}
+
+fn check_spec(mut spec: ServiceSpec, is_built: bool) -> Result<(), SpecError> {
+    // Secrets and configs have no ids yet. A credential spec can refer to a config.
+    let container = spec.container_mut();
+    container.secrets = None;
+    container.configs = None;
+    container.privileges = None;
+
+    // A built image has its final reference only after a push.
+    if is_built {
+        container.image = Some("image".to_owned());
+    }
+
+    let canonical = CanonicalSpec::parse(&json!(spec).to_string())?;
+    peer_model::spec::parse(&canonical.to_string())?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stack::{ComposeArgs, ResolveImage};
+
+    fn check(text: &str) -> Result<(), CliError> {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("c.yml");
+        std::fs::write(&file, text).unwrap();
+
+        let args = ComposeArgs {
+            files: vec![file],
+            profile: Vec::new(),
+            env_file: Vec::new(),
+            resolve_image: ResolveImage::Never,
+            with_registry_auth: false,
+            stack: "st".to_owned(),
+        };
+        let stack = args.load(&mut crate::testing::console(false).0).unwrap();
+        check_services(&stack)
+    }
+
+    #[test]
+    fn schedule_without_job_mode_is_refused() {
+        let text = "services: {nightly: {image: x, deploy: {labels: {peer.schedule: '@daily'}}}}";
+
+        let error = check(text).unwrap_err();
+
+        let expected = "services.nightly.deploy.labels: peer.schedule: only a job";
+        assert!(error.message().starts_with(expected), "{error:?}");
+    }
+
+    #[test]
+    fn secret_without_id_is_accepted() {
+        let text = "services: {web: {image: x, secrets: [key]}}\nsecrets: {key: {external: true}}";
+
+        assert_eq!(check(text), Ok(()));
+    }
+}
