@@ -107,7 +107,9 @@ impl RunRef {
                 Ok(None) => {
                     let Self { job, number, .. } = self;
                     let message = format!("{job} has no run {number} in its history");
-                    let hint = format!("list the runs with: peer service runs {job}");
+                    let hint = format!(
+                        "find the run and the name of its job with: peer service runs {job}"
+                    );
                     return Err(CliError::new(message).hint(hint));
                 }
                 Err(ApiError::Unreachable { .. }) if start.elapsed() < UNREACHABLE_TIMEOUT => {}

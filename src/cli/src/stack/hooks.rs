@@ -19,6 +19,19 @@ pub async fn hook_state(service: &str, client: &Client) -> Result<Option<RunStat
     Ok(runs.pre_start.map(|step| step.state))
 }
 
+/// Returns the command that prints the output of the service's hook, if that has failed.
+pub async fn failed_step_logs_command(service: &str, client: &Client) -> Option<String> {
+    let step = crate::runs::fetch(service, client).await.ok()?.pre_start?;
+    if !matches!(step.state, RunState::Failed | RunState::TimedOut) {
+        return None;
+    }
+
+    Some(format!(
+        "peer service logs --run {} {}",
+        step.number, step.job
+    ))
+}
+
 /// Returns whether the hook of `target` has succeeded. Fails after its failure or the timeout.
 pub async fn has_passed(
     target: &WaitTarget<'_>,

@@ -1,7 +1,7 @@
 //! Rollback of a stack deploy, for `peer stack rollback` and `--rollback-on-failure`.
 
 use super::applied::AppliedChanges;
-use super::hooks::{has_hook, hook_state};
+use super::hooks::{failed_step_logs_command, has_hook, hook_state};
 use super::{DeployArgs, RollbackArgs, deployed_services, no_such_stack};
 use crate::client::{Client, with_query};
 use crate::console::Console;
@@ -143,6 +143,21 @@ pub async fn revert_failed_deploy(
         ));
     }
 
+    // A rollback clears the failed step, so this comes first.
+    let mut details_command = format!("peer stack ps --no-trunc {stack}");
+    for service in services.values() {
+        let is_deployed = deploy_state(service, Some(stamp)) == DeployState::AsDeployed;
+        if !is_deployed || !has_hook(&service.spec) {
+            continue;
+        }
+
+        // The tasks of a hook are not among those of the stack.
+        if let Some(command) = failed_step_logs_command(&service.id, client).await {
+            details_command = command;
+            break;
+        }
+    }
+
     let mut rollback = Rollback::default();
     let mut kept = Vec::new();
     for (name, service) in &services {
@@ -182,9 +197,7 @@ pub async fn revert_failed_deploy(
     if !kept.is_empty() {
         parts.push(format!("not rolled back: {}", kept.join(", ")));
     }
-    parts.push(format!(
-        "see what failed with: peer stack ps --no-trunc {stack}"
-    ));
+    parts.push(format!("see what failed with: {details_command}"));
     Ok(parts.join("; "))
 }
 
