@@ -4,6 +4,7 @@
 //! need no quorum. They are absent from the table of read-only routes, so they need the admin role.
 
 use super::audit;
+use super::forward_copy::copy_both_ways;
 use super::forward_stream::{MAX_FORWARDS, TaskPort};
 use super::resolve::MAX_SERVICE_NAME_DOTS;
 use super::stream::Duplex;
@@ -24,7 +25,6 @@ use peer_model::task::{Slot, TaskPhase};
 use std::io;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
-use tokio::io::copy_bidirectional;
 
 const SCOPE: SnapshotScope = SnapshotScope {
     services: true,
@@ -107,16 +107,16 @@ fn parse_port(text: &str) -> Result<u16, ApiError> {
     })
 }
 
-/// Copies data until both directions have ended, or until the client's certificate is revoked.
-async fn relay(client: OnUpgrade, mut task: Box<dyn Duplex>, tracker: Option<UpgradeTracker>) {
+/// Copies data until the connection has ended, or until the client's certificate is revoked.
+async fn relay(client: OnUpgrade, task: Box<dyn Duplex>, tracker: Option<UpgradeTracker>) {
     let revoked = tracker
         .as_ref()
         .map(|tracker| tracker.cancel.clone())
         .unwrap_or_default();
 
     let copying = async {
-        let mut client = TokioIo::new(client.await.map_err(io::Error::other)?);
-        copy_bidirectional(&mut client, &mut task).await
+        let client = TokioIo::new(client.await.map_err(io::Error::other)?);
+        copy_both_ways(client, task).await
     };
     if let Some(Err(error)) = revoked.run_until_cancelled(copying).await {
         tracing::debug!(%error, "forwarded connection failed");

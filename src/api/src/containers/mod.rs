@@ -15,6 +15,7 @@
 
 mod audit;
 pub(crate) mod forward;
+mod forward_copy;
 mod forward_stream;
 mod network_ids;
 mod resolve;
