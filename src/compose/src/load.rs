@@ -20,6 +20,8 @@ pub struct Stack {
     pub name: String,
     /// The images to build, by name and tag. Only [`load_project`] returns any.
     pub builds: BTreeMap<String, Build>,
+    /// The short names of the services that have a `build`.
+    pub services_with_build: BTreeSet<String>,
     /// Networks that at least one service uses.
     pub networks: Vec<Network>,
     /// Secrets that the files define, and external ones that a service uses.
@@ -37,6 +39,20 @@ impl Stack {
     pub fn builds_image(&self, image: &str) -> bool {
         let name = image.split_once('@').map_or(image, |(name, _)| name);
         self.builds.contains_key(name)
+    }
+
+    /// Returns [`Self::builds`] in the order of `depends_on`, because an image can be the base of
+    /// another one.
+    pub fn builds_in_order(&self) -> Vec<(&String, &Build)> {
+        let mut builds = Vec::from_iter(&self.builds);
+
+        builds.sort_by_key(|(image, _)| {
+            self.services.iter().position(|service| {
+                self.services_with_build.contains(&service.short_name)
+                    && service.spec.image() == image.as_str()
+            })
+        });
+        builds
     }
 }
 
@@ -104,6 +120,7 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
         ..context
     };
 
+    let services_with_build = project::services_with_build(&merged);
     let mut builds = BTreeMap::new();
     if reading == Reading::Project {
         builds = project::extract_builds(&mut merged, options.profiles, &context, &mut report)?;
@@ -118,6 +135,7 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
     }
     let mut stack = converted?;
     stack.builds = builds;
+    stack.services_with_build = services_with_build;
 
     // A project cannot move to docker stack deploy, so the differences do not matter.
     if reading == Reading::Project {
@@ -303,6 +321,7 @@ fn convert(
     Ok(Stack {
         name: context.stack.to_owned(),
         builds: BTreeMap::new(),
+        services_with_build: BTreeSet::new(),
         networks,
         secrets,
         configs,

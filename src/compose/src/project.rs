@@ -11,7 +11,7 @@ use crate::service::normalize_image;
 use crate::volumes;
 use peer_model::image::ImageRef;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// The inputs of one `docker build`.
@@ -57,6 +57,16 @@ pub fn stack_name(merged: &Value, dir: &Path) -> Result<String, ComposeError> {
         return Err(ComposeError::NoStackName(text));
     }
     Ok(name.to_owned())
+}
+
+/// Returns the names of the services that have a `build`. [`extract_builds`] removes that key.
+pub fn services_with_build(merged: &Value) -> BTreeSet<String> {
+    let services = merged["services"].as_object().into_iter().flatten();
+
+    services
+        .filter(|(_, service)| !service["build"].is_null())
+        .map(|(name, _)| name.clone())
+        .collect()
 }
 
 /// Replaces each enabled service's `build` with an `image`, and removes the bind mounts of its
@@ -268,6 +278,17 @@ mod tests {
         assert_eq!(mounts.len(), 1);
         assert_eq!(mounts[0].source.as_deref(), Some("/var/log"));
         assert!(stack.warnings[0].starts_with("services.web.volumes[0]: leaving out"));
+    }
+
+    #[test]
+    fn image_is_built_after_those_of_its_dependencies() {
+        let file = "services: {a: {image: app}, b: {image: app, build: b, depends_on: [c]}, \
+                    c: {image: base, build: c}}";
+        let stack = load(&[file]).unwrap();
+
+        let builds = stack.builds_in_order();
+        let images = Vec::from_iter(builds.iter().map(|(image, _)| image.as_str()));
+        assert_eq!(images, ["base:latest", "app:latest"]);
     }
 
     #[test]

@@ -101,7 +101,7 @@ pub async fn provide_images(
 fn build_jobs(stack: &Stack, args: &BuildArgs, nodes: &[Node]) -> Result<Vec<BuildJob>, CliError> {
     let mut jobs: Vec<BuildJob> = Vec::new();
 
-    for (image, build) in &stack.builds {
+    for (image, build) in stack.builds_in_order() {
         let platform = match &args.platform {
             Some(platform) => platform.clone(),
             None => platform_for(image, stack, nodes)?,
