@@ -111,7 +111,7 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
     }
 
     let name = if reading == Reading::Project && options.stack.is_empty() {
-        project::stack_name(&merged, &dir)?
+        project::stack_name(&merged, &context)?
     } else {
         options.stack.to_owned()
     };

@@ -41,12 +41,16 @@ pub fn is_url(context: &str) -> bool {
     context.contains("://") || context.starts_with("git@")
 }
 
-/// Returns the stack name that the files' `name` gives, or else the one that `dir` gives. As in
-/// Docker Compose, it has only lowercase letters, digits, hyphens and underscores.
-pub fn stack_name(merged: &Value, dir: &Path) -> Result<String, ComposeError> {
-    let text = match &merged["name"] {
-        Value::Null => dir.file_name().unwrap_or_default().display().to_string(),
-        name => Field::new("name", name).text()?,
+/// Returns the stack name from `COMPOSE_PROJECT_NAME`, the files' `name`, or else their folder. As
+/// in Docker Compose, it has only lowercase letters, digits, hyphens and underscores.
+pub fn stack_name(merged: &Value, context: &Context<'_>) -> Result<String, ComposeError> {
+    let variable = context.variables.get("COMPOSE_PROJECT_NAME");
+    let folder = context.dir.file_name().unwrap_or_default();
+
+    let text = match (variable, &merged["name"]) {
+        (Some(name), _) if !name.is_empty() => name.to_owned(),
+        (_, Value::Null) => folder.display().to_string(),
+        (_, name) => Field::new("name", name).text()?,
     };
 
     let mut name = text.to_ascii_lowercase();
@@ -289,6 +293,24 @@ mod tests {
         let builds = stack.builds_in_order();
         let images = Vec::from_iter(builds.iter().map(|(image, _)| image.as_str()));
         assert_eq!(images, ["base:latest", "app:latest"]);
+    }
+
+    #[test]
+    fn project_name_variable_overrides_name_in_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("compose.yaml");
+        std::fs::write(&file, "{name: shop, services: {web: {build: .}}}").unwrap();
+        std::fs::write(dir.path().join(".env"), "COMPOSE_PROJECT_NAME=staging").unwrap();
+
+        let stack = load_project(&LoadOptions {
+            files: &[file],
+            stack: "",
+            profiles: &[],
+            environment: Variables::new(),
+            env_files: &[],
+        });
+
+        assert_eq!(stack.unwrap().name, "staging");
     }
 
     #[test]

@@ -80,7 +80,8 @@ pub struct FolderArgs {
     /// Format the result: json, or a Go template such as '{{.Succeeded}}'
     #[arg(long, value_name = "FORMAT")]
     format: Option<String>,
-    /// Name of the stack [default: the name in the Compose file, or that of its folder]
+    /// Name of the stack [default: COMPOSE_PROJECT_NAME, the name in the Compose file, or that of
+    /// its folder]
     #[arg(value_name = "STACK", value_parser = parse_stack_name)]
     stack: Option<String>,
 }
