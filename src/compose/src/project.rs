@@ -219,6 +219,14 @@ fn deployable_volumes(
         } else if is_relative {
             return Err(entry.error(KeyError::LocalBindMount(source)));
         } else {
+            // A path such as ${PWD}/data is absolute. It is correct if the folder is on the nodes.
+            if path.starts_with(context.dir) && context.dir.parent().is_some() {
+                let message = format!(
+                    "{source} is in this project's folder, which is not copied: the path must \
+                     exist on the nodes; use configs for a file, and a named volume for data"
+                );
+                report.warn(&entry.path, message);
+            }
             kept.push(entry.value.clone());
         }
     }
