@@ -155,7 +155,15 @@ pub async fn run(args: &RunArgs, client: &Client, console: &mut Console) -> Resu
     match result {
         Ok(run) => exit_status(&run, console),
         Err(error) => {
-            command.cancel(console).await;
+            // The error is about the connection, and would hide that the command stops too.
+            let is_cancelled = command.cancel(console).await;
+            if is_cancelled && !error.is_interrupt() && !error.message().is_empty() {
+                console.note(&format!(
+                    "{}: cancelled, unless it had already ended",
+                    command.reference.job
+                ));
+            }
+
             Err(error)
         }
     }
@@ -357,15 +365,19 @@ impl AttachedCommand<'_> {
         }
     }
 
-    async fn cancel(&self, console: &mut Console) {
-        if !self.try_send(RunSignal::Cancel).await {
-            console.warn(&format!(
-                "cannot cancel {}: if it still runs, the leader stops it after {} s without this \
-                 client",
-                self.reference.job,
-                RUN_CLIENT_TIMEOUT.as_secs()
-            ));
+    /// Cancels the command. Returns true if the cluster has confirmed that.
+    async fn cancel(&self, console: &mut Console) -> bool {
+        if self.try_send(RunSignal::Cancel).await {
+            return true;
         }
+
+        console.warn(&format!(
+            "cannot cancel {}: if it still runs, the leader stops it after {} s without this \
+             client",
+            self.reference.job,
+            RUN_CLIENT_TIMEOUT.as_secs()
+        ));
+        false
     }
 }
 
