@@ -3,6 +3,7 @@
 use crate::client::{ApiError, ApiResult, Client, service_path};
 use crate::error::CliError;
 use crate::progress::{POLL_INTERVAL, UNREACHABLE_TIMEOUT};
+use crate::task_error;
 use peer_api_types::{
     RunCreated, RunList, RunState, RunStatus, Service, ServiceSpec, percent_encode,
 };
@@ -42,12 +43,13 @@ pub fn describe(run: &RunStatus) -> String {
         other => other.as_str(),
     };
 
-    if run.message.is_empty() {
+    let message = task_error::without_generic_prefixes(&run.message);
+    if message.is_empty() {
         state.to_owned()
-    } else if run.message.starts_with(state) {
-        run.message.clone()
+    } else if message.starts_with(state) {
+        message.to_owned()
     } else {
-        format!("{state}: {}", run.message)
+        format!("{state}: {message}")
     }
 }
 

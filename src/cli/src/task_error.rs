@@ -41,9 +41,8 @@ pub fn split_volume_advice(error: &str) -> Option<(&str, &str)> {
         .filter(|(_, advice)| advice.contains("`peer volume "))
 }
 
-/// Extracts the root cause from an engine error. Image names are removed, because they can be long
-/// and the table has an image column.
-fn root_cause(error: &str) -> String {
+/// Removes the names of the engine's layers from the start of an error.
+pub fn without_generic_prefixes(error: &str) -> &str {
     let mut cause = error;
     while let Some(rest) = GENERIC_PREFIXES
         .iter()
@@ -51,6 +50,14 @@ fn root_cause(error: &str) -> String {
     {
         cause = rest;
     }
+
+    cause
+}
+
+/// Extracts the root cause from an engine error. Image names are removed, because they can be long
+/// and the table has an image column.
+fn root_cause(error: &str) -> String {
+    let cause = without_generic_prefixes(error);
 
     // Skip the endpoint's name and id. The cause follows them.
     let cause = match cause.split_once("programming external connectivity on endpoint ") {

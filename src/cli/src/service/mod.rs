@@ -553,7 +553,7 @@ async fn scale_one(
             current.update_state() == Some(&UpdateState::Paused) && current.spec != spec;
         if stays_paused {
             console.note(&format!(
-                "the update of {service} stays paused and the previous revision keeps running; \
+                "the update of {service} stays paused, and scaling does not resume it; \
                  retry it with: peer service update {service}"
             ));
         }
