@@ -64,6 +64,11 @@ impl ProgressDisplay {
         }
     }
 
+    /// Makes the next draw start below other output, instead of overwriting it.
+    pub fn start_below(&mut self) {
+        self.drawn = 0;
+    }
+
     /// Sets a line's text.
     pub fn set(&mut self, id: &str, text: &str) {
         self.update(id, text, None);

@@ -10,10 +10,12 @@
 
 mod canary;
 mod counts;
+mod crashes;
 mod display;
 mod hook;
 mod verdict;
 
+pub use crashes::{CrashPolicy, failure_key, print_task_log};
 pub use display::ProgressDisplay;
 pub use verdict::{Milestone, has_reached};
 
@@ -24,6 +26,7 @@ use super::list::encode_filters;
 use super::{runs, task_error};
 use canary::CanaryProgress;
 use counts::{MAX_ERROR_CHARS, RolloutState, TaskCounts, awaited_node};
+use crashes::CrashHistory;
 use display::{OVERALL_LINE, ROLLBACK_LINE, VERIFY_LINE};
 use hook::{HookProgress, with_hook_output};
 use jiff::Timestamp;
@@ -70,6 +73,8 @@ pub struct WaitTarget<'a> {
 pub struct WaitOptions {
     /// Suppresses the progress output.
     pub quiet: bool,
+    /// What the wait does about tasks that keep crashing. Only [`wait_all`] prints their log.
+    pub crash_policy: CrashPolicy,
     /// The wait fails at this time. `None` means no timeout.
     deadline: Option<Instant>,
 }
@@ -79,6 +84,7 @@ impl WaitOptions {
     pub fn new(quiet: bool, timeout: Option<Nanos>) -> Self {
         Self {
             quiet,
+            crash_policy: CrashPolicy::Ignore,
             deadline: timeout
                 .and_then(|Nanos(nanos)| Instant::now().checked_add(Duration::from_nanos(nanos))),
         }
@@ -169,9 +175,30 @@ struct WatchedService<'a> {
     watcher: ServiceWatcher<'a>,
     /// The result of the wait, or `None` while it continues.
     outcome: Option<Result<(), CliError>>,
+    has_shown_log: bool,
 }
 
 impl WatchedService<'_> {
+    /// Prints the log of a task that keeps crashing, once. `display` continues below it.
+    async fn show_crash_log(&mut self, display: &mut ProgressDisplay, console: &mut Console) {
+        let target = self.watcher.target;
+        if self.has_shown_log || target.options.quiet {
+            return;
+        }
+        let Some(task) = &self.watcher.crashes.crashed_task else {
+            return;
+        };
+
+        let name = target.display_name;
+        console.note(&format!(
+            "A task of {name} keeps crashing, and is restarted."
+        ));
+        print_task_log(name, task, self.watcher.client, console).await;
+
+        display.start_below();
+        self.has_shown_log = true;
+    }
+
     fn status_line(&self) -> String {
         match &self.outcome {
             Some(Ok(())) if self.watcher.canary.active().is_some() => self.watcher.summary(),
@@ -195,6 +222,7 @@ async fn watch_all(
         .map(|target| WatchedService {
             watcher: ServiceWatcher::new(target, ProgressDisplay::new(true), client),
             outcome: None,
+            has_shown_log: false,
         })
         .collect();
     let mut display = ProgressDisplay::new(targets.iter().all(|target| target.options.quiet));
@@ -203,6 +231,7 @@ async fn watch_all(
         for service in &mut services {
             if service.outcome.is_none() {
                 service.outcome = service.watcher.step(console).await;
+                service.show_crash_log(&mut display, console).await;
                 display.set(service.watcher.target.display_name, &service.status_line());
             }
         }
@@ -270,6 +299,7 @@ struct ServiceWatcher<'a> {
     warnings: Vec<String>,
     canary: CanaryProgress,
     hook: HookProgress,
+    crashes: CrashHistory,
     /// For a scheduled job, the sentence about its next run.
     next_run: Option<String>,
 }
@@ -332,6 +362,7 @@ impl<'a> ServiceWatcher<'a> {
             warnings: Vec::new(),
             canary: CanaryProgress::default(),
             hook: HookProgress::default(),
+            crashes: CrashHistory::default(),
             next_run: None,
         }
     }
@@ -390,6 +421,12 @@ impl<'a> ServiceWatcher<'a> {
                 if self.last_response.elapsed() < UNREACHABLE_TIMEOUT => {}
             Err(PollError::Api(error)) => return Some(Err(self.explain_api_error(error))),
             Err(PollError::Fatal(error)) => return Some(Err(error)),
+        }
+
+        if self.target.options.crash_policy == CrashPolicy::ShowLogAndFail
+            && let Some(error) = self.crashes.error(self.target.display_name)
+        {
+            return Some(Err(error));
         }
 
         if self
@@ -532,6 +569,10 @@ impl<'a> ServiceWatcher<'a> {
         };
         let nodes: Vec<Node> = self.client.get("/nodes").await?;
         let counts = TaskCounts::new(service, progress, &tasks, &nodes);
+
+        if self.target.options.crash_policy != CrashPolicy::Ignore {
+            self.crashes.observe(&tasks, Instant::now());
+        }
 
         self.poll_count += 1;
         self.show_progress(service, &counts).await;

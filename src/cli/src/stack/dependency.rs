@@ -7,7 +7,7 @@ use crate::client::{ApiError, Client, with_query};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::list::encode_filters;
-use crate::progress::{self, Milestone, WaitTarget};
+use crate::progress::{self, Milestone, WaitTarget, failure_key};
 use peer_api_types::{Task, TaskState};
 use peer_compose::{Condition, Dependency};
 use std::collections::{BTreeMap, BTreeSet};
@@ -223,15 +223,6 @@ pub async fn up_to_date_tasks(service: &str, client: &Client) -> Result<Vec<Task
 /// Returns true if the task has failed, or could not be started.
 pub fn has_failed(task: &Task) -> bool {
     matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
-}
-
-/// Identifies a failure by its replica and its time. The task's id changes when it is restarted.
-fn failure_key(task: &Task) -> (String, String) {
-    let replica = match task.slot {
-        Some(slot) => slot.to_string(),
-        None => task.node_id.clone(),
-    };
-    (replica, task.status.timestamp.clone())
 }
 
 /// Returns the number of failures that ends the wait. With `max_attempts`, the cluster ends it.

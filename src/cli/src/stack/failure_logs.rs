@@ -5,17 +5,9 @@ use super::{deployed_services, with_filter};
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::service::FrameDecoder;
-use peer_api_types::{Task, TaskState, percent_encode};
+use crate::progress::print_task_log;
+use peer_api_types::{Task, TaskState};
 use std::collections::BTreeSet;
-use std::time::Duration;
-
-/// The number of lines that are printed for each service.
-const LINES: usize = 20;
-/// The amount of a task's log after which reading stops.
-const MAX_BYTES: usize = 64 * 1024;
-/// How long the log of one task may delay the rollback.
-const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A task that has failed or has not become healthy.
 struct Suspect {
@@ -49,20 +41,8 @@ pub async fn print(
 
     let mut printed = BTreeSet::new();
     for Suspect { service, task } in suspects.iter().rev() {
-        if !printed.insert(service) {
-            continue;
-        }
-
-        let Ok(Ok(log)) = tokio::time::timeout(LOG_TIMEOUT, read_log(task, client)).await else {
-            continue;
-        };
-        if log.trim().is_empty() {
-            continue;
-        }
-
-        console.note(&format!("Last log lines of {service}, task {}:", task.id));
-        for line in log.lines() {
-            console.note(&format!("  {line}"));
+        if printed.insert(service) {
+            print_task_log(service, task, client, console).await;
         }
     }
 }
@@ -83,31 +63,4 @@ async fn suspects(stack: &str, client: &Client) -> Result<Vec<Suspect>, CliError
     }
 
     Ok(suspects)
-}
-
-async fn read_log(task: &Task, client: &Client) -> Result<String, CliError> {
-    let id = percent_encode(&task.id);
-    let path = format!("/tasks/{id}/logs?stdout=1&stderr=1&tail={LINES}");
-    let mut stream = client.stream(&path).await?;
-
-    let mut received = Vec::new();
-    while received.len() < MAX_BYTES
-        && let Some(bytes) = stream.next().await?
-    {
-        received.extend_from_slice(&bytes);
-    }
-
-    // The output of a container with a TTY is not framed.
-    if !stream.is_multiplexed() {
-        return Ok(String::from_utf8_lossy(&received).into_owned());
-    }
-
-    let mut frames = FrameDecoder::default();
-    frames.push(&received);
-
-    let mut log = String::new();
-    while let Some(frame) = frames.next_frame() {
-        log.push_str(&String::from_utf8_lossy(&frame.payload));
-    }
-    Ok(log)
 }

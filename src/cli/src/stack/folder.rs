@@ -10,10 +10,14 @@ use super::{
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
+use crate::progress::CrashPolicy;
 use clap::Args;
 use peer_compose::Stack;
 use peer_model::units::Nanos;
 use std::path::{Path, PathBuf};
+
+/// The timeout without `--timeout`: 10 minutes.
+const DEFAULT_TIMEOUT: Nanos = Nanos(600_000_000_000);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -65,9 +69,10 @@ pub struct FolderArgs {
     /// Suppress progress output
     #[arg(short, long)]
     quiet: bool,
-    /// Fail after waiting this long for the services; builds and pushes do not count
-    #[arg(long, value_name = "DURATION", default_value = "10m")]
-    timeout: Nanos,
+    /// Fail after waiting this long for the services; builds and pushes do not count [default: 10m,
+    /// or 2m for a new service that keeps crashing]
+    #[arg(long, value_name = "DURATION")]
+    timeout: Option<Nanos>,
     /// Roll back the changed services if the deploy fails, unless this is set to false
     #[arg(
         long,
@@ -102,10 +107,14 @@ impl FolderArgs {
             prune: self.prune,
             detach: self.detach,
             quiet: self.quiet,
-            timeout: Some(self.timeout),
+            timeout: Some(self.timeout.unwrap_or(DEFAULT_TIMEOUT)),
             rollback_on_failure: self.rollback_on_failure && !self.detach,
             format: self.format.clone(),
             shows_details: true,
+            crash_policy: match self.timeout {
+                Some(_) => CrashPolicy::ShowLog,
+                None => CrashPolicy::ShowLogAndFail,
+            },
         }
     }
 }

@@ -27,7 +27,7 @@ use super::client::{Client, no_such, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::list::{self, ListArgs, Row};
-use super::progress::{self, WaitOptions, WaitTarget};
+use super::progress::{self, CrashPolicy, WaitOptions, WaitTarget};
 use super::route;
 use super::service;
 use super::table::natural_cmp;
@@ -179,6 +179,9 @@ pub struct DeployArgs {
     /// Prints the plan, and the logs of failing tasks. `peer deploy` sets it.
     #[arg(skip)]
     shows_details: bool,
+    /// Applies to the services that the deploy creates. `peer deploy` sets it.
+    #[arg(skip)]
+    crash_policy: CrashPolicy,
 }
 
 /// Arguments of `peer stack diff`.
@@ -891,6 +894,7 @@ mod tests {
         std::fs::write(&file, text).unwrap();
         let args = DeployArgs {
             shows_details: false,
+            crash_policy: CrashPolicy::Ignore,
             compose: ComposeArgs {
                 files: vec![file],
                 profile: Vec::new(),

@@ -16,7 +16,7 @@ use super::route_moves::{needs_task_for_route, reverses_redirect, share_route};
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::progress::{Operation, POLL_INTERVAL, WaitOptions, WaitTarget};
+use crate::progress::{CrashPolicy, Operation, POLL_INTERVAL, WaitOptions, WaitTarget};
 use crate::route::routes_of;
 use peer_api_types::{MountType, PublishMode, Service, ServiceSpec};
 use peer_compose::{Condition, Dependency};
@@ -102,6 +102,8 @@ pub struct Sequence<'a> {
     /// See [`needed_for_hooks`].
     before_hooks: BTreeSet<&'a str>,
     options: WaitOptions,
+    /// Applies to new services.
+    crash_policy: CrashPolicy,
     is_detached: bool,
 }
 
@@ -118,6 +120,7 @@ impl<'a> Sequence<'a> {
             to_prune: plan.obsolete.iter().filter(|_| args.prune).collect(),
             waits: BTreeMap::new(),
             options,
+            crash_policy: args.crash_policy,
             is_detached: args.detach,
         }
     }
@@ -301,13 +304,19 @@ impl<'a> Sequence<'a> {
             ServiceAction::Keep => Operation::Unchanged,
             _ => Operation::Deploy,
         };
+
+        let mut options = self.options;
+        if next.action == ServiceAction::Create {
+            options.crash_policy = self.crash_policy;
+        }
+
         let target = WaitTarget {
             // The API accepts a name in place of an id.
             id: &next.service.name,
             display_name: &next.service.name,
             revision,
             operation,
-            options: self.options,
+            options,
             poll_interval: POLL_INTERVAL,
         };
         self.deployed.insert(&next.service.short_name, target);
