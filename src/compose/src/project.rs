@@ -211,10 +211,8 @@ fn deployable_volumes(
         });
 
         if is_source_code {
-            let message = format!(
-                "leaving out the bind mount of {source}, which the nodes do not have: the tasks \
-                 use the files in the image; data needs a named volume"
-            );
+            let is_whole_context = build.is_some_and(|build| build.context.starts_with(&path));
+            let message = left_out_warning(&entry, &source, is_whole_context);
             report.warn(&entry.path, message);
         } else if is_relative {
             return Err(entry.error(KeyError::LocalBindMount(source)));
@@ -232,6 +230,31 @@ fn deployable_volumes(
     }
 
     Ok(kept)
+}
+
+/// Returns the warning for a bind mount from the build context. It may hold code or data.
+fn left_out_warning(entry: &Field<'_>, source: &str, is_whole_context: bool) -> String {
+    let left_out = format!(
+        "leaving out the bind mount of {source}, which the nodes do not have: the tasks use the \
+         files in the image"
+    );
+    if volumes::is_read_only(entry) {
+        return left_out;
+    }
+
+    // A volume in place of the whole context would hide the code of later images.
+    let target = volumes::target(entry).unwrap_or_default();
+    let data_folder = if is_whole_context {
+        format!("{target}/FOLDER")
+    } else {
+        target.clone()
+    };
+
+    format!(
+        "{left_out}, and data that a task writes to {target} is lost with that task; to keep data, \
+         mount a named volume instead (`NAME:{data_folder}`), and add NAME to the top-level \
+         `volumes`"
+    )
 }
 
 #[cfg(test)]
@@ -290,6 +313,16 @@ mod tests {
         assert_eq!(mounts.len(), 1);
         assert_eq!(mounts[0].source.as_deref(), Some("/var/log"));
         assert!(stack.warnings[0].starts_with("services.web.volumes[0]: leaving out"));
+    }
+
+    #[test]
+    fn only_writable_bind_mount_warns_about_lost_data() {
+        let file = "services: {web: {build: ., volumes: ['./uploads:/up', './src:/src:ro']}}";
+        let warnings = load(&[file]).unwrap().warnings;
+
+        assert!(warnings[0].contains("writes to /up is lost"));
+        assert!(warnings[0].contains("`NAME:/up`"));
+        assert!(!warnings[1].contains("lost"));
     }
 
     #[test]

@@ -93,6 +93,11 @@ pub fn target(entry: &Field<'_>) -> Option<String> {
     parse(entry, &mut LoadReport::default()).ok()?.target
 }
 
+/// Returns true if an entry of a service's `volumes` is valid and read-only.
+pub fn is_read_only(entry: &Field<'_>) -> bool {
+    parse(entry, &mut LoadReport::default()).is_ok_and(|mount| mount.read_only == Some(true))
+}
+
 /// Returns the source of an entry of a service's `volumes` as written, if it is a bind mount.
 pub fn bind_source(entry: &Field<'_>) -> Option<String> {
     let mount = parse(entry, &mut LoadReport::default()).ok()?;
