@@ -97,7 +97,7 @@ pub async fn run(
         ImageCommand::Ls(args) => ls(args, client, console).await,
         ImageCommand::Push(args) => {
             for image in &args.images {
-                let reference = push(image, client, console).await?;
+                let reference = push(image, false, client, console).await?;
 
                 let name = tagged_name(image)?;
                 console.note(&format!(
@@ -172,7 +172,6 @@ async fn remove(image: &str, client: &Client, console: &mut Console) -> Result<(
 #[serde(rename_all = "PascalCase")]
 struct LocalImage {
     id: String,
-    size: u64,
     #[serde(rename = "RootFS", default)]
     root_fs: ImageLayers,
 }
@@ -223,8 +222,14 @@ fn tagged_name(image: &str) -> Result<String, CliError> {
     Ok(reference.with_default_tag().to_string())
 }
 
-/// Pushes a local image. Returns its name, pinned to what was pushed.
-pub async fn push(image: &str, client: &Client, console: &mut Console) -> Result<String, CliError> {
+/// Pushes a local image. Returns its name, pinned to what was pushed. With `is_quiet`, it prints
+/// only warnings.
+pub async fn push(
+    image: &str,
+    is_quiet: bool,
+    client: &Client,
+    console: &mut Console,
+) -> Result<String, CliError> {
     let name = tagged_name(image)?;
     let started = Instant::now();
     let local = inspect_local(&name).await?;
@@ -236,9 +241,11 @@ pub async fn push(image: &str, client: &Client, console: &mut Console) -> Result
     );
     let result = match client.post_stream(&path, None, IDLE_TIMEOUT).await {
         // The agent's engine does not have the image.
-        Err(error) if error.is_not_found() => upload(&name, &local, client, console).await,
+        Err(error) if error.is_not_found() => {
+            upload(&name, &local, is_quiet, client, console).await
+        }
         Err(error) => Err(error.for_single_attempt().into()),
-        Ok(response) => follow_progress(response, &name, console).await,
+        Ok(response) => follow_progress(response, &name, is_quiet, console).await,
     };
     let PushResult {
         reference,
@@ -254,14 +261,21 @@ pub async fn push(image: &str, client: &Client, console: &mut Console) -> Result
             "{name} was not copied to {reason}; that node fetches it when a task needs it"
         ));
     }
-    let size = format_size(local.size);
-    let seconds = started.elapsed().as_secs_f64();
-    console.note(&format!(
-        "{name}: pushed {size} to {} in {seconds:.1} s (sent {} to the cluster, {} between nodes)",
-        nodes.join(", "),
-        format_size(uploaded_bytes),
-        format_size(copied_bytes)
-    ));
+
+    if !is_quiet {
+        let nodes = nodes.join(", ");
+        let outcome = if uploaded_bytes == 0 && copied_bytes == 0 {
+            format!("already on {nodes}")
+        } else {
+            let seconds = started.elapsed().as_secs_f64();
+            format!("pushed to {nodes} in {seconds:.1} s")
+        };
+        console.note(&format!(
+            "{name}: {outcome} (sent {} to the cluster, {} between nodes)",
+            format_size(uploaded_bytes),
+            format_size(copied_bytes)
+        ));
+    }
 
     console.print_warnings(&warnings);
     Ok(reference)
@@ -271,6 +285,7 @@ pub async fn push(image: &str, client: &Client, console: &mut Console) -> Result
 async fn upload(
     name: &str,
     local: &LocalImage,
+    is_quiet: bool,
     client: &Client,
     console: &mut Console,
 ) -> Result<PushResult, CliError> {
@@ -291,14 +306,16 @@ async fn upload(
             .await
             .map_err(ApiError::for_single_attempt)?;
 
-        let last_line = read_progress(response, name, console).await?;
+        let last_line = read_progress(response, name, is_quiet, console).await?;
         if !last_line.needs_all_layers || known.count == 0 {
             return into_result(last_line, name);
         }
 
-        console.note(&format!(
-            "{name}: the node cannot reuse its layers; sending all layers"
-        ));
+        if !is_quiet {
+            console.note(&format!(
+                "{name}: the node cannot reuse its layers; sending all layers"
+            ));
+        }
         known = KnownLayers::default();
     }
 }
@@ -353,9 +370,13 @@ fn save_error(error: std::io::Error) -> ImageError {
 async fn follow_progress(
     response: ResponseStream,
     name: &str,
+    is_quiet: bool,
     console: &mut Console,
 ) -> Result<PushResult, CliError> {
-    into_result(read_progress(response, name, console).await?, name)
+    into_result(
+        read_progress(response, name, is_quiet, console).await?,
+        name,
+    )
 }
 
 /// Returns the result or the error in the last line of a push.
@@ -374,6 +395,7 @@ fn into_result(last_line: PushProgress, name: &str) -> Result<PushResult, CliErr
 async fn read_progress(
     response: ResponseStream,
     name: &str,
+    is_quiet: bool,
     console: &mut Console,
 ) -> Result<PushProgress, CliError> {
     let mut status = StatusLine::new();
@@ -394,7 +416,9 @@ async fn read_progress(
             break Ok(progress);
         }
 
-        if !progress.nodes.is_empty() {
+        // A node that already has the image is listed too, but receives nothing.
+        let is_copying = !progress.nodes.is_empty() && progress.bytes > 0;
+        if is_copying && !is_quiet {
             let sent = format_size(progress.bytes);
             let nodes = progress.nodes.join(", ");
             status.update(&format!("{name}: copying to {nodes}: {sent}"), console);

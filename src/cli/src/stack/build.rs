@@ -83,7 +83,7 @@ pub async fn provide_images(
         let digest = if args.dry_run {
             image.id.clone()
         } else {
-            push(name, client, console).await?
+            push(name, is_quiet, client, console).await?
         };
         pin(stack, name, &digest, &image);
 
@@ -205,8 +205,13 @@ async fn inspect(name: &str, platform: &str) -> Result<BuiltImage, CliError> {
 }
 
 /// Pushes an image, and returns the digest by which the cluster identifies it.
-async fn push(name: &str, client: &Client, console: &mut Console) -> Result<String, CliError> {
-    let reference = pushed_image::push(name, client, console).await?;
+async fn push(
+    name: &str,
+    is_quiet: bool,
+    client: &Client,
+    console: &mut Console,
+) -> Result<String, CliError> {
+    let reference = pushed_image::push(name, is_quiet, client, console).await?;
 
     match ImageRef::parse(&reference).digest {
         Some(digest) => Ok(digest.to_owned()),
