@@ -136,8 +136,13 @@ pub fn print_plan(plan: &Plan<'_>, stack: &str, console: &mut Console) -> Result
     for mut change in changes {
         for difference in &mut change.differences {
             if difference.path.ends_with(".Env") || difference.path.ends_with(PRE_START_LABEL) {
+                let summary = match (&difference.old, &difference.new) {
+                    (None, _) => "(added)",
+                    (_, None) => "(removed)",
+                    _ => "(changed)",
+                };
                 difference.old = None;
-                difference.new = Some("(changed)".to_owned());
+                difference.new = Some(summary.to_owned());
             }
         }
         change.print(console)?;
