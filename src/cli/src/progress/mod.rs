@@ -75,6 +75,8 @@ pub struct WaitOptions {
     pub quiet: bool,
     /// What the wait does about tasks that keep crashing. Only [`wait_all`] prints their log.
     pub crash_policy: CrashPolicy,
+    /// Words a failed update as the docker CLI does. That text repeats the update's state.
+    pub has_swarm_wording: bool,
     /// The wait fails at this time. `None` means no timeout.
     deadline: Option<Instant>,
 }
@@ -85,6 +87,7 @@ impl WaitOptions {
         Self {
             quiet,
             crash_policy: CrashPolicy::Ignore,
+            has_swarm_wording: true,
             deadline: timeout
                 .and_then(|Nanos(nanos)| Instant::now().checked_add(Duration::from_nanos(nanos))),
         }
@@ -119,13 +122,18 @@ pub enum Operation {
     Rollback,
     /// Like `Rollback`, but the wait continues until the tasks have completed.
     RollbackToCompletion,
+    /// Like `Rollback`, but the command reverts its own failed deploy.
+    Revert,
     /// The service already had the desired spec. A rollback of an earlier update is not a failure.
     Unchanged,
 }
 
 impl Operation {
     fn is_rollback(self) -> bool {
-        matches!(self, Self::Rollback | Self::RollbackToCompletion)
+        matches!(
+            self,
+            Self::Rollback | Self::RollbackToCompletion | Self::Revert
+        )
     }
 }
 
@@ -508,7 +516,10 @@ impl<'a> ServiceWatcher<'a> {
             Operation::Scale | Operation::ScaleWhilePaused => {
                 poll.progress.tasks.state == VerdictState::Converged
             }
-            Operation::Abort | Operation::Rollback | Operation::RollbackToCompletion => false,
+            Operation::Abort
+            | Operation::Rollback
+            | Operation::RollbackToCompletion
+            | Operation::Revert => false,
             Operation::Deploy | Operation::Unchanged => poll.waits_for_promotion(),
         }
     }
@@ -704,7 +715,9 @@ impl<'a> ServiceWatcher<'a> {
         let Some(update) = started else { return };
 
         let is_automatic = matches!(self.target.operation, Operation::Deploy | Operation::Scale);
-        let line = if !is_automatic {
+        let line = if self.target.operation == Operation::Revert {
+            "reverting the failed deploy"
+        } else if !is_automatic {
             "manually requested rollback"
         } else if self.canary.exists() {
             "returning to the stable revision"

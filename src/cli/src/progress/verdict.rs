@@ -121,7 +121,15 @@ impl ServicePoll {
     /// Returns the error for a verdict that is a failure, with the command that recovers from it.
     pub async fn error(&self, target: &WaitTarget<'_>, client: &Client) -> CliError {
         let name = target.display_name;
-        let cause = &self.verdict.cause;
+        let mut cause = self.verdict.cause.as_str();
+        let mut paused = "paused";
+
+        // The error may be printed after a rollback, when the update is no longer paused.
+        if !target.options.has_swarm_wording {
+            cause = without_state(cause);
+            paused = "failed";
+        }
+
         let see_tasks = format!("see task errors with: peer service ps --no-trunc {name}");
 
         let (message, hint) = match &self.verdict.state {
@@ -129,7 +137,7 @@ impl ServicePoll {
                 let command = recovery_command(target, &UpdateState::Paused, client).await;
                 let command = command.unwrap_or_else(|| format!("peer service rollback {name}"));
                 (
-                    format!("service update paused: {cause}"),
+                    format!("service update {paused}: {cause}"),
                     format!("{see_tasks}; roll back with: {command}"),
                 )
             }
@@ -164,6 +172,18 @@ impl ServicePoll {
         };
 
         with_hook_output(CliError::new(message).hint(hint), self, client).await
+    }
+}
+
+/// Removes the state of the update from the start of a verdict's cause.
+fn without_state(cause: &str) -> &str {
+    let rest = ["update paused", "update rolled back", "rollback paused"]
+        .into_iter()
+        .find_map(|state| cause.strip_prefix(state));
+
+    match rest.map(|rest| rest.trim_start_matches([':', ' '])) {
+        None | Some("") => cause,
+        Some(rest) => rest.strip_prefix("due to ").unwrap_or(rest),
     }
 }
 

@@ -240,7 +240,9 @@ pub struct RollbackArgs {
 
 impl DeployArgs {
     fn wait_options(&self) -> WaitOptions {
-        WaitOptions::new(self.quiet, self.timeout)
+        let mut options = WaitOptions::new(self.quiet, self.timeout);
+        options.has_swarm_wording = !self.shows_details;
+        options
     }
 }
 

@@ -175,7 +175,7 @@ pub async fn revert_failed_deploy(
             kept.push(format!("{name} (its earlier revision must not run again)"));
         } else {
             rollback
-                .revert(service, Operation::Rollback, client, console)
+                .revert(service, Operation::Revert, client, console)
                 .await?;
         }
     }
