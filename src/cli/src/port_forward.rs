@@ -5,6 +5,7 @@
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
+use crate::service::suggest_full_name;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use peer_api_types::percent_encode;
@@ -110,7 +111,9 @@ pub async fn run(
 ) -> Result<(), CliError> {
     // An unknown service or a missing permission fails now, and not with the first connection.
     let path = format!("/peer/forward/{}", percent_encode(&args.target));
-    client.get_text(&path).await?;
+    if let Err(error) = client.get_text(&path).await {
+        return Err(suggest_full_name(error, &args.target, client).await);
+    }
 
     let mut listeners = Vec::new();
     for ports in &args.ports {

@@ -22,6 +22,7 @@ mod running;
 mod runs;
 mod session;
 mod stats;
+mod suggestion;
 #[cfg(test)]
 mod tests;
 mod update;
@@ -31,6 +32,7 @@ mod values;
 pub use error_paths::fields_with_flags;
 pub use error_paths::{label_key, last_field_name, lookup_field};
 pub use logs::FrameDecoder;
+pub use suggestion::suggest_full_name;
 pub use values::parse_pair;
 
 use super::client::{ApiError, ApiResult, Client, no_such, service_path, with_query};

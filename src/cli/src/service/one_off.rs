@@ -9,6 +9,7 @@
 //! - Exit status 0 needs both the run's committed result and the end of its output.
 
 use super::session::{Session, SessionEnd, follow_window_size};
+use super::suggest_full_name;
 use super::values::parse_env;
 use crate::client::{ApiError, ApiResult, Client};
 use crate::console::Console;
@@ -125,7 +126,10 @@ pub async fn run(args: &RunArgs, client: &Client, console: &mut Console) -> Resu
     session.check_terminal()?;
 
     let path = runs::endpoint(&args.service, "run");
-    let created: RunCreated = client.post(&path, &args.to_request()).await?;
+    let created: RunCreated = match client.post(&path, &args.to_request()).await {
+        Ok(created) => created,
+        Err(error) => return Err(suggest_full_name(error, &args.service, client).await),
+    };
     let reference = RunRef::of_created(created, client).await?;
 
     if args.detach {

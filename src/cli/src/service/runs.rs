@@ -1,6 +1,6 @@
 //! `peer service runs` and `peer service trigger`.
 
-use super::{fetch_service, logs};
+use super::{fetch_service, logs, suggest_full_name};
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
@@ -67,7 +67,10 @@ const MAX_MESSAGE_CHARS: usize = 50;
 pub async fn list(args: &Runs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     args.list.reject_filters("runs")?;
 
-    let service = fetch_service(&args.service, client).await?;
+    let service = match fetch_service(&args.service, client).await {
+        Ok(service) => service,
+        Err(error) => return Err(suggest_full_name(error, &args.service, client).await),
+    };
     let list = runs::fetch(&service.id, client).await?;
 
     let rows = list.runs.iter().map(|run| row(run, args.list.no_trunc));
@@ -125,7 +128,10 @@ pub async fn trigger(
     console: &mut Console,
 ) -> Result<(), CliError> {
     let path = runs::endpoint(&args.service, "trigger");
-    let created: RunCreated = client.post_empty(&path).await?;
+    let created: RunCreated = match client.post_empty(&path).await {
+        Ok(created) => created,
+        Err(error) => return Err(suggest_full_name(error, &args.service, client).await),
+    };
     if args.detach {
         return console.line(&created.number.to_string());
     }
