@@ -1,5 +1,6 @@
 //! The progress line of a pre-start hook, and the output of a hook that has failed.
 
+use super::WaitTarget;
 use super::counts::MAX_ERROR_CHARS;
 use super::display::{HOOK_LINE, ProgressDisplay};
 use super::verdict::ServicePoll;
@@ -39,6 +40,22 @@ impl HookProgress {
     /// because the hook has its own.
     pub fn elapsed(&self) -> Duration {
         self.steps.values().map(|step| step.elapsed).sum()
+    }
+
+    /// Polls the hook of `target` without a display. Returns how much [`Self::elapsed`] has grown.
+    pub async fn measure(&mut self, target: &WaitTarget<'_>, client: &Client) -> Duration {
+        if self.has_ended {
+            return Duration::ZERO;
+        }
+
+        // The wait for the service reports the errors that last.
+        let before = self.elapsed();
+        if let Ok(poll) = ServicePoll::read(target, target.revision, client).await {
+            let mut display = ProgressDisplay::new(true);
+            let _ = self.observe(&poll, &mut display, client).await;
+        }
+
+        self.elapsed().saturating_sub(before)
     }
 
     /// Reads the state of the hook, and displays it.

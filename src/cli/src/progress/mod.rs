@@ -17,6 +17,7 @@ mod verdict;
 
 pub use crashes::{CrashPolicy, failure_key, print_task_log};
 pub use display::ProgressDisplay;
+pub use hook::HookProgress;
 pub use verdict::{Milestone, has_reached};
 
 use super::client::{ApiError, Client, with_query};
@@ -28,7 +29,7 @@ use canary::CanaryProgress;
 use counts::{MAX_ERROR_CHARS, RolloutState, TaskCounts, awaited_node};
 use crashes::CrashHistory;
 use display::{OVERALL_LINE, ROLLBACK_LINE, VERIFY_LINE};
-use hook::{HookProgress, with_hook_output};
+use hook::with_hook_output;
 use jiff::Timestamp;
 use peer_api_types::{CanaryStatus, Node, Service, Task, TaskState, UpdateState, VerdictState};
 use peer_model::spec::DEFAULT_MONITOR;
@@ -91,6 +92,13 @@ impl WaitOptions {
             deadline: timeout
                 .and_then(|Nanos(nanos)| Instant::now().checked_add(Duration::from_nanos(nanos))),
         }
+    }
+
+    /// Makes the timeout expire later by `extension`.
+    pub fn extend(&mut self, extension: Duration) {
+        self.deadline = self
+            .deadline
+            .and_then(|deadline| deadline.checked_add(extension));
     }
 
     /// Returns true if the timeout has expired.

@@ -16,12 +16,15 @@ use super::route_moves::{needs_task_for_route, reverses_redirect, share_route};
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::progress::{CrashPolicy, Operation, POLL_INTERVAL, WaitOptions, WaitTarget};
+use crate::progress::{
+    CrashPolicy, HookProgress, Operation, POLL_INTERVAL, WaitOptions, WaitTarget,
+};
 use crate::route::routes_of;
 use peer_api_types::{MountType, PublishMode, Service, ServiceSpec};
 use peer_compose::{Condition, Dependency};
 use peer_model::spec::SHARED_LABEL;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// What a service waits for before it hands over a route. If that fails, it keeps the route.
 const READY_FOR_ROUTE: Dependency = Dependency {
@@ -99,6 +102,8 @@ pub struct Sequence<'a> {
     waits: BTreeMap<(&'a str, Dependency), DependencyWait>,
     /// The services whose pre-start hook is not yet known to have succeeded.
     open_hooks: BTreeSet<&'a str>,
+    /// How long each hook has run.
+    hook_times: BTreeMap<&'a str, HookProgress>,
     /// See [`needed_for_hooks`].
     before_hooks: BTreeSet<&'a str>,
     options: WaitOptions,
@@ -114,6 +119,7 @@ impl<'a> Sequence<'a> {
 
         Self {
             open_hooks: services_with_hooks(&pending),
+            hook_times: BTreeMap::new(),
             before_hooks: needed_for_hooks(&pending),
             pending,
             deployed: BTreeMap::new(),
@@ -170,6 +176,24 @@ impl<'a> Sequence<'a> {
                 return Ok(());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
+            self.extend_timeout_for_hooks(writer.client).await;
+        }
+    }
+
+    /// Excludes the time in which a pre-start hook runs from the timeout of the deploy, because the
+    /// hook has its own. Hooks that run at the same time count once.
+    async fn extend_timeout_for_hooks(&mut self, client: &Client) {
+        let mut extension = Duration::ZERO;
+        for &name in &self.open_hooks {
+            if let Some(target) = self.deployed.get(name) {
+                let hook = self.hook_times.entry(name).or_default();
+                extension = extension.max(hook.measure(target, client).await);
+            }
+        }
+
+        self.options.extend(extension);
+        for target in self.deployed.values_mut() {
+            target.options.extend(extension);
         }
     }
 
