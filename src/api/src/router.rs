@@ -14,6 +14,7 @@ use super::{API_VERSION, Api, ApiVersion, MIN_API_VERSION, access};
 use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
+use futures_util::future::BoxFuture;
 use peer_model::object::ObjectKind;
 use std::sync::Arc;
 use tracing::Instrument;
@@ -36,7 +37,14 @@ pub async fn handle_request(State(api): State<Arc<Api>>, request: Request) -> Re
 }
 
 /// Routes a request that has passed the permission check.
-pub(super) async fn respond(api: Arc<Api>, request: Request) -> Response {
+///
+/// The box hides the handlers' types. The compiler would otherwise reach its recursion limit while
+/// it checks that the futures of the callers are `Send`.
+pub(super) fn respond(api: Arc<Api>, request: Request) -> BoxFuture<'static, Response> {
+    Box::pin(dispatch(api, request))
+}
+
+async fn dispatch(api: Arc<Api>, request: Request) -> Response {
     let segments = request::segments(request.uri());
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
 
