@@ -2,6 +2,7 @@
 //! it. Making a plan changes nothing.
 
 use super::dependency::{has_failed, up_to_date_tasks};
+use super::hooks::has_hook;
 use super::validate::check_services;
 use super::{ComposeArgs, ResolveImage, deployed_services, with_filter};
 use crate::client::{Client, no_such, with_query};
@@ -126,15 +127,18 @@ impl ObjectVersion {
     }
 }
 
-/// Compares the stack with the cluster. Fails if a service is invalid, or if an external object is
-/// missing.
+/// Compares the stack with the cluster. Fails if an external object is missing, or if a stack with
+/// a hook has an invalid service.
 pub async fn plan<'a>(
     stack: &'a Stack,
     args: &ComposeArgs,
     client: &Client,
     console: &mut Console,
 ) -> Result<Plan<'a>, CliError> {
-    check_services(stack)?;
+    // A migration cannot be undone. Other stacks fail one service at a time, as they do in Swarm.
+    if stack.services.iter().any(|service| has_hook(&service.spec)) {
+        check_services(stack)?;
+    }
 
     let deployed = deployed_services(&args.stack, client).await?;
     let networks = missing_networks(stack, client, console).await?;
