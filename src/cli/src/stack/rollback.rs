@@ -167,7 +167,7 @@ pub async fn revert_failed_deploy(
 
         if service.rollback_spec().is_none() {
             kept.push(format!("{name} (new)"));
-        } else if is_hook_outcome_unknown(service, client).await {
+        } else if is_hook_outcome_unknown(service, client).await? {
             kept.push(format!(
                 "{name} (the outcome of its pre-start hook is unknown)"
             ));
@@ -203,13 +203,13 @@ pub async fn revert_failed_deploy(
 
 /// Returns true if the service's hook was lost with its node. After a rollback, the next deploy
 /// would run that hook again without a decision of the operator.
-async fn is_hook_outcome_unknown(service: &Service, client: &Client) -> bool {
+async fn is_hook_outcome_unknown(service: &Service, client: &Client) -> Result<bool, CliError> {
     if !has_hook(&service.spec) {
-        return false;
+        return Ok(false);
     }
 
-    let state = hook_state(&service.id, client).await;
-    matches!(state, Ok(Some(RunState::Unknown)))
+    let state = hook_state(&service.id, client).await?;
+    Ok(state == Some(RunState::Unknown))
 }
 
 /// A service whose rollback the cluster has accepted.
