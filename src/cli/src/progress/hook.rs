@@ -71,11 +71,13 @@ impl HookProgress {
         }
 
         let Some(step) = runs::fetch(&poll.service.id, client).await?.pre_start else {
-            // A rollback also ends the wait for the hook.
-            let state = poll.service.update_state();
-            let is_rollback = state.is_some_and(UpdateState::is_rollback);
             if !self.steps.is_empty() {
-                display.set(HOOK_LINE, if is_rollback { "ended" } else { "succeeded" });
+                let text = if is_abandoned(poll) {
+                    "ended"
+                } else {
+                    "succeeded"
+                };
+                display.set(HOOK_LINE, text);
             }
 
             self.has_ended = poll.progress.is_observed;
@@ -97,6 +99,15 @@ impl HookProgress {
         time.elapsed = time.first_seen.elapsed().min(step_timeout(&poll.service));
         Ok(())
     }
+}
+
+/// Returns true if the service has left the revision that the command waits for. It then no longer
+/// waits for the hook of that revision, whatever its result.
+fn is_abandoned(poll: &ServicePoll) -> bool {
+    let state = poll.service.update_state();
+    let is_rollback = state.is_some_and(UpdateState::is_rollback);
+
+    is_rollback || poll.verdict.state == VerdictState::Superseded
 }
 
 fn has_hook(service: &Service) -> bool {
