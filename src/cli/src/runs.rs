@@ -7,7 +7,7 @@ use crate::task_error;
 use peer_api_types::{
     RunCreated, RunList, RunState, RunStatus, Service, ServiceSpec, percent_encode,
 };
-use peer_model::spec::{SCHEDULE_LABEL, SCHEDULE_SUSPEND_LABEL};
+use peer_model::spec::{PRE_START_LABEL, SCHEDULE_LABEL, SCHEDULE_SUSPEND_LABEL};
 use std::time::Instant;
 
 /// Returns the path of one of peer's own endpoints of a service.
@@ -18,6 +18,11 @@ pub fn endpoint(service: &str, action: &str) -> String {
 /// Returns the runs of a service, and those of the jobs that it owns.
 pub async fn fetch(service: &str, client: &Client) -> ApiResult<RunList> {
     client.get(&endpoint(service, "runs")).await
+}
+
+/// Returns true if a service with this spec has a pre-start hook.
+pub fn has_hook(spec: &ServiceSpec) -> bool {
+    spec.label(PRE_START_LABEL).is_some()
 }
 
 /// Returns true for the spec of a scheduled job.

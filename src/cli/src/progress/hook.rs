@@ -9,7 +9,7 @@ use crate::error::CliError;
 use crate::service::FrameDecoder;
 use crate::{runs, task_error};
 use peer_api_types::{RunState, Service, UpdateState, VerdictState, percent_encode};
-use peer_model::spec::{DEFAULT_PRE_START_TIMEOUT, PRE_START_LABEL, PRE_START_TIMEOUT_LABEL};
+use peer_model::spec::{DEFAULT_PRE_START_TIMEOUT, PRE_START_TIMEOUT_LABEL};
 use peer_model::units::Nanos;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -65,7 +65,7 @@ impl HookProgress {
         display: &mut ProgressDisplay,
         client: &Client,
     ) -> ApiResult<()> {
-        let is_expected = has_hook(&poll.service) || !self.steps.is_empty();
+        let is_expected = runs::has_hook(&poll.service.spec) || !self.steps.is_empty();
         if self.has_ended || !is_expected {
             return Ok(());
         }
@@ -110,10 +110,6 @@ fn is_abandoned(poll: &ServicePoll) -> bool {
     is_rollback || poll.verdict.state == VerdictState::Superseded
 }
 
-fn has_hook(service: &Service) -> bool {
-    service.spec.label(PRE_START_LABEL).is_some()
-}
-
 fn step_timeout(service: &Service) -> Duration {
     let label = service.spec.label(PRE_START_TIMEOUT_LABEL);
     match label.and_then(|text| text.parse().ok()) {
@@ -128,7 +124,7 @@ pub async fn with_hook_output(error: CliError, poll: &ServicePoll, client: &Clie
         VerdictState::Superseded => false,
         // The service has its earlier spec again, which may lack the hook.
         VerdictState::RolledBack => true,
-        _ => has_hook(&poll.service),
+        _ => runs::has_hook(&poll.service.spec),
     };
     if !may_be_cause {
         return error;

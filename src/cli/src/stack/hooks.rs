@@ -4,24 +4,18 @@ use crate::client::{ApiError, Client, service_path};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::progress::{self, Milestone, Operation, WaitTarget};
-use peer_api_types::{RunList, RunState, Service, ServiceSpec, UpdateState, percent_encode};
-use peer_model::spec::PRE_START_LABEL;
-
-/// Returns true if a service with this spec has a pre-start hook.
-pub fn has_hook(spec: &ServiceSpec) -> bool {
-    spec.label(PRE_START_LABEL).is_some()
-}
+use crate::runs;
+use peer_api_types::{RunState, Service, UpdateState};
 
 /// Returns the state of the step that the service waits for, or that has failed.
 pub async fn hook_state(service: &str, client: &Client) -> Result<Option<RunState>, ApiError> {
-    let path = format!("/peer/services/{}/runs", percent_encode(service));
-    let runs: RunList = client.get(&path).await?;
-    Ok(runs.pre_start.map(|step| step.state))
+    let list = runs::fetch(service, client).await?;
+    Ok(list.pre_start.map(|step| step.state))
 }
 
 /// Returns the command that prints the output of the service's hook, if that has failed.
 pub async fn failed_step_logs_command(service: &str, client: &Client) -> Option<String> {
-    let step = crate::runs::fetch(service, client).await.ok()?.pre_start?;
+    let step = runs::fetch(service, client).await.ok()?.pre_start?;
     if !matches!(step.state, RunState::Failed | RunState::TimedOut) {
         return None;
     }

@@ -2,7 +2,6 @@
 //! it. Making a plan changes nothing.
 
 use super::dependency::{has_failed, up_to_date_tasks};
-use super::hooks::has_hook;
 use super::validate::check_services;
 use super::{ComposeArgs, ResolveImage, deployed_services, with_filter};
 use crate::client::{Client, no_such, with_query};
@@ -10,6 +9,7 @@ use crate::console::Console;
 use crate::error::CliError;
 use crate::image;
 use crate::network::network_names;
+use crate::runs::has_hook;
 use crate::spec_diff::{Difference, differences};
 use crate::table::natural_cmp;
 use base64::Engine;

@@ -1,12 +1,13 @@
 //! Rollback of a stack deploy, for `peer stack rollback` and `--rollback-on-failure`.
 
 use super::applied::AppliedChanges;
-use super::hooks::{failed_step_logs_command, has_hook, hook_state};
+use super::hooks::{failed_step_logs_command, hook_state};
 use super::{DeployArgs, RollbackArgs, deployed_services, no_such_stack};
 use crate::client::{Client, with_query};
 use crate::console::Console;
 use crate::error::{CliError, combine_errors};
 use crate::progress::{self, Operation, WaitOptions, WaitTarget};
+use crate::runs::has_hook;
 use crate::service::one_shot::{is_repeated_by_rollback, repeat_warning};
 use jiff::Timestamp;
 use peer_api_types::{

@@ -10,7 +10,7 @@
 use super::DeployArgs;
 use super::apply::Writer;
 use super::dependency::{DependencyWait, Readiness};
-use super::hooks::{self, has_hook};
+use super::hooks;
 use super::plan::{ObjectVersions, Plan, ServiceAction, ServicePlan};
 use super::route_moves::{needs_task_for_route, reverses_redirect, share_route};
 use crate::client::Client;
@@ -20,6 +20,7 @@ use crate::progress::{
     CrashPolicy, HookProgress, Operation, POLL_INTERVAL, WaitOptions, WaitTarget,
 };
 use crate::route::routes_of;
+use crate::runs::has_hook;
 use peer_api_types::{MountType, PublishMode, Service, ServiceSpec};
 use peer_compose::{Condition, Dependency};
 use peer_model::spec::SHARED_LABEL;
