@@ -168,7 +168,18 @@ pub async fn revert_failed_deploy(
 
         if service.rollback_spec().is_none() {
             kept.push(format!("{name} (new)"));
-        } else if is_hook_outcome_unknown(service, client).await? {
+            continue;
+        }
+
+        let is_outcome_unknown = match is_hook_outcome_unknown(service, client).await {
+            Ok(is_unknown) => is_unknown,
+            Err(error) => {
+                rollback.errors.push(error.about(name));
+                continue;
+            }
+        };
+
+        if is_outcome_unknown {
             kept.push(format!(
                 "{name} (the outcome of its pre-start hook is unknown)"
             ));
