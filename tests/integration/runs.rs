@@ -143,3 +143,17 @@ async fn detached_command_runs_without_replicas() {
         assert_eq!(output.stdout, "");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn docker_cli_does_not_wait_for_run_of_scheduled_job() {
+    let cli = CliHarness::start("docker", 1).await;
+
+    for mode in ["replicated-job", "global-job"] {
+        let options = format!("--name {mode} --mode {mode} --label peer.schedule=@yearly");
+        cli.run(0, &format!("service create {options} demo/job:1"))
+            .await;
+        cli.run(0, &format!("service update --env-add A=1 {mode}"))
+            .await;
+        cli.run(0, &format!("service rollback {mode}")).await;
+    }
+}

@@ -60,13 +60,6 @@ impl ParsedRequest {
         Ok(self.body.clone())
     }
 
-    /// Returns true if the request's `User-Agent` is that of the docker CLI.
-    pub fn is_from_docker_cli(&self) -> bool {
-        self.headers
-            .get("user-agent")
-            .is_some_and(|value| value.as_bytes().starts_with(b"Docker-Client/"))
-    }
-
     /// Returns the `X-Registry-Auth` header unmodified. It contains credentials and must not be
     /// logged.
     pub fn registry_auth(&self) -> Result<Option<String>, ApiError> {

@@ -7,15 +7,12 @@ use crate::request::{ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, handlers::network, lookup, render};
 use axum::http::StatusCode;
-use peer_api_types::{ErrorCode, ServiceSpec, Warning, WarningCode};
+use peer_api_types::{ErrorCode, Warning};
 use peer_core::io::{Request as CoreRequest, RequestError, WriteReceipt};
 use peer_identity::random;
-use peer_model::spec::{CanonicalSpec, SCHEDULE_LABEL, SpecError, SwarmError};
+use peer_model::spec::{CanonicalSpec, SpecError, SwarmError};
 
 const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
-
-const DOCKER_WAITS_FOR_RUN: &str = "this job runs only on its schedule, so a docker command that \
-    waits for it may never end: use --detach, or press Ctrl-C, which only ends the wait";
 
 /// Handles `GET /services`.
 pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
@@ -84,26 +81,15 @@ fn random_name() -> String {
     )
 }
 
-/// Returns the request's spec in canonical form, and the warnings about it.
+/// Returns the request's spec in canonical form, and the warnings about what that form drops.
 async fn read_spec(
     api: &Api,
     call: &ParsedRequest,
 ) -> Result<(CanonicalSpec, Vec<Warning>), ApiError> {
-    let (mut spec, mut warnings) = CanonicalSpec::from_request(&call.json_object()?)
+    let (mut spec, warnings) = CanonicalSpec::from_request(&call.json_object()?)
         .map_err(|error| to_api_error(error.into()))?;
     network::resolve_network_ids(api, spec.network_targets()).await?;
-
-    // The docker CLI waits until a job's tasks have completed, and this write starts none.
-    if call.is_from_docker_cli() && has_schedule(&spec) {
-        warnings.push(Warning::new(WarningCode::General, DOCKER_WAITS_FOR_RUN));
-    }
-
     Ok((spec, warnings))
-}
-
-fn has_schedule(spec: &CanonicalSpec) -> bool {
-    serde_json::from_str::<ServiceSpec>(&spec.to_string())
-        .is_ok_and(|spec| spec.label(SCHEDULE_LABEL).is_some())
 }
 
 /// Sends a request to the core, and adds `warnings` to its receipt.
@@ -235,25 +221,4 @@ pub async fn remove(api: &Api, service: &str) -> ApiResult {
         created: Some(service.created),
     };
     response::updated(api.backend.request(request).await?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::json;
-
-    #[test]
-    fn only_schedule_label_counts_as_schedule() {
-        for (label, expected) in [(SCHEDULE_LABEL, true), ("tier", false)] {
-            let body = json!({
-                "Name": "report",
-                "Labels": { label: "@daily" },
-                "Mode": { "ReplicatedJob": {} },
-                "TaskTemplate": { "ContainerSpec": { "Image": "busybox:1" } },
-            });
-            let spec = CanonicalSpec::parse(&body.to_string()).unwrap();
-
-            assert_eq!(has_schedule(&spec), expected, "{label}");
-        }
-    }
 }

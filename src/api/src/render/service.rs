@@ -99,6 +99,10 @@ fn endpoint(
 /// Returns the status of the current spec's rollout. An earlier rollout must be hidden, because the
 /// docker CLI would treat its `completed` state as the end of the update that it just sent.
 fn update_status(view: &ServiceView) -> Option<UpdateStatus> {
+    if view.spec.schedule.is_some() {
+        return Some(schedule_update_status(view));
+    }
+
     let rollout = view
         .rollout
         .as_ref()
@@ -120,6 +124,20 @@ fn update_status(view: &ServiceView) -> Option<UpdateStatus> {
         },
         peer_failed_task_id: rollout.failed_task().map(|task| task.to_string()),
     })
+}
+
+/// Returns the status of the last change of a scheduled job, which is complete once it is stored.
+/// The docker CLI ends its wait on this state. It would otherwise wait for the job's next run.
+fn schedule_update_status(view: &ServiceView) -> UpdateStatus {
+    let updated = view.service.updated.rfc3339();
+
+    UpdateStatus {
+        state: RolloutState::Completed.to_api().clone(),
+        started_at: Some(updated.clone()),
+        completed_at: Some(updated),
+        message: "the change applies to the job's next run".to_owned(),
+        peer_failed_task_id: None,
+    }
 }
 
 /// Maps the state to its rollback equivalent after a manual rollback, as Docker does.
