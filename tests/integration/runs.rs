@@ -115,6 +115,7 @@ async fn trigger_prints_output_and_exits_with_result() {
     let failed = cli.try_run(0, "service trigger report").await;
     assert_eq!(failed.code, Some(1));
     failed.expect_error("run 2 of report: failed");
+    assert!(cli.run(0, "service ls").await.contains("(last run failed)"));
 
     assert_eq!(
         cli.run(0, "service logs --raw --run 1 report").await,

@@ -52,6 +52,9 @@ pub struct Service<S = ServiceSpec, E = EndpointSpec> {
     /// The number of tasks that a rebalancing has yet to move, while one is in progress.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_remaining_moves: Option<usize>,
+    /// The state of the run that `job_status` describes, for a job with recorded runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer_run_state: Option<crate::RunState>,
     /// The latest canary release, without its samples.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_canary: Option<CanaryStatus>,

@@ -324,17 +324,17 @@ impl Run {
     }
 
     /// Returns the run's state in the API's type.
-    pub fn state(&self) -> api::RunState {
+    pub fn state(&self) -> &'static api::RunState {
         match self.outcome() {
-            None if self.started.is_none() => api::RunState::Pending,
-            None => api::RunState::Running,
-            Some(RunOutcome::Succeeded) => api::RunState::Succeeded,
-            Some(RunOutcome::Failed) => api::RunState::Failed,
-            Some(RunOutcome::TimedOut) => api::RunState::TimedOut,
-            Some(RunOutcome::Unknown) => api::RunState::Unknown,
-            Some(RunOutcome::Cancelled) => api::RunState::Cancelled,
-            Some(RunOutcome::Skipped) => api::RunState::Skipped,
-            Some(RunOutcome::Missed) => api::RunState::Missed,
+            None if self.started.is_none() => &api::RunState::Pending,
+            None => &api::RunState::Running,
+            Some(RunOutcome::Succeeded) => &api::RunState::Succeeded,
+            Some(RunOutcome::Failed) => &api::RunState::Failed,
+            Some(RunOutcome::TimedOut) => &api::RunState::TimedOut,
+            Some(RunOutcome::Unknown) => &api::RunState::Unknown,
+            Some(RunOutcome::Cancelled) => &api::RunState::Cancelled,
+            Some(RunOutcome::Skipped) => &api::RunState::Skipped,
+            Some(RunOutcome::Missed) => &api::RunState::Missed,
         }
     }
 

@@ -9,7 +9,7 @@ use crate::list::{self as listing, ListArgs, Row, short_id};
 use crate::runs;
 use crate::table::natural_cmp;
 use clap::Args;
-use peer_api_types::{ModeKind, PortConfig, PublishMode, Service};
+use peer_api_types::{ModeKind, PortConfig, PublishMode, RunState, Service};
 use peer_compose::syntax::port_label;
 use peer_model::spec::{PortLabel, SCHEDULE_LABEL};
 
@@ -97,6 +97,17 @@ fn mode(service: &Service) -> &'static str {
     }
 }
 
+/// Returns a note if the latest run of a scheduled job has ended without success.
+fn last_run_note(job: &Service) -> &'static str {
+    match job.peer_run_state {
+        Some(RunState::Failed) => " (last run failed)",
+        Some(RunState::TimedOut) => " (last run timed out)",
+        Some(RunState::Unknown) => " (last run lost)",
+        Some(RunState::Cancelled) => " (last run cancelled)",
+        _ => "",
+    }
+}
+
 /// Returns `RUNNING/DESIRED`, followed by notes in parentheses.
 fn replicas_cell(service: &Service) -> String {
     let spec = &service.spec;
@@ -111,7 +122,7 @@ fn replicas_cell(service: &Service) -> String {
         } else {
             "schedule"
         };
-        return format!("{cell} ({state}: {schedule})");
+        return format!("{cell} ({state}: {schedule}){}", last_run_note(service));
     }
 
     match spec.mode_kind() {

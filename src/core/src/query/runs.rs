@@ -118,7 +118,7 @@ impl<'a> Query<'a> {
             finished: result
                 .map(|result| result.finished.rfc3339())
                 .unwrap_or_default(),
-            state: run.state(),
+            state: run.state().clone(),
             exit_code: result.and_then(|result| result.exit_code),
             message: message.unwrap_or_default(),
             further_instants: run.further_instants,
