@@ -158,3 +158,46 @@ async fn docker_cli_does_not_wait_for_run_of_scheduled_job() {
         cli.run(0, &format!("service rollback {mode}")).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cancel_stops_scheduled_run_and_command_only_by_its_name() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let create = "service create --name report --schedule @daily --schedule-suspend demo/greeter:1";
+    cli.run(0, create).await;
+    cli.run(0, "run -d report greet").await;
+    cli.run(0, "service trigger -d report").await;
+    cli.wait_for_output(0, "service ps report", |output| output.contains("Running"))
+        .await;
+
+    let output = cli.run(0, "service cancel report").await;
+    assert_eq!(output, "run 1 of report: cancelled\n");
+    assert!(!cli.run(0, "service ps report").await.contains("Running"));
+
+    let repeated = cli.try_run(0, "service cancel report").await;
+    repeated.expect_error("name its job: report.run-1");
+    cli.run(0, "service cancel report.run-1").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cancelled_hook_fails_update_and_keeps_old_tasks() {
+    let cli = CliHarness::start(PEER, 1).await;
+    cli.run(
+        0,
+        &format!("service create --name web {FAST} demo/greeter:1"),
+    )
+    .await;
+
+    let update = cli.try_run(
+        0,
+        "service update --pre-start hang --image demo/greeter:2 web",
+    );
+    let cancel = async {
+        cli.wait_for_output(0, "service runs web", |output| output.contains("running"))
+            .await;
+        cli.run(0, "service cancel web").await;
+    };
+    let (output, ()) = tokio::join!(update, cancel);
+
+    output.expect_error("cancelled by an operator");
+    assert_eq!(cli.running_images("web", 1).await, ["demo/greeter:1"]);
+}

@@ -6,6 +6,7 @@
 //! | `POST /peer/services/{id}/trigger` | | [`RunCreated`] |
 //! | `POST /peer/services/{id}/run` | [`RunCommand`] | [`RunCreated`] |
 //! | `POST /peer/services/{job}/signal` | [`SignalRun`] | 204 |
+//! | `POST /peer/services/{job}/runs/{number}/cancel` | | 204 |
 
 use serde::{Deserialize, Serialize};
 
@@ -146,7 +147,5 @@ string_enum! {
         KeepAlive = "keep-alive",
         /// The client has attached to the container, which may now start.
         Start = "start",
-        /// The command must stop.
-        Cancel = "cancel",
     }
 }

@@ -170,7 +170,7 @@ impl Admitted<'_> {
             ("POST", ["networks", "create"]) => response::network_created(receipt),
             ("POST", [_, "create"]) => response::created(receipt),
             ("POST", ["peer", "services", _, "run"]) => run::command_created(receipt),
-            ("POST", ["peer", "services", _, "signal"]) => Ok(response::no_content()),
+            ("POST", ["peer", "services", .., "signal" | "cancel"]) => Ok(response::no_content()),
             // The job was removed since, so only the client's reference to it is known.
             ("POST", ["peer", "services", job, "trigger"]) => {
                 run::triggered((*job).to_owned(), &receipt)

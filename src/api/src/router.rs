@@ -253,6 +253,9 @@ async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedReq
             run::run_command(api, service, call).await
         }
         ("POST", ["peer", "services", job, "signal"]) => run::signal(api, job, call).await,
+        ("POST", ["peer", "services", job, "runs", number, "cancel"]) => {
+            run::cancel(api, job, number).await
+        }
         ("POST", ["peer", "secrets", reference, "renew"]) => {
             object::renew(api, ObjectKind::Secret, reference, call).await
         }

@@ -8,6 +8,7 @@ use peer_api_types::{
     RunCreated, RunList, RunState, RunStatus, Service, ServiceSpec, percent_encode,
 };
 use peer_model::spec::{PRE_START_LABEL, SCHEDULE_LABEL, SCHEDULE_SUSPEND_LABEL};
+use serde::de::IgnoredAny;
 use std::time::Instant;
 
 /// Returns the path of one of peer's own endpoints of a service.
@@ -18,6 +19,13 @@ pub fn endpoint(service: &str, action: &str) -> String {
 /// Returns the runs of a service, and those of the jobs that it owns.
 pub async fn fetch(service: &str, client: &Client) -> ApiResult<RunList> {
     client.get(&endpoint(service, "runs")).await
+}
+
+/// Cancels the active run of a job. Fails with a conflict if that is not the run `number`.
+pub async fn cancel(job: &str, number: u64, client: &Client) -> ApiResult<()> {
+    let path = endpoint(job, &format!("runs/{number}/cancel"));
+    let _: IgnoredAny = client.post_empty(&path).await?;
+    Ok(())
 }
 
 /// Returns true if a service with this spec has a pre-start hook.

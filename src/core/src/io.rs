@@ -761,6 +761,13 @@ pub enum Request {
         /// The signal.
         signal: RunSignal,
     },
+    /// Stops the active run of a scheduled job, a pre-start hook or a command.
+    CancelRun {
+        /// The job.
+        id: ServiceId,
+        /// The number of the run, so that a late request does not stop the next one.
+        number: u64,
+    },
 }
 
 impl Request {
@@ -780,8 +787,6 @@ pub enum RunSignal {
     KeepAlive,
     /// The client has attached to the container, which may now start.
     Start,
-    /// The command must stop.
-    Cancel,
 }
 
 /// The purpose of a [`Request::Barrier`], which determines how long it waits.

@@ -667,7 +667,7 @@ pub enum RunError {
     #[error("service {0} has no schedule: to run it again, use `peer service update --force {0}`")]
     NotScheduled(String),
     /// The job has an unfinished run, and its overlap policy is `skip`.
-    #[error("job {0} is still running: see `peer service runs {0}`")]
+    #[error("job {0} is still running: wait, or stop that run with `peer service cancel {0}`")]
     StillRunning(String),
     /// The request needs another kind of service than the job of a hook or a command.
     #[error("{0} is the job of a pre-start hook or of a command: use its service instead")]
@@ -709,6 +709,14 @@ pub enum RunError {
          update --force {0}`"
     )]
     PreStartNotPassed(String),
+    /// The run to cancel has ended, waits for an earlier one, or does not exist.
+    #[error("run {number} of {job} is not in progress: see `peer service runs {job}`")]
+    NotActive {
+        /// The job's name.
+        job: String,
+        /// The number of the run.
+        number: u64,
+    },
 }
 
 impl RunError {
@@ -719,6 +727,7 @@ impl RunError {
             | Self::NameTaken(_)
             | Self::TooManyCommands(_)
             | Self::VolumeInUse { .. }
+            | Self::NotActive { .. }
             | Self::PreStartNotPassed(_) => ErrorCode::Conflict,
             Self::NotScheduled(_)
             | Self::Owned(_)

@@ -1,5 +1,5 @@
 //! Handlers for scheduled jobs, pre-start hooks and one-off commands: `/peer/services/{id}/runs`,
-//! `trigger`, `run` and `signal`.
+//! `trigger`, `run`, `signal` and `cancel`.
 
 use crate::backend::{Selection, SnapshotScope};
 use crate::request::{self, ParsedRequest};
@@ -90,9 +90,8 @@ pub async fn signal(api: &Api, job: &str, call: &ParsedRequest) -> ApiResult {
     let signal = match body.signal {
         peer_api_types::RunSignal::KeepAlive => RunSignal::KeepAlive,
         peer_api_types::RunSignal::Start => RunSignal::Start,
-        peer_api_types::RunSignal::Cancel => RunSignal::Cancel,
         peer_api_types::RunSignal::Other(_) => {
-            let reason = "expected start, keep-alive or cancel";
+            let reason = "expected start or keep-alive";
             return Err(ApiError::invalid_field("Signal", reason));
         }
     };
@@ -100,6 +99,21 @@ pub async fn signal(api: &Api, job: &str, call: &ParsedRequest) -> ApiResult {
     let id = find(api, job).await?.id;
     api.backend
         .request(CoreRequest::SignalRun { id, signal })
+        .await?;
+    Ok(response::no_content())
+}
+
+/// Handles `POST /peer/services/ID/runs/NUMBER/cancel`.
+pub async fn cancel(api: &Api, job: &str, number: &str) -> ApiResult {
+    let Ok(number) = number.parse() else {
+        return Err(ApiError::invalid(format!(
+            "invalid run {number:?}: expected a number"
+        )));
+    };
+
+    let id = find(api, job).await?.id;
+    api.backend
+        .request(CoreRequest::CancelRun { id, number })
         .await?;
     Ok(response::no_content())
 }

@@ -64,6 +64,7 @@ async fn invalid_image_or_signal_sends_no_request() {
     for (action, body) in [
         ("run", r#"{"Cmd": ["sh"], "Image": "Two Words"}"#),
         ("signal", r#"{"Signal": "kill"}"#),
+        ("runs/last/cancel", ""),
     ] {
         let path = format!("/peer/services/web/{action}");
         let response = server.call("POST", &path, body).await;
@@ -83,6 +84,7 @@ async fn read_only_client_only_lists_runs() {
         (Method::POST, "/peer/services/web/trigger", 403),
         (Method::POST, "/peer/services/web/run", 403),
         (Method::POST, "/peer/services/web/signal", 403),
+        (Method::POST, "/peer/services/web/runs/1/cancel", 403),
         (Method::POST, "/containers/web.2/attach", 403),
     ] {
         let caller = Caller {

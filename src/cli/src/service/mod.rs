@@ -2,6 +2,7 @@
 //! read-only commands are in submodules.
 
 mod canary;
+mod cancel;
 mod create;
 mod error_paths;
 mod exec;
@@ -83,6 +84,7 @@ pub enum ServiceCommand {
     Runs(runs::Runs),
     /// Run a scheduled job now, wait for its result and print its output
     Trigger(runs::Trigger),
+    Cancel(cancel::Cancel),
     /// Fetch the logs of a service or task
     Logs(logs::Logs),
     /// Run a command in a running task of a service, on any node
@@ -183,6 +185,7 @@ pub async fn run(
         ServiceCommand::History(args) => history::history(&args, client, console).await,
         ServiceCommand::Runs(args) => runs::list(&args, client, console).await,
         ServiceCommand::Trigger(args) => runs::trigger(&args, client, console).await,
+        ServiceCommand::Cancel(args) => cancel::cancel(&args, client, console).await,
         ServiceCommand::Logs(args) => logs::logs(&args, client, console).await,
         ServiceCommand::Exec(args) => exec::exec(&args, &client.without_retries()).await,
         ServiceCommand::Stats(args) => stats::stats(&args, client, console).await,

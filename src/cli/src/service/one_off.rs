@@ -19,7 +19,7 @@ use crate::progress::POLL_INTERVAL;
 use crate::runs::{self, RunRef};
 use clap::Args;
 use peer_api_types::{
-    RunCommand, RunCreated, RunSignal, RunState, RunStatus, SignalRun, Task, TaskState,
+    ErrorCode, RunCommand, RunCreated, RunSignal, RunState, RunStatus, SignalRun, Task, TaskState,
     percent_encode,
 };
 use peer_compose::syntax::ShellWords;
@@ -36,7 +36,7 @@ use tokio::time::{sleep, timeout};
 
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEP_ALIVE_RETRY: Duration = Duration::from_secs(1);
-/// How long a keep-alive or cancel signal may take.
+/// How long a keep-alive signal or a cancellation may take.
 const SIGNAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A task that is prepared sooner causes no progress output.
 const PROGRESS_DELAY: Duration = Duration::from_secs(1);
@@ -139,7 +139,7 @@ pub async fn run(args: &RunArgs, client: &Client, console: &mut Console) -> Resu
             "  see its output with: peer service logs -f {job}"
         ));
         console.note(&format!("  see its result with: peer service runs {job}"));
-        console.note(&format!("  cancel it with:      peer service rm {job}"));
+        console.note(&format!("  cancel it with:      peer service cancel {job}"));
         return Ok(());
     }
 
@@ -162,10 +162,7 @@ pub async fn run(args: &RunArgs, client: &Client, console: &mut Console) -> Resu
             // The error is about the connection, and would hide that the command stops too.
             let is_cancelled = command.cancel(console).await;
             if is_cancelled && !error.is_interrupt() && !error.message().is_empty() {
-                console.note(&format!(
-                    "{}: cancelled, unless it had already ended",
-                    command.reference.job
-                ));
+                console.note(&format!("{}: cancelled", command.reference.job));
             }
 
             Err(error)
@@ -371,8 +368,15 @@ impl AttachedCommand<'_> {
 
     /// Cancels the command. Returns true if the cluster has confirmed that.
     async fn cancel(&self, console: &mut Console) -> bool {
-        if self.try_send(RunSignal::Cancel).await {
-            return true;
+        let client = self.client.without_retries();
+        let request = runs::cancel(&self.reference.job_id, self.reference.number, &client);
+        match timeout(SIGNAL_TIMEOUT, request).await {
+            Ok(Ok(())) => return true,
+            // The command has already ended, or was removed.
+            Ok(Err(error)) if error.is(ErrorCode::Conflict) || error.is_not_found() => {
+                return false;
+            }
+            _ => {}
         }
 
         console.warn(&format!(

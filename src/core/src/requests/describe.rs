@@ -8,7 +8,7 @@
 
 use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};
-use crate::io::{Request, RunSignal, VolumeChange};
+use crate::io::{Request, VolumeChange};
 use peer_model::audit::{Actor, AuditEntry};
 use peer_model::ids::{NodeId, TokenId};
 use peer_model::object::ObjectKind;
@@ -125,11 +125,9 @@ pub fn action(request: &Request, cluster: &ClusterState) -> Option<String> {
         Request::Rebalance { .. } => "service.rebalance",
         Request::TriggerJob { .. } => "service.trigger",
         Request::RunCommand { .. } => "service.run",
-        Request::SignalRun { signal, .. } => match signal {
-            RunSignal::Cancel => "service.cancel",
-            // These only continue a command that has its entry.
-            RunSignal::KeepAlive | RunSignal::Start => return None,
-        },
+        Request::CancelRun { .. } => "service.cancel",
+        // A signal only continues a command that has its entry.
+        Request::SignalRun { .. } => return None,
         Request::CreateObject { kind, .. } => return on_object(kind, "create"),
         Request::UpdateObject { kind, .. } => return on_object(kind, "update"),
         Request::RotateObject { kind, .. } => return on_object(kind, "rotate"),

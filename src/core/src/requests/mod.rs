@@ -162,7 +162,8 @@ fn to_write(
             timeout,
             is_detached,
         } => ServiceValidator::new(cluster).run_command(id, &command, timeout, is_detached, now)?,
-        Request::SignalRun { id, signal } => runs::signal(id, signal, &cluster.store, now.wall)?,
+        Request::SignalRun { id, signal } => runs::signal(id, signal, &cluster.store)?,
+        Request::CancelRun { id, number } => runs::cancel(id, number, &cluster.store, now.wall)?,
 
         // Secrets, configs and networks.
         Request::CreateObject {

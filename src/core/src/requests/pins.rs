@@ -114,6 +114,7 @@ fn targets(request: &Request) -> Vec<Target> {
         | Request::TriggerJob { id }
         | Request::RunCommand { id, .. }
         | Request::SignalRun { id, .. }
+        | Request::CancelRun { id, .. }
         | Request::PromoteCanary { id, .. }
         | Request::AbortCanary { id, .. } => vec![Target::Service(*id)],
         Request::Rebalance { id, .. } => vec![Target::Placement(*id)],

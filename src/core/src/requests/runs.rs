@@ -46,7 +46,6 @@ pub fn signal(
     id: ServiceId,
     signal: RunSignal,
     store: &Store,
-    now: WallTime,
 ) -> Result<ValidatedWrite, RequestError> {
     let job = find(id, store)?;
     let Some(runs) = store.job_runs(job).filter(|runs| is_command(runs)) else {
@@ -54,20 +53,35 @@ pub fn signal(
     };
 
     let mut runs = runs.clone();
-    if signal == RunSignal::Cancel {
-        let reason = "cancelled by its client";
-        runs.finish_active(RunResult::new(RunOutcome::Cancelled, reason, now));
-    } else if let Some(client) = runs.active_mut().and_then(|run| run.client.as_mut()) {
+    if let Some(client) = runs.active_mut().and_then(|run| run.client.as_mut()) {
         client.signals += 1;
         client.is_attached |= signal == RunSignal::Start;
     }
 
-    let key = runs.key();
-    Ok(ValidatedWrite::new(
-        job.public_id(),
-        key,
-        vec![runs.into_change()],
-    ))
+    Ok(write_runs(job, runs))
+}
+
+/// Validates the cancellation of a job's active run. The leader then stops its tasks.
+pub fn cancel(
+    id: ServiceId,
+    number: u64,
+    store: &Store,
+    now: WallTime,
+) -> Result<ValidatedWrite, RequestError> {
+    let job = find(id, store)?;
+    let mut runs = stored_or_new(job, store, now);
+    if runs.active().is_none_or(|run| run.number != number) {
+        let job = job.name.clone();
+        return Err(RunError::NotActive { job, number }.into());
+    }
+
+    let reason = "cancelled by an operator";
+    runs.finish_active(RunResult::new(RunOutcome::Cancelled, reason, now));
+    Ok(write_runs(job, runs))
+}
+
+fn write_runs(job: &Service, runs: JobRuns) -> ValidatedWrite {
+    ValidatedWrite::new(job.public_id(), runs.key(), vec![runs.into_change()])
 }
 
 /// Returns true for the runs of a one-off command's job.

@@ -77,6 +77,7 @@ fn route(request: &Request) -> Route {
         | Request::TriggerJob { .. }
         | Request::RunCommand { .. }
         | Request::SignalRun { .. }
+        | Request::CancelRun { .. }
         | Request::RemoveService { .. }
         | Request::UpdateNode { .. }
         | Request::CreateObject { .. }

@@ -145,6 +145,10 @@ impl Fixture {
             .unwrap();
     }
 
+    fn cancel(&mut self, id: ServiceId, number: u64) -> Reply {
+        self.node.request(Request::CancelRun { id, number })
+    }
+
     fn image_of(&self, job: ServiceId) -> &str {
         let revision = self.store().service(job).unwrap().current;
         let spec = self.node.core.cluster.specs.get(revision).unwrap();
@@ -326,6 +330,18 @@ fn trigger_during_run_follows_overlap_policy() {
 }
 
 #[test]
+fn late_cancellation_leaves_next_run_alone() {
+    let mut fixture = Fixture::new(&scheduled_job());
+    fixture.trigger().unwrap();
+    fixture.cancel(fixture.id, 1).unwrap();
+    fixture.trigger().unwrap();
+
+    let error = run_error(fixture.cancel(fixture.id, 1));
+    assert!(matches!(error, RunError::NotActive { number: 1, .. }));
+    assert_eq!(fixture.runs().active().unwrap().number, 2);
+}
+
+#[test]
 fn job_that_loses_its_schedule_has_no_runs_and_no_trigger() {
     let mut fixture = Fixture::new(&scheduled_job());
     fixture.update(&edited(scheduled_job(), "/Labels", json!({})));
@@ -371,7 +387,7 @@ fn running_and_finished_commands_are_bounded() {
     assert_eq!(fixture.run_command(), Err(RequestError::Run(error)));
 
     for job in &jobs {
-        fixture.signal(*job, RunSignal::Cancel);
+        fixture.cancel(*job, 1).unwrap();
     }
     fixture.run_command().unwrap();
 
@@ -392,7 +408,7 @@ fn signal_attaches_client_and_changes_no_finished_run() {
 
     fixture.finish_run(RunOutcome::Succeeded);
     let finished = fixture.runs();
-    fixture.signal(job, RunSignal::Cancel);
+    fixture.signal(job, RunSignal::KeepAlive);
     assert_eq!(fixture.runs(), finished);
 }
 
@@ -433,6 +449,6 @@ fn command_keeps_its_secret_in_use_until_it_ends() {
     fixture.update(&without_hook());
     assert!(fixture.node.request(remove()).is_err());
 
-    fixture.signal(job, RunSignal::Cancel);
+    fixture.cancel(job, 1).unwrap();
     fixture.node.request(remove()).unwrap();
 }

@@ -175,8 +175,8 @@ fn missed_runs(name: &str, runs: &JobRuns) -> Option<Condition> {
 
     let reason = latest_reason?;
     let summary = match count {
-        1 => "a run was missed, skipped or replaced".to_owned(),
-        _ => format!("{count} runs were missed, skipped or replaced"),
+        1 => "a run was missed, skipped or cancelled".to_owned(),
+        _ => format!("{count} runs were missed, skipped or cancelled"),
     };
 
     Some(Condition::warning(

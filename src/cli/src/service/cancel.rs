@@ -1,0 +1,127 @@
+//! `peer service cancel`: stops the active run of a scheduled job, a pre-start hook or a command.
+//!
+//! Unless the command is detached, exit status 0 means that the run's tasks have stopped.
+
+use super::{fetch_service, suggest_full_name};
+use crate::client::Client;
+use crate::console::Console;
+use crate::error::CliError;
+use crate::progress::POLL_INTERVAL;
+use crate::runs::{self, RunRef};
+use clap::Args;
+use peer_api_types::{RunCause, RunStatus, Task, TaskState, percent_encode};
+use peer_model::units::Nanos;
+use std::time::Duration;
+
+const EXAMPLES: &str = "\
+Examples:
+  peer service cancel report              the current run of a scheduled job
+  peer service cancel web                 the pre-start hook of web, which fails its update
+  peer service cancel web.run-3           a command of peer run";
+
+/// Stop the current run of a scheduled job, a pre-start hook or a one-off command
+///
+/// The tasks get their stop signal, and are killed after their grace period. The work that they have
+/// done is not undone. A schedule continues with its next run.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Cancel {
+    /// Name or ID of a job, or of a service with a pre-start hook
+    #[arg(value_name = "SERVICE")]
+    service: String,
+    /// Do not wait until the tasks have stopped
+    #[arg(short, long)]
+    detach: bool,
+    /// Fail if a task has not stopped after this time
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "2m",
+        conflicts_with = "detach"
+    )]
+    timeout: Nanos,
+}
+
+/// Runs `peer service cancel`.
+pub async fn cancel(args: &Cancel, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let service = match fetch_service(&args.service, client).await {
+        Ok(service) => service,
+        Err(error) => return Err(suggest_full_name(error, &args.service, client).await),
+    };
+    let list = runs::fetch(&service.id, client).await?;
+    let run = select_run(service.name(), &list.runs)?;
+
+    runs::cancel(&run.job, run.number, client).await?;
+
+    let title = format!("run {} of {}", run.number, run.job);
+    if !args.detach {
+        console.note(&format!("{title}: waiting for its tasks to stop"));
+
+        let limit = Duration::from_nanos(args.timeout.0);
+        let Ok(stopped) = tokio::time::timeout(limit, wait_until_stopped(run, client)).await else {
+            let message = format!("{title} is cancelled, but a task may still be running");
+            let hint = format!(
+                "see its state and its node with: peer service ps {}",
+                run.job
+            );
+            return Err(CliError::new(message).hint(hint));
+        };
+        stopped?;
+    }
+
+    console.line(&format!("{title}: cancelled"))
+}
+
+/// Returns the active run of `service` or of its hook. A command may be the console of another
+/// operator, so only the name of its own job selects it.
+fn select_run<'a>(service: &str, all: &'a [RunStatus]) -> Result<&'a RunStatus, CliError> {
+    let mut commands = Vec::new();
+    for run in all.iter().filter(|run| !runs::has_ended(run)) {
+        if run.job == service || run.cause == RunCause::PreStart {
+            return Ok(run);
+        }
+        commands.push(run.job.as_str());
+    }
+
+    let hint = if commands.is_empty() {
+        format!("see its past runs with: peer service runs {service}")
+    } else {
+        format!("to cancel a command, name its job: {}", commands.join(", "))
+    };
+    Err(CliError::new(format!("{service} has no run to cancel")).hint(hint))
+}
+
+async fn wait_until_stopped(run: &RunStatus, client: &Client) -> Result<(), CliError> {
+    // The run may have got further tasks before its cancellation.
+    let reference = RunRef {
+        job_id: run.job.clone(),
+        job: run.job.clone(),
+        number: run.number,
+    };
+    let cancelled = reference.read(client).await?;
+    if cancelled.started.is_empty() {
+        return Ok(());
+    }
+
+    for task in &cancelled.tasks {
+        while !has_stopped(task, client).await? {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    Ok(())
+}
+
+async fn has_stopped(id: &str, client: &Client) -> Result<bool, CliError> {
+    let path = format!("/tasks/{}", percent_encode(id));
+    let task: Task = match client.get(&path).await {
+        Ok(task) => task,
+        Err(error) if error.is_not_found() => return Ok(true),
+        Err(error) => return Err(error.into()),
+    };
+
+    Ok(matches!(
+        task.status.state,
+        TaskState::Complete | TaskState::Shutdown | TaskState::Failed | TaskState::Rejected
+    ))
+}
