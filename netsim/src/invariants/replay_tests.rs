@@ -161,6 +161,7 @@ impl TraceBuilder {
             owner: None,
             pre_start: None,
             restriction: None,
+            blocked_revisions: Vec::new(),
             rolled_back: false,
             retired_ports: Vec::new(),
             ports: Vec::new(),

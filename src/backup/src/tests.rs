@@ -51,6 +51,7 @@ fn sample(secret: Vec<u8>) -> Backup {
         owner: None,
         pre_start: None,
         restriction: None,
+        blocked_revisions: Vec::new(),
         rolled_back: true,
         retired_ports: Vec::new(),
         ports: peer_model::spec::parse(SPEC).unwrap().ports,

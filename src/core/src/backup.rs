@@ -149,9 +149,14 @@ fn capture_service(
     now: WallTime,
 ) -> Result<BackupService, RequestError> {
     let current = revision_to_restore(service, cluster);
+    let blocked = cluster.store.blocked_revisions(service);
 
     let mut revisions = Vec::new();
     for revision in cluster.store.revisions(service.id) {
+        // The restored cluster has no record of hooks, and would accept a rollback to this revision.
+        if revision.id != current && blocked.iter().any(|entry| entry.revision == revision.id) {
+            continue;
+        }
         // The revision belongs to a removed service of the same name.
         if revision.id != current && service.is_revision_of_predecessor(revision.id) {
             continue;
@@ -189,6 +194,10 @@ fn capture_service(
         service.pre_start = None;
     }
 
+    service.blocked_revisions.clear();
+    service.before_last_write = service
+        .before_last_write
+        .filter(|id| revisions.iter().any(|revision| revision.id == *id));
     service.restored_run = capture_run(&service, cluster, now);
 
     Ok(BackupService { service, revisions })

@@ -63,6 +63,19 @@ pub struct Service {
     /// revision that may run instead, or `None` if the service has never run.
     #[serde(default)]
     pub pre_start: Option<PreStartRun>,
+    /// The earlier revisions whose hooks had not succeeded at the last change of `current`. A
+    /// rollback runs no hook, so it must not return to one of them.
+    #[serde(default)]
+    pub blocked_revisions: Vec<BlockedRevision>,
+}
+
+/// A revision that must not run unless its pre-start hook succeeds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlockedRevision {
+    /// The revision.
+    pub revision: RevisionId,
+    /// The hook that it has waited for.
+    pub hook: PreStartRun,
 }
 
 /// A change of a service that removes a published port, makes one private, or changes the `listen`
@@ -144,6 +157,7 @@ impl Service {
             retired_ports: Vec::new(),
             restored_run: None,
             restriction: None,
+            blocked_revisions: Vec::new(),
             owner: None,
             pre_start: None,
         }

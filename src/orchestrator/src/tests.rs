@@ -214,6 +214,7 @@ impl Harness {
             owner: None,
             pre_start: None,
             restriction: None,
+            blocked_revisions: Vec::new(),
             rolled_back: false,
             retired_ports: Vec::new(),
             ports: Vec::new(),

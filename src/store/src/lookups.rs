@@ -19,9 +19,9 @@ use peer_model::rebalance::Rebalance;
 use peer_model::record::WriteId;
 use peer_model::record::{Hlc, Key, RevisionId, Value};
 use peer_model::rollout::Rollout;
-use peer_model::run::{JobRuns, PreStartState};
+use peer_model::run::{JobRuns, PreStartRun, PreStartState};
 use peer_model::sealed::{ClusterKey, KeyId};
-use peer_model::service::{Revision, Service};
+use peer_model::service::{BlockedRevision, Revision, Service};
 use peer_model::spec::{Protocol, PublishMode};
 use peer_model::task::{Slot, Task, TaskStatus};
 use peer_model::tls::{
@@ -163,9 +163,26 @@ impl Store {
     /// Returns the state of the hook that the service's current revision waits for.
     pub fn pre_start_state(&self, service: &Service) -> PreStartState {
         match service.pre_start {
-            Some(hook) => hook.state(self.job_runs_at(&Key::JobRuns(service.id, hook.job))),
+            Some(hook) => self.hook_state(service, hook),
             None => PreStartState::Passed,
         }
+    }
+
+    /// Returns the kept revisions whose hooks have not succeeded. The current one can be among them.
+    pub fn blocked_revisions(&self, service: &Service) -> Vec<BlockedRevision> {
+        let mut blocked = service.blocked_revisions.clone();
+        if let Some(hook) = service.pre_start {
+            let revision = service.current;
+            blocked.push(BlockedRevision { revision, hook });
+        }
+
+        blocked.retain(|entry| self.revision(service.id, entry.revision).is_some());
+        blocked.retain(|entry| self.hook_state(service, entry.hook) != PreStartState::Passed);
+        blocked
+    }
+
+    fn hook_state(&self, service: &Service, hook: PreStartRun) -> PreStartState {
+        hook.state(self.job_runs_at(&Key::JobRuns(service.id, hook.job)))
     }
 
     /// Returns the requests of operators for the latest canary release of `service` that had any.

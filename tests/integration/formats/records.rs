@@ -270,6 +270,13 @@ fn service_samples() -> Vec<(Key, Value)> {
             job: JOB,
             number: 4_005,
         }),
+        blocked_revisions: vec![peer_model::service::BlockedRevision {
+            revision: revision(41),
+            hook: PreStartRun {
+                job: JOB,
+                number: 4_006,
+            },
+        }],
         rolled_back: true,
         retired_ports: Vec::new(),
         ports: vec![PublishedPort {

@@ -198,6 +198,7 @@ pub fn service(name: &str, replicas: u32) -> ServiceView {
             before_last_write: None,
             restored_run: None,
             restriction: None,
+            blocked_revisions: Vec::new(),
             owner: None,
             pre_start: None,
             rolled_back: false,

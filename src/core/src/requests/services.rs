@@ -42,7 +42,6 @@ use peer_model::limits::MAX_SERVICE_FILE_BYTES;
 use peer_model::object::{FileRef, NetworkRef, Object, ObjectKind};
 use peer_model::record::{Hlc, Key, RevisionId, Value};
 use peer_model::rollout::{Rollout, RolloutState};
-use peer_model::run::PreStartState;
 use peer_model::sealed::Sealed;
 use peer_model::service::{Restriction, Revision, Service};
 use peer_model::spec::{self, PublishedPort, ServiceSpec, SpecError, SwarmError};
@@ -352,6 +351,7 @@ impl<'a> ServiceValidator<'a> {
         if !self.awaits_pre_start(&service) {
             service.previous = Some(self.rollback_target(&service, effective, is_same_spec));
         }
+        service.blocked_revisions = self.store.blocked_revisions(&service);
         service.current = self.new_revision(service.id, now);
         service.rolled_back = false;
 
@@ -533,10 +533,10 @@ impl<'a> ServiceValidator<'a> {
         let Some(spec) = self.restorable_spec(&service, target) else {
             return Err(no_previous_spec(&service.name));
         };
-        // No revision after `previous` has had a successful hook then.
-        let is_later = service.previous.is_none_or(|previous| target > previous);
-        let has_passed_hook = self.store.pre_start_state(&service) == PreStartState::Passed;
-        if is_later && !has_passed_hook {
+
+        service.blocked_revisions = self.store.blocked_revisions(&service);
+        let mut blocked = service.blocked_revisions.iter();
+        if blocked.any(|entry| entry.revision == target) {
             return Err(RunError::PreStartNotPassed(service.name).into());
         }
 

@@ -257,13 +257,35 @@ fn rollback_runs_no_hook_and_never_returns_to_unmigrated_revision() {
 }
 
 #[test]
-fn rollback_to_earlier_attempt_with_failed_hook_is_refused() {
+fn rollback_to_revision_with_failed_hook_is_refused_after_later_changes() {
     let mut fixture = Fixture::updating(Some(RunOutcome::Failed));
-    let first_attempt = fixture.service().current;
-    fixture.update(&with_hook(3));
+    let failed = Some(fixture.service().current);
+    let refusal = RunError::PreStartNotPassed("web".into());
 
-    let error = run_error(fixture.roll_back(Some(first_attempt)));
-    assert_eq!(error, RunError::PreStartNotPassed("web".into()));
+    fixture.update(&with_hook(3));
+    assert_eq!(run_error(fixture.roll_back(failed)), refusal);
+
+    fixture.finish_run(RunOutcome::Succeeded);
+    assert_eq!(run_error(fixture.roll_back(failed)), refusal);
+
+    fixture.roll_back(None).unwrap();
+    assert_eq!(run_error(fixture.roll_back(failed)), refusal);
+
+    let node = &fixture.node;
+    let backup = crate::backup::capture(&node.core.cluster, node.now().wall).unwrap();
+    let mut revisions = backup.services[0].revisions.iter();
+    assert!(revisions.all(|revision| Some(revision.id) != failed));
+}
+
+#[test]
+fn rollback_to_revision_whose_hook_succeeded_after_scaling_is_accepted() {
+    let mut fixture = Fixture::updating(None);
+    let before_scaling = fixture.service().current;
+    fixture.update(&edited(with_hook(2), "/Mode/Replicated/Replicas", json!(3)));
+    fixture.finish_run(RunOutcome::Succeeded);
+
+    fixture.roll_back(Some(before_scaling)).unwrap();
+    assert_eq!(fixture.service().blocked_revisions, []);
 }
 
 #[test]
