@@ -160,7 +160,10 @@ impl<'a> ServiceValidator<'a> {
         action: HookAction,
         now: Now,
     ) -> Result<ValidatedWrite, RequestError> {
-        let hook = new.parsed.pre_start.clone();
+        let mut hook = new.parsed.pre_start.clone();
+        for step in hook.iter_mut().flat_map(|hook| &mut hook.steps) {
+            *step = step.pinned_like(&new.parsed);
+        }
         let revision = current_revision(&service, new);
 
         let runs = match (action, hook) {

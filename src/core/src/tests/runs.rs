@@ -289,6 +289,27 @@ fn rollback_to_revision_whose_hook_succeeded_after_scaling_is_accepted() {
 }
 
 #[test]
+fn step_with_tag_of_its_service_gets_same_digest() {
+    let pinned = format!("web:latest@sha256:{}", "a".repeat(64));
+    let spec = edited(
+        with_hook(1),
+        "/TaskTemplate/ContainerSpec/Image",
+        json!(pinned),
+    );
+
+    for (image, expected) in [("web", pinned.as_str()), ("web:tools", "web:tools")] {
+        let steps = json!([{"image": image}]).to_string();
+        let fixture = Fixture::new(&edited(
+            spec.clone(),
+            "/Labels/peer.pre-start",
+            json!(steps),
+        ));
+
+        assert_eq!(fixture.image_of(fixture.runs().job), expected);
+    }
+}
+
+#[test]
 fn owned_jobs_are_removed_only_with_their_service() {
     let mut fixture = Fixture::new(&with_hook(1));
     let hook = fixture.runs().job;

@@ -73,6 +73,22 @@ impl OneOff {
         })
     }
 
+    /// Returns this task with the owner's digest, if it names the owner's image by the same tag. The
+    /// tag may move before the task pulls it, and a migration must belong to its release.
+    pub fn pinned_like(&self, owner: &ServiceSpec) -> Self {
+        let own = &owner.task.container.image;
+        let mut pinned = self.clone();
+
+        if let Some(image) = self.image.as_deref().map(ImageRef::parse)
+            && image.digest.is_none()
+            && image.with_default_tag().familiar() == ImageRef::parse(own).familiar()
+        {
+            pinned.image = Some(own.clone());
+        }
+
+        pinned
+    }
+
     /// Returns true if the owner's registry credentials are meant for this task's image too.
     pub fn uses_registry_of(&self, owner: &ServiceSpec) -> bool {
         let Some(image) = &self.image else {
