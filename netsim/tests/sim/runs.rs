@@ -185,6 +185,20 @@ fn schedule_pauses_while_clocks_are_behind_its_last_instant() {
     assert_outcomes(&run_without_violation(&plan), "short", &[Succeeded; 4]);
 }
 
+#[test]
+fn schedule_continues_when_clocks_return_from_the_future() {
+    let ops = vec![(6, job("short", Some(1), "exit 0 1000", &[EVERY_5_S]))];
+    let mut faults = jump_all_clocks(12_000, 7_200_000);
+    faults.extend(jump_all_clocks(22_000, -7_200_000));
+    faults.extend(jump_all_clocks(32_000, 3_600_000));
+    faults.extend(jump_all_clocks(42_000, -3_600_000));
+    let outcome = run_without_violation(&scenario(58, ops, faults));
+
+    let last = outcome.job_runs["short"].last().unwrap();
+    assert_eq!(last.outcome(), Some(Succeeded));
+    assert_eq!(last.scheduled.rfc3339_seconds(), "2026-01-01T00:00:55Z");
+}
+
 /// The jump ends 1 s after the instant. A leader that waited for its timer would miss the deadline.
 #[test]
 fn job_runs_at_once_when_clocks_jump_past_its_instant() {

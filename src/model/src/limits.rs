@@ -51,6 +51,12 @@ pub const MAX_SCHEDULED_COMPLETIONS: u32 = 1_000;
 /// Maximum number of steps of a pre-start hook. Each is a revision of the hook's job.
 pub const MAX_PRE_START_STEPS: usize = 16;
 
+/// Maximum number of [gaps](crate::run::ScheduleGap) that a schedule keeps.
+pub const MAX_SCHEDULE_GAPS: usize = 8;
+
+/// A schedule treats clocks that differ by up to this time as equally correct.
+pub const SCHEDULE_CLOCK_TOLERANCE: Duration = Duration::from_secs(5 * 60);
+
 /// Maximum number of runs in the history of a job.
 pub const MAX_RUN_HISTORY: usize = 50;
 

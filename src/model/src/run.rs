@@ -13,6 +13,10 @@
 //! - Run numbers and [`JobRuns::scheduled_until`] only increase.
 //! - A run's result is final.
 
+mod schedule_position;
+
+pub use schedule_position::ScheduleGap;
+
 use crate::ids::{NodeId, ServiceId, TaskId};
 use crate::limits::MAX_RUN_HISTORY;
 use crate::record::{Key, RevisionId, Value};
@@ -33,8 +37,11 @@ pub struct JobRuns {
     pub owner: ServiceId,
     /// The job.
     pub job: ServiceId,
-    /// Every instant of the schedule up to this time has been recorded, and is never due again.
+    /// Every instant of the schedule up to this time has been recorded. Only those in `gaps` can be
+    /// due again.
     pub scheduled_until: WallTime,
+    /// The latest periods in which all instants were missed. They do not overlap.
+    pub gaps: Vec<ScheduleGap>,
     /// The runs, oldest first. There are at most [`MAX_RUN_HISTORY`].
     pub runs: Vec<Run>,
 }
@@ -166,6 +173,7 @@ impl JobRuns {
             owner,
             job,
             scheduled_until: now,
+            gaps: Vec::new(),
             runs: Vec::new(),
         }
     }

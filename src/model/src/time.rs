@@ -116,6 +116,13 @@ impl WallTime {
 }
 
 impl Now {
+    /// Returns how far the wall clock has jumped since `earlier`, in either direction.
+    pub fn clock_step_since(&self, earlier: Now) -> Duration {
+        // Without a jump, going back by the elapsed monotonic time gives the earlier reading.
+        let expected = self.wall_at(earlier.mono);
+        Duration::from_millis(expected.0.abs_diff(earlier.wall.0))
+    }
+
     /// Converts the monotonic time `at` to wall time, using the current offset between the two
     /// clocks.
     ///

@@ -14,7 +14,8 @@
 //! # Invariants
 //!
 //! - Under the restart condition `none`, a slot gets one grant, so it runs at most once.
-//! - Each instant of a schedule is recorded once: as a run, as skipped, or as missed.
+//! - Each instant of a schedule is recorded: as a run, as skipped, or as missed. Only a missed one
+//!   can be due again, after the clock has gone back.
 
 use super::ServiceReconciler;
 use super::slot_index::Mark;
@@ -332,7 +333,7 @@ impl ServiceReconciler<'_> {
         }
 
         let now = self.now.wall;
-        let mut instants = schedule.instants_between(runs.scheduled_until, now);
+        let mut instants = schedule.instants_between(runs.due_after(now), now);
 
         if let Some(latest) = instants.pop() {
             for instant in instants {
@@ -341,24 +342,27 @@ impl ServiceReconciler<'_> {
             }
 
             self.record_due_instant(schedule, runs, latest);
-            runs.scheduled_until = latest;
         }
 
         if is_injected(Bug::RepeatsScheduledInstant) {
             runs.scheduled_until = runs.scheduled_until.min(now);
         }
 
-        if let Some(next) = schedule.next_after(runs.scheduled_until) {
+        if let Some(next) = runs.next_instant(schedule, now) {
             self.wake_at(None, self.now.mono + next.since(now));
         }
     }
 
+    /// Records the latest instant that is due, and moves the schedule past it.
     fn record_due_instant(&self, schedule: &Schedule, runs: &mut JobRuns, instant: WallTime) {
         if self.now.wall.since(instant) > schedule.deadline {
             let reason = "no leader could start it before its deadline";
             self.record_unstarted(runs, instant, self.result(RunOutcome::Missed, reason));
+            runs.skip_to(schedule, self.now.wall);
             return;
         }
+
+        runs.skip_to(schedule, instant);
 
         if let Some(active) = runs.active() {
             if schedule.overlap == Overlap::Skip {

@@ -419,6 +419,10 @@ fn run_samples() -> Vec<(Key, Value)> {
         owner: SERVICE,
         job: JOB,
         scheduled_until: wall(84),
+        gaps: vec![peer_model::run::ScheduleGap {
+            after: wall(85),
+            before: wall(86),
+        }],
         runs: vec![run],
     };
 

@@ -2,8 +2,9 @@
 //!
 //! - J1: a container of a run starts only after its grant is committed. Under the restart condition
 //!   `none`, a slot of a run starts once. No instant of a schedule has two runs.
-//! - J2: `scheduled_until` never decreases, and every instant up to it is recorded once. A run is
-//!   recorded as succeeded only if one of its containers has exited with code 0.
+//! - J2: `scheduled_until` never decreases, and an entry records exactly the instants by which it
+//!   advances that time or shortens a gap. A run is recorded as succeeded only if one of its
+//!   containers has exited with code 0.
 //! - J3: no container with a new task template starts before every step of its hook has succeeded.
 //! - J4: in the end, no schedule is behind and every run has finished.
 //!
@@ -345,7 +346,13 @@ fn wrong_instants(log: &LogChecker, index: u64, new: &JobRuns) -> Option<Violati
         return None;
     }
 
-    let due = schedule.instants_between(from, until);
+    let mut due = schedule.instants_between(from, until);
+    for gap in &old.gaps {
+        if let Some(rest) = new.gaps.iter().find(|rest| rest.before == gap.before) {
+            due.extend(schedule.instants_between(gap.after, rest.after));
+        }
+    }
+
     let mut recorded = 0;
     for run in new
         .runs
@@ -385,7 +392,7 @@ pub fn is_behind_schedule(leader: &Core, job: &Service, now: WallTime) -> bool {
         return true;
     };
 
-    let next = schedule.next_after(runs.scheduled_until);
+    let next = schedule.next_after(runs.due_after(now));
     next.is_some_and(|next| now.since(next) > MAX_SCHEDULE_DELAY)
 }
 

@@ -11,7 +11,7 @@ use peer_model::time::{MonoTime, Now};
 use std::time::Duration;
 
 /// The largest step that counts as a normal clock correction instead of a jump.
-const MAX_STEP_MS: u64 = 5_000;
+const MAX_STEP: Duration = Duration::from_secs(5);
 
 /// Compares the wall clock with the monotonic clock.
 #[derive(Debug)]
@@ -33,9 +33,7 @@ impl ClockJumpDetector {
     /// Returns how long the wall clock has run without a jump in either direction, at most since
     /// this generation started.
     pub fn stable_for(&mut self, now: Now) -> Duration {
-        // Without a jump, going back by the elapsed monotonic time gives the previous reading.
-        let expected = now.wall_at(self.last.mono);
-        if expected.0.abs_diff(self.last.wall.0) > MAX_STEP_MS {
+        if now.clock_step_since(self.last) > MAX_STEP {
             self.stable_since = now.mono;
         }
 

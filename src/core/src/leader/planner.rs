@@ -53,7 +53,7 @@ const COOLDOWN_PER_TASK: Duration = Duration::from_micros(4);
 /// The maximum number of planned changes in one entry. A binding takes less than 1 kB.
 const MAX_BINDINGS_PER_ENTRY: usize = 1_024;
 
-/// The largest forward step of the wall clock that leaves the timers of schedules as they are.
+/// The largest step of the wall clock that leaves the timers of schedules as they are.
 const MAX_CLOCK_STEP: Duration = Duration::from_millis(100);
 
 /// Schedules and runs the plans of one term.
@@ -276,15 +276,14 @@ impl Planner {
         self.schedule();
     }
 
-    /// Schedules a plan of the scheduled jobs if the wall clock has jumped forward, because their
-    /// timers use the monotonic clock. After a jump back, a timer only expires early.
+    /// Schedules a plan of the scheduled jobs if the wall clock has jumped, because their timers use
+    /// the monotonic clock.
     pub fn observe_clock(&mut self, cluster: &ClusterState, now: Now) {
         let Some(last) = self.last_now.replace(now) else {
             return;
         };
 
-        // Without a jump, going back by the elapsed monotonic time gives the previous reading.
-        if now.wall_at(last.mono).since(last.wall) <= MAX_CLOCK_STEP {
+        if now.clock_step_since(last) <= MAX_CLOCK_STEP {
             return;
         }
 

@@ -61,16 +61,11 @@ impl Query<'_> {
         }
 
         let runs = store.job_runs(service);
-        let recorded_until = runs.map_or(self.now.wall, |runs| runs.scheduled_until);
-        let next = schedule
-            .filter(|schedule| !schedule.is_suspended)
-            .and_then(|schedule| schedule.next_after(recorded_until.max(self.now.wall)));
-
         Some(RunSummary {
             id: service.public_id(),
             name: service.name.clone(),
             schedule: schedule.cloned(),
-            next,
+            next: self.next_instant(service),
             last_success: runs.and_then(last_success),
             last_attempt: runs.and_then(last_attempt).cloned(),
             pre_start: service.pre_start.map(|_| store.pre_start_state(service)),

@@ -58,16 +58,11 @@ impl<'a> Query<'a> {
             .or_else(|| record.runs.iter().rfind(was_executed))
     }
 
-    fn next_instant(&self, job: &Service) -> Option<WallTime> {
+    /// Returns when a scheduled job runs next.
+    pub(super) fn next_instant(&self, job: &Service) -> Option<WallTime> {
         let ClusterState { store, specs, .. } = self.cluster;
         let schedule = specs.get(job.current)?.schedule.as_ref()?;
-        if schedule.is_suspended {
-            return None;
-        }
-
-        // The record is ahead of this node's clock if the leader's clock is.
-        let recorded_until = store.job_runs(job)?.scheduled_until;
-        schedule.next_after(recorded_until.max(self.now.wall))
+        store.job_runs(job)?.next_instant(schedule, self.now.wall)
     }
 
     /// Returns the step of the hook that the current revision waits for, or that has failed.

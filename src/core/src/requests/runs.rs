@@ -107,7 +107,7 @@ pub fn schedule_changes(
         (Some(old), Some(new)) if old.has_same_instants(new) => Vec::new(),
         (_, Some(_)) => {
             let mut runs = stored_or_new(job, store, now);
-            runs.scheduled_until = runs.scheduled_until.max(now);
+            runs.advance_to(now);
             vec![runs.into_change()]
         }
     }

@@ -7,14 +7,11 @@ use crate::cluster::{ClusterState, StoreExt};
 use crate::query::Query;
 use crate::query::run_summary::{last_attempt, last_success, was_not_carried_out};
 use peer_api_types::{Condition, ConditionKind, Subject};
+use peer_model::limits::SCHEDULE_CLOCK_TOLERANCE;
 use peer_model::run::{JobRuns, PreStartState, RunOutcome};
 use peer_model::service::Service;
 use peer_model::spec::{ONE_OFF_SLOT, Schedule};
 use peer_model::time::WallTime;
-use std::time::Duration;
-
-/// A schedule may be this far ahead of this node's clock, which can differ from the leader's.
-const CLOCK_TOLERANCE: Duration = Duration::from_secs(5 * 60);
 
 /// Adds the conditions of all schedules, hooks and runs.
 pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
@@ -164,6 +161,12 @@ fn missed_runs(name: &str, runs: &JobRuns) -> Option<Condition> {
     let mut latest_reason = None;
 
     for run in &runs.runs {
+        // Earlier entries can have later times, if a clock was ahead.
+        if run.outcome() == Some(RunOutcome::Succeeded) {
+            count = 0;
+            latest_reason = None;
+        }
+
         if let Some(result) = &run.result
             && was_not_carried_out(result.outcome)
             && success.is_none_or(|success| result.finished > success)
@@ -194,8 +197,9 @@ fn schedule_ahead(
     runs: &JobRuns,
     now: WallTime,
 ) -> Option<Condition> {
-    let until = runs.scheduled_until;
-    if until.since(now) <= CLOCK_TOLERANCE || schedule.next_after(now)? > until {
+    let soon = now + SCHEDULE_CLOCK_TOLERANCE;
+    let next = runs.next_instant(schedule, soon)?;
+    if schedule.next_after(soon) == Some(next) {
         return None;
     }
 
@@ -203,13 +207,13 @@ fn schedule_ahead(
         ConditionKind::ScheduleAhead,
         Subject::service(name),
         format!(
-            "its schedule starts no run until after {}, because a leader's clock has already \
-             reached that time",
-            until.rfc3339_seconds()
+            "its schedule omits runs before {}, because a leader's clock has already passed their \
+             times",
+            next.rfc3339_seconds()
         ),
         format!(
-            "check the clocks of the nodes, and then remove the job with `peer service rm {name}` \
-             and create it again"
+            "check the clocks of the nodes; to run the job sooner, use `peer service trigger \
+             {name}`, or remove it and create it again"
         ),
     ))
 }
@@ -221,6 +225,7 @@ mod tests {
     use peer_model::record::{Hlc, RevisionId};
     use peer_model::run::RunOutcome::{Failed, Missed, Skipped, Succeeded, TimedOut, Unknown};
     use peer_model::run::{Run, RunCause, RunResult};
+    use std::time::Duration;
 
     /// Returns a record with one run for each outcome and time of its end.
     fn history(results: &[(RunOutcome, u64)]) -> JobRuns {
@@ -257,6 +262,9 @@ mod tests {
         // The second instant was skipped while the first run was still working.
         let slow = history(&[(Succeeded, 5), (Skipped, 2)]);
         assert_eq!(missed_runs("job", &slow), None);
+
+        let corrected_clock = history(&[(Missed, 900), (Succeeded, 5)]);
+        assert_eq!(missed_runs("job", &corrected_clock), None);
 
         let late = history(&[(Succeeded, 5), (Skipped, 2), (Missed, 6), (Missed, 7)]);
         let cause = missed_runs("job", &late).unwrap().cause;
