@@ -117,6 +117,12 @@ async fn trigger_prints_output_and_exits_with_result() {
     failed.expect_error("run 2 of report: failed");
     assert!(cli.run(0, "service ls").await.contains("(last run failed)"));
 
+    let events = "events --since 10m --until 0s -f type=run -f service=report --format {{.Action}}";
+    let actions = cli
+        .wait_for_output(0, events, |output| output.contains("failed"))
+        .await;
+    assert_eq!(actions.matches("succeeded").count(), 1, "{actions}");
+
     assert_eq!(
         cli.run(0, "service logs --raw --run 1 report").await,
         output

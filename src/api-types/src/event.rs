@@ -64,6 +64,8 @@ string_enum! {
         Task = "task",
         /// An update or a rollback of a service.
         Rollout = "rollout",
+        /// A run of a scheduled job, a pre-start hook or a one-off command.
+        Run = "run",
         /// The leader lease or the voter set.
         Lease = "lease",
         /// A secret.

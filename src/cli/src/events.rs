@@ -32,7 +32,7 @@ const MAX_LINE_BYTES: usize = 2 * 1024 * 1024;
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct EventsArgs {
-    /// Filter events: type=node|service|task|rollout|lease|..., event=, service=, node=,
+    /// Filter events: type=node|service|task|rollout|run|lease|..., event=, service=, node=,
     /// scope=swarm|local
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_filter)]
     filter: Vec<(String, String)>,

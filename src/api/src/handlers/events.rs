@@ -45,6 +45,7 @@ const CLUSTER_ONLY_KINDS: &[ClusterEventKind] = &[
     ClusterEventKind::Service,
     ClusterEventKind::Task,
     ClusterEventKind::Rollout,
+    ClusterEventKind::Run,
     ClusterEventKind::Lease,
     ClusterEventKind::Secret,
     ClusterEventKind::Config,
@@ -307,7 +308,7 @@ impl EventParams {
         // The id and the name of each object that the event concerns.
         let actor = [event.id.as_str(), attribute("name")];
         let service = match event.kind {
-            ClusterEventKind::Service | ClusterEventKind::Rollout => actor,
+            ClusterEventKind::Service | ClusterEventKind::Rollout | ClusterEventKind::Run => actor,
             _ => [
                 attribute("com.docker.swarm.service.id"),
                 attribute("com.docker.swarm.service.name"),

@@ -8,7 +8,8 @@
 //!
 //! - `tracker` counts the changes, and passes them to `recorder`.
 //! - `recorder` compares each changed object with its previous state, and returns the events.
-//! - `canary` has the events of canary releases, and `builder` collects an event's attributes.
+//! - `canary` and `runs` have the events of canary releases and of recorded runs.
+//! - `builder` collects an event's attributes.
 //!
 //! Recording is off until [`crate::Core::enable_event_recording`] is called. The simulator
 //! (`netsim`), which runs many cores in one process, therefore does not pay for it.
@@ -16,6 +17,7 @@
 mod builder;
 mod canary;
 mod recorder;
+mod runs;
 mod tracker;
 
 pub(crate) use tracker::ChangeTracker;
@@ -34,8 +36,8 @@ pub struct ClusterEvent {
     pub kind: ClusterEventKind,
     /// The kind of change, such as `create`, `update` or `remove`.
     pub action: &'static str,
-    /// The id of the object. A rollout uses its service's id. A lease event uses the leader's id,
-    /// or the cluster's id if the voter set changed.
+    /// The id of the object. A rollout or a run uses its service's id. A lease event uses the
+    /// leader's id, or the cluster's id if the voter set changed.
     pub id: String,
     /// Details of the change. The keys are Docker's wherever Docker has an equivalent.
     pub attributes: BTreeMap<&'static str, String>,
@@ -52,6 +54,8 @@ pub enum ClusterEventKind {
     Task,
     /// An update or rollback of a service.
     Rollout,
+    /// A run of a scheduled job, a pre-start hook or a one-off command.
+    Run,
     /// The leader's lease or the voter set.
     Lease,
     /// A secret.
@@ -72,6 +76,7 @@ impl ClusterEventKind {
             ClusterEventKind::Service => "service",
             ClusterEventKind::Task => "task",
             ClusterEventKind::Rollout => "rollout",
+            ClusterEventKind::Run => "run",
             ClusterEventKind::Lease => "lease",
             ClusterEventKind::Secret => "secret",
             ClusterEventKind::Config => "config",

@@ -15,6 +15,7 @@
 
 use super::builder::EventBuilder;
 use super::canary::{self, ReportedOutcomes};
+use super::runs::RunSnapshots;
 use super::{ClusterEvent, ClusterEventKind, StartTime, change_id};
 use crate::cluster::{ClusterState, StoreExt};
 use peer_model::ids::{NodeId, ObjectId, PublicId, ServiceId, TaskId};
@@ -56,6 +57,7 @@ pub struct EventRecorder {
     services: BTreeMap<ServiceId, ServiceSnapshot>,
     rollouts: BTreeMap<ServiceId, Rollout>,
     canary_outcomes: ReportedOutcomes,
+    runs: RunSnapshots,
     tasks: BTreeMap<TaskId, TaskSnapshot>,
     objects: BTreeMap<(ObjectKind, ObjectId), ObjectSnapshot>,
 
@@ -129,6 +131,7 @@ impl EventRecorder {
             services: BTreeMap::new(),
             rollouts: BTreeMap::new(),
             canary_outcomes: ReportedOutcomes::default(),
+            runs: RunSnapshots::default(),
             tasks: BTreeMap::new(),
             objects: BTreeMap::new(),
             boot_term: voter_set.map_or(Term::ZERO, |record| record.stamp.term),
@@ -243,12 +246,12 @@ impl EventRecorder {
             Key::Task(id) | Key::TaskStatus(id) => self.task_events(cluster, id),
             Key::Object(kind, id) => self.object_events(cluster, kind, id),
             Key::CanaryReport(service, id) => self.canary_outcomes.events(cluster, service, id),
+            Key::JobRuns(_, job) => self.runs.events(&cluster.store, job),
             Key::ApiClient(ref name) => client_events(cluster, name),
 
             // These have no events. They are listed so that a new kind must be classified.
             Key::PushedImage(_)
             | Key::CanaryCommand(_)
-            | Key::JobRuns(..)
             | Key::CurrentKey
             | Key::ClusterKey(_)
             | Key::KeyGrant(..)
@@ -337,7 +340,7 @@ impl EventRecorder {
             };
         };
 
-        // The job of a hook or a command is internal. Only its tasks have events.
+        // The job of a hook or a command is internal. Only its runs and its tasks have events.
         if service.owner.is_some() {
             return Vec::new();
         }
