@@ -63,7 +63,8 @@ pub struct Run {
     pub started: Option<WallTime>,
     /// How long the run may be active.
     pub timeout: Duration,
-    /// The tasks that may start, at most one for each slot. Empty once the run has finished.
+    /// The tasks that may start, at most one for each slot and in the order of the slots. Empty
+    /// once the run has finished.
     pub grants: Vec<StartGrant>,
     /// The client of a command that is not detached.
     pub client: Option<RunClient>,
@@ -316,7 +317,19 @@ impl Run {
 
     /// Returns the grant of a slot.
     pub fn grant_of(&self, slot: Slot) -> Option<&StartGrant> {
-        self.grants.iter().find(|grant| grant.slot == slot)
+        let index = self.grants.binary_search_by_key(&slot, |grant| grant.slot);
+        self.grants.get(index.ok()?)
+    }
+
+    /// Adds a grant, which replaces an earlier one of its slot.
+    pub fn add_grant(&mut self, grant: StartGrant) {
+        match self
+            .grants
+            .binary_search_by_key(&grant.slot, |other| other.slot)
+        {
+            Ok(index) => self.grants[index] = grant,
+            Err(index) => self.grants.insert(index, grant),
+        }
     }
 
     /// Returns true if the task may start.

@@ -175,8 +175,7 @@ impl ServiceReconciler<'_> {
                 continue;
             }
 
-            next.grants.retain(|grant| grant.slot != task.slot);
-            next.grants.push(StartGrant {
+            next.add_grant(StartGrant {
                 slot: task.slot,
                 task: task.id,
                 node,
