@@ -66,8 +66,7 @@ pub fn capture(cluster: &ClusterState, now: WallTime) -> Result<Backup, RequestE
         .map(|object| capture_object(object, cluster))
         .collect::<Result<_, _>>()?;
     let services = store
-        .services()
-        .filter(|service| service.owner.is_none())
+        .listed_services()
         .map(|service| capture_service(service, cluster, now))
         .collect::<Result<_, _>>()?;
     let volumes = store

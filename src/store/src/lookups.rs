@@ -51,6 +51,11 @@ impl Store {
         })
     }
 
+    /// Like [`Self::services`], without the internal jobs of hooks and commands.
+    pub fn listed_services(&self) -> impl Iterator<Item = &Service> {
+        self.services().filter(|service| service.owner.is_none())
+    }
+
     /// Returns the service with this id.
     pub fn service(&self, id: ServiceId) -> Option<&Service> {
         match self.get(&Key::Service(id))? {

@@ -45,9 +45,8 @@ pub struct RecentRun {
 impl Query<'_> {
     /// Returns a summary for each service that has a schedule, a hook or recorded runs.
     pub fn run_summaries(&self) -> Vec<RunSummary> {
-        let services = self.cluster.store.services();
+        let services = self.cluster.store.listed_services();
         services
-            .filter(|service| service.owner.is_none())
             .filter_map(|service| self.run_summary(service))
             .collect()
     }

@@ -142,7 +142,7 @@ impl Query<'_> {
     /// Adds each service to the volumes that its first replica claims, even if it has no task.
     fn add_claims_of_services(&self, views: &mut BTreeMap<&str, VolumeView>) {
         let ClusterState { store, specs, .. } = self.cluster;
-        for service in store.services().filter(|service| service.owner.is_none()) {
+        for service in store.listed_services() {
             let Some(spec) = specs.get(store.effective_revision(service)) else {
                 continue;
             };

@@ -17,7 +17,7 @@ use peer_model::time::WallTime;
 pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     let ClusterState { store, specs, .. } = query.cluster;
 
-    for service in store.services().filter(|service| service.owner.is_none()) {
+    for service in store.listed_services() {
         conditions.extend(failed_hook(query, service));
 
         let mut owned = store.runs_owned_by(service.id);

@@ -96,7 +96,7 @@ fn second_instance(query: &Query<'_>, view: &VolumeView) -> Option<Condition> {
 pub fn data_left_behind(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     let ClusterState { store, specs, .. } = query.cluster;
 
-    for service in store.services().filter(|service| service.owner.is_none()) {
+    for service in store.listed_services() {
         // The operator has chosen the node of a pinned service.
         let spec = specs.get(store.effective_revision(service));
         let spec = spec.filter(|spec| !spec.is_pinned());
