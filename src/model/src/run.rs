@@ -163,7 +163,7 @@ pub enum PreStartState {
     Running(String),
     /// A step has failed. The text is a sentence with the cause.
     Failed(String),
-    /// The result of a step is unknown. The text is a sentence with the cause and the remedy.
+    /// The result of a step is unknown. The text is a sentence with the cause.
     Unknown(String),
 }
 
@@ -421,11 +421,13 @@ impl PreStartRun {
     }
 }
 
+/// Returns what an operator must do about a hook of `service` whose outcome is unknown.
+pub fn unknown_hook_remedy(service: &str) -> String {
+    format!("check what it has done, and run it again with `peer service update --force {service}`")
+}
+
 fn unknown_state(title: &str, cause: &str) -> PreStartState {
-    PreStartState::Unknown(format!(
-        "outcome unknown for {title}: {cause}; check what it has done, and run it again with \
-         `peer service update --force`"
-    ))
+    PreStartState::Unknown(format!("outcome unknown for {title}: {cause}"))
 }
 
 #[cfg(test)]

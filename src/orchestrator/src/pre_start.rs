@@ -15,7 +15,7 @@ use super::rollout_status::UPDATING;
 use peer_model::progress::RolloutVerdict;
 use peer_model::record::RevisionId;
 use peer_model::rollout::RolloutState;
-use peer_model::run::PreStartState;
+use peer_model::run::{PreStartState, unknown_hook_remedy};
 use peer_model::spec::{FailureAction, ONE_OFF_SLOT, ServiceSpec};
 use peer_model::task::Slot;
 use std::collections::BTreeSet;
@@ -75,7 +75,10 @@ impl ServiceReconciler<'_> {
                 self.fail_update(action, cause);
             }
             // After a rollback, the next deploy would run the hook again without being asked to.
-            PreStartState::Unknown(cause) => self.fail_update(FailureAction::Pause, cause),
+            PreStartState::Unknown(cause) => {
+                let remedy = unknown_hook_remedy(&self.service.name);
+                self.fail_update(FailureAction::Pause, format!("{cause}; {remedy}"));
+            }
         }
     }
 

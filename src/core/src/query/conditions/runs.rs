@@ -8,7 +8,7 @@ use crate::query::Query;
 use crate::query::run_summary::{last_attempt, last_success, was_not_carried_out};
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::limits::SCHEDULE_CLOCK_TOLERANCE;
-use peer_model::run::{JobRuns, PreStartState, RunOutcome};
+use peer_model::run::{JobRuns, PreStartState, RunOutcome, unknown_hook_remedy};
 use peer_model::service::Service;
 use peer_model::spec::{ONE_OFF_SLOT, Schedule};
 use peer_model::time::WallTime;
@@ -85,22 +85,12 @@ fn failed_hook(query: &Query<'_>, service: &Service) -> Option<Condition> {
                  or run it again with `peer service update --force {name}`"
             ),
         )),
-        PreStartState::Unknown(text) => {
-            // The text ends with a remedy that lacks the service's name.
-            let cause = text
-                .rsplit_once("; ")
-                .map_or(text.as_str(), |(cause, _)| cause);
-
-            Some(Condition::error(
-                ConditionKind::PreStartUnknown,
-                subject,
-                cause,
-                format!(
-                    "check what it has done, and run it again with \
-                     `peer service update --force {name}`"
-                ),
-            ))
-        }
+        PreStartState::Unknown(cause) => Some(Condition::error(
+            ConditionKind::PreStartUnknown,
+            subject,
+            cause,
+            unknown_hook_remedy(name),
+        )),
     }
 }
 
