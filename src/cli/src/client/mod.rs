@@ -38,7 +38,7 @@ use serde_json::Value;
 use socket::discover_socket;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::task::JoinHandle;
@@ -63,6 +63,8 @@ pub struct Client {
     notices: Option<Arc<Mutex<Console>>>,
     /// The log index in the latest response that had one. Clones share it.
     log_index: Arc<Mutex<Option<u64>>>,
+    /// Since when all responses have been stale. Clones share it.
+    stale_since: Arc<Mutex<Option<Instant>>>,
 }
 
 #[derive(Debug, Clone)]
@@ -131,6 +133,7 @@ impl Client {
             input: String::new(),
             notices: None,
             log_index: Arc::default(),
+            stale_since: Arc::default(),
         }
     }
 
@@ -190,6 +193,18 @@ impl Client {
             policy: None,
             ..self.clone()
         }
+    }
+
+    /// Returns for how long the agent has responded without a quorum.
+    pub(crate) fn time_without_quorum(&self) -> Duration {
+        self.lock_stale_since()
+            .map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    fn lock_stale_since(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.stale_since
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn notify(&self, print: impl FnOnce(&mut Console)) {
@@ -472,6 +487,9 @@ impl Client {
             .map_err(|error| connection_lost(&error))?;
         if response.headers().contains_key(STALE_HEADER) {
             self.notify(|console| console.warn_once(STALE_WARNING));
+            self.lock_stale_since().get_or_insert_with(Instant::now);
+        } else {
+            *self.lock_stale_since() = None;
         }
         if let Some(index) = parse_log_index(&response) {
             *self.lock_log_index() = Some(index);
@@ -864,6 +882,10 @@ mod tests {
         client.get_text("/stale").await.unwrap();
         client.get_text("/stale").await.unwrap();
         assert_eq!(err.text(), format!("warning: {STALE_WARNING}\n"));
+
+        assert!(client.time_without_quorum() > Duration::ZERO);
+        client.get_text("/current").await.unwrap();
+        assert_eq!(client.time_without_quorum(), Duration::ZERO);
     }
 
     #[tokio::test]

@@ -5,6 +5,7 @@ use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
 use crate::list::{ListArgs, Row, print_rows};
+use crate::progress::POLL_INTERVAL;
 use crate::runs::{self, RunRef, format_time};
 use crate::task_error;
 use clap::Args;
@@ -62,6 +63,8 @@ const HEADER: [&str; 9] = [
     "MESSAGE",
 ];
 const MAX_MESSAGE_CHARS: usize = 50;
+/// How long a trigger waits for its result without a quorum.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `peer service runs`.
 pub async fn list(args: &Runs, client: &Client, console: &mut Console) -> Result<(), CliError> {
@@ -149,10 +152,15 @@ pub async fn trigger(
     let wait = reference.result(client, |run| {
         console.note_once(&format!("{title}: {}", runs::describe(run)));
     });
-    let run = match tokio::time::timeout(timeout, wait).await {
-        Ok(result) => result?,
-        Err(_) => {
+    let run = tokio::select! {
+        result = wait => result?,
+        () = tokio::time::sleep(timeout) => {
             return Err(CliError::new(format!("timed out waiting for {title}")).hint(continues));
+        }
+        () = quorum_lost(client) => {
+            let message = format!("the result of {title} is unknown: the node reaches no quorum");
+            let hint = format!("check `peer status`, and then `peer service runs {}`", reference.job);
+            return Err(CliError::new(message).hint(hint));
         }
     };
 
@@ -170,4 +178,12 @@ pub async fn trigger(
 
     console.note(&summary);
     Ok(())
+}
+
+/// Completes once the agent has had no quorum for [`QUORUM_TIMEOUT`]. Only a leader ends a run, even
+/// after the run's timeout.
+async fn quorum_lost(client: &Client) {
+    while client.time_without_quorum() < QUORUM_TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
