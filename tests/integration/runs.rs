@@ -130,7 +130,7 @@ async fn trigger_prints_output_and_exits_with_result() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn detached_command_runs_without_replicas() {
+async fn command_runs_without_replicas() {
     let cli = CliHarness::start(PEER, 1).await;
     cli.run(0, "service create --name web --replicas 0 demo/job:1")
         .await;
@@ -139,6 +139,7 @@ async fn detached_command_runs_without_replicas() {
     let runs = wait_for_successes(&cli, "web", 1).await;
     assert_eq!(runs[0]["Cause"], "command");
     assert_ne!(cli.run(0, "service logs web.run-1").await, "");
+    assert_ne!(cli.run(0, "run web greet").await, "");
 
     for args in [
         "run missing greet",

@@ -338,3 +338,44 @@ fn command_on_another_node_returns_status_and_output_and_reads_stdin() {
 
     cluster.tear_down();
 }
+
+#[test]
+fn command_continues_when_agents_restart() {
+    let cluster = three_voters();
+    let create = format!(
+        "peer service create -q --name web --replicas 0 --constraint node.hostname==node2 {}",
+        busybox_image()
+    );
+    cluster.run(1, &create);
+
+    let log = cluster.lab.config.dir.join("run.log");
+    let read_log = || std::fs::read_to_string(&log).unwrap_or_default();
+    let script = format!(
+        "peer run web sh -c 'echo first; until [ -e /tmp/end ]; do sleep 0.1; done; echo last' \
+         >{} 2>&1",
+        log.display()
+    );
+
+    let output = std::thread::scope(|scope| {
+        let client = scope.spawn(|| try_run(&cluster, 1, &script));
+        cluster.wait_until(1, "the command runs", || read_log().contains("first\n"));
+
+        // Node 1 has the client, and node 2 has the task.
+        for node in [1, 2] {
+            cluster.restart_agent(node);
+            cluster.wait_until(1, "the client has reconnected", || {
+                read_log().matches("reconnected").count() >= node
+            });
+        }
+
+        let container = cluster.wait_container(2, "web.run-1");
+        cluster.try_exec(2, &container, "touch /tmp/end");
+        client.join().unwrap()
+    });
+
+    let text = read_log();
+    assert!(text.contains("last\n"), "{text}");
+    assert!(text.contains("the command has succeeded"), "{text}");
+    assert_eq!(output.status.code(), Some(125), "{text}");
+    cluster.tear_down();
+}

@@ -3,7 +3,7 @@
 //! The command uses Docker's exec routes with the task's id, and the agent forwards them.
 
 use super::running::{self, RunningTask};
-use super::session::{Session, SessionEnd, follow_window_size};
+use super::session::{Session, SessionEnd, StandardInput, follow_window_size};
 use super::values::parse_env;
 use crate::client::Client;
 use crate::error::CliError;
@@ -116,7 +116,8 @@ pub async fn exec(args: &Exec, client: &Client) -> Result<(), CliError> {
     let connection = client.upgrade(&format!("{path}/start"), &start).await?;
 
     let resizer = follow_window_size(args.tty, client, &path);
-    match session.run(connection, resizer).await {
+    let mut stdin = StandardInput::default();
+    match session.run(connection, &mut stdin, resizer).await {
         Ok(SessionEnd::OutputEnded) => exit_status(client, &path, &task).await,
         Ok(SessionEnd::Interrupted) => Err(CliError::interrupted()),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(CliError::silent()),

@@ -1,16 +1,18 @@
 //! `peer run`: runs a one-off command in a new task with the settings of a service.
 //!
 //! The task does not start until this client has attached to its container, so no output is lost.
-//! The cluster stops it if the client's keep-alive signals cease.
+//! The cluster stops it if the client's keep-alive signals cease. After a broken connection, the
+//! client attaches again, so the restart of an agent does not stop a command halfway.
 //!
 //! # Invariants
 //!
 //! - Unless the command is detached, stdout has only the command's output.
-//! - Exit status 0 needs both the run's committed result and the end of its output.
+//! - Exit status 0 needs the run's committed result. Without a terminal, it also needs all of the
+//!   output, which may be a database's dump.
 
-use super::session::{Session, SessionEnd, follow_window_size};
-use super::suggest_full_name;
+use super::session::{Session, SessionEnd, StandardInput, follow_window_size};
 use super::values::parse_env;
+use super::{logs, suggest_full_name};
 use crate::client::{ApiError, ApiResult, Client};
 use crate::console::Console;
 use crate::error::CliError;
@@ -18,6 +20,8 @@ use crate::image;
 use crate::progress::POLL_INTERVAL;
 use crate::runs::{self, RunRef};
 use clap::Args;
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
 use peer_api_types::{
     ErrorCode, RunCommand, RunCreated, RunSignal, RunState, RunStatus, SignalRun, Task, TaskState,
     percent_encode,
@@ -28,14 +32,14 @@ use peer_model::units::Nanos;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use std::convert::Infallible;
-use std::io;
+use std::io::ErrorKind;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
-const KEEP_ALIVE_RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a keep-alive signal or a cancellation may take.
 const SIGNAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A task that is prepared sooner causes no progress output.
@@ -202,6 +206,17 @@ struct AttachedCommand<'a> {
     client: &'a Client,
 }
 
+/// A connection to the standard streams of a container.
+type Connection = TokioIo<Upgraded>;
+
+/// How much of a command's output this client has received.
+#[derive(PartialEq, Eq)]
+enum Output {
+    Complete,
+    /// The client was not attached for some time.
+    HasGaps,
+}
+
 /// How the wait for a command's task ends.
 enum Preparation {
     Ready(PreparedTask),
@@ -218,28 +233,109 @@ impl AttachedCommand<'_> {
             Preparation::Ended(run) => return Ok(*run),
         };
 
-        // The path has the task's id, because the container's id is only a claim of its node.
-        let container = format!("/containers/{}", percent_encode(&task.id));
-        let stdin = u8::from(self.session.is_interactive);
-        let attach = format!("{container}/attach?stream=1&stdout=1&stderr=1&stdin={stdin}");
-        let connection = self.client.upgrade_empty(&attach).await?;
+        let connection = match self.attach(&task).await {
+            Err(ApiError::Rejected { status: 501, .. }) if !self.session.is_interactive => {
+                return self.follow_without_attaching(console).await;
+            }
+            connection => connection?,
+        };
         self.send(RunSignal::Start, self.client).await?;
 
-        let resizer = self.resize_once_started(&task.id, &container);
-        let mut session = pin!(self.session.run(connection, resizer));
-
         // The output does not end if the container never starts, so the run is watched too.
-        let end = tokio::select! {
-            end = &mut session => end,
+        let mut relay = pin!(self.relay(connection, &task, console));
+        let output = tokio::select! {
+            output = &mut relay => output?,
             run = self.result_without_exit() => {
-                let _ = timeout(LAST_OUTPUT_TIMEOUT, &mut session).await;
+                let _ = timeout(LAST_OUTPUT_TIMEOUT, &mut relay).await;
                 return run;
             }
         };
-        self.check_session(end, &task).await?;
 
         let result = timeout(RESULT_TIMEOUT, self.reference.result(self.client, |_| {})).await;
-        result.map_err(|_| self.no_result_error())?
+        let run = result.map_err(|_| self.no_result_error())??;
+
+        let is_output_lost = output == Output::HasGaps && !self.session.is_tty;
+        if is_output_lost && run.state == RunState::Succeeded {
+            let cause = "the command has succeeded, but the connection was interrupted";
+            return Err(self.incomplete_output_error(cause));
+        }
+        Ok(run)
+    }
+
+    /// Starts the command on the built-in engine, which has only logs, and prints them at the end.
+    async fn follow_without_attaching(&self, console: &mut Console) -> Result<RunStatus, CliError> {
+        self.send(RunSignal::Start, self.client).await?;
+
+        let run = self.reference.result(self.client, |_| {}).await?;
+        logs::print_output(&run, self.client, console).await?;
+        Ok(run)
+    }
+
+    async fn attach(&self, task: &PreparedTask) -> ApiResult<Connection> {
+        let container = task.container_path();
+        let stdin = u8::from(self.session.is_interactive);
+
+        let path = format!("{container}/attach?stream=1&stdout=1&stderr=1&stdin={stdin}");
+        self.client.upgrade_empty(&path).await
+    }
+
+    /// Connects the standard streams to the command until it has ended.
+    async fn relay(
+        &self,
+        mut connection: Connection,
+        task: &PreparedTask,
+        console: &mut Console,
+    ) -> Result<Output, CliError> {
+        let job = &self.reference.job;
+        let mut stdin = StandardInput::default();
+        let mut output = Output::Complete;
+
+        loop {
+            let resizer = self.resize_once_started(task);
+            match self.session.run(connection, &mut stdin, resizer).await {
+                Ok(SessionEnd::Interrupted) => return Err(CliError::interrupted()),
+                Ok(SessionEnd::OutputEnded) if self.exits_soon(task).await => return Ok(output),
+                Ok(SessionEnd::OutputEnded) => {}
+                Err(error) => match error.kind() {
+                    ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => {}
+                    ErrorKind::BrokenPipe => return Err(CliError::silent()),
+                    _ => return Err(self.incomplete_output_error(&error.to_string())),
+                },
+            }
+
+            // The engine has closed the command's input, so the command may work on a part of it.
+            if self.session.is_interactive && !self.session.is_tty {
+                return Err(self.incomplete_output_error("the connection ended before the command"));
+            }
+
+            console.warn(&format!(
+                "lost the connection to {job}, which continues: reconnecting"
+            ));
+            output = Output::HasGaps;
+            match self.reattach(task).await? {
+                Some(next) => connection = next,
+                None => return Ok(output),
+            }
+            console.note(&format!(
+                "reconnected; see the missing output with: peer service logs {job}"
+            ));
+        }
+    }
+
+    /// Returns a new connection to the command, or `None` if it has ended meanwhile.
+    async fn reattach(&self, task: &PreparedTask) -> Result<Option<Connection>, CliError> {
+        while !runs::has_ended(&self.reference.read(self.client).await?) {
+            // The engine also attaches to a stopped container, whose output would never end.
+            if let Ok(connection) = self.attach(task).await
+                && let Ok(false) = self.has_exited(task).await
+            {
+                return Ok(Some(connection));
+            }
+
+            sleep(RETRY_INTERVAL).await;
+        }
+
+        Ok(None)
     }
 
     /// Waits until the task's container exists.
@@ -271,17 +367,17 @@ impl AttachedCommand<'_> {
     }
 
     /// Follows the size of the local terminal. The engine refuses a size before the start.
-    async fn resize_once_started(&self, task: &str, container: &str) {
+    async fn resize_once_started(&self, task: &PreparedTask) {
         if !self.session.is_tty {
             return;
         }
 
         let has_started = |task: Task| task.status.state.rank() > TaskState::Ready.rank();
-        while !self.read_task(task).await.is_some_and(has_started) {
+        while !self.read_task(&task.id).await.is_some_and(has_started) {
             sleep(POLL_INTERVAL).await;
         }
 
-        follow_window_size(true, &self.client.without_retries(), container).await;
+        follow_window_size(true, &self.client.without_retries(), &task.container_path()).await;
     }
 
     /// Returns the run's result if it has no exit code. Otherwise the output ends by itself, after
@@ -295,46 +391,35 @@ impl AttachedCommand<'_> {
         Ok(run)
     }
 
-    /// Fails unless the session has ended because the command has.
-    async fn check_session(
-        &self,
-        end: io::Result<SessionEnd>,
-        task: &PreparedTask,
-    ) -> Result<(), CliError> {
-        let cause = match end {
-            Ok(SessionEnd::Interrupted) => return Err(CliError::interrupted()),
-            Ok(SessionEnd::OutputEnded) if self.has_exited(task).await => return Ok(()),
-            Ok(SessionEnd::OutputEnded) => "the connection ended before the command".to_owned(),
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-                return Err(CliError::silent());
-            }
-            Err(error) => error.to_string(),
-        };
-
-        let job = &self.reference.job;
-        let message = format!("the output of {job} may be incomplete: {cause}");
-        Err(CliError::new(message).hint(format!("see it with: peer service logs {job}")))
-    }
-
-    /// Returns true if the container has exited. An agent that stops also ends the output, in the
-    /// same way as the command's exit.
-    async fn has_exited(&self, task: &PreparedTask) -> bool {
-        // Unlike the other routes, this one does not accept a task's id.
-        let path = format!("/containers/{}/json", percent_encode(&task.container_id));
+    /// Returns true if the command's exit has ended its output. An agent that stops ends the output
+    /// in the same way, and then fails the next request.
+    async fn exits_soon(&self, task: &PreparedTask) -> bool {
         let start = Instant::now();
         loop {
-            match self.client.get::<Container>(&path).await {
-                Ok(Container { state }) if state.has_exited() => return true,
-                // The container was removed, or its engine cannot inspect it.
-                Err(ApiError::Rejected {
-                    status: 404 | 501, ..
-                }) => return true,
-                _ if start.elapsed() >= EXIT_TIMEOUT => return false,
-                _ => {}
+            match self.has_exited(task).await {
+                Ok(true) => return true,
+                Ok(false) if start.elapsed() < EXIT_TIMEOUT => sleep(POLL_INTERVAL).await,
+                Ok(false) | Err(_) => return false,
             }
-
-            sleep(POLL_INTERVAL).await;
         }
+    }
+
+    async fn has_exited(&self, task: &PreparedTask) -> ApiResult<bool> {
+        // Unlike the other routes, this one does not accept a task's id.
+        let path = format!("/containers/{}/json", percent_encode(&task.container_id));
+
+        match self.client.get::<Container>(&path).await {
+            Ok(container) => Ok(container.state.has_exited()),
+            // The container was removed.
+            Err(ApiError::Rejected { status: 404, .. }) => Ok(true),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn incomplete_output_error(&self, cause: &str) -> CliError {
+        let job = &self.reference.job;
+        let message = format!("the output of {job} may be incomplete: {cause}");
+        CliError::new(message).hint(format!("see it with: peer service logs {job}"))
     }
 
     fn no_result_error(&self) -> CliError {
@@ -361,7 +446,7 @@ impl AttachedCommand<'_> {
         loop {
             sleep(KEEP_ALIVE_INTERVAL).await;
             while !self.try_send(RunSignal::KeepAlive).await {
-                sleep(KEEP_ALIVE_RETRY).await;
+                sleep(RETRY_INTERVAL).await;
             }
         }
     }
@@ -393,6 +478,13 @@ impl AttachedCommand<'_> {
 struct PreparedTask {
     id: String,
     container_id: String,
+}
+
+impl PreparedTask {
+    /// The path has the task's id, because the container's id is only a claim of its node.
+    fn container_path(&self) -> String {
+        format!("/containers/{}", percent_encode(&self.id))
+    }
 }
 
 fn prepared(task: Task) -> Option<PreparedTask> {

@@ -49,6 +49,7 @@ impl Session {
     pub async fn run(
         self,
         connection: impl AsyncRead + AsyncWrite,
+        stdin: &mut StandardInput,
         resizer: impl Future<Output = ()>,
     ) -> io::Result<SessionEnd> {
         let (output, input) = tokio::io::split(connection);
@@ -64,7 +65,7 @@ impl Session {
 
         // The session continues after the end of the input, so this never completes.
         let background = async {
-            tokio::join!(send_input(self.is_interactive, input), resizer);
+            tokio::join!(send_input(self.is_interactive, stdin, input), resizer);
             std::future::pending::<SessionEnd>().await
         };
 
@@ -82,18 +83,39 @@ impl Session {
     }
 }
 
+/// The standard input of this process. Consecutive connections share it, so that they lose no key.
+#[derive(Default)]
+pub struct StandardInput {
+    /// `None` until the first read.
+    chunks: Option<mpsc::Receiver<Vec<u8>>>,
+}
+
+impl StandardInput {
+    /// Returns the next bytes, or `None` at the end. Cancel-safe.
+    async fn next_chunk(&mut self) -> Option<Vec<u8>> {
+        // A read of standard input cannot be cancelled, so it has its own thread.
+        if self.chunks.is_none() {
+            let (sender, chunks) = mpsc::channel(1);
+            std::thread::spawn(move || read_input(&sender));
+            self.chunks = Some(chunks);
+        }
+
+        self.chunks.as_mut()?.recv().await
+    }
+}
+
 /// Copies standard input if `is_interactive`, and then closes the sending half of the connection.
-async fn send_input(is_interactive: bool, mut connection: impl AsyncWrite + Unpin) {
+async fn send_input(
+    is_interactive: bool,
+    stdin: &mut StandardInput,
+    mut connection: impl AsyncWrite + Unpin,
+) {
     if !is_interactive {
         return;
     }
 
-    // A read of standard input cannot be cancelled, so it has its own thread.
-    let (sender, mut chunks) = mpsc::channel(1);
-    std::thread::spawn(move || read_input(&sender));
-
     // A write fails if the command has exited. Its output and its exit status are still needed.
-    while let Some(chunk) = chunks.recv().await {
+    while let Some(chunk) = stdin.next_chunk().await {
         if connection.write_all(&chunk).await.is_err() {
             return;
         }
