@@ -19,6 +19,7 @@ FAULT_PROFILES = ["calm", "one", "swarm", "storm", "rewind"]
 
 # The lab tests that also run on the newest engine, once with each image store.
 CORE_LAB_TESTS = [
+    "deploy::folder_is_deployed_once_and_crashing_release_rolls_back",
     "docker_cli::stack_deploys_updates_and_is_removed_completely",
     "exec::task_containers_are_reachable_from_other_nodes",
     "images::images_reach_all_nodes_without_a_registry",

@@ -20,7 +20,7 @@ use peer_api_types::{
     ClusterImage, ImageLayers, KnownLayers, PushProgress, PushResult, UpdateResponse,
     percent_encode,
 };
-use peer_engine::images::{ImageArchive, ImageError, pack};
+use peer_engine::images::{ImageArchive, ImageError, image_id, pack};
 use peer_model::image::ImageRef;
 use peer_model::units::format_size;
 use serde::Deserialize;
@@ -336,6 +336,12 @@ fn pack_local(id: &str, known_layers: usize) -> Result<Upload, CliError> {
         }
     });
     Ok(Upload::Parts(parts))
+}
+
+/// Returns the id that a local image gets in the cluster. With the containerd store, it differs
+/// from the engine's own id, and only the image's archive has it.
+pub async fn id_in_cluster(engine_id: &str) -> Result<String, ImageError> {
+    image_id(save_local(engine_id)?).await
 }
 
 /// Returns the output of `docker image save`. If that fails, docker prints the reason.

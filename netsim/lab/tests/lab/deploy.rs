@@ -65,6 +65,10 @@ fn folder_is_deployed_once_and_crashing_release_rolls_back() {
     assert_eq!(before.len(), 2);
     assert_eq!(containers(&cluster), before);
 
+    let dir = cluster.lab.config.dir.display();
+    let plan = cluster.run(1, &format!("cd {dir}/shop; peer deploy --dry-run 2>&1"));
+    assert!(plan.contains("no changes"), "{plan}");
+
     let crashing = deploy(&cluster, r#"["2", "crash"]"#);
     let text = output_text(&crashing);
     assert_eq!(crashing.status.code(), Some(1), "{text}");

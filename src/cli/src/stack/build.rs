@@ -11,7 +11,6 @@ use peer_api_types::{Node, Platform};
 use peer_compose::{Build, Stack};
 use peer_model::image::ImageRef;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use std::process::Stdio;
 
 /// The flags of `peer deploy` that concern the images.
@@ -49,8 +48,6 @@ struct BuiltImage {
     id: String,
     os: String,
     architecture: String,
-    /// Set only by the containerd store, whose `id` differs from the one in the cluster.
-    descriptor: Option<IgnoredAny>,
 }
 
 /// Builds all images, then pushes them, and makes the services of `stack` use exactly these.
@@ -81,17 +78,14 @@ pub async fn provide_images(
 
     for (name, image) in built {
         let digest = if args.dry_run {
-            image.id.clone()
+            let id = pushed_image::id_in_cluster(&image.id).await;
+            id.map_err(|error| {
+                CliError::new(format!("cannot read the local image {name}: {error}"))
+            })?
         } else {
             push(name, is_quiet, client, console).await?
         };
         pin(stack, name, &digest, &image);
-
-        if args.dry_run && image.descriptor.is_some() {
-            console.note_once(
-                "With the containerd image store, a dry run shows every built image as changed.",
-            );
-        }
     }
 
     Ok(())

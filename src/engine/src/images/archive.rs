@@ -50,6 +50,19 @@ fn find_file(files: &CopiedFiles, path: &str) -> Result<CopiedFile, ImageError> 
     file.ok_or_else(|| missing_file_error(path))
 }
 
+/// Returns the id of the first image in an archive, which is the digest of its config.
+pub async fn image_id(archive: ImageArchive<'_>) -> Result<String, ImageError> {
+    let (output, mut parts) = mpsc::channel(1);
+    let discarding = async { while parts.recv().await.is_some() {} };
+    let reading = async move {
+        let mut filter = ArchiveFilter::new(output);
+        filter.copy_image(archive, u64::MAX, None, 0).await
+    };
+
+    let (files, ()) = tokio::join!(reading, discarding);
+    Ok(files?.id)
+}
+
 impl ArchiveFilter {
     /// Creates a filter that writes the new archive to `output`.
     pub fn new(output: mpsc::Sender<Bytes>) -> Self {

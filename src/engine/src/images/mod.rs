@@ -12,6 +12,7 @@ mod gzip;
 mod pack;
 mod tar_stream;
 
+pub use archive::image_id;
 pub use gzip::decompress;
 pub use pack::pack;
 
