@@ -51,6 +51,7 @@ fn cluster_is_created_used_and_upgraded_over_ssh() {
     ssh_prompts_only_on_terminal(&machines);
     contexts_select_the_agent(&machines);
     docker_cli_connects(&machines);
+    folder_is_deployed_from_workstation(&machines);
 
     machines.run(WORKSTATION, BUILD_RELEASES);
     machines.run(
@@ -338,6 +339,30 @@ fn contexts_select_the_agent(machines: &Fixture) {
         DOCKER_CONTEXT=two name
         docker context use two >&2; name; docker context use default >&2";
     assert_eq!(machines.run(WORKSTATION, script), "node1\nnode2\nnode2\n");
+}
+
+fn folder_is_deployed_from_workstation(machines: &Fixture) {
+    let deploy = format!(
+        r#"set -e; mkdir shop; cd shop
+        echo 'from the workstation' >note
+        printf 'FROM %s\nCOPY note /\n' {} >Dockerfile
+        echo 'services: {{app: {{build: ., pre_start: [{{command: cat /note}}]}}}}' >compose.yaml
+        {PEER} deploy --timeout 2m"#,
+        busybox_image()
+    );
+    machines.run(WORKSTATION, &deploy);
+
+    let run = format!("echo input | {PEER} run -i shop_app cat /note -");
+    let output = machines.run(WORKSTATION, &run);
+    assert_eq!(output.trim(), "from the workstation\ninput");
+
+    let forward = format!(
+        "{PEER} port-forward shop_app 15000:5000 >/dev/null & trap \"kill $!; wait\" EXIT; \
+         curl -sf --retry 20 --retry-delay 1 --retry-connrefused http://127.0.0.1:15000/"
+    );
+    assert!(machines.run(WORKSTATION, &forward).contains("greeter 1"));
+
+    machines.run(WORKSTATION, &format!("{PEER} stack rm --detach=false shop"));
 }
 
 fn docker_cli_connects(machines: &Fixture) {
