@@ -1,8 +1,13 @@
 //! Scripted schedules, pre-start hooks and commands. J1 to J4 check each simulation, and the tests
 //! check how its runs end.
 
+use crate::planned_op;
 use crate::trust::plan;
-use netsim::sim::plan::{Change, Fault, JobParams, Op, Plan, PlannedFault, ServiceParams};
+use netsim::sim::generate::{Profile, RunSize, generate_plan};
+use netsim::sim::plan::{
+    Change, Fault, JobParams, NetworkAttachment, NetworkParams, Op, Plan, PlannedFault,
+    ServiceParams,
+};
 use netsim::sim::run::{Outcome, TraceLevel, run};
 use peer_model::run::RunOutcome::{
     Cancelled, Failed, Missed, Skipped, Succeeded, TimedOut, Unknown,
@@ -375,4 +380,79 @@ fn commands_end_with_their_results_when_leader_is_killed() {
     for (number, result) in (1..).zip([Succeeded, Failed, TimedOut, Cancelled]) {
         assert_outcomes(&outcome, &format!("web.run-{number}"), &[result]);
     }
+}
+
+// ---- Random faults
+
+/// Returns runs of every kind: schedules with and without retries, and the hooks and commands of a
+/// service on a cluster network. The times are seconds.
+fn mixed_runs() -> Vec<(u64, Op)> {
+    let retrying = Op::CreateJob {
+        service: "retries".to_owned(),
+        spec: JobParams {
+            replicas: Some(2),
+            command: "exit 0 3000".to_owned(),
+            restarts: true,
+            labels: label_map(&[EVERY_5_S]),
+        },
+    };
+    let network = Op::CreateNetwork {
+        network: "shop".to_owned(),
+        spec: NetworkParams::default(),
+    };
+    let service = Op::Create {
+        service: "shop".to_owned(),
+        spec: ServiceParams {
+            labels: label_map(&[(PRE_START_LABEL, "exit 0 2000")]),
+            networks: vec![NetworkAttachment {
+                network: "shop".to_owned(),
+                aliases: Vec::new(),
+            }],
+            ..ServiceParams::plain(2, 0)
+        },
+    };
+
+    let mut ops = scheduled_jobs();
+    ops.extend([(5, network), (6, retrying), (7, service)]);
+    for release in 2..6 {
+        let command = Op::RunCommand {
+            service: "shop".to_owned(),
+            command: "exit 0 4000".to_owned(),
+            timeout_s: 30,
+            detached: true,
+        };
+        let image = Change::Image(format!("app:{release}"));
+
+        ops.push((release * 15, update("shop", image)));
+        ops.push((release * 15 + 5, command));
+    }
+
+    ops
+}
+
+#[test]
+fn runs_keep_invariants_under_random_faults() {
+    let mut failures = Vec::new();
+    let seeds: u64 = std::env::var("SEEDS").map_or(8, |text| text.parse().unwrap()); // TEMP
+
+    for profile in Profile::ALL {
+        for seed in 1..=seeds {
+            let mut plan = generate_plan(seed, profile, RunSize { nodes: 5, secs: 90 });
+            for (at_s, op) in mixed_runs() {
+                plan.ops.push(planned_op(at_s * 1_000, 0, op));
+            }
+            plan.ops.sort_by_key(|op| op.at_ms);
+
+            if let Some(violation) = run(&plan, TraceLevel::Off).violation {
+                std::fs::write(
+                    format!("/tmp/plans/{}-{seed}.toml", profile.name()),
+                    plan.to_toml().unwrap(),
+                )
+                .unwrap(); // TEMP
+                failures.push(format!("{} {seed}: {violation:?}", profile.name()));
+            }
+        }
+    }
+
+    assert!(failures.is_empty(), "{failures:#?}");
 }
