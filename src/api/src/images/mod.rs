@@ -18,6 +18,7 @@
 //! against it. The source itself therefore needs no trust.
 
 mod fetch;
+mod kept_upload;
 mod protocol;
 mod push;
 mod resolver;

@@ -3,6 +3,7 @@
 //! The record is written last, so a failed or interrupted push changes no name. The copies that it
 //! has already made are unused images, which the cleanup removes.
 
+use super::kept_upload::KeptUpload;
 use super::protocol::{
     ImageProtocol, Peer, RECEIVE_TIMEOUT, RESPONSE_TIMEOUT, Request, Response, connection_error,
     engine_timeout, send_part,
@@ -44,6 +45,16 @@ pub(crate) enum PushSource {
     Engine(String, ImageDetails),
     /// An archive from the client, which omits the layers of the base.
     Upload(Upload, Option<BaseImage>),
+}
+
+/// An image that a push has stored on this node.
+#[derive(Default)]
+struct StoredImage {
+    /// The digest of its config.
+    id: String,
+    /// The compressed bytes that the client has sent.
+    uploaded_bytes: u64,
+    upload: KeptUpload,
 }
 
 impl From<ImageError> for ApiError {
@@ -158,16 +169,10 @@ impl ImageService {
         let host = host.unwrap_or_else(|| node.to_string());
         progress.send_modify(|progress| progress.nodes = vec![host.clone()]);
 
-        let uploaded = ByteCounter::new();
-        let id = store_locally(engine, name, source, &uploaded, progress).await?;
-        let reference = format!("{name}@{id}");
-        let completing = self.copy_and_record(engine, name, id, host, progress);
-        let result = engine.keep_image_during(&reference, completing).await?;
-
-        Ok(PushResult {
-            uploaded_bytes: uploaded.get(),
-            ..result
-        })
+        let image = store_locally(engine, name, source, progress).await?;
+        let reference = format!("{name}@{}", image.id);
+        let completing = self.copy_and_record(engine, name, image, host, progress);
+        engine.keep_image_during(&reference, completing).await
     }
 
     /// Completes a push whose image is stored on this node, which has the hostname `host`.
@@ -175,11 +180,11 @@ impl ImageService {
         &self,
         engine: &DockerEngine,
         name: &str,
-        id: String,
+        image: StoredImage,
         host: String,
         progress: &watch::Sender<PushProgress>,
     ) -> Result<PushResult, ApiError> {
-        let reference = format!("{name}@{id}");
+        let reference = format!("{name}@{}", image.id);
         let found = engine
             .find_image(&reference)
             .await
@@ -196,6 +201,7 @@ impl ImageService {
             reference: &reference,
             engine_id: &engine_id,
             size: details.size,
+            upload: &image.upload,
             progress,
             sent: ByteCounter::new(),
         };
@@ -225,7 +231,7 @@ impl ImageService {
 
         let ImageDetails { size, os, arch, .. } = details;
         let version = ImageVersion {
-            id,
+            id: image.id,
             size,
             os,
             arch,
@@ -246,7 +252,7 @@ impl ImageService {
             reference,
             nodes: hosts,
             failed_copies,
-            uploaded_bytes: 0,
+            uploaded_bytes: image.uploaded_bytes,
             copied_bytes,
             warnings: Warnings::never_null(receipt.warnings),
         })
@@ -261,6 +267,7 @@ struct Copying<'a> {
     reference: &'a str,
     engine_id: &'a str,
     size: u64,
+    upload: &'a KeptUpload,
     progress: &'a watch::Sender<PushProgress>,
     /// The compressed bytes that were sent to all nodes together.
     sent: ByteCounter,
@@ -343,7 +350,10 @@ impl Copying<'_> {
         mut destinations: Vec<Destination>,
     ) -> Result<Vec<Destination>, ImageError> {
         let limit = engine_timeout(self.size);
-        let mut archive = self.engine.pack_image(self.engine_id, known_layers)?;
+        let mut archive = match self.upload.archive_for(known_layers) {
+            Some(upload) => upload,
+            None => self.engine.pack_image(self.engine_id, known_layers)?,
+        };
         let mut sent_bytes = 0;
 
         while destinations.iter().any(Destination::is_receiving) {
@@ -418,24 +428,31 @@ fn destination_rank(node: &NodeView) -> impl Ord + use<> {
     )
 }
 
-/// Gives the image its local tag in this node's engine, and returns its id.
+/// Gives the image its local tag in this node's engine.
 async fn store_locally(
     engine: &DockerEngine,
     name: &str,
     source: PushSource,
-    uploaded: &ByteCounter,
     progress: &watch::Sender<PushProgress>,
-) -> Result<String, ImageError> {
+) -> Result<StoredImage, ImageError> {
+    let mut image = StoredImage::default();
+
     let (archive, base) = match source {
         PushSource::Engine(_, ImageDetails { id: Some(id), .. }) => {
             engine.tag_if_present(&format!("{name}@{id}")).await?;
-            return Ok(id);
+            return Ok(StoredImage { id, ..image });
         }
         // In the containerd store, only the archive has the id.
         PushSource::Engine(engine_id, _) => (engine.save_image(&engine_id)?, None),
         PushSource::Upload(upload, base) => {
-            let packed = upload_archive(upload).inspect_ok(move |part| {
-                uploaded.add(part.len());
+            // An upload without a base can be any archive, also one with further images.
+            if let Some(base) = &base {
+                image.upload = KeptUpload::new(base.known_layers);
+            }
+
+            let packed = upload_archive(upload).inspect_ok(|part| {
+                image.uploaded_bytes += part.len() as u64;
+                image.upload.append(part);
                 traffic::RECEIVED.add(part.len());
             });
             (decompress(packed.boxed()), base)
@@ -451,5 +468,9 @@ async fn store_locally(
     if loaded.is_err() && base.is_some() {
         progress.send_modify(|progress| progress.needs_all_layers = true);
     }
-    loaded
+
+    Ok(StoredImage {
+        id: loaded?,
+        ..image
+    })
 }
