@@ -193,6 +193,54 @@ fn small_change_on_large_base_sends_only_missing_layers() {
     cluster.tear_down();
 }
 
+/// Measures the time from the end of a build until the new release responds. The baseline is one
+/// `docker save` of the image, without which no engine gives out a layer.
+#[test]
+#[ignore = "benchmark"]
+fn benchmark_deploy_against_export() {
+    let cluster = Cluster::up(3);
+    cluster.wait_voters(1, 3);
+    build_layered(&cluster, 0);
+
+    let file = cluster.lab.config.dir.join("layered/compose.yaml");
+    let service = "{build: ., image: 'layered:1', ports: ['9000:5000'], \
+                   deploy: {replicas: 3, update_config: {order: start-first, monitor: 1s}}}";
+    std::fs::write(&file, format!("services: {{web: {service}}}")).unwrap();
+
+    // The engine of node 1 acts as a laptop's.
+    let host = agent_host(&cluster, 2);
+    let deploy = format!("peer -H {host} deploy --no-build -c {}", file.display());
+    cluster.run(1, &deploy);
+
+    for version in 1..=5 {
+        build_layered(&cluster, version);
+        let latency = std::thread::scope(|scope| {
+            let start = Instant::now();
+            scope.spawn(|| cluster.run(1, &deploy));
+
+            cluster.wait_until(1, "the new release responds", || serves_version(version));
+            start.elapsed()
+        });
+
+        let start = Instant::now();
+        cluster.run(1, "docker save layered:1 >/dev/null");
+        let export = start.elapsed();
+
+        let ratio = latency.div_duration_f64(export);
+        println!("first response after {latency:.2?}, export {export:.2?}, ratio {ratio:.1}");
+    }
+
+    cluster.tear_down();
+}
+
+/// Returns whether this version of the greeter responds to one of a few requests to three nodes.
+fn serves_version(version: u32) -> bool {
+    let greeting = format!("Hello from greeter {version} ");
+    let mut nodes = (1..=3).cycle().take(12);
+
+    nodes.any(|node| get(node, 9000).is_ok_and(|body| body.starts_with(&greeting)))
+}
+
 /// Each image starts on node 3 only: one was built there, one has lost its pushed copies, and one
 /// came from a registry that is gone.
 #[test]
