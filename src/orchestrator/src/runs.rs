@@ -24,7 +24,7 @@ use peer_model::ids::{NodeId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::RUN_CLIENT_TIMEOUT;
 use peer_model::run::{JobRuns, Run, RunCause, RunOutcome, RunResult, StartGrant};
-use peer_model::spec::{Overlap, Schedule, ServiceSpec};
+use peer_model::spec::{Mode, Overlap, Schedule, ServiceSpec};
 use peer_model::task::{Slot, Task, TaskPhase, TaskStatus, is_outage};
 use peer_model::time::WallTime;
 use peer_model::units::format_duration;
@@ -71,6 +71,7 @@ impl ServiceReconciler<'_> {
 
         if let Some(run) = self.active_run {
             self.stop_tasks_that_get_no_grant(run, soft_state);
+            self.stop_unplaced_tasks_of_absent_nodes(run, spec);
             self.reconcile_job(spec, soft_state, new_id);
 
             match self.result_of(run, soft_state) {
@@ -133,6 +134,24 @@ impl ServiceReconciler<'_> {
 
             if let Some(reason) = self.reason_for_no_start(task, run, soft_state) {
                 self.shut_down(id, reason);
+            }
+        }
+    }
+
+    /// Stops each task of a global run that waits for room on a node which no longer takes part.
+    fn stop_unplaced_tasks_of_absent_nodes(&mut self, run: &Run, spec: &ServiceSpec) {
+        if spec.mode != Mode::GlobalJob {
+            return;
+        }
+
+        let ready = self.slots_of_ready_nodes(spec);
+        for id in self.tasks.live_ids_where(|task| task.node.is_none()) {
+            // A granted task was placed, and that version of its record has yet to arrive.
+            let slot = self.tasks[id].slot;
+            let is_granted = run.grant_of(slot).is_some_and(|grant| grant.task == id);
+
+            if !is_granted && !ready.contains(&slot) {
+                self.shut_down(id, "its node is no longer available");
             }
         }
     }

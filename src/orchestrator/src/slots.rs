@@ -266,13 +266,7 @@ impl ServiceReconciler<'_> {
     /// Returns a global service's slots: every ready, eligible node, and every node that is not
     /// ready but may keep its existing task.
     pub(super) fn node_slots(&self, spec: &ServiceSpec) -> BTreeSet<Slot> {
-        let mut desired: BTreeSet<Slot> = self
-            .scheduler()
-            .eligible_nodes(spec)
-            .into_iter()
-            .filter(|node| self.nodes.get(node).is_some_and(NodeInfo::is_ready))
-            .map(Slot::Node)
-            .collect();
+        let mut desired = self.slots_of_ready_nodes(spec);
 
         // A node that accepts no new tasks (paused, engine unreachable) has a slot only if it
         // already has a task.
@@ -285,6 +279,16 @@ impl ServiceReconciler<'_> {
         }
 
         desired
+    }
+
+    /// Returns the slots in which a global service or job gets a new task.
+    pub(super) fn slots_of_ready_nodes(&self, spec: &ServiceSpec) -> BTreeSet<Slot> {
+        self.scheduler()
+            .eligible_nodes(spec)
+            .into_iter()
+            .filter(|node| self.nodes.get(node).is_some_and(NodeInfo::is_ready))
+            .map(Slot::Node)
+            .collect()
     }
 
     fn may_keep_global_task(&self, task: &Task, node: NodeId, spec: &ServiceSpec) -> bool {

@@ -156,6 +156,21 @@ fn global_run_uses_each_available_node_once() {
 }
 
 #[test]
+fn global_run_ends_when_node_of_unplaced_task_is_lost() {
+    let mut harness = start(ServiceSpec {
+        mode: Mode::GlobalJob,
+        ..scheduled_spec("succeeds", json!({}))
+    });
+    harness.node(id(3)).has_disk_pressure = true;
+    harness.run_for(12 * SECOND);
+    assert_eq!(harness.run_outcomes(), [None]);
+
+    harness.node(id(3)).liveness = Liveness::Down;
+    harness.run_for(2 * SECOND);
+    assert_eq!(harness.run_outcomes(), [Some(Succeeded)]);
+}
+
+#[test]
 fn run_fails_if_its_last_task_is_rejected_before_grant() {
     let mut harness = start(ServiceSpec {
         mode: Mode::ReplicatedJob {
