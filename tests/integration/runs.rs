@@ -208,3 +208,35 @@ async fn cancelled_hook_fails_update_and_keeps_old_tasks() {
     output.expect_error("cancelled by an operator");
     assert_eq!(cli.running_images("web", 1).await, ["demo/greeter:1"]);
 }
+
+/// Writes a stack of a worker and of a service whose hook runs `hook_image`.
+fn write_stack(cli: &CliHarness, release: u32, hook_image: &str) {
+    let common = format!(
+        "image: 'demo/greeter:1', environment: [RELEASE={release}], \
+         deploy: {{update_config: {{monitor: 100ms}}, rollback_config: {{monitor: 100ms}}}}"
+    );
+    let web = format!("{{{common}, pre_start: [{{image: '{hook_image}'}}]}}");
+
+    cli.write_file(
+        "compose.yaml",
+        &format!("services: {{web: {web}, worker: {{{common}}}}}"),
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stack_rollback_after_failed_hook_keeps_release_before_it() {
+    let cli = CliHarness::start(PEER, 1).await;
+    for release in [1, 2] {
+        write_stack(&cli, release, "demo/job:1");
+        cli.run(0, "deploy st").await;
+    }
+    write_stack(&cli, 3, "demo/greeter:bad");
+    cli.run_failing(0, "deploy st").await;
+
+    let output = cli.try_run(0, "stack rollback st").await;
+    assert!(
+        output.stderr.contains("st_web was already rolled back"),
+        "{output:?}"
+    );
+    assert_eq!(output.expect_success(), "");
+}

@@ -70,7 +70,7 @@ pub async fn roll_back(
 
     // Without the failed spec, the deploy before it would look like the latest one.
     for service in services.values_mut() {
-        if let Some(spec) = automatically_reverted_spec(service, client).await? {
+        if let Some(spec) = discarded_spec(service, client).await? {
             service.peer_rollback_spec = Some(spec);
         }
     }
@@ -107,14 +107,16 @@ pub async fn roll_back(
     combine_errors(rollback.errors)
 }
 
-/// Returns the spec of the service's latest update, if the cluster has rolled that back by itself.
-/// As in Swarm, such a service has no previous spec.
-async fn automatically_reverted_spec(
+/// Returns the spec of the service's latest update, if it was rolled back and is no rollback target.
+/// That is the case after an automatic rollback, as in Swarm, and after a failed pre-start hook.
+async fn discarded_spec(
     service: &Service,
     client: &Client,
 ) -> Result<Option<ServiceSpec>, CliError> {
     let is_rolled_back = service.update_state().is_some_and(UpdateState::is_rollback);
-    if !is_rolled_back || service.previous_spec.is_some() {
+    let was_automatic = is_rolled_back && service.previous_spec.is_none();
+    let is_own_target = service.rollback_spec() == Some(&service.spec);
+    if !was_automatic && !is_own_target {
         return Ok(None);
     }
 

@@ -289,6 +289,10 @@ impl Query<'_> {
     /// update.
     fn rolled_back_from(&self, service: &Service) -> Option<RevisionId> {
         if service.rolled_back {
+            // A revision whose hook has not succeeded does not become `previous`.
+            if service.previous == Some(service.current) {
+                return Some(service.blocked_revisions.last()?.revision);
+            }
             return service.previous;
         }
 
