@@ -240,3 +240,17 @@ async fn stack_rollback_after_failed_hook_keeps_release_before_it() {
     );
     assert_eq!(output.expect_success(), "");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_retry_of_deploy_names_what_is_not_rolled_back() {
+    let cli = CliHarness::start(PEER, 1).await;
+    write_stack(&cli, 1, "demo/greeter:bad");
+    cli.run_failing(0, "deploy st").await;
+
+    let retry = cli.try_run(0, "deploy st").await;
+    assert!(
+        retry.stderr.contains("not rolled back: st_web"),
+        "{retry:?}"
+    );
+    retry.expect_error("see what failed with: peer service logs --run 2 st_web.pre-start");
+}

@@ -16,7 +16,7 @@ pub async fn hook_state(service: &str, client: &Client) -> Result<Option<RunStat
 /// Returns the command that prints the output of the service's hook, if that has failed.
 pub async fn failed_step_logs_command(service: &str, client: &Client) -> Option<String> {
     let step = runs::fetch(service, client).await.ok()?.pre_start?;
-    if !matches!(step.state, RunState::Failed | RunState::TimedOut) {
+    if !runs::has_ended(&step) || step.tasks.is_empty() {
         return None;
     }
 

@@ -149,8 +149,7 @@ pub async fn revert_failed_deploy(
     // A rollback clears the failed step, so this comes first.
     let mut details_command = format!("peer stack ps --no-trunc {stack}");
     for service in services.values() {
-        let is_deployed = deploy_state(service, Some(stamp)) == DeployState::AsDeployed;
-        if !is_deployed || !has_hook(&service.spec) {
+        if !has_hook(&service.spec) {
             continue;
         }
 
@@ -165,6 +164,12 @@ pub async fn revert_failed_deploy(
     let mut kept = Vec::new();
     for (name, service) in &services {
         if deploy_state(service, Some(stamp)) != DeployState::AsDeployed {
+            // This deploy has at most retried that update.
+            if service.update_state().is_some_and(UpdateState::is_paused) {
+                kept.push(format!(
+                    "{name} (its paused update is from an earlier deploy)"
+                ));
+            }
             continue;
         }
 
