@@ -254,3 +254,26 @@ async fn failed_retry_of_deploy_names_what_is_not_rolled_back() {
     );
     retry.expect_error("see what failed with: peer service logs --run 2 st_web.pre-start");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hook_behind_hanging_one_names_it_and_runs_after_its_cancellation() {
+    let cli = CliHarness::start(PEER, 1).await;
+    cli.run(
+        0,
+        "service create -d --name web --pre-start hang demo/greeter:1",
+    )
+    .await;
+    cli.wait_for_output(0, "service runs web", |output| output.contains("running"))
+        .await;
+
+    cli.run(0, &format!("service update -d {GOOD_HOOK} web"))
+        .await;
+    assert!(
+        cli.run(0, "service runs web")
+            .await
+            .contains("waits for run 1")
+    );
+
+    cli.run(0, "service cancel web").await;
+    cli.wait_for_running("web", 1).await;
+}

@@ -36,8 +36,7 @@ pub async fn has_passed(
         Some(true) => return Ok(true),
         Some(false) if !target.options.has_timed_out() => {
             if !target.options.quiet {
-                let name = target.display_name;
-                console.note_once(&format!("{name}: waiting for the pre-start hook"));
+                console.note_once(&describe_wait(target, client).await);
             }
             return Ok(false);
         }
@@ -47,6 +46,19 @@ pub async fn has_passed(
     // The ordinary wait explains a failure or a timeout, and outlasts a restart of the agent.
     progress::wait_all(std::slice::from_ref(target), client, console).await?;
     Ok(true)
+}
+
+/// Returns the progress line of a hook, with the reason if its step cannot start yet.
+async fn describe_wait(target: &WaitTarget<'_>, client: &Client) -> String {
+    let line = format!("{}: waiting for the pre-start hook", target.display_name);
+    let list = runs::fetch(target.id, client).await.unwrap_or_default();
+
+    match list.pre_start {
+        Some(step) if step.state == RunState::Pending && !step.message.is_empty() => {
+            format!("{line} ({})", step.message)
+        }
+        _ => line,
+    }
 }
 
 /// Returns whether the hook has succeeded, or `None` after any kind of failure.

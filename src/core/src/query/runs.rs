@@ -101,6 +101,7 @@ impl<'a> Query<'a> {
         let result = run.result.as_ref();
         let message = match result {
             Some(result) => Some(result.message.clone()),
+            None if run.activated.is_none() => self.queue_wait_reason(job),
             None => tasks.iter().find_map(|task| self.start_wait_reason(task)),
         };
 
@@ -119,6 +120,15 @@ impl<'a> Query<'a> {
             further_instants: run.further_instants,
             tasks: tasks.iter().map(|task| task.id.to_string()).collect(),
         }
+    }
+
+    /// Returns why the runs after the active one of `job` do not start.
+    fn queue_wait_reason(&self, job: &Service) -> Option<String> {
+        let active = self.cluster.store.job_runs(job)?.active()?;
+        Some(format!(
+            "waits for run {}, which `peer service cancel {}` stops",
+            active.number, job.name
+        ))
     }
 
     fn has_task_failed(&self, task: &Task) -> bool {
