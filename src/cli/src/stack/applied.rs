@@ -12,6 +12,8 @@ pub struct AppliedChanges {
     pub descriptions: Vec<String>,
     /// The names of the services that `--prune` has removed.
     pub pruned: Vec<String>,
+    /// The names of the services that a deploy has yet to write.
+    pub remaining: Vec<String>,
     /// True if the command has no further change to make.
     pub is_complete: bool,
 }
@@ -41,6 +43,14 @@ impl AppliedChanges {
         console.note("The command stopped midway. These changes took effect:");
         for description in &self.descriptions {
             console.note(&format!("  {description}"));
+        }
+
+        if failure.is_interrupt() && !self.remaining.is_empty() {
+            console.note(&format!(
+                "Their hooks and updates continue in the cluster. To deploy {} too, repeat the \
+                 command.",
+                self.remaining.join(", ")
+            ));
         }
     }
 }

@@ -544,10 +544,12 @@ async fn apply_stack(
     };
     let versions = writer.write_resources(&plan, console).await?;
 
-    tokio::select! {
-        result = sequence.run(&mut writer, &versions, console) => result?,
-        _ = tokio::signal::ctrl_c() => return Err(CliError::interrupted()),
-    }
+    let result = tokio::select! {
+        result = sequence.run(&mut writer, &versions, console) => result,
+        _ = tokio::signal::ctrl_c() => Err(CliError::interrupted()),
+    };
+    writer.applied.remaining = sequence.remaining_services(&plan);
+    result?;
     writer.applied.is_complete = sequence.to_prune.is_empty();
 
     if !args.detach {

@@ -181,6 +181,16 @@ impl<'a> Sequence<'a> {
         }
     }
 
+    /// Returns the names of the services that `plan` changes, and that have no confirmed write.
+    pub fn remaining_services(&self, plan: &Plan<'_>) -> Vec<String> {
+        plan.services
+            .iter()
+            .filter(|next| next.action != ServiceAction::Keep)
+            .filter(|next| !self.deployed.contains_key(next.service.short_name.as_str()))
+            .map(|next| next.service.name.clone())
+            .collect()
+    }
+
     /// Excludes the time in which a pre-start hook runs from the timeout of the deploy, because the
     /// hook has its own. Hooks that run at the same time count once.
     async fn extend_timeout_for_hooks(&mut self, client: &Client) {
