@@ -670,8 +670,15 @@ pub enum RunError {
     #[error("job {0} is still running: wait, or stop that run with `peer service cancel {0}`")]
     StillRunning(String),
     /// The request needs another kind of service than the job of a hook or a command.
-    #[error("{0} is the job of a pre-start hook or of a command: use its service instead")]
-    Owned(String),
+    #[error(
+        "{job} is the job of a pre-start hook or of a command: use the service {owner} instead"
+    )]
+    Owned {
+        /// The job's name.
+        job: String,
+        /// The name of the service that owns it.
+        owner: String,
+    },
     /// Only the job of a command accepts signals.
     #[error("service {0} is not the job of a command")]
     NotCommand(String),
@@ -730,7 +737,7 @@ impl RunError {
             | Self::NotActive { .. }
             | Self::PreStartNotPassed(_) => ErrorCode::Conflict,
             Self::NotScheduled(_)
-            | Self::Owned(_)
+            | Self::Owned { .. }
             | Self::NotCommand(_)
             | Self::EmptyCommand
             | Self::InvalidTimeout => ErrorCode::InvalidArgument,

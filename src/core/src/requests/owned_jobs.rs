@@ -9,7 +9,7 @@
 //! - An owned job and its runs are written and deleted together, and never outlive the owner.
 //! - While a hook has not succeeded, the owner's `previous` revision is one that needs no hook.
 
-use super::runs::is_command;
+use super::runs::{check_unowned, is_command};
 use super::services::{ServiceValidator, current_revision};
 use super::write::ValidatedWrite;
 use crate::cluster::StoreExt;
@@ -298,7 +298,7 @@ impl ServiceValidator<'_> {
 
         // The owner of a hook depends on its results.
         if !self.store.job_runs(service).is_some_and(is_command) {
-            return Err(RunError::Owned(service.name.clone()).into());
+            check_unowned(service, self.store)?;
         }
 
         Ok(vec![(service.runs_key(), None)])

@@ -18,6 +18,8 @@ pub fn trigger(
     now: WallTime,
 ) -> Result<ValidatedWrite, RequestError> {
     let job = find(id, &cluster.store)?;
+    check_unowned(job, &cluster.store)?;
+
     let spec = cluster.specs.get(job.current);
     let Some(schedule) = spec.and_then(|spec| spec.schedule.as_ref()) else {
         return Err(RunError::NotScheduled(job.name.clone()).into());
@@ -82,6 +84,19 @@ pub fn cancel(
 
 fn write_runs(job: &Service, runs: JobRuns) -> ValidatedWrite {
     ValidatedWrite::new(job.public_id(), runs.key(), vec![runs.into_change()])
+}
+
+/// Fails for the job of a hook or a command.
+pub fn check_unowned(service: &Service, store: &Store) -> Result<(), RequestError> {
+    let Some(owner) = service.owner else {
+        return Ok(());
+    };
+
+    let error = RunError::Owned {
+        job: service.name.clone(),
+        owner: find(owner, store)?.name.clone(),
+    };
+    Err(error.into())
 }
 
 /// Returns true for the runs of a one-off command's job.

@@ -23,7 +23,7 @@ use super::owned_jobs::{HookAction, idle_hook_warning};
 use super::ports::{assign_ports, check_cluster_ports};
 use super::private_ports::{absent_nodes_warning, check_rollback_target, opening_warning};
 use super::routes::{RouteCheck, certificate_warnings, shared_route_warning};
-use super::runs::{schedule_changes, unscheduled_warning};
+use super::runs::{check_unowned, schedule_changes, unscheduled_warning};
 use super::unbound_data;
 use super::write::ValidatedWrite;
 use super::writers::check_writers;
@@ -927,10 +927,7 @@ impl<'a> ServiceValidator<'a> {
         version: Option<Hlc>,
     ) -> Result<Service, RequestError> {
         let service = self.find(id, version)?;
-        if service.owner.is_some() {
-            return Err(RunError::Owned(service.name).into());
-        }
-
+        check_unowned(&service, self.store)?;
         Ok(service)
     }
 

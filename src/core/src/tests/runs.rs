@@ -316,7 +316,7 @@ fn owned_jobs_are_removed_only_with_their_service() {
     fixture.run_command().unwrap();
 
     let error = run_error(fixture.remove(hook));
-    assert_eq!(error, RunError::Owned("web.pre-start".into()));
+    assert!(matches!(error, RunError::Owned { owner, .. } if owner == "web"));
 
     fixture.remove(fixture.id).unwrap();
     fixture.node.advance(Duration::from_secs(1));
