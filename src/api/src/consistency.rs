@@ -156,7 +156,8 @@ impl Admitted<'_> {
         };
         let mut response = agent_handle::with_client_options(self.options, responding).await;
 
-        if self.is_stale {
+        // A stopping agent fails its barrier too, but its response has no state.
+        if self.is_stale && !response.status().is_server_error() {
             let headers = response.headers_mut();
             headers.insert(STALE_HEADER, HeaderValue::from_static("true"));
         }

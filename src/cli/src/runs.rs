@@ -1,6 +1,6 @@
 //! Reads the runs of scheduled jobs, pre-start hooks and one-off commands.
 
-use crate::client::{ApiError, ApiResult, Client, service_path};
+use crate::client::{ApiResult, Client, service_path};
 use crate::error::CliError;
 use crate::progress::{POLL_INTERVAL, UNREACHABLE_TIMEOUT};
 use crate::task_error;
@@ -127,7 +127,7 @@ impl RunRef {
                     );
                     return Err(CliError::new(message).hint(hint));
                 }
-                Err(ApiError::Unreachable { .. }) if start.elapsed() < UNREACHABLE_TIMEOUT => {}
+                Err(error) if error.may_be_restart() && start.elapsed() < UNREACHABLE_TIMEOUT => {}
                 Err(error) if error.is_not_found() => {
                     return Err(CliError::new(format!("job {} was removed", self.job)));
                 }
@@ -162,5 +162,33 @@ impl RunRef {
             observe(&run);
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{FakeAgent, HANG_UP};
+    use serde_json::json;
+
+    #[tokio::test]
+    async fn read_outlasts_graceful_restart_of_agent() {
+        let mut responses = [
+            (
+                503,
+                json!({"message": "the agent is stopping", "PeerCode": "unavailable"}),
+            ),
+            (HANG_UP, json!({})),
+            (200, json!({"Runs": [{"Job": "report", "Number": 1}]})),
+        ]
+        .into_iter();
+        let agent = FakeAgent::start(move |_| responses.next().unwrap());
+
+        let reference = RunRef {
+            job_id: "id".to_owned(),
+            job: "report".to_owned(),
+            number: 1,
+        };
+        assert_eq!(reference.read(&agent.client()).await.unwrap().number, 1);
     }
 }

@@ -66,6 +66,12 @@ impl ApiError {
         }
     }
 
+    /// Returns true if a read has failed as it does during a restart. A stopping agent still
+    /// responds, but only that it is unavailable.
+    pub fn may_be_restart(&self) -> bool {
+        matches!(self, Self::Unreachable { .. }) || self.is(ErrorCode::Unavailable)
+    }
+
     /// Returns true for HTTP 404.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Rejected { status: 404, .. })

@@ -432,9 +432,9 @@ impl<'a> ServiceWatcher<'a> {
             Ok(PollOutcome::Converged) => return Some(self.finish(console)),
             Ok(PollOutcome::CanaryContinues) => return Some(Ok(())),
             Ok(PollOutcome::Continue) => self.last_response = Instant::now(),
-            // The agent may be restarting.
-            Err(PollError::Api(ApiError::Unreachable { .. }))
-                if self.last_response.elapsed() < UNREACHABLE_TIMEOUT => {}
+            Err(PollError::Api(error))
+                if error.may_be_restart() && self.last_response.elapsed() < UNREACHABLE_TIMEOUT => {
+            }
             Err(PollError::Api(error)) => return Some(Err(self.explain_api_error(error))),
             Err(PollError::Fatal(error)) => return Some(Err(error)),
         }
@@ -458,7 +458,7 @@ impl<'a> ServiceWatcher<'a> {
     fn explain_api_error(&self, error: ApiError) -> CliError {
         let name = self.target.display_name;
         match error {
-            ApiError::Unreachable { .. } => CliError::from(error).hint(format!(
+            _ if error.may_be_restart() => CliError::from(error).hint(format!(
                 "the operation continues in the background; check progress with: \
                  peer service ps {name}"
             )),

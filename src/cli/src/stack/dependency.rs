@@ -124,8 +124,8 @@ impl DependencyWait {
     async fn is_met(&mut self, target: &WaitTarget<'_>, client: &Client) -> Result<bool, CliError> {
         let tasks = match up_to_date_tasks(target.id, client).await {
             Ok(tasks) => tasks,
-            Err(ApiError::Unreachable { .. })
-                if self.last_response.elapsed() < UNREACHABLE_TIMEOUT =>
+            Err(error)
+                if error.may_be_restart() && self.last_response.elapsed() < UNREACHABLE_TIMEOUT =>
             {
                 return Ok(false);
             }
@@ -138,8 +138,12 @@ impl DependencyWait {
             Condition::Healthy => Milestone::Converged,
             Condition::Completed => Milestone::Completed,
         };
-        if progress::has_reached(target, milestone, client).await? {
-            return Ok(true);
+        match progress::has_reached(target, milestone, client).await {
+            Ok(true) => return Ok(true),
+            Ok(false) => {}
+            // The agent has stopped since the first request. The next poll waits for it.
+            Err(_) if up_to_date_tasks(target.id, client).await.is_err() => return Ok(false),
+            Err(error) => return Err(error),
         }
 
         self.task_error = tasks

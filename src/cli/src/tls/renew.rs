@@ -1,7 +1,7 @@
 //! `peer tls renew`: requests a new certificate for a host, and waits for the result.
 
 use super::{CERTIFICATES_PATH, is_ordered, print_warnings, whole_seconds};
-use crate::client::{ApiError, ApiResult, Client, with_query};
+use crate::client::{ApiResult, Client, with_query};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::progress::{POLL_INTERVAL, ProgressDisplay, UNREACHABLE_TIMEOUT, WaitOptions};
@@ -127,9 +127,8 @@ impl Renewal<'_> {
                         return Ok(());
                     }
                 }
-                // The agent may be restarting.
-                Err(ApiError::Unreachable { .. })
-                    if last_response.elapsed() < UNREACHABLE_TIMEOUT => {}
+                Err(error)
+                    if error.may_be_restart() && last_response.elapsed() < UNREACHABLE_TIMEOUT => {}
                 Err(error) => return Err(CliError::from(error).hint(FOLLOW_HINT)),
             }
 
