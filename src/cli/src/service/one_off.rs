@@ -166,7 +166,10 @@ pub async fn run(args: &RunArgs, client: &Client, console: &mut Console) -> Resu
             // The error is about the connection, and would hide that the command stops too.
             let is_cancelled = command.cancel(console).await;
             if is_cancelled && !error.is_interrupt() && !error.message().is_empty() {
-                console.note(&format!("{}: cancelled", command.reference.job));
+                console.note(&format!(
+                    "{}: cancellation requested",
+                    command.reference.job
+                ));
             }
 
             Err(error)
@@ -303,9 +306,15 @@ impl AttachedCommand<'_> {
                 },
             }
 
-            // The engine has closed the command's input, so the command may work on a part of it.
+            // The engine closes the input of such a command together with the connection.
             if self.session.is_interactive && !self.session.is_tty {
-                return Err(self.incomplete_output_error("the connection ended before the command"));
+                let message = format!(
+                    "lost the connection to {job}: the command may have taken a part of its input \
+                     for all of it, even if it succeeds"
+                );
+                let hint =
+                    format!("check what it has done, starting with: peer service logs {job}");
+                return Err(CliError::new(message).hint(hint));
             }
 
             console.warn(&format!(
