@@ -277,3 +277,23 @@ async fn hook_behind_hanging_one_names_it_and_runs_after_its_cancellation() {
     cli.run(0, "service cancel web").await;
     cli.wait_for_running("web", 1).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn repeated_stack_rollback_skips_job_without_deploy_stamp() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let options = "--label com.docker.stack.namespace=st --schedule @yearly";
+    cli.run(
+        0,
+        &format!("service create --name st_job {options} demo/job:1"),
+    )
+    .await;
+    cli.run(0, "service update --env-add RELEASE=2 st_job")
+        .await;
+
+    assert!(
+        cli.run(0, "stack rollback st")
+            .await
+            .contains("Rolling back")
+    );
+    assert_eq!(cli.run(0, "stack rollback st").await, "");
+}

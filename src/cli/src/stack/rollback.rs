@@ -77,8 +77,15 @@ pub async fn roll_back(
 
     let latest = services.values().flat_map(deploy_stamps).max().flatten();
     let mut rollback = Rollback::default();
+    let mut was_rolled_back = false;
     for (name, service) in &services {
-        if !should_revert(service, latest, console) {
+        let mut state = deploy_state(service, latest);
+        if latest.is_none() && is_rolled_back_job(service, client).await? {
+            state = DeployState::RolledBack;
+        }
+
+        was_rolled_back |= state == DeployState::RolledBack;
+        if !should_revert(service, state, console) {
             continue;
         }
 
@@ -91,9 +98,6 @@ pub async fn roll_back(
     }
 
     // Repeating a rollback succeeds, because the stack is then in the requested state.
-    let was_rolled_back = services
-        .values()
-        .any(|service| deploy_state(service, latest) == DeployState::RolledBack);
     if rollback.reverted.is_empty() && rollback.errors.is_empty() && !was_rolled_back {
         let message = "no service was rolled back, because the last deploy only added services";
         let hint = "to return to earlier services, deploy their files with --prune";
@@ -120,6 +124,23 @@ async fn discarded_spec(
         return Ok(None);
     }
 
+    reverted_spec(service, client).await
+}
+
+/// Returns true if the last change of a job was a rollback. A job has no rollout that shows this.
+async fn is_rolled_back_job(service: &Service, client: &Client) -> Result<bool, CliError> {
+    if service.job_status.is_none() {
+        return Ok(false);
+    }
+
+    Ok(reverted_spec(service, client).await?.is_some())
+}
+
+/// Returns the latest spec in the service's history from which it was rolled back.
+async fn reverted_spec(
+    service: &Service,
+    client: &Client,
+) -> Result<Option<ServiceSpec>, CliError> {
     let path = format!("/peer/services/{}/history", percent_encode(&service.id));
     let history: Vec<Revision> = client.get(&path).await?;
     let reverted = history
@@ -299,12 +320,12 @@ impl<'a> Rollback<'a> {
     }
 }
 
-/// Returns true if reverting `deploy` rolls this service back. Prints a note if the deploy changed
+/// Returns true if reverting a deploy rolls this service back. Prints a note if the deploy changed
 /// the service but it is skipped.
-fn should_revert(service: &Service, deploy: Option<Timestamp>, console: &mut Console) -> bool {
+fn should_revert(service: &Service, state: DeployState, console: &mut Console) -> bool {
     let name = service.name();
 
-    match deploy_state(service, deploy) {
+    match state {
         DeployState::Untouched => false,
         DeployState::RolledBack => {
             console.note(&format!(
