@@ -489,6 +489,13 @@ fn build_request(
         Op::Trigger { service } => Some(Request::TriggerJob {
             id: builder.service_id(service),
         }),
+        Op::CancelRun { job } => {
+            let id = builder.service_id(job);
+            let store = builder.core.inspect().store();
+            let number = store.job_runs(store.service(id)?)?.active()?.number;
+
+            Some(Request::CancelRun { id, number })
+        }
         Op::RunCommand {
             service,
             command,

@@ -427,6 +427,12 @@ fn mixed_runs() -> Vec<(u64, Op)> {
         ops.push((release * 15 + 5, command));
     }
 
+    let jobs = ["skips", "retries", "global", "shop.pre-start"];
+    for (at_s, job) in (16..90).step_by(5).zip(jobs.iter().cycle()) {
+        let job = (*job).to_owned();
+        ops.push((at_s, Op::CancelRun { job }));
+    }
+
     ops
 }
 

@@ -68,6 +68,8 @@ pub struct Run {
     pub grants: Vec<StartGrant>,
     /// The client of a command that is not detached.
     pub client: Option<RunClient>,
+    /// True if an operator has cancelled the run after its start. It ends once its tasks have.
+    pub is_cancelling: bool,
     /// How the run has ended, if it has.
     pub result: Option<RunResult>,
     /// The number of later skipped or missed instants that share this entry. It is a lower bound if
@@ -299,6 +301,7 @@ impl Run {
             timeout,
             grants: Vec::new(),
             client: None,
+            is_cancelling: false,
             result: None,
             further_instants: 0,
         }
@@ -376,6 +379,11 @@ impl Run {
 }
 
 impl RunResult {
+    /// Returns the result of a run that an operator has cancelled.
+    pub fn cancelled(finished: WallTime) -> Self {
+        Self::new(RunOutcome::Cancelled, "cancelled by an operator", finished)
+    }
+
     /// Returns a result without an exit code.
     pub fn new(outcome: RunOutcome, message: impl Into<String>, finished: WallTime) -> Self {
         Self {

@@ -53,6 +53,15 @@ fn was_interrupted(status: &TaskStatus) -> bool {
     is_outage(&status.error) && !matches!(status.exit_code, Some(1..=128))
 }
 
+/// Returns whether a previous leader has placed and granted the task, and that version of its record
+/// has yet to arrive. A change of the older version would replace it.
+fn awaits_placement_record(task: &Task, run: &Run) -> bool {
+    task.node.is_none()
+        && run
+            .grant_of(task.slot)
+            .is_some_and(|grant| grant.task == task.id)
+}
+
 impl ServiceReconciler<'_> {
     /// Reconciles a job with recorded runs. `spec` is that of the active run, if there is one.
     pub(super) fn reconcile_runs(
@@ -69,7 +78,13 @@ impl ServiceReconciler<'_> {
             None => JobRuns::new(owner, self.service.id, self.now.wall),
         };
 
-        if let Some(run) = self.active_run {
+        if let Some(run) = self.active_run.filter(|run| run.is_cancelling) {
+            self.stop_tasks_of(run);
+
+            if let Some(result) = self.result_of_cancellation(run, soft_state) {
+                runs.finish_active(result);
+            }
+        } else if let Some(run) = self.active_run {
             self.stop_tasks_that_get_no_grant(run, soft_state);
             self.stop_unplaced_tasks_of_absent_nodes(run, spec);
             self.reconcile_job(spec, soft_state, new_id);
@@ -146,11 +161,8 @@ impl ServiceReconciler<'_> {
 
         let ready = self.slots_of_ready_nodes(spec);
         for id in self.tasks.live_ids_where(|task| task.node.is_none()) {
-            // A granted task was placed, and that version of its record has yet to arrive.
             let slot = self.tasks[id].slot;
-            let is_granted = run.grant_of(slot).is_some_and(|grant| grant.task == id);
-
-            if !is_granted && !ready.contains(&slot) {
+            if !awaits_placement_record(&self.tasks[id], run) && !ready.contains(&slot) {
                 self.shut_down(id, "its node is no longer available");
             }
         }
@@ -339,6 +351,50 @@ impl ServiceReconciler<'_> {
 
     fn result(&self, outcome: RunOutcome, message: impl Into<String>) -> RunResult {
         RunResult::new(outcome, message, self.now.wall)
+    }
+
+    // ---- Cancellation
+
+    fn stop_tasks_of(&mut self, run: &Run) {
+        self.end_previous_runs();
+
+        for id in self
+            .tasks
+            .live_ids_where(|task| !awaits_placement_record(task, run))
+        {
+            self.shut_down(id, "its run was cancelled");
+        }
+    }
+
+    /// Returns the result of a cancelled run, once each granted task has exited or is lost.
+    fn result_of_cancellation(
+        &mut self,
+        run: &Run,
+        soft_state: &mut SoftState,
+    ) -> Option<RunResult> {
+        let timers = soft_state.observe_run(self.service.id, run, self.now);
+        self.wake_at(None, timers.deadline);
+        if timers.deadline <= self.now.mono {
+            return Some(self.timeout_result(run, soft_state));
+        }
+
+        let mut combined = RunResult::cancelled(self.now.wall);
+        for grant in &run.grants {
+            let has_exited = self
+                .tasks
+                .status(grant.task)
+                .is_some_and(TaskStatus::has_exited);
+            if !has_exited && !self.is_lost(grant.node, soft_state) {
+                return None;
+            }
+
+            let result = self.result_of_grant(grant, soft_state)?;
+            if result.outcome == RunOutcome::Unknown {
+                combined = result;
+            }
+        }
+
+        Some(combined)
     }
 
     // ---- Schedule

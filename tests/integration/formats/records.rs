@@ -412,6 +412,7 @@ fn run_samples() -> Vec<(Key, Value)> {
         timeout: Duration::from_millis(3_063),
         grants: vec![grant],
         client: Some(client),
+        is_cancelling: true,
         result: Some(result),
         further_instants: 3_064,
     };

@@ -72,6 +72,11 @@ pub enum Op {
         /// The job's name.
         service: String,
     },
+    /// Cancels the active run of a job, if the node has the record of one.
+    CancelRun {
+        /// The job's name.
+        job: String,
+    },
     /// Runs a one-off command with the settings of a service.
     RunCommand {
         /// The service's name.

@@ -6,10 +6,9 @@ use super::{fetch_service, suggest_full_name};
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::progress::POLL_INTERVAL;
 use crate::runs::{self, RunRef};
 use clap::Args;
-use peer_api_types::{RunCause, RunStatus, Task, TaskState, percent_encode};
+use peer_api_types::{RunCause, RunState, RunStatus};
 use peer_model::units::Nanos;
 use std::time::Duration;
 
@@ -54,22 +53,32 @@ pub async fn cancel(args: &Cancel, client: &Client, console: &mut Console) -> Re
     runs::cancel(&run.job, run.number, client).await?;
 
     let title = format!("run {} of {}", run.number, run.job);
-    if !args.detach {
-        console.note(&format!("{title}: waiting for its tasks to stop"));
-
-        let limit = Duration::from_nanos(args.timeout.0);
-        let Ok(stopped) = tokio::time::timeout(limit, wait_until_stopped(run, client)).await else {
-            let message = format!("{title} is cancelled, but a task may still be running");
-            let hint = format!(
-                "see its state and its node with: peer service ps {}",
-                run.job
-            );
-            return Err(CliError::new(message).hint(hint));
-        };
-        stopped?;
+    if args.detach {
+        return console.line(&format!("{title}: cancellation requested"));
     }
+    console.note(&format!("{title}: waiting for its tasks to stop"));
 
-    console.line(&format!("{title}: cancelled"))
+    // The API accepts a name in place of an id.
+    let reference = RunRef {
+        job_id: run.job.clone(),
+        job: run.job.clone(),
+        number: run.number,
+    };
+    let limit = Duration::from_nanos(args.timeout.0);
+    let cause = match tokio::time::timeout(limit, reference.result(client, |_| {})).await {
+        Ok(Ok(run)) if run.state == RunState::Cancelled => {
+            return console.line(&format!("{title}: cancelled"));
+        }
+        Ok(result) => runs::describe(&result?),
+        Err(_) => "timed out waiting for it".to_owned(),
+    };
+
+    let message = format!("a task of {title} may still be running: {cause}");
+    let hint = format!(
+        "see its state and its node with: peer service ps {}",
+        run.job
+    );
+    Err(CliError::new(message).hint(hint))
 }
 
 /// Returns the active run of `service` or of its hook. A command may be the console of another
@@ -89,39 +98,4 @@ fn select_run<'a>(service: &str, all: &'a [RunStatus]) -> Result<&'a RunStatus, 
         format!("to cancel a command, name its job: {}", commands.join(", "))
     };
     Err(CliError::new(format!("{service} has no run to cancel")).hint(hint))
-}
-
-async fn wait_until_stopped(run: &RunStatus, client: &Client) -> Result<(), CliError> {
-    // The run may have got further tasks before its cancellation.
-    let reference = RunRef {
-        job_id: run.job.clone(),
-        job: run.job.clone(),
-        number: run.number,
-    };
-    let cancelled = reference.read(client).await?;
-    if cancelled.started.is_empty() {
-        return Ok(());
-    }
-
-    for task in &cancelled.tasks {
-        while !has_stopped(task, client).await? {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    Ok(())
-}
-
-async fn has_stopped(id: &str, client: &Client) -> Result<bool, CliError> {
-    let path = format!("/tasks/{}", percent_encode(id));
-    let task: Task = match client.get(&path).await {
-        Ok(task) => task,
-        Err(error) if error.is_not_found() => return Ok(true),
-        Err(error) => return Err(error.into()),
-    };
-
-    Ok(matches!(
-        task.status.state,
-        TaskState::Complete | TaskState::Shutdown | TaskState::Failed | TaskState::Rejected
-    ))
 }

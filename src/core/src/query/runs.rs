@@ -101,6 +101,7 @@ impl<'a> Query<'a> {
         let result = run.result.as_ref();
         let message = match result {
             Some(result) => Some(result.message.clone()),
+            None if run.is_cancelling => Some("cancelling".to_owned()),
             None if run.activated.is_none() => self.queue_wait_reason(job),
             None => tasks.iter().find_map(|task| self.start_wait_reason(task)),
         };

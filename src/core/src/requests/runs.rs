@@ -72,13 +72,18 @@ pub fn cancel(
 ) -> Result<ValidatedWrite, RequestError> {
     let job = find(id, store)?;
     let mut runs = stored_or_new(job, store, now);
-    if runs.active().is_none_or(|run| run.number != number) {
+    let Some(run) = runs.active_mut().filter(|run| run.number == number) else {
         let job = job.name.clone();
         return Err(RunError::NotActive { job, number }.into());
+    };
+
+    // A task that has started may be on a lost node, so the result is not known yet.
+    if run.started.is_some() {
+        run.is_cancelling = true;
+    } else {
+        runs.finish_active(RunResult::cancelled(now));
     }
 
-    let reason = "cancelled by an operator";
-    runs.finish_active(RunResult::new(RunOutcome::Cancelled, reason, now));
     Ok(write_runs(job, runs))
 }
 

@@ -208,6 +208,29 @@ fn run_ends_if_record_of_placement_is_lost_with_node() {
 }
 
 #[test]
+fn cancelled_run_ends_with_its_task_or_has_unknown_outcome() {
+    for outcome in [Cancelled, Unknown] {
+        let mut harness = Harness::running(3, &Deployment::default());
+        harness.queue_run(json!({"Image": "web:endless"}), RunCause::Command);
+        let task = harness.run_until_started();
+        harness.unstoppable.insert(task.id);
+
+        let runs = harness.runs.committed.values_mut().next().unwrap();
+        runs.active_mut().unwrap().is_cancelling = true;
+        harness.run_for(5 * SECOND);
+        assert_eq!(harness.run_outcomes(), [None]);
+
+        if outcome == Unknown {
+            harness.node(task.node.unwrap()).liveness = Liveness::Down;
+        } else {
+            harness.unstoppable.clear();
+        }
+        harness.run_for(17 * SECOND);
+        assert_eq!(harness.run_outcomes(), [Some(outcome)]);
+    }
+}
+
+#[test]
 fn command_starts_after_attach_and_stops_without_client() {
     let mut harness = Harness::running(3, &Deployment::default());
     let run = harness.queue_run(json!({"Image": "web:endless"}), RunCause::Command);
