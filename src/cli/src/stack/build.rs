@@ -1,6 +1,6 @@
 //! Builds and pushes the images of `peer deploy`, and pins the services to them.
 
-use super::platform::{parse_platform, platform_for};
+use super::platform::{check_platform_exists, parse_platform, platform_for};
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
@@ -63,6 +63,10 @@ pub async fn provide_images(
     }
 
     let nodes: Vec<Node> = client.get("/nodes").await?;
+    if let Some(platform) = &args.platform {
+        check_platform_exists(platform, &nodes)?;
+    }
+
     let jobs = build_jobs(stack, args, &nodes)?;
     let local_platform = local_engine::select(console).await?;
 

@@ -48,6 +48,25 @@ pub fn platform_for(image: &str, stack: &Stack, nodes: &[Node]) -> Result<String
     }
 }
 
+/// Fails if no node has the `platform` that the user has selected. A variant is not compared.
+pub fn check_platform_exists(platform: &str, nodes: &[Node]) -> Result<(), CliError> {
+    let available = Vec::from_iter(platforms_of(&[], nodes));
+    if available
+        .iter()
+        .any(|other| platform.split('/').take(2).eq(other.split('/')))
+    {
+        return Ok(());
+    }
+
+    Err(CliError::new(format!(
+        "--platform {platform}: no available node has this platform"
+    ))
+    .hint(format!(
+        "omit the flag, or select one of: {}",
+        available.join(", ")
+    )))
+}
+
 /// Returns the service's valid constraints. The agent reports the others.
 fn constraints(service: &Service) -> Vec<Constraint> {
     let task = service.spec.task_template.as_ref();
@@ -126,6 +145,8 @@ mod tests {
         let constraint: Constraint = "node.platform.arch!=amd64".parse().unwrap();
 
         assert_eq!(platforms_of(&[], &nodes).len(), 2);
+        assert!(check_platform_exists("linux/arm64/v8", &nodes).is_ok());
+        assert!(check_platform_exists("linux/arm/v7", &nodes).is_err());
         assert_eq!(
             Vec::from_iter(platforms_of(&[constraint], &nodes)),
             ["linux/arm64"]
