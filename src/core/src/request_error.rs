@@ -713,7 +713,7 @@ pub enum RunError {
     /// A rollback would start the tasks of a revision without its hook.
     #[error(
         "the pre-start hook of that revision has not succeeded, and a rollback runs no hook: \
-         deploy it as an update, or select another revision from `peer service history {0}`"
+         deploy it as an update, or select another revision of {0}"
     )]
     PreStartNotPassed(String),
     /// The run to cancel has ended, waits for an earlier one, or does not exist.

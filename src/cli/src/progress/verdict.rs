@@ -183,6 +183,7 @@ fn without_state(cause: &str) -> &str {
 
     match rest.map(|rest| rest.trim_start_matches([':', ' '])) {
         None | Some("") => cause,
+        Some(rest) if rest.starts_with('(') && rest.ends_with(')') => &rest[1..rest.len() - 1],
         Some(rest) => rest.strip_prefix("due to ").unwrap_or(rest),
     }
 }
