@@ -190,6 +190,11 @@ fn small_change_on_large_base_sends_only_missing_layers() {
 
     let repeated = push_layered(&cluster);
     assert!(repeated.contains(", 0B between nodes)"), "{repeated}");
+
+    // A copy without its base image is still complete, and can be sent to other nodes.
+    cluster.docker(3, &["image", "rm", &first_copies[0]]);
+    let exported = cluster.run(3, &format!("docker save {} | wc -c", new_copies[0]));
+    assert!(exported.trim().parse::<u64>().unwrap() > 100 << 20);
     cluster.tear_down();
 }
 
@@ -198,8 +203,11 @@ fn small_change_on_large_base_sends_only_missing_layers() {
 #[test]
 #[ignore = "benchmark"]
 fn benchmark_deploy_against_export() {
-    let cluster = Cluster::up(3);
-    cluster.wait_voters(1, 3);
+    let cluster = Cluster::up(4);
+    cluster.wait_voters(2, 3);
+
+    // Without its agent, node 1 is a laptop that builds the image.
+    cluster.peer(1, &["leave"]);
     build_layered(&cluster, 0);
 
     let file = cluster.lab.config.dir.join("layered/compose.yaml");
@@ -207,7 +215,6 @@ fn benchmark_deploy_against_export() {
                    deploy: {replicas: 3, update_config: {order: start-first, monitor: 1s}}}";
     std::fs::write(&file, format!("services: {{web: {service}}}")).unwrap();
 
-    // The engine of node 1 acts as a laptop's.
     let host = agent_host(&cluster, 2);
     let deploy = format!("peer -H {host} deploy --no-build -c {}", file.display());
     cluster.run(1, &deploy);
@@ -218,7 +225,7 @@ fn benchmark_deploy_against_export() {
             let start = Instant::now();
             scope.spawn(|| cluster.run(1, &deploy));
 
-            cluster.wait_until(1, "the new release responds", || serves_version(version));
+            cluster.wait_until(2, "the new release responds", || serves_version(version));
             start.elapsed()
         });
 
@@ -236,7 +243,7 @@ fn benchmark_deploy_against_export() {
 /// Returns whether this version of the greeter responds to one of a few requests to three nodes.
 fn serves_version(version: u32) -> bool {
     let greeting = format!("Hello from greeter {version} ");
-    let mut nodes = (1..=3).cycle().take(12);
+    let mut nodes = (2..=4).cycle().take(12);
 
     nodes.any(|node| get(node, 9000).is_ok_and(|body| body.starts_with(&greeting)))
 }

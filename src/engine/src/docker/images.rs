@@ -212,7 +212,7 @@ impl DockerEngine {
         base: Option<&BaseImage>,
     ) -> Result<String, ImageError> {
         let known_layers = base.map_or(0, |base| base.known_layers);
-        let base_to_export = match base {
+        let containerd_base = match base {
             Some(base) if uses_containerd_store(&self.system_info().await?) => Some(base),
             _ => None,
         };
@@ -225,28 +225,26 @@ impl DockerEngine {
         // The engine receives the files while they are checked, but loads nothing without the
         // manifest.
         let copying = async {
-            let mut files = filter
+            let files = filter
                 .copy_image(archive, max_bytes, expected_id, known_layers)
                 .await?;
-            if let Some(base) = base_to_export {
-                let export = self.save_image(&base.engine_id)?;
-                filter
-                    .fill_in_layers(&mut files, export, known_layers)
-                    .await?;
-            }
-            Ok::<_, ImageError>(files)
+            let manifest = match containerd_base {
+                Some(base) => Some(files.manifest(&self.layer_blobs(&base.engine_id).await?)),
+                None => None,
+            };
+            Ok::<_, ImageError>((files, manifest))
         };
         let copied = tokio::select! {
             files = copying => files,
             result = &mut loading => return Err(early_end_error(result)),
         };
-        let files = match copied {
+        let (files, manifest) = match copied {
             // The engine's response has the reason.
             Err(ImageError::LoadEnded) => return Err(early_end_error(loading.await)),
             copied => copied?,
         };
 
-        let id = files.id.clone();
+        let id = files.id().to_owned();
         let reference = ImageRef::parse(image);
         let pinned = ImageRef {
             digest: reference.digest.or(Some(&id)),
@@ -256,7 +254,13 @@ impl DockerEngine {
         let tag = local_tag(&pinned)?;
 
         let was_present = self.has_image(&tag).await?;
-        let (finished, loaded) = tokio::join!(filter.finish(files, tag.clone()), loading);
+        let finishing = async {
+            match &manifest {
+                Some(manifest) => filter.finish_as_oci(manifest, &tag).await,
+                None => filter.finish(files, tag.clone()).await,
+            }
+        };
+        let (finished, loaded) = tokio::join!(finishing, loading);
         if loaded.is_err() && !was_present {
             // The containerd store keeps an image whose layers it has rejected. With other stores,
             // there is no such tag to remove.
@@ -272,6 +276,13 @@ impl DockerEngine {
             return Err(
                 refused("the engine reported no error, but has not stored the image").into(),
             );
+        }
+
+        // This image is the likely base of the next one.
+        if let Some(manifest) = manifest {
+            self.inner
+                .layer_blobs
+                .insert(manifest.blob().digest, manifest.layers);
         }
 
         self.finish_download(download, &tag, &pinned).await;

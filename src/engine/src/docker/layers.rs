@@ -3,18 +3,46 @@
 //! An engine identifies a layer together with all layers below it. Only a common prefix of two
 //! images' diff ids can therefore be reused.
 
-use super::{CALL_TIMEOUT, DockerEngine, to_op_error};
+use super::{CALL_TIMEOUT, DockerEngine, lock, to_op_error};
+use crate::images::archive::read_manifest;
+use crate::images::oci::Blob;
 use crate::images::{BaseImage, ImageArchive, ImageError, pack};
 use bollard::query_parameters::ListImagesOptions;
 use peer_model::engine::OpError;
 use peer_model::image::ImageRef;
 use std::cmp::Reverse;
+use std::collections::VecDeque;
+use std::sync::Mutex;
 use std::time::Duration;
 
 /// The number of local images that are compared. Each costs one request to the engine.
 const MAX_CANDIDATES: usize = 32;
 /// How long the search for a base may take. The sender waits 10 s for the response.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of images in the [`LayerBlobCache`].
+const MAX_CACHED_IMAGES: usize = 64;
+
+/// The layers of recently used images in the containerd store. The engine reports their digests only
+/// in an export. An image's id is a digest of that list, so an entry is never outdated.
+#[derive(Default)]
+pub(super) struct LayerBlobCache {
+    /// The engine's id and the layers of each image, newest first.
+    images: Mutex<VecDeque<(String, Vec<Blob>)>>,
+}
+
+impl LayerBlobCache {
+    pub fn insert(&self, engine_id: String, layers: Vec<Blob>) {
+        let mut images = lock(&self.images);
+        images.push_front((engine_id, layers));
+        images.truncate(MAX_CACHED_IMAGES);
+    }
+
+    fn get(&self, engine_id: &str) -> Option<Vec<Blob>> {
+        let images = lock(&self.images);
+        let (_, layers) = images.iter().find(|(id, _)| id == engine_id)?;
+        Some(layers.clone())
+    }
+}
 
 fn common_prefix(first: &[String], second: &[String]) -> usize {
     let pairs = first.iter().zip(second);
@@ -41,6 +69,20 @@ impl DockerEngine {
             .root_fs
             .and_then(|root| root.layers)
             .unwrap_or_default())
+    }
+
+    /// Returns the layers of an image in the containerd store. Exports it unless they are cached.
+    pub(super) async fn layer_blobs(&self, engine_id: &str) -> Result<Vec<Blob>, ImageError> {
+        let cache = &self.inner.layer_blobs;
+        if let Some(layers) = cache.get(engine_id) {
+            // The store deletes the blobs with their last image.
+            self.image_layers(engine_id).await?;
+            return Ok(layers);
+        }
+
+        let layers = read_manifest(self.save_image(engine_id)?).await?.layers;
+        cache.insert(engine_id.to_owned(), layers.clone());
+        Ok(layers)
     }
 
     /// Returns the local image that has the longest prefix of `layers`, which are the diff ids of

@@ -7,6 +7,7 @@
 //! Invariant: the new archive has a manifest only if the config has the expected digest. The engine
 //! verifies every layer against that config. Without a manifest, the engine loads nothing.
 
+use super::oci::{Blob, Manifest};
 use super::tar_stream::{ArchiveReader, ArchiveWriter, ManifestEntry, invalid, missing_file_error};
 use super::{ImageArchive, ImageError};
 use hyper::body::Bytes;
@@ -15,15 +16,14 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use tokio::sync::mpsc;
 
-/// Larger files are not hashed, so they cannot be the config.
+/// The size limit for an image's config, which the engine reads into memory.
 const MAX_CONFIG_BYTES: u64 = 8 * 1024 * 1024;
 
 /// A file that was copied to the new archive.
 #[derive(Clone)]
 struct CopiedFile {
     name: String,
-    /// `None` if the file is too large to be a config.
-    digest: Option<String>,
+    blob: Blob,
 }
 
 /// The state of one copy.
@@ -34,12 +34,31 @@ pub(crate) struct ArchiveFilter {
     load_id: u64,
 }
 
-/// The files of an image, by their new names.
+/// The copied files of an image.
 pub(crate) struct ImageFiles {
-    /// The digest of the config.
-    pub id: String,
-    config: String,
-    layers: Vec<String>,
+    config: CopiedFile,
+    /// The number of layers at the start that have no file.
+    omitted_layers: usize,
+    /// The layers after those.
+    layers: Vec<CopiedFile>,
+}
+
+impl ImageFiles {
+    /// Returns the digest of the config.
+    pub fn id(&self) -> &str {
+        &self.config.blob.digest
+    }
+
+    /// Returns the image's manifest. The omitted layers come from the start of `base_layers`.
+    pub fn manifest(&self, base_layers: &[Blob]) -> Manifest {
+        let omitted = base_layers.iter().take(self.omitted_layers);
+        let copied = self.layers.iter().map(|file| &file.blob);
+
+        Manifest {
+            config: self.config.blob.clone(),
+            layers: omitted.chain(copied).cloned().collect(),
+        }
+    }
 }
 
 /// The copied files, by their names in the source's archive.
@@ -52,6 +71,11 @@ fn find_file(files: &CopiedFiles, path: &str) -> Result<CopiedFile, ImageError> 
 
 /// Returns the id of the first image in an archive, which is the digest of its config.
 pub async fn image_id(archive: ImageArchive<'_>) -> Result<String, ImageError> {
+    Ok(read_manifest(archive).await?.config.digest)
+}
+
+/// Returns the blobs of the first image in a complete archive.
+pub(crate) async fn read_manifest(archive: ImageArchive<'_>) -> Result<Manifest, ImageError> {
     let (output, mut parts) = mpsc::channel(1);
     let discarding = async { while parts.recv().await.is_some() {} };
     let reading = async move {
@@ -60,7 +84,7 @@ pub async fn image_id(archive: ImageArchive<'_>) -> Result<String, ImageError> {
     };
 
     let (files, ()) = tokio::join!(reading, discarding);
-    Ok(files?.id)
+    Ok(files?.manifest(&[]))
 }
 
 impl ArchiveFilter {
@@ -82,13 +106,15 @@ impl ArchiveFilter {
         known_layers: usize,
     ) -> Result<ImageFiles, ImageError> {
         let mut reader = ArchiveReader::new(input, max_bytes);
-        let files = self.copy_files(&mut reader, "blob").await?;
+        let files = self.copy_files(&mut reader).await?;
         let entry = reader.first_image()?;
 
         let config = find_file(&files, &entry.config)?;
-        let id = config
-            .digest
-            .ok_or_else(|| invalid("the image's config is too large"))?;
+        if config.blob.size > MAX_CONFIG_BYTES {
+            return Err(invalid("the image's config is too large"));
+        }
+
+        let id = &config.blob.digest;
         if let Some(expected) = expected_id
             && expected != id
         {
@@ -97,75 +123,59 @@ impl ArchiveFilter {
             )));
         }
 
+        let paths = entry.layers.unwrap_or_default();
         let mut layers = Vec::new();
-        for (index, path) in entry.layers.iter().flatten().enumerate() {
-            if index < known_layers {
-                // The classic store does not open the file of a layer that it has.
-                layers.push(format!("{index}.omitted"));
-            } else {
-                layers.push(find_file(&files, path)?.name);
-            }
+        for path in paths.iter().skip(known_layers) {
+            layers.push(find_file(&files, path)?);
         }
 
         Ok(ImageFiles {
-            id,
-            config: config.name,
+            config,
+            omitted_layers: paths.len() - layers.len(),
             layers,
         })
     }
 
-    /// Takes the first `known_layers` of `image` from `base`, which is an export of the local
-    /// engine. The containerd store needs the file of every layer.
-    pub async fn fill_in_layers(
-        &mut self,
-        image: &mut ImageFiles,
-        base: ImageArchive<'_>,
-        known_layers: usize,
-    ) -> Result<(), ImageError> {
-        let mut reader = ArchiveReader::new(base, u64::MAX);
-        let files = self.copy_files(&mut reader, "base").await?;
-        let paths = reader.first_image()?.layers.unwrap_or_default();
-
-        for (name, path) in image.layers.iter_mut().zip(&paths).take(known_layers) {
-            *name = find_file(&files, path)?.name;
-        }
-        Ok(())
-    }
-
     /// Ends the new archive with a manifest that gives the image this one tag.
     pub async fn finish(self, files: ImageFiles, tag: String) -> Result<(), ImageError> {
+        // The classic store does not open the file of a layer that it has.
+        let omitted = (0..files.omitted_layers).map(|index| format!("{index}.omitted"));
+        let copied = files.layers.into_iter().map(|file| file.name);
+
         let entry = ManifestEntry {
-            config: files.config,
-            layers: Some(files.layers),
+            config: files.config.name,
+            layers: Some(omitted.chain(copied).collect()),
             repo_tags: vec![tag],
         };
         self.writer.finish(entry).await
     }
 
-    /// Copies each file to the new archive, under a generated name with this extension.
+    /// Like [`Self::finish`], in the [layout](super::oci) in which the containerd store accepts an
+    /// archive that omits layers.
+    pub async fn finish_as_oci(self, manifest: &Manifest, tag: &str) -> Result<(), ImageError> {
+        manifest.finish_archive(self.writer, tag).await
+    }
+
+    /// Copies each file to the new archive, under a generated name.
     async fn copy_files(
         &mut self,
         reader: &mut ArchiveReader<'_>,
-        extension: &str,
     ) -> Result<CopiedFiles, ImageError> {
         let mut files = CopiedFiles::new();
 
         while let Some(file) = reader.next_file().await? {
-            let name = format!("{:x}-{}.{extension}", self.load_id, file.index);
+            let name = format!("{:x}-{}.blob", self.load_id, file.index);
             self.writer.write_header(&name, file.size).await?;
 
-            let may_be_config = file.size <= MAX_CONFIG_BYTES;
-            let mut hasher = may_be_config.then(|| digest::Context::new(&digest::SHA256));
+            let mut hasher = digest::Context::new(&digest::SHA256);
             while let Some(part) = reader.next_part().await? {
-                if let Some(hasher) = &mut hasher {
-                    hasher.update(&part);
-                }
+                hasher.update(&part);
                 self.writer.write(part).await?;
             }
             self.writer.write_padding(file.size).await?;
 
-            let digest = hasher.map(|hasher| format!("sha256:{}", hex::encode(hasher.finish())));
-            files.insert(file.path, CopiedFile { name, digest });
+            let blob = Blob::new(hasher.finish(), file.size);
+            files.insert(file.path, CopiedFile { name, blob });
         }
 
         Ok(files)
@@ -333,13 +343,12 @@ mod tests {
         let input = || stream::iter([Ok(Bytes::from(archive(CONFIG)))]).boxed();
         let (sender, _receiver) = mpsc::channel(10_000);
         let mut filter = ArchiveFilter::new(sender);
-        filter.load_id = 0xa;
+        let image = filter.copy_image(input(), u64::MAX, None, 1).await.unwrap();
 
-        let mut image = filter.copy_image(input(), u64::MAX, None, 1).await.unwrap();
-        assert_eq!(image.layers, ["0.omitted", "a-2.blob"]);
-
-        filter.fill_in_layers(&mut image, input(), 1).await.unwrap();
-        assert_eq!(image.layers, ["a-2.base", "a-2.blob"]);
+        let blob = |text: &str| Blob::new(digest::digest(&digest::SHA256, text.as_bytes()), 5);
+        let manifest = image.manifest(&[blob("lower"), blob("upper")]);
+        assert_eq!(manifest.layers, [blob("lower"), blob("layer")]);
+        assert_eq!(manifest.config.digest, config_id());
     }
 
     #[test]

@@ -9,6 +9,7 @@
 
 pub(crate) mod archive;
 mod gzip;
+pub(crate) mod oci;
 mod pack;
 mod tar_stream;
 

@@ -243,8 +243,11 @@ impl ArchiveWriter {
     pub async fn finish(mut self, entry: ManifestEntry) -> Result<(), ImageError> {
         let manifest = serde_json::to_vec(&[entry]).map_err(invalid)?;
         self.write_file(MANIFEST, manifest).await?;
+        self.write_end().await
+    }
 
-        // Two blocks of zeros end the archive.
+    /// Ends the archive with two blocks of zeros.
+    pub async fn write_end(mut self) -> Result<(), ImageError> {
         self.write(vec![0; 2 * BLOCK].into()).await
     }
 
