@@ -254,11 +254,31 @@ impl ServiceState<'_> {
         // With placement requirements, fewer tasks may serve. Each missing replica must then be
         // waiting for a node.
         let is_replicated = matches!(spec.mode, Mode::Replicated(_));
-        if is_replicated && serving + self.unplaced_count() < desired {
+        let waiting = self.unplaced_count() + self.kept_on_lost_nodes_count();
+        if is_replicated && serving + waiting < desired {
             return desired;
         }
 
         serving.min(desired)
+    }
+
+    /// Returns the number of tasks on down nodes, if no other node has the CPUs for a replacement.
+    /// The leader keeps such a task in place of an unplaced one, so that it can continue.
+    fn kept_on_lost_nodes_count(&self) -> usize {
+        let needed = self.service.spec.task.resources.reserve_nano_cpus;
+        if self
+            .eligible
+            .iter()
+            .any(|node| free_nano_cpus(self.core, *node) >= needed)
+        {
+            return 0;
+        }
+
+        self.tasks
+            .iter()
+            .filter_map(|task| self.core.query().node(task.node?))
+            .filter(|node| node.liveness == Liveness::Down)
+            .count()
     }
 
     fn describe_tasks(&self) -> Vec<String> {
@@ -267,6 +287,20 @@ impl ServiceState<'_> {
             .map(|task| describe_task(self.nodes, self.core, task))
             .collect()
     }
+}
+
+/// Returns the CPUs of a node that no live task has reserved.
+fn free_nano_cpus(core: &Core, node: NodeId) -> u64 {
+    let reserved = live_tasks(core)
+        .filter(|task| task.node == Some(node))
+        .filter_map(|task| core.inspect().parsed_spec(task.revision))
+        .map(|spec| spec.task.resources.reserve_nano_cpus)
+        .sum();
+
+    let description = core.query().node(node).and_then(|view| view.description);
+    description.map_or(0, |description| {
+        description.nano_cpus.saturating_sub(reserved)
+    })
 }
 
 /// Describes a running container whose task is not desired (P6).
