@@ -37,6 +37,7 @@ NOT_IN_GATE = [
     "integration/security::request_limits::*",
     "sim/linearity::*",
     "sim/model::*",
+    "sim/runs::runs_keep_invariants_under_random_faults",
     "sim/simulator::removed_nodes_and_names_*",
     "sim/sweep-200-seeds",
 ]

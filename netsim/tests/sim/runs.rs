@@ -397,15 +397,15 @@ fn mixed_runs() -> Vec<(u64, Op)> {
         },
     };
     let network = Op::CreateNetwork {
-        network: "shop".to_owned(),
+        network: "blog".to_owned(),
         spec: NetworkParams::default(),
     };
     let service = Op::Create {
-        service: "shop".to_owned(),
+        service: "blog".to_owned(),
         spec: ServiceParams {
             labels: label_map(&[(PRE_START_LABEL, "exit 0 2000")]),
             networks: vec![NetworkAttachment {
-                network: "shop".to_owned(),
+                network: "blog".to_owned(),
                 aliases: Vec::new(),
             }],
             ..ServiceParams::plain(2, 0)
@@ -416,18 +416,18 @@ fn mixed_runs() -> Vec<(u64, Op)> {
     ops.extend([(5, network), (6, retrying), (7, service)]);
     for release in 2..6 {
         let command = Op::RunCommand {
-            service: "shop".to_owned(),
+            service: "blog".to_owned(),
             command: "exit 0 4000".to_owned(),
             timeout_s: 30,
             detached: true,
         };
         let image = Change::Image(format!("app:{release}"));
 
-        ops.push((release * 15, update("shop", image)));
+        ops.push((release * 15, update("blog", image)));
         ops.push((release * 15 + 5, command));
     }
 
-    let jobs = ["skips", "retries", "global", "shop.pre-start"];
+    let jobs = ["skips", "retries", "global", "blog.pre-start"];
     for (at_s, job) in (16..90).step_by(5).zip(jobs.iter().cycle()) {
         let job = (*job).to_owned();
         ops.push((at_s, Op::CancelRun { job }));
@@ -439,10 +439,9 @@ fn mixed_runs() -> Vec<(u64, Op)> {
 #[test]
 fn runs_keep_invariants_under_random_faults() {
     let mut failures = Vec::new();
-    let seeds: u64 = std::env::var("SEEDS").map_or(8, |text| text.parse().unwrap()); // TEMP
 
     for profile in Profile::ALL {
-        for seed in 1..=seeds {
+        for seed in 1..=8 {
             let mut plan = generate_plan(seed, profile, RunSize { nodes: 5, secs: 90 });
             for (at_s, op) in mixed_runs() {
                 plan.ops.push(planned_op(at_s * 1_000, 0, op));
@@ -450,11 +449,6 @@ fn runs_keep_invariants_under_random_faults() {
             plan.ops.sort_by_key(|op| op.at_ms);
 
             if let Some(violation) = run(&plan, TraceLevel::Off).violation {
-                std::fs::write(
-                    format!("/tmp/plans/{}-{seed}.toml", profile.name()),
-                    plan.to_toml().unwrap(),
-                )
-                .unwrap(); // TEMP
                 failures.push(format!("{} {seed}: {violation:?}", profile.name()));
             }
         }
