@@ -548,8 +548,8 @@ impl Core {
         self.cluster.members.others().next().is_none()
     }
 
-    /// Publishes the changed tables, and then advances the deregistrations that wait for them.
-    /// Returns true if either made progress.
+    /// Publishes the changed tables, and then advances the starts and the deregistrations that wait
+    /// for them. Returns true if anything made progress.
     fn update_routing(&mut self, now: Now) -> bool {
         let Self {
             cluster,
@@ -561,11 +561,17 @@ impl Core {
         } = self;
 
         let published = routes.publish(cluster, &local.executor, outbox);
+
+        let routed = routes.take_routed_tasks();
+        for task in &routed {
+            local.executor.handle_routes_applied(*task, now);
+        }
+
         let finished = deregistrations.finish_confirmed(routes, cluster, &mut local.executor, now);
         let confirmed =
             deregistrations.confirm_applied(routes, &cluster.store, &cluster.members, outbox);
 
-        published || finished || confirmed
+        published || !routed.is_empty() || finished || confirmed
     }
 
     /// Runs the timers that are due, except for those that [`Core::make_decisions`] checks.

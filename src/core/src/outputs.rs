@@ -249,6 +249,7 @@ impl Core {
                 self.routes
                     .address_changed(task, has_address, &self.cluster.store);
             }
+            Output::AwaitRoutes(task) => self.routes.await_routes(task),
             Output::Deregister(task) => self.deregister(task, now),
             Output::AwaitDrained {
                 task,

@@ -57,6 +57,7 @@ mod index;
 mod named_resources;
 mod readiness;
 mod restart;
+mod route_wait;
 mod state_machine;
 mod status;
 mod stop;
@@ -141,6 +142,9 @@ pub enum Output {
     },
     /// Store and replicate a task's new status.
     Status(TaskStatus),
+    /// Call [`Executor::handle_routes_applied`] once this node forwards to the task's current
+    /// address.
+    AwaitRoutes(TaskId),
     /// Stop routing new connections to the task on all nodes, then call
     /// [`Executor::handle_deregistered`].
     Deregister(TaskId),
@@ -443,6 +447,12 @@ impl Executor {
             EngineEvent::Unreachable(reason) => self.engine_unreachable(reason, now),
         }
 
+        self.request_list_if_needed(now);
+    }
+
+    /// Handles confirmation that this node forwards to the task's container.
+    pub fn handle_routes_applied(&mut self, task: TaskId, now: Now) {
+        self.advance(task, now, |machine, _| machine.handle_routes_applied());
         self.request_list_if_needed(now);
     }
 

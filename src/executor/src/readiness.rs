@@ -71,6 +71,8 @@ pub struct ReadinessPorts {
     start_of_run: BTreeSet<u16>,
     /// The ports that the service's other tasks have open. `None` if none of them is running.
     served: Option<BTreeSet<u16>>,
+    /// True if the service publishes a UDP port. See [`crate::route_wait`].
+    pub(super) has_udp_port: bool,
 }
 
 impl ReadinessPorts {
@@ -86,15 +88,17 @@ impl ReadinessPorts {
             .filter(|p| p.protocol == Protocol::Tcp)
             .map(|p| p.target)
             .collect();
-        if tcp.is_empty() && route_targets.is_empty() {
-            return Self::default();
-        }
 
         let mut readiness = Self {
-            probed: &probed_ports(ports) | &route_targets,
-            route_targets,
+            has_udp_port: ports.iter().any(|port| port.protocol == Protocol::Udp),
             ..Self::default()
         };
+        if tcp.is_empty() && route_targets.is_empty() {
+            return readiness;
+        }
+
+        readiness.probed = &probed_ports(ports) | &route_targets;
+        readiness.route_targets = route_targets;
         if readiness.probed.is_empty() {
             readiness.start_of_run = tcp.into_iter().take(MAX_PROBED_PORTS).collect();
         }

@@ -14,6 +14,7 @@ use super::container_config::{build_container_config, container_name};
 use super::engine_ops::{OpKind, PendingOp};
 use super::fencing::WAITING_FOR_PERMIT;
 use super::restart::RestartHistory;
+use super::route_wait::RouteWait;
 use super::{Assignment, TaskContainers, TaskContext, is_running};
 use peer_model::engine::*;
 use peer_model::ids::{NodeId, TaskId};
@@ -127,6 +128,8 @@ pub(super) struct AttemptState {
     pub exited_under_permit: bool,
     /// The container was paused before it was ready.
     pub paused_while_starting: bool,
+    /// The wait for this node's routes to the container.
+    pub route_wait: RouteWait,
     /// The ports of the latest probe.
     pub tried_ports: BTreeSet<u16>,
     /// Those ports are not probed again before this time.
@@ -526,6 +529,7 @@ impl TaskMachine {
             self.predecessor_deadline,
             self.writer_check_at,
             self.attempt.next_probe_at,
+            self.attempt.route_wait.deadline(),
         ];
 
         times
@@ -790,6 +794,11 @@ impl TaskMachine {
             health = Some(Health::Starting);
         } else if self.end_attempt_if_container_failed(ctx) {
             return true;
+        }
+
+        let may_be_ready = matches!(health, Some(Health::Healthy | Health::None));
+        if may_be_ready && self.waits_for_routes(ctx) {
+            return false;
         }
 
         match health {

@@ -3,13 +3,15 @@
 //!
 //! These are shorter runs of `lab scenarios` and `lab mesh-faults`.
 
-use crate::support::{Cluster, get};
+use crate::support::{Cluster, get, peer_binary, port_address};
 use netsim_lab::load::faults::{self, Fault};
 use netsim_lab::load::scenarios::{self, LoadScenario, ScenarioConfig};
 use netsim_lab::{StopOnDrop, address};
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -101,7 +103,7 @@ fn assert_no_datagram_is_lost(cluster: Cluster) {
     }
 
     assert!(
-        std::path::Path::new("/proc/net/if_inet6").exists(),
+        Path::new("/proc/net/if_inet6").exists(),
         "this test needs a kernel with IPv6"
     );
     run(1, "ip addr add fd77::1/64 dev eth0 nodad");
@@ -132,12 +134,24 @@ fn assert_no_datagram_is_lost(cluster: Cluster) {
     let lost = probe_fixed_ports();
     assert!(lost.is_empty(), "{} of 450: {lost:?}", lost.len());
 
+    assert_all_answered_during(&nodes, || {
+        cluster.peer(2, &["service", "update", "-q", "--force", "web"]);
+        cluster.peer(2, &["service", "scale", "web=1"]);
+        cluster.wait_until(2, "one replica runs", || {
+            cluster.running(2, "web").len() == 1
+        });
+    });
+    cluster.tear_down();
+}
+
+/// Sends datagrams from new sockets to each of `nodes` while `change` runs.
+fn assert_all_answered_during(nodes: &[SocketAddr], change: impl FnOnce()) {
     let stop = AtomicBool::new(false);
     let sent = AtomicUsize::new(0);
     let lost = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         let _stop_clients = StopOnDrop(&stop);
-        for node in nodes {
+        for &node in nodes {
             let stop = &stop;
             let sent = &sent;
             let lost = &lost;
@@ -153,11 +167,7 @@ fn assert_no_datagram_is_lost(cluster: Cluster) {
                 }
             });
         }
-        cluster.peer(2, &["service", "update", "-q", "--force", "web"]);
-        cluster.peer(2, &["service", "scale", "web=1"]);
-        cluster.wait_until(2, "one replica runs", || {
-            cluster.running(2, "web").len() == 1
-        });
+        change();
     });
 
     let lost = lost.into_inner().unwrap();
@@ -167,7 +177,6 @@ fn assert_no_datagram_is_lost(cluster: Cluster) {
         lost.len(),
         sent.into_inner()
     );
-    cluster.tear_down();
 }
 
 /// Sends `times` datagrams from a new socket. Returns the distinct responses, or `None` if a
@@ -202,6 +211,51 @@ fn kernel_mesh_balances_udp_and_loses_nothing_during_update() {
 #[test]
 fn userspace_mesh_balances_udp_and_loses_nothing_during_update() {
     assert_no_datagram_is_lost(Cluster::up_with_mesh(3, "userspace"));
+}
+
+#[test]
+fn new_replica_on_slow_node_loses_no_datagram() {
+    let cluster = Cluster::up_with_mesh(2, "kernel");
+    delay_rule_changes(&cluster, 2);
+
+    let udp = "published=9053,target=5000,protocol=udp";
+    cluster.create(1, "web", 9_054, &["--publish", udp]);
+    let entry = port_address(1, 9_053);
+    cluster.wait_until(1, "node 1 responds", || udp_responses(entry, 1).is_some());
+
+    assert_all_answered_during(&[entry], || {
+        cluster.peer(1, &["service", "scale", "web=4"]);
+        cluster.wait_until(1, "all replicas respond", || {
+            let responses = (0..20).filter_map(|_| udp_responses(entry, 1));
+            responses.collect::<BTreeSet<_>>().len() == 4
+        });
+    });
+    cluster.tear_down();
+}
+
+/// Restarts a node's agent with an `nft` that takes half a second longer to load rules.
+fn delay_rule_changes(cluster: &Cluster, node: usize) {
+    let dir = cluster.lab.agent_data_dir(node).with_file_name("slow-nft");
+    std::fs::create_dir(&dir).unwrap();
+
+    let nft = r#"[ "$1" != -f ] || sleep 0.5; PATH=${PATH#*:}; exec nft "$@""#;
+    write_script(&dir.join("nft"), nft);
+
+    let peer = format!(
+        r#"export PATH="{}:$PATH"; exec '{}' "$@""#,
+        dir.display(),
+        peer_binary().display()
+    );
+    write_script(&dir.join("peer"), &peer);
+
+    cluster.lab.install(node, &dir.join("peer"));
+    cluster.restart_agent(node);
+    cluster.wait_ready(1, 2);
+}
+
+fn write_script(path: &Path, line: &str) {
+    std::fs::write(path, format!("#!/bin/sh\n{line}\n")).unwrap();
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
 }
 
 /// Without the kernel data plane, no rules would filter the traffic from the ingress network.

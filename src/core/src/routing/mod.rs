@@ -79,6 +79,9 @@ pub struct Routes {
     version: u64,
     mesh_progress: Progress,
     network_progress: Progress,
+    /// The starting local tasks that wait for the data planes, each with the version that has its
+    /// address. That version is `None` until the tables have been published.
+    awaited_versions: BTreeMap<TaskId, Option<u64>>,
     /// `None` if this node does not take part in the cluster network.
     network: Option<NetworkRoutes>,
     /// Computes the route table. It is unrelated to the router that applies the network table.
@@ -124,6 +127,7 @@ impl Routes {
             version: 0,
             mesh_progress: Progress::default(),
             network_progress: Progress::default(),
+            awaited_versions: BTreeMap::new(),
             network: support
                 .available()
                 .map(|_| NetworkRoutes::new(me, ObjectId::ingress(cluster))),
@@ -359,6 +363,28 @@ impl Routes {
     /// Records that the router has applied an update of the network table.
     pub fn mark_network_applied(&mut self, version: u64) {
         self.network_progress.applied = self.network_progress.applied.max(version);
+    }
+
+    /// Records that a local task waits until the data planes forward to its current address.
+    pub fn await_routes(&mut self, task: TaskId) {
+        self.awaited_versions.insert(task, None);
+    }
+
+    /// Removes and returns the waiting tasks to which the data planes forward now. Call it right
+    /// after [`Routes::publish`].
+    pub fn take_routed_tasks(&mut self) -> Vec<TaskId> {
+        let applied = self.applied();
+
+        let mut routed = Vec::new();
+        for (task, version) in std::mem::take(&mut self.awaited_versions) {
+            let version = version.unwrap_or(self.version);
+            if version <= applied {
+                routed.push(task);
+            } else {
+                self.awaited_versions.insert(task, Some(version));
+            }
+        }
+        routed
     }
 
     /// Recomputes the outdated entries and publishes the tables that changed. Returns true if it
@@ -597,6 +623,10 @@ impl Routes {
     pub fn address_changed(&mut self, task: TaskId, has_address: bool, store: &Store) {
         if let Some(network) = &mut self.network {
             network.set_running(task, has_address, store);
+        }
+
+        if !has_address {
+            self.awaited_versions.remove(&task);
         }
 
         self.changed_addresses.insert(task);

@@ -133,7 +133,7 @@ struct Harness {
     agent_started_at: MonoTime,
     /// The previous value of each stored status, used to simulate a lost write.
     previous_statuses: BTreeMap<TaskId, Option<TaskStatus>>,
-    /// Whether deregistration and draining are confirmed immediately.
+    /// Whether routes, deregistration and draining are confirmed immediately.
     pub auto_confirm_routing: bool,
     next_first_op_id: u64,
     /// The addresses as of each task's last [`Output::AddressChanged`].
@@ -197,6 +197,11 @@ impl Harness {
         self.assignments.remove(&task_id(id));
         self.stored_statuses.remove(&task_id(id));
         self.executor.remove_task(task_id(id), self.now());
+        self.process_outputs();
+    }
+
+    pub fn confirm_routes(&mut self, id: u128) {
+        self.executor.handle_routes_applied(task_id(id), self.now());
         self.process_outputs();
     }
 
@@ -368,6 +373,11 @@ impl Harness {
                     self.check_stop(&operation);
                     self.ops.push((self.mono, operation.clone()));
                     self.engine.submit(op, operation, self.mono);
+                }
+                Output::AwaitRoutes(task) => {
+                    if self.auto_confirm_routing {
+                        self.executor.handle_routes_applied(task, self.now());
+                    }
                 }
                 Output::Deregister(task) => {
                     self.deregistrations.push((self.mono, task));

@@ -322,3 +322,35 @@ fn task_is_deregistered_after_its_later_route_was_removed() {
     assert_eq!(harness.phase(1), Shutdown);
     assert_eq!(harness.deregistrations.len(), 1);
 }
+
+/// Starts task 1 with a UDP port, on a node that confirms no routes, and runs it for a second.
+fn start_without_routes(health: Health) -> Harness {
+    let mut dns = publishing(53);
+    dns.ports[0].protocol = Protocol::Udp;
+
+    let mut harness = Harness::new();
+    harness.auto_confirm_routing = false;
+    harness.engine.behaviour.health = health;
+    harness.assign(assignment_beside(&[], DesiredState::Running, dns));
+    harness.run(secs(1));
+    harness
+}
+
+#[test]
+fn udp_task_runs_only_once_its_node_forwards_to_it() {
+    for health in [Health::None, Health::Healthy] {
+        let mut harness = start_without_routes(health);
+        assert_eq!(harness.phase(1), Starting);
+
+        harness.confirm_routes(1);
+        assert_eq!(harness.phase(1), Running);
+    }
+}
+
+#[test]
+fn udp_task_runs_after_timeout_if_routes_are_never_applied() {
+    let mut harness = start_without_routes(Health::None);
+    harness.run(crate::route_wait::ROUTE_WAIT_TIMEOUT);
+
+    assert_eq!(harness.phase(1), Running);
+}
