@@ -666,7 +666,7 @@ pub enum RunError {
     /// Only a scheduled job can be triggered.
     #[error("service {0} has no schedule: to run it again, use `peer service update --force {0}`")]
     NotScheduled(String),
-    /// The job has an unfinished run, and its overlap policy is `skip`.
+    /// The job has an unfinished run that a new one may not replace.
     #[error("job {0} is still running: wait, or stop that run with `peer service cancel {0}`")]
     StillRunning(String),
     /// The request needs another kind of service than the job of a hook or a command.

@@ -20,6 +20,7 @@ pub use schedule_position::ScheduleGap;
 use crate::ids::{NodeId, ServiceId, TaskId};
 use crate::limits::MAX_RUN_HISTORY;
 use crate::record::{Key, RevisionId, Value};
+use crate::spec::Overlap;
 use crate::task::{Slot, Task};
 use crate::time::WallTime;
 use peer_api_types as api;
@@ -339,6 +340,12 @@ impl Run {
     pub fn is_granted(&self, task: &Task) -> bool {
         self.grant_of(task.slot)
             .is_some_and(|grant| grant.task == task.id && Some(grant.node) == task.node)
+    }
+
+    /// Returns true if a new run ends this active one. A run that is being cancelled must end by
+    /// itself, because its result reports whether its tasks have stopped.
+    pub fn is_replaceable(&self, overlap: Overlap) -> bool {
+        overlap == Overlap::Replace && !self.is_cancelling
     }
 
     /// Returns true if the owner's tasks must leave their volumes to this run, once it is active.

@@ -24,7 +24,7 @@ use peer_model::ids::{NodeId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::RUN_CLIENT_TIMEOUT;
 use peer_model::run::{JobRuns, Run, RunCause, RunOutcome, RunResult, StartGrant};
-use peer_model::spec::{Mode, Overlap, Schedule, ServiceSpec};
+use peer_model::spec::{Mode, Schedule, ServiceSpec};
 use peer_model::task::{Slot, Task, TaskPhase, TaskStatus, is_outage};
 use peer_model::time::WallTime;
 use peer_model::units::format_duration;
@@ -439,7 +439,7 @@ impl ServiceReconciler<'_> {
         runs.skip_to(schedule, instant);
 
         if let Some(active) = runs.active() {
-            if schedule.overlap == Overlap::Skip {
+            if !active.is_replaceable(schedule.overlap) {
                 let reason = format!("run {} had not finished", active.number);
                 self.record_unstarted(runs, instant, self.result(RunOutcome::Skipped, reason));
                 return;

@@ -7,7 +7,7 @@ use crate::io::{RequestError, ResourceKind, RunError, RunSignal, Warning, Warnin
 use peer_model::ids::ServiceId;
 use peer_model::run::{JobRuns, Run, RunCause, RunOutcome, RunResult};
 use peer_model::service::Service;
-use peer_model::spec::{Overlap, ServiceSpec};
+use peer_model::spec::ServiceSpec;
 use peer_model::time::WallTime;
 use peer_store::Store;
 
@@ -26,7 +26,9 @@ pub fn trigger(
     };
 
     let mut runs = stored_or_new(job, &cluster.store, now);
-    if runs.active().is_some() && schedule.overlap == Overlap::Skip {
+    if let Some(active) = runs.active()
+        && !active.is_replaceable(schedule.overlap)
+    {
         return Err(RunError::StillRunning(job.name.clone()).into());
     }
 

@@ -36,6 +36,11 @@ fn scheduled(tag: &str, labels: serde_json::Value) -> Harness {
     start(scheduled_spec(tag, labels))
 }
 
+fn cancel_active_run(harness: &mut Harness) {
+    let runs = harness.runs.committed.values_mut().next().unwrap();
+    runs.active_mut().unwrap().is_cancelling = true;
+}
+
 #[test]
 fn scheduled_job_runs_only_at_its_instants() {
     let mut harness = scheduled("succeeds", json!({}));
@@ -215,8 +220,7 @@ fn cancelled_run_ends_with_its_task_or_has_unknown_outcome() {
         let task = harness.run_until_started();
         harness.unstoppable.insert(task.id);
 
-        let runs = harness.runs.committed.values_mut().next().unwrap();
-        runs.active_mut().unwrap().is_cancelling = true;
+        cancel_active_run(&mut harness);
         harness.run_for(5 * SECOND);
         assert_eq!(harness.run_outcomes(), [None]);
 
@@ -228,6 +232,21 @@ fn cancelled_run_ends_with_its_task_or_has_unknown_outcome() {
         harness.run_for(17 * SECOND);
         assert_eq!(harness.run_outcomes(), [Some(outcome)]);
     }
+}
+
+#[test]
+fn next_instant_does_not_end_run_that_is_being_cancelled() {
+    let mut harness = scheduled("endless", json!({"peer.schedule.overlap": "replace"}));
+    let task = harness.run_until_started();
+    harness.unstoppable.insert(task.id);
+
+    cancel_active_run(&mut harness);
+    harness.run_for(12 * SECOND);
+    assert_eq!(harness.run_outcomes(), [None, Some(Skipped)]);
+
+    harness.unstoppable.clear();
+    harness.run_for(2 * SECOND);
+    assert_eq!(harness.run_outcomes(), [Some(Cancelled), Some(Skipped)]);
 }
 
 #[test]
