@@ -177,7 +177,7 @@ async fn cancel_stops_scheduled_run_and_command_only_by_its_name() {
         .await;
 
     let output = cli.run(0, "service cancel report").await;
-    assert_eq!(output, "run 1 of report: cancelled\n");
+    assert_eq!(output, "run 1 of report: cancelled by an operator\n");
     assert!(!cli.run(0, "service ps report").await.contains("Running"));
 
     let repeated = cli.try_run(0, "service cancel report").await;

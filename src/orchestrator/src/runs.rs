@@ -379,6 +379,7 @@ impl ServiceReconciler<'_> {
         }
 
         let mut combined = RunResult::cancelled(self.now.wall);
+        let mut completed = 0;
         for grant in &run.grants {
             let has_exited = self
                 .tasks
@@ -389,9 +390,18 @@ impl ServiceReconciler<'_> {
             }
 
             let result = self.result_of_grant(grant, soft_state)?;
-            if result.outcome == RunOutcome::Unknown {
-                combined = result;
+            match result.outcome {
+                RunOutcome::Unknown => combined = result,
+                RunOutcome::Succeeded => completed += 1,
+                _ => {}
             }
+        }
+
+        // The run stays cancelled, because a hook that succeeds would let its update continue.
+        if completed > 0 {
+            let started = run.grants.len();
+            let note = format!("; {completed} of {started} started tasks had already succeeded");
+            combined.message.push_str(&note);
         }
 
         Some(combined)

@@ -67,7 +67,7 @@ pub async fn cancel(args: &Cancel, client: &Client, console: &mut Console) -> Re
     let limit = Duration::from_nanos(args.timeout.0);
     let cause = match tokio::time::timeout(limit, reference.result(client, |_| {})).await {
         Ok(Ok(run)) if run.state == RunState::Cancelled => {
-            return console.line(&format!("{title}: cancelled"));
+            return console.line(&format!("{title}: {}", runs::describe(&run)));
         }
         Ok(result) => runs::describe(&result?),
         Err(_) => "timed out waiting for it".to_owned(),

@@ -41,6 +41,11 @@ fn cancel_active_run(harness: &mut Harness) {
     runs.active_mut().unwrap().is_cancelling = true;
 }
 
+fn message_of_first_run(harness: &Harness) -> &str {
+    let job = harness.runs.committed.values().next().unwrap();
+    &job.runs[0].result.as_ref().unwrap().message
+}
+
 #[test]
 fn scheduled_job_runs_only_at_its_instants() {
     let mut harness = scheduled("succeeds", json!({}));
@@ -247,6 +252,21 @@ fn next_instant_does_not_end_run_that_is_being_cancelled() {
     harness.unstoppable.clear();
     harness.run_for(2 * SECOND);
     assert_eq!(harness.run_outcomes(), [Some(Cancelled), Some(Skipped)]);
+}
+
+#[test]
+fn late_cancellation_reports_that_task_had_succeeded() {
+    let mut harness = scheduled("endless", json!({}));
+    let task = harness.run_until_started();
+    harness.status.get_mut(&task.id).unwrap().phase = TaskPhase::Complete;
+
+    cancel_active_run(&mut harness);
+    harness.run_for(SECOND);
+
+    assert_eq!(
+        message_of_first_run(&harness),
+        "cancelled by an operator; 1 of 1 started tasks had already succeeded"
+    );
 }
 
 #[test]
