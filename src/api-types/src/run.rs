@@ -47,7 +47,7 @@ pub struct RunStatus {
     pub state: RunState,
     /// The exit code of the task that decided the state, if it has exited.
     pub exit_code: Option<i64>,
-    /// Why the run has not succeeded, or what its task waits for.
+    /// Why the run has not succeeded, what its task waits for, or which nodes it has omitted.
     pub message: String,
     /// The number of later skipped or missed instants that share this entry.
     pub further_instants: u64,

@@ -125,7 +125,7 @@ pub struct RunResult {
     pub finished: WallTime,
     /// The exit code of the task that decided the outcome, if it has exited.
     pub exit_code: Option<i64>,
-    /// Why the run has not succeeded, or an empty string.
+    /// Why the run has not succeeded, which nodes a global run has omitted, or an empty string.
     pub message: String,
 }
 

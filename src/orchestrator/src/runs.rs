@@ -34,6 +34,9 @@ use std::time::Duration;
 /// stops the task if its node returns, so a short partition must not cause it.
 const LOST_NODE_GRACE: Duration = Duration::from_secs(15);
 
+/// The most nodes that the result of a run names.
+const MAX_NAMED_NODES: usize = 3;
+
 /// What a committed grant means for its slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum GrantState {
@@ -78,23 +81,16 @@ impl ServiceReconciler<'_> {
             None => JobRuns::new(owner, self.service.id, self.now.wall),
         };
 
-        if let Some(run) = self.active_run.filter(|run| run.is_cancelling) {
-            self.stop_tasks_of(run);
+        match self.active_run {
+            Some(run) if run.is_cancelling => {
+                self.stop_tasks_of(run);
 
-            if let Some(result) = self.result_of_cancellation(run, soft_state) {
-                runs.finish_active(result);
+                if let Some(result) = self.result_of_cancellation(run, soft_state) {
+                    runs.finish_active(result);
+                }
             }
-        } else if let Some(run) = self.active_run {
-            self.stop_tasks_that_get_no_grant(run, soft_state);
-            self.stop_unplaced_tasks_of_absent_nodes(run, spec);
-            self.reconcile_job(spec, soft_state, new_id);
-
-            match self.result_of(run, soft_state) {
-                Some(result) => runs.finish_active(result),
-                None => self.grant_prepared_tasks(run, &mut runs, soft_state),
-            }
-        } else {
-            self.end_previous_runs();
+            Some(run) => self.advance_run(run, spec, &mut runs, soft_state, new_id),
+            None => self.end_previous_runs(),
         }
 
         let current = self.specs.get(&self.service.current);
@@ -105,6 +101,30 @@ impl ServiceReconciler<'_> {
         if stored != Some(&runs) {
             self.changed_runs = Some(runs);
         }
+    }
+
+    /// Reconciles the tasks of the active `run`, and adds its new grants or its result to `runs`.
+    fn advance_run(
+        &mut self,
+        run: &Run,
+        spec: &ServiceSpec,
+        runs: &mut JobRuns,
+        soft_state: &mut SoftState,
+        new_id: &mut dyn FnMut() -> TaskId,
+    ) {
+        self.stop_tasks_that_get_no_grant(run, soft_state);
+        self.stop_unplaced_tasks_of_absent_nodes(run, spec);
+        self.reconcile_job(spec, soft_state, new_id);
+
+        let Some(mut result) = self.result_of(run, soft_state) else {
+            self.grant_prepared_tasks(run, runs, soft_state);
+            return;
+        };
+
+        if spec.mode == Mode::GlobalJob && result.outcome == RunOutcome::Succeeded {
+            result.message = self.describe_omitted_nodes(run, spec);
+        }
+        runs.finish_active(result);
     }
 
     // ---- Grants
@@ -159,8 +179,13 @@ impl ServiceReconciler<'_> {
             return;
         }
 
+        let unplaced = self.tasks.live_ids_where(|task| task.node.is_none());
+        if unplaced.is_empty() {
+            return;
+        }
+
         let ready = self.slots_of_ready_nodes(spec);
-        for id in self.tasks.live_ids_where(|task| task.node.is_none()) {
+        for id in unplaced {
             let slot = self.tasks[id].slot;
             if !awaits_placement_record(&self.tasks[id], run) && !ready.contains(&slot) {
                 self.shut_down(id, "its node is no longer available");
@@ -323,6 +348,28 @@ impl ServiceReconciler<'_> {
         }
 
         Some(self.lost_result(grant.node))
+    }
+
+    /// Names the nodes that meet the placement rules of a global run, but had no part in it. Returns
+    /// an empty string if there are none.
+    fn describe_omitted_nodes(&self, run: &Run, spec: &ServiceSpec) -> String {
+        let omitted: Vec<&str> = self
+            .nodes
+            .values()
+            .filter(|node| !node.spec.removed && node.meets_placement(spec))
+            .filter(|node| run.grant_of(Slot::Node(node.id)).is_none())
+            .map(|node| node.description.hostname.as_str())
+            .collect();
+        if omitted.is_empty() {
+            return String::new();
+        }
+
+        let (named, others) = omitted.split_at(omitted.len().min(MAX_NAMED_NODES));
+        let mut message = format!("omitted unavailable nodes: {}", named.join(", "));
+        if !others.is_empty() {
+            message.push_str(&format!(" and {} more", others.len()));
+        }
+        message
     }
 
     fn timeout_result(&self, run: &Run, soft_state: &SoftState) -> RunResult {

@@ -163,6 +163,12 @@ fn global_run_uses_each_available_node_once() {
 
     assert_eq!(harness.run_outcomes(), [Some(Succeeded)]);
     assert_eq!(harness.runs.started.len(), 2);
+
+    let omitted = &harness.nodes[&id(3)].description.hostname;
+    assert_eq!(
+        message_of_first_run(&harness),
+        format!("omitted unavailable nodes: {omitted}")
+    );
 }
 
 #[test]
