@@ -266,6 +266,14 @@ async fn hook_behind_hanging_one_names_it_and_runs_after_its_cancellation() {
     cli.wait_for_output(0, "service runs web", |output| output.contains("running"))
         .await;
 
+    for command in ["service ls", "service ps web"] {
+        let notes = cli.try_run(0, command).await.stderr;
+        assert!(
+            notes.contains("web waits for the pre-start hook"),
+            "{notes}"
+        );
+    }
+
     cli.run(0, &format!("service update -d {GOOD_HOOK} web"))
         .await;
     assert!(

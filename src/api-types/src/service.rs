@@ -55,6 +55,9 @@ pub struct Service<S = ServiceSpec, E = EndpointSpec> {
     /// The state of the run that `job_status` describes, for a job with recorded runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_run_state: Option<crate::RunState>,
+    /// The unfinished step of a pre-start hook that the service waits for, in words.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer_awaited_step: Option<String>,
     /// The latest canary release, without its samples.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_canary: Option<CanaryStatus>,

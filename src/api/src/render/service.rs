@@ -47,6 +47,7 @@ pub fn service(
         peer_port_conflicts: view.port_conflicts.values().cloned().collect(),
         peer_remaining_moves: Some(view.remaining_moves).filter(|moves| *moves > 0),
         peer_run_state: view.current_run.as_ref().map(|run| run.state().clone()),
+        peer_awaited_step: view.awaited_step.clone(),
         peer_progress: with_status.then(|| view.progress.clone()),
         peer_canary: view.canary.clone(),
         ..Service::default()

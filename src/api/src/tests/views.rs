@@ -220,6 +220,7 @@ pub fn service(name: &str, replicas: u32) -> ServiceView {
         port_conflicts: BTreeMap::new(),
         virtual_ips: Default::default(),
         remaining_moves: 0,
+        awaited_step: None,
         canary: None,
     }
 }

@@ -35,8 +35,8 @@ pub async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(),
     print_services(&args.list, &[], client, console).await
 }
 
-/// Prints the services that match both the user's filters and `extra_filters`. Port conflicts
-/// are reported on stderr.
+/// Prints the services that match both the user's filters and `extra_filters`. Their notes
+/// follow on stderr.
 pub async fn print_services(
     args: &ListArgs,
     extra_filters: &[(String, String)],
@@ -57,12 +57,24 @@ pub async fn print_services(
     listing::print_rows(args, &HEADER, rows, console)?;
 
     for service in &services {
-        for reason in &service.peer_port_conflicts {
-            console.note(&format!("note: {reason}"));
-        }
+        print_notes(service, console);
     }
 
     Ok(())
+}
+
+/// Prints what the tables of services and tasks do not show: port conflicts and an unfinished hook.
+pub fn print_notes(service: &Service, console: &mut Console) {
+    for reason in &service.peer_port_conflicts {
+        console.note(&format!("note: {reason}"));
+    }
+
+    if let Some(step) = &service.peer_awaited_step {
+        let name = service.name();
+        console.note(&format!(
+            "note: {name} waits for {step}; see `peer service runs {name}`"
+        ));
+    }
 }
 
 fn row(service: &Service, no_trunc: bool) -> Row {

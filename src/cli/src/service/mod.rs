@@ -692,11 +692,11 @@ impl AcceptedWrite<'_> {
 }
 
 async fn ps(args: &Ps, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let mut ids = Vec::new();
+    let mut found = Vec::new();
     let mut errors = Vec::new();
     for service in &args.services {
         match fetch_service(service, client).await {
-            Ok(current) => ids.push(current.id),
+            Ok(current) => found.push(current),
             Err(error) if error.is_not_found() => {
                 errors.push(no_such("service", service));
             }
@@ -704,8 +704,13 @@ async fn ps(args: &Ps, client: &Client, console: &mut Console) -> Result<(), Cli
         }
     }
 
+    let ids: Vec<String> = found.iter().map(|service| service.id.clone()).collect();
     if !ids.is_empty() {
         tasks::print_tasks(&args.tasks, "service", &ids, client, console).await?;
     }
+    for service in &found {
+        list::print_notes(service, console);
+    }
+
     combine_errors(errors)
 }

@@ -17,7 +17,7 @@ use peer_model::ids::ServiceId;
 use peer_model::rebalance::Moves;
 use peer_model::record::{Key, RevisionId};
 use peer_model::rollout::Rollout;
-use peer_model::run::{Run, RunOutcome};
+use peer_model::run::{PreStartState, Run, RunOutcome};
 use peer_model::service::{Revision, Service};
 use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
@@ -227,6 +227,10 @@ impl Query<'_> {
                 .map(|record| record.addresses.clone())
                 .unwrap_or_default(),
             remaining_moves: store.moves(service.id).map_or(0, Moves::len),
+            awaited_step: match store.pre_start_state(service) {
+                PreStartState::Running(step) => Some(step),
+                _ => None,
+            },
             canary: latest_canary.and_then(|id| self.canary_status(service, id)),
         })
     }

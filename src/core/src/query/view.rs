@@ -76,6 +76,8 @@ pub struct ServiceView {
     pub virtual_ips: Addresses,
     /// The number of tasks that a rebalancing has yet to move.
     pub remaining_moves: usize,
+    /// The unfinished step of a pre-start hook that the service waits for, in words.
+    pub awaited_step: Option<String>,
     /// The latest canary release, without its samples.
     pub canary: Option<CanaryStatus>,
 }
