@@ -65,15 +65,22 @@ pub async fn history(
     let mut rows = Vec::new();
     for (index, revision) in revisions.iter().enumerate() {
         // The current revision is compared with the one that it replaced. Any other is compared
-        // with the next older one.
+        // with the next older one that stayed in effect.
         let base = match replaced {
             Some(replaced) if revision.current => Some(replaced),
-            _ => revisions.get(index + 1),
+            _ => revisions[index + 1..]
+                .iter()
+                .find(|older| !was_rolled_back(older)),
         };
         rows.push(row(revision, base, rollout, args.list.no_trunc, now));
     }
 
     list::print_rows(&args.list, &HEADER, rows, console)
+}
+
+/// Returns true if an operator or the leader has moved the service away from the revision.
+fn was_rolled_back(revision: &Revision) -> bool {
+    revision.rolled_back_from || revision.verdict.state == VerdictState::RolledBack
 }
 
 /// Returns the note on the current revision's rollout, or "" after a successful update.
@@ -156,7 +163,7 @@ fn note_cell(revision: &Revision, rollout: &str, no_trunc: bool) -> String {
     let release = revision.canary.as_ref();
     let is_rollback_in_outcome = release.is_some_and(|status| status.state == "rolled_back");
     let verdict = &revision.verdict;
-    let was_rolled_back = revision.rolled_back_from || verdict.state == VerdictState::RolledBack;
+    let was_rolled_back = was_rolled_back(revision);
     if was_rolled_back && !is_rollback_in_outcome {
         notes.push("rolled back".to_owned());
     }
@@ -207,7 +214,8 @@ mod tests {
                 return (200, json!({ "UpdateStatus": paused }));
             }
             let revision = |number: u64, image: &str, replicas: u64| {
-                json!({ "Number": number, "Current": number == 3, "Replaced": number == 1, "CreatedAt": "2026-11-22T20:35:30Z",
+                json!({ "Number": number, "Current": number == 5, "Replaced": number == 3,
+                    "RolledBackFrom": number == 2, "CreatedAt": "2026-11-22T20:35:30Z",
                     "Spec": { "Mode": { "Replicated": { "Replicas": replicas } }, "TaskTemplate": { "ContainerSpec": { "Image": image } } } })
             };
             (
@@ -215,7 +223,9 @@ mod tests {
                 json!([
                     revision(1, "web:1", 6),
                     revision(2, "web:2", 6),
-                    revision(3, "web:1", 8)
+                    revision(3, "web:1", 7),
+                    revision(4, "web:3", 7),
+                    revision(5, "web:1", 8)
                 ]),
             )
         });
@@ -240,7 +250,8 @@ mod tests {
         .unwrap();
         assert_eq!(
             out.text(),
-            "3: replicas 6->8; current, update paused\n2: image; \n1: ; \n"
+            "5: replicas 7->8; current, update paused\n4: image; \n3: replicas 6->7; \n\
+             2: image; rolled back\n1: ; \n"
         );
     }
 
