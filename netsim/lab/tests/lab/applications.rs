@@ -85,8 +85,8 @@ impl Application {
         );
     }
 
-    /// Runs the whole scenario. `services` are updated one after the other.
-    fn survives_update_and_lost_node(self, services: &[&str]) {
+    /// Updates `services` one after the other. Then cuts the power of node 3, and restores it.
+    fn update_and_cut_power(&self, services: &[&str]) {
         self.wait_for("formed");
         self.check_writes("the start");
 
@@ -101,6 +101,10 @@ impl Application {
         self.check_writes("the loss of a node");
 
         self.cluster.lab.power_on(3).unwrap();
+    }
+
+    /// Checks that the member on node 3 rejoins, and ends the test.
+    fn check_recovery(self) {
         self.wait_for("formed");
         self.check_writes("its return");
         self.cluster.tear_down();
@@ -109,15 +113,47 @@ impl Application {
 
 #[test]
 fn etcd_loses_no_acknowledged_write() {
-    Application::deploy("etcd").survives_update_and_lost_node(&["etcd1", "etcd2", "etcd3"]);
+    let etcd = Application::deploy("etcd");
+    etcd.update_and_cut_power(&["etcd1", "etcd2", "etcd3"]);
+    etcd.check_recovery();
 }
 
 #[test]
 fn mongodb_loses_no_acknowledged_write() {
-    Application::deploy("mongo").survives_update_and_lost_node(&["mongo1", "mongo2", "mongo3"]);
+    let mongo = Application::deploy("mongo");
+    mongo.update_and_cut_power(&["mongo1", "mongo2", "mongo3"]);
+    mongo.check_recovery();
 }
 
 #[test]
 fn rabbitmq_loses_no_acknowledged_write() {
-    Application::deploy("rabbitmq").survives_update_and_lost_node(&["rabbitmq"]);
+    let rabbitmq = Application::deploy("rabbitmq");
+    rabbitmq.update_and_cut_power(&["rabbitmq"]);
+    restart_rabbitmq_if_hung(&rabbitmq.cluster);
+    rabbitmq.check_recovery();
+}
+
+/// Waits for the boot of the member on node 3, and kills it once if it hangs in `global:sync`.
+///
+/// That happens if only one of the other members has noticed that its old connection is dead. It
+/// also happens on a plain bridge, without peer. RabbitMQ 3.10.8 detects the hang, but Erlang 25.2
+/// ignores its workaround (rabbitmq/rabbitmq-server#6034).
+fn restart_rabbitmq_if_hung(cluster: &Cluster) {
+    const BOOTED: &str = "Server startup complete";
+    const HUNG: &str = "Faking nodedown/nodeup";
+
+    let container = cluster.wait_container(3, "app_rabbitmq");
+    let mut log = String::new();
+    let result = wait_until("the member boots or hangs", FORMATION_TIMEOUT, || {
+        log = cluster.docker(3, &["logs", &container]);
+        log.contains(BOOTED) || log.contains(HUNG)
+    });
+    if let Err(error) = result {
+        panic!("{error}\n{log}");
+    }
+
+    if !log.contains(BOOTED) {
+        eprintln!("rabbitmq: restarting the member that hangs");
+        cluster.docker(3, &["kill", &container]);
+    }
 }
