@@ -34,15 +34,18 @@ impl RouteWait {
 }
 
 impl TaskMachine {
-    /// Starts the wait of a running container if it needs one. Returns true until it is over.
-    pub(super) fn waits_for_routes(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+    /// Starts the wait of a running container if it needs one. Idempotent.
+    pub(super) fn start_route_wait(&mut self, ctx: &mut TaskContext<'_>) {
         if self.attempt.route_wait == RouteWait::NotStarted && self.receives_datagrams() {
             ctx.outbox.queue.push_back(Output::AwaitRoutes(self.id));
             self.attempt.route_wait = RouteWait::Pending {
                 deadline: ctx.now.mono + ROUTE_WAIT_TIMEOUT,
             };
         }
+    }
 
+    /// Returns true if the wait has started, and has neither ended nor timed out.
+    pub(super) fn waits_for_routes(&self, ctx: &TaskContext<'_>) -> bool {
         let deadline = self.attempt.route_wait.deadline();
         deadline.is_some_and(|deadline| ctx.now.mono < deadline)
     }

@@ -797,8 +797,11 @@ impl TaskMachine {
         }
 
         let may_be_ready = matches!(health, Some(Health::Healthy | Health::None));
-        if may_be_ready && self.waits_for_routes(ctx) {
-            return false;
+        if may_be_ready {
+            self.start_route_wait(ctx);
+            if self.waits_for_routes(ctx) {
+                return false;
+            }
         }
 
         match health {
