@@ -103,6 +103,16 @@ impl Subject {
         Self::new(SubjectKind::Certificate, name)
     }
 
+    /// Returns the repository with this name.
+    pub fn repository(name: impl Into<String>) -> Self {
+        Self::new(SubjectKind::Repository, name)
+    }
+
+    /// Returns the receiver of alerts with this name.
+    pub fn receiver(name: impl Into<String>) -> Self {
+        Self::new(SubjectKind::Receiver, name)
+    }
+
     fn new(kind: SubjectKind, name: impl Into<String>) -> Self {
         Self {
             kind,
@@ -136,6 +146,10 @@ string_enum! {
         Service = "service",
         /// A certificate for routes.
         Certificate = "certificate",
+        /// A restic repository.
+        Repository = "repository",
+        /// A receiver of alerts.
+        Receiver = "receiver",
     }
 }
 
@@ -237,6 +251,22 @@ string_enum! {
         VolumeShared = "volume-shared",
         /// A task has moved to another node without data that was not bound.
         DataLeftBehind = "data-left-behind",
+
+        // Backups and alerts.
+        /// The cluster has a repository, and a full node has no restic that is new enough.
+        ResticMissing = "restic-missing",
+        /// The backup labels of a service have no effect.
+        BackupMisconfigured = "backup-misconfigured",
+        /// A scheduled backup has failed, or has not started.
+        BackupOverdue = "backup-overdue",
+        /// A recent manual backup has failed.
+        BackupFailed = "backup-failed",
+        /// The post-command or the retention of a backup has failed.
+        BackupCleanupFailed = "backup-cleanup-failed",
+        /// The latest check of a repository has failed.
+        RepositoryFailed = "repository-failed",
+        /// A receiver does not accept the messages of a node.
+        AlertsUndelivered = "alerts-undelivered",
 
         // Services.
         /// A pre-start hook has failed, and holds back its service.

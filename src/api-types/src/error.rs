@@ -89,6 +89,10 @@ string_enum! {
         Image = "image",
         /// A certificate for routes.
         Certificate = "certificate",
+        /// A restic repository.
+        Repository = "repository",
+        /// A receiver of alerts.
+        Receiver = "receiver",
     }
 }
 

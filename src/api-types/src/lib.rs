@@ -15,6 +15,7 @@
 
 #![warn(missing_docs)]
 
+pub mod alert;
 pub mod audit;
 pub mod backup;
 pub mod canary;
@@ -36,6 +37,7 @@ pub mod object;
 pub mod progress;
 pub mod queue;
 pub mod rebalance;
+pub mod repository;
 pub mod route;
 pub mod run;
 pub mod service;
@@ -55,6 +57,7 @@ mod tests;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
+pub use alert::*;
 pub use any_case::from_any_case;
 pub use audit::*;
 pub use backup::*;
@@ -77,6 +80,7 @@ pub use object::*;
 pub use progress::*;
 pub use queue::*;
 pub use rebalance::*;
+pub use repository::*;
 pub use route::*;
 pub use run::*;
 pub use service::*;
