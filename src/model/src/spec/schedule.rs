@@ -77,6 +77,29 @@ pub enum Overlap {
 }
 
 impl Schedule {
+    /// Parses a cron expression in UTC. All options have their defaults. An error is about `label`.
+    pub fn in_utc(label: &str, expression: &str) -> Result<Self, SpecError> {
+        let schedule = Self {
+            expression: expression.to_owned(),
+            overlap: Overlap::Skip,
+            deadline: DEFAULT_DEADLINE,
+            timeout: DEFAULT_TIMEOUT,
+            is_suspended: false,
+            cron: parse_expression(label, expression)?,
+            zone: TimeZone::UTC,
+        };
+
+        if schedule.next_after(WallTime(0)).is_none() {
+            let reason = format!(
+                "{} is never due: check its day and month",
+                quoted(expression)
+            );
+            return Err(SpecError::in_label(label, reason));
+        }
+
+        Ok(schedule)
+    }
+
     /// Returns the IANA name of the time zone.
     pub fn timezone(&self) -> &str {
         self.zone.iana_name().unwrap_or("UTC")
@@ -153,25 +176,14 @@ pub(super) fn parse_schedule(spec: &ServiceSpec) -> Result<Option<Schedule>, Spe
     check_mode(spec.mode)?;
 
     let label = |key: &str| spec.labels.get(key).map(String::as_str);
-    let schedule = Schedule {
-        expression: expression.clone(),
+    Ok(Some(Schedule {
         overlap: parse_overlap(label(SCHEDULE_OVERLAP_LABEL))?,
         deadline: timeout_label(spec, SCHEDULE_DEADLINE_LABEL)?.unwrap_or(DEFAULT_DEADLINE),
         timeout: timeout_label(spec, SCHEDULE_TIMEOUT_LABEL)?.unwrap_or(DEFAULT_TIMEOUT),
         is_suspended: parse_suspend(label(SCHEDULE_SUSPEND_LABEL))?,
-        cron: parse_expression(expression)?,
         zone: parse_zone(label(SCHEDULE_TIMEZONE_LABEL))?,
-    };
-
-    if schedule.next_after(WallTime(0)).is_none() {
-        let reason = format!(
-            "{} is never due: check its day and month",
-            quoted(expression)
-        );
-        return Err(SpecError::in_label(SCHEDULE_LABEL, reason));
-    }
-
-    Ok(Some(schedule))
+        ..Schedule::in_utc(SCHEDULE_LABEL, expression)?
+    }))
 }
 
 /// Refuses an unknown option, and an option without a schedule. The job would otherwise run at once.
@@ -218,14 +230,14 @@ fn check_mode(mode: Mode) -> Result<(), SpecError> {
     Err(SpecError::in_label(SCHEDULE_LABEL, reason))
 }
 
-fn parse_expression(text: &str) -> Result<Cron, SpecError> {
+fn parse_expression(label: &str, text: &str) -> Result<Cron, SpecError> {
     let invalid = |cause: &str| {
         let reason = format!(
             "{} is not a schedule ({cause}): expected five fields such as \"0 3 * * *\", six with \
              leading seconds, or a name such as @daily",
             quoted(text)
         );
-        SpecError::in_label(SCHEDULE_LABEL, reason)
+        SpecError::in_label(label, reason)
     };
 
     if text.len() > MAX_EXPRESSION_BYTES {
