@@ -55,6 +55,7 @@
 //!   published ports.
 
 pub mod access;
+pub mod alert;
 pub mod audit;
 pub mod backup;
 pub mod canary;
@@ -78,6 +79,7 @@ pub mod progress;
 pub mod pushed_image;
 pub mod rebalance;
 pub mod record;
+pub mod repository;
 pub mod rollout;
 pub mod run;
 pub mod sealed;

@@ -261,6 +261,26 @@ pub const WATCHDOG_DELAY: Duration = Duration::from_secs(1);
 pub const MAX_MESSAGE_DELAY: Duration = Duration::from_secs(30);
 /// Minimum age of a tombstone before it is collected. Every member must also have received it.
 pub const TOMBSTONE_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
+/// Maximum length of the name of a repository or of a receiver of alerts.
+pub const MAX_SETTING_NAME_BYTES: usize = 64;
+/// Maximum number of repositories.
+pub const MAX_REPOSITORIES: usize = 16;
+/// Maximum size of a repository's URL, password and environment variables together.
+pub const MAX_REPOSITORY_ACCESS_BYTES: usize = 32 * 1024;
+/// Maximum number of a repository's unfinished operations, and that of its finished ones.
+pub const MAX_OPERATIONS: usize = 16;
+/// Maximum length of a backup's dump command, pre-command or post-command.
+pub const MAX_BACKUP_COMMAND_BYTES: usize = 4 * 1024;
+/// How long the post-command of a backup may run.
+pub const POST_COMMAND_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+/// How long the check of a repository may run, together with its pruning.
+pub const REPOSITORY_CHECK_TIMEOUT: Duration = Duration::from_secs(12 * 60 * 60);
+/// Maximum number of receivers of alerts.
+pub const MAX_RECEIVERS: usize = 8;
+/// Maximum length of a receiver's URL, and that of its secret.
+pub const MAX_WEBHOOK_TEXT_BYTES: usize = 2 * 1024;
+/// Maximum number of incidents that the cluster tracks for one receiver.
+pub const MAX_INCIDENTS: usize = 128;
 
 const _: () = assert!(MAX_RECORD_BYTES > MAX_SPEC_BYTES);
 const _: () = assert!(

@@ -103,6 +103,7 @@ pub fn spec(name: &str, replicas: u32, image: &str) -> ServiceSpec {
         endpoint_mode: peer_model::spec::EndpointMode::Vip,
         canary: None,
         schedule: None,
+        backup: None,
         pre_start: None,
     }
 }

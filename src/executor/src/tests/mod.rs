@@ -58,6 +58,7 @@ pub(super) fn spec() -> ServiceSpec {
         endpoint_mode: peer_model::spec::EndpointMode::Vip,
         canary: None,
         schedule: None,
+        backup: None,
         pre_start: None,
     }
 }

@@ -9,7 +9,7 @@ use super::json_cursor::quoted;
 use super::{
     CANARY_LABEL, DISPOSABLE_LABEL, DOCKER_SOCKET_LABEL, PRE_START_LABEL, PRE_START_TIMEOUT_LABEL,
     PortLabel, ROUTE_LABEL_PREFIX, SCHEDULE_LABEL, SHARED_LABEL, STATELESS_LABEL,
-    STOP_AFTER_DISCONNECT_LABEL, ServiceSpec, SpecError, port_options, schedule,
+    STOP_AFTER_DISCONNECT_LABEL, ServiceSpec, SpecError, backup, port_options, schedule,
 };
 use crate::node::SSH_LABEL;
 use crate::tls::TLS_LABEL;
@@ -26,7 +26,8 @@ const MAX_COMPARED_CHARS: usize = 64;
 
 /// The labels that peer reads from a service. One that ends with a dot is a *family*: it stands for
 /// all keys with that prefix, which the parser checks.
-const SERVICE_LABELS: [&str; 17] = [
+const SERVICE_LABELS: [&str; 18] = [
+    backup::LABEL_PREFIX,
     CANARY_LABEL,
     "peer.canary.",
     DEVICES_LABEL,

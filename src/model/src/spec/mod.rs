@@ -8,6 +8,7 @@
 //! release*, *at-most-once*, *executor* and *routing mesh*.
 
 mod at_most_once;
+mod backup;
 mod canary;
 mod canonical;
 mod container;
@@ -38,6 +39,7 @@ pub mod template;
 pub use at_most_once::{
     STOP_AFTER_DISCONNECT_LABEL, StopAfterDisconnectError, parse_stop_after_disconnect,
 };
+pub use backup::{BackupMethod, BackupPolicy, Consistency, InvalidConsistency, check_setting_name};
 pub use canary::{
     BLUE_GREEN_STEPS, CANARY_LABEL, CanaryPolicy, CanaryStep, CanaryStepsError, Thresholds,
     parse_canary_steps,
@@ -114,6 +116,8 @@ pub struct ServiceSpec {
     pub schedule: Option<Schedule>,
     /// What must succeed before tasks with a new template start, from [`PRE_START_LABEL`].
     pub pre_start: Option<PreStart>,
+    /// How the bound volumes are backed up, from the labels that start with `peer.backup.`.
+    pub backup: Option<BackupPolicy>,
 }
 
 /// How clients on a service's networks find its tasks.

@@ -7,6 +7,7 @@
 //! warning, or makes every node *reject* the service's tasks.
 
 use super::at_most_once::stop_after_disconnect;
+use super::backup::parse_backup;
 use super::canary::parse_policy;
 use super::container::parse_container;
 use super::docker_socket::docker_socket;
@@ -93,6 +94,7 @@ fn parse_service(root: &JsonCursor<'_>, findings: &mut Findings) -> Result<Servi
         endpoint_mode,
         canary: None,
         schedule: None,
+        backup: None,
         pre_start: None,
     };
 
@@ -102,6 +104,7 @@ fn parse_service(root: &JsonCursor<'_>, findings: &mut Findings) -> Result<Servi
     spec.task.container.stop_after_disconnect = stop_after_disconnect(root, &spec)?;
     spec.routes = parse_routes(&spec)?;
     spec.schedule = parse_schedule(&spec)?;
+    spec.backup = parse_backup(&spec)?;
     spec.pre_start = parse_pre_start(&spec)?;
     check_storage(&spec, &mut findings.warnings)?;
     check_port_labels(&spec, findings)?;

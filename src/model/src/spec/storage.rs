@@ -216,6 +216,16 @@ impl ServiceSpec {
         claims
     }
 
+    /// Returns true if the service's tasks have any [volume claims](Self::volume_claims).
+    pub fn claims_volumes(&self) -> bool {
+        if matches!(self.mode, Mode::Global | Mode::GlobalJob) {
+            return false;
+        }
+
+        let mut mounts = self.task.container.mounts.iter();
+        mounts.any(|mount| mount.claimed_source(self, self.has_one_slot()).is_some())
+    }
+
     /// Returns true if no other slot uses the volumes of the first one.
     pub(super) fn has_one_slot(&self) -> bool {
         if self.flag_label(UNBOUND_LABEL) == Some(true) {
