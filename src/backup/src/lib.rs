@@ -208,7 +208,8 @@ pub fn decrypt(file: &[u8], key: &DecryptionKey) -> Result<Backup, BackupError> 
     decode(&decrypt_bytes(file, key)?)
 }
 
-fn encode(backup: &Backup) -> Result<Vec<u8>, BackupError> {
+/// Returns the plaintext for `backup`. It holds all secrets, so the caller must encrypt it.
+pub fn encode(backup: &Backup) -> Result<Vec<u8>, BackupError> {
     let payload = Payload {
         format: FORMAT.to_owned(),
         version: VERSION,
@@ -217,7 +218,8 @@ fn encode(backup: &Backup) -> Result<Vec<u8>, BackupError> {
     serde_json::to_vec(&payload).map_err(encryption_error)
 }
 
-fn decode(plaintext: &[u8]) -> Result<Backup, BackupError> {
+/// Reverses [`encode`].
+pub fn decode(plaintext: &[u8]) -> Result<Backup, BackupError> {
     // The parser's message can quote the plaintext, so only its position is reported.
     let malformed = |error: serde_json::Error| BackupError::Malformed {
         line: error.line(),

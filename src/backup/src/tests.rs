@@ -103,6 +103,8 @@ fn sample(secret: Vec<u8>) -> Backup {
         nodes: [(node, former)].into(),
         volumes: [("data".into(), node)].into(),
         tls: BackupTls::default(),
+        repositories: Vec::new(),
+        receivers: Vec::new(),
     }
 }
 

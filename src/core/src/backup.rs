@@ -74,6 +74,22 @@ pub fn capture(cluster: &ClusterState, now: WallTime) -> Result<Backup, RequestE
         .map(|binding| (binding.name.clone(), binding.node))
         .collect();
 
+    let mut repositories = Vec::new();
+    for repository in store.repositories() {
+        let value = Value::Repository(Box::new(repository.clone()));
+        if let Value::Repository(opened) = open(value, cluster)? {
+            repositories.push(*opened);
+        }
+    }
+
+    let mut receivers = Vec::new();
+    for receiver in store.receivers() {
+        let value = Value::Receiver(Box::new(receiver.clone()));
+        if let Value::Receiver(opened) = open(value, cluster)? {
+            receivers.push(*opened);
+        }
+    }
+
     Ok(Backup {
         cluster: cluster.id,
         created: now,
@@ -88,6 +104,8 @@ pub fn capture(cluster: &ClusterState, now: WallTime) -> Result<Backup, RequestE
         nodes: capture_nodes(cluster),
         volumes,
         tls: capture_tls(cluster)?,
+        repositories,
+        receivers,
     })
 }
 
@@ -427,6 +445,15 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
         values.push((Key::Volume(name), Value::Volume(binding)));
     }
     restore_tls(backup.tls, &mut values)?;
+
+    for repository in backup.repositories {
+        let key = Key::Repository(repository.name.clone());
+        values.push((key, Value::Repository(Box::new(repository))));
+    }
+    for receiver in backup.receivers {
+        let key = Key::Receiver(receiver.settings.name.clone());
+        values.push((key, Value::Receiver(Box::new(receiver))));
+    }
 
     for (key, value) in &values {
         if !is_storable(key, value) {

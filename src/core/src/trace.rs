@@ -287,6 +287,8 @@ fn redacted_record(record: &Record) -> TraceEvent {
             | Value::AcmeAccount(_)
             | Value::Certificate(_)
             | Value::CertificateOrder(_)
+            | Value::Repository(_)
+            | Value::Receiver(_)
             | Value::MetricsToken(_),
         ) => None,
         Some(Value::Revision(revision)) => Some(Value::Revision(Revision {

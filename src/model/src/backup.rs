@@ -9,6 +9,7 @@
 //! The [crate's documentation](crate#terms) defines *revision*, *binding*, *ingress network*, *full
 //! node* and *worker*.
 
+use crate::alert::Receiver;
 use crate::audit::Actor;
 use crate::edge::EdgeSettings;
 use crate::ids::{ClusterId, NodeId};
@@ -17,6 +18,7 @@ use crate::node::Availability;
 use crate::object::ObjectKind;
 use crate::rebalance::RebalancePolicy;
 use crate::record::{RevisionId, SwarmSettings};
+use crate::repository::Repository;
 use crate::service::Service;
 use crate::time::WallTime;
 use crate::tls::{AcmeAccount, AcmeSettings, Certificate, KeyGenerations};
@@ -55,6 +57,12 @@ pub struct Backup {
     /// The certificates of the routes, and what is needed to renew them.
     #[serde(default, skip_serializing_if = "BackupTls::is_empty")]
     pub tls: BackupTls,
+    /// The restic repositories. Each sealed field holds its plaintext.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub repositories: Vec<Repository>,
+    /// The receivers of alerts. Each sealed field holds its plaintext.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub receivers: Vec<Receiver>,
 }
 
 impl Backup {

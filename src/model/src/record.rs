@@ -26,6 +26,7 @@
 //! *provisional task*, *binding*, *admission* and *cluster key*.
 
 use crate::access::{ApiCa, ApiClient};
+use crate::alert::{Incident, Receiver};
 use crate::audit::AuditEntry;
 use crate::backup::FormerNode;
 use crate::canary::{CanaryCommand, CanaryReport};
@@ -38,6 +39,7 @@ use crate::object::{Object, ObjectKind};
 use crate::progress::Progress;
 use crate::pushed_image::PushedImage;
 use crate::rebalance::{Rebalance, RebalancePolicy};
+use crate::repository::{BackupStatus, Repository, RepositoryWork, Target};
 use crate::run::JobRuns;
 use crate::sealed::{ClusterKey, KeyGrant, KeyId, MetricsToken};
 use crate::time::WallTime;
@@ -249,6 +251,16 @@ pub enum Key {
     /// The runs of the second service, a job, which the first one owns. A scheduled job is named
     /// twice. Written by operators and by the leader.
     JobRuns(ServiceId, ServiceId),
+    /// The restic repository with this name. Written by operators.
+    Repository(String),
+    /// The operations of the repository with this name. Written by operators and by the leader.
+    RepositoryWork(String),
+    /// The results of a target's backups. Written by the leader.
+    BackupStatus(Target),
+    /// The receiver of alerts with this name. Written by operators.
+    Receiver(String),
+    /// The incidents of the receiver with this name. Written by the leader.
+    Incidents(String),
     /// A key that this build cannot read, usually because a later release has introduced its kind.
     Unknown(Box<RawKey>),
 }
@@ -358,6 +370,16 @@ pub enum Value {
     EdgeSettings(EdgeSettings),
     /// Value of [`Key::JobRuns`].
     JobRuns(Box<JobRuns>),
+    /// Value of [`Key::Repository`].
+    Repository(Box<Repository>),
+    /// Value of [`Key::RepositoryWork`].
+    RepositoryWork(Box<RepositoryWork>),
+    /// Value of [`Key::BackupStatus`].
+    BackupStatus(Box<BackupStatus>),
+    /// Value of [`Key::Receiver`].
+    Receiver(Box<Receiver>),
+    /// Value of [`Key::Incidents`].
+    Incidents(Vec<Incident>),
     /// A value that this build cannot read. It can appear under any key.
     Unknown(Box<RawValue>),
 }
@@ -455,6 +477,10 @@ impl Key {
             (Key::Rollout(id), Value::Rollout(rollout)) => rollout.service == *id,
             (Key::Progress(id), Value::Progress(progress)) => progress.service == *id,
             (Key::JobRuns(..), Value::JobRuns(runs)) => runs.key() == *self,
+            (Key::Repository(name), Value::Repository(repository)) => repository.name == *name,
+            (Key::RepositoryWork(name), Value::RepositoryWork(work)) => work.name == *name,
+            (Key::BackupStatus(target), Value::BackupStatus(status)) => status.target == *target,
+            (Key::Receiver(name), Value::Receiver(receiver)) => receiver.settings.name == *name,
             (Key::Task(id), Value::Task(task)) => task.id == *id,
             (Key::TaskStatus(id), Value::TaskStatus(status)) => status.task == *id,
             (Key::Audit(id), Value::Audit(entry))
@@ -502,6 +528,7 @@ impl Key {
             | (Key::NodeName(_), Value::NodeName(_))
             | (Key::IngressNetwork, Value::IngressNetwork(_))
             | (Key::RemovedNodes(_), Value::RemovedNodes(_))
+            | (Key::Incidents(_), Value::Incidents(_))
             | (Key::UnlockKey, Value::UnlockKey(_))
             | (Key::MinProtocol(_), Value::MinProtocol(())) => true,
 

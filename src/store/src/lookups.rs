@@ -6,6 +6,7 @@
 use super::Store;
 use super::records::KeyKind;
 use peer_model::access::{ApiCa, ApiClient};
+use peer_model::alert::{Incident, Receiver};
 use peer_model::audit::AuditEntry;
 use peer_model::backup::FormerNode;
 use peer_model::canary::{CanaryCommand, CanaryReport};
@@ -18,6 +19,7 @@ use peer_model::pushed_image::PushedImage;
 use peer_model::rebalance::Rebalance;
 use peer_model::record::WriteId;
 use peer_model::record::{Hlc, Key, RevisionId, Value};
+use peer_model::repository::{BackupStatus, Repository, RepositoryWork, Target};
 use peer_model::rollout::Rollout;
 use peer_model::run::{JobRuns, PreStartRun, PreStartState};
 use peer_model::sealed::{ClusterKey, KeyId};
@@ -342,6 +344,65 @@ impl Store {
         match self.get(&Key::Volume(name.to_owned()))? {
             Value::Volume(binding) => Some(binding),
             _ => None,
+        }
+    }
+
+    /// Iterates over the repositories, sorted by name.
+    pub fn repositories(&self) -> impl Iterator<Item = &Repository> {
+        let values = self.records.values(KeyKind::Repository);
+        values.filter_map(|value| match value {
+            Value::Repository(value) => Some(value.as_ref()),
+            _ => None,
+        })
+    }
+
+    /// Returns the repository with this name.
+    pub fn repository(&self, name: &str) -> Option<&Repository> {
+        match self.get(&Key::Repository(name.to_owned()))? {
+            Value::Repository(value) => Some(value.as_ref()),
+            _ => None,
+        }
+    }
+
+    /// Returns the operations of the repository with this name.
+    pub fn repository_work(&self, name: &str) -> Option<&RepositoryWork> {
+        match self.get(&Key::RepositoryWork(name.to_owned()))? {
+            Value::RepositoryWork(value) => Some(value.as_ref()),
+            _ => None,
+        }
+    }
+
+    /// Iterates over the states of the backups, sorted by target.
+    pub fn backup_statuses(&self) -> impl Iterator<Item = &BackupStatus> {
+        let values = self.records.values(KeyKind::BackupStatus);
+        values.filter_map(|value| match value {
+            Value::BackupStatus(value) => Some(value.as_ref()),
+            _ => None,
+        })
+    }
+
+    /// Returns the state of a target's backups.
+    pub fn backup_status(&self, target: &Target) -> Option<&BackupStatus> {
+        match self.get(&Key::BackupStatus(target.clone()))? {
+            Value::BackupStatus(value) => Some(value.as_ref()),
+            _ => None,
+        }
+    }
+
+    /// Iterates over the receivers of alerts, sorted by name.
+    pub fn receivers(&self) -> impl Iterator<Item = &Receiver> {
+        let values = self.records.values(KeyKind::Receiver);
+        values.filter_map(|value| match value {
+            Value::Receiver(value) => Some(value.as_ref()),
+            _ => None,
+        })
+    }
+
+    /// Returns the incidents of the receiver with this name, oldest first.
+    pub fn incidents(&self, receiver: &str) -> &[Incident] {
+        match self.get(&Key::Incidents(receiver.to_owned())) {
+            Some(Value::Incidents(incidents)) => incidents,
+            _ => &[],
         }
     }
 

@@ -57,6 +57,9 @@ pub(super) enum KeyKind {
     CanaryReport,
     Progress,
     JobRuns,
+    Repository,
+    BackupStatus,
+    Receiver,
     Unknown,
 }
 
@@ -87,6 +90,9 @@ impl KeyKind {
             Key::CanaryReport(..) => KeyKind::CanaryReport,
             Key::Progress(_) => KeyKind::Progress,
             Key::JobRuns(..) => KeyKind::JobRuns,
+            Key::Repository(_) | Key::RepositoryWork(_) => KeyKind::Repository,
+            Key::BackupStatus(_) => KeyKind::BackupStatus,
+            Key::Receiver(_) | Key::Incidents(_) => KeyKind::Receiver,
             Key::RemovedNodes(_) => KeyKind::RemovedNodes,
             Key::Admission(_) => KeyKind::Admission,
             Key::JoinToken(_) => KeyKind::JoinToken,

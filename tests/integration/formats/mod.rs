@@ -10,6 +10,7 @@
 //! Within a sample, fields of the same type have different values, so that swapping them changes
 //! the bytes. Samples do not use constants or defaults of the program, because those may change.
 
+mod backups;
 mod data_dir;
 mod messages;
 mod records;

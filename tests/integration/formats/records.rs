@@ -663,6 +663,7 @@ fn every_record_kind_matches_golden_bytes() {
         trust_samples(),
         key_samples(),
         super::tls::samples(),
+        super::backups::samples(),
     ]
     .concat();
 

@@ -16,9 +16,10 @@ use peer_model::object::ObjectKind;
 use peer_model::progress::RolloutVerdict;
 use peer_model::rebalance::RebalancePolicy;
 use peer_model::record::Value;
+use peer_model::repository::{Job, Target};
 use peer_model::rollout::RolloutState;
 use peer_model::run::{RunCause, RunOutcome};
-use peer_model::spec::{Protocol, PublishMode};
+use peer_model::spec::{Consistency, Protocol, PublishMode};
 use peer_model::task::{DesiredState, Slot, TaskPhase};
 use peer_model::tls::{CertificateId, LimitScope};
 use peer_model::trust::Role;
@@ -76,6 +77,9 @@ fn trace() -> Registry {
         RolloutVerdict,
         RunCause,
         RunOutcome,
+        Target,
+        Consistency,
+        Job,
         TaskPhase,
         Value
     );

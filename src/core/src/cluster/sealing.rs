@@ -21,16 +21,20 @@ use super::{ClusterState, SpecCache};
 use crate::io::RequestError;
 use peer_crypto::{Keyring, SealError, data_key_id};
 use peer_model::access::ApiCa;
+use peer_model::alert::Receiver;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::object::{Object, ObjectKind};
 use peer_model::record::{Key, Term, Value};
+use peer_model::repository::Repository;
 use peer_model::sealed::{DataKey, MetricsToken, Sealed};
 use peer_model::service::Revision;
 use peer_model::spec;
 use peer_model::task::Task;
 use peer_model::tls::{AcmeAccount, ExternalAccount, PendingOrder, SecretText};
+use peer_model::wire::codec;
 use peer_store::Store;
+use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The context of the sealed unlock key.
@@ -70,6 +74,15 @@ pub fn open_secret_text(
     keyring: &Keyring,
 ) -> Result<SecretText, SealError> {
     into_text(keyring.open(context, sealed)?).map(SecretText)
+}
+
+/// Opens a value that was sealed in the encoding of [`codec::encode_nested`].
+pub fn open_encoded<T: DeserializeOwned>(
+    context: &[u8],
+    sealed: &Sealed,
+    keyring: &Keyring,
+) -> Result<T, SealError> {
+    codec::decode_nested(&keyring.open(context, sealed)?).map_err(|_| SealError::Damaged)
 }
 
 /// Returns a revision's spec with its environment, given the plaintext of [`Revision::env`].
@@ -291,6 +304,14 @@ fn sealed_field(value: &mut Value) -> Option<(Vec<u8>, &mut Vec<u8>)> {
         Value::Certificate(certificate) => {
             Some((certificate.id.seal_context(), &mut certificate.key.0))
         }
+        Value::Repository(repository) => Some((
+            Repository::seal_context(&repository.name),
+            &mut repository.access.0,
+        )),
+        Value::Receiver(receiver) => Some((
+            Receiver::seal_context(&receiver.settings.name),
+            &mut receiver.webhook.0,
+        )),
         Value::CertificateOrder(order) => Some((
             PendingOrder::seal_context(&order.host),
             &mut order.pending.as_mut()?.key.0,

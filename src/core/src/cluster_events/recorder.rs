@@ -262,6 +262,11 @@ impl EventRecorder {
             | Key::AcmeAccount(_)
             | Key::Certificate(_)
             | Key::CertificateOrder(_)
+            | Key::Repository(_)
+            | Key::RepositoryWork(_)
+            | Key::BackupStatus(_)
+            | Key::Receiver(_)
+            | Key::Incidents(_)
             | Key::JoinToken(_)
             | Key::VoterSet
             | Key::Cluster

@@ -260,6 +260,11 @@ impl Planner {
             | Key::AcmeAccount(_)
             | Key::Certificate(_)
             | Key::CertificateOrder(_)
+            | Key::Repository(_)
+            | Key::RepositoryWork(_)
+            | Key::BackupStatus(_)
+            | Key::Receiver(_)
+            | Key::Incidents(_)
             | Key::CanaryReport(..)
             | Key::JoinToken(_)
             | Key::SwarmSettings

@@ -216,6 +216,11 @@ record_kinds! {
     54 => Certificate(id), version 1, Feature::BASE;
     55 => CertificateOrder(host), version 1, Feature::BASE;
     60 => JobRuns(owner, job), version 1, Feature::BASE;
+    61 => Repository(name), version 1, Feature::BASE;
+    62 => RepositoryWork(name), version 1, Feature::BASE;
+    63 => BackupStatus(target), version 1, Feature::BASE;
+    65 => Receiver(name), version 1, Feature::BASE;
+    66 => Incidents(receiver), version 1, Feature::BASE;
     101 => Rollout(service), version 1, Feature::BASE;
     102 => Task(task), version 1, Feature::BASE;
     103 => Subnet(network), version 1, Feature::BASE;
