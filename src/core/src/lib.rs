@@ -96,6 +96,7 @@ mod outputs;
 mod planning;
 mod query;
 mod replication;
+mod repositories;
 mod request_error;
 mod requests;
 mod routing;

@@ -12,6 +12,7 @@
 //! | [`commands`] | Decides the requests of operators |
 //! | [`planner`] | Runs a *plan*, which decides the tasks and their addresses |
 //! | [`acme`] | Starts the orders of certificates |
+//! | [`backups`] | Starts the backups and the checks of repositories |
 //! | [`garbage`] | Deletes unused records |
 //! | [`permits`] | Responds to requests for run permits |
 //!
@@ -38,6 +39,7 @@
 //!   handovers survives a term.
 
 mod acme;
+mod backups;
 mod clock_check;
 mod commands;
 mod former_nodes;
@@ -53,6 +55,7 @@ use crate::entries::{self, Changes};
 use crate::io::Notice;
 use crate::outbox::Outbox;
 use acme::AcmeScheduler;
+use backups::BackupScheduler;
 use clock_check::ClockCheck;
 use commands::{CommandDecider, Handovers};
 use garbage::GarbageCollector;
@@ -97,6 +100,7 @@ struct LeaderState {
     planner: Planner,
     canaries: CanaryMonitor,
     acme: AcmeScheduler,
+    backups: BackupScheduler,
     permit_issuer: PermitIssuer,
     /// True at the start of the term, and after a node's description has changed. That node may be
     /// new, and may have the hostname of a node in a restored backup. See [`former_nodes`].
@@ -160,6 +164,7 @@ impl Leader {
             ),
             canaries: CanaryMonitor::default(),
             acme: AcmeScheduler::new(),
+            backups: BackupScheduler::default(),
             permit_issuer: PermitIssuer::new(rng.random_range(1..u64::MAX)),
             is_inheritance_check_due: true,
         }));
@@ -207,6 +212,7 @@ impl Leader {
             state.garbage.deadline(),
             state.canaries.deadline(),
             state.acme.deadline(),
+            state.backups.deadline(),
             state.permit_issuer.deadline(),
         ];
         deadlines.into_iter().flatten().min()
@@ -270,6 +276,7 @@ impl Leader {
         state.planner.record_changed(key);
         state.garbage.record_changed(key);
         state.canaries.record_changed(key);
+        state.backups.record_changed(key);
 
         state.is_inheritance_check_due |= matches!(key, Key::NodeDescription(_));
         if matches!(key, Key::Task(_)) {
@@ -437,6 +444,7 @@ impl LeaderState {
         self.commands.handle_deadline(now.mono);
         self.garbage.schedule(now.mono);
         self.acme.handle_deadline(now);
+        self.backups.handle_deadline(now.mono);
         if !progressed && cluster.log.can_append() {
             progressed = self.append_next_entry(cluster, outbox, now);
         }
@@ -468,6 +476,12 @@ impl LeaderState {
         let attempts = self.acme.step(self.term, cluster, outbox, now);
         if !attempts.is_empty() {
             self.append(attempts, cluster, now);
+            return true;
+        }
+
+        let operations = self.backups.step(cluster, now);
+        if !operations.is_empty() {
+            self.append(operations, cluster, now);
             return true;
         }
 

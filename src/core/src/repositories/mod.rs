@@ -1,0 +1,12 @@
+//! The decisions about backups into restic repositories. [`peer_model::repository`] has the records.
+//!
+//! - [`policies`] derives from the services which volumes are backed up together, and when.
+//! - [`planner`] decides which operation starts next, and on which node.
+//! - [`editor`] adds, starts and ends operations.
+//!
+//! The core never runs restic. An agent finds its operations with a query, and reports their
+//! outcomes with a request.
+
+pub mod editor;
+pub mod planner;
+pub mod policies;

@@ -1,0 +1,173 @@
+//! The backups that the labels of the services and the settings of the repositories define.
+
+use crate::cluster::{ClusterState, StoreExt};
+use peer_model::repository::{BackupJob, Repository, Retention, Target};
+use peer_model::service::Service;
+use peer_model::spec::{BackupMethod, BackupPolicy, Consistency, Schedule, ServiceSpec};
+use peer_model::task::Slot;
+use std::collections::BTreeSet;
+
+/// The bound volumes of one slot. They are backed up together.
+pub struct VolumeGroup<'a> {
+    /// The slot's service.
+    pub service: &'a Service,
+    /// That service's policy.
+    pub policy: Option<&'a BackupPolicy>,
+    /// The names of the volumes. There is at least one.
+    pub volumes: BTreeSet<String>,
+}
+
+impl VolumeGroup<'_> {
+    /// Returns the backup of this group into `repository`.
+    pub fn job(&self, repository: &str) -> BackupJob {
+        let mut job = BackupJob {
+            targets: self.volumes.iter().cloned().map(Target::Volume).collect(),
+            service: Some(self.service.id),
+            method: BackupMethod::default(),
+            keep: Retention::ALL,
+        };
+
+        if let Some(policy) = self.policy {
+            job.method = policy.method.clone();
+            if policy.repository.as_deref() == Some(repository) {
+                job.keep = policy.keep;
+            }
+        }
+        job
+    }
+}
+
+/// A backup that has a schedule and an existing repository.
+pub struct ScheduledBackup<'a> {
+    /// The repository's name.
+    pub repository: &'a str,
+    /// When it is due.
+    pub schedule: Schedule,
+    /// What it stores.
+    pub job: BackupJob,
+}
+
+/// Iterates over the services that operators have created, with the specs that they should run.
+pub fn services(cluster: &ClusterState) -> impl Iterator<Item = (&Service, &ServiceSpec)> {
+    cluster.store.listed_services().filter_map(|service| {
+        let spec = cluster
+            .specs
+            .get(cluster.store.effective_revision(service))?;
+        Some((service, spec.as_ref()))
+    })
+}
+
+/// Returns the groups of one service.
+pub fn groups_of<'a>(
+    service: &'a Service,
+    spec: &'a ServiceSpec,
+    cluster: &ClusterState,
+) -> Vec<VolumeGroup<'a>> {
+    let store = &cluster.store;
+
+    // The first slot stands for a service that is scaled to zero.
+    let mut slots: BTreeSet<Slot> = store.tasks_of(service.id).map(|task| task.slot).collect();
+    slots.insert(Slot::Replica(1));
+
+    let mut groups = Vec::new();
+    for slot in slots {
+        let mut volumes = BTreeSet::new();
+        for claim in spec.volume_claims(spec, service.public_id(), slot) {
+            let binding = store.volume(&claim.name);
+            if binding.is_some_and(|binding| binding.applies_to(service.id)) {
+                volumes.insert(claim.name);
+            }
+        }
+
+        if !volumes.is_empty() {
+            groups.push(VolumeGroup {
+                service,
+                policy: spec.backup.as_ref(),
+                volumes,
+            });
+        }
+    }
+    groups
+}
+
+/// Returns the groups that have a policy. A volume that several services share is in one group
+/// only: preferably one with a schedule, and among those that of the oldest service.
+pub fn groups_with_policy(cluster: &ClusterState) -> Vec<VolumeGroup<'_>> {
+    let mut candidates = Vec::new();
+    for (service, spec) in services(cluster).filter(|(_, spec)| spec.backup.is_some()) {
+        candidates.extend(groups_of(service, spec, cluster));
+    }
+    candidates.sort_by_key(|group| {
+        let lacks_schedule = group.policy.is_none_or(|policy| policy.schedule.is_none());
+        (lacks_schedule, group.service.created)
+    });
+
+    let mut covered = BTreeSet::new();
+    let mut groups = Vec::new();
+    for mut group in candidates {
+        group.volumes = &group.volumes - &covered;
+        covered.extend(group.volumes.iter().cloned());
+        if !group.volumes.is_empty() {
+            groups.push(group);
+        }
+    }
+    groups
+}
+
+/// Returns the group with which `volume` is backed up, or `None` if no service uses it.
+pub fn group_of<'a>(volume: &str, cluster: &'a ClusterState) -> Option<VolumeGroup<'a>> {
+    let others = services(cluster).flat_map(|(service, spec)| groups_of(service, spec, cluster));
+
+    groups_with_policy(cluster)
+        .into_iter()
+        .chain(others)
+        .find(|group| group.volumes.contains(volume))
+}
+
+/// Returns the backup of the cluster itself into `repository`.
+pub fn cluster_job(repository: &Repository) -> BackupJob {
+    let policy = repository.cluster_policy.as_ref();
+
+    BackupJob {
+        targets: vec![Target::Cluster(repository.name.clone())],
+        service: None,
+        method: BackupMethod {
+            consistency: Consistency::Dump,
+            ..BackupMethod::default()
+        },
+        keep: policy.map_or(Retention::ALL, |policy| policy.keep),
+    }
+}
+
+/// Returns all scheduled backups. No target is in two of them.
+pub fn scheduled_backups(cluster: &ClusterState) -> Vec<ScheduledBackup<'_>> {
+    let mut backups = Vec::new();
+
+    for group in groups_with_policy(cluster) {
+        if let Some(policy) = group.policy
+            && let Some(schedule) = &policy.schedule
+            && let Some(repository) = &policy.repository
+            && cluster.store.repository(repository).is_some()
+        {
+            backups.push(ScheduledBackup {
+                repository,
+                schedule: schedule.clone(),
+                job: group.job(repository),
+            });
+        }
+    }
+
+    for repository in cluster.store.repositories() {
+        if let Some(policy) = &repository.cluster_policy
+            && let Ok(schedule) = Schedule::in_utc("Schedule", &policy.schedule)
+        {
+            backups.push(ScheduledBackup {
+                repository: &repository.name,
+                schedule,
+                job: cluster_job(repository),
+            });
+        }
+    }
+
+    backups
+}
