@@ -30,12 +30,13 @@
 
 pub use crate::batch::Batch;
 pub use crate::request_error::{
-    AdmissionError, CanaryError, EdgeError, QueueError, RequestError, RunError,
+    AdmissionError, CanaryError, EdgeError, QueueError, RepositoryError, RequestError, RunError,
 };
 pub use crate::ticket::{Fingerprint, InvalidTicket, Ticket};
 pub use peer_api_types::{ErrorCode, ResourceKind, Warning, WarningCode};
 use peer_crypto::{NodeSecrets, TokenSecret};
 use peer_model::access::{ClientCertificate, UnsealedApiCa};
+use peer_model::alert::AlertRequest;
 use peer_model::audit::Actor;
 use peer_model::edge::EdgeSettingsChange;
 use peer_model::engine::{EngineEvent, EngineOp, OpId};
@@ -48,6 +49,7 @@ use peer_model::object::ObjectKind;
 use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::rebalance::{Moves, RebalancePolicy};
 use peer_model::record::{Hlc, Key, RevisionId, SwarmSettings, Value};
+use peer_model::repository::RepositoryRequest;
 use peer_model::spec::OneOff;
 use peer_model::time::WallTime;
 use peer_model::tls::{
@@ -768,6 +770,24 @@ pub enum Request {
         /// The number of the run, so that a late request does not stop the next one.
         number: u64,
     },
+    /// Changes a restic repository or its operations.
+    Repository(Box<RepositoryRequest>),
+    /// Changes a receiver of alerts or its incidents.
+    Alert(Box<AlertRequest>),
+    /// Records in the audit log that the client reads a backup of this volume. It needs no quorum.
+    RecordSnapshotRead(String),
+}
+
+impl From<RepositoryRequest> for Request {
+    fn from(request: RepositoryRequest) -> Self {
+        Self::Repository(Box::new(request))
+    }
+}
+
+impl From<AlertRequest> for Request {
+    fn from(request: AlertRequest) -> Self {
+        Self::Alert(Box::new(request))
+    }
 }
 
 impl Request {

@@ -65,7 +65,10 @@ pub enum DataLoss {
 impl DataLoss {
     /// Returns the problem that the node `host` reports for `volume`.
     pub fn to_problem(self, volume: &str, host: &str) -> NodeProblem {
-        let restore = format!("`peer volume import --replace {volume} FILE`");
+        let restore = format!(
+            "`peer volume restore --replace {volume}` or `peer volume import --replace \
+             {volume} FILE`"
+        );
         let restore_or_release = format!(
             "restore a backup with {restore}, {}, or start with an empty volume with `peer volume \
              release {volume}`",
@@ -119,6 +122,8 @@ pub enum HoldPurpose {
     Export,
     /// The data is read from an archive.
     Import,
+    /// The data is written to a repository.
+    Backup,
 }
 
 impl HoldPurpose {
@@ -128,6 +133,7 @@ impl HoldPurpose {
             Self::Move => "moved",
             Self::Export => "exported",
             Self::Import => "imported",
+            Self::Backup => "backed up",
         }
     }
 }
@@ -157,8 +163,9 @@ pub fn waiting_reason(volume: &str, hostname: &str, problem: &str, can_move: boo
 /// Names the ways to continue without the node of `volume`. The one that loses all data is last.
 pub fn recovery_advice(volume: &str) -> String {
     format!(
-        "restore a backup with `peer volume import --replace --node NODE {volume} FILE`, {}, or \
-         run `peer volume release {volume}` to start with an empty volume",
+        "restore a backup with `peer volume restore {volume}` or `peer volume import --replace \
+         --node NODE {volume} FILE`, {}, or run `peer volume release {volume}` to start with an \
+         empty volume",
         use_of_copy(volume)
     )
 }

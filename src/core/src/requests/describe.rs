@@ -9,10 +9,12 @@
 use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::{Request, VolumeChange};
+use peer_model::alert::AlertRequest;
 use peer_model::audit::{Actor, AuditEntry};
 use peer_model::ids::{NodeId, TokenId};
 use peer_model::object::ObjectKind;
 use peer_model::record::{Key, Term, Value, WriteId};
+use peer_model::repository::RepositoryRequest;
 use peer_model::time::Now;
 use peer_model::tls::AcmeReport;
 use peer_model::trust::Role;
@@ -140,9 +142,26 @@ pub fn action(request: &Request, cluster: &ClusterState) -> Option<String> {
             VolumeChange::Hold(HoldPurpose::Move) => "volume.move",
             VolumeChange::Hold(HoldPurpose::Export) => "volume.export",
             VolumeChange::Hold(HoldPurpose::Import) => "volume.import",
+            VolumeChange::Hold(HoldPurpose::Backup) => "volume.hold",
             VolumeChange::Resume => "volume.resume",
             VolumeChange::Bind(_) => "volume.bind",
             VolumeChange::Release => "volume.release",
+        },
+        Request::Repository(request) => match request.as_ref() {
+            RepositoryRequest::Add { .. } => "repo.add",
+            RepositoryRequest::Remove(_) => "repo.remove",
+            RepositoryRequest::Check { .. } => "repo.check",
+            RepositoryRequest::BackUpVolume { .. } => "volume.backup",
+            RepositoryRequest::BackUpCluster(_) => "cluster.backup",
+            RepositoryRequest::ScheduleCluster { .. } => "cluster.schedule-backup",
+            RepositoryRequest::Cancel(_) => "repo.cancel",
+            RepositoryRequest::Finish { .. } => return None,
+        },
+        Request::RecordSnapshotRead(_) => "volume.restore",
+        Request::Alert(request) => match request.as_ref() {
+            AlertRequest::Add { .. } => "alert.add",
+            AlertRequest::Remove(_) => "alert.remove",
+            AlertRequest::Record { .. } => return None,
         },
         Request::Admit(_) => "node.join",
         Request::UpdateNode {
@@ -221,6 +240,7 @@ fn object_name(write: &ValidatedWrite, cluster: &ClusterState) -> String {
         }
         (_, Some(Value::Admission(admission))) => admission.hostname.clone(),
         (Key::IngressNetwork, _) => peer_model::network::INGRESS_NETWORK.to_owned(),
+        (Key::Volume(name) | Key::RepositoryWork(name), _) => name.clone(),
         (Key::NodeSpec(node), _) => store.hostname(*node),
         (Key::Rebalance(id) | Key::CanaryCommand(id) | Key::JobRuns(_, id), _) => store
             .service(*id)

@@ -13,6 +13,7 @@
 mod access;
 mod acme_reports;
 pub mod admission;
+mod alerts;
 pub mod batch;
 pub mod canary;
 mod describe;
@@ -27,6 +28,7 @@ mod placement;
 mod ports;
 mod private_ports;
 pub mod queue;
+mod repositories;
 mod routes;
 mod runs;
 mod services;
@@ -270,6 +272,10 @@ fn to_write(
         Request::RenewCertificate(host) => tls::renew(host, cluster, now.wall)?,
         Request::ReportAcme(report) => acme_reports::validate(*report, cluster, now.wall)?,
 
+        // Backups and alerts.
+        Request::Repository(request) => repositories::validate(*request, cluster, now.wall)?,
+        Request::Alert(request) => alerts::validate(*request, cluster)?,
+
         // A record of a later release, for tests.
         Request::WriteUnknown { key, value } => {
             let key = Key::Unknown(Box::new(key));
@@ -287,6 +293,7 @@ fn to_write(
         // The node that accepts one of these handles it by itself.
         Request::RecordContainerAccess { .. }
         | Request::RecordBackup
+        | Request::RecordSnapshotRead(_)
         | Request::Recover
         | Request::Stop
         | Request::Abandon

@@ -21,6 +21,7 @@ use peer_model::ids::{NodeId, ServiceId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::rebalance::{Moves, Rebalance, RebalancePolicy};
 use peer_model::record::{Hlc, Key, Value};
+use peer_model::repository::Target;
 use peer_model::time::WallTime;
 use peer_model::volume::{HoldPurpose, VolumeBinding, VolumeHold, is_valid_volume_name};
 
@@ -98,7 +99,13 @@ fn update_volume(
         return Ok(write_binding(old.clone(), Some(hold)));
     }
 
-    Ok(ValidatedWrite::delete(name, key))
+    // The next volume with this name has other data, so it starts a new series of backups.
+    let status = Key::BackupStatus(Target::Volume(name.clone()));
+    let mut write = ValidatedWrite::delete(name, key);
+    if cluster.store.get(&status).is_some() {
+        write.changes.push((status, None));
+    }
+    Ok(write)
 }
 
 /// Checks that a volume may be bound to `node`: it has no binding, or it is still under the hold

@@ -52,6 +52,9 @@ fn route(request: &Request) -> Route {
 
         Request::Abandon => Route::Local(LocalWrite::Abandon),
         Request::RemoveQueued(command) => Route::Local(LocalWrite::RemoveQueued(*command)),
+        Request::RecordSnapshotRead(volume) => Route::Local(LocalWrite::Access {
+            object: volume.clone(),
+        }),
         Request::RecordBackup => Route::Local(LocalWrite::Access {
             object: String::new(),
         }),
@@ -112,6 +115,8 @@ fn route(request: &Request) -> Route {
         | Request::RemoveCertificate(_)
         | Request::RenewCertificate(_)
         | Request::ReportAcme(_)
+        | Request::Repository(_)
+        | Request::Alert(_)
         | Request::WriteUnknown { .. }
         | Request::Batch(_)
         | Request::Withdraw => Route::Command,

@@ -1,0 +1,250 @@
+//! Validation of the requests about restic repositories and their operations.
+
+use super::write::ValidatedWrite;
+use crate::cluster::ClusterState;
+use crate::io::{RepositoryError, RequestError, ResourceKind, Warning, WarningCode};
+use crate::list_names;
+use crate::repositories::editor::WorkEditor;
+use crate::repositories::policies;
+use peer_model::limits::{MAX_OPERATIONS, MAX_REPOSITORIES};
+use peer_model::record::{Key, Value};
+use peer_model::repository::{
+    BackupJob, ClusterPolicy, Job, Repository, RepositoryAccess, RepositoryRequest, Retention,
+    Target,
+};
+use peer_model::spec::{BackupMethod, Consistency, Schedule, check_setting_name};
+use peer_model::time::WallTime;
+use peer_model::wire::codec;
+
+const LOCAL_PATH_WARNING: &str = "a directory on a node is lost with that node, and any full node \
+    may run a backup: use it only if all full nodes mount the same network storage there";
+
+/// Returns the write that carries out a request.
+pub fn validate(
+    request: RepositoryRequest,
+    cluster: &mut ClusterState,
+    now: WallTime,
+) -> Result<ValidatedWrite, RequestError> {
+    match request {
+        RepositoryRequest::Add {
+            name,
+            access,
+            replace,
+        } => add(name, &access, replace, cluster),
+        RepositoryRequest::Remove(name) => remove(&name, cluster),
+        RepositoryRequest::ScheduleCluster { repository, policy } => {
+            schedule_cluster(&repository, policy, cluster)
+        }
+        RepositoryRequest::Check {
+            repository,
+            read_data,
+        } => {
+            let job = Job::Check {
+                prune: false,
+                read_data,
+            };
+            enqueue(&repository, job, cluster, now)
+        }
+        RepositoryRequest::BackUpCluster(repository) => {
+            let job = policies::cluster_job(find(&repository, cluster)?);
+            enqueue(&repository, Job::Backup(Box::new(job)), cluster, now)
+        }
+        RepositoryRequest::BackUpVolume {
+            repository,
+            volume,
+            consistency,
+        } => {
+            let job = volume_job(&volume, &repository, consistency, cluster)?;
+            let write = enqueue(&repository, Job::Backup(Box::new(job)), cluster, now)?;
+
+            // The audit entry names the volume.
+            Ok(ValidatedWrite {
+                key: Key::Volume(volume),
+                ..write
+            })
+        }
+        RepositoryRequest::Cancel(id) => {
+            let mut editor = edit_operation(id, cluster, now)?;
+            editor.cancel(id);
+            Ok(into_write(id, editor))
+        }
+        RepositoryRequest::Finish { id, outcome } => {
+            let mut editor = edit_operation(id, cluster, now)?;
+            editor.finish(id, outcome);
+            Ok(into_write(id, editor))
+        }
+    }
+}
+
+fn find<'a>(name: &str, cluster: &'a ClusterState) -> Result<&'a Repository, RequestError> {
+    let found = cluster.store.repository(name);
+    found.ok_or_else(|| RequestError::not_found(ResourceKind::Repository, name))
+}
+
+fn put(repository: Repository) -> ValidatedWrite {
+    let name = repository.name.clone();
+    let key = Key::Repository(name.clone());
+    ValidatedWrite::put(name, key, Value::Repository(Box::new(repository)))
+}
+
+fn add(
+    name: String,
+    access: &RepositoryAccess,
+    replace: bool,
+    cluster: &mut ClusterState,
+) -> Result<ValidatedWrite, RequestError> {
+    check_setting_name("Name", &name)?;
+    if let Err(error) = access.validate() {
+        return Err(RequestError::invalid_field("URL", error.to_string()));
+    }
+
+    let old = cluster.store.repository(&name);
+    if old.is_some() && !replace {
+        return Err(RequestError::already_exists(
+            ResourceKind::Repository,
+            &name,
+        ));
+    }
+    if old.is_none() && cluster.store.repositories().count() >= MAX_REPOSITORIES {
+        let reason = format!("a cluster has at most {MAX_REPOSITORIES} repositories: remove one");
+        return Err(RequestError::invalid_field("Name", reason));
+    }
+
+    let context = Repository::seal_context(&name);
+    let mut write = put(Repository {
+        location: access.location(),
+        cluster_policy: old.and_then(|old| old.cluster_policy.clone()),
+        access: cluster.keys.seal(&context, &codec::encode_nested(access))?,
+        name,
+    });
+
+    if access.is_local() {
+        write
+            .warnings
+            .push(Warning::new(WarningCode::General, LOCAL_PATH_WARNING));
+    }
+    Ok(write)
+}
+
+fn remove(name: &str, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
+    let repository = find(name, cluster)?;
+
+    let mut users = Vec::new();
+    for (service, spec) in policies::services(cluster) {
+        let policy = spec.backup.as_ref();
+        if policy.is_some_and(|policy| policy.repository.as_deref() == Some(name)) {
+            users.push(service.name.clone());
+        }
+    }
+    if !users.is_empty() {
+        return Err(RepositoryError::InUse(list_names(users)).into());
+    }
+
+    let mut write = ValidatedWrite::delete(name, Key::Repository(name.to_owned()));
+    if let Some(work) = cluster.store.repository_work(name) {
+        if let Some(operation) = work.unfinished().next() {
+            return Err(RepositoryError::Busy(operation.job.describe()).into());
+        }
+        write
+            .changes
+            .push((Key::RepositoryWork(name.to_owned()), None));
+    }
+
+    if repository.cluster_policy.is_some() {
+        let text = "this also ends the scheduled backups of the cluster into that repository";
+        write
+            .warnings
+            .push(Warning::new(WarningCode::General, text));
+    }
+    Ok(write)
+}
+
+fn schedule_cluster(
+    name: &str,
+    policy: Option<ClusterPolicy>,
+    cluster: &ClusterState,
+) -> Result<ValidatedWrite, RequestError> {
+    if let Some(policy) = &policy
+        && let Err(error) = Schedule::in_utc("Schedule", &policy.schedule)
+    {
+        return Err(RequestError::invalid_field("Schedule", error.reason));
+    }
+
+    Ok(put(Repository {
+        cluster_policy: policy,
+        ..find(name, cluster)?.clone()
+    }))
+}
+
+/// Returns the manual backup of `volume` and its group.
+fn volume_job(
+    volume: &str,
+    repository: &str,
+    consistency: Option<Consistency>,
+    cluster: &ClusterState,
+) -> Result<BackupJob, RequestError> {
+    if cluster.store.volume(volume).is_none() {
+        return Err(RequestError::not_found(ResourceKind::Volume, volume));
+    }
+
+    let mut job = match policies::group_of(volume, cluster) {
+        Some(group) => group.job(repository),
+        None => BackupJob {
+            targets: vec![Target::Volume(volume.to_owned())],
+            service: None,
+            method: BackupMethod::default(),
+            keep: Retention::ALL,
+        },
+    };
+
+    let method = &mut job.method;
+    method.consistency = consistency.unwrap_or(method.consistency);
+    if method.consistency == Consistency::Dump && method.dump_command.is_none() {
+        return Err(RepositoryError::NoDumpCommand(volume.to_owned()).into());
+    }
+    if method.consistency != Consistency::Live {
+        method.pre_command = None;
+        method.post_command = None;
+    }
+
+    Ok(job)
+}
+
+fn enqueue(
+    repository: &str,
+    job: Job,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> Result<ValidatedWrite, RequestError> {
+    find(repository, cluster)?;
+
+    let mut editor = WorkEditor::new(repository, cluster, now);
+    if editor.work.unfinished().count() >= MAX_OPERATIONS {
+        return Err(RepositoryError::QueueFull.into());
+    }
+
+    let is_scheduled = false;
+    let id = editor.add(job, is_scheduled);
+    Ok(into_write(id, editor))
+}
+
+/// Returns the editor of the repository that has the operation `id`.
+fn edit_operation(
+    id: u64,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> Result<WorkEditor<'_>, RequestError> {
+    let store = &cluster.store;
+    let work = store
+        .repositories()
+        .filter_map(|repository| store.repository_work(&repository.name))
+        .find(|work| work.operations.iter().any(|operation| operation.id == id))
+        .ok_or_else(|| RequestError::not_found("operation", id))?;
+
+    Ok(WorkEditor::new(&work.name, cluster, now))
+}
+
+fn into_write(id: u64, editor: WorkEditor<'_>) -> ValidatedWrite {
+    let key = Key::RepositoryWork(editor.work.name.clone());
+    ValidatedWrite::new(id, key, editor.into_changes())
+}
