@@ -8,6 +8,7 @@
 //! only `peer cluster recover` increases. [`ClusterView`] documents the other reported values.
 
 mod access;
+mod alerts;
 mod audit;
 mod canary;
 mod certificate_view;
@@ -19,6 +20,7 @@ mod keys;
 mod networks;
 mod nodes;
 mod progress;
+mod repositories;
 mod routes;
 mod run_summary;
 mod runs;
@@ -29,7 +31,7 @@ pub mod view;
 mod volumes;
 
 pub use conditions::list as list_names;
-pub(crate) use conditions::list_ports;
+pub(crate) use conditions::{ineffective_backup_labels, list_ports};
 
 use crate::cluster::sealing;
 use crate::cluster::{ClusterState, StoreExt};

@@ -9,9 +9,11 @@
 //! - A volume's *binding* names the node that has its data. A task *claims* the node-local volumes
 //!   that belong to its slot alone.
 
+pub use super::alerts::{AlertsView, ReceiverView};
 pub use super::certificate_view::{
     AcmeView, CertificateState, CertificateStatus, CertificateView, HostCertificateView,
 };
+pub use super::repositories::{AssignedOperation, OpenRepository};
 pub use super::run_summary::{RecentRun, RunSummary};
 use peer_api_types::ServiceProgress;
 use peer_api_types::canary::CanaryStatus;
@@ -22,6 +24,7 @@ use peer_model::object::Object;
 use peer_model::progress::RolloutVerdict;
 use peer_model::rebalance::RebalancePolicy;
 use peer_model::record::{Hlc, RevisionId, SwarmSettings, Term};
+use peer_model::repository::BackupStatus;
 use peer_model::rollout::Rollout;
 use peer_model::run::Run;
 use peer_model::service::{Revision, Service};
@@ -244,6 +247,8 @@ pub struct VolumeView {
     pub tasks: Vec<TaskId>,
     /// The name of a job that runs on the volume, and whose restart policy allows no further start.
     pub uninterruptible_job: Option<String>,
+    /// The state of the backups, if the volume has a schedule or has had a backup.
+    pub backup: Option<BackupStatus>,
 }
 
 /// A cluster network with its addresses.

@@ -10,6 +10,7 @@ use peer_model::ids::{NodeId, TaskId};
 use peer_model::node::EngineState;
 use peer_model::problem::{ConditionKind, NodeProblem, Subject, printable};
 use peer_model::record::Key;
+use peer_model::repository::Target;
 use peer_model::spec::VolumeClaim;
 use peer_model::task::{Slot, Task, TaskPhase};
 use peer_model::volume::{VolumeBinding, waiting_reason};
@@ -90,6 +91,11 @@ impl Query<'_> {
             services: BTreeSet::new(),
             tasks: Vec::new(),
             uninterruptible_job: None,
+            backup: self
+                .cluster
+                .store
+                .backup_status(&Target::Volume(binding.name.clone()))
+                .cloned(),
         }
     }
 

@@ -105,7 +105,7 @@ impl<'a> ServiceValidator<'a> {
         if let Some(warning) = self.missing_workers_warning(&spec) {
             warnings.push(warning);
         }
-        warnings.extend(label_warnings(&spec, None)?);
+        warnings.extend(label_warnings(&spec, None, self.store)?);
 
         let id = ServiceId::from_name(self.cluster, &spec.name);
         if self.store.service(id).is_some() {
@@ -236,7 +236,7 @@ impl<'a> ServiceValidator<'a> {
 
         let (spec, mut warnings) = spec::parse_with_warnings(&spec_json)?;
         check_immutable_fields(&service, old_spec, &spec)?;
-        let about_labels = label_warnings(&spec, old_spec)?;
+        let about_labels = label_warnings(&spec, old_spec, self.store)?;
         self.check_references(&spec, old_spec, new_object)?;
         warnings.extend(check_writers(
             &spec,
@@ -1010,9 +1010,15 @@ fn check_immutable_fields(
 fn label_warnings(
     spec: &ServiceSpec,
     old: Option<&ServiceSpec>,
+    store: &Store,
 ) -> Result<Vec<Warning>, SpecError> {
     let mut warnings = spec.check_label_keys(old)?;
     warnings.extend(misplaced_labels_warning(spec));
+
+    if let Some(condition) = crate::query::ineffective_backup_labels(spec, store) {
+        let reason = format!("{}: {}", condition.cause, condition.fix);
+        warnings.push(Warning::for_field(WarningCode::NoEffect, "Labels", &reason));
+    }
     Ok(warnings)
 }
 

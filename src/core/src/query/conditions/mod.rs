@@ -1,8 +1,8 @@
 //! The list of conditions: everything that is wrong with the cluster, as this node sees it.
 //!
 //! `peer status`, `peer doctor`, the dashboard and the metrics all show this one list. It is a pure
-//! function of the node's state and the time, so it needs no leader. It is computed only when a
-//! client requests it, in time that is linear in the number of records.
+//! function of the node's state and the time, so it needs no leader. It is computed only for a
+//! client or for alerts, in time that is linear in the number of records.
 //!
 //! # Adding a kind
 //!
@@ -20,6 +20,7 @@
 //! The last two end up in the node's description, and so reach every node. A restart of the agent
 //! clears them.
 
+mod backups;
 mod certificates;
 mod cluster;
 mod local;
@@ -32,6 +33,7 @@ mod subnets;
 mod tasks;
 mod volumes;
 
+pub(crate) use backups::ineffective_backup_labels;
 pub(super) use private_ports::PendingRestriction;
 pub(crate) use private_ports::list_ports;
 
@@ -58,6 +60,7 @@ impl Query<'_> {
         cluster::held_addresses(self, &mut conditions);
         volumes::collect(self, &mut conditions);
         volumes::data_left_behind(self, &mut conditions);
+        backups::collect(self, &mut conditions);
         services::collect(self, &mut conditions);
         runs::collect(self, &mut conditions);
         routes::collect(self, &mut conditions);

@@ -9,7 +9,7 @@ use peer_model::ids::{NodeId, ServiceId};
 use peer_model::node::Availability;
 use peer_model::spec::{SHARED_LABEL, STATELESS_LABEL, ServiceSpec};
 use peer_model::task::Task;
-use peer_model::volume::{drain_advice, recovery_advice};
+use peer_model::volume::{HoldPurpose, drain_advice, recovery_advice};
 use peer_store::Store;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -202,13 +202,19 @@ fn long_hold(query: &Query<'_>, view: &VolumeView) -> Option<Condition> {
     if age(query, view.index.wall()) < HOLD_GRACE {
         return None;
     }
+
+    let fix = if hold.purpose == HoldPurpose::Backup {
+        "wait for the backup, or end it with `peer volume repo cancel REPO`".to_owned()
+    } else {
+        format!(
+            "wait for the `peer volume` command that runs through {coordinator}, or interrupt it to \
+             start the tasks again"
+        )
+    };
     Some(Condition::warning(
         ConditionKind::VolumeHeld,
         subject,
         format!("it is being {activity}, which has kept its tasks stopped for over a minute"),
-        format!(
-            "wait for the `peer volume` command that runs through {coordinator}, or interrupt it to \
-             start the tasks again"
-        ),
+        fix,
     ))
 }
