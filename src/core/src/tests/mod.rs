@@ -22,6 +22,7 @@ mod private_ports;
 mod queue;
 mod recovery;
 mod removal;
+mod repositories;
 mod restored_ports;
 mod routes;
 mod runs;

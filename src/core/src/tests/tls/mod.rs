@@ -67,7 +67,7 @@ impl Cluster {
 
     /// Sends a request to the leader, and lets the other nodes apply it.
     #[track_caller]
-    fn submit(&mut self, request: Request) -> Reply {
+    pub(super) fn submit(&mut self, request: Request) -> Reply {
         let leader = self.leader().unwrap();
         let reply = self.request(leader, request);
         self.run(SEC / 5);
@@ -110,7 +110,7 @@ impl Cluster {
     }
 
     /// Lets time pass at once, as if the machine of a one-node cluster had been suspended.
-    fn skip(&mut self, duration: Duration) {
+    pub(super) fn skip(&mut self, duration: Duration) {
         self.mono = self.mono + duration;
         self.run_until(|cluster| cluster.leader().is_some());
         self.run(SEC / 5);

@@ -1,0 +1,177 @@
+//! Tests of the leader's decisions about backups. The tests play the agents that run restic.
+
+use super::cluster::{Cluster, SEC, id};
+use super::conditions::texts;
+use super::*;
+use crate::io::VolumeChange;
+use crate::repositories::planner;
+use peer_api_types::ConditionKind;
+use peer_model::repository::{
+    Job, Operation, OperationOutcome, RepositoryAccess, RepositoryRequest, Stored,
+};
+use peer_model::trust::Role::{self, Full, Worker};
+use serde_json::json;
+
+const MINUTE: Duration = Duration::from_secs(60);
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+const PASSWORD: &str = "hunter2";
+
+impl Cluster {
+    /// Starts a cluster whose last node has the volume `data`, with this backup schedule.
+    fn with_backups(roles: &[Role], schedule: &str) -> Self {
+        let mut cluster = Self::new(roles);
+        let access = RepositoryAccess {
+            url: "s3:host/bucket".to_owned(),
+            password: PASSWORD.to_owned(),
+            env: BTreeMap::new(),
+        };
+        let spec = json!({
+            "Name": "db",
+            "Labels": {"peer.backup.repo": "offsite", "peer.backup.schedule": schedule},
+            "Mode": {"Replicated": {"Replicas": 0}},
+            "TaskTemplate": {"ContainerSpec": {
+                "Image": "postgres",
+                "Mounts": [{"Type": "volume", "Source": "data", "Target": "/d"}],
+            }},
+        });
+
+        for request in [
+            RepositoryRequest::Add {
+                name: "offsite".to_owned(),
+                access,
+                replace: false,
+            }
+            .into(),
+            Request::UpdateVolumes {
+                volumes: vec![("data".to_owned(), None)],
+                change: VolumeChange::Bind(id(roles.len() - 1)),
+            },
+            Request::CreateService {
+                spec_json: spec.to_string(),
+                auth: None,
+            },
+        ] {
+            cluster.submit(request).unwrap();
+        }
+        cluster.run(2 * SEC);
+        cluster
+    }
+
+    fn operation_on(&self, i: usize) -> Option<Operation> {
+        let assigned = self.cores[i].query().assigned_operations().pop()?;
+        Some(assigned.operation)
+    }
+
+    #[track_caller]
+    fn finish_operation(&mut self, i: usize, error: Option<&str>) {
+        let id = self.operation_on(i).expect("no operation runs").id;
+        let outcome = OperationOutcome {
+            error: error.map(str::to_owned),
+            snapshots: vec![Stored {
+                id: "4f1c".to_owned(),
+                bytes: 1,
+            }],
+            ..OperationOutcome::default()
+        };
+        self.submit(RepositoryRequest::Finish { id, outcome }.into())
+            .unwrap();
+    }
+
+    fn overdue(&self, i: usize) -> Vec<String> {
+        texts(&self.cores[i], ConditionKind::BackupOverdue)
+    }
+}
+
+#[test]
+fn worker_gets_neither_backup_nor_credentials() {
+    let mut cluster = Cluster::with_backups(&[Full, Worker], "* * * * * *");
+    cluster.run_until(|cluster| cluster.operation_on(0).is_some());
+
+    assert_eq!(cluster.operation_on(1), None);
+    assert!(cluster.cores[1].query().open_repository("offsite").is_err());
+    assert!(!cluster.disk_contains(0, PASSWORD) && !cluster.disk_contains(1, PASSWORD));
+}
+
+#[test]
+fn backup_outlives_leader_but_not_its_own_agent() {
+    let mut cluster = Cluster::with_backups(&[Full, Full, Full], "* * * * * *");
+    cluster.run_until(|cluster| cluster.operation_on(2).is_some());
+    let first = cluster.operation_on(2);
+
+    cluster.isolate(&[0]);
+    cluster.run_until(|cluster| cluster.leader().is_some_and(|leader| leader != 0));
+    cluster.run(3 * SEC);
+    assert_eq!(cluster.operation_on(2), first);
+    assert_eq!(cluster.operation_on(1), None);
+
+    cluster.cut.clear();
+    cluster.stopped.insert(2);
+    cluster.run_until(|cluster| !cluster.overdue(1).is_empty());
+    assert!(cluster.overdue(1)[0].contains("interrupted"));
+}
+
+#[test]
+fn failed_backup_is_retried_three_times_and_stays_overdue_until_success() {
+    let mut cluster = Cluster::with_backups(&[Full], "0 12 * * *");
+    cluster.skip(DAY);
+
+    for wait in [MINUTE, 6 * MINUTE, 31 * MINUTE, 60 * MINUTE] {
+        cluster.finish_operation(0, Some("no route to host"));
+        assert_eq!(cluster.operation_on(0), None);
+        cluster.skip(wait);
+        assert!(cluster.overdue(0)[0].contains("no route to host"));
+    }
+    assert_eq!(cluster.operation_on(0), None);
+
+    cluster.skip(DAY);
+    cluster.finish_operation(0, None);
+    assert_eq!(cluster.overdue(0), [""; 0]);
+}
+
+#[test]
+fn long_outage_for_failed_backup_is_not_repeated() {
+    let mut cluster = Cluster::with_backups(&[Full], "0 12 * * *");
+    cluster.skip(DAY);
+    cluster.skip(60 * MINUTE);
+
+    cluster.finish_operation(0, Some("timeout"));
+    cluster.skip(60 * MINUTE);
+
+    assert_eq!(cluster.operation_on(0), None);
+}
+
+#[test]
+fn missed_week_gives_one_backup_and_one_check() {
+    let mut cluster = Cluster::with_backups(&[Full], "0 12 * * *");
+    cluster.skip(8 * DAY);
+
+    assert!(matches!(
+        cluster.operation_on(0).unwrap().job,
+        Job::Backup(_)
+    ));
+    cluster.finish_operation(0, None);
+    assert!(matches!(
+        cluster.operation_on(0).unwrap().job,
+        Job::Check { prune: true, .. }
+    ));
+    cluster.finish_operation(0, Some("pack is damaged"));
+
+    assert_eq!(cluster.operation_on(0), None);
+    assert_eq!(
+        texts(&cluster.cores[0], ConditionKind::RepositoryFailed).len(),
+        1
+    );
+}
+
+#[test]
+fn schedule_follows_clock_that_was_corrected() {
+    let cluster = Cluster::with_backups(&[Full], "0 12 * * *");
+    let corrected = cluster.now().wall - 365 * DAY;
+
+    let changes = planner::plan(&cluster.cores[0].cluster, corrected);
+
+    let [(_, Some(Value::BackupStatus(status)))] = &changes[..] else {
+        panic!("{changes:?}");
+    };
+    assert_eq!(status.schedule.as_ref().unwrap().attempted_until, corrected);
+}
