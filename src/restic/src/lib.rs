@@ -1,0 +1,188 @@
+//! Runs [restic](https://restic.net), which owns the format, the encryption and the storage of
+//! backups.
+//!
+//! Each snapshot holds one file, which restic reads from a stream. `snapshot` defines its name and
+//! its tags, `stream` writes and reads it, and `process` supervises one run of the program.
+//!
+//! # Invariants
+//!
+//! - Credentials travel only in the environment, and no error contains one.
+//! - restic stores a snapshot only after [`Upload::finish`], even if this process is killed.
+//! - Only exit status 0 is a success.
+//! - Reading takes no lock, so it works on storage that is full, read-only or locked.
+//! - Only the locks that restic itself considers stale are removed.
+
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O"
+)]
+
+mod error;
+mod process;
+mod snapshot;
+mod stream;
+mod version;
+
+pub use error::{Error, INSTALL_ADVICE};
+pub use snapshot::{Content, Snapshot, SnapshotLabels};
+pub use stream::{Download, Upload};
+pub use version::check_version;
+
+use peer_model::repository::{RepositoryAccess, Retention};
+use process::Process;
+use serde::Deserialize;
+use std::time::Duration;
+
+/// How long restic may retry a failed request, by default. It would otherwise do so for 15 minutes,
+/// while a task is stopped.
+const DEFAULT_PATIENCE: Duration = Duration::from_secs(30);
+/// The same for a command whose result an operator awaits.
+const INTERACTIVE_PATIENCE: Duration = Duration::from_secs(5);
+/// The maximum number of snapshots that one command removes, which bounds its arguments.
+const MAX_FORGOTTEN: usize = 1_000;
+
+/// Runs commands on one repository. Dropping a command's future ends its process.
+#[derive(Debug, Clone)]
+pub struct Restic {
+    access: RepositoryAccess,
+    patience: Duration,
+}
+
+/// One entry in the output of `restic forget`.
+#[derive(Deserialize)]
+struct ForgetGroup {
+    remove: Option<Vec<snapshot::Listed>>,
+}
+
+impl Restic {
+    /// Checks that this machine has a restic that is new enough. It does not open the repository.
+    pub async fn new(access: RepositoryAccess) -> Result<Self, Error> {
+        check_version().await?;
+        Ok(Self {
+            access,
+            patience: DEFAULT_PATIENCE,
+        })
+    }
+
+    fn interactive(&self) -> Self {
+        Self {
+            patience: INTERACTIVE_PATIENCE,
+            ..self.clone()
+        }
+    }
+
+    /// Checks that the credentials open the repository. With `init`, creates a missing one.
+    pub async fn open(&self, init: bool) -> Result<(), Error> {
+        let restic = self.interactive();
+
+        match restic.run(&["cat", "config", "--no-lock"]).await {
+            Err(Error::NoRepository(_)) if init => restic.run(&["init"]).await?,
+            result => result?,
+        };
+        Ok(())
+    }
+
+    /// Removes the locks of this machine's dead processes, and all locks older than 30 minutes.
+    pub async fn unlock(&self) -> Result<(), Error> {
+        self.interactive().run(&["unlock"]).await?;
+        Ok(())
+    }
+
+    /// Returns the snapshots that peer has stored, oldest first.
+    pub async fn snapshots(&self) -> Result<Vec<Snapshot>, Error> {
+        let arguments = ["snapshots", "--json", "--no-lock", "--host", snapshot::HOST];
+        let output = self.interactive().run(&arguments).await?;
+        let listed: Vec<snapshot::Listed> = serde_json::from_slice(&output)?;
+
+        let mut snapshots: Vec<Snapshot> = listed.into_iter().filter_map(Snapshot::parse).collect();
+        snapshots.sort_by_key(|snapshot| snapshot.labels.started);
+        Ok(snapshots)
+    }
+
+    /// Starts a snapshot. Returns once restic has written its lock, which shows that the storage
+    /// accepts writes.
+    pub async fn upload(&self, labels: &SnapshotLabels) -> Result<Upload, Error> {
+        match Upload::start(self, labels).await {
+            Err(Error::Locked(_)) => {
+                self.unlock().await?;
+                Upload::start(self, labels).await
+            }
+            result => result,
+        }
+    }
+
+    /// Starts to read the file of a snapshot.
+    pub fn download(&self, snapshot: &Snapshot) -> Result<Download, Error> {
+        Download::start(self, snapshot)
+    }
+
+    /// Removes the snapshots that `keep` does not select, among those with the same content,
+    /// series, mode and trigger as `labels`. The snapshot `newest` always stays, even if a wrong
+    /// clock has dated others later.
+    pub async fn forget(
+        &self,
+        labels: &SnapshotLabels,
+        keep: Retention,
+        newest: &str,
+    ) -> Result<(), Error> {
+        if keep == Retention::ALL {
+            return Ok(());
+        }
+
+        let mut options = vec![
+            format!("--host={}", snapshot::HOST),
+            format!("--path={}", labels.path()),
+            format!("--tag={}", labels.retention_tags()),
+        ];
+        options.extend(
+            keep.rules()
+                .map(|(rule, count)| format!("--keep-{rule}={count}")),
+        );
+
+        let mut dry_run = vec!["forget", "--json", "--dry-run", "--no-lock"];
+        dry_run.extend(options.iter().map(String::as_str));
+        let groups: Vec<ForgetGroup> = serde_json::from_slice(&self.run(&dry_run).await?)?;
+
+        let expired: Vec<&str> = groups
+            .iter()
+            .flat_map(|group| group.remove.iter().flatten())
+            .map(|listed| listed.id.as_str())
+            .filter(|id| *id != newest)
+            .take(MAX_FORGOTTEN)
+            .collect();
+        if expired.is_empty() {
+            return Ok(());
+        }
+
+        self.run_locked(&[&["forget"], &expired[..]].concat()).await
+    }
+
+    /// Verifies the repository's structure, and with `read_data` all of its data.
+    pub async fn check(&self, read_data: bool) -> Result<(), Error> {
+        self.run_locked(&["check", &format!("--read-data={read_data}")])
+            .await
+    }
+
+    /// Deletes the data that no snapshot uses.
+    pub async fn prune(&self) -> Result<(), Error> {
+        self.run_locked(&["prune"]).await
+    }
+
+    /// Runs a command that takes a lock. A stale lock does not make it fail.
+    async fn run_locked(&self, arguments: &[&str]) -> Result<(), Error> {
+        match self.run(arguments).await {
+            Err(Error::Locked(_)) => {
+                self.unlock().await?;
+                self.run(arguments).await?
+            }
+            result => result?,
+        };
+        Ok(())
+    }
+
+    /// Runs a command, and returns its standard output.
+    async fn run(&self, arguments: &[&str]) -> Result<Vec<u8>, Error> {
+        Process::start(self, arguments)?.output().await
+    }
+}

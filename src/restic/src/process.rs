@@ -1,0 +1,263 @@
+//! One supervised run of restic.
+//!
+//! restic's standard error is a socket, which carries data in both directions. restic passes its
+//! own standard streams to no child, so a shell first copies the input to descriptor 3 and the
+//! socket to descriptor 4. [`SOURCE_SCRIPT`] uses both.
+
+use crate::{Error, Restic};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use serde::Deserialize;
+use std::collections::VecDeque;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+/// Starts restic without the agent's protection from the OOM killer, and at a lower priority.
+const LAUNCH_SCRIPT: &str = r#"{ echo 500 >/proc/self/oom_score_adj; } 2>/dev/null
+exec nice restic --no-cache --quiet "$@" 3<&0 4<&2 </dev/null"#;
+
+/// The command of `--stdin-from-command`. It reports its start, copies the input, and succeeds only
+/// if it then receives a line on the socket. The end of the input alone could be a crash.
+pub const SOURCE_SCRIPT: &str = "echo peer-source-started >&4 && cat <&3 && read -r line <&4";
+const SOURCE_STARTED: &str = "peer-source-started";
+
+/// The variables that restic inherits. Others may be secret, or may select another repository.
+const INHERITED_VARIABLES: [&str; 11] = [
+    "PATH",
+    "HOME",
+    "TMPDIR",
+    "SSL_CERT_FILE",
+    "SSL_CERT_DIR",
+    "HTTP_PROXY",
+    "HTTPS_PROXY",
+    "NO_PROXY",
+    "http_proxy",
+    "https_proxy",
+    "no_proxy",
+];
+
+/// How long an interrupted restic may take to remove its lock.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the rest of the messages is awaited after the exit.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum size of an output that is kept in memory. It is enough for 100,000 snapshots.
+const MAX_OUTPUT_BYTES: u64 = 128 * 1024 * 1024;
+const MAX_LINE_BYTES: u64 = 64 * 1024;
+/// The number of restic's last messages that an error quotes.
+const QUOTED_MESSAGES: usize = 3;
+
+/// A running restic. Dropping it interrupts the process.
+pub struct Process {
+    /// The input of [`SOURCE_SCRIPT`]. Taking it closes that input.
+    pub input: Option<ChildStdin>,
+    pub output: ChildStdout,
+    /// Writes to the socket.
+    pub confirmation: OwnedWriteHalf,
+    /// Cancelled once [`SOURCE_SCRIPT`] has started.
+    pub source_started: CancellationToken,
+    result: mpsc::Receiver<Result<(), Error>>,
+}
+
+impl Process {
+    /// Starts `restic ARGUMENTS`.
+    pub fn start(restic: &Restic, arguments: &[&str]) -> Result<Self, Error> {
+        let (socket, childs_socket) = std::os::unix::net::UnixStream::pair()?;
+        socket.set_nonblocking(true)?;
+        let (messages, confirmation) = UnixStream::from_std(socket)?.into_split();
+
+        let inherited = INHERITED_VARIABLES
+            .into_iter()
+            .filter_map(|name| Some((name, std::env::var_os(name)?)));
+        let mut child = Command::new("/bin/sh")
+            .args(["-c", LAUNCH_SCRIPT, "restic"])
+            .args(arguments)
+            .env_clear()
+            .envs(inherited)
+            .envs(&restic.access.env)
+            .env("RESTIC_REPOSITORY", &restic.access.url)
+            .env("RESTIC_PASSWORD", &restic.access.password)
+            // The days of the retention must not depend on the node.
+            .env("TZ", "UTC")
+            .current_dir("/")
+            .process_group(0)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(OwnedFd::from(childs_socket))
+            .spawn()?;
+
+        let (report, result) = mpsc::channel(1);
+        let process = Self {
+            input: child.stdin.take(),
+            output: child
+                .stdout
+                .take()
+                .ok_or_else(|| io::Error::other("it has no output"))?,
+            confirmation,
+            source_started: CancellationToken::new(),
+            result,
+        };
+
+        let log = MessageLog {
+            restic: restic.clone(),
+            reader: BufReader::new(messages),
+            line: Vec::new(),
+            latest: VecDeque::new(),
+            failing_since: None,
+            source_started: process.source_started.clone(),
+        };
+        tokio::spawn(supervise(child, log, report));
+        Ok(process)
+    }
+
+    /// Waits for the end of the process. It is safe to cancel, and succeeds at most once.
+    pub async fn wait(&mut self) -> Result<(), Error> {
+        let result = self.result.recv().await;
+        result.unwrap_or_else(|| Err(io::Error::other("it has ended").into()))
+    }
+
+    /// Waits for the end of a process that should still be running, and returns the reason.
+    pub async fn failure(&mut self) -> Error {
+        match self.wait().await {
+            Ok(()) => Error::Failed("it ended before its input".to_owned()),
+            Err(error) => error,
+        }
+    }
+
+    /// Waits for success, and returns the standard output.
+    pub async fn output(mut self) -> Result<Vec<u8>, Error> {
+        let mut output = Vec::new();
+        let mut limited = (&mut self.output).take(MAX_OUTPUT_BYTES);
+        limited.read_to_end(&mut output).await?;
+        if limited.limit() == 0 {
+            return Err(Error::Failed("its output is too large".to_owned()));
+        }
+
+        self.wait().await?;
+        Ok(output)
+    }
+}
+
+/// Reports the result of `child`. Ends it if its storage keeps failing, or if `report` is closed.
+async fn supervise(mut child: Child, mut log: MessageLog, report: mpsc::Sender<Result<(), Error>>) {
+    let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) else {
+        return;
+    };
+
+    let exit = tokio::select! {
+        exit = child.wait() => Some(exit),
+        true = log.read() => None,
+        () = report.closed() => None,
+    };
+
+    // Below, a report fails only if it is not needed, and a signal only if the process has ended.
+    let Some(exit) = exit else {
+        let message = log.latest.pop_back().unwrap_or_default();
+        let _ = report.try_send(Err(Error::Storage(message)));
+
+        let _ = kill_process(pid, Signal::INT);
+        let _ = timeout(STOP_TIMEOUT, child.wait()).await;
+        let _ = kill_process_group(pid, Signal::KILL);
+        return;
+    };
+
+    // A killed restic leaves its children behind, such as ssh.
+    let _ = kill_process_group(pid, Signal::KILL);
+    let _ = timeout(DRAIN_TIMEOUT, log.read()).await;
+    let _ = report.try_send(
+        exit.map_err(Error::from)
+            .and_then(|status| log.interpret(status)),
+    );
+}
+
+/// Reads restic's standard error.
+struct MessageLog {
+    restic: Restic,
+    reader: BufReader<OwnedReadHalf>,
+    /// The received part of the current line.
+    line: Vec<u8>,
+    /// The latest messages, without credentials.
+    latest: VecDeque<String>,
+    /// When restic began to retry, unless a retry has succeeded since.
+    failing_since: Option<Instant>,
+    source_started: CancellationToken,
+}
+
+/// The final error of a command with `--json`.
+#[derive(Deserialize)]
+struct ExitError {
+    message: String,
+}
+
+impl MessageLog {
+    /// Reads messages. Returns false at their end, and true if restic has retried for too long.
+    async fn read(&mut self) -> bool {
+        loop {
+            let mut limited = (&mut self.reader).take(MAX_LINE_BYTES);
+            let reading = limited.read_until(b'\n', &mut self.line);
+            let read = match self.failing_since {
+                Some(since) => timeout_at(since + self.restic.patience, reading).await,
+                None => Ok(reading.await),
+            };
+
+            match read {
+                Err(_) => return true,
+                Ok(Ok(0) | Err(_)) => return false,
+                Ok(Ok(_)) => {}
+            }
+
+            let line = std::mem::take(&mut self.line);
+            self.record(String::from_utf8_lossy(&line).trim());
+        }
+    }
+
+    fn record(&mut self, line: &str) {
+        if line == SOURCE_STARTED {
+            self.source_started.cancel();
+        } else if line.contains("operation successful after") {
+            self.failing_since = None;
+        } else if let Some((_, rest)) = line.split_once("returned error, retrying after") {
+            self.failing_since = self.failing_since.or(Some(Instant::now()));
+            self.push(rest.split_once(": ").map_or(rest, |(_, cause)| cause));
+        } else if let Ok(error) = serde_json::from_str::<ExitError>(line) {
+            self.push(&error.message);
+        } else if !line.is_empty() && !line.starts_with('{') {
+            self.push(line);
+        }
+    }
+
+    fn push(&mut self, message: &str) {
+        if self.latest.len() == QUOTED_MESSAGES {
+            self.latest.pop_front();
+        }
+
+        let masked = self.restic.access.mask(message.trim());
+        self.latest
+            .push_back(masked.replace("Fatal: ", "").replace('\n', "; "));
+    }
+
+    /// Converts an exit status, as restic's manual lists them under "Scripting".
+    fn interpret(self, status: ExitStatus) -> Result<(), Error> {
+        let message = Vec::from(self.latest).join("; ");
+
+        match status.code() {
+            // restic also exits with 0 if the storage has refused to delete a file.
+            Some(0) if message.contains("unable to remove") => Err(Error::Failed(message)),
+            Some(0) => Ok(()),
+            Some(10) => Err(Error::NoRepository(self.restic.access.location())),
+            Some(11) => Err(Error::Locked(message)),
+            Some(12) => Err(Error::WrongPassword),
+            Some(_) if message.is_empty() => Err(Error::Failed(status.to_string())),
+            Some(_) => Err(Error::Failed(message)),
+            None => Err(Error::Killed(status.signal().unwrap_or_default())),
+        }
+    }
+}
