@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ErrorBody;
 use crate::serde_support::{null_as_default, string_enum};
+use crate::{BackupSnapshot, ErrorBody};
 
 /// The response of `GET /peer/volumes`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub struct Volume {
     pub node_id: String,
     /// The hostname of that node, or `""`.
     pub hostname: String,
-    /// For a held volume, `moved`, `exported` or `imported`. Otherwise `""`.
+    /// For a held volume, `moved`, `exported`, `imported` or `backed up`. Otherwise `""`.
     pub activity: String,
     /// The names of the services that use the volume.
     #[serde(deserialize_with = "null_as_default")]
@@ -38,6 +38,10 @@ pub struct Volume {
     /// The volumes of this name on the engines of the reachable nodes.
     #[serde(deserialize_with = "null_as_default")]
     pub copies: Vec<VolumeCopy>,
+    /// The latest successful backup.
+    pub last_backup: Option<BackupSnapshot>,
+    /// The reason why the latest backup failed, or `""`.
+    pub last_backup_error: String,
 }
 
 string_enum! {

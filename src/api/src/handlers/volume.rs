@@ -67,6 +67,9 @@ async fn find_listed(api: &Api, snapshot: &Snapshot, name: &str) -> Option<Volum
 
 fn render(view: &VolumeView) -> Volume {
     let binding = &view.binding;
+    let status = view.backup.as_ref();
+    let failure = status.and_then(|status| status.failure.as_ref());
+
     Volume {
         name: binding.name.clone(),
         state: match binding.hold {
@@ -83,6 +86,11 @@ fn render(view: &VolumeView) -> Volume {
             .unwrap_or_default(),
         services: view.services.iter().cloned().collect(),
         copies: Vec::new(),
+        last_backup: status
+            .and_then(|status| Some(status.success.as_ref()?.to_api(&status.target))),
+        last_backup_error: failure
+            .map(|failure| failure.reason.clone())
+            .unwrap_or_default(),
     }
 }
 
@@ -215,7 +223,7 @@ fn concerns_cluster(volume: &Volume) -> bool {
 }
 
 /// Resolves the query parameter `key` as a node, if it is present.
-fn node_parameter(
+pub(super) fn node_parameter(
     snapshot: &Snapshot,
     query: &Query,
     key: &str,
@@ -227,7 +235,7 @@ fn node_parameter(
 }
 
 /// Returns the binding of a volume. The error distinguishes an unbound volume from an unknown one.
-async fn binding<'a>(
+pub(super) async fn binding<'a>(
     api: &Api,
     snapshot: &'a Snapshot,
     name: &str,
@@ -406,7 +414,9 @@ pub async fn move_to_node(api: &Arc<Api>, name: &str, call: &ParsedRequest) -> A
         Some(node) if no_copy => Transfer::plan_rebind(api, &snapshot, name, node).await?,
         node => Transfer::plan_move(api, &snapshot, name, node, replace).await?,
     };
-    Ok(response::json_lines(transfer.start(api.clone(), None)))
+    Ok(response::json_lines(
+        transfer.start(api.clone(), Vec::new()),
+    ))
 }
 
 /// Handles `POST /peer/volumes/NAME/import`. The body is a tar archive of any size.
@@ -430,7 +440,7 @@ pub async fn import(api: &Arc<Api>, name: &str, request: Request) -> ApiResult {
 
     match planning.await {
         Ok(transfer) => {
-            let reports = transfer.start(api.clone(), Some(upload));
+            let reports = transfer.start(api.clone(), vec![upload]);
             Ok(response::json_lines(reports))
         }
         Err(error) => {

@@ -21,7 +21,7 @@ pub enum VolumeError {
          peer volume release --force {volume}"
     )]
     Missing { volume: String, host: String },
-    #[error("volume {volume} on {host} is an incomplete copy; repeat the import that wrote it")]
+    #[error("volume {volume} on {host} is an incomplete copy; repeat the command that wrote it")]
     Incomplete { volume: String, host: String },
     #[error(
         "{host} already has data in volume {volume}, possibly from before an earlier move; to \
@@ -81,7 +81,7 @@ pub enum VolumeError {
          again; wait until it has ended, or remove it with: peer service rm {job}"
     )]
     JobRunning { volume: String, job: String },
-    #[error("another move, export or import is using volume {0}; try again when it has ended")]
+    #[error("another move, backup, export or import is using volume {0}; try again later")]
     Busy(String),
     #[error(
         "the tasks that use volume {volume} did not stop within {seconds} s; check them with: peer \
@@ -126,16 +126,22 @@ pub enum VolumeError {
     NoDestination(String),
     #[error(
         "{host} is down, so volume {volume} cannot be read; start that node, or restore a backup \
-         with: peer volume import --replace --node NODE {volume} FILE"
+         with `peer volume restore {volume}` or `peer volume import --replace --node NODE \
+         {volume} FILE`"
     )]
     SourceDown { volume: String, host: String },
     #[error(
         "volume {volume} is on {host}, which was removed from the cluster; use another node's copy \
          with `peer volume move --no-copy {volume} NODE`, restore a backup with `peer volume \
-         import --replace --node NODE {volume} FILE`, or start without the data with `peer volume \
-         release {volume}`"
+         restore {volume}` or `peer volume import --replace --node NODE {volume} FILE`, or start \
+         without the data with `peer volume release {volume}`"
     )]
     SourceRemoved { volume: String, host: String },
+    #[error(
+        "volume {volume} is available on {host}; add --replace to give up its current data, or \
+         --to NEW_VOLUME to restore the backup beside it"
+    )]
+    RestoreOfAvailable { volume: String, host: String },
     #[error("{0}")]
     Lost(Box<Condition>),
     #[error(
@@ -164,7 +170,7 @@ pub enum VolumeError {
     DiskFull(String),
     #[error("the checksum of the received data differs from the sender's; repeat the command")]
     Checksum,
-    #[error("cannot read the archive from the client: {0}")]
+    #[error("cannot read the archive: {0}")]
     Upload(String),
     #[error("the client has disconnected or stopped reading")]
     Cancelled,
@@ -239,6 +245,7 @@ impl From<VolumeError> for ApiError {
             | NoCopy { .. }
             | ReleaseOfAvailable { .. }
             | ReleaseWithCopies { .. }
+            | RestoreOfAvailable { .. }
             | UnsuitableForImport { .. }
             | SourceRemoved { .. }
             | External { .. }

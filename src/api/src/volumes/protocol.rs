@@ -26,12 +26,18 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// Timeout for sending or receiving one frame.
+/// Timeout for receiving one frame.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The size is enough for a list of 10,000 volumes.
 const LIMITS: FrameLimits = FrameLimits {
     max_bytes: 1024 * 1024,
     timeout: IDLE_TIMEOUT,
+};
+/// The limits for sending a message. restic reads nothing while it uploads about 100 MiB, which
+/// takes minutes on a slow link. The transport detects a receiver that has died.
+const SEND_LIMITS: FrameLimits = FrameLimits {
+    timeout: Duration::from_secs(15 * 60),
+    ..LIMITS
 };
 /// The most data in one frame. The rest of the frame is for the message's encoding.
 const MAX_DATA_BYTES: usize = LIMITS.max_bytes - 16;
@@ -193,10 +199,10 @@ impl MessageWriter {
         match message {
             Message::Data(data) if data.len() > MAX_DATA_BYTES => {
                 for part in data.chunks(MAX_DATA_BYTES) {
-                    write_message(&mut self.0, &Message::Data(part.to_vec()), LIMITS).await?;
+                    write_message(&mut self.0, &Message::Data(part.to_vec()), SEND_LIMITS).await?;
                 }
             }
-            message => write_message(&mut self.0, &message, LIMITS).await?,
+            message => write_message(&mut self.0, &message, SEND_LIMITS).await?,
         }
         Ok(())
     }

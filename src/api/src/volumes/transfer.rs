@@ -39,7 +39,7 @@ use tracing::Instrument;
 /// Timeout for a request that copies no data.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(8);
 /// The number of nodes that are tried if the client names no destination.
-const MAX_CANDIDATES: usize = 16;
+pub(super) const MAX_CANDIDATES: usize = 16;
 /// The number of progress reports that a slow client can lag behind. Further ones are dropped.
 const PROGRESS_CAPACITY: usize = 64;
 /// How long the rest of a failed upload is read. A client that cannot send may miss the response.
@@ -92,7 +92,11 @@ pub async fn losses(api: &Api, node: &Endpoint) -> Result<Losses, VolumeError> {
 }
 
 /// Fails if `node`, to which the volume `name` is bound, no longer has its data.
-async fn check_not_lost(api: &Api, node: &Endpoint, name: &str) -> Result<(), VolumeError> {
+pub(super) async fn check_not_lost(
+    api: &Api,
+    node: &Endpoint,
+    name: &str,
+) -> Result<(), VolumeError> {
     let Some(loss) = losses(api, node).await?.remove(name) else {
         return Ok(());
     };
@@ -112,7 +116,11 @@ async fn find(api: &Api, node: &Endpoint, name: &str) -> Result<Option<LocalVolu
 }
 
 /// Returns a volume that can be read once its tasks have stopped.
-async fn find_source(api: &Api, source: &Endpoint, name: &str) -> Result<LocalVolume, VolumeError> {
+pub(super) async fn find_source(
+    api: &Api,
+    source: &Endpoint,
+    name: &str,
+) -> Result<LocalVolume, VolumeError> {
     check_not_lost(api, source, name).await?;
     let volume = check_readable(find(api, source, name).await?, name, &source.host)?;
 
@@ -414,31 +422,52 @@ impl Transfer {
             });
         }
 
-        let destination =
-            check_node(snapshot, view.as_slice(), name, node).map_err(VolumeError::for_import)?;
+        Self::plan_uploads(api, snapshot, &[(name, archive_bytes)], node, replace).await
+    }
 
-        let existing = find(api, &destination, name).await?;
-        if let Some(volume) = &existing {
-            check_replaceable(volume, &destination.host, replace)?;
+    /// Checks that `node` can take the volumes in `archives`, which has the name of each volume and
+    /// the size of its archive. With `replace`, data on that node may be overwritten.
+    pub(super) async fn plan_uploads(
+        api: &Api,
+        snapshot: &Snapshot,
+        archives: &[(&str, u64)],
+        node: NodeId,
+        replace: bool,
+    ) -> Result<Self, VolumeError> {
+        let first = archives.first().map_or("", |(name, _)| name);
+        let bound: Vec<_> = archives
+            .iter()
+            .filter_map(|(name, _)| snapshot.volume(name))
+            .collect();
+        let destination =
+            check_node(snapshot, &bound, first, node).map_err(VolumeError::for_import)?;
+
+        let mut new_copies = Vec::new();
+        let mut copies = Vec::new();
+        for &(name, bytes) in archives {
+            let existing = find(api, &destination, name).await?;
+            if let Some(volume) = &existing {
+                check_replaceable(volume, &destination.host, replace)?;
+            }
+
+            new_copies.push(NewCopy {
+                name,
+                bytes,
+                is_staged: existing.is_some(),
+            });
+            copies.push(PlannedCopy {
+                name: name.to_owned(),
+                settings: existing.map(|volume| volume.settings).unwrap_or_default(),
+                bound_to: snapshot.volume(name).map(|view| view.binding.node),
+                source: Source::Upload,
+            });
         }
 
-        let new_copies = [NewCopy {
-            name,
-            bytes: archive_bytes,
-            is_staged: existing.is_some(),
-        }];
         let mut space = SpacePlan::default();
         space.reserve(api, &destination, &new_copies).await?;
 
-        let settings = existing.map(|volume| volume.settings).unwrap_or_default();
-        let copies = vec![PlannedCopy {
-            name: name.to_owned(),
-            settings,
-            bound_to,
-            source: Source::Upload,
-        }];
         Ok(Self {
-            name: name.to_owned(),
+            name: first.to_owned(),
             destination,
             replace,
             copies,
@@ -492,18 +521,18 @@ async fn read_start(upload: &mut BodyDataStream, start: &mut Vec<u8>) -> Result<
 }
 
 impl Transfer {
-    /// Starts the transfer. `upload` is the archive of an import. Dropping the receiver cancels the
-    /// transfer, unless all volumes are already copied.
+    /// Starts the transfer. `uploads` has the archive of each imported volume. Dropping the receiver
+    /// cancels the transfer, unless all volumes are already copied.
     pub fn start(
         self,
         api: Arc<Api>,
-        mut upload: Option<BodyDataStream>,
+        mut uploads: Vec<BodyDataStream>,
     ) -> mpsc::Receiver<VolumeProgress> {
         let (reports, receiver) = mpsc::channel(PROGRESS_CAPACITY);
 
         spawn(&api.clone(), async move {
             let mut holds = Holds::new(api.clone());
-            let result = self.run(&api, &mut holds, upload.as_mut(), &reports).await;
+            let result = self.run(&api, &mut holds, &mut uploads, &reports).await;
             holds.resume().await;
 
             // The client may be gone.
@@ -512,7 +541,7 @@ impl Transfer {
                 .await;
             drop(reports);
 
-            if let Some(upload) = upload {
+            for upload in uploads {
                 discard_upload(upload).await;
             }
         });
@@ -554,7 +583,7 @@ impl Transfer {
         &self,
         api: &Api,
         holds: &mut Holds,
-        upload: Option<&mut BodyDataStream>,
+        uploads: &mut [BodyDataStream],
         reports: &mpsc::Sender<VolumeProgress>,
     ) -> Result<(), VolumeError> {
         for copy in &self.copies {
@@ -567,7 +596,7 @@ impl Transfer {
         }
 
         tokio::select! {
-            result = self.copy_all(api, holds, upload, reports) => result?,
+            result = self.copy_all(api, holds, uploads, reports) => result?,
             () = reports.closed() => return Err(VolumeError::Cancelled),
         }
 
@@ -586,7 +615,7 @@ impl Transfer {
         &self,
         api: &Api,
         holds: &Holds,
-        mut upload: Option<&mut BodyDataStream>,
+        uploads: &mut [BodyDataStream],
         reports: &mpsc::Sender<VolumeProgress>,
     ) -> Result<(), VolumeError> {
         let nodes = api.backend.snapshot(crate::SnapshotScope::NODES).await?;
@@ -597,13 +626,14 @@ impl Transfer {
         // A report is dropped if the client is slow or gone.
         let send = |progress| drop(reports.try_send(progress));
 
+        let mut uploads = uploads.iter_mut();
         for copy in &self.copies {
             let name = &copy.name;
             let route = match &copy.source {
                 // A worker may not read from other nodes.
                 Source::Node(source) if is_to_worker => DataRoute::Relayed(source),
                 Source::Node(source) => DataRoute::Direct(source),
-                Source::Upload => DataRoute::Upload(upload.as_deref_mut()),
+                Source::Upload => DataRoute::Upload(uploads.next()),
                 Source::Destination => {
                     // Another transfer may have changed the copy before the hold began.
                     check_copy(api, &self.destination, name).await?;
