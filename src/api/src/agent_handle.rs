@@ -9,7 +9,7 @@ use std::cell::Cell;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Span;
 
@@ -88,7 +88,7 @@ pub struct AgentCondition {
     problems: ProblemReporter,
     failure: OnceLock<RequestError>,
     is_worker: AtomicBool,
-    applied_index: AtomicU64,
+    applied_index: watch::Sender<u64>,
     port_forwards: AtomicU64,
     /// `None` until the advertised address differs from that at the agent's start.
     changed_address: Mutex<Option<IpAddr>>,
@@ -119,7 +119,9 @@ impl AgentCondition {
 
     /// Publishes the index of the latest log entry that this node has applied.
     pub fn set_applied_index(&self, index: u64) {
-        self.applied_index.store(index, Ordering::Relaxed);
+        if *self.applied_index.borrow() != index {
+            self.applied_index.send_replace(index);
+        }
     }
 
     /// Counts a connection that this node has forwarded to a task for an API client.
@@ -162,7 +164,14 @@ impl AgentHandle {
     /// Returns the index of the latest log entry that this node has applied. It does not wait for
     /// the agent loop.
     pub fn applied_index(&self) -> u64 {
-        self.condition.applied_index.load(Ordering::Relaxed)
+        *self.condition.applied_index.borrow()
+    }
+
+    /// Waits until [`Self::applied_index`] differs from `index`.
+    pub async fn wait_for_entry(&self, index: u64) {
+        let mut applied = self.condition.applied_index.subscribe();
+        // This cannot fail, because `self` owns the sender.
+        let _ = applied.wait_for(|applied| *applied != index).await;
     }
 
     /// Submits a request and waits for the result.

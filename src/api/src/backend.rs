@@ -7,12 +7,12 @@ use crate::agent_handle::AgentHandle;
 use crate::filters::Filters;
 use crate::{attempts, caller};
 use futures_util::future::BoxFuture;
-use peer_api_types::{CanaryStatus, Condition, QueuedRequest, RunList, Warning};
+use peer_api_types::{CanaryStatus, Condition, QueuedRequest, Repo, RunList, Warning};
 use peer_core::io::{Fingerprint, Reply, Request, RequestError};
 use peer_core::view::{
     AcmeView, CertificateView, ClusterView, HostCertificateView, LogStatus, NetworkStatusView,
-    NetworkView, NodeView, ObjectView, RebalanceError, RevisionView, RouteView, ServiceView,
-    TaskView, VolumeView,
+    NetworkView, NodeView, ObjectView, OpenRepository, RebalanceError, ReceiverView, RevisionView,
+    RouteView, ServiceView, TaskView, VolumeView,
 };
 use peer_core::{Core, Query};
 use peer_crypto::TokenSecret;
@@ -430,6 +430,19 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the API's CA, if this node has it and can unseal its key.
     fn api_ca(&self) -> BoxFuture<'_, Result<Option<UnsealedApiCa>, RequestError>>;
 
+    /// Returns the restic repositories, sorted by name.
+    fn repositories(&self) -> BoxFuture<'_, Result<Vec<Repo>, RequestError>>;
+
+    /// Returns the repository `name`, or else the default one for `volume`.
+    fn open_repository(
+        &self,
+        name: Option<String>,
+        volume: String,
+    ) -> BoxFuture<'_, Result<OpenRepository, RequestError>>;
+
+    /// Returns the receivers of alerts by name.
+    fn receivers(&self) -> BoxFuture<'_, Result<BTreeMap<String, ReceiverView>, RequestError>>;
+
     /// Returns whether this node is a worker.
     fn is_worker(&self) -> bool;
 
@@ -577,6 +590,29 @@ impl Backend for AgentHandle {
 
     fn api_ca(&self) -> BoxFuture<'_, Result<Option<UnsealedApiCa>, RequestError>> {
         Box::pin(self.query(|core| core.query().api_ca()))
+    }
+
+    fn repositories(&self) -> BoxFuture<'_, Result<Vec<Repo>, RequestError>> {
+        Box::pin(self.query(|core| core.query().repositories()))
+    }
+
+    fn open_repository(
+        &self,
+        name: Option<String>,
+        volume: String,
+    ) -> BoxFuture<'_, Result<OpenRepository, RequestError>> {
+        let opening = self.query(move |core| {
+            let name = match name {
+                Some(name) => name,
+                None => core.query().default_repository(&volume)?,
+            };
+            core.query().open_repository(&name)
+        });
+        Box::pin(async { opening.await? })
+    }
+
+    fn receivers(&self) -> BoxFuture<'_, Result<BTreeMap<String, ReceiverView>, RequestError>> {
+        Box::pin(self.query(|core| core.query().receivers()))
     }
 
     fn is_worker(&self) -> bool {

@@ -439,6 +439,29 @@ impl Backend for FakeAgent {
         )))
     }
 
+    fn repositories(&self) -> BoxFuture<'_, Result<Vec<peer_api_types::Repo>, RequestError>> {
+        Box::pin(ready(Ok(Vec::new())))
+    }
+
+    fn open_repository(
+        &self,
+        _: Option<String>,
+        _: String,
+    ) -> BoxFuture<'_, Result<peer_core::view::OpenRepository, RequestError>> {
+        Box::pin(ready(Err(
+            peer_core::io::RepositoryError::NoRepository.into()
+        )))
+    }
+
+    fn receivers(
+        &self,
+    ) -> BoxFuture<
+        '_,
+        Result<std::collections::BTreeMap<String, peer_core::view::ReceiverView>, RequestError>,
+    > {
+        Box::pin(ready(Ok(Default::default())))
+    }
+
     fn is_worker(&self) -> bool {
         false
     }

@@ -8,22 +8,26 @@
 //! - `transfer` is the coordinator's side, `hold` stops and resumes a volume's tasks, and
 //!   `placement` selects the volumes and the destination of a move.
 //!   `space` checks that the data fits there.
+//! - `backup` runs the operations on restic repositories, and `restore` selects snapshots.
 //! - `server` executes requests on this node's engine, and `guard` detects lost data on it.
 //! - `protocol` defines the messages between the two.
 //!
 //! A move never changes the source. The binding changes last, and only if the hold under which the
 //! copy was made is still in force.
 
+mod backup;
 mod error;
 mod guard;
 mod hold;
 mod locks;
 mod placement;
 mod protocol;
+pub(crate) mod restore;
 mod server;
 mod space;
 pub(crate) mod transfer;
 
+pub use backup::start_backups;
 pub(crate) use error::VolumeError;
 pub use guard::GuardedEngine;
 pub(crate) use locks::NameLocks;

@@ -1,0 +1,35 @@
+# shellcheck shell=sh
+# Runs the script $1 in a task's container, and then prints $2 and its exit status in three digits.
+# Standard input then has the line "done". If it ends without that line, the script is stopped.
+
+# Each shell waits for its children. PostgreSQL as PID 1 takes a killed orphan for a crash.
+script="trap 'exit 143' TERM; $1"
+
+# Without pipefail, `pg_dump | gzip` would succeed after a failed dump.
+run() {
+    for shell in sh bash; do
+        if "$shell" -o pipefail -c : 2>/dev/null; then
+            "$shell" -e -o pipefail -c "$script"
+            return
+        fi
+    done
+
+    case $script in
+    *[!\|]\|[!\|]*)
+        echo "no shell in the image can detect a failure in a pipeline: remove the |" >&2
+        return 2
+        ;;
+    esac
+    sh -e -c "$script"
+}
+
+{
+    trap : TERM
+    run
+    printf '%s%03d' "$2" "$?"
+} </dev/null &
+
+trap : TERM
+read -r answer
+[ "$answer" = "done" ] || kill -TERM "-$$"
+wait

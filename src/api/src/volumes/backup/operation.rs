@@ -1,0 +1,390 @@
+//! The run of one backup or check.
+//!
+//! # Invariants
+//!
+//! - No task is stopped, and no command runs, before restic has locked the repository.
+//! - No snapshot is confirmed before the data of all targets is complete.
+//! - A failure, a timeout or a cancellation skips neither the end of the holds nor the post-command.
+
+use super::command::{CommandError, TaskCommand, TaskContainer};
+use super::try_unlock;
+use crate::volumes::hold::Holds;
+use crate::volumes::protocol::{ArchiveItem, ArchiveReceiver, Request};
+use crate::volumes::transfer::{check_not_lost, find_source};
+use crate::volumes::{Endpoint, VolumeError};
+use crate::{Api, SnapshotScope};
+use futures_util::future::select_all;
+use peer_core::io::{RequestError, VolumeChange};
+use peer_core::view::AssignedOperation;
+use peer_model::limits::{MAX_BACKUP_BYTES, POST_COMMAND_TIMEOUT};
+use peer_model::record::Hlc;
+use peer_model::repository::{BackupJob, Job, OperationOutcome, Target};
+use peer_model::spec::Consistency;
+use peer_model::units::format_duration;
+use peer_model::volume::HoldPurpose;
+use peer_restic::{Content, Restic, SnapshotLabels, Upload};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+
+/// The pause before a post-command is tried again, after its task could not be reached.
+const POST_COMMAND_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// The reason why an operation failed.
+#[derive(Debug, thiserror::Error)]
+enum OperationError {
+    #[error("it was cancelled")]
+    Cancelled,
+    #[error("it did not end within its timeout of {}", format_duration(.0.as_nanos() as u64))]
+    TimedOut(Duration),
+    #[error("the dump command printed nothing")]
+    EmptyDump,
+    #[error("the {0} failed: {1}")]
+    Command(&'static str, CommandError),
+    #[error(transparent)]
+    Restic(#[from] peer_restic::Error),
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error(transparent)]
+    Encoding(#[from] peer_backup::BackupError),
+}
+
+/// A volume and the node that has its data.
+struct Source<'a> {
+    name: &'a str,
+    node: Endpoint,
+}
+
+/// The state of one operation.
+pub struct OperationRun<'a> {
+    api: &'a Arc<Api>,
+    assigned: &'a AssignedOperation,
+    cancel: CancellationToken,
+    started: Instant,
+    outcome: OperationOutcome,
+}
+
+impl<'a> OperationRun<'a> {
+    pub fn new(
+        api: &'a Arc<Api>,
+        assigned: &'a AssignedOperation,
+        cancel: CancellationToken,
+    ) -> Self {
+        Self {
+            api,
+            assigned,
+            cancel,
+            started: Instant::now(),
+            outcome: OperationOutcome::default(),
+        }
+    }
+
+    /// Runs the operation to its end. The future must not be dropped while the agent runs.
+    pub async fn run(mut self) -> OperationOutcome {
+        let result = match &self.assigned.operation.job {
+            Job::PostCommand(job) => self.repeat_post_command(job).await,
+            Job::Backup(job) => self.back_up(job).await,
+            Job::Check { prune, read_data } => self.limit(self.check(*prune, *read_data)).await,
+        };
+
+        // Other machines would have to wait for the lock to expire.
+        if let Err(OperationError::Restic(peer_restic::Error::Killed(_))) = result
+            && let Ok(restic) = self.restic().await
+        {
+            try_unlock(&restic).await;
+        }
+
+        OperationOutcome {
+            error: result.err().map(|error| error.to_string()),
+            ..self.outcome
+        }
+    }
+
+    /// Runs a step that is safe to cancel, until the operation is cancelled or times out.
+    async fn limit<T, E: Into<OperationError>>(
+        &self,
+        step: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, OperationError> {
+        let max_time = self.assigned.operation.job.timeout();
+
+        tokio::select! {
+            biased;
+            () = self.cancel.cancelled() => Err(OperationError::Cancelled),
+            () = sleep_until(self.started + max_time) => Err(OperationError::TimedOut(max_time)),
+            result = step => result.map_err(Into::into),
+        }
+    }
+
+    async fn restic(&self) -> Result<Restic, OperationError> {
+        let name = Some(self.assigned.repository.clone());
+        let repository = self
+            .api
+            .backend
+            .open_repository(name, String::new())
+            .await?;
+        Ok(Restic::new(repository.access).await?)
+    }
+
+    /// Checks the repository. A damaged one is not pruned, because that could lose more data.
+    async fn check(&self, prune: bool, read_data: bool) -> Result<(), OperationError> {
+        let restic = self.restic().await?;
+        restic.check(read_data).await?;
+
+        if prune {
+            restic.prune().await?;
+        }
+        Ok(())
+    }
+
+    async fn back_up(&mut self, job: &BackupJob) -> Result<(), OperationError> {
+        let restic = self.restic().await?;
+        let sources = self.limit(self.find_sources(job)).await?;
+        let labels = self.labels(job).await?;
+
+        let mut uploads = Vec::new();
+        for labels in &labels {
+            uploads.push(self.limit(restic.upload(labels)).await?);
+        }
+
+        match job.method.consistency {
+            _ if sources.is_empty() => self.limit(self.write_cluster(&mut uploads)).await?,
+            Consistency::Dump => self.limit(self.write_dump(job, &mut uploads)).await?,
+            Consistency::Stop => {
+                let mut holds = Holds::new(self.api.clone());
+                let written = self.write_stopped(&sources, &mut uploads, &mut holds).await;
+                holds.resume().await;
+                written?;
+            }
+            Consistency::Live => {
+                let written = self
+                    .limit(self.write_live(job, &sources, &mut uploads))
+                    .await;
+                if let Err(error) = self.run_post_command(job).await {
+                    self.outcome.cleanup_error = Some(error.to_string());
+                }
+                written?;
+            }
+        }
+
+        let mut snapshots = Vec::new();
+        for upload in uploads {
+            snapshots.push(self.limit(upload.finish()).await?);
+        }
+        self.outcome.snapshots = snapshots;
+
+        if let Err(error) = self
+            .limit(self.apply_retention(job, &restic, &labels))
+            .await
+        {
+            let message = format!("old snapshots were not removed: {error}");
+            self.outcome.cleanup_error.get_or_insert(message);
+            try_unlock(&restic).await;
+        }
+        Ok(())
+    }
+
+    /// Checks that the volumes among the targets have their data, without stopping anything.
+    async fn find_sources<'j>(&self, job: &'j BackupJob) -> Result<Vec<Source<'j>>, VolumeError> {
+        let snapshot = self.api.backend.snapshot(SnapshotScope::VOLUMES).await?;
+        let mut sources = Vec::new();
+
+        for name in job.targets.iter().filter_map(Target::volume) {
+            let node = Endpoint::of_volume(&snapshot, name)?;
+            if job.method.consistency == Consistency::Stop {
+                find_source(self.api, &node, name).await?;
+            } else {
+                check_not_lost(self.api, &node, name).await?;
+            }
+            sources.push(Source { name, node });
+        }
+
+        Ok(sources)
+    }
+
+    /// Returns the labels of each target's snapshot.
+    async fn labels(&self, job: &BackupJob) -> Result<Vec<SnapshotLabels>, RequestError> {
+        let snapshot = self.api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+        let AssignedOperation {
+            operation,
+            started,
+            series,
+            ..
+        } = self.assigned;
+
+        let labels = job.targets.iter().map(|target| SnapshotLabels {
+            content: match target {
+                Target::Volume(name) => Content::Volume(name.clone()),
+                Target::Cluster(_) => Content::Cluster,
+            },
+            consistency: job.method.consistency,
+            cluster: snapshot.cluster.id.to_string(),
+            series: *series.get(target).unwrap_or(started),
+            is_scheduled: operation.is_scheduled,
+            started: *started,
+        });
+        Ok(labels.collect())
+    }
+
+    async fn write_cluster(&self, uploads: &mut [Upload]) -> Result<(), OperationError> {
+        let plaintext = peer_backup::encode(&self.api.backend.backup().await?)?;
+        if plaintext.len() > MAX_BACKUP_BYTES {
+            return Err(peer_backup::BackupError::TooLarge.into());
+        }
+
+        for upload in uploads {
+            upload.write(&plaintext).await?;
+        }
+        Ok(())
+    }
+
+    /// Stores one dump for each volume of the task.
+    async fn write_dump(
+        &self,
+        job: &BackupJob,
+        uploads: &mut [Upload],
+    ) -> Result<(), OperationError> {
+        let failed = |error| OperationError::Command("dump command", error);
+        let script = job.method.dump_command.as_deref().unwrap_or_default();
+        let container = TaskContainer::of(job, self.api).await.map_err(failed)?;
+        let mut command = TaskCommand::start(&container, script)
+            .await
+            .map_err(failed)?;
+
+        loop {
+            let failures = uploads.iter_mut().map(|upload| Box::pin(upload.failure()));
+            let part = tokio::select! {
+                part = command.next_output() => part.map_err(failed)?,
+                (error, ..) = select_all(failures) => return Err(error.into()),
+            };
+            let Some(part) = part else { break };
+
+            for upload in uploads.iter_mut() {
+                upload.write(&part).await?;
+            }
+        }
+
+        if uploads.iter().any(|upload| upload.bytes() == 0) {
+            return Err(OperationError::EmptyDump);
+        }
+        Ok(())
+    }
+
+    /// Stops the tasks, and copies all volumes. Fails unless every hold has lasted until the end.
+    async fn write_stopped(
+        &self,
+        sources: &[Source<'_>],
+        uploads: &mut [Upload],
+        holds: &mut Holds,
+    ) -> Result<(), OperationError> {
+        for Source { name, node } in sources {
+            holds
+                .acquire(name, Some(node.node), HoldPurpose::Backup)
+                .await?;
+        }
+        for Source { name, node } in sources {
+            self.limit(holds.wait_stopped(name, node.node, || {}))
+                .await?;
+        }
+
+        for (source, upload) in sources.iter().zip(uploads) {
+            self.limit(self.write_archive(source, holds.version(source.name), upload))
+                .await?;
+        }
+
+        for source in sources {
+            holds.end(source.name, VolumeChange::Resume).await?;
+        }
+        Ok(())
+    }
+
+    async fn write_live(
+        &self,
+        job: &BackupJob,
+        sources: &[Source<'_>],
+        uploads: &mut [Upload],
+    ) -> Result<(), OperationError> {
+        if let Some(script) = &job.method.pre_command {
+            let result = TaskCommand::run(job, script, self.api).await;
+            result.map_err(|error| OperationError::Command("pre-command", error))?;
+        }
+
+        for (source, upload) in sources.iter().zip(uploads) {
+            self.write_archive(source, None, upload).await?;
+        }
+        Ok(())
+    }
+
+    async fn write_archive(
+        &self,
+        source: &Source<'_>,
+        hold: Option<Hlc>,
+        upload: &mut Upload,
+    ) -> Result<(), OperationError> {
+        let request = Request::Read {
+            name: source.name.to_owned(),
+            hold,
+        };
+        let mut connection = source.node.send(&*self.api.deps.volumes, request).await?;
+        let mut archive = ArchiveReceiver::new(&mut connection.reader);
+
+        loop {
+            match archive
+                .next()
+                .await
+                .map_err(|error| error.on_node(&source.node.host))?
+            {
+                ArchiveItem::Part(part) => upload.write(&part).await?,
+                ArchiveItem::End(_) => return Ok(()),
+            }
+        }
+    }
+
+    /// Runs the post-command, if there is one. The leader repeats it if its task is unreachable.
+    async fn run_post_command(&mut self, job: &BackupJob) -> Result<(), OperationError> {
+        let Some(script) = &job.method.post_command else {
+            return Ok(());
+        };
+
+        let running = timeout(
+            POST_COMMAND_TIMEOUT,
+            TaskCommand::run(job, script, self.api),
+        );
+        let result = running
+            .await
+            .unwrap_or(Err(CommandError::TimedOut(POST_COMMAND_TIMEOUT)));
+
+        self.outcome.needs_post_command = matches!(result, Err(CommandError::Unreachable(_)));
+        result.map_err(|error| OperationError::Command("post-command", error))
+    }
+
+    async fn repeat_post_command(&mut self, job: &BackupJob) -> Result<(), OperationError> {
+        let result = self.run_post_command(job).await;
+
+        if self.outcome.needs_post_command {
+            sleep(POST_COMMAND_RETRY_DELAY).await;
+            self.outcome.needs_post_command = !self.cancel.is_cancelled();
+        }
+        result
+    }
+
+    async fn apply_retention(
+        &self,
+        job: &BackupJob,
+        restic: &Restic,
+        labels: &[SnapshotLabels],
+    ) -> Result<(), peer_restic::Error> {
+        let keep = if self.assigned.operation.is_scheduled {
+            job.keep
+        } else {
+            job.keep.for_manual_backups()
+        };
+
+        for (labels, newest) in labels.iter().zip(&self.outcome.snapshots) {
+            restic.forget(labels, keep, &newest.id).await?;
+        }
+        Ok(())
+    }
+}
