@@ -59,11 +59,14 @@ impl RouteKind {
 
             ("POST", ["peer", "secrets", _, "compare"])
             | ("POST", ["peer", "images", "layers"])
+            | ("POST", ["peer", "snapshots", _, "export"])
+            | ("POST", ["peer", "receivers", _, "test"])
             | ("GET", ["networks" | "distribution", ..]) => Self::Read,
 
             ("POST", ["networks", "create"]) | ("DELETE", ["networks", _]) => Self::CommandOrLocal,
 
             ("POST", ["peer", "volumes", _, "move" | "import"])
+            | ("POST", ["peer", "restore"])
             | ("POST", ["peer", "images", "push" | "upload"]) => Self::Steps,
 
             (
@@ -169,7 +172,9 @@ impl Admitted<'_> {
         match (self.method, self.segments) {
             ("DELETE", ["configs" | "networks" | "secrets", _]) => Ok(response::no_content()),
             ("POST", ["networks", "create"]) => response::network_created(receipt),
-            ("POST", [_, "create"]) => response::created(receipt),
+            ("POST", [_, "create"] | ["peer", _, _, "backup" | "check"]) => {
+                response::created(receipt)
+            }
             ("POST", ["peer", "services", _, "run"]) => run::command_created(receipt),
             ("POST", ["peer", "services", .., "signal" | "cancel"]) => Ok(response::no_content()),
             // The job was removed since, so only the client's reference to it is known.

@@ -1,7 +1,7 @@
 //! Route table of the API.
 
 use super::containers::{self, Dispatched};
-use super::handlers::{attach, identity, image};
+use super::handlers::{alert, attach, identity, image, repository};
 use super::handlers::{
     audit, autolock, backup, canary, cert, cluster_network, events, logs, network, node, object,
     peer, queue, rebalance, run, service, standalone, swarm, system, task, tls, token, volume,
@@ -288,6 +288,30 @@ async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedReq
         ("POST", ["peer", "backup"]) => backup::create(api, call).await,
         ("POST", ["peer", "recover"]) => peer::recover(api).await,
         ("POST", ["peer", "stop"]) => peer::stop(api).await,
+
+        ("GET", ["peer", "repos"]) => repository::list(api).await,
+        ("PUT", ["peer", "repos", name]) => repository::add(api, name, call).await,
+        ("DELETE", ["peer", "repos", name]) => repository::remove(api, name).await,
+        ("POST", ["peer", "repos", name, "check"]) => repository::check(api, name, call).await,
+        ("POST", ["peer", "repos", name, "backup"]) => repository::back_up_cluster(api, name).await,
+        ("POST", ["peer", "repos", name, "cluster-policy"]) => {
+            repository::schedule_cluster(api, name, call).await
+        }
+        ("GET", ["peer", "repo-operations", id]) => repository::operation(api, id).await,
+        ("POST", ["peer", "repo-operations", id, "cancel"]) => repository::cancel(api, id).await,
+        ("POST", ["peer", "volumes", name, "backup"]) => {
+            repository::back_up_volume(api, name, call).await
+        }
+        ("GET", ["peer", "snapshots"]) => repository::snapshots(api, call).await,
+        ("POST", ["peer", "snapshots", id, "export"]) => repository::export(api, id, call).await,
+        ("GET", ["peer", "restore-plan"]) => repository::plan_restore(api, call).await,
+        ("POST", ["peer", "restore"]) => repository::restore(api, call).await,
+
+        ("GET", ["peer", "alerts"]) => alert::active(api).await,
+        ("GET", ["peer", "receivers"]) => alert::list(api).await,
+        ("PUT", ["peer", "receivers", name]) => alert::add(api, name, call).await,
+        ("DELETE", ["peer", "receivers", name]) => alert::remove(api, name).await,
+        ("POST", ["peer", "receivers", name, "test"]) => alert::test(api, name).await,
 
         _ => Err(ApiError::not_found(format!(
             "page not found: {method} /{}",

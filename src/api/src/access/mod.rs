@@ -216,7 +216,7 @@ fn read_filter(method: &str, segments: &[&str]) -> Option<Filter> {
                 "status" | "mesh" | "settings" | "volumes" | "images" | "audit",
             ]
             | ["peer", "network", "settings"]
-            | ["peer", "routes"]
+            | ["peer", "routes" | "alerts"]
             | ["peer", "tls", "certificates" | "settings"]
             | ["peer", "volumes", _]
             | ["peer", "services", _, "history" | "canary" | "runs"],

@@ -6,10 +6,12 @@
 //!   filter. `proxied_ports` applies that to the published ports of a running agent.
 //! - `units` checks the systemd units of a machine.
 //! - `systems` adds a note, which is not a problem, if a machine has an untested part.
+//! - `backups` adds notes about the data that has no backup.
 //! - `stream` runs those checks on other nodes.
 //! - `cluster` compares the nodes' reports, and examines the paths between nodes.
 //! - [`hosts`] checks that the hosts of the routes lead to the cluster.
 
+mod backups;
 mod cluster;
 #[cfg(target_os = "linux")]
 mod firewall;
@@ -81,6 +83,9 @@ pub(crate) async fn diagnose(api: &Api) -> ApiResult {
     let mut findings = cluster::node_findings(&snapshot, &reports);
     findings.extend(snapshot.conditions.iter().cloned().map(Finding::from));
     findings.extend(host_findings);
+    if !machine_only {
+        findings.extend(backups::notes(&snapshot, &api.backend.repositories().await?).await);
+    }
     if let Some(network) = &network {
         findings.extend(cluster::cluster_findings(&snapshot, &reports, network));
     }

@@ -25,7 +25,7 @@ const TESTED: &[&str] = &[
 ];
 
 /// The severity of a note, which is a finding that is not a problem.
-const NOTE_SEVERITY: &str = "info";
+pub const NOTE_SEVERITY: &str = "info";
 /// The check of a note.
 const NOTE_CHECK: &str = "system";
 /// A file that exists only while SELinux is enabled.
@@ -92,9 +92,9 @@ pub async fn check(socket: &Path) -> Option<Finding> {
     description.note()
 }
 
-/// Returns true if `finding` is a note of this check, and therefore not a problem.
+/// Returns true if `finding` is a note, and therefore not a problem.
 pub fn is_note(finding: &Finding) -> bool {
-    finding.severity.as_str() == NOTE_SEVERITY && finding.check.as_str() == NOTE_CHECK
+    finding.severity.as_str() == NOTE_SEVERITY
 }
 
 #[cfg(target_os = "linux")]

@@ -1,6 +1,7 @@
 //! HTTP handlers, one module per resource. Each handler parses the request, calls the agent and
 //! renders the result.
 
+pub mod alert;
 pub mod attach;
 pub mod audit;
 pub mod autolock;
@@ -19,6 +20,7 @@ pub mod object;
 pub mod peer;
 pub mod queue;
 pub mod rebalance;
+pub mod repository;
 pub mod run;
 pub mod service;
 pub mod standalone;
