@@ -44,6 +44,7 @@ mod event_loop;
 mod inbox;
 mod issuer;
 mod leftovers;
+mod notifier;
 mod open_files;
 mod options;
 mod preflight;

@@ -512,6 +512,16 @@ impl Startup {
         if let Some(connections) = read_only_connections {
             tokio::spawn(peer_api::read_only_socket::serve(api.clone(), connections));
         }
+
+        // Backups and alerts.
+        peer_api::volumes::start_backups(api.clone(), handle.clone());
+        let notifying = crate::notifier::run(
+            handle.clone(),
+            self.clock.clone(),
+            parts.dir.path().to_owned(),
+        );
+        tokio::spawn(stop.clone().run_until_cancelled_owned(notifying));
+
         match api_socket {
             Some(api_socket) => api_socket.set_member(api),
             None => serve_api(config, api).await?,

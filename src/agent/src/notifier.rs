@@ -1,0 +1,322 @@
+//! Sends this node's alerts. Each receiver has its own task, so a slow one delays no other.
+//!
+//! The leader commits an incident, sends its message, and then commits the delivery. A message is
+//! therefore repeated, with the same id, only if the leader fails between the last two steps, or if
+//! a response is lost. The incidents of [local alerts](Alert::is_local) are in a file instead.
+
+use peer_alerts::Tracker;
+use peer_api::agent_handle::AgentHandle;
+use peer_api_types::{AlertMessage, AlertStatus};
+use peer_core::io::RequestError;
+use peer_core::view::{AlertsView, ReceiverView};
+use peer_io_util::clock::Clock;
+use peer_model::alert::{Alert, AlertRequest, Incident, NO_QUORUM};
+use peer_model::problem::{ConditionKind, NodeProblem, Subject};
+use peer_model::time::Now;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+/// The shortest and the longest pause between two evaluations.
+const MIN_PAUSE: Duration = Duration::from_secs(1);
+const MAX_PAUSE: Duration = Duration::from_secs(5);
+/// Between those bounds, the pause is this multiple of the time of an evaluation.
+const PAUSE_FACTOR: u32 = 100;
+/// The wait after a failed delivery doubles from a second up to this.
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// The number of failed deliveries in a row from which a receiver has a condition.
+const REPORTED_FAILURES: u32 = 3;
+
+/// The result of one evaluation.
+struct Observation {
+    view: AlertsView,
+    now: Now,
+}
+
+/// The channels to the task of one receiver, which ends when they are dropped.
+struct ReceiverLink {
+    observations: watch::Sender<Arc<Observation>>,
+    problem: watch::Receiver<Option<NodeProblem>>,
+}
+
+/// Evaluates the alerts until the agent stops. Without a receiver, it has no timer.
+pub async fn run(agent: AgentHandle, clock: Clock, data_dir: PathBuf) {
+    let mut links: BTreeMap<String, ReceiverLink> = BTreeMap::new();
+    let problems = agent.condition().problems();
+
+    loop {
+        let started = Instant::now();
+        let index = agent.applied_index();
+        let Ok(view) = agent.query(|core| core.query().alerts()).await else {
+            return;
+        };
+
+        let Some(view) = view else {
+            links.clear();
+            problems.set(ConditionKind::AlertsUndelivered, None);
+            agent.wait_for_entry(index).await;
+            continue;
+        };
+
+        links.retain(|name, _| view.receivers.contains_key(name));
+        let observation = Arc::new(Observation {
+            view,
+            now: clock.now(),
+        });
+        for name in observation.view.receivers.keys() {
+            if let Some(link) = links.get(name) {
+                link.observations.send_replace(observation.clone());
+            } else {
+                let link = ReceiverTask::spawn(name, &agent, &data_dir, observation.clone()).await;
+                links.insert(name.clone(), link);
+            }
+        }
+
+        let failures = links
+            .values()
+            .filter_map(|link| link.problem.borrow().clone());
+        problems.set(ConditionKind::AlertsUndelivered, failures);
+        sleep((started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+    }
+}
+
+/// Tracks and sends the incidents of one receiver.
+struct ReceiverTask {
+    name: String,
+    agent: AgentHandle,
+    shared_tracker: Tracker,
+    local_tracker: Tracker,
+    local: LocalIncidents,
+    last_heartbeat: Option<Instant>,
+    /// The number of failed deliveries in a row.
+    failures: u32,
+    next_attempt: Instant,
+    problem: watch::Sender<Option<NodeProblem>>,
+}
+
+impl ReceiverTask {
+    async fn spawn(
+        name: &str,
+        agent: &AgentHandle,
+        data_dir: &Path,
+        first: Arc<Observation>,
+    ) -> ReceiverLink {
+        let (observations, mut changes) = watch::channel(first);
+        let mut task = Self {
+            name: name.to_owned(),
+            agent: agent.clone(),
+            shared_tracker: Tracker::default(),
+            local_tracker: Tracker::default(),
+            local: LocalIncidents::load(data_dir.join(format!("alerts-{name}.json"))).await,
+            last_heartbeat: None,
+            failures: 0,
+            next_attempt: Instant::now(),
+            problem: watch::Sender::default(),
+        };
+        let problem = task.problem.subscribe();
+
+        tokio::spawn(async move {
+            while changes.changed().await.is_ok() {
+                let observation = changes.borrow_and_update().clone();
+                task.step(&observation).await;
+            }
+        });
+        ReceiverLink {
+            observations,
+            problem,
+        }
+    }
+
+    async fn step(&mut self, observation: &Observation) {
+        let view = &observation.view;
+        let Some(mut receiver) = view.receivers.get(&self.name).cloned() else {
+            return;
+        };
+
+        self.update_local(observation, &receiver).await;
+        let mut due = Tracker::undelivered(&self.local.incidents);
+
+        // If a commit fails, the next step repeats it with the current list.
+        let is_committed = self.update_shared(observation, &mut receiver).await.is_ok();
+        if view.is_leader && is_committed {
+            due.extend(Tracker::undelivered(&receiver.incidents));
+        }
+
+        if due.is_empty() {
+            self.send_heartbeat(view, &receiver).await;
+            return;
+        }
+        if !self.send(view, &receiver, due.clone()).await {
+            return;
+        }
+
+        self.local_tracker.record_delivery(due.clone());
+        self.shared_tracker.record_delivery(due);
+        self.update_local(observation, &receiver).await;
+        let _ = self.update_shared(observation, &mut receiver).await;
+    }
+
+    async fn update_local(&mut self, observation: &Observation, receiver: &ReceiverView) {
+        let Observation { view, now } = observation;
+        let mut incidents = self.local.incidents.clone();
+
+        let mut alerts = Vec::new();
+        for Alert { key, message } in &view.local {
+            // Every node sees a lost quorum. One of them reports it, and that one resolves it.
+            let is_own = incidents.iter().any(|incident| incident.alert.key == *key);
+            if key.name != NO_QUORUM || view.is_first_node || is_own {
+                let message = format!("{message} (as seen from {})", view.hostname);
+                alerts.push(Alert {
+                    key: key.clone(),
+                    message,
+                });
+            }
+        }
+
+        let tracker = &mut self.local_tracker;
+        tracker.observe(alerts, &incidents, *now);
+        tracker.apply_deliveries(&mut incidents);
+        tracker.advance(&mut incidents, receiver.settings.delay, now.mono);
+        self.local.replace(incidents).await;
+    }
+
+    /// Commits the changes of the replicated incidents, and updates `receiver`. A former leader
+    /// commits only its deliveries.
+    async fn update_shared(
+        &mut self,
+        observation: &Observation,
+        receiver: &mut ReceiverView,
+    ) -> Result<(), RequestError> {
+        let Observation { view, now } = observation;
+        let tracker = &mut self.shared_tracker;
+        let Some(mut alerts) = view.shared.clone() else {
+            tracker.reset_timers();
+            return Ok(());
+        };
+
+        // Only the other receivers can get the news that this one fails.
+        alerts.retain(|alert| alert.key.subject != Subject::receiver(&self.name));
+
+        let mut incidents = receiver.incidents.clone();
+        tracker.observe(alerts, &incidents, *now);
+        tracker.apply_deliveries(&mut incidents);
+        if view.is_leader {
+            tracker.advance(&mut incidents, receiver.settings.delay, now.mono);
+        }
+        if incidents == receiver.incidents {
+            return Ok(());
+        }
+
+        let request = AlertRequest::Record {
+            receiver: self.name.clone(),
+            version: receiver.version,
+            incidents: incidents.clone(),
+        };
+        receiver.version = Some(self.agent.request(request.into()).await?.index);
+        receiver.incidents = incidents;
+        Ok(())
+    }
+
+    /// Sends a heartbeat if one is due. Otherwise this node has nothing to deliver.
+    async fn send_heartbeat(&mut self, view: &AlertsView, receiver: &ReceiverView) {
+        let interval = receiver.settings.heartbeat.filter(|_| view.is_leader);
+        let elapsed = self
+            .last_heartbeat
+            .map_or(Duration::MAX, |sent| sent.elapsed());
+
+        if interval.is_none_or(|interval| elapsed < interval) {
+            self.clear_failures();
+        } else if self.send(view, receiver, Vec::new()).await {
+            self.last_heartbeat = Some(Instant::now());
+        }
+    }
+
+    /// Sends one message, unless the backoff lasts. Returns true if the receiver has accepted it.
+    async fn send(
+        &mut self,
+        view: &AlertsView,
+        receiver: &ReceiverView,
+        alerts: Vec<AlertStatus>,
+    ) -> bool {
+        if Instant::now() < self.next_attempt {
+            return false;
+        }
+
+        let name = &self.name;
+        let message = AlertMessage {
+            cluster: view.cluster.to_string(),
+            alerts,
+        };
+        let sending = peer_alerts::send(&receiver.webhook, &receiver.settings.format, &message);
+        let Err(error) = sending.await else {
+            for AlertStatus {
+                name: alert,
+                subject,
+                state,
+                ..
+            } in &message.alerts
+            {
+                tracing::info!(receiver = name, alert, subject, %state, "sent an alert");
+            }
+            self.clear_failures();
+            return true;
+        };
+
+        let backoff = Duration::from_secs(2u64.saturating_pow(self.failures));
+        self.next_attempt = Instant::now() + backoff.min(MAX_BACKOFF);
+        self.failures = self.failures.saturating_add(1);
+
+        if self.failures >= REPORTED_FAILURES {
+            let problem = NodeProblem::warning(
+                ConditionKind::AlertsUndelivered,
+                format!("messages cannot be delivered: {error}"),
+                format!("check the webhook with `peer alert test {name}`; the agent keeps trying"),
+            );
+            self.problem
+                .send_replace(Some(problem.about(Subject::receiver(name))));
+        }
+        false
+    }
+
+    fn clear_failures(&mut self) {
+        self.failures = 0;
+        self.problem.send_replace(None);
+    }
+}
+
+/// The incidents of local alerts. The file exists only while there are some.
+struct LocalIncidents {
+    path: PathBuf,
+    incidents: Vec<Incident>,
+}
+
+impl LocalIncidents {
+    /// Reads the file. A damaged one counts as empty, which at worst repeats a message.
+    async fn load(path: PathBuf) -> Self {
+        let bytes = tokio::fs::read(&path).await.unwrap_or_default();
+        let incidents = serde_json::from_slice(&bytes).unwrap_or_default();
+        Self { path, incidents }
+    }
+
+    /// Replaces the list. A failing disk is one of the alerts, so it must not block the messages.
+    async fn replace(&mut self, incidents: Vec<Incident>) {
+        if incidents == self.incidents {
+            return;
+        }
+        self.incidents = incidents;
+
+        if let Ok(Err(error)) = tokio::time::timeout(MAX_PAUSE, self.save()).await {
+            tracing::debug!(%error, "cannot save the incidents of this node");
+        }
+    }
+
+    async fn save(&self) -> std::io::Result<()> {
+        if self.incidents.is_empty() {
+            return tokio::fs::remove_file(&self.path).await;
+        }
+        tokio::fs::write(&self.path, serde_json::to_vec(&self.incidents)?).await
+    }
+}
