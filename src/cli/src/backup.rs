@@ -3,14 +3,17 @@
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::hidden_input;
+use crate::{hidden_input, repo, volume_backup};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
-use peer_api_types::{BackupRequest, BackupResponse};
+use peer_api_types::{BackupRequest, BackupResponse, ClusterBackupPolicy, UpdateResponse};
 use peer_backup::{DecryptionKey, Recipient};
 use peer_model::backup::Backup;
 use peer_model::limits::MAX_BACKUP_BYTES;
+use peer_model::repository::RepositoryAccess;
+use peer_restic::{Content, Restic, Snapshot};
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
@@ -24,25 +27,46 @@ const EXAMPLES: &str = "\
 Examples:
   peer cluster backup -o shop.age                          prompt for a passphrase
   peer cluster backup -o shop.age --recipient age1...      encrypt to a key from age-keygen
-  peer start --restore shop.age                            create a cluster from the backup";
+  peer start --restore shop.age                            create a cluster from the backup
+  peer cluster backup --repo offsite --schedule @daily     store it with restic, now and every day";
 
 /// Write an encrypted backup of everything that operators have defined
 ///
 /// The file contains the services with their revisions, the secrets, configs and networks, the
 /// settings of the cluster and its nodes, and the bindings of volumes. It does not contain the data
-/// in volumes: save that with `peer volume export`.
+/// in volumes: save that with `peer volume backup` or `peer volume export`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct BackupArgs {
     /// File to write; an existing file is replaced once the backup is complete
-    #[arg(short, long, value_name = "FILE")]
-    output: PathBuf,
+    #[arg(short, long, value_name = "FILE", required_unless_present = "repo")]
+    output: Option<PathBuf>,
     /// Encrypt to this public key from age-keygen (repeatable)
     #[arg(short, long, value_name = "age1...")]
     recipient: Vec<String>,
     /// Encrypt with the passphrase in the first line of this file
     #[arg(long, value_name = "FILE", conflicts_with = "recipient")]
     passphrase_file: Option<PathBuf>,
+    /// Store the backup in this repository of `peer volume repo add`, whose password encrypts it
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["output", "recipient", "passphrase_file"])]
+    repo: Option<String>,
+    /// Repeat the backup on this cron schedule, in UTC; off ends the schedule and makes no backup
+    #[arg(
+        long,
+        value_name = "CRON|off",
+        requires = "repo",
+        conflicts_with = "output"
+    )]
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    schedule: Option<String>,
+    /// The snapshots to keep (default: daily=7,weekly=4,monthly=6)
+    #[arg(
+        long,
+        value_name = "RULES",
+        requires = "schedule",
+        conflicts_with = "output"
+    )]
+    keep: Option<String>,
 }
 
 /// Runs `peer cluster backup`.
@@ -51,9 +75,57 @@ pub async fn backup(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
+    match &args.output {
+        Some(output) => back_up_to_file(args, output, client, console).await,
+        None => back_up_to_repository(args, client, console).await,
+    }
+}
+
+async fn back_up_to_repository(
+    args: &BackupArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let path = repo::path(args.repo.as_deref().unwrap_or_default());
+
+    if let Some(schedule) = &args.schedule {
+        let is_off = schedule == "off";
+        let policy = ClusterBackupPolicy {
+            schedule: if is_off {
+                String::new()
+            } else {
+                schedule.clone()
+            },
+            keep: args.keep.clone().unwrap_or_default(),
+        };
+        client
+            .post::<UpdateResponse>(&format!("{path}/cluster-policy"), &policy)
+            .await?;
+
+        console.note(&format!(
+            "The schedule of the cluster's backup is now: {schedule}"
+        ));
+        if is_off {
+            return Ok(());
+        }
+    }
+
+    let operation = repo::run_operation(&format!("{path}/backup"), client, console).await?;
+    for snapshot in &operation.snapshots {
+        console.line(&volume_backup::short_id(snapshot))?;
+    }
+    Ok(())
+}
+
+async fn back_up_to_file(
+    args: &BackupArgs,
+    output: &Path,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let mut recipients = parse_recipients(&args.recipient)?;
-    let output_error = |error: io::Error| file_error("--output", &args.output, error);
-    let directory = output_directory(&args.output).map_err(output_error)?;
+    let output_error = |error: io::Error| file_error("--output", output, error);
+    let directory = output_directory(output).map_err(output_error)?;
 
     // The agent never receives the passphrase. It encrypts the backup to a temporary key, which
     // this process then replaces with the passphrase.
@@ -79,10 +151,10 @@ pub async fn backup(
         content = peer_backup::protect_with_passphrase(&content, &key, passphrase)
             .map_err(invalid_backup)?;
     }
-    replace_file(temporary, &content, &args.output, directory).map_err(output_error)?;
+    replace_file(temporary, &content, output, directory).map_err(output_error)?;
 
     console.print_warnings(&response.warnings);
-    console.line(&format!("{}: {}", args.output.display(), response.summary))
+    console.line(&format!("{}: {}", output.display(), response.summary))
 }
 
 /// Parses the values of `--recipient`. The error omits the value, which could be a private key.
@@ -149,9 +221,39 @@ pub struct RestoreArgs {
         conflicts_with = "restore_identity"
     )]
     restore_passphrase_file: Option<PathBuf>,
+    /// Create the cluster from its backup in this restic repository (first start only)
+    #[arg(long, value_name = "RESTIC_URL", requires = "restore_password_file", conflicts_with_all = ["join", "restore", "standby"])]
+    pub restore_repo: Option<String>,
+    /// File with the password of that repository
+    #[arg(long, value_name = "FILE", requires = "restore_repo")]
+    restore_password_file: Option<PathBuf>,
+    /// File with the environment variables for that repository
+    #[arg(long, value_name = "FILE", requires = "restore_repo")]
+    restore_env_file: Option<PathBuf>,
+    /// ID of the snapshot in that repository (default: the newest)
+    #[arg(long, value_name = "ID", requires = "restore_repo")]
+    restore_snapshot: Option<String>,
 }
 
 impl RestoreArgs {
+    /// Reads the backup in the repository at `url`. It must not be called within a runtime.
+    pub fn read_repository(&self, url: &str) -> Result<Backup, CliError> {
+        let password_file = self.restore_password_file.clone().unwrap_or_default();
+        let access = repo::read_access(
+            "--restore-",
+            url,
+            &password_file,
+            self.restore_env_file.as_deref(),
+        )?;
+
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build();
+        runtime
+            .map_err(repository_error)?
+            .block_on(download_backup(access, self.restore_snapshot.as_deref()))
+    }
+
     /// Reads and decrypts the backup in `path`. Prompts for the passphrase if no flag gives a key.
     pub fn read(&self, path: &Path) -> Result<Backup, CliError> {
         let restore_error = |error| file_error("--restore", path, error);
@@ -197,7 +299,76 @@ impl RestoreArgs {
     }
 }
 
-fn file_error(flag: &str, path: &Path, reason: impl Display) -> CliError {
+fn repository_error(error: impl Display) -> CliError {
+    CliError::new(format!("--restore-repo: {error}"))
+}
+
+async fn download_backup(access: RepositoryAccess, id: Option<&str>) -> Result<Backup, CliError> {
+    let restic = Restic::new(access).await.map_err(repository_error)?;
+    let snapshots = restic.snapshots().await.map_err(repository_error)?;
+    let mut download = restic
+        .download(select_snapshot(&snapshots, id)?)
+        .map_err(repository_error)?;
+
+    let mut plaintext = Vec::new();
+    while let Some(part) = download.next().await.map_err(repository_error)? {
+        plaintext.extend_from_slice(&part);
+        if plaintext.len() > MAX_BACKUP_BYTES {
+            return Err(repository_error(peer_backup::BackupError::TooLarge));
+        }
+    }
+
+    peer_backup::decode(&plaintext).map_err(repository_error)
+}
+
+/// Returns the newest backup of a cluster whose id starts with `id`. `snapshots` is oldest first.
+fn select_snapshot<'a>(
+    snapshots: &'a [Snapshot],
+    id: Option<&str>,
+) -> Result<&'a Snapshot, CliError> {
+    let mut newest_by_cluster = BTreeMap::new();
+    for snapshot in snapshots {
+        if snapshot.labels.content == Content::Cluster
+            && id.is_none_or(|id| snapshot.id.starts_with(id))
+        {
+            newest_by_cluster.insert(&snapshot.labels.cluster, snapshot);
+        }
+    }
+
+    let newest: Vec<&Snapshot> = newest_by_cluster.into_values().collect();
+    match (&newest[..], id) {
+        ([only], _) => Ok(only),
+        ([], Some(id)) => Err(repository_error(format!("no backup of a cluster has the id {id}"))
+            .hint("list them with: restic snapshots --path /cluster.json")),
+        ([], None) => Err(repository_error("the repository has no backup of a cluster").hint(
+            "start a new cluster, and then run `peer volume repo add` and `peer volume restore`",
+        )),
+        (several, _) => {
+            let choices = several.iter().map(|snapshot| format!("{} (cluster {})", snapshot.describe(), snapshot.labels.cluster));
+            Err(repository_error("the repository has the backups of several clusters")
+                .hint(format!("select one with --restore-snapshot: {}", Vec::from_iter(choices).join(", "))))
+        }
+    }
+}
+
+/// Reads a small text file that the flag `flag` names.
+pub fn read_text(flag: &str, path: &Path) -> Result<String, CliError> {
+    match String::from_utf8(read_file(flag, path, MAX_KEY_FILE_BYTES)?) {
+        Ok(text) => Ok(text.trim_start_matches('\u{feff}').to_owned()),
+        Err(_) => Err(file_error(flag, path, "expected text in UTF-8")),
+    }
+}
+
+/// Reads a file that has one credential, without the white space around it.
+pub fn read_credential(flag: &str, path: &Path) -> Result<String, CliError> {
+    match read_text(flag, path)?.trim() {
+        "" => Err(file_error(flag, path, "the file is empty")),
+        text => Ok(text.to_owned()),
+    }
+}
+
+/// Returns an error about the file that the flag `flag` names.
+pub fn file_error(flag: &str, path: &Path, reason: impl Display) -> CliError {
     CliError::new(format!("{flag} {}: {reason}", path.display()))
 }
 

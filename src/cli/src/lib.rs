@@ -31,6 +31,7 @@
     reason = "this crate performs I/O"
 )]
 
+mod alert;
 mod audit;
 mod autolock;
 mod backup;
@@ -64,6 +65,7 @@ mod progress;
 mod pushed_image;
 mod queue;
 mod remote;
+mod repo;
 mod route;
 mod runs;
 mod secret_config;
@@ -83,6 +85,7 @@ mod transfer;
 mod units;
 mod unsupported_flags;
 mod volume;
+mod volume_backup;
 
 pub use backup::RestoreArgs;
 pub use client::{ApiError, Client, default_agent_socket, default_data_dir, parse_socket_path};
@@ -157,6 +160,8 @@ enum Command {
     Token(token::TokenArgs),
     Status(cluster::StatusArgs),
     Doctor(doctor::DoctorArgs),
+    #[command(subcommand)]
+    Alert(alert::AlertCommand),
     Dashboard(cluster::DashboardArgs),
     Events(events::EventsArgs),
     Audit(audit::AuditArgs),
@@ -309,6 +314,7 @@ async fn run_client_command(
         Command::Token(args) => token::run(&args, client, console).await,
         Command::Dashboard(_) => cluster::dashboard(client, console).await,
         Command::Events(args) => events::events(&args, client, console).await,
+        Command::Alert(command) => alert::run(&command, client, console).await,
         Command::Audit(args) => audit::audit(&args, client, console).await,
         Command::Queue(command) => queue::run(&command, client, console).await,
         Command::Status(args) => cluster::status(&args, client, console).await,

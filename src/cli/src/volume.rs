@@ -5,10 +5,12 @@ use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::inspect::{InspectFormat, print_objects};
 use super::list::{self, ListArgs, Row};
+use super::repo::{self, RepoCommand};
 use super::transfer::{
     IDLE_TIMEOUT, ProgressLines, StatusLine, Upload, next_part, reported_failure,
 };
 use super::units::capitalize;
+use super::volume_backup;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use peer_api_types::{
@@ -38,6 +40,11 @@ pub enum VolumeCommand {
     Release(Release),
     Export(Export),
     Import(Import),
+    #[command(subcommand)]
+    Repo(RepoCommand),
+    Backup(volume_backup::Backup),
+    Snapshots(volume_backup::Snapshots),
+    Restore(volume_backup::Restore),
 }
 
 const LS_EXAMPLES: &str = "\
@@ -177,6 +184,10 @@ pub async fn run(
         VolumeCommand::Release(args) => release(&args, client, console).await,
         VolumeCommand::Export(args) => export(&args, client, console).await,
         VolumeCommand::Import(args) => import(&args, client, console).await,
+        VolumeCommand::Repo(command) => repo::run(&command, client, console).await,
+        VolumeCommand::Backup(args) => volume_backup::backup(&args, client, console).await,
+        VolumeCommand::Snapshots(args) => volume_backup::snapshots(&args, client, console).await,
+        VolumeCommand::Restore(args) => volume_backup::restore(&args, client, console).await,
     }
 }
 
@@ -184,12 +195,13 @@ fn volume_path(volume: &str) -> String {
     format!("/peer/volumes/{}", percent_encode(volume))
 }
 
-fn action_path(volume: &str, action: &str, parameters: &[(&str, &str)]) -> String {
+/// Returns the path of a request about one volume.
+pub fn action_path(volume: &str, action: &str, parameters: &[(&str, &str)]) -> String {
     with_query(&format!("{}/{action}", volume_path(volume)), parameters)
 }
 
 /// Returns a boolean as the value of a query parameter.
-fn flag(is_set: bool) -> &'static str {
+pub fn flag(is_set: bool) -> &'static str {
     if is_set { "1" } else { "0" }
 }
 
@@ -369,7 +381,7 @@ fn duplicate(stream: impl AsFd) -> std::io::Result<File> {
 }
 
 /// Requests a move or an import, prints its progress, and returns its result.
-async fn transfer(
+pub async fn transfer(
     path: &str,
     archive: Option<Upload>,
     client: &Client,
@@ -433,24 +445,46 @@ async fn transfer(
 }
 
 async fn export(args: &Export, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    if let Some(path) = &args.output {
-        return export_to_file(args, path, client, console).await;
+    let source = ExportSource {
+        volume: &args.volume,
+        request_path: action_path(&args.volume, "export", &[("live", flag(args.live))]),
+    };
+    save(&source, args.output.as_deref(), client, console).await
+}
+
+/// A POST request whose response is the data of a volume.
+pub struct ExportSource<'a> {
+    /// The volume's name, for messages.
+    pub volume: &'a str,
+    /// The path and the query of the request.
+    pub request_path: String,
+}
+
+/// Writes the data to the file `output`, or else to standard output.
+pub async fn save(
+    source: &ExportSource<'_>,
+    output: Option<&Path>,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    if let Some(path) = output {
+        return export_to_file(source, path, client, console).await;
     }
 
     if std::io::stdout().is_terminal() {
-        return Err(CliError::usage("cannot write a tar archive to a terminal")
+        return Err(CliError::usage("cannot write the data to a terminal")
             .hint("use --output FILE, or a pipe"));
     }
 
     let mut stdout = duplicate(std::io::stdout())
         .map_err(|error| CliError::new(format!("cannot write to standard output: {error}")))?;
-    download(args, &mut stdout, client, console).await
+    download(source, &mut stdout, client, console).await
 }
 
 /// Writes the archive to `PATH.partial`, and renames that to `path` once it is complete. A failed
 /// export must not replace an earlier backup.
 async fn export_to_file(
-    args: &Export,
+    source: &ExportSource<'_>,
     path: &Path,
     client: &Client,
     console: &mut Console,
@@ -478,7 +512,7 @@ async fn export_to_file(
         .map_err(write_error)?;
 
     let saving = async {
-        download(args, &mut file, client, console).await?;
+        download(source, &mut file, client, console).await?;
         file.sync_all().await.map_err(write_error)?;
         tokio::fs::rename(&partial, path).await.map_err(write_error)
     };
@@ -493,15 +527,14 @@ async fn export_to_file(
 
 /// Requests the volume's archive, and writes it to `out`.
 async fn download(
-    args: &Export,
+    source: &ExportSource<'_>,
     out: &mut File,
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let volume = &args.volume;
-    let path = action_path(volume, "export", &[("live", flag(args.live))]);
+    let volume = source.volume;
     let mut response = client
-        .post_stream(&path, None, EXPORT_START_TIMEOUT)
+        .post_stream(&source.request_path, None, EXPORT_START_TIMEOUT)
         .await?;
 
     let mut status = StatusLine::new();

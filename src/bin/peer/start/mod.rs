@@ -20,6 +20,7 @@ use peer_cli::{
 };
 use peer_identity::{Token, TokenError};
 use peer_model::node::Availability;
+use peer_model::repository::RepositoryAccess;
 use peer_transport::interface::parse_ip_and_port;
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -290,6 +291,7 @@ impl StartArgs {
         // A restore overrides the saved setting of an earlier start.
         let standby = match self.standby {
             None if self.restore.restore.is_some() => Some(false),
+            None if self.restore.restore_repo.is_some() => Some(false),
             standby => standby,
         };
 
@@ -362,10 +364,11 @@ impl StartArgs {
 
     /// Reads the backup of `--restore`, unless this node was already restored from it.
     fn read_backup(&self, options: &StartOptions) -> Result<Option<Restore>, CliError> {
-        let Some(given) = &self.restore.restore else {
-            return Ok(None);
+        let path = match (&self.restore.restore, &self.restore.restore_repo) {
+            (Some(file), _) => absolute("--restore", file)?,
+            (None, Some(url)) => RepositoryAccess::location_of(url).into(),
+            (None, None) => return Ok(None),
         };
-        let path = absolute("--restore", given)?;
 
         let data_dir = &options.data_dir;
         let is_needed = Restore::is_needed(&path, data_dir, is_member(data_dir))
@@ -378,7 +381,12 @@ impl StartArgs {
             return Ok(None);
         }
 
-        let backup = self.restore.read(given)?;
+        let backup = match &self.restore.restore_repo {
+            Some(url) => self.restore.read_repository(url)?,
+            None => self
+                .restore
+                .read(self.restore.restore.as_ref().unwrap_or(&path))?,
+        };
         let restore = Restore::new(path, backup, &options.network).map_err(to_cli_error)?;
         Ok(Some(restore))
     }

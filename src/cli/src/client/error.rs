@@ -141,6 +141,14 @@ fn already_exists_hint(existing: Option<&ResourceRef>) -> String {
         }) => {
             format!("to change its content: peer {kind} update {name} FILE")
         }
+        Some(ResourceRef {
+            kind: ResourceKind::Repository,
+            ..
+        }) => "to change its URL or its credentials, add --replace".to_owned(),
+        Some(ResourceRef {
+            kind: ResourceKind::Receiver,
+            name,
+        }) => format!("choose another name, or first remove it with: peer alert rm {name}"),
         _ => "choose another name".to_owned(),
     }
 }

@@ -1,0 +1,337 @@
+//! `peer volume backup`, `peer volume snapshots` and `peer volume restore`.
+
+use crate::client::{Client, with_optional_query};
+use crate::console::Console;
+use crate::error::{CliError, combine_errors};
+use crate::list::{self, ListArgs, Row};
+use crate::repo;
+use crate::runs::format_time;
+use crate::transfer::IDLE_TIMEOUT;
+use crate::volume::{ExportSource, action_path, flag, save, transfer};
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+use peer_api_types::{BackupSnapshot, RestorePlan, VolumeList, VolumeState};
+use peer_model::units::format_size;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+/// The flag that selects a repository.
+#[derive(Debug, Args)]
+struct RepoFlag {
+    /// Name of the repository (default: the service's label peer.backup.repo, or the only one)
+    #[arg(long = "repo", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    name: Option<String>,
+}
+
+const BACKUP_EXAMPLES: &str = "\
+Examples:
+  peer volume backup data
+  peer volume backup --repo offsite --consistency live uploads";
+
+/// Store a volume in a restic repository, and print the ID of the snapshot
+///
+/// The other bound volumes of the same task are stored too. By default, the task is stopped during
+/// the copy. For regular backups, set the service labels peer.backup.repo and peer.backup.schedule.
+#[derive(Debug, Args)]
+#[command(after_help = BACKUP_EXAMPLES)]
+pub struct Backup {
+    /// Name of the volume
+    #[arg(value_name = "VOLUME", value_parser = NonEmptyStringValueParser::new())]
+    volume: String,
+    #[command(flatten)]
+    repo: RepoFlag,
+    /// Stop the task, store the output of its dump command, or copy files while they change
+    /// (default: the service's label peer.backup.consistency)
+    #[arg(long, value_name = "MODE", value_parser = ["stop", "dump", "live"])]
+    consistency: Option<String>,
+}
+
+const SNAPSHOTS_EXAMPLES: &str = "\
+Examples:
+  peer volume snapshots data
+  peer volume snapshots --repo offsite    those of all volumes, and of the cluster";
+
+/// List the backups of a volume, oldest first
+#[derive(Debug, Args)]
+#[command(after_help = SNAPSHOTS_EXAMPLES)]
+pub struct Snapshots {
+    /// Name of the volume (default: all)
+    #[arg(value_name = "VOLUME", value_parser = NonEmptyStringValueParser::new())]
+    volume: Option<String>,
+    #[command(flatten)]
+    repo: RepoFlag,
+    #[command(flatten)]
+    list: ListArgs,
+}
+
+const RESTORE_EXAMPLES: &str = "\
+Examples:
+  peer volume restore data                                its node is lost
+  peer volume restore --all                               every lost volume
+  peer volume restore --replace --snapshot 4f1c09ab data  return to an earlier state
+  peer volume restore --to data-copy data                 try a backup beside the volume
+  peer volume restore -o - data | peer service exec -i db psql -U postgres";
+
+/// Bring a volume back from a backup
+///
+/// If the volume's node is lost, the volume and the other volumes of its task are restored on
+/// another node, and the task starts there. Existing data is replaced only after the whole backup
+/// has arrived.
+#[derive(Debug, Args)]
+#[command(after_help = RESTORE_EXAMPLES)]
+pub struct Restore {
+    /// Name of a volume; several volumes are restored together, on one node
+    #[arg(value_name = "VOLUME", required_unless_present = "all")]
+    volumes: Vec<String>,
+    /// Restore every volume whose node is unavailable or whose data is missing
+    #[arg(long, conflicts_with_all = ["volumes", "snapshot", "to", "output"])]
+    all: bool,
+    #[command(flatten)]
+    repo: RepoFlag,
+    /// ID of a snapshot of the first volume (default: the newest)
+    #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
+    snapshot: Option<String>,
+    /// Hostname or ID of the destination (default: the volume's node, or else a suitable one)
+    #[arg(long, value_name = "NODE", value_parser = NonEmptyStringValueParser::new())]
+    node: Option<String>,
+    /// Replace the volume's current data, or a copy on the destination
+    #[arg(long)]
+    replace: bool,
+    /// Restore into a volume with another name
+    #[arg(long, value_name = "NEW_VOLUME", value_parser = NonEmptyStringValueParser::new())]
+    to: Option<String>,
+    /// Write the tar archive or the dump to a file, or to standard output, and change no volume
+    #[arg(short, long, value_name = "FILE|-", conflicts_with_all = ["node", "replace", "to"])]
+    output: Option<PathBuf>,
+}
+
+/// Runs `peer volume backup`.
+pub async fn backup(args: &Backup, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let parameters = [
+        ("repo", args.repo.name.as_deref().unwrap_or_default()),
+        (
+            "consistency",
+            args.consistency.as_deref().unwrap_or_default(),
+        ),
+    ];
+    let path = action_path(&args.volume, "backup", &parameters);
+
+    let operation = repo::run_operation(&path, client, console).await?;
+    for snapshot in &operation.snapshots {
+        console.note(&format!(
+            "{}: stored {}",
+            snapshot.volume,
+            describe(snapshot)
+        ));
+    }
+
+    for snapshot in &operation.snapshots {
+        if snapshot.volume == args.volume {
+            console.line(&short_id(snapshot))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the start of a snapshot's id, as restic prints it.
+pub fn short_id(snapshot: &BackupSnapshot) -> String {
+    format!("{:.8}", snapshot.id)
+}
+
+fn describe(snapshot: &BackupSnapshot) -> String {
+    format!(
+        "snapshot {} of {} in {} ({}, {})",
+        short_id(snapshot),
+        format_time(&snapshot.time),
+        snapshot.repo,
+        format_size(snapshot.size),
+        snapshot.consistency
+    )
+}
+
+const HEADER: [&str; 5] = ["ID", "VOLUME", "TIME", "SIZE", "CONSISTENCY"];
+const FIELDS: [&str; 5] = ["ID", "Volume", "Time", "Size", "Consistency"];
+
+/// Runs `peer volume snapshots`.
+pub async fn snapshots(
+    args: &Snapshots,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    args.list.reject_filters("snapshots")?;
+
+    let parameters = [
+        ("repo", args.repo.name.as_deref()),
+        ("volume", args.volume.as_deref()),
+    ];
+    let path = with_optional_query("/peer/snapshots", &parameters);
+    let snapshots: Vec<BackupSnapshot> = client.get_with_timeout(&path, None, IDLE_TIMEOUT).await?;
+
+    let mut rows = Vec::new();
+    for snapshot in snapshots {
+        let id = if args.list.no_trunc {
+            snapshot.id
+        } else {
+            short_id(&snapshot)
+        };
+        let volume = if snapshot.volume.is_empty() {
+            "(cluster)".to_owned()
+        } else {
+            snapshot.volume
+        };
+
+        let cells = vec![
+            id.clone(),
+            volume,
+            format_time(&snapshot.time),
+            format_size(snapshot.size),
+            snapshot.consistency,
+        ];
+        rows.push(Row::new(id, &FIELDS, cells));
+    }
+
+    list::print_rows(&args.list, &HEADER, rows, console)
+}
+
+/// Runs `peer volume restore`.
+pub async fn restore(
+    args: &Restore,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    if args.all {
+        return restore_lost(args, client, console).await;
+    }
+
+    let volumes = args.volumes.join(",");
+    if args.is_copy() && volumes.contains(',') {
+        return Err(CliError::usage("--to and --output take only one volume"));
+    }
+
+    let snapshots = plan(args, &volumes, client, console).await?;
+    let (Some(output), [snapshot]) = (&args.output, &snapshots[..]) else {
+        return write_volumes(args, &snapshots, client, console).await;
+    };
+
+    let path = format!("/peer/snapshots/{}/export", snapshot.id);
+    let source = ExportSource {
+        volume: &snapshot.volume,
+        request_path: with_optional_query(&path, &[("repo", Some(&snapshot.repo))]),
+    };
+    let file = Some(output.as_path()).filter(|path| *path != Path::new("-"));
+    save(&source, file, client, console).await
+}
+
+impl Restore {
+    /// Returns true if the data does not go into the volume that it came from.
+    fn is_copy(&self) -> bool {
+        self.to.is_some() || self.output.is_some()
+    }
+}
+
+/// Restores each lost volume. One failure does not stop the others.
+async fn restore_lost(
+    args: &Restore,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let list: VolumeList = client.get("/peer/volumes").await?;
+    let mut lost: BTreeSet<String> = list
+        .volumes
+        .into_iter()
+        .filter(|volume| {
+            matches!(
+                volume.state,
+                VolumeState::Unavailable | VolumeState::Missing
+            )
+        })
+        .map(|volume| volume.name)
+        .collect();
+    if lost.is_empty() {
+        console.note("No volume is lost. To restore a volume anyway, name it.");
+    }
+
+    let mut errors = Vec::new();
+    while let Some(name) = lost.pop_first() {
+        let snapshots = match plan(args, &name, client, console).await {
+            Ok(snapshots) => snapshots,
+            Err(error) => {
+                errors.push(error.about(&name));
+                continue;
+            }
+        };
+
+        for snapshot in &snapshots {
+            lost.remove(&snapshot.volume);
+        }
+        if let Err(error) = write_volumes(args, &snapshots, client, console).await {
+            errors.push(error);
+        }
+    }
+
+    combine_errors(errors)
+}
+
+/// Selects and prints the snapshots for `volumes`, whose names are separated by commas.
+async fn plan(
+    args: &Restore,
+    volumes: &str,
+    client: &Client,
+    console: &mut Console,
+) -> Result<Vec<BackupSnapshot>, CliError> {
+    let parameters = [
+        ("volumes", Some(volumes)),
+        ("repo", args.repo.name.as_deref()),
+        (
+            "snapshot",
+            args.snapshot.as_deref().filter(|id| *id != "latest"),
+        ),
+        ("companions", Some(flag(!args.is_copy()))),
+    ];
+    let path = with_optional_query("/peer/restore-plan", &parameters);
+    let plan: RestorePlan = client.get_with_timeout(&path, None, IDLE_TIMEOUT).await?;
+
+    for snapshot in &plan.snapshots {
+        console.note(&format!(
+            "{}: using {}",
+            snapshot.volume,
+            describe(snapshot)
+        ));
+    }
+    for warning in &plan.warnings {
+        console.warn(warning);
+    }
+    Ok(plan.snapshots)
+}
+
+async fn write_volumes(
+    args: &Restore,
+    snapshots: &[BackupSnapshot],
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let mut names = Vec::new();
+    let mut pairs = Vec::new();
+    for snapshot in snapshots {
+        let name = args.to.as_deref().unwrap_or(&snapshot.volume);
+        names.push(name);
+        pairs.push(format!("{name}:{}", snapshot.id));
+    }
+
+    let pairs = pairs.join(",");
+    let parameters = [
+        ("volumes", Some(pairs.as_str())),
+        ("repo", snapshots.first().map(|first| first.repo.as_str())),
+        ("node", args.node.as_deref()),
+        ("replace", Some(flag(args.replace))),
+    ];
+    transfer(
+        &with_optional_query("/peer/restore", &parameters),
+        None,
+        client,
+        console,
+    )
+    .await?;
+
+    console.line(&names.join("\n"))
+}
