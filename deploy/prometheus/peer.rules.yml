@@ -108,6 +108,13 @@ groups:
         annotations:
           summary: "Volume {{ $labels.volume }} on {{ $labels.node }} is unavailable"
           description: "Its node is down or its data is missing, so its task is waiting. `peer doctor` names the ways to recover."
+      - alert: PeerBackupOverdue
+        expr: max by (job, subject_kind, subject) (peer_condition{kind="backup-overdue"}) == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The backup of {{ $labels.subject_kind }} {{ $labels.subject }} is overdue"
+          description: "`peer status` shows the cause. The alert ends when a backup succeeds."
       - alert: PeerCertificateExpiring
         expr: max by (job, subject) (peer_condition{kind=~"certificate-expiring|certificate-expired"}) == 1
         for: 5m

@@ -7,6 +7,7 @@ use crate::address_use::{self, AddressUse};
 use crate::node_stats::{Usage, Utilization};
 use peer_api::Snapshot;
 use peer_core::view::{NetworkView, NodeView, RunSummary, ServiceView, TaskView, VolumeView};
+use peer_model::alert::Alert;
 use peer_model::ids::{NodeId, ObjectId, TaskId};
 use peer_model::network::{Addresses, NetworkSupport};
 use peer_model::node::Liveness;
@@ -175,6 +176,7 @@ fn cluster(snapshot: &Snapshot) -> Value {
         "quorum": view.has_quorum,
         "encrypted": network.settings.encrypted,
         "conditions": snapshot.conditions,
+        "alerts": Alert::among(&snapshot.conditions),
     })
 }
 
@@ -194,6 +196,22 @@ fn network(view: &NetworkView, addresses: AddressUse) -> Value {
 }
 
 fn volume(view: &VolumeView) -> Value {
+    let success = view
+        .backup
+        .as_ref()
+        .and_then(|status| status.success.as_ref());
+    let failure = view
+        .backup
+        .as_ref()
+        .and_then(|status| status.failure.as_ref());
+    let backup = success.map(|success| {
+        json!({
+            "time": millis(success.time),
+            "repository": success.repository,
+            "consistency": success.consistency.as_str(),
+        })
+    });
+
     json!({
         "name": view.binding.name,
         "node": view.hostname,
@@ -201,6 +219,8 @@ fn volume(view: &VolumeView) -> Value {
         "missing": view.is_missing,
         "activity": view.binding.hold.map(|hold| hold.purpose.participle()),
         "services": view.services,
+        "backup": backup,
+        "backupError": failure.map(|failure| &failure.reason),
     })
 }
 

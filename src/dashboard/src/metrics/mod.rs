@@ -1,9 +1,10 @@
 //! `GET /metrics` in the OpenMetrics text format, for Prometheus.
 //!
 //! `notices` and `recorder` accumulate counters and histograms from the start of the agent.
-//! `canary`, `jobs`, `network`, `routes` and `sampled` read everything else at scrape time.
+//! The other modules read everything else at scrape time.
 //! `scrape` collects and encodes them.
 
+mod backups;
 mod canary;
 mod jobs;
 mod network;
@@ -84,6 +85,7 @@ pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: Header
     canary::releases(&mut scrape, &snapshot.services);
     jobs::scheduled(&mut scrape, &runs);
     sampled::volumes(&mut scrape, &snapshot);
+    backups::add(&mut scrape, &snapshot);
     sampled::disk_space(&mut scrape, disk_space, &snapshot);
     sampled::health(&mut scrape, &health, &snapshot);
     scrape.gauge(

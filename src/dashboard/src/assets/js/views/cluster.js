@@ -11,6 +11,7 @@ import {
   nodeLink,
   pageHeader,
   statusText,
+  table,
   tag,
 } from "../components.js";
 import { conditionBanners } from "../conditions.js";
@@ -51,10 +52,21 @@ export function clusterView() {
     pageHeader({ title: "Cluster" }),
     conditionBanners(model.cluster.conditions.filter(({ Kind }) => Kind !== "quorum-lost")),
     clusterFigures(services),
+    activeAlerts(model.cluster.alerts),
     !services.length && card({ part: "empty" }, emptyState(NO_SERVICES)),
     openRollouts(services.filter(hasOpenRollout)),
     board(),
   ];
+}
+
+// The banners have the details, because every alert is a condition.
+function activeAlerts(alerts) {
+  if (!alerts.length) return null;
+
+  const subject = ({ key }) => `${key.subject.Kind} ${key.subject.Name}`;
+  const columns = { Alert: ({ key }) => h("b", key.name), Subject: subject };
+  const key = (alert) => `${alert.key.name} ${subject(alert)}`;
+  return card({ part: "alerts", title: "Active alerts" }, table({ label: "Alerts", rows: alerts, key, columns }));
 }
 
 export const NO_SERVICES = {

@@ -2,7 +2,7 @@
 
 import { card, inline, pageHeader, prose, serviceLink, statusText, table } from "../components.js";
 import { h } from "../dom.js";
-import { sortedByName } from "../format.js";
+import { formatTime, sortedByName } from "../format.js";
 import { model } from "../model.js";
 import { status } from "../status.js";
 
@@ -21,13 +21,23 @@ export function volumesView() {
   ];
 }
 
-function volumeState({ name, node, available, missing, activity }) {
+function volumeState({ name, node, available, missing, activity, backup }) {
   if (!node) return statusText(status("quiet", "not bound to a node"));
   if (activity) return statusText(status("busy", `being ${activity}; its tasks are stopped`));
   if (missing) return statusText(status("bad", "missing"));
   if (available) return statusText(status("good", "bound"));
-  const advice = `The task waits for ${node}. To start without the data: peer volume release ${name}`;
+  const next = backup ? "To use the backup: peer volume restore" : "To start without the data: peer volume release";
+  const advice = `The task waits for ${node}. ${next} ${name}`;
   return [statusText(status("bad", "unavailable")), prose(advice, "bad")];
+}
+
+function lastBackup({ backup, backupError }) {
+  const text = backup ? `${formatTime(backup.time)} to ${backup.repository} (${backup.consistency})` : "none";
+  const tone = backup ? "good" : "quiet";
+  return [
+    statusText(status(backupError ? "bad" : tone, text)),
+    prose(backupError && `The latest attempt failed: ${backupError}`, "bad"),
+  ];
 }
 
 export function volumesTable(volumes, empty) {
@@ -36,6 +46,7 @@ export function volumesTable(volumes, empty) {
     Node: (volume) => volume.node,
     Services: (volume) => inline(volume.services.map(serviceLink)),
     State: volumeState,
+    "Last backup": lastBackup,
   };
   return table({ label: "Volumes", rows: volumes, key: (volume) => volume.name, columns, empty });
 }
