@@ -215,6 +215,15 @@ install_package() {
     echo "Installed $version."
 }
 
+print_restic_advice() {
+    case $(restic version 2>/dev/null) in
+        "" | "restic 0."?.* | "restic 0.1"[0-6].* | "restic 0.17.0"*)
+            echo "Backups need restic 0.17.1 or later. If your distribution's package is older, put the"
+            echo "program from https://github.com/restic/restic/releases into /usr/local/bin."
+            ;;
+    esac
+}
+
 print_next_steps() {
     [ -z "$root" ] || return 0
     if ! has_systemd; then
@@ -455,6 +464,7 @@ main() {
                 ;;
         esac
     fi
+    print_restic_advice
     print_next_steps
 }
 
