@@ -117,6 +117,8 @@ string_enum! {
         Copying = "copying",
         /// The destination has verified the checksum and has the volume on disk.
         Copied = "copied",
+        /// The destination is replacing the existing data with the copies.
+        Replacing = "replacing",
         /// The volume is bound to the destination, and its tasks can start.
         Done = "done",
         /// The operation failed.

@@ -431,6 +431,9 @@ pub async fn transfer(
                     "{volume}: copied {size} to {hostname} in {seconds:.1} s, SHA-256 {sha256}"
                 ));
             }
+            TransferStage::Replacing => {
+                console.note_once(&format!("{volume}: replacing the data on {hostname}"))
+            }
             TransferStage::Done => {
                 console.note(&format!("{volume}: bound to {hostname}"));
                 return Ok(());

@@ -62,7 +62,7 @@ pub enum Request {
     /// set, the server first waits until no task or running container uses the volume, and fails if
     /// one still does. Otherwise the volume may be in use during the read.
     Read { name: String, hold: Option<Hlc> },
-    /// Creates a volume from an archive. The response is [`Message::End`].
+    /// Creates a volume from an archive. The response is [`Message::End`], or [`Message::Staged`].
     Write(WriteRequest),
     /// Reports that a written volume is now bound to the server's node. The server turns the unused
     /// copy into an ordinary volume, which only a write with `replace` can overwrite. If this
@@ -73,6 +73,11 @@ pub enum Request {
     Losses,
     /// Requests [`Message::Usage`] for the named volume, which need not exist.
     Measure(String),
+    /// Replaces the volumes of these earlier writes with their staged copies. The response is an
+    /// empty [`Message::Volumes`].
+    Replace(Vec<WriteRequest>),
+    /// Removes the staged copy of the named volume. The response is an empty [`Message::Volumes`].
+    Unstage(String),
 }
 
 /// The size of a volume, and the space on its node.
@@ -87,7 +92,7 @@ pub struct Usage {
 }
 
 /// The parameters of [`Request::Write`].
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct WriteRequest {
     pub name: String,
     pub settings: VolumeSettings,
@@ -114,6 +119,8 @@ pub enum Message {
     Failed(String),
     Losses(Losses),
     Usage(Usage),
+    /// The client's archive was written to a *staged copy*, because the volume has data.
+    Staged(Checksum),
 }
 
 /// The size and the SHA-256 hash of an archive.
@@ -400,6 +407,8 @@ mod tests {
             hold: Some(Hlc(1_001)),
         };
         let requests = [
+            ("Replace", Request::Replace(vec![write.clone()])),
+            ("Unstage", Request::Unstage("data".into())),
             ("List", Request::List),
             ("Find", Request::Find("data".into())),
             (
@@ -426,6 +435,7 @@ mod tests {
             users: vec![user],
         };
         let messages = [
+            ("Staged", Message::Staged(Hasher::default().finish())),
             ("Data", Message::Data(b"abc".to_vec())),
             ("Volumes", Message::Volumes(vec![volume])),
             ("Progress", Message::Progress(1_003)),

@@ -138,6 +138,7 @@ impl Session<'_> {
             Request::Find(name)
             | Request::Commit(name)
             | Request::Measure(name)
+            | Request::Unstage(name)
             | Request::Read { name, .. }
             | Request::Write(WriteRequest { name, .. })
                 if !is_valid_volume_name(&name) =>
@@ -173,7 +174,16 @@ impl Session<'_> {
             }
             Request::Write(request) => {
                 let _guard = self.lock(&request.name).await?;
-                self.write(&request, reader).await.map(Message::End)
+                self.write(&request, reader).await
+            }
+            Request::Replace(requests) => {
+                self.replace(&requests).await?;
+                Ok(Message::Volumes(Vec::new()))
+            }
+            Request::Unstage(name) => {
+                let _guard = self.lock(&name).await?;
+                discard(volumes, &staged_name(&name)).await;
+                Ok(Message::Volumes(Vec::new()))
             }
         }
     }
@@ -310,16 +320,10 @@ impl Session<'_> {
         }
     }
 
-    /// Creates or replaces a volume, from the request's source or else from the client's archive.
-    async fn write(
-        &self,
-        request: &WriteRequest,
-        client: &mut MessageReader,
-    ) -> Result<Checksum, VolumeError> {
+    /// Checks that a write may happen now. Returns true if its volume exists.
+    async fn check_write(&self, request: &WriteRequest) -> Result<bool, VolumeError> {
         let name = request.name.as_str();
-        let volumes = &self.service.volumes;
-
-        if !request.settings.is_stored_by_engine() {
+        if !is_valid_volume_name(name) || !request.settings.is_stored_by_engine() {
             return Err(unexpected_message());
         }
 
@@ -333,70 +337,99 @@ impl Session<'_> {
         if let Some(volume) = &existing {
             check_replaceable(volume, THIS_NODE, request.replace)?;
         }
-
-        match (&request.source, existing) {
-            (Some(source), _) => {
-                volumes.remove(name).await?;
-
-                let read = Request::Read {
-                    name: name.to_owned(),
-                    hold: request.hold,
-                };
-                let mut connection = source.send(self.service, read).await?;
-                self.receive(name, request, &mut connection.reader)
-                    .await
-                    .map_err(|error| error.on_node(&source.host))
-            }
-            (None, None) => self.receive(name, request, client).await,
-            (None, Some(_)) => self.replace_with_upload(request, client).await,
-        }
+        Ok(existing.is_some())
     }
 
-    /// Replaces a volume that may hold the only copy of its data. The upload goes to a temporary
-    /// volume first, so a failed upload changes nothing. Docker cannot rename a volume.
-    async fn replace_with_upload(
+    /// Writes a volume, from the request's source or else from the client's archive.
+    async fn write(
         &self,
         request: &WriteRequest,
         client: &mut MessageReader,
-    ) -> Result<Checksum, VolumeError> {
+    ) -> Result<Message, VolumeError> {
         let name = request.name.as_str();
         let volumes = &self.service.volumes;
+        let exists = self.check_write(request).await?;
 
-        let temporary = format!("{STAGING_PREFIX}{name}");
-        volumes.remove(&temporary).await?;
-        let checksum = self.receive(&temporary, request, client).await?;
+        if let Some(source) = &request.source {
+            volumes.remove(name).await?;
 
-        if let Err(error) = self.check_space_to_replace(name, &temporary).await {
-            discard(volumes, &temporary).await;
+            let read = Request::Read {
+                name: name.to_owned(),
+                hold: request.hold,
+            };
+            let mut connection = source.send(self.service, read).await?;
+            let received = self.receive(name, request, &mut connection.reader).await;
+            return received
+                .map(Message::End)
+                .map_err(|error| error.on_node(&source.host));
+        }
+
+        if !exists {
+            return self.receive(name, request, client).await.map(Message::End);
+        }
+
+        // The volume may hold the only copy of its data, so a failed upload must not change it.
+        let staged = staged_name(name);
+        volumes.remove(&staged).await?;
+        self.receive(&staged, request, client)
+            .await
+            .map(Message::Staged)
+    }
+
+    /// Replaces volumes with their staged copies. Docker cannot rename a volume.
+    async fn replace(&self, requests: &[WriteRequest]) -> Result<(), VolumeError> {
+        let volumes = &self.service.volumes;
+
+        let mut guards = Vec::new();
+        for request in requests {
+            guards.push(self.lock(&request.name).await?);
+        }
+
+        if let Err(error) = self.check_replacements(requests).await {
+            for request in requests {
+                discard(volumes, &staged_name(&request.name)).await;
+            }
             return Err(error);
         }
 
-        // After a failure or a crash from here on, the volume is incomplete, so no task starts on
-        // it.
-        volumes.remove_for_replacement(name).await?;
-        let (sender, parts) = mpsc::channel(QUEUE_CAPACITY);
-        let (read, written) = tokio::join!(
-            volumes.read(&temporary, sender),
-            volumes.write(name, &request.settings, parts)
-        );
-        written.and(read)?;
+        // From here to the end, at least one volume is incomplete. After a failure or a crash, the
+        // task therefore does not start on a mix of old and new data.
+        for request in requests {
+            volumes.remove_for_replacement(&request.name).await?;
+        }
 
-        volumes.complete_copy(name).await?;
-        discard(volumes, &temporary).await;
-        Ok(checksum)
+        for WriteRequest { name, settings, .. } in requests {
+            let staged = staged_name(name);
+            let (sender, parts) = mpsc::channel(QUEUE_CAPACITY);
+            let (read, written) = tokio::join!(
+                volumes.read(&staged, sender),
+                volumes.write(name, settings, parts)
+            );
+            written.and(read)?;
+
+            volumes.complete_copy(name).await?;
+            discard(volumes, &staged).await;
+        }
+        Ok(())
     }
 
-    /// Checks that a copy of `temporary` fits once the volume `name` is removed.
-    async fn check_space_to_replace(&self, name: &str, temporary: &str) -> Result<(), VolumeError> {
+    /// Checks that each staged copy is complete, and that it fits once its volume is removed.
+    async fn check_replacements(&self, requests: &[WriteRequest]) -> Result<(), VolumeError> {
         let volumes = &self.service.volumes;
-        let Some(space) = volumes.space().await else {
-            return Ok(());
-        };
 
-        let new = volumes.survey(temporary, MEASURE_TIME).await?;
-        let old = volumes.survey(name, MEASURE_TIME).await?;
-        if new.bytes.saturating_sub(old.bytes) > space.usable_bytes() {
-            return Err(VolumeError::DiskFull(format_size(new.bytes)));
+        for request in requests {
+            let staged = staged_name(&request.name);
+            self.check_write(request).await?;
+            check_readable(volumes.find(&staged).await?, &staged, THIS_NODE)?;
+
+            let Some(space) = volumes.space().await else {
+                continue;
+            };
+            let new = volumes.survey(&staged, MEASURE_TIME).await?;
+            let old = volumes.survey(&request.name, MEASURE_TIME).await?;
+            if new.bytes.saturating_sub(old.bytes) > space.usable_bytes() {
+                return Err(VolumeError::DiskFull(format_size(new.bytes)));
+            }
         }
         Ok(())
     }
@@ -485,6 +518,10 @@ impl Session<'_> {
             }
         }
     }
+}
+
+fn staged_name(volume: &str) -> String {
+    format!("{STAGING_PREFIX}{volume}")
 }
 
 /// Removes a copy that no task has used. If that fails, the next transfer replaces it.

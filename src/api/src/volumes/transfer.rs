@@ -595,9 +595,23 @@ impl Transfer {
             holds.acquire(&copy.name, copy.bound_to, purpose).await?;
         }
 
-        tokio::select! {
-            result = self.copy_all(api, holds, uploads, reports) => result?,
-            () = reports.closed() => return Err(VolumeError::Cancelled),
+        let mut staged = Vec::new();
+        let copied = tokio::select! {
+            result = self.copy_all(api, holds, uploads, &mut staged, reports) => result,
+            () = reports.closed() => Err(VolumeError::Cancelled),
+        };
+        if let Err(error) = copied {
+            for write in staged {
+                // If this fails, the next transfer of the volume removes the copy.
+                let _ = query(api, &self.destination, Request::Unstage(write.name)).await;
+            }
+            return Err(error);
+        }
+
+        // Existing data is replaced only once the new data of all volumes is complete.
+        if !staged.is_empty() {
+            let replaced = self.replace_staged(api, staged, reports).await;
+            replaced.map_err(|error| error.on_node(&self.destination.host))?;
         }
 
         holds.bind_all(self.destination.node).await?;
@@ -611,11 +625,34 @@ impl Transfer {
         Ok(())
     }
 
+    async fn replace_staged(
+        &self,
+        api: &Api,
+        staged: Vec<WriteRequest>,
+        reports: &mpsc::Sender<VolumeProgress>,
+    ) -> Result<(), VolumeError> {
+        let request = Request::Replace(staged);
+        let mut connection = self.destination.send(&*api.deps.volumes, request).await?;
+
+        loop {
+            // A report is dropped if the client is slow or gone.
+            let _ = reports.try_send(self.report(TransferStage::Replacing, &self.name));
+
+            match connection.reader.next().await? {
+                Message::Progress(_) => {}
+                Message::Volumes(_) => return Ok(()),
+                _ => return Err(unexpected_message()),
+            }
+        }
+    }
+
+    /// Writes all volumes, and adds the writes that the destination has only staged to `staged`.
     async fn copy_all(
         &self,
         api: &Api,
         holds: &Holds,
         uploads: &mut [BodyDataStream],
+        staged: &mut Vec<WriteRequest>,
         reports: &mpsc::Sender<VolumeProgress>,
     ) -> Result<(), VolumeError> {
         let nodes = api.backend.snapshot(crate::SnapshotScope::NODES).await?;
@@ -658,7 +695,7 @@ impl Transfer {
             };
             on_progress(0);
             let Checksum { bytes, sha256 } = self
-                .write_copy(api, copy, holds.version(name), route, on_progress)
+                .write_copy(api, copy, holds.version(name), route, staged, on_progress)
                 .await?;
 
             send(VolumeProgress {
@@ -678,9 +715,10 @@ impl Transfer {
         copy: &PlannedCopy,
         hold: Option<Hlc>,
         route: DataRoute<'_>,
+        staged: &mut Vec<WriteRequest>,
         on_progress: impl Fn(u64),
     ) -> Result<Checksum, VolumeError> {
-        let request = Request::Write(WriteRequest {
+        let write = WriteRequest {
             name: copy.name.clone(),
             settings: copy.settings.clone(),
             source: match route {
@@ -689,7 +727,8 @@ impl Transfer {
             },
             replace: self.replace,
             hold,
-        });
+        };
+        let request = Request::Write(write.clone());
         let Connection {
             mut reader,
             mut writer,
@@ -720,7 +759,14 @@ impl Transfer {
             written = wait_written(&mut reader, on_progress) => written,
             error = sending => Err(error),
         };
-        written.map_err(|error| error.on_node(&self.destination.host))
+        match written.map_err(|error| error.on_node(&self.destination.host))? {
+            Message::End(checksum) => Ok(checksum),
+            Message::Staged(checksum) => {
+                staged.push(write);
+                Ok(checksum)
+            }
+            _ => Err(unexpected_message().on_node(&self.destination.host)),
+        }
     }
 }
 
@@ -804,12 +850,11 @@ fn spawn(api: &Api, task: impl Future<Output = ()> + Send + 'static) {
 async fn wait_written(
     reader: &mut MessageReader,
     on_progress: impl Fn(u64),
-) -> Result<Checksum, VolumeError> {
+) -> Result<Message, VolumeError> {
     loop {
         match reader.next().await? {
             Message::Progress(bytes) => on_progress(bytes),
-            Message::End(checksum) => return Ok(checksum),
-            _ => return Err(unexpected_message()),
+            result => return Ok(result),
         }
     }
 }
