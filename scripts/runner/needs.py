@@ -80,6 +80,18 @@ def install_cargo_tool(name: str):
     require(shutil.which(name), f"cannot install {name}")
 
 
+def install_restic():
+    """Puts conda-forge's restic and rclone first in PATH. Debian 12's restic is too old."""
+    prefix = target_dir() / "tools" / "restic"
+
+    if not (prefix / "bin/restic").exists():
+        require(shutil.which("micromamba"), "install micromamba")
+        create = ["micromamba", "create", "-q", "-y", "-p", prefix, "-c", "conda-forge"]
+        require(run(*create, "--no-deps", "restic>=0.17.1", "rclone"), "cannot install restic")
+
+    os.environ["PATH"] = f"{prefix / 'bin'}{os.pathsep}{os.environ['PATH']}"
+
+
 def check_root():
     require(is_root(), "not running as root")
 
@@ -381,6 +393,7 @@ NEEDS = [
             "long/docker-sdk-suite",
             "long/lab-*",
             "long/*::*",
+            "bench/backups::*",
             "bench/images::*",
             "bench/volumes::*",
         ],
@@ -402,6 +415,12 @@ NEEDS = [
         tests=["*/network::names_resolve_from_the_first_query", "long/lab-mixed-engines"],
         programs={"musl-gcc": "musl-tools", "pgrep": "procps"},
     ),
+    Need(
+        "restic and rclone",
+        tests=["*/backups::*", "long/alerts::each_*"],
+        programs={"openssl": "openssl", "pgrep": "procps"},
+        set_up=install_restic,
+    ),
     Need("IPv6", tests=["lab/mesh::*_mesh_balances_udp_*", "lab/private_ports::*"], set_up=check_ipv6),
     Need(
         "the images of the examples",
@@ -411,6 +430,7 @@ NEEDS = [
             "lab/migrate::*",
             "lab/port_forward::*",
             "lab/volumes::*",
+            "long/backups::postgres::*",
             "long/examples::*",
             "long/runs::*",
         ],

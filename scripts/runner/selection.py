@@ -68,6 +68,14 @@ RULES = [
         ],
     ),
     Rule(
+        paths=["src/restic", "src/api/src/volumes", "src/core/src/repositories"],
+        tests=["lab/backups::*"],
+    ),
+    Rule(
+        paths=["src/alerts", "src/agent/src/notifier.rs"],
+        tests=["long/alerts::lost_quorum_*"],
+    ),
+    Rule(
         paths=["src/acme", "src/mesh/src/edge"],
         tests=["lab/https::*"],
     ),

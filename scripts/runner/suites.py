@@ -64,6 +64,9 @@ SUITES = [
         binaries=(LAB,),
         names=(
             "applications::*",
+            "alerts::*",
+            "backups::faults::*",
+            "backups::postgres::*",
             "django::*",
             "https::*::*",
             "mesh::no_avoidable_failure_when_replicas_exit_immediately",

@@ -476,7 +476,7 @@ async fn backup_can_be_restored_elsewhere_while_volume_node_is_down() {
     );
 
     let status = cli.try_run(0, "status").await.text();
-    let restore = "restore a backup with `peer volume import --replace --node NODE data FILE`";
+    let restore = "restore a backup with `peer volume restore data` or `peer volume import";
     assert_eq!(status.matches(restore).count(), 2, "{status}");
 
     cli.try_run(0, "volume move data node3")

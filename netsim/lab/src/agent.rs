@@ -75,6 +75,21 @@ impl Lab {
         self.run_agent(node, command, || self.reports_status(node))
     }
 
+    /// Starts an agent that creates a cluster from its backup in the restic repository at `url`.
+    pub fn start_agent_from_repository(
+        &self,
+        node: usize,
+        url: &str,
+        password: &Path,
+    ) -> Result<()> {
+        let mut command = self.agent_command(node)?;
+        command
+            .args(["--restore-repo", url, "--restore-password-file"])
+            .arg(password);
+
+        self.run_agent(node, command, || self.reports_status(node))
+    }
+
     /// Turns a node into a fresh machine: kills its agent and its network daemon, and deletes its
     /// data directory, containers, networks and volumes. The engine keeps its images.
     pub fn wipe(&self, node: usize) -> Result<()> {

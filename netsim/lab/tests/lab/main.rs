@@ -9,8 +9,10 @@
     reason = "the tests use real clocks and files"
 )]
 
+mod alerts;
 mod applications;
 mod attachments;
+mod backups;
 mod bench;
 mod book;
 mod canary;

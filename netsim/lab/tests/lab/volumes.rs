@@ -85,7 +85,7 @@ volumes: {{data: {{{volume_options}}}}}"
 }
 
 /// Returns the path of a volume's files on a node.
-fn volume_dir(cluster: &Cluster, node: usize, volume: &str) -> String {
+pub fn volume_dir(cluster: &Cluster, node: usize, volume: &str) -> String {
     cluster
         .docker(
             node,

@@ -1,0 +1,65 @@
+//! Tests of the dump command, the pre-command and the post-command.
+
+use super::Site;
+
+#[test]
+fn failed_empty_or_endless_dump_makes_no_snapshot() {
+    let site = Site::up(2);
+    site.run("peer node demote node2");
+    site.create_service(2, &["data"]);
+
+    for (command, expected) in [
+        ("seq 99999; echo broken >&2; exit 3", "status 3: broken"),
+        ("true", "printed nothing"),
+        ("false | gzip", "status 1"),
+        ("false; echo rows", "status 1"),
+        ("echo rows; kill -KILL $$", "status 137"),
+        ("echo rows; sleep 777", "timeout of 10s"),
+    ] {
+        site.set_labels(&[&format!("dump-command={command}"), "timeout=10s"]);
+
+        site.expect_error("volume backup data", expected);
+        assert!(site.run("peer status 2>&1").contains(expected));
+    }
+    site.wait_until("the endless dump has ended", || {
+        !site.run("peer service exec db ps").contains("777")
+    });
+    assert_eq!(site.snapshot_count(), 0);
+
+    site.set_labels(&["dump-command=seq 2000000", "timeout=1h"]);
+    site.run("peer volume backup data; peer volume restore -o - data | cmp - <(seq 2000000)");
+    site.expect_error("volume restore --replace data", "is a dump");
+    assert_eq!(
+        site.run("peer volume inspect -f '{{.LastBackupError}}' data"),
+        ""
+    );
+    site.tear_down();
+}
+
+#[test]
+fn post_command_runs_after_failure_and_after_crash_of_agent() {
+    let site = Site::up(1);
+    site.create_service(1, &["data"]);
+    let is_frozen = || site.in_volume(1, "data", "ls").contains("frozen");
+
+    site.set_labels(&[
+        "consistency=live",
+        "pre-command=touch /data/frozen; false",
+        "post-command=rm /data/frozen",
+    ]);
+    site.expect_error("volume backup data", "the pre-command failed");
+    assert!(!is_frozen());
+
+    site.set_labels(&["pre-command=touch /data/frozen; sleep 999"]);
+    std::thread::scope(|scope| {
+        scope.spawn(|| site.expect_error("volume backup data", "restarted"));
+
+        site.wait_until("the pre-command runs", is_frozen);
+        site.cluster.lab.kill_agent(1).unwrap();
+        site.cluster.lab.start_agent(1, None).unwrap();
+    });
+
+    site.wait_until("the post-command has run", || !is_frozen());
+    assert_eq!(site.snapshot_count(), 0);
+    site.tear_down();
+}
