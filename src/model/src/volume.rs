@@ -124,13 +124,15 @@ pub enum HoldPurpose {
     Import,
     /// The data is written to a repository.
     Backup,
+    /// The volume is bound to data that a node already has.
+    Rebind,
 }
 
 impl HoldPurpose {
     /// Returns the word that completes "the volume is being ...".
     pub fn participle(self) -> &'static str {
         match self {
-            Self::Move => "moved",
+            Self::Move | Self::Rebind => "moved",
             Self::Export => "exported",
             Self::Import => "imported",
             Self::Backup => "backed up",

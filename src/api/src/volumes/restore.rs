@@ -11,6 +11,7 @@ use peer_model::ids::NodeId;
 use peer_model::limits::SCHEDULE_CLOCK_TOLERANCE;
 use peer_model::spec::Consistency;
 use peer_model::time::WallTime;
+use peer_model::units::format_size;
 use peer_restic::Snapshot as StoredSnapshot;
 use std::time::Duration;
 
@@ -137,18 +138,40 @@ impl<'a> SnapshotPicker<'a> {
             )));
         }
 
-        if let Some(other) = all
+        let other_series = all
             .iter()
-            .rfind(|other| other.labels.series != newest.labels.series)
-            && newest.labels.started.since(other.labels.started) < OTHER_SERIES_AGE
-        {
-            self.warnings.push(format!(
-                "an earlier volume {name}, or that of another cluster, has the snapshot {}; if you \
-                 need that data, select it with --snapshot",
-                other.describe()
-            ));
+            .rfind(|other| other.labels.series != newest.labels.series);
+        if let Some(earlier) = other_series {
+            self.check_not_emptied(newest, earlier)?;
         }
         Ok(newest)
+    }
+
+    /// Detects a schedule that has stored an empty volume since the loss of the data in `earlier`.
+    fn check_not_emptied(
+        &mut self,
+        newest: &StoredSnapshot,
+        earlier: &StoredSnapshot,
+    ) -> Result<(), ApiError> {
+        let age = newest.labels.started.since(earlier.labels.started);
+        if age >= OTHER_SERIES_AGE || newest.bytes >= earlier.bytes {
+            return Ok(());
+        }
+
+        let message = format!(
+            "the newest snapshot, {} ({}), may be of an empty volume: the data was replaced after \
+             the snapshot {} ({}); select one with --snapshot",
+            newest.describe(),
+            format_size(newest.bytes),
+            earlier.describe(),
+            format_size(earlier.bytes)
+        );
+        if newest.bytes < earlier.bytes / 2 {
+            return Err(ApiError::invalid(message));
+        }
+
+        self.warnings.push(message);
+        Ok(())
     }
 }
 

@@ -167,7 +167,6 @@ struct PlannedCopy {
 }
 
 /// The origin of a volume's data.
-#[derive(PartialEq)]
 enum Source {
     /// The node that the volume is bound to.
     Node(Endpoint),
@@ -587,10 +586,10 @@ impl Transfer {
         reports: &mpsc::Sender<VolumeProgress>,
     ) -> Result<(), VolumeError> {
         for copy in &self.copies {
-            let purpose = if copy.source == Source::Upload {
-                HoldPurpose::Import
-            } else {
-                HoldPurpose::Move
+            let purpose = match copy.source {
+                Source::Node(_) => HoldPurpose::Move,
+                Source::Upload => HoldPurpose::Import,
+                Source::Destination => HoldPurpose::Rebind,
             };
             holds.acquire(&copy.name, copy.bound_to, purpose).await?;
         }

@@ -17,11 +17,12 @@ use super::nodes::check_node_exists;
 use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::{RequestError, ResourceKind, VolumeChange};
+use crate::repositories::editor::status_change;
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::rebalance::{Moves, Rebalance, RebalancePolicy};
 use peer_model::record::{Hlc, Key, Value};
-use peer_model::repository::Target;
+use peer_model::repository::{BackupStatus, Target};
 use peer_model::time::WallTime;
 use peer_model::volume::{HoldPurpose, VolumeBinding, VolumeHold, is_valid_volume_name};
 
@@ -63,6 +64,7 @@ fn update_volume(
         check_bind(&name, version, node, cluster)?;
         let old = cluster.store.volume(&name);
         let separate = old.map(|old| old.separate.clone()).unwrap_or_default();
+        let new_series = Vec::from_iter(old.and_then(|old| new_series(old, cluster, now)));
         let binding = VolumeBinding {
             name,
             separate,
@@ -71,7 +73,7 @@ fn update_volume(
             is_unused: false,
             since: now,
         };
-        return Ok(write_binding(binding, None));
+        return Ok(write_binding(binding, None).with(new_series, Vec::new()));
     }
 
     // All other changes need an existing binding.
@@ -106,6 +108,25 @@ fn update_volume(
         write.changes.push((status, None));
     }
     Ok(write)
+}
+
+/// Starts a new series of backups for a volume that gets other data, which may be empty or old.
+fn new_series(
+    held: &VolumeBinding,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> Option<(Key, Option<Value>)> {
+    if held.hold?.purpose == HoldPurpose::Move {
+        return None;
+    }
+
+    let status = cluster
+        .store
+        .backup_status(&Target::Volume(held.name.clone()))?;
+    Some(status_change(BackupStatus {
+        series: now,
+        ..status.clone()
+    }))
 }
 
 /// Checks that a volume may be bound to `node`: it has no binding, or it is still under the hold

@@ -40,7 +40,8 @@ impl fmt::Display for Target {
 pub struct BackupStatus {
     /// The target.
     pub target: Target,
-    /// When this record was created. It identifies the *series* of the target's snapshots.
+    /// Identifies the *series* of the target's snapshots. It is the time at which this record was
+    /// created, or at which the volume last got other data.
     ///
     /// Retention stays within a series. The backups of a new, empty volume therefore never displace
     /// those of a lost volume with the same name.

@@ -67,6 +67,7 @@ fn retention_keeps_manual_backups_and_those_of_lost_volume() {
     site.set_labels(&["repo=offsite", "keep=daily=1", "consistency=live"]);
     let listed = || site.run("peer volume snapshots -q data");
 
+    site.in_volume(1, "data", "seq 9999 >rows");
     let first = site.run("peer volume backup data");
     let manual = site.run("peer volume backup data");
     assert_ne!(first, manual);
@@ -96,6 +97,14 @@ fn retention_keeps_manual_backups_and_those_of_lost_volume() {
     site.run("peer volume release data; peer service scale db=1");
     let empty = site.run("peer volume backup data");
     assert_eq!(listed(), format!("{kept}\n{empty}"));
+    site.expect_error("volume restore --replace data", "may be of an empty volume");
+
+    site.run(
+        "peer service scale db=0; docker ps -aq | xargs -r docker rm -f
+         docker volume rm data; docker volume create data; peer volume move --no-copy data node1",
+    );
+    let accepted = site.run("peer volume backup data");
+    assert_eq!(listed(), format!("{kept}\n{empty}\n{accepted}"));
     site.tear_down();
 }
 
