@@ -311,6 +311,7 @@ pub async fn run_operation(
     console: &mut Console,
 ) -> Result<RepoOperation, CliError> {
     let created: CreateResponse = client.post_empty(path).await?;
+    console.print_warnings(&created.warnings);
 
     let operation = tokio::select! {
         operation = wait(&created.id, client, console) => operation?,

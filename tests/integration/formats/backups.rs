@@ -62,6 +62,7 @@ fn work() -> RepositoryWork {
         operations: vec![operation],
         next_check: wall(2),
         check_error: Some("check".into()),
+        needs_data_check: true,
     }
 }
 

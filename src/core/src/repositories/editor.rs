@@ -7,7 +7,7 @@ use peer_model::problem::printable;
 use peer_model::record::{Key, Value};
 use peer_model::repository::{
     Assignment, BackupFailure, BackupJob, BackupStatus, BackupSuccess, Job, Operation,
-    OperationOutcome, RepositoryWork, ScheduleState, Target,
+    OperationOutcome, RepositoryWork, Retention, ScheduleState, Target,
 };
 use peer_model::spec::Consistency;
 use peer_model::time::WallTime;
@@ -17,7 +17,7 @@ use std::time::Duration;
 /// The time between two checks of a repository.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// The time after which a failed check is repeated.
-const CHECK_RETRY_DELAY: Duration = Duration::from_secs(6 * 60 * 60);
+const CHECK_RETRY_DELAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// The waits before the retries of a scheduled backup. The last one outlasts the lock of a machine
 /// that has lost power, which restic considers stale after 30 minutes.
 const RETRY_DELAYS: [Duration; 3] = [
@@ -46,6 +46,7 @@ impl<'a> WorkEditor<'a> {
             operations: Vec::new(),
             next_check: now + CHECK_INTERVAL,
             check_error: None,
+            needs_data_check: false,
         });
 
         Self {
@@ -72,10 +73,19 @@ impl<'a> WorkEditor<'a> {
 
     /// Starts the waiting operation `id`.
     pub fn assign(&mut self, id: u64, assignment: Assignment) {
+        let may_be_damaged = self.work.check_error.is_some();
+        let needs_data_check = self.work.needs_data_check;
         let Some(operation) = self.unfinished(id) else {
             return;
         };
         operation.assignment = Some(assignment);
+
+        match &mut operation.job {
+            // A new snapshot can share damaged data, so an old one may be the last good one.
+            Job::Backup(job) if may_be_damaged => job.keep = Retention::ALL,
+            Job::Check { read_data, .. } => *read_data |= needs_data_check,
+            Job::Backup(_) | Job::PostCommand(_) => {}
+        }
 
         // The agent needs each target's series.
         let job = operation.job.clone();
@@ -195,6 +205,15 @@ impl<'a> WorkEditor<'a> {
     fn record_check(&mut self, operation: &Operation, outcome: &OperationOutcome) {
         if !operation.is_cancelled {
             self.work.check_error.clone_from(&outcome.error);
+
+            let has_read_data = matches!(
+                operation.job,
+                Job::Check {
+                    read_data: true,
+                    ..
+                }
+            );
+            self.work.needs_data_check = has_read_data && outcome.error.is_some();
         }
 
         if operation.is_scheduled {

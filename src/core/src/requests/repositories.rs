@@ -4,13 +4,13 @@ use super::write::ValidatedWrite;
 use crate::cluster::ClusterState;
 use crate::io::{RepositoryError, RequestError, ResourceKind, Warning, WarningCode};
 use crate::list_names;
-use crate::repositories::editor::WorkEditor;
+use crate::repositories::editor::{WorkEditor, status_change};
 use crate::repositories::policies;
 use peer_model::limits::{MAX_OPERATIONS, MAX_REPOSITORIES};
 use peer_model::record::{Key, Value};
 use peer_model::repository::{
-    BackupJob, ClusterPolicy, Job, Repository, RepositoryAccess, RepositoryRequest, Retention,
-    Target,
+    BackupJob, BackupStatus, ClusterPolicy, Job, Repository, RepositoryAccess, RepositoryRequest,
+    Retention, Target,
 };
 use peer_model::spec::{BackupMethod, Consistency, Schedule, check_setting_name};
 use peer_model::time::WallTime;
@@ -18,6 +18,11 @@ use peer_model::wire::codec;
 
 const LOCAL_PATH_WARNING: &str = "a directory on a node is lost with that node, and any full node \
     may run a backup: use it only if all full nodes mount the same network storage there";
+const DAMAGE_WARNING: &str = "the last check of the repository has failed, so this backup may not \
+    be readable: see `peer status`";
+/// The warning for a dump of a task that has several volumes.
+pub const SHARED_DUMP_WARNING: &str = "the dump stands for all volumes of the task: files that the \
+    dump command does not print are in no backup";
 
 /// Returns the write that carries out a request.
 pub fn validate(
@@ -110,6 +115,7 @@ fn add(
         return Err(RequestError::invalid_field("Name", reason));
     }
 
+    let has_moved = old.is_some_and(|old| old.location != access.location());
     let context = Repository::seal_context(&name);
     let mut write = put(Repository {
         location: access.location(),
@@ -117,6 +123,17 @@ fn add(
         access: cluster.keys.seal(&context, &codec::encode_nested(access))?,
         name,
     });
+
+    // The earlier snapshots may not exist at the new location.
+    for status in cluster.store.backup_statuses().filter(|_| has_moved) {
+        let success = status.success.as_ref();
+        if success.is_some_and(|success| success.repository == write.object) {
+            write.changes.push(status_change(BackupStatus {
+                success: None,
+                ..status.clone()
+            }));
+        }
+    }
 
     if access.is_local() {
         write
@@ -223,9 +240,19 @@ fn enqueue(
         return Err(RepositoryError::QueueFull.into());
     }
 
+    let mut warnings = Vec::new();
+    if let Job::Backup(backup) = &job {
+        if editor.work.check_error.is_some() {
+            warnings.push(Warning::new(WarningCode::General, DAMAGE_WARNING));
+        }
+        if backup.method.consistency == Consistency::Dump && backup.targets.len() > 1 {
+            warnings.push(Warning::new(WarningCode::General, SHARED_DUMP_WARNING));
+        }
+    }
+
     let is_scheduled = false;
     let id = editor.add(job, is_scheduled);
-    Ok(into_write(id, editor))
+    Ok(into_write(id, editor).warn(warnings))
 }
 
 /// Returns the editor of the repository that has the operation `id`.

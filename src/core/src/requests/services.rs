@@ -1019,7 +1019,19 @@ fn label_warnings(
         let reason = format!("{}: {}", condition.cause, condition.fix);
         warnings.push(Warning::for_field(WarningCode::NoEffect, "Labels", &reason));
     }
+    if has_shared_dump(spec) && !old.is_some_and(has_shared_dump) {
+        warnings.push(Warning::new(
+            WarningCode::General,
+            super::repositories::SHARED_DUMP_WARNING,
+        ));
+    }
     Ok(warnings)
+}
+
+/// Returns true if one dump is the backup of several volumes.
+fn has_shared_dump(spec: &ServiceSpec) -> bool {
+    let mode = spec.backup.as_ref().map(|policy| policy.method.consistency);
+    mode == Some(spec::Consistency::Dump) && spec.claim_count() > 1
 }
 
 /// Returns a warning if the spec has service labels among its container's labels.

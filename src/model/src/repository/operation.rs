@@ -27,6 +27,8 @@ pub struct RepositoryWork {
     pub next_check: WallTime,
     /// The reason why the latest check failed.
     pub check_error: Option<String>,
+    /// True if that check has read all data. Only another such check can show a repair.
+    pub needs_data_check: bool,
 }
 
 impl RepositoryWork {

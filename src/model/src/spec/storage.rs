@@ -216,14 +216,16 @@ impl ServiceSpec {
         claims
     }
 
-    /// Returns true if the service's tasks have any [volume claims](Self::volume_claims).
-    pub fn claims_volumes(&self) -> bool {
+    /// Returns the number of each task's [volume claims](Self::volume_claims).
+    pub fn claim_count(&self) -> usize {
         if matches!(self.mode, Mode::Global | Mode::GlobalJob) {
-            return false;
+            return 0;
         }
 
-        let mut mounts = self.task.container.mounts.iter();
-        mounts.any(|mount| mount.claimed_source(self, self.has_one_slot()).is_some())
+        let mounts = self.task.container.mounts.iter();
+        mounts
+            .filter_map(|mount| mount.claimed_source(self, self.has_one_slot()))
+            .count()
     }
 
     /// Returns true if no other slot uses the volumes of the first one.

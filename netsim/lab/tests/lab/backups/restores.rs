@@ -132,5 +132,6 @@ fn damaged_backup_of_second_volume_replaces_neither_volume() {
     site.wait_for_task(1);
 
     site.expect_error("volume repo check --read-data offsite", "contains errors");
+    site.expect_error("volume repo check offsite", "contains errors");
     site.tear_down();
 }

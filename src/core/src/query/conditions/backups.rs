@@ -47,7 +47,7 @@ pub fn ineffective_backup_labels(spec: &ServiceSpec, store: &Store) -> Option<Co
     let kind = ConditionKind::BackupMisconfigured;
     let subject = Subject::service(&spec.name);
 
-    if !spec.claims_volumes() {
+    if spec.claim_count() == 0 {
         return Some(Condition::error(
             kind,
             subject,
@@ -194,7 +194,7 @@ fn failed_check(work: &RepositoryWork) -> Option<Condition> {
         Subject::repository(&work.name),
         format!("its last check failed: {}", work.check_error.as_ref()?),
         format!(
-            "remove the cause, and run `peer volume repo check {}`",
+            "run `restic check` for the details and the repair, and then `peer volume repo check {}`",
             work.name
         ),
     ))
