@@ -45,6 +45,10 @@ const INHERITED_VARIABLES: [&str; 11] = [
     "no_proxy",
 ];
 
+/// restic hangs if it transfers less than [`MIN_PROGRESS_BYTES`] in this time.
+const STALL_TIME: Duration = Duration::from_secs(90);
+const MIN_PROGRESS_BYTES: u64 = 32 * 1024;
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long an interrupted restic may take to remove its lock.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the rest of the messages is awaited after the exit.
@@ -64,6 +68,7 @@ pub struct Process {
     pub confirmation: OwnedWriteHalf,
     /// Cancelled once [`SOURCE_SCRIPT`] has started.
     pub source_started: CancellationToken,
+    pid: u32,
     result: mpsc::Receiver<Result<(), Error>>,
 }
 
@@ -103,6 +108,7 @@ impl Process {
                 .ok_or_else(|| io::Error::other("it has no output"))?,
             confirmation,
             source_started: CancellationToken::new(),
+            pid: child.id().unwrap_or_default(),
             result,
         };
 
@@ -132,6 +138,15 @@ impl Process {
         }
     }
 
+    /// Like [`Self::failure`], but also ends if the process hangs. A slow upload does not hang.
+    pub async fn failure_or_stall(&mut self) -> Error {
+        let pid = self.pid;
+        tokio::select! {
+            error = self.failure() => error,
+            () = wait_for_stall(pid) => Error::Storage(format!("no data has moved for {} s", STALL_TIME.as_secs())),
+        }
+    }
+
     /// Waits for success, and returns the standard output.
     pub async fn output(mut self) -> Result<Vec<u8>, Error> {
         let mut output = Vec::new();
@@ -144,6 +159,36 @@ impl Process {
         self.wait().await?;
         Ok(output)
     }
+}
+
+/// Returns once a process has read and written almost nothing for [`STALL_TIME`].
+async fn wait_for_stall(pid: u32) {
+    let mut progress_bytes = 0;
+    let mut progress_time = Instant::now();
+
+    while progress_time.elapsed() < STALL_TIME {
+        tokio::time::sleep(STALL_CHECK_INTERVAL).await;
+
+        // Without the counters, only the timeout of the backup applies.
+        let Some(bytes) = transferred_bytes(pid).await else {
+            return std::future::pending().await;
+        };
+        if bytes >= progress_bytes + MIN_PROGRESS_BYTES {
+            progress_bytes = bytes;
+            progress_time = Instant::now();
+        }
+    }
+}
+
+/// Returns the sum of `rchar` and `wchar`, the first two counters of a process.
+async fn transferred_bytes(pid: u32) -> Option<u64> {
+    let counters = tokio::fs::read_to_string(format!("/proc/{pid}/io"))
+        .await
+        .ok()?;
+    let lines = counters.lines().take(2);
+    lines
+        .map(|line| line.split_once(": ")?.1.parse::<u64>().ok())
+        .sum()
 }
 
 /// Reports the result of `child`. Ends it if its storage keeps failing, or if `report` is closed.

@@ -37,7 +37,10 @@ impl Upload {
         let mut process = Process::start(restic, &arguments)?;
 
         let started = process.source_started.clone();
-        if let Some(error) = started.run_until_cancelled(process.failure()).await {
+        if let Some(error) = started
+            .run_until_cancelled(process.failure_or_stall())
+            .await
+        {
             return Err(error);
         }
 
@@ -61,8 +64,9 @@ impl Upload {
     pub async fn write(&mut self, part: &[u8]) -> Result<(), Error> {
         // If the pipe is broken, restic's own error has the reason.
         tokio::select! {
+            biased;
             Ok(()) = self.input.write_all(part) => {}
-            error = self.process.failure() => return Err(error),
+            error = self.process.failure_or_stall() => return Err(error),
         }
 
         self.bytes += part.len() as u64;

@@ -16,6 +16,8 @@ enum Victim {
     Agent,
     Leader,
     Server,
+    /// The server keeps its connections, but does not respond.
+    FrozenServer,
 }
 
 const VICTIMS: [Victim; 4] = [
@@ -37,6 +39,13 @@ impl Site {
     fn write_data(&self) -> String {
         self.in_volume(NODE, "data", "head -c 200M /dev/urandom >file");
         self.checksum()
+    }
+
+    fn signal_server(&self, name: &str) {
+        assert!(signal(
+            &self.server.as_ref().unwrap().0.id().to_string(),
+            name
+        ));
     }
 
     fn checksum(&self) -> String {
@@ -66,6 +75,7 @@ impl Site {
             Victim::Agent => lab.kill_agent(NODE).unwrap(),
             Victim::Leader => lab.kill_agent(leader).unwrap(),
             Victim::Server => self.server = None,
+            Victim::FrozenServer => self.signal_server("-STOP"),
         }
         signal(&restic, "-CONT");
 
@@ -77,6 +87,7 @@ impl Site {
             Victim::Agent => lab.start_agent(NODE, None).unwrap(),
             Victim::Leader => lab.start_agent(leader, None).unwrap(),
             Victim::Server => self.start_server(),
+            Victim::FrozenServer => self.signal_server("-CONT"),
         }
         self.cluster.wait_ready(1, 3);
         self.wait_for_task(NODE);
@@ -223,5 +234,17 @@ fn full_disk_of_repository_or_node_loses_nothing() {
         "rm {node_disk}/ballast; peer volume restore --replace data"
     ));
     assert_eq!(site.checksum(), saved);
+    site.tear_down();
+}
+
+#[test]
+fn hanging_storage_does_not_keep_task_stopped() {
+    let mut site = Site::with_volume();
+    site.write_data();
+
+    let output = site.run_and_kill("volume backup data", Victim::FrozenServer);
+
+    assert!(output_text(&output).contains("no data has moved"));
+    assert_eq!(site.snapshot_count(), 0);
     site.tear_down();
 }
