@@ -55,11 +55,6 @@ impl Upload {
         })
     }
 
-    /// Returns the number of bytes so far.
-    pub fn bytes(&self) -> u64 {
-        self.bytes
-    }
-
     /// Appends to the file. It waits while restic is busy.
     pub async fn write(&mut self, part: &[u8]) -> Result<(), Error> {
         // If the pipe is broken, restic's own error has the reason.

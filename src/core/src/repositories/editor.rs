@@ -140,7 +140,10 @@ impl<'a> WorkEditor<'a> {
             && job.method.post_command.is_some()
             && outcome.needs_post_command
         {
-            self.add(Job::PostCommand(job), operation.is_scheduled);
+            let job = Job::PostCommand(job);
+            if !self.work.unfinished().any(|waiting| waiting.job == job) {
+                self.add(job, operation.is_scheduled);
+            }
         }
         self.drop_old_operations();
     }

@@ -10,11 +10,11 @@ use crate::entries::Changes;
 use peer_api_types::ConditionKind;
 use peer_model::ids::NodeId;
 use peer_model::limits::{POST_COMMAND_TIMEOUT, SCHEDULE_CLOCK_TOLERANCE};
-use peer_model::node::EngineState;
 use peer_model::record::Key;
 use peer_model::repository::{
     Assignment, BackupStatus, Job, OperationOutcome, Retention, ScheduleState, Target,
 };
+use peer_model::task::TaskPhase;
 use peer_model::time::WallTime;
 use peer_store::Store;
 use std::collections::BTreeSet;
@@ -193,15 +193,24 @@ impl<'a> Planner<'a> {
         Some((next.id, &next.job))
     }
 
-    /// Returns false for a post-command whose task cannot be reached at the moment.
+    /// Returns false for a post-command that waits for a task of its service.
     fn can_start(&self, job: &Job) -> bool {
-        let (Job::PostCommand(_), Some(node)) = (job, self.node_with_data(job)) else {
+        let store = &self.cluster.store;
+        let (Job::PostCommand(backup), Some(node)) = (job, self.node_with_data(job)) else {
             return true;
         };
+        let Some(service) = backup.service.and_then(|id| store.service(id)) else {
+            return true;
+        };
+        if !self.cluster.members.is_alive(node) {
+            return false;
+        }
 
-        let description = self.cluster.store.description(node);
-        let has_engine = description.is_some_and(|node| node.engine == EngineState::Ready);
-        has_engine && self.cluster.members.is_alive(node)
+        store
+            .tasks_of(service.id)
+            .filter(|task| task.node == Some(node) && task.desired.is_live())
+            .filter_map(|task| store.status_of(task))
+            .any(|status| status.phase == TaskPhase::Running)
     }
 
     /// Adds the backup or the check that has been due for the longest time.

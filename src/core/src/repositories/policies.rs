@@ -3,7 +3,7 @@
 use crate::cluster::{ClusterState, StoreExt};
 use peer_model::repository::{BackupJob, Repository, Retention, Target};
 use peer_model::service::Service;
-use peer_model::spec::{BackupMethod, BackupPolicy, Consistency, Schedule, ServiceSpec};
+use peer_model::spec::{BackupMethod, BackupPolicy, Consistency, Mode, Schedule, ServiceSpec};
 use peer_model::task::Slot;
 use std::collections::BTreeSet;
 
@@ -15,6 +15,8 @@ pub struct VolumeGroup<'a> {
     pub policy: Option<&'a BackupPolicy>,
     /// The names of the volumes. There is at least one.
     pub volumes: BTreeSet<String>,
+    /// True if an operator has scaled the service down, so that the slot has no task.
+    pub is_scaled_down: bool,
 }
 
 impl VolumeGroup<'_> {
@@ -80,10 +82,15 @@ pub fn groups_of<'a>(
         }
 
         if !volumes.is_empty() {
+            let has_task = store
+                .tasks_in(service.id, slot)
+                .any(|task| task.desired.is_live());
+            let is_surplus = matches!((spec.mode, slot), (Mode::Replicated(replicas), Slot::Replica(number)) if number > replicas);
             groups.push(VolumeGroup {
                 service,
                 policy: spec.backup.as_ref(),
                 volumes,
+                is_scaled_down: is_surplus && !has_task,
             });
         }
     }
@@ -144,6 +151,15 @@ pub fn scheduled_backups(cluster: &ClusterState) -> Vec<ScheduledBackup<'_>> {
     let mut backups = Vec::new();
 
     for group in groups_with_policy(cluster) {
+        // The schedule pauses, because no task can run the commands or change the data.
+        if group.is_scaled_down
+            && group
+                .policy
+                .is_some_and(|policy| policy.method.needs_task())
+        {
+            continue;
+        }
+
         if let Some(policy) = group.policy
             && let Some(schedule) = &policy.schedule
             && let Some(repository) = &policy.repository

@@ -16,6 +16,19 @@ const MINUTE: Duration = Duration::from_secs(60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const PASSWORD: &str = "hunter2";
 
+/// Returns the spec of a service without replicas that uses the volume `data`.
+fn database(schedule: &str) -> serde_json::Value {
+    json!({
+        "Name": "db",
+        "Labels": {"peer.backup.repo": "offsite", "peer.backup.schedule": schedule},
+        "Mode": {"Replicated": {"Replicas": 0}},
+        "TaskTemplate": {"ContainerSpec": {
+            "Image": "postgres",
+            "Mounts": [{"Type": "volume", "Source": "data", "Target": "/d"}],
+        }},
+    })
+}
+
 impl Cluster {
     /// Starts a cluster whose last node has the volume `data`, with this backup schedule.
     fn with_backups(roles: &[Role], schedule: &str) -> Self {
@@ -25,15 +38,7 @@ impl Cluster {
             password: PASSWORD.to_owned(),
             env: BTreeMap::new(),
         };
-        let spec = json!({
-            "Name": "db",
-            "Labels": {"peer.backup.repo": "offsite", "peer.backup.schedule": schedule},
-            "Mode": {"Replicated": {"Replicas": 0}},
-            "TaskTemplate": {"ContainerSpec": {
-                "Image": "postgres",
-                "Mounts": [{"Type": "volume", "Source": "data", "Target": "/d"}],
-            }},
-        });
+        let spec = database(schedule);
 
         for request in [
             RepositoryRequest::Add {
@@ -174,4 +179,22 @@ fn schedule_follows_clock_that_was_corrected() {
         panic!("{changes:?}");
     };
     assert_eq!(status.schedule.as_ref().unwrap().attempted_until, corrected);
+}
+
+#[test]
+fn dump_of_service_without_replicas_is_not_scheduled() {
+    let mut cluster = Cluster::with_backups(&[Full], "0 12 * * *");
+    let mut spec = database("* * * * * *");
+    spec["Labels"]["peer.backup.dump-command"] = json!("pg_dumpall");
+
+    let update = Request::UpdateService {
+        id: ServiceId::from_name(cluster.cores[0].cluster.id, "db"),
+        version: None,
+        spec_json: spec.to_string(),
+        auth: None,
+    };
+    cluster.submit(update).unwrap();
+    cluster.run(5 * SEC);
+
+    assert_eq!(cluster.operation_on(0), None);
 }

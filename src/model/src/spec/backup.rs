@@ -66,6 +66,13 @@ pub struct BackupMethod {
     pub timeout: Duration,
 }
 
+impl BackupMethod {
+    /// Returns true if the backup fails without a running task.
+    pub fn needs_task(&self) -> bool {
+        self.consistency == Consistency::Dump || self.pre_command.is_some()
+    }
+}
+
 impl Default for BackupMethod {
     fn default() -> Self {
         Self {

@@ -10,11 +10,11 @@ fn failed_empty_or_endless_dump_makes_no_snapshot() {
 
     for (command, expected) in [
         ("seq 99999; echo broken >&2; exit 3", "status 3: broken"),
-        ("true", "printed nothing"),
+        ("echo", "printed nothing"),
         ("false | gzip", "status 1"),
         ("false; echo rows", "status 1"),
         ("echo rows; kill -KILL $$", "status 137"),
-        ("echo rows; sleep 777", "timeout of 10s"),
+        ("trap '' TERM; echo rows; sleep 777", "timeout of 10s"),
     ] {
         site.set_labels(&[&format!("dump-command={command}"), "timeout=10s"]);
 
@@ -37,7 +37,7 @@ fn failed_empty_or_endless_dump_makes_no_snapshot() {
 }
 
 #[test]
-fn post_command_runs_after_failure_and_after_crash_of_agent() {
+fn post_command_runs_after_failure_crash_of_agent_and_stop_of_task() {
     let site = Site::up(1);
     site.create_service(1, &["data"]);
     let is_frozen = || site.in_volume(1, "data", "ls").contains("frozen");
@@ -60,6 +60,16 @@ fn post_command_runs_after_failure_and_after_crash_of_agent() {
     });
 
     site.wait_until("the post-command has run", || !is_frozen());
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| site.expect_error("volume backup data", "the pre-command failed"));
+
+        site.wait_until("the pre-command runs", is_frozen);
+        site.run("peer service scale db=0");
+    });
+    site.run("peer service scale -d db=1");
+
+    site.wait_until("the post-command has run in the new task", || !is_frozen());
     assert_eq!(site.snapshot_count(), 0);
     site.tear_down();
 }

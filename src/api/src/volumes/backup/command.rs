@@ -10,8 +10,8 @@ use crate::volumes::Endpoint;
 use crate::{Api, Selection, SnapshotScope};
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::Method;
 use axum::http::header::{CONNECTION, CONTENT_TYPE, HeaderValue, UPGRADE};
+use axum::http::{Method, StatusCode};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use peer_api_types::ErrorBody;
@@ -123,6 +123,11 @@ impl<'a> TaskContainer<'a> {
         let status = response.status();
         if status.is_success() || status.is_informational() {
             return Ok(response);
+        }
+
+        // The container is gone, or has stopped.
+        if matches!(status, StatusCode::NOT_FOUND | StatusCode::CONFLICT) {
+            return Err(CommandError::NoTask);
         }
 
         let error: ErrorBody = read_json(response).await?;

@@ -31,5 +31,14 @@ run() {
 
 trap : TERM
 read -r answer
-[ "$answer" = "done" ] || kill -TERM "-$$"
-wait
+if [ "$answer" = "done" ]; then
+    wait
+    exit
+fi
+
+kill -TERM "-$$"
+for _ in 1 2 3 4 5; do
+    sleep 2
+    kill -0 "$!" 2>/dev/null || exit
+done
+kill -KILL "-$$"

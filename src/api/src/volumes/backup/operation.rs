@@ -29,7 +29,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 /// The pause before a post-command is tried again, after its task could not be reached.
-const POST_COMMAND_RETRY_DELAY: Duration = Duration::from_secs(5);
+const POST_COMMAND_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long those attempts continue. The repository is blocked in the meantime.
+const POST_COMMAND_RETRY_TIME: Duration = Duration::from_secs(2 * 60);
 
 /// The reason why an operation failed.
 #[derive(Debug, thiserror::Error)]
@@ -50,6 +52,16 @@ enum OperationError {
     Request(#[from] RequestError),
     #[error(transparent)]
     Encoding(#[from] peer_backup::BackupError),
+}
+
+impl OperationError {
+    /// Returns true if a command has failed only because its task was not there.
+    fn lacks_task(&self) -> bool {
+        matches!(
+            self,
+            Self::Command(_, CommandError::NoTask | CommandError::Unreachable(_))
+        )
+    }
 }
 
 /// A volume and the node that has its data.
@@ -85,7 +97,7 @@ impl<'a> OperationRun<'a> {
     /// Runs the operation to its end. The future must not be dropped while the agent runs.
     pub async fn run(mut self) -> OperationOutcome {
         let result = match &self.assigned.operation.job {
-            Job::PostCommand(job) => self.repeat_post_command(job).await,
+            Job::PostCommand(job) => self.limit(self.repeat_post_command(job)).await,
             Job::Backup(job) => self.back_up(job).await,
             Job::Check { prune, read_data } => self.limit(self.check(*prune, *read_data)).await,
         };
@@ -162,8 +174,10 @@ impl<'a> OperationRun<'a> {
                 let written = self
                     .limit(self.write_live(job, &sources, &mut uploads))
                     .await;
-                if let Err(error) = self.run_post_command(job).await {
-                    self.outcome.cleanup_error = Some(error.to_string());
+                match self.run_post_command(job).await {
+                    Ok(()) => {}
+                    Err(error) if error.lacks_task() => self.outcome.needs_post_command = true,
+                    Err(error) => self.outcome.cleanup_error = Some(error.to_string()),
                 }
                 written?;
             }
@@ -253,6 +267,7 @@ impl<'a> OperationRun<'a> {
             .await
             .map_err(failed)?;
 
+        let mut is_blank = true;
         loop {
             let failures = uploads.iter_mut().map(|upload| Box::pin(upload.failure()));
             let part = tokio::select! {
@@ -260,13 +275,14 @@ impl<'a> OperationRun<'a> {
                 (error, ..) = select_all(failures) => return Err(error.into()),
             };
             let Some(part) = part else { break };
+            is_blank &= part.trim_ascii().is_empty();
 
             for upload in uploads.iter_mut() {
                 upload.write(&part).await?;
             }
         }
 
-        if uploads.iter().any(|upload| upload.bytes() == 0) {
+        if is_blank {
             return Err(OperationError::EmptyDump);
         }
         Ok(())
@@ -342,8 +358,8 @@ impl<'a> OperationRun<'a> {
         }
     }
 
-    /// Runs the post-command, if there is one. The leader repeats it if its task is unreachable.
-    async fn run_post_command(&mut self, job: &BackupJob) -> Result<(), OperationError> {
+    /// Runs the post-command, if there is one.
+    async fn run_post_command(&self, job: &BackupJob) -> Result<(), OperationError> {
         let Some(script) = &job.method.post_command else {
             return Ok(());
         };
@@ -355,19 +371,21 @@ impl<'a> OperationRun<'a> {
         let result = running
             .await
             .unwrap_or(Err(CommandError::TimedOut(POST_COMMAND_TIMEOUT)));
-
-        self.outcome.needs_post_command = matches!(result, Err(CommandError::Unreachable(_)));
         result.map_err(|error| OperationError::Command("post-command", error))
     }
 
-    async fn repeat_post_command(&mut self, job: &BackupJob) -> Result<(), OperationError> {
-        let result = self.run_post_command(job).await;
+    /// Runs the post-command of an earlier backup. The leader has seen a running task, but that
+    /// task may be about to be replaced.
+    async fn repeat_post_command(&self, job: &BackupJob) -> Result<(), OperationError> {
+        loop {
+            let result = self.run_post_command(job).await;
 
-        if self.outcome.needs_post_command {
+            let lacks_task = result.as_ref().is_err_and(OperationError::lacks_task);
+            if !lacks_task || self.started.elapsed() >= POST_COMMAND_RETRY_TIME {
+                return result;
+            }
             sleep(POST_COMMAND_RETRY_DELAY).await;
-            self.outcome.needs_post_command = !self.cancel.is_cancelled();
         }
-        result
     }
 
     async fn apply_retention(
