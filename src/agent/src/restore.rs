@@ -139,5 +139,12 @@ pub(super) fn add_records(
         .unwrap_or_else(PoisonError::into_inner);
     first_boot.initial_values.append(&mut values);
     tracing::info!("restoring {}", restore.summary);
+    if first_boot
+        .initial_values
+        .iter()
+        .any(|(key, _)| matches!(key, Key::Repository(_)))
+    {
+        tracing::info!("once the other nodes have joined, run: peer volume restore --all");
+    }
     Ok(())
 }

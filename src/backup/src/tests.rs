@@ -105,6 +105,7 @@ fn sample(secret: Vec<u8>) -> Backup {
         tls: BackupTls::default(),
         repositories: Vec::new(),
         receivers: Vec::new(),
+        last_backups: Vec::new(),
     }
 }
 

@@ -10,7 +10,7 @@ use crate::transfer::IDLE_TIMEOUT;
 use crate::volume::{ExportSource, action_path, flag, save, transfer};
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use peer_api_types::{BackupSnapshot, RestorePlan, VolumeList, VolumeState};
+use peer_api_types::{BackupSnapshot, Repo, RestorePlan, Volume, VolumeList, VolumeState};
 use peer_model::units::format_size;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -53,7 +53,7 @@ Examples:
 
 /// List the backups of a volume, oldest first
 #[derive(Debug, Args)]
-#[command(after_help = SNAPSHOTS_EXAMPLES)]
+#[command(after_help = SNAPSHOTS_EXAMPLES, mut_arg("filter", |arg| arg.hide(true)))]
 pub struct Snapshots {
     /// Name of the volume (default: all)
     #[arg(value_name = "VOLUME", value_parser = NonEmptyStringValueParser::new())]
@@ -70,7 +70,7 @@ Examples:
   peer volume restore --all                               every lost volume
   peer volume restore --replace --snapshot 4f1c09ab data  return to an earlier state
   peer volume restore --to data-copy data                 try a backup beside the volume
-  peer volume restore -o - data | peer service exec -i db psql -U postgres";
+  peer volume restore --snapshot 4f1c09ab -o - data | peer service exec -i db psql -U postgres";
 
 /// Bring a volume back from a backup
 ///
@@ -160,12 +160,15 @@ pub async fn snapshots(
 ) -> Result<(), CliError> {
     args.list.reject_filters("snapshots")?;
 
-    let parameters = [
-        ("repo", args.repo.name.as_deref()),
-        ("volume", args.volume.as_deref()),
-    ];
-    let path = with_optional_query("/peer/snapshots", &parameters);
-    let snapshots: Vec<BackupSnapshot> = client.get_with_timeout(&path, None, IDLE_TIMEOUT).await?;
+    let snapshots =
+        fetch_snapshots(args.repo.name.as_deref(), args.volume.as_deref(), client).await?;
+    if let Some(volume) = &args.volume
+        && snapshots.is_empty()
+    {
+        console.note(&format!(
+            "{volume} has no snapshot. To see those of all volumes, omit its name."
+        ));
+    }
 
     let mut rows = Vec::new();
     for snapshot in snapshots {
@@ -191,6 +194,15 @@ pub async fn snapshots(
     }
 
     list::print_rows(&args.list, &HEADER, rows, console)
+}
+
+async fn fetch_snapshots(
+    repo: Option<&str>,
+    volume: Option<&str>,
+    client: &Client,
+) -> Result<Vec<BackupSnapshot>, CliError> {
+    let path = with_optional_query("/peer/snapshots", &[("repo", repo), ("volume", volume)]);
+    Ok(client.get_with_timeout(&path, None, IDLE_TIMEOUT).await?)
 }
 
 /// Runs `peer volume restore`.
@@ -235,23 +247,34 @@ async fn restore_lost(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let list: VolumeList = client.get("/peer/volumes").await?;
-    let mut lost: BTreeSet<String> = list
-        .volumes
-        .into_iter()
-        .filter(|volume| {
-            matches!(
-                volume.state,
-                VolumeState::Unavailable | VolumeState::Missing
-            )
-        })
-        .map(|volume| volume.name)
-        .collect();
-    if lost.is_empty() {
-        console.note("No volume is lost. To restore a volume anyway, name it.");
+    // A node that has just failed is marked as down while the agent waits for its response.
+    let mut list: VolumeList = client.get("/peer/volumes").await?;
+    if !list.unreachable.is_empty() {
+        list = client.get("/peer/volumes").await?;
     }
 
+    let mut lost = BTreeSet::new();
     let mut errors = Vec::new();
+    for Volume {
+        name,
+        state,
+        hostname,
+        ..
+    } in &list.volumes
+    {
+        if matches!(state, VolumeState::Unavailable | VolumeState::Missing) {
+            lost.insert(name.clone());
+        } else if list.unreachable.contains(hostname) {
+            let message = format!("{name}: {hostname} does not respond, but is not down yet");
+            errors.push(CliError::new(message).hint("repeat the command in a minute"));
+        }
+    }
+
+    if lost.is_empty() && errors.is_empty() {
+        console.note("No volume is lost. To restore a volume anyway, name it.");
+    }
+    report_unknown_volumes(&list.volumes, client, console).await?;
+
     while let Some(name) = lost.pop_first() {
         let snapshots = match plan(args, &name, client, console).await {
             Ok(snapshots) => snapshots,
@@ -270,6 +293,34 @@ async fn restore_lost(
     }
 
     combine_errors(errors)
+}
+
+/// Names the volumes that only a repository has. They may be newer than the cluster's backup.
+async fn report_unknown_volumes(
+    known: &[Volume],
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    for Repo { name, .. } in client.get::<Vec<Repo>>("/peer/repos").await? {
+        let Ok(snapshots) = fetch_snapshots(Some(&name), None, client).await else {
+            console.warn(&format!("cannot list the snapshots in {name}"));
+            continue;
+        };
+
+        let unknown: BTreeSet<String> = snapshots
+            .into_iter()
+            .map(|snapshot| snapshot.volume)
+            .filter(|volume| !volume.is_empty() && known.iter().all(|known| known.name != *volume))
+            .collect();
+        if !unknown.is_empty() {
+            console.warn(&format!(
+                "{name} also has backups of {}, which the cluster does not use; to restore one, \
+                 name it",
+                Vec::from_iter(unknown).join(", ")
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Selects and prints the snapshots for `volumes`, whose names are separated by commas.

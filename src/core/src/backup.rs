@@ -24,6 +24,7 @@ use peer_model::limits;
 use peer_model::node::NodeDescription;
 use peer_model::object::{Object, ObjectKind, parse_object_meta};
 use peer_model::record::{Key, RevisionId, Value};
+use peer_model::repository::BackupStatus;
 use peer_model::run::PreStartState;
 use peer_model::sealed::Sealed;
 use peer_model::service::{JobSlot, RestoredRun, Revision, Service};
@@ -106,6 +107,10 @@ pub fn capture(cluster: &ClusterState, now: WallTime) -> Result<Backup, RequestE
         tls: capture_tls(cluster)?,
         repositories,
         receivers,
+        last_backups: store
+            .backup_statuses()
+            .filter_map(|status| Some((status.target.clone(), status.success.clone()?)))
+            .collect(),
     })
 }
 
@@ -449,6 +454,17 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
     for repository in backup.repositories {
         let key = Key::Repository(repository.name.clone());
         values.push((key, Value::Repository(Box::new(repository))));
+    }
+    for (target, success) in backup.last_backups {
+        // The new series keeps this cluster from removing the snapshots of the original one.
+        let status = BackupStatus {
+            success: Some(success),
+            ..BackupStatus::new(target.clone(), backup.created)
+        };
+        values.push((
+            Key::BackupStatus(target),
+            Value::BackupStatus(Box::new(status)),
+        ));
     }
     for receiver in backup.receivers {
         let key = Key::Receiver(receiver.settings.name.clone());

@@ -18,7 +18,7 @@ use crate::node::Availability;
 use crate::object::ObjectKind;
 use crate::rebalance::RebalancePolicy;
 use crate::record::{RevisionId, SwarmSettings};
-use crate::repository::Repository;
+use crate::repository::{BackupSuccess, Repository, Target};
 use crate::service::Service;
 use crate::time::WallTime;
 use crate::tls::{AcmeAccount, AcmeSettings, Certificate, KeyGenerations};
@@ -63,6 +63,9 @@ pub struct Backup {
     /// The receivers of alerts. Each sealed field holds its plaintext.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub receivers: Vec<Receiver>,
+    /// The latest successful backup of each volume, and of the cluster.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub last_backups: Vec<(Target, BackupSuccess)>,
 }
 
 impl Backup {

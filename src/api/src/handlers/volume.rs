@@ -298,20 +298,20 @@ pub async fn release(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
     }
 
     let mut receipt = api.backend.request(release_request(view)).await?;
-    let warning = Warning::new(WarningCode::General, release_warning(view));
+    let warning = Warning::new(WarningCode::General, release_warning(view, &snapshot));
     receipt.warnings.push(warning);
     response::updated(receipt)
 }
 
 /// Describes the effect of a release, and how to undo it.
-fn release_warning(view: &VolumeView) -> String {
+fn release_warning(view: &VolumeView, snapshot: &Snapshot) -> String {
     let name = &view.binding.name;
     let hostname = &view.hostname;
     let effect = format!(
         "a task may now get an empty volume {name}, and completed migrations do not run again by \
          themselves"
     );
-    if view.is_missing {
+    if view.is_missing || snapshot.node(view.binding.node).is_none() {
         return effect;
     }
 
