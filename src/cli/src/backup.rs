@@ -39,7 +39,7 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub struct BackupArgs {
     /// File to write; an existing file is replaced once the backup is complete
-    #[arg(short, long, value_name = "FILE", required_unless_present = "repo")]
+    #[arg(short, long, value_name = "FILE", required_unless_present_any = ["repo", "schedule"])]
     output: Option<PathBuf>,
     /// Encrypt to this public key from age-keygen (repeatable)
     #[arg(short, long, value_name = "age1...")]
@@ -252,6 +252,10 @@ impl RestoreArgs {
         runtime
             .map_err(repository_error)?
             .block_on(download_backup(access, self.restore_snapshot.as_deref()))
+            .map_err(|error| match self.restore_env_file {
+                Some(_) => error,
+                None => repo::hint_at_credentials(error, url, "--restore-env-file"),
+            })
     }
 
     /// Reads and decrypts the backup in `path`. Prompts for the passphrase if no flag gives a key.

@@ -145,11 +145,28 @@ async fn add(args: &Add, client: &Client, console: &mut Console) -> Result<(), C
         init: args.init,
         replace: args.replace,
     };
-    let response: UpdateResponse = client.put(&path(name), &spec).await?;
+    let response: UpdateResponse = match client.put(&path(name), &spec).await {
+        Err(error) if args.env_file.is_none() => {
+            return Err(hint_at_credentials(error.into(), &args.url, "--env-file"));
+        }
+        result => result?,
+    };
 
     console.print_warnings(&response.warnings);
     console.note("Keep the URL and the credentials outside the cluster. A restore needs them.");
     console.line(name)
+}
+
+/// Adds a hint to the error of a command without `flag`, if the storage at `url` usually needs it.
+pub fn hint_at_credentials(error: CliError, url: &str, flag: &str) -> CliError {
+    let backend = url.split(':').next().unwrap_or_default();
+    if error.hint_text().is_some() || !["s3", "b2", "azure", "gs", "swift"].contains(&backend) {
+        return error;
+    }
+
+    error.hint(format!(
+        "pass the credentials of the storage with {flag} FILE"
+    ))
 }
 
 /// Reads the files of the flags `password-file` and `env-file`, whose names start with `prefix`.
@@ -276,6 +293,10 @@ async fn cancel_all(name: &str, client: &Client, console: &mut Console) -> Resul
         .iter()
         .find(|repo| repo.name == name)
         .ok_or_else(|| no_such("repository", name))?;
+
+    if repo.operations.iter().all(has_ended) {
+        console.note("No backup or check is running. To end a restore, interrupt its command.");
+    }
 
     // The waiting operations come first, so that none of them starts.
     for operation in repo

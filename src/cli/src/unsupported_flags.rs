@@ -138,6 +138,11 @@ const EQUIVALENT_COMMANDS: &[(&str, &str)] = &[
     ),
     ("join", "peer start --join HOST --token TOKEN"),
     ("init", "peer start"),
+    ("backup", "peer volume backup or peer cluster backup"),
+    (
+        "restore",
+        "peer volume restore or peer start --restore-repo",
+    ),
     ("info", "peer status"),
     (
         "ps",

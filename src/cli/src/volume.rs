@@ -563,7 +563,7 @@ async fn copy_archive(
     loop {
         let part = next_part(response).await.map_err(|error| {
             CliError::new(format!("the archive of {volume} is incomplete: {error}"))
-                .hint("the agent's log has the reason: journalctl -u peer")
+                .hint("the agent closes the connection after an error; see: journalctl -u peer")
         })?;
         let Some(part) = part else { break };
 

@@ -77,7 +77,10 @@ impl Restic {
         let restic = self.interactive();
 
         match restic.run(&["cat", "config", "--no-lock"]).await {
-            Err(Error::NoRepository(_)) if init => restic.run(&["init"]).await?,
+            // A missing bucket is an error of the storage. `init` never overwrites a repository.
+            Err(Error::NoRepository(_) | Error::Storage(_)) if init => {
+                restic.run(&["init"]).await?
+            }
             result => result?,
         };
         Ok(())

@@ -7,7 +7,6 @@
 use crate::{Error, Restic};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde::Deserialize;
-use std::collections::VecDeque;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::ExitStatusExt;
@@ -56,8 +55,10 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum size of an output that is kept in memory. It is enough for 100,000 snapshots.
 const MAX_OUTPUT_BYTES: u64 = 128 * 1024 * 1024;
 const MAX_LINE_BYTES: u64 = 64 * 1024;
-/// The number of restic's last messages that an error quotes.
+/// The number of restic's messages that an error quotes.
 const QUOTED_MESSAGES: usize = 3;
+/// The length to which each of them is shortened.
+const QUOTED_CHARS: usize = 300;
 
 /// A running restic. Dropping it interrupts the process.
 pub struct Process {
@@ -116,7 +117,7 @@ impl Process {
             restic: restic.clone(),
             reader: BufReader::new(messages),
             line: Vec::new(),
-            latest: VecDeque::new(),
+            quoted: Vec::new(),
             failing_since: None,
             source_started: process.source_started.clone(),
         };
@@ -205,7 +206,7 @@ async fn supervise(mut child: Child, mut log: MessageLog, report: mpsc::Sender<R
 
     // Below, a report fails only if it is not needed, and a signal only if the process has ended.
     let Some(exit) = exit else {
-        let message = log.latest.pop_back().unwrap_or_default();
+        let message = log.quoted.pop().unwrap_or_default();
         let _ = report.try_send(Err(Error::Storage(message)));
 
         let _ = kill_process(pid, Signal::INT);
@@ -229,8 +230,8 @@ struct MessageLog {
     reader: BufReader<OwnedReadHalf>,
     /// The received part of the current line.
     line: Vec<u8>,
-    /// The latest messages, without credentials.
-    latest: VecDeque<String>,
+    /// The first messages, which have the cause, and the latest one. They have no credentials.
+    quoted: Vec<String>,
     /// When restic began to retry, unless a retry has succeeded since.
     failing_since: Option<Instant>,
     source_started: CancellationToken,
@@ -269,6 +270,7 @@ impl MessageLog {
             self.source_started.cancel();
         } else if line.contains("operation successful after") {
             self.failing_since = None;
+            self.quoted.clear();
         } else if let Some((_, rest)) = line.split_once("returned error, retrying after") {
             self.failing_since = self.failing_since.or(Some(Instant::now()));
             self.push(rest.split_once(": ").map_or(rest, |(_, cause)| cause));
@@ -280,18 +282,23 @@ impl MessageLog {
     }
 
     fn push(&mut self, message: &str) {
-        if self.latest.len() == QUOTED_MESSAGES {
-            self.latest.pop_front();
+        if self.quoted.len() == QUOTED_MESSAGES {
+            self.quoted.pop();
         }
 
         let masked = self.restic.access.mask(message.trim());
-        self.latest
-            .push_back(masked.replace("Fatal: ", "").replace('\n', "; "));
+        let text = masked.replace("Fatal: ", "").replace('\n', "; ");
+        self.quoted.push(format!("{text:.QUOTED_CHARS$}"));
     }
 
     /// Converts an exit status, as restic's manual lists them under "Scripting".
     fn interpret(self, status: ExitStatus) -> Result<(), Error> {
-        let message = Vec::from(self.latest).join("; ");
+        // The latest message is the conclusion, so it comes first.
+        let mut messages = self.quoted;
+        if let Some(conclusion) = messages.pop() {
+            messages.insert(0, conclusion);
+        }
+        let message = messages.join("; ");
 
         match status.code() {
             // restic also exits with 0 if the storage has refused to delete a file.

@@ -139,7 +139,7 @@ pub enum VolumeError {
     SourceRemoved { volume: String, host: String },
     #[error(
         "volume {volume} is available on {host}; add --replace to give up its current data, or \
-         --to NEW_VOLUME to restore the backup beside it"
+         restore the backup under an unused name with --to"
     )]
     RestoreOfAvailable { volume: String, host: String },
     #[error("{0}")]

@@ -160,6 +160,10 @@ pub fn no_such(noun: &str, name: &str) -> CliError {
         "service" | "node" | "secret" | "config" | "stack" | "network" | "volume" | "image" => {
             error.hint(format!("list them with: peer {noun} ls"))
         }
+        "repository" => {
+            error.hint("list them with `peer volume repo ls`, or run `peer volume repo add`")
+        }
+        "receiver" => error.hint("list them with: peer alert ls"),
         _ => error,
     }
 }

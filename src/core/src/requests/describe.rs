@@ -157,7 +157,7 @@ pub fn action(request: &Request, cluster: &ClusterState) -> Option<String> {
             RepositoryRequest::Cancel(_) => "repo.cancel",
             RepositoryRequest::Finish { .. } => return None,
         },
-        Request::RecordSnapshotRead(_) => "volume.restore",
+        Request::RecordSnapshotRead(_) => "volume.read-backup",
         Request::Alert(request) => match request.as_ref() {
             AlertRequest::Add { .. } => "alert.add",
             AlertRequest::Remove(_) => "alert.remove",

@@ -32,6 +32,9 @@ pub enum AccessError {
          sftp:USER@HOST:/PATH, rest:https://HOST/ or an absolute path"
     )]
     InvalidUrl,
+    /// restic would split the URL inside of its password, and print the first part.
+    #[error("the password in the URL needs percent-encoding, such as %2F for / and %23 for #")]
+    UnencodedPassword,
     /// The URL has parameters for rclone.
     #[error(
         "rclone would get the parameters in the URL on its command line: set them as RCLONE_* \
@@ -78,6 +81,10 @@ impl RepositoryAccess {
         }
         if self.is_local() {
             return Ok(());
+        }
+
+        if password_in(&self.url).is_some_and(|password| password.contains(['/', '?', '#', ' '])) {
+            return Err(AccessError::UnencodedPassword);
         }
 
         match self.url.split_once(':') {
@@ -181,7 +188,14 @@ mod tests {
 
     #[test]
     fn url_that_depends_on_directory_or_leaks_is_refused() {
-        for url in ["", "dir", "local:dir", "https://a/", "rclone::s3,key=x:b"] {
+        for url in [
+            "",
+            "dir",
+            "local:dir",
+            "https://a/",
+            "rest:http://u:a/b@host/",
+            "rclone::s3,key=x:b",
+        ] {
             assert!(access(url).validate().is_err(), "{url}");
         }
         for url in ["/srv/restic", "sftp:ann@host:/srv", "rclone:drive:peer"] {

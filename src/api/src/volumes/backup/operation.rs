@@ -42,6 +42,10 @@ enum OperationError {
     TimedOut(Duration),
     #[error("the dump command printed nothing")]
     EmptyDump,
+    #[error("the node of volume {0} is down or was removed")]
+    SourceLost(String),
+    #[error("{0}; a live copy also fails if a file shrinks while it is read")]
+    LiveCopy(VolumeError),
     #[error("the {0} failed: {1}")]
     Command(&'static str, CommandError),
     #[error(transparent)]
@@ -193,7 +197,9 @@ impl<'a> OperationRun<'a> {
             .limit(self.apply_retention(job, &restic, &labels))
             .await
         {
-            let message = format!("old snapshots were not removed: {error}");
+            let message = format!(
+                "old snapshots were not removed (append-only storage needs keep=all): {error}"
+            );
             self.outcome.cleanup_error.get_or_insert(message);
             try_unlock(&restic).await;
         }
@@ -201,12 +207,16 @@ impl<'a> OperationRun<'a> {
     }
 
     /// Checks that the volumes among the targets have their data, without stopping anything.
-    async fn find_sources<'j>(&self, job: &'j BackupJob) -> Result<Vec<Source<'j>>, VolumeError> {
+    async fn find_sources<'j>(
+        &self,
+        job: &'j BackupJob,
+    ) -> Result<Vec<Source<'j>>, OperationError> {
         let snapshot = self.api.backend.snapshot(SnapshotScope::VOLUMES).await?;
         let mut sources = Vec::new();
 
         for name in job.targets.iter().filter_map(Target::volume) {
-            let node = Endpoint::of_volume(&snapshot, name)?;
+            let node = Endpoint::of_volume(&snapshot, name)
+                .map_err(|_| OperationError::SourceLost(name.to_owned()))?;
             if job.method.consistency == Consistency::Stop {
                 find_source(self.api, &node, name).await?;
             } else {
@@ -328,7 +338,10 @@ impl<'a> OperationRun<'a> {
         }
 
         for (source, upload) in sources.iter().zip(uploads) {
-            self.write_archive(source, None, upload).await?;
+            match self.write_archive(source, None, upload).await {
+                Err(OperationError::Volume(error)) => return Err(OperationError::LiveCopy(error)),
+                result => result?,
+            }
         }
         Ok(())
     }
