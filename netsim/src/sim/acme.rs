@@ -20,6 +20,7 @@ use peer_model::tls::{
 };
 use peer_model::voter_set::Epoch;
 use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// The lifetime of a certificate after the faults. It lets the cluster come to rest.
@@ -62,6 +63,8 @@ pub struct JobRun {
     /// The agent whose issuer runs the job.
     pub process: AgentProcess,
     job: AcmeJob,
+    /// Has no owner once the run is cancelled. A job that returns to the set gets a new run.
+    guard: Weak<()>,
     /// The epoch in which the job started.
     epoch: Epoch,
     step: Step,
@@ -264,13 +267,15 @@ pub fn update_jobs(ctx: &mut Context, cluster: &mut Cluster, n: usize, jobs: Vec
     let epoch = core.inspect().log().applied().term.epoch;
     let process = node.process();
 
-    let ids = jobs.iter().map(AcmeJob::id).collect();
-    let previous = std::mem::replace(&mut node.acme_jobs, ids);
+    let mut previous = std::mem::take(&mut node.acme_jobs);
 
     for job in jobs {
-        if previous.contains(&job.id()) {
+        let current = &mut cluster.nodes[n].acme_jobs;
+        if let Some(guard) = previous.remove(&job.id()) {
+            current.insert(job.id(), guard);
             continue;
         }
+        let guard = Arc::downgrade(current.entry(job.id()).or_default());
 
         ctx.log(Some(n), || format!("issuer: starts {:?}", job.id()));
         if let AcmeJob::Order(order) = &job {
@@ -280,6 +285,7 @@ pub fn update_jobs(ctx: &mut Context, cluster: &mut Cluster, n: usize, jobs: Vec
         let run = JobRun {
             process,
             job,
+            guard,
             epoch,
             step: Step::Begin,
         };
@@ -290,8 +296,8 @@ pub fn update_jobs(ctx: &mut Context, cluster: &mut Cluster, n: usize, jobs: Vec
 /// Schedules the next step of a run, unless its job was cancelled. A request that is already on its
 /// way to the CA therefore still takes effect.
 fn schedule(ctx: &mut Context, cluster: &mut Cluster, run: JobRun) {
-    let jobs = &cluster.nodes[run.process.node].acme_jobs;
-    if !jobs.contains(&run.job.id()) && !run.step.outlives_job() {
+    let is_cancelled = run.guard.strong_count() == 0;
+    if is_cancelled && !run.step.outlives_job() {
         return;
     }
 

@@ -20,7 +20,7 @@ use peer_model::record::Term;
 use peer_model::tls::{CertificateTable, JobId};
 use peer_model::trust::Role;
 use peer_model::wire::version::VersionRange;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
@@ -79,8 +79,8 @@ pub struct Node {
     pub mesh: Mesh,
     /// The certificates that the data plane serves.
     pub certificates: Arc<CertificateTable>,
-    /// The jobs that the agent's issuer should run.
-    pub acme_jobs: BTreeSet<JobId>,
+    /// The jobs that the agent's issuer should run. Dropping a value cancels that job's run.
+    pub acme_jobs: BTreeMap<JobId, Arc<()>>,
     /// The node's router on the cluster network.
     pub router: Router,
     /// The node's containers that are not tasks.
@@ -164,7 +164,7 @@ impl Node {
             engine: Engine::new(plan.seed, index, conditions.engine_latency_us),
             mesh: Mesh::default(),
             certificates: Arc::default(),
-            acme_jobs: BTreeSet::new(),
+            acme_jobs: BTreeMap::new(),
             router: Router::new(plan, index),
             standalone: Standalone::default(),
             planned_role,
