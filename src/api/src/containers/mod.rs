@@ -162,7 +162,7 @@ async fn locate(
     resolve::find(api, route).await
 }
 
-/// Parses `ID-NODE`, the id that [`forward`] gives to an exec instance of another node.
+/// Parses `ID-NODE`, the id that [`forward()`] gives to an exec instance of another node.
 fn locate_exec_instance(reference: &str) -> Option<Destination> {
     let (id, node) = reference.split_once('-')?;
     Some(Destination {
