@@ -38,7 +38,7 @@ const READABLE: &str = "/_ping /version /info /swarm /nodes /nodes/x /services /
                         /peer/status /peer/mesh /peer/settings /peer/audit /peer/network/settings \
                         /peer/volumes /peer/volumes/x /peer/images /peer/services/x/history \
                         /peer/services/x/canary /peer/routes /peer/tls/certificates \
-                        /peer/tls/settings /peer/services/x/runs";
+                        /peer/tls/settings /peer/services/x/runs /peer/alerts";
 
 /// Returns the configuration of a node with a TCP API and a dashboard that is not on loopback.
 fn node_config(dir: &Path, number: usize, join: Option<JoinTarget>) -> AgentConfig {

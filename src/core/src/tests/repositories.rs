@@ -170,8 +170,9 @@ fn missed_week_gives_one_backup_and_one_check() {
 
 #[test]
 fn schedule_follows_clock_that_was_corrected() {
-    let cluster = Cluster::with_backups(&[Full], "0 12 * * *");
-    let corrected = cluster.now().wall - 365 * DAY;
+    let mut cluster = Cluster::with_backups(&[Full], "0 12 * * *");
+    let corrected = cluster.now().wall;
+    cluster.skip(5 * DAY);
 
     let changes = planner::plan(&cluster.cores[0].cluster, corrected);
 

@@ -28,6 +28,7 @@ fn empty_snapshot() -> Map<String, Value> {
         "epoch": 1,
         "quorum": true,
         "conditions": [],
+        "alerts": [],
     });
     Map::from_iter([("cluster".to_owned(), cluster)])
 }

@@ -3,6 +3,7 @@
 //! This module covers a workflow from an empty cluster to a drained node, and an agent restart.
 
 mod accessibility;
+mod backups;
 mod fake_agent;
 mod rollout;
 

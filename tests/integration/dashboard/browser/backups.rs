@@ -1,0 +1,47 @@
+//! Tests of the last backup of a volume, and of the active alerts.
+
+use super::accessibility::assert_accessible;
+use super::{Browser, dashboard_link};
+use crate::support::cli::{CliHarness, PEER};
+use crate::support::http;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dashboard_and_metrics_show_last_backup_and_active_alert() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let repository = tempfile::tempdir().unwrap();
+    let url = repository.path().display();
+    cli.write_file("password", "hunter2");
+
+    for command in [
+        &format!("volume repo add nas --init --url {url} --password-file password"),
+        "service create --name db --mount src=data,dst=/data demo/greeter:1",
+        "volume backup data",
+        "service update -d --label-add peer.backup.repo=typo db",
+    ] {
+        cli.run(0, command).await;
+    }
+
+    let browser = Browser::start(1280, 900).await;
+    let (addr, token) = dashboard_link(&cli.demo, 0);
+    browser.open(&format!("http://{addr}/#token={token}")).await;
+    browser
+        .wait_for_text(
+            "[data-part=alerts]",
+            r"PeerBackupMisconfigured\s+service db",
+        )
+        .await;
+    assert_accessible(&browser, "the active alerts").await;
+
+    browser.eval("location.hash = '#/volumes'").await;
+    browser
+        .wait_for_text("[data-part=volumes]", r"\d to nas \(stop\)")
+        .await;
+
+    let metrics = http::get("/metrics").send(addr).await.body;
+    for series in [
+        "peer_alerts_active 1\n",
+        "peer_backup_last_success_timestamp_seconds{volume=\"data\"}",
+    ] {
+        assert!(metrics.contains(series), "{metrics}");
+    }
+}
