@@ -403,8 +403,19 @@ fn prometheus_discovers_same_targets_as_on_swarm() {
     );
 
     let on_swarm = discover_targets(&cluster, "docker", &cluster.lab.engine_socket(1));
+
+    // An engine that leaves with running tasks can keep their overlays, whose names peer needs.
+    cluster.run(1, "docker service rm $(docker service ls -q)");
     for node in [2, 1] {
-        cluster.run(node, "docker swarm leave --force");
+        cluster.wait_until(1, "the tasks of Swarm are gone", || {
+            cluster.docker(node, &["ps", "-aq"]).is_empty()
+        });
+    }
+    for node in [2, 1] {
+        cluster.run(
+            node,
+            "docker swarm leave --force && docker network prune -f",
+        );
     }
     eprintln!("{}", on_swarm.join("\n"));
 
