@@ -221,8 +221,14 @@ pub async fn restore(
     }
 
     let snapshots = plan(args, &volumes, client, console).await?;
-    let (Some(output), [snapshot]) = (&args.output, &snapshots[..]) else {
+    let Some(output) = &args.output else {
         return write_volumes(args, &snapshots, client, console).await;
+    };
+    let [snapshot] = &snapshots[..] else {
+        return Err(CliError::new(format!(
+            "--output needs one snapshot, but the agent selected {}",
+            snapshots.len()
+        )));
     };
 
     let path = format!("/peer/snapshots/{}/export", snapshot.id);
@@ -273,7 +279,6 @@ async fn restore_lost(
     if lost.is_empty() && errors.is_empty() {
         console.note("No volume is lost. To restore a volume anyway, name it.");
     }
-    report_unknown_volumes(&list.volumes, client, console).await?;
 
     while let Some(name) = lost.pop_first() {
         let snapshots = match plan(args, &name, client, console).await {
@@ -292,6 +297,11 @@ async fn restore_lost(
         }
     }
 
+    // This reads every repository. It comes last, so that an unreachable one delays no restore.
+    if let Err(error) = report_unknown_volumes(&list.volumes, client, console).await {
+        errors.push(error);
+    }
+
     combine_errors(errors)
 }
 
@@ -303,7 +313,10 @@ async fn report_unknown_volumes(
 ) -> Result<(), CliError> {
     for Repo { name, .. } in client.get::<Vec<Repo>>("/peer/repos").await? {
         let Ok(snapshots) = fetch_snapshots(Some(&name), None, client).await else {
-            console.warn(&format!("cannot list the snapshots in {name}"));
+            console.warn(&format!(
+                "cannot list the snapshots in {name}; for the reason, run \
+                 `peer volume snapshots --repo {name}`"
+            ));
             continue;
         };
 
