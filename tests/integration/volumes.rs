@@ -127,8 +127,7 @@ async fn move_copies_all_volumes_of_task_and_overwrites_only_on_request() {
 
     let output = cli.try_run(0, "volume move data node3").await;
     assert!(
-        output.stderr.contains("wal: copied 3.001MiB to node3")
-            && output.stderr.contains("SHA-256"),
+        output.stderr.contains("wal: copied 3.001MiB to node3"),
         "{output:?}"
     );
     assert_eq!(output.expect_success(), "data\n");

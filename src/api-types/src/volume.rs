@@ -100,9 +100,6 @@ pub struct VolumeProgress {
     pub hostname: String,
     /// The number of bytes of the volume's tar archive that the destination has received.
     pub bytes: u64,
-    /// The SHA-256 checksum of that archive in hexadecimal. Set in the stage `copied`.
-    #[serde(rename = "SHA256", skip_serializing_if = "String::is_empty")]
-    pub sha256: String,
     /// The reason for the stage `failed`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<ErrorBody>,

@@ -412,7 +412,6 @@ pub async fn transfer(
             volume,
             hostname,
             bytes,
-            sha256,
             error,
         } = parse_response(&line)?;
         let size = format_size(bytes);
@@ -428,7 +427,7 @@ pub async fn transfer(
                 status.clear(console);
                 let seconds = copy_started.elapsed().as_secs_f64();
                 console.note(&format!(
-                    "{volume}: copied {size} to {hostname} in {seconds:.1} s, SHA-256 {sha256}"
+                    "{volume}: copied {size} to {hostname} in {seconds:.1} s"
                 ));
             }
             TransferStage::Replacing => {

@@ -19,7 +19,6 @@ use peer_model::disk::DiskSpace;
 use peer_model::ids::NodeId;
 use peer_model::record::Hlc;
 use peer_transport::stream::{FrameLimits, read_message, write_message};
-use ring::digest;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::SocketAddr;
@@ -123,27 +122,21 @@ pub enum Message {
     Staged(Checksum),
 }
 
-/// The size and the SHA-256 hash of an archive.
+/// The size and the checksum of an archive.
+///
+/// The transport authenticates the data, so this only has to detect parts that were lost or damaged
+/// inside an agent. A cryptographic hash would cost more CPU time than the encryption.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checksum {
     pub bytes: u64,
-    /// In hexadecimal.
-    pub sha256: String,
+    pub crc32: u32,
 }
 
 /// Computes a [`Checksum`].
+#[derive(Default)]
 pub struct Hasher {
-    context: digest::Context,
+    context: crc32fast::Hasher,
     pub bytes: u64,
-}
-
-impl Default for Hasher {
-    fn default() -> Self {
-        Self {
-            context: digest::Context::new(&digest::SHA256),
-            bytes: 0,
-        }
-    }
 }
 
 impl Hasher {
@@ -155,7 +148,7 @@ impl Hasher {
     pub fn finish(self) -> Checksum {
         Checksum {
             bytes: self.bytes,
-            sha256: hex::encode(self.context.finish()),
+            crc32: self.context.finalize(),
         }
     }
 }
@@ -332,9 +325,13 @@ mod tests {
     #[tokio::test]
     async fn archive_ends_only_with_matching_checksum() {
         let matching = receive(async |writer| writer.send(end(b"abc")).await.unwrap()).await;
-        assert!(
-            matches!(matching, Ok(ArchiveItem::End(Checksum { bytes: 3, sha256 })) if sha256.starts_with("ba7816bf"))
-        );
+        assert!(matches!(
+            matching,
+            Ok(ArchiveItem::End(Checksum {
+                bytes: 3,
+                crc32: 0x3524_41c2
+            }))
+        ));
         let different = receive(async |writer| writer.send(end(b"abd")).await.unwrap()).await;
         assert!(matches!(different, Err(VolumeError::Checksum)));
         assert!(matches!(
@@ -443,7 +440,7 @@ mod tests {
                 "End",
                 Message::End(Checksum {
                     bytes: 1_004,
-                    sha256: "ba7816bf".into(),
+                    crc32: 0x3524_41c2,
                 }),
             ),
             ("Failed", Message::Failed("disk full".into())),

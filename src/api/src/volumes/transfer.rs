@@ -693,13 +693,12 @@ impl Transfer {
                 })
             };
             on_progress(0);
-            let Checksum { bytes, sha256 } = self
+            let Checksum { bytes, .. } = self
                 .write_copy(api, copy, holds.version(name), route, staged, on_progress)
                 .await?;
 
             send(VolumeProgress {
                 bytes,
-                sha256,
                 ..self.report(TransferStage::Copied, name)
             });
         }
