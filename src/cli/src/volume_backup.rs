@@ -311,6 +311,8 @@ async fn report_unknown_volumes(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
+    let known: BTreeSet<&String> = known.iter().map(|volume| &volume.name).collect();
+
     for Repo { name, .. } in client.get::<Vec<Repo>>("/peer/repos").await? {
         let Ok(snapshots) = fetch_snapshots(Some(&name), None, client).await else {
             console.warn(&format!(
@@ -323,7 +325,7 @@ async fn report_unknown_volumes(
         let unknown: BTreeSet<String> = snapshots
             .into_iter()
             .map(|snapshot| snapshot.volume)
-            .filter(|volume| !volume.is_empty() && known.iter().all(|known| known.name != *volume))
+            .filter(|volume| !volume.is_empty() && !known.contains(volume))
             .collect();
         if !unknown.is_empty() {
             console.warn(&format!(

@@ -165,8 +165,9 @@ impl<'a> OperationRun<'a> {
             uploads.push(self.limit(restic.upload(labels)).await?);
         }
 
+        let is_cluster = matches!(job.targets[..], [Target::Cluster(_)]);
         match job.method.consistency {
-            _ if sources.is_empty() => self.limit(self.write_cluster(&mut uploads)).await?,
+            _ if is_cluster => self.limit(self.write_cluster(&mut uploads)).await?,
             Consistency::Dump => self.limit(self.write_dump(job, &mut uploads)).await?,
             Consistency::Stop => {
                 let mut holds = Holds::new(self.api.clone());
