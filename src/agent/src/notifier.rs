@@ -156,6 +156,8 @@ impl ReceiverTask {
         self.local_tracker.record_delivery(due.clone());
         self.shared_tracker.record_delivery(due);
         self.update_local(observation, &receiver).await;
+
+        // The tracker keeps the delivery, so the next step repeats a failed commit.
         let _ = self.update_shared(observation, &mut receiver).await;
     }
 
@@ -296,9 +298,18 @@ struct LocalIncidents {
 impl LocalIncidents {
     /// Reads the file. A damaged one counts as empty, which at worst repeats a message.
     async fn load(path: PathBuf) -> Self {
-        let bytes = tokio::fs::read(&path).await.unwrap_or_default();
-        let incidents = serde_json::from_slice(&bytes).unwrap_or_default();
+        let incidents = Self::read(&path).await.unwrap_or_else(|error| {
+            tracing::warn!(path = %path.display(), %error, "cannot read the incidents of this node");
+            Vec::new()
+        });
         Self { path, incidents }
+    }
+
+    async fn read(path: &Path) -> std::io::Result<Vec<Incident>> {
+        match tokio::fs::read(path).await {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
+            bytes => Ok(serde_json::from_slice(&bytes?)?),
+        }
     }
 
     /// Replaces the list. A failing disk is one of the alerts, so it must not block the messages.
