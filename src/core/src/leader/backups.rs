@@ -1,17 +1,17 @@
-//! Runs the [planner of backups](crate::repositories::planner).
-//!
-//! A plan depends on services, tasks, nodes and the wall clock, so it is simply repeated. A cluster
-//! without a repository has no timer.
+//! Runs the [planner of backups](crate::repositories::planner) after a change and when work is due.
 
 use crate::cluster::ClusterState;
 use crate::entries::Changes;
 use crate::repositories::planner;
+use crate::repositories::policies::scheduled_backups;
 use peer_model::record::Key;
-use peer_model::time::{MonoTime, Now};
+use peer_model::time::{MonoTime, Now, WallTime};
 use std::time::Duration;
 
-/// The time between two plans. It is the resolution of a schedule.
-const PLAN_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause between two plans while records change. It combines the many changes of a rollout.
+const CHANGE_PAUSE: Duration = Duration::from_secs(1);
+/// The longest pause. It bounds the delay after a step of the wall clock.
+const MAX_PAUSE: Duration = Duration::from_secs(60);
 
 /// Schedules the plans of one term.
 #[derive(Default)]
@@ -19,27 +19,33 @@ pub enum BackupScheduler {
     /// The next step is a plan.
     #[default]
     Due,
-    /// The next plan is due at this time.
-    Waiting(MonoTime),
+    /// The next plan is due `pause` after the previous one.
+    Waiting { planned: MonoTime, pause: Duration },
     /// The cluster has no repository.
     Idle,
 }
 
 impl BackupScheduler {
-    /// Schedules a plan if `key` is a record of the backups.
+    /// Schedules a plan if one depends on the record of `key`.
     pub fn record_changed(&mut self, key: &Key) {
-        if matches!(
-            key,
-            Key::Repository(_) | Key::RepositoryWork(_) | Key::BackupStatus(_)
-        ) {
-            *self = Self::Due;
+        match key {
+            // An operator may be waiting for the next operation.
+            Key::Repository(_) | Key::RepositoryWork(_) | Key::BackupStatus(_) => *self = Self::Due,
+            _ => self.cluster_changed(),
+        }
+    }
+
+    /// Schedules a plan soon, because a service, a task or a node may have changed.
+    pub fn cluster_changed(&mut self) {
+        if let Self::Waiting { pause, .. } = self {
+            *pause = CHANGE_PAUSE.min(*pause);
         }
     }
 
     /// Returns when [`Self::handle_deadline`] must next run.
     pub fn deadline(&self) -> Option<MonoTime> {
         match self {
-            Self::Waiting(until) => Some(*until),
+            Self::Waiting { planned, pause } => Some(*planned + *pause),
             Self::Due | Self::Idle => None,
         }
     }
@@ -59,9 +65,23 @@ impl BackupScheduler {
         }
 
         *self = match cluster.store.repositories().next() {
-            Some(_) => Self::Waiting(now.mono + PLAN_INTERVAL),
+            Some(_) => Self::Waiting {
+                planned: now.mono,
+                pause: pause_until_next_backup(cluster, now.wall),
+            },
             None => Self::Idle,
         };
         planner::plan(cluster, now.wall)
     }
+}
+
+/// Checks and lost reports are not urgent, so [`MAX_PAUSE`] covers them. A backup that is already
+/// due waits for another operation, whose end changes a record.
+fn pause_until_next_backup(cluster: &ClusterState, now: WallTime) -> Duration {
+    scheduled_backups(cluster)
+        .iter()
+        .filter_map(|backup| planner::due_at(backup, &cluster.store))
+        .filter(|due| *due > now)
+        .map(|due| due.since(now))
+        .fold(MAX_PAUSE, Duration::min)
 }

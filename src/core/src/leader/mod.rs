@@ -298,6 +298,7 @@ impl Leader {
     pub fn liveness_changed(&mut self) {
         if let Some(state) = &mut self.state {
             state.planner.cluster_changed();
+            state.backups.cluster_changed();
         }
     }
 
