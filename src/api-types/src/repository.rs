@@ -102,6 +102,12 @@ pub struct BackupSnapshot {
     pub size: u64,
     /// `stop`, `dump` or `live`.
     pub consistency: String,
+    /// `scheduled` or `manual`. It is set only if the snapshot was read from the repository.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub trigger: String,
+    /// When its series began, within which retention applies. It is set together with `trigger`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub series: String,
 }
 
 /// The response of `GET /peer/restore-plan`: the snapshots from which volumes would be restored.

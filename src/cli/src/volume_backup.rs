@@ -149,8 +149,24 @@ fn describe(snapshot: &BackupSnapshot) -> String {
     )
 }
 
-const HEADER: [&str; 5] = ["ID", "VOLUME", "TIME", "SIZE", "CONSISTENCY"];
-const FIELDS: [&str; 5] = ["ID", "Volume", "Time", "Size", "Consistency"];
+const HEADER: [&str; 7] = [
+    "ID",
+    "VOLUME",
+    "TIME",
+    "SIZE",
+    "CONSISTENCY",
+    "TRIGGER",
+    "SERIES",
+];
+const FIELDS: [&str; 7] = [
+    "ID",
+    "Volume",
+    "Time",
+    "Size",
+    "Consistency",
+    "Trigger",
+    "Series",
+];
 
 /// Runs `peer volume snapshots`.
 pub async fn snapshots(
@@ -189,6 +205,8 @@ pub async fn snapshots(
             format_time(&snapshot.time),
             format_size(snapshot.size),
             snapshot.consistency,
+            snapshot.trigger,
+            format_time(&snapshot.series),
         ];
         rows.push(Row::new(id, &FIELDS, cells));
     }

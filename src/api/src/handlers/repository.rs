@@ -234,6 +234,12 @@ impl Listing {
     }
 
     fn render(&self, snapshot: &Snapshot) -> BackupSnapshot {
+        let trigger = if snapshot.labels.is_scheduled {
+            "scheduled"
+        } else {
+            "manual"
+        };
+
         BackupSnapshot {
             id: snapshot.id.clone(),
             repo: self.repository.clone(),
@@ -241,6 +247,8 @@ impl Listing {
             time: snapshot.labels.started.rfc3339(),
             size: snapshot.bytes,
             consistency: snapshot.labels.consistency.as_str().to_owned(),
+            trigger: trigger.to_owned(),
+            series: snapshot.labels.series.rfc3339(),
         }
     }
 }

@@ -110,6 +110,7 @@ impl BackupSuccess {
             time: self.time.rfc3339(),
             size: self.snapshot.bytes,
             consistency: self.consistency.as_str().to_owned(),
+            ..BackupSnapshot::default()
         }
     }
 }

@@ -88,6 +88,11 @@ fn retention_keeps_manual_backups_and_those_of_lost_volume() {
         "{kept}"
     );
 
+    assert_eq!(
+        site.run("peer volume snapshots --format '{{.Trigger}}' data"),
+        "manual\nscheduled"
+    );
+
     // A missing volume is no empty backup.
     site.run(
         "peer service scale db=0; docker ps -aq | xargs -r docker rm -f; docker volume rm data",
@@ -97,6 +102,10 @@ fn retention_keeps_manual_backups_and_those_of_lost_volume() {
     site.run("peer volume release data; peer service scale db=1");
     let empty = site.run("peer volume backup data");
     assert_eq!(listed(), format!("{kept}\n{empty}"));
+    assert_eq!(
+        site.run("peer volume snapshots --format '{{.Series}}' data | uniq | wc -l"),
+        "2"
+    );
     site.expect_error("volume restore --replace data", "may be of an empty volume");
 
     site.run(
