@@ -43,6 +43,19 @@ impl Query<'_> {
             .collect()
     }
 
+    /// Returns when the cluster's latest successful backup started, by the repository's name.
+    pub fn cluster_backup_times(&self) -> BTreeMap<String, WallTime> {
+        let mut times = BTreeMap::new();
+        for status in self.cluster.store.backup_statuses() {
+            if let Target::Cluster(repository) = &status.target
+                && let Some(success) = &status.success
+            {
+                times.insert(repository.clone(), success.time);
+            }
+        }
+        times
+    }
+
     /// Returns true if the leader may assign operations to this node.
     pub fn needs_restic(&self) -> bool {
         let has_repository = self.cluster.store.repositories().next().is_some();

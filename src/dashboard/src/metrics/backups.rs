@@ -3,6 +3,8 @@
 use super::scrape::{Scrape, labels};
 use peer_api::Snapshot;
 use peer_model::alert::Alert;
+use peer_model::time::WallTime;
+use std::collections::BTreeMap;
 
 /// Adds the latest backup of each volume, and the number of active alerts.
 pub fn add(scrape: &mut Scrape, snapshot: &Snapshot) {
@@ -36,5 +38,16 @@ pub fn add(scrape: &mut Scrape, snapshot: &Snapshot) {
         "alerts_active",
         "Conditions that are alerts",
         Alert::among(&snapshot.conditions).len(),
+    );
+}
+
+/// Adds the time of the cluster's latest backup in each repository.
+pub fn add_cluster(scrape: &mut Scrape, times: &BTreeMap<String, WallTime>) {
+    scrape.gauges(
+        "cluster_backup_last_success_timestamp_seconds",
+        "When the cluster's last successful backup into the repository started",
+        times
+            .iter()
+            .map(|(name, time)| (labels(&[("repo", name.as_str())]), time.0 / 1_000)),
     );
 }

@@ -27,6 +27,7 @@ use peer_core::Core;
 use peer_core::view::{HealthView, HostCertificateView, RunSummary};
 use peer_model::disk::DiskSpace;
 use peer_model::host::HostName;
+use peer_model::time::WallTime;
 use scrape::Scrape;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,6 +42,7 @@ struct CoreSample {
     disk_space: Option<DiskSpace>,
     certificates: BTreeMap<HostName, HostCertificateView>,
     runs: Vec<RunSummary>,
+    cluster_backups: BTreeMap<String, WallTime>,
 }
 
 impl CoreSample {
@@ -52,6 +54,7 @@ impl CoreSample {
             disk_space: core.query().disk_space(),
             certificates: core.query().host_certificates(),
             runs: core.query().run_summaries(),
+            cluster_backups: core.query().cluster_backup_times(),
         }
     }
 }
@@ -76,6 +79,7 @@ pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: Header
         disk_space,
         certificates,
         runs,
+        cluster_backups,
     } = dashboard.agent.query(CoreSample::capture).await?;
     let router = dashboard.routers.local_stats().await;
     let mesh = dashboard.mesh.view();
@@ -86,6 +90,7 @@ pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: Header
     jobs::scheduled(&mut scrape, &runs);
     sampled::volumes(&mut scrape, &snapshot);
     backups::add(&mut scrape, &snapshot);
+    backups::add_cluster(&mut scrape, &cluster_backups);
     sampled::disk_space(&mut scrape, disk_space, &snapshot);
     sampled::health(&mut scrape, &health, &snapshot);
     scrape.gauge(

@@ -16,6 +16,7 @@ async fn dashboard_and_metrics_show_last_backup_and_active_alert() {
         &format!("volume repo add nas --init --url {url} --password-file password"),
         "service create --name db --mount src=data,dst=/data demo/greeter:1",
         "volume backup data",
+        "cluster backup --repo nas",
         "service update -d --label-add peer.backup.repo=typo db",
     ] {
         cli.run(0, command).await;
@@ -40,6 +41,7 @@ async fn dashboard_and_metrics_show_last_backup_and_active_alert() {
     let metrics = http::get("/metrics").send(addr).await.body;
     for series in [
         "peer_alerts_active 1\n",
+        "peer_cluster_backup_last_success_timestamp_seconds{repo=\"nas\"}",
         "peer_backup_last_success_timestamp_seconds{volume=\"data\"}",
     ] {
         assert!(metrics.contains(series), "{metrics}");
