@@ -11,7 +11,7 @@ use peer_api_types::{BackupRequest, BackupResponse, ClusterBackupPolicy, UpdateR
 use peer_backup::{DecryptionKey, Recipient};
 use peer_model::backup::Backup;
 use peer_model::limits::MAX_BACKUP_BYTES;
-use peer_model::repository::RepositoryAccess;
+use peer_model::repository::{BackupSuccess, RepositoryAccess, Stored, Target};
 use peer_restic::{Content, Restic, Snapshot};
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -308,11 +308,11 @@ fn repository_error(error: impl Display) -> CliError {
 }
 
 async fn download_backup(access: RepositoryAccess, id: Option<&str>) -> Result<Backup, CliError> {
+    let location = access.location();
     let restic = Restic::new(access).await.map_err(repository_error)?;
     let snapshots = restic.snapshots().await.map_err(repository_error)?;
-    let mut download = restic
-        .download(select_snapshot(&snapshots, id)?)
-        .map_err(repository_error)?;
+    let snapshot = select_snapshot(&snapshots, id)?;
+    let mut download = restic.download(snapshot).map_err(repository_error)?;
 
     let mut plaintext = Vec::new();
     while let Some(part) = download.next().await.map_err(repository_error)? {
@@ -322,7 +322,30 @@ async fn download_backup(access: RepositoryAccess, id: Option<&str>) -> Result<B
         }
     }
 
-    peer_backup::decode(&plaintext).map_err(repository_error)
+    let mut backup = peer_backup::decode(&plaintext).map_err(repository_error)?;
+    record_as_last_backup(&mut backup, snapshot, &location);
+    Ok(backup)
+}
+
+/// Adds the `snapshot` that holds `backup`, which can itself name only the one before.
+fn record_as_last_backup(backup: &mut Backup, snapshot: &Snapshot, location: &str) {
+    let mut repositories = backup.repositories.iter();
+    let Some(repository) = repositories.find(|repository| repository.location == location) else {
+        return;
+    };
+
+    let target = Target::Cluster(repository.name.clone());
+    let success = BackupSuccess {
+        time: snapshot.labels.started,
+        repository: repository.name.clone(),
+        snapshot: Stored {
+            id: snapshot.id.clone(),
+            bytes: snapshot.bytes,
+        },
+        consistency: snapshot.labels.consistency,
+    };
+    backup.last_backups.retain(|(other, _)| *other != target);
+    backup.last_backups.push((target, success));
 }
 
 /// Returns the newest backup of a cluster whose id starts with `id`. `snapshots` is oldest first.

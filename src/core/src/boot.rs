@@ -29,11 +29,12 @@ use peer_executor::Executor;
 use peer_lease::{DurableState, Lease};
 use peer_log::Log;
 use peer_membership::Membership;
+use peer_model::audit::{Actor, AuditEntry};
 use peer_model::engine::ContainerOwner;
 use peer_model::ids::TaskId;
 use peer_model::limits;
 use peer_model::node::NodeSpec;
-use peer_model::record::{ClusterSettings, Key, Term, Value};
+use peer_model::record::{ClusterSettings, Key, Term, Value, WriteId};
 use peer_model::spec::{Constraint, NodeAttribute};
 use peer_model::time::{MonoTime, Now, WallTime};
 use peer_model::trust::{Admission, NodeKeys, Role};
@@ -275,8 +276,14 @@ impl Core {
     /// Commits the first entry of a new cluster, and returns its disk writes.
     fn found_cluster(&mut self, boot: &Boot, first_boot: FirstBoot, now: Now) -> Writes {
         let index = first_index(&first_boot, now);
-        let changes = self
-            .initial_values(boot, first_boot, now)
+        let is_restored = is_restored(&first_boot);
+        let mut values = self.initial_values(boot, first_boot, now);
+        if is_restored {
+            let entry = self.restore_audit_entry(boot, now);
+            values.insert(Key::Audit(entry.id), Value::Audit(entry));
+        }
+
+        let changes = values
             .into_iter()
             .map(|(key, value)| (key, Some(value)))
             .collect();
@@ -296,6 +303,22 @@ impl Core {
         // `start_components` reports every record as changed.
         while store.poll_output().is_some() {}
         all_writes
+    }
+
+    /// Returns the entry that explains why a restored cluster has objects, but no audit log.
+    fn restore_audit_entry(&mut self, boot: &Boot, now: Now) -> AuditEntry {
+        AuditEntry {
+            id: WriteId {
+                hlc: self.cluster.store.next_version(now),
+                author: boot.node,
+            },
+            time: now.wall,
+            hostname: boot.hostname.clone(),
+            actor: Actor::agent(),
+            action: "cluster.restore".to_owned(),
+            object: String::new(),
+            revision: None,
+        }
     }
 
     /// Returns the first records of a new cluster. The initial values in `first_boot` are in
@@ -456,8 +479,14 @@ fn read_value<T: serde::de::DeserializeOwned>(
 /// A restored cluster lacks the replies of the original one. It starts at the time in milliseconds,
 /// far above that cluster's indexes, so that a retry of an old command is not decided again.
 fn first_index(first_boot: &FirstBoot, now: Now) -> u64 {
-    let mut keys = first_boot.initial_values.iter().map(|(key, _)| key);
-    let is_restored = keys.any(|key| matches!(key, Key::FormerNode(_)));
+    if is_restored(first_boot) {
+        now.wall.0.max(1)
+    } else {
+        1
+    }
+}
 
-    if is_restored { now.wall.0.max(1) } else { 1 }
+fn is_restored(first_boot: &FirstBoot) -> bool {
+    let mut keys = first_boot.initial_values.iter().map(|(key, _)| key);
+    keys.any(|key| matches!(key, Key::FormerNode(_)))
 }

@@ -140,6 +140,11 @@ fn new_machines_restore_databases_secrets_and_certificates_from_repository() {
     );
     assert!(site.run("peer tls ls").contains("shop.test"));
     assert!(site.run("peer volume repo ls").contains("@daily"));
+    assert!(site.run("peer audit").contains("cluster.restore"));
+    assert_ne!(
+        site.run("peer volume repo ls --format '{{.LastClusterBackup}}'"),
+        ""
+    );
     assert!(site.run("peer volume inspect stop").contains("offsite"));
     site.tear_down();
 }
