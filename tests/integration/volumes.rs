@@ -322,7 +322,7 @@ async fn imported_volume_attracts_task_and_exports_same_archive() {
     engine(&cli, 2).set_volume("data", &archive(2)[..2 << 20]);
     cli.try_run(0, "volume export -o out.tar data")
         .await
-        .expect_error("the archive of data is incomplete");
+        .expect_error("the tar archive is incomplete");
     assert!(
         std::fs::read(path("out.tar")).unwrap() == archive(1) && !path("out.tar.partial").exists()
     );

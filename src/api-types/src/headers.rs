@@ -24,3 +24,10 @@ pub const QUEUE_HEADER: &str = "peer-queue";
 /// Response header, with the value `true`. The node could not confirm that its state is current, so
 /// the response may lack recent changes.
 pub const STALE_HEADER: &str = "peer-stale";
+
+/// Trailer of an export whose request had `trailer=1`. It is [`EXPORT_COMPLETE`], or else the reason
+/// for the failure, percent-encoded. Without the trailer, the data is incomplete.
+pub const EXPORT_RESULT_TRAILER: &str = "peer-export-result";
+
+/// The value of [`EXPORT_RESULT_TRAILER`] after all data.
+pub const EXPORT_COMPLETE: &str = "complete";

@@ -14,7 +14,8 @@ use super::volume_backup;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use peer_api_types::{
-    TransferStage, UpdateResponse, Volume, VolumeList, VolumeMove, VolumeProgress, percent_encode,
+    EXPORT_COMPLETE, EXPORT_RESULT_TRAILER, TransferStage, UpdateResponse, Volume, VolumeList,
+    VolumeMove, VolumeProgress, percent_encode,
 };
 use peer_model::units::format_size;
 use std::io::IsTerminal;
@@ -449,7 +450,11 @@ pub async fn transfer(
 async fn export(args: &Export, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let source = ExportSource {
         volume: &args.volume,
-        request_path: action_path(&args.volume, "export", &[("live", flag(args.live))]),
+        request_path: action_path(
+            &args.volume,
+            "export",
+            &[("live", flag(args.live)), ("trailer", "1")],
+        ),
     };
     save(&source, args.output.as_deref(), client, console).await
 }
@@ -458,7 +463,7 @@ async fn export(args: &Export, client: &Client, console: &mut Console) -> Result
 pub struct ExportSource<'a> {
     /// The volume's name, for messages.
     pub volume: &'a str,
-    /// The path and the query of the request.
+    /// The path and the query of the request, which must have `trailer=1`.
     pub request_path: String,
 }
 
@@ -560,10 +565,9 @@ async fn copy_archive(
 
     let mut bytes = 0;
     loop {
-        let part = next_part(response).await.map_err(|error| {
-            CliError::new(format!("the archive of {volume} is incomplete: {error}"))
-                .hint("the agent closes the connection after an error; see: journalctl -u peer")
-        })?;
+        let part = next_part(response)
+            .await
+            .map_err(|error| incomplete(volume, error))?;
         let Some(part) = part else { break };
 
         out.write_all(&part).await.map_err(write_error)?;
@@ -577,7 +581,15 @@ async fn copy_archive(
     }
 
     out.flush().await.map_err(write_error)?;
-    Ok(bytes)
+    match response.trailer(EXPORT_RESULT_TRAILER).as_deref() {
+        Some(EXPORT_COMPLETE) => Ok(bytes),
+        Some(reason) => Err(incomplete(volume, peer_model::problem::printable(reason))),
+        None => Err(incomplete(volume, "the agent did not confirm its end")),
+    }
+}
+
+fn incomplete(volume: &str, reason: impl std::fmt::Display) -> CliError {
+    CliError::new(format!("the archive of {volume} is incomplete: {reason}"))
 }
 
 #[cfg(test)]

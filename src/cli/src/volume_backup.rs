@@ -252,7 +252,10 @@ pub async fn restore(
     let path = format!("/peer/snapshots/{}/export", snapshot.id);
     let source = ExportSource {
         volume: &snapshot.volume,
-        request_path: with_optional_query(&path, &[("repo", Some(&snapshot.repo))]),
+        request_path: with_optional_query(
+            &path,
+            &[("repo", Some(&snapshot.repo)), ("trailer", Some("1"))],
+        ),
     };
     let file = Some(output.as_path()).filter(|path| *path != Path::new("-"));
     save(&source, file, client, console).await

@@ -11,6 +11,7 @@ pub mod canary;
 pub mod cert;
 pub mod cluster_network;
 pub mod events;
+mod export;
 pub mod identity;
 pub mod image;
 pub mod logs;

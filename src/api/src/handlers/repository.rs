@@ -10,8 +10,6 @@ use crate::volumes::restore::{self, SnapshotPicker};
 use crate::{Api, SnapshotScope, wall_time};
 use axum::body::{Body, Bytes};
 use axum::http::StatusCode;
-use axum::http::header::CONTENT_TYPE;
-use axum::response::IntoResponse;
 use futures_util::{Stream, StreamExt, stream};
 use peer_api_types::{BackupSnapshot, ClusterBackupPolicy, RepoSpec, RestorePlan};
 use peer_core::io::{Request, RequestError, ResourceKind};
@@ -334,16 +332,11 @@ pub async fn restore(api: &Arc<Api>, call: &ParsedRequest) -> ApiResult {
     Ok(response::json_lines(transfer.start(api.clone(), uploads)))
 }
 
-/// Handles `POST /peer/snapshots/ID/export`. After a failure, the response ends with an error of
-/// the connection, so that a client cannot mistake it for the whole file.
+/// Handles `POST /peer/snapshots/ID/export`.
 pub async fn export(api: &Api, id: &str, call: &ParsedRequest) -> ApiResult {
     let listing = Listing::read(api, call, "").await?;
-    let mut rest = Box::pin(parts(listing.download(api, listing.find(id)?).await?));
-
-    // An error before the first part can still become an error response.
-    let first = rest.next().await.transpose()?;
-    let body = Body::from_stream(stream::iter(first.map(Ok)).chain(rest));
-    Ok(([(CONTENT_TYPE, "application/octet-stream")], body).into_response())
+    let download = listing.download(api, listing.find(id)?).await?;
+    super::export::respond(call, "application/octet-stream", parts(download)).await
 }
 
 fn parts(download: Download) -> impl Stream<Item = Result<Bytes, ResticError>> {

@@ -7,11 +7,9 @@ use crate::response::{self, ApiError, ApiResult};
 use crate::volumes::transfer::{self, ExportItem, Transfer};
 use crate::volumes::{Endpoint, VolumeError, mounted_names};
 use crate::{Api, Snapshot, lookup};
-use axum::body::Body;
 use axum::extract::Request;
 use axum::http::HeaderMap;
-use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
-use axum::response::IntoResponse;
+use axum::http::header::CONTENT_LENGTH;
 use futures_util::{StreamExt, stream};
 use peer_api_types::{
     TransferStage, Volume, VolumeCopy, VolumeList, VolumeProgress, VolumeState, Warning,
@@ -461,8 +459,7 @@ fn archive_bytes(query: &Query, headers: &HeaderMap) -> Result<u64, ApiError> {
         .map_err(|_| ApiError::invalid("size: expected a number of bytes"))
 }
 
-/// Handles `POST /peer/volumes/NAME/export`. After a failure, the response ends with an error of
-/// the connection, so that a client cannot mistake it for a complete archive.
+/// Handles `POST /peer/volumes/NAME/export`.
 pub async fn export(api: &Arc<Api>, name: &str, call: &ParsedRequest) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
     binding(api, &snapshot, name).await?;
@@ -470,19 +467,12 @@ pub async fn export(api: &Arc<Api>, name: &str, call: &ParsedRequest) -> ApiResu
     let mut items =
         transfer::start_export(api.clone(), &snapshot, name, call.query.flag("live")).await?;
 
-    // An error before the first part can still become an error response.
-    let first = or_stopped(items.recv().await)?;
-    let rest = stream::poll_fn(move |context| {
+    let parts = stream::poll_fn(move |context| {
         items
             .poll_recv(context)
             .map(|item| or_stopped(item).transpose())
     });
-    let parts = stream::iter(first.map(Ok)).chain(rest);
-    Ok((
-        [(CONTENT_TYPE, "application/x-tar")],
-        Body::from_stream(parts),
-    )
-        .into_response())
+    super::export::respond(call, "application/x-tar", parts).await
 }
 
 /// Converts the end of an export's channel to an error. A complete export ends with its own item.

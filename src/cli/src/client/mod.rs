@@ -23,7 +23,7 @@ use super::ssh::{Session, SshAgent};
 use super::transfer::Upload;
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::{Bytes, Incoming};
-use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderValue, UPGRADE};
+use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderMap, HeaderValue, TE, UPGRADE};
 use hyper::upgrade::Upgraded;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
@@ -375,6 +375,9 @@ impl Client {
         timeout: Duration,
     ) -> ApiResult<ResponseStream> {
         let mut request = build_request(Method::POST, path, None, None)?;
+        request
+            .headers_mut()
+            .insert(TE, HeaderValue::from_static("trailers"));
         if let Some(archive) = archive {
             *request.body_mut() = Either::Right(archive);
             request
@@ -454,6 +457,7 @@ impl Client {
         let mut stream = ResponseStream {
             body: response.into_body(),
             multiplexed,
+            trailers: HeaderMap::new(),
             connection,
         };
         if status.is_success() {
@@ -547,6 +551,7 @@ impl Client {
 pub struct ResponseStream {
     body: Incoming,
     multiplexed: bool,
+    trailers: HeaderMap,
     connection: JoinHandle<hyper::Result<()>>,
 }
 
@@ -557,14 +562,20 @@ impl ResponseStream {
         self.multiplexed
     }
 
+    /// Returns the percent-decoded value of a trailer, after the end of the body.
+    pub fn trailer(&self, name: &str) -> Option<String> {
+        let decoded = percent_encoding::percent_decode(self.trailers.get(name)?.as_bytes());
+        Some(decoded.decode_utf8_lossy().into_owned())
+    }
+
     /// Returns the next chunk, or `None` at the end of the body.
     pub async fn next(&mut self) -> ApiResult<Option<Bytes>> {
         while let Some(frame) = self.body.frame().await {
             let frame = frame.map_err(|error| connection_lost(&error))?;
 
-            // A frame without data holds trailers, which are skipped.
-            if let Ok(bytes) = frame.into_data() {
-                return Ok(Some(bytes));
+            match frame.into_data() {
+                Ok(bytes) => return Ok(Some(bytes)),
+                Err(frame) => self.trailers = frame.into_trailers().unwrap_or_default(),
             }
         }
 

@@ -134,6 +134,11 @@ fn damaged_backup_of_second_volume_replaces_neither_volume() {
         packs.display()
     ));
 
+    let late_failure = site.run("peer volume restore -o - wal 2>&1 >/dev/null || echo status $?");
+    assert!(
+        late_failure.contains("incomplete: restic") && late_failure.ends_with("status 1"),
+        "{late_failure}"
+    );
     site.expect_error("volume restore --replace data wal", "data: copied");
 
     assert_eq!(site.in_volume(1, "data", "cat file"), "current");
