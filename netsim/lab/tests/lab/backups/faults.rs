@@ -248,3 +248,54 @@ fn hanging_storage_does_not_keep_task_stopped() {
     assert_eq!(site.snapshot_count(), 0);
     site.tear_down();
 }
+
+#[test]
+fn drain_during_backup_resumes_task_with_its_data() {
+    let site = Site::with_volume();
+    let checksum = site.write_data();
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| site.run("peer volume backup data"));
+
+        let restic = wait_for_busy_restic(site.cluster.lab.agent_pid(NODE).unwrap());
+        assert!(signal(&restic, "-STOP"));
+        site.run("peer node update --availability drain node2");
+        assert!(signal(&restic, "-CONT"));
+    });
+
+    assert_eq!(
+        site.run("restic dump latest /data.tar | tar -xO | cksum"),
+        checksum
+    );
+    site.wait_for_task(NODE);
+    site.tear_down();
+}
+
+#[test]
+fn locked_node_resumes_task_and_backs_up_after_unlock() {
+    let site = Site::with_volume();
+    let checksum = site.write_data();
+    site.run("peer cluster settings --autolock on");
+    let key = site.run("peer unlock-key -q");
+    let lab = &site.cluster.lab;
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| site.expect_error("volume backup data", "interrupted"));
+
+        wait_for_busy_restic(lab.agent_pid(NODE).unwrap());
+        lab.kill_agent(NODE).unwrap();
+    });
+    lab.spawn_agent(NODE).unwrap();
+    site.wait_until("the node is locked", || {
+        output_text(&site.cluster.try_peer(NODE, &["service", "ls"])).contains("unlock")
+    });
+    site.cluster.run(NODE, &format!("echo {key} | peer unlock"));
+
+    site.wait_for_task(NODE);
+    site.run("peer volume backup data");
+    assert_eq!(
+        site.run("restic dump latest /data.tar | tar -xO | cksum"),
+        checksum
+    );
+    site.tear_down();
+}
