@@ -527,8 +527,10 @@ NEEDS = [
 
 def meet(needs) -> dict:
     """Installs what is missing. Returns the reason for each need that remains unmet, by name."""
-    packages = {package for need in needs for package in need.missing_packages()}
-    install_packages(sorted(packages))
+    # The first round can remove a needed package whose version conflicts with the new ones.
+    for _ in range(2):
+        packages = {package for need in needs for package in need.missing_packages()}
+        install_packages(sorted(packages))
 
     unmet = {}
     for need in needs:
