@@ -12,8 +12,10 @@ mod schedule;
 mod socket;
 #[cfg(test)]
 mod tests;
+mod traffic;
 
 use crate::ProbeResult;
+use peer_io_util::clock::aligned_interval;
 use peer_linux::namespace::Namespace;
 use peer_model::ids::NodeId;
 use schedule::{Budget, Probe, Schedule};
@@ -24,9 +26,12 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior, interval, sleep, timeout};
+use traffic::TrafficCounter;
 
 const BACKGROUND_TICK: Duration = Duration::from_millis(200);
-/// At most 10 probes per second while nothing changes, and 70 otherwise. With more than 20 peers,
+/// The number of ticks between two checks for container traffic. An idle session skips them.
+const TRAFFIC_CHECK_TICKS: u32 = 10;
+/// At most 10 probes per second while all peers respond, and 70 otherwise. With more than 20 peers,
 /// each one is probed less often.
 const BACKGROUND_BUDGET: Budget = Budget {
     periodic: 2,
@@ -77,6 +82,7 @@ impl Prober {
     pub fn start(router: &Namespace, targets: watch::Receiver<Targets>) -> io::Result<Self> {
         // Fail now if probes are impossible. Each session opens a socket of its own.
         ProbeSocket::open(router, Ipv4Addr::UNSPECIFIED)?;
+        let traffic = TrafficCounter::open(router)?;
 
         let (sender, reports) = watch::channel(Report::default());
         let prober = Self {
@@ -89,7 +95,7 @@ impl Prober {
         tokio::spawn(async move {
             tokio::select! {
                 () = sender.closed() => {}
-                _ = monitor(&router, targets, &sender) => {}
+                _ = monitor(&router, traffic, targets, &sender) => {}
             }
         });
 
@@ -142,9 +148,12 @@ impl Prober {
 /// Probes the targets and publishes the reports, until the sender of `targets` is dropped.
 async fn monitor(
     router: &Namespace,
+    mut traffic: TrafficCounter,
     mut targets: watch::Receiver<Targets>,
     reports: &watch::Sender<Report>,
 ) -> Result<(), watch::error::RecvError> {
+    let mut traffic_checks = aligned_interval(BACKGROUND_TICK * TRAFFIC_CHECK_TICKS);
+
     // Each iteration runs one session. It lasts while the source is the same and there are peers.
     loop {
         publish(reports, Report::default());
@@ -164,6 +173,7 @@ async fn monitor(
         while !session.peers.is_empty() {
             tokio::select! {
                 _ = session.step() => {}
+                _ = traffic_checks.tick() => session.after_traffic_check(traffic.has_increased()),
                 changed = targets.changed() => {
                     changed?;
                     let latest = targets.borrow_and_update().clone();
@@ -267,11 +277,30 @@ impl Session {
                 self.schedule.receive(reply.node, reply.probe);
                 Some(reply)
             }
-            _ = self.ticks.tick() => {
-                for (node, probe) in self.schedule.tick() {
-                    self.socket.send(node, *self.peers.get(&node)?, probe);
-                }
+            _ = self.ticks.tick(), if !self.schedule.can_skip() => {
+                self.send_due_probes();
                 None
+            }
+        }
+    }
+
+    /// Ends or continues the idle state of the schedule.
+    fn after_traffic_check(&mut self, has_traffic: bool) {
+        if has_traffic {
+            self.schedule.activate();
+        } else if self.schedule.can_skip() {
+            self.schedule.skip(u64::from(TRAFFIC_CHECK_TICKS) - 1);
+            self.send_due_probes();
+
+            // An overdue tick would repeat the probe before its reply can arrive.
+            self.ticks.reset();
+        }
+    }
+
+    fn send_due_probes(&mut self) {
+        for (node, probe) in self.schedule.tick() {
+            if let Some(address) = self.peers.get(&node) {
+                self.socket.send(node, *address, probe);
             }
         }
     }

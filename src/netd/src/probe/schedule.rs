@@ -4,6 +4,9 @@
 //! A stalled process therefore causes no false alarm. The durations in the comments assume five
 //! ticks per second.
 //!
+//! The schedule is *active* shortly after container traffic, a new peer or a lost probe. Otherwise
+//! it is *idle*: it probes one peer at a time, rarely, so its cost does not depend on their number.
+//!
 //! The search for the path MTU follows RFC 8899. A padded probe that was not answered is repeated
 //! together with a small *control* probe. It counts as too large only if the control probe is
 //! answered, so an outage does not reduce the MTU.
@@ -14,8 +17,12 @@ use peer_model::network::NETWORK_MTU;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// Ticks between the probes of a peer that responds (2 s).
-const IDLE_INTERVAL: u64 = 10;
+/// Ticks between the probes of a peer that responds, while the schedule is active (2 s).
+const ACTIVE_INTERVAL: u64 = 10;
+/// Ticks for which the schedule stays active (10 s).
+const ACTIVE_PERIOD: u64 = 50;
+/// Ticks between any two probes of responding peers, while the schedule is idle (10 s).
+const IDLE_INTERVAL: u64 = 50;
 /// Ticks between the probes of a peer that is new or unreachable (1 s).
 const RECOVERY_INTERVAL: u64 = 5;
 /// Ticks for which a new peer may be silent (9 s). It may not have this node's key yet, and
@@ -24,7 +31,9 @@ const GRACE_PERIOD: u64 = 45;
 /// The number of consecutive unanswered probes, one per tick, that make a peer unreachable. With
 /// 20 % loss in each direction, that happens by chance once in ten million times.
 const MAX_UNANSWERED: u32 = 16;
-/// Ticks between the checks of a peer's MTU (30 s).
+/// Ticks after which a probe counts as lost, even on a long path (0.6 s).
+const SLOW_REPLY_TICKS: u32 = 3;
+/// Ticks between the checks of a peer's MTU, while the schedule is active (30 s).
 const MTU_INTERVAL: u64 = 150;
 /// The smallest MTU that is reported. Every IPv4 host accepts packets of this size.
 const MIN_MTU: u16 = 576;
@@ -59,6 +68,10 @@ pub(super) struct Schedule {
     budget: Budget,
     /// The current tick.
     now: u64,
+    /// The tick at which the schedule becomes idle.
+    active_until: u64,
+    /// The tick from which an idle schedule may probe the next responding peer.
+    next_idle_probe: u64,
     peers: BTreeMap<NodeId, Peer>,
 }
 
@@ -96,6 +109,8 @@ impl Schedule {
         Self {
             budget,
             now: 0,
+            active_until: 0,
+            next_idle_probe: 0,
             peers: BTreeMap::new(),
         }
     }
@@ -112,15 +127,41 @@ impl Schedule {
             search: None,
         };
         self.peers.insert(node, peer);
+        self.activate();
     }
 
     pub(super) fn remove(&mut self, node: NodeId) {
         self.peers.remove(&node);
     }
 
+    /// Probes all peers at the full rate for a while.
+    pub(super) fn activate(&mut self) {
+        self.active_until = self.now + ACTIVE_PERIOD;
+    }
+
+    /// Returns true if the next tick is not urgent, so that the caller may [skip](Self::skip) some.
+    pub(super) fn can_skip(&self) -> bool {
+        self.now >= self.active_until && self.peers.values().all(Peer::is_settled)
+    }
+
+    /// Advances the time without any probe.
+    pub(super) fn skip(&mut self, ticks: u64) {
+        self.now += ticks;
+    }
+
     /// Advances the time, and returns the probes to send in this order.
     pub(super) fn tick(&mut self) -> Vec<(NodeId, Probe)> {
         self.now += 1;
+
+        // The cause may affect the other peers too.
+        if self
+            .peers
+            .values()
+            .any(|peer| peer.unanswered > SLOW_REPLY_TICKS)
+        {
+            self.activate();
+        }
+
         for peer in self.peers.values_mut() {
             if peer.unanswered >= MAX_UNANSWERED {
                 peer.is_unreachable = true;
@@ -166,9 +207,20 @@ impl Schedule {
             .collect();
         due.sort_by_key(|(_, peer)| peer.next_probe);
 
+        let is_active = self.now < self.active_until;
         let mut probes = Vec::new();
-        for (node, peer) in due.into_iter().take(self.budget.periodic) {
-            probes.push((*node, peer.periodic(self.now)));
+        for (node, peer) in due {
+            if probes.len() == self.budget.periodic {
+                break;
+            }
+
+            if !is_active && peer.is_settled() {
+                if self.now < self.next_idle_probe {
+                    continue;
+                }
+                self.next_idle_probe = self.now + IDLE_INTERVAL;
+            }
+            probes.push((*node, peer.periodic(self.now, is_active)));
         }
         probes
     }
@@ -223,17 +275,23 @@ impl Schedule {
 }
 
 impl Peer {
+    /// Returns true if the peer responds, and its MTU is known.
+    fn is_settled(&self) -> bool {
+        let responds = !self.is_unreachable && self.unanswered == 0;
+        responds && self.mtu.is_some() && self.search.is_none()
+    }
+
     /// Returns the periodic probe that is due, and schedules the next one.
-    fn periodic(&mut self, now: u64) -> Probe {
+    fn periodic(&mut self, now: u64, is_active: bool) -> Probe {
         // Silence is expected in these states, so the probe does not count as unanswered.
         if self.is_unreachable || now < self.grace_until {
             self.next_probe = now + RECOVERY_INTERVAL;
             return Probe::Small;
         }
-        self.next_probe = now + IDLE_INTERVAL;
+        self.next_probe = now + ACTIVE_INTERVAL;
 
         let is_search_due = self.next_search.is_some_and(|tick| tick <= now);
-        if is_search_due && self.search.is_none() {
+        if is_active && is_search_due && self.search.is_none() {
             let search = self.start_search(now);
             search.needs_control = true;
             return Probe::Padded(search.size);
@@ -245,7 +303,7 @@ impl Peer {
 
     /// Returns the probes that continue the search for the MTU, or that check a silent peer.
     fn follow_up(&mut self, now: u64) -> Vec<Probe> {
-        self.next_probe = now + IDLE_INTERVAL;
+        self.next_probe = now + ACTIVE_INTERVAL;
 
         // A search pauses while small probes are unanswered.
         let Some(search) = self.search.as_mut().filter(|_| self.unanswered == 0) else {
@@ -337,6 +395,7 @@ mod tests {
         /// The replies of each tick. The initial length is the round-trip time in ticks.
         in_flight: VecDeque<Vec<(NodeId, Probe)>>,
         sent: Vec<Probe>,
+        has_traffic: bool,
     }
 
     impl Simulation {
@@ -351,11 +410,16 @@ mod tests {
                 loss: 0.0,
                 in_flight: VecDeque::new(),
                 sent: Vec::new(),
+                has_traffic: true,
             }
         }
 
         fn run(&mut self, ticks: usize) -> Report {
             for _ in 0..ticks {
+                if self.has_traffic {
+                    self.schedule.activate();
+                }
+
                 let mut probes = self.schedule.tick();
                 assert!(probes.len() <= BACKGROUND_BUDGET.periodic + BACKGROUND_BUDGET.follow_up);
                 self.sent.extend(probes.iter().map(|(_, probe)| *probe));
@@ -448,8 +512,52 @@ mod tests {
         }
     }
 
+    /// Returns a simulation whose containers have sent nothing for a while.
+    fn idle(peers: u128) -> Simulation {
+        let mut simulation = Simulation::new(peers);
+        simulation.has_traffic = false;
+        simulation.run(120 * SECOND);
+        simulation.sent.clear();
+        simulation
+    }
+
     #[test]
-    fn idle_peer_gets_one_padded_probe_in_thirty_seconds() {
+    fn idle_node_sends_six_small_probes_per_minute_to_any_number_of_peers() {
+        for peers in [1, 4, 300] {
+            let mut simulation = idle(peers);
+
+            simulation.run(60 * SECOND);
+
+            assert_eq!(simulation.sent, [Probe::Small; 6], "{peers} peers");
+            assert!(simulation.schedule.can_skip());
+        }
+    }
+
+    #[test]
+    fn one_lost_probe_makes_idle_node_probe_all_peers() {
+        let mut simulation = idle(4);
+
+        simulation.loss = 1.0;
+        assert_eq!(simulation.run(15 * SECOND).unreachable.len(), 4);
+        simulation.run(60 * SECOND);
+        assert!(!simulation.schedule.can_skip());
+
+        simulation.loss = 0.0;
+        assert_eq!(simulation.run(SECOND), Report::default());
+    }
+
+    #[test]
+    fn traffic_after_idle_period_finds_reduced_mtu() {
+        let mut simulation = idle(1);
+        simulation.mtu = 1_250;
+
+        simulation.has_traffic = true;
+
+        assert_eq!(simulation.run(12 * SECOND).reduced_mtus[&NODE], 1_250);
+    }
+
+    #[test]
+    fn active_peer_gets_one_padded_probe_in_thirty_seconds() {
         let mut simulation = Simulation::new(1);
         simulation.run(10 * SECOND);
         simulation.sent.clear();

@@ -88,3 +88,27 @@ async fn prober_reports_a_reduced_mtu_an_outage_and_the_recovery() {
     .unwrap();
     wait_for(&|report| *report == Report::default()).await;
 }
+
+#[test]
+fn only_forwarded_packets_count_as_traffic() {
+    let (router, container) = connected_namespaces().expect("this test needs root and `ip`");
+    sh(
+        &router,
+        "echo 1 >/proc/sys/net/ipv4/ip_forward; ip route add 10.1.0.1 via 10.0.0.2",
+    )
+    .unwrap();
+    sh(&container, "ip route add default via 10.0.0.1").unwrap();
+    let connect = |address: &str| {
+        let address = address.parse().unwrap();
+        let attempt = || std::net::TcpStream::connect_timeout(&address, Duration::from_millis(500));
+        container.run(attempt).unwrap_err();
+    };
+    let mut traffic = TrafficCounter::open(&router).unwrap();
+    traffic.has_increased();
+
+    connect("10.0.0.1:9");
+    assert!(!traffic.has_increased());
+
+    connect("10.1.0.1:9");
+    assert!(traffic.has_increased());
+}
