@@ -21,9 +21,11 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const PATHS: [&str; 3] = ["Swarm's overlay", "peer, plain", "peer, encrypted"];
 
 /// Results of one path in one round.
-struct Measurement {
-    gbit_per_s: f64,
-    request_us: f64,
+pub struct Measurement {
+    /// The throughput of one TCP stream.
+    pub gbit_per_s: f64,
+    /// The time of one request on a persistent connection.
+    pub request_us: f64,
 }
 
 /// Runs the benchmark in a new lab and returns the report. `seconds` is the duration of each
@@ -136,7 +138,7 @@ fn deploy_swarm(lab: &Lab) -> Result<String> {
 }
 
 /// Deploys the services with the command-line client `cli`. Returns the client container on node 1.
-fn deploy(lab: &Lab, cli: &str) -> Result<String> {
+pub fn deploy(lab: &Lab, cli: &str) -> Result<String> {
     let image = example_images::name("iperf3");
     let greeter = lab.config.dir.join("image/greeter");
     let create = format!(
@@ -173,7 +175,7 @@ fn container(lab: &Lab, node: usize, service: &str) -> Result<String> {
 }
 
 /// Changes the transport and waits until nodes 1 and 2 use it.
-fn set_encrypted(lab: &Lab, encrypted: bool) -> Result<()> {
+pub fn set_encrypted(lab: &Lab, encrypted: bool) -> Result<()> {
     let setting = if encrypted { "on" } else { "off" };
     lab.peer_ok(1, &["network", "settings", "--encryption", setting])?;
 
@@ -190,7 +192,7 @@ fn uses_transport(lab: &Lab, node: usize, transport: &str) -> bool {
 }
 
 /// Measures throughput and latency from the container `client` to the servers on node 2.
-fn measure(lab: &Lab, client: &str, seconds: u64) -> Result<Measurement> {
+pub fn measure(lab: &Lab, client: &str, seconds: u64) -> Result<Measurement> {
     let exec = |command: &str| run_on(lab, 1, &format!("docker exec {client} {command}"));
     wait_until("the servers respond", TIMEOUT, || {
         exec("/greeter --udp http hello").is_ok() && exec("ping -c1 -W1 iperf").is_ok()

@@ -219,6 +219,23 @@ pub const FAILED_DRAIN: Metric = Metric {
     unit: "failed",
     goal: Some(0.0),
 };
+/// The inverse of the throughput between two tasks, without encryption.
+pub const STREAM_PLAIN: Metric = seconds("send 1 GB to a task on another node, unencrypted", None);
+/// The same with the default settings.
+pub const STREAM_DEFAULT: Metric =
+    seconds("send 1 GB with the defaults (only peer encrypts)", None);
+/// Latency between two tasks, without encryption.
+pub const REQUEST_PLAIN: Metric = Metric {
+    name: "one request to a task on another node, unencrypted",
+    unit: "µs",
+    goal: None,
+};
+/// The same with the default settings.
+pub const REQUEST_DEFAULT: Metric = Metric {
+    name: "one request with the defaults (only peer encrypts)",
+    unit: "µs",
+    goal: None,
+};
 /// Memory overhead on an idle leader.
 pub const IDLE_MEMORY_LEADER: Metric = Metric {
     name: "idle: added memory on the leader",
@@ -334,6 +351,10 @@ pub const ALL: &[Metric] = &[
     LOADED_UPDATE,
     FAILED_UPDATE_HOST,
     FAILED_DRAIN,
+    STREAM_PLAIN,
+    STREAM_DEFAULT,
+    REQUEST_PLAIN,
+    REQUEST_DEFAULT,
     IDLE_MEMORY_LEADER,
     IDLE_MEMORY_WORKER,
     IDLE_ANONYMOUS_LEADER,

@@ -2,6 +2,7 @@
 
 mod create;
 mod faults;
+mod network;
 mod overhead;
 mod update;
 mod writes;
@@ -59,6 +60,7 @@ pub const ALL: &[Step] = &[
         nodes: MANAGERS,
         ..step("writes", writes::writes)
     },
+    destructive_step("network", 3, network::between_tasks),
     destructive_step("worker-power", 5, faults::worker_power),
     destructive_step("worker-engine", 5, faults::worker_engine),
     destructive_step("worker-crash", 5, faults::worker_crash),
