@@ -285,7 +285,8 @@ pub const IDLE_BYTES_WORKER: Metric = Metric {
     goal: Some(60.0),
 };
 
-/// The metrics in the README's table, each with a label that needs no surrounding rows.
+/// The metrics that are in the README's table even if peer is ahead, each with a label that needs no
+/// surrounding rows.
 pub const SUMMARY: &[(Metric, &str)] = &[
     (CREATE_50, "Start 50 replicas"),
     (
@@ -301,6 +302,11 @@ pub const SUMMARY: &[(Metric, &str)] = &[
         "Replace the tasks of a leader that lost power",
     ),
     (IDLE_MEMORY_WORKER, "Memory added to an idle worker"),
+    (
+        IDLE_ANONYMOUS_WORKER,
+        "Anonymous memory added to an idle worker",
+    ),
+    (IDLE_BYTES_WORKER, "Traffic of an idle worker"),
 ];
 
 /// All metrics, in table order.

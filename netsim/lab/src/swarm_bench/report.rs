@@ -157,13 +157,19 @@ pub fn table(report: &Value) -> String {
     text
 }
 
-/// Renders the short table for the README: the rows of [`metrics::SUMMARY`] that `report` contains.
+/// Renders the short table for the README: the rows of [`metrics::SUMMARY`], and every row in which
+/// peer is behind.
 pub fn summary_table(report: &Value) -> String {
     let mut text = String::from("| | Swarm | peer | peer / Swarm |\n|---|---|---|---|\n");
 
-    for (metric, label) in metrics::SUMMARY {
+    for metric in metrics::ALL {
         let Some(row) = find_row(report, metric) else {
             continue;
+        };
+        let label = match metrics::SUMMARY.iter().find(|(listed, _)| listed == metric) {
+            Some((_, label)) => (*label).to_owned(),
+            None if is_behind(row) => standalone_label(metric),
+            None => continue,
         };
 
         let swarm = summary_cell(row, "swarm", metric.unit);
@@ -172,6 +178,27 @@ pub fn summary_table(report: &Value) -> String {
         text += &format!("| {label} | {swarm} | {peer} | {ratio} |\n");
     }
     text
+}
+
+/// Returns true if peer's median is worse than Swarm's, which includes a timeout.
+fn is_behind(row: &Value) -> bool {
+    let median = |side: &str| row[side].as_f64().unwrap_or(f64::INFINITY);
+    row["peer_runs"]["runs"] != 0 && median("peer") > median("swarm")
+}
+
+/// Returns a metric's name with a capital letter. A sub-row starts with the name of its main row.
+fn standalone_label(metric: &Metric) -> String {
+    let earlier = metrics::ALL.iter().take_while(|other| *other != metric);
+    let main_row = earlier.filter(|other| !other.name.starts_with('-')).last();
+
+    let mut label = match main_row.zip(metric.name.strip_prefix("- ")) {
+        Some((main_row, variant)) => format!("{} (here: {variant})", main_row.name),
+        None => metric.name.to_owned(),
+    };
+    if let Some(first) = label.get_mut(..1) {
+        first.make_ascii_uppercase();
+    }
+    label
 }
 
 /// Formats the median of one side, `swarm` or `peer`.
@@ -475,6 +502,26 @@ mod tests {
         let summary = summary_table(&json);
         let rows: Vec<&str> = summary.lines().skip(2).collect();
         assert_eq!(rows, ["| Start 50 replicas | not measured | 1 s | - |"]);
+    }
+
+    #[test]
+    fn summary_keeps_every_row_in_which_peer_is_behind() {
+        let json = report(&[
+            (metrics::SCALE_20, &[Some(1.0)], &[Some(2.0)]),
+            (metrics::ROLLING_5_AT_ONCE, &[Some(1.0)], &[None]),
+            (metrics::FAILED_DRAIN, &[Some(0.0)], &[Some(1.0)]),
+        ])
+        .json(&Value::Null, json!({}));
+
+        let summary = summary_table(&json);
+
+        for expected in [
+            "| Scale 5 -> 20 | 1 s | 2 s | 2.00 |",
+            "100 ms (here: with parallelism 5) | 1 s | never |",
+            "| 0 failed | 1 failed |",
+        ] {
+            assert!(summary.contains(expected), "{summary}");
+        }
     }
 
     #[test]
