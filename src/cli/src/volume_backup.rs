@@ -422,3 +422,44 @@ async fn write_volumes(
 
     console.line(&names.join("\n"))
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::{FakeAgent, json_lines_response, run_command};
+    use serde_json::json;
+
+    /// Starts an agent with the lost volume `data`, whose plan has this many snapshots. It cannot
+    /// list its repositories.
+    fn agent(snapshots: usize) -> FakeAgent {
+        FakeAgent::start(
+            move |request| match request.path.split('?').next().unwrap() {
+                "/peer/volumes" => (
+                    200,
+                    json!({"Volumes": [{"Name": "data", "State": "missing"}]}),
+                ),
+                "/peer/restore-plan" => (
+                    200,
+                    json!({"Snapshots": vec![json!({"Volume": "data"}); snapshots]}),
+                ),
+                "/peer/restore" => (200, json_lines_response(&[json!({"Stage": "done"})])),
+                _ => (500, json!({"message": "broken"})),
+            },
+        )
+    }
+
+    #[tokio::test]
+    async fn restore_all_restores_even_if_repositories_cannot_be_listed() {
+        let output = run_command("volume restore --all", &agent(1)).await;
+
+        assert_eq!(output.out, "data\n");
+        assert!(output.result.is_err());
+    }
+
+    #[tokio::test]
+    async fn restore_to_file_with_several_snapshots_writes_no_volume() {
+        let output = run_command("volume restore -o - data", &agent(2)).await;
+
+        let error = output.result.unwrap_err().to_string();
+        assert!(error.contains("needs one snapshot"), "{error}");
+    }
+}
