@@ -327,7 +327,7 @@ async fn download_backup(access: RepositoryAccess, id: Option<&str>) -> Result<B
     Ok(backup)
 }
 
-/// Adds the `snapshot` that holds `backup`, which can itself name only the one before.
+/// Records `snapshot` as the cluster's last backup. `backup` was written before that snapshot existed.
 fn record_as_last_backup(backup: &mut Backup, snapshot: &Snapshot, location: &str) {
     let mut repositories = backup.repositories.iter();
     let Some(repository) = repositories.find(|repository| repository.location == location) else {

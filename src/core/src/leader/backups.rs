@@ -26,7 +26,7 @@ pub enum BackupScheduler {
 }
 
 impl BackupScheduler {
-    /// Schedules a plan if one depends on the record of `key`.
+    /// Schedules a plan: at once for a record of the backups, and soon for any other.
     pub fn record_changed(&mut self, key: &Key) {
         match key {
             // An operator may be waiting for the next operation.
@@ -75,8 +75,10 @@ impl BackupScheduler {
     }
 }
 
-/// Checks and lost reports are not urgent, so [`MAX_PAUSE`] covers them. A backup that is already
-/// due waits for another operation, whose end changes a record.
+/// Returns the time until the next scheduled backup, up to [`MAX_PAUSE`].
+///
+/// The check of a repository and the timeout of an operation may be late by that much. A backup that
+/// is already due waits for another operation, whose end changes a record.
 fn pause_until_next_backup(cluster: &ClusterState, now: WallTime) -> Duration {
     scheduled_backups(cluster)
         .iter()
