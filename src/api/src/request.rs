@@ -60,6 +60,13 @@ impl ParsedRequest {
         Ok(self.body.clone())
     }
 
+    /// Returns whether the request has the header `TE: trailers`.
+    pub fn accepts_trailers(&self) -> bool {
+        self.headers
+            .get("te")
+            .is_some_and(|value| value == "trailers")
+    }
+
     /// Returns the `X-Registry-Auth` header unmodified. It contains credentials and must not be
     /// logged.
     pub fn registry_auth(&self) -> Result<Option<String>, ApiError> {

@@ -31,7 +31,8 @@ where
     let first = rest.next().await.transpose().map_err(Into::into)?;
     let parts = stream::iter(first.map(Ok)).chain(rest);
 
-    if !call.query.flag("trailer") {
+    // The server drops a trailer that the client does not accept, which would hide a failure.
+    if !call.query.flag("trailer") || !call.accepts_trailers() {
         return Ok(([(CONTENT_TYPE, content_type)], Body::from_stream(parts)).into_response());
     }
 
@@ -57,4 +58,27 @@ fn trailer(result: &str) -> Result<Frame<Bytes>, InvalidHeaderValue> {
     let mut fields = HeaderMap::new();
     fields.insert(EXPORT_RESULT_TRAILER, HeaderValue::try_from(encoded)?);
     Ok(Frame::trailers(fields))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::volumes::VolumeError;
+    use axum::http::Request;
+    use http_body_util::BodyExt;
+
+    #[tokio::test]
+    async fn late_failure_aborts_body_unless_client_accepts_trailers() {
+        for (accepted, is_aborted) in [("trailers", false), ("", true)] {
+            let request = Request::get("/?trailer=1").header("te", accepted);
+            let call = ParsedRequest::read(request.body(Body::empty()).unwrap())
+                .await
+                .unwrap();
+            let parts = stream::iter([Ok(Bytes::from("data")), Err(VolumeError::Checksum)]);
+
+            let response = respond(&call, "application/x-tar", parts).await.unwrap();
+
+            assert_eq!(response.into_body().collect().await.is_err(), is_aborted);
+        }
+    }
 }
