@@ -23,8 +23,9 @@ use socket::{ProbeSocket, Reply};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Interval, MissedTickBehavior, interval, sleep, timeout};
 use traffic::TrafficCounter;
 
@@ -71,6 +72,8 @@ pub struct Prober {
     router: Namespace,
     targets: watch::Receiver<Targets>,
     reports: watch::Receiver<Report>,
+    /// Ends the idle state of the probes in the background.
+    wake: Arc<Notify>,
 }
 
 impl Prober {
@@ -85,17 +88,19 @@ impl Prober {
         let traffic = TrafficCounter::open(router)?;
 
         let (sender, reports) = watch::channel(Report::default());
+        let wake = Arc::new(Notify::new());
         let prober = Self {
             router: router.clone(),
             targets: targets.clone(),
             reports,
+            wake: wake.clone(),
         };
 
         let router = router.clone();
         tokio::spawn(async move {
             tokio::select! {
                 () = sender.closed() => {}
-                _ = monitor(&router, traffic, targets, &sender) => {}
+                _ = monitor(&router, traffic, targets, &wake, &sender) => {}
             }
         });
 
@@ -109,6 +114,9 @@ impl Prober {
 
     /// Probes all peers now, and returns a result for each within three seconds.
     pub async fn probe_all(&self) -> BTreeMap<NodeId, ProbeResult> {
+        // The reports must soon agree with this result.
+        self.wake.notify_one();
+
         let Targets { source, peers } = self.targets.borrow().clone();
         let no_response = ProbeResult {
             round_trip: None,
@@ -150,6 +158,7 @@ async fn monitor(
     router: &Namespace,
     mut traffic: TrafficCounter,
     mut targets: watch::Receiver<Targets>,
+    wake: &Notify,
     reports: &watch::Sender<Report>,
 ) -> Result<(), watch::error::RecvError> {
     let mut traffic_checks = aligned_interval(BACKGROUND_TICK * TRAFFIC_CHECK_TICKS);
@@ -173,7 +182,8 @@ async fn monitor(
         while !session.peers.is_empty() {
             tokio::select! {
                 _ = session.step() => {}
-                _ = traffic_checks.tick() => session.after_traffic_check(traffic.has_increased()),
+                () = wake.notified() => session.schedule.activate(),
+                _ = traffic_checks.tick() => session.after_traffic_check(traffic.check_for_traffic()),
                 changed = targets.changed() => {
                     changed?;
                     let latest = targets.borrow_and_update().clone();

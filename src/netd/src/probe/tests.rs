@@ -104,11 +104,11 @@ fn only_forwarded_packets_count_as_traffic() {
         container.run(attempt).unwrap_err();
     };
     let mut traffic = TrafficCounter::open(&router).unwrap();
-    traffic.has_increased();
+    traffic.check_for_traffic();
 
     connect("10.0.0.1:9");
-    assert!(!traffic.has_increased());
+    assert!(!traffic.check_for_traffic());
 
     connect("10.1.0.1:9");
-    assert!(traffic.has_increased());
+    assert!(traffic.check_for_traffic());
 }

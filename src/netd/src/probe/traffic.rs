@@ -21,7 +21,7 @@ impl TrafficCounter {
     }
 
     /// Returns false only if the router has forwarded nothing since the last call.
-    pub(super) fn has_increased(&mut self) -> bool {
+    pub(super) fn check_for_traffic(&mut self) -> bool {
         let previous = self.forwarded;
         self.forwarded = self.read();
         self.forwarded.is_none() || self.forwarded != previous
