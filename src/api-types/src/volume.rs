@@ -30,7 +30,7 @@ pub struct Volume {
     pub node_id: String,
     /// The hostname of that node, or `""`.
     pub hostname: String,
-    /// For a held volume, `moved`, `exported`, `imported` or `backed up`. Otherwise `""`.
+    /// During a copy, `moved`, `exported`, `imported` or `backed up`. Otherwise `""`.
     pub activity: String,
     /// The names of the services that use the volume.
     #[serde(deserialize_with = "null_as_default")]

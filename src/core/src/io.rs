@@ -906,6 +906,9 @@ impl ContainerAccess {
 pub enum VolumeChange {
     /// Stops the volume's tasks until the hold ends. The leader ends it if this agent stops, is
     /// demoted or becomes unreachable. Fails if the volume is already held.
+    ///
+    /// [`HoldPurpose::PreCopy`] stops no task and permits no `Bind`. The same agent can replace it
+    /// with [`HoldPurpose::Move`].
     Hold(HoldPurpose),
     /// Ends the hold. The binding still names the same node, where the tasks start again.
     Resume,

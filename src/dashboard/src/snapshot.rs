@@ -217,7 +217,7 @@ fn volume(view: &VolumeView) -> Value {
         "node": view.hostname,
         "available": view.is_available,
         "missing": view.is_missing,
-        "activity": view.binding.hold.map(|hold| hold.purpose.participle()),
+        "activity": view.binding.stopping_hold().map(|hold| hold.purpose.participle()),
         "services": view.services,
         "backup": backup,
         "backupError": failure.map(|failure| &failure.reason),

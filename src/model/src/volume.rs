@@ -29,7 +29,7 @@ pub struct VolumeBinding {
     pub name: String,
     /// The node that has the data.
     pub node: NodeId,
-    /// Set while the data is being copied. The volume's tasks are stopped during that time.
+    /// Set while the data is being copied. See also [`Self::stopping_hold`].
     pub hold: Option<VolumeHold>,
     /// True if the leader bound the volume for a task, and has not seen a task run on it. The
     /// volume may then not exist yet. An operator binds only data that exists.
@@ -43,6 +43,12 @@ pub struct VolumeBinding {
 }
 
 impl VolumeBinding {
+    /// Returns the hold, if it keeps the volume's tasks stopped.
+    pub fn stopping_hold(&self) -> Option<VolumeHold> {
+        self.hold
+            .filter(|hold| hold.purpose != HoldPurpose::PreCopy)
+    }
+
     /// Returns whether a mount of this name in `service` refers to the bound volume.
     pub fn applies_to(&self, service: ServiceId) -> bool {
         !self.separate.contains(&service)
@@ -101,8 +107,8 @@ impl DataLoss {
     }
 }
 
-/// Keeps a volume's tasks stopped while one run of an agent coordinates a copy. The leader ends the
-/// hold if that agent stops or becomes unreachable.
+/// Reserves a volume while one run of an agent coordinates a copy. Except during a pre-copy, its
+/// tasks are stopped. The leader ends the hold if that agent stops or becomes unreachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeHold {
     /// The coordinating node.
@@ -126,13 +132,15 @@ pub enum HoldPurpose {
     Backup,
     /// The volume is bound to data that a node already has.
     Rebind,
+    /// The data is copied to another node while the tasks still run. [`Self::Move`] follows.
+    PreCopy,
 }
 
 impl HoldPurpose {
     /// Returns the word that completes "the volume is being ...".
     pub fn participle(self) -> &'static str {
         match self {
-            Self::Move | Self::Rebind => "moved",
+            Self::PreCopy | Self::Move | Self::Rebind => "moved",
             Self::Export => "exported",
             Self::Import => "imported",
             Self::Backup => "backed up",

@@ -190,7 +190,7 @@ impl ServiceReconciler<'_> {
                 continue;
             };
 
-            if let Some(hold) = binding.hold {
+            if let Some(hold) = binding.stopping_hold() {
                 let operation = hold.purpose.participle();
                 return Err(format!("volume {} is being {operation}", binding.name));
             }
@@ -399,7 +399,7 @@ impl ServiceReconciler<'_> {
         };
 
         let is_elsewhere = binding.node != node && !is_injected(Bug::IgnoresVolumeBinding);
-        binding.hold.is_some() || is_elsewhere
+        binding.stopping_hold().is_some() || is_elsewhere
     }
 
     /// Binds each unbound volume to the node of the newest task that writes to it.

@@ -70,7 +70,7 @@ fn render(view: &VolumeView) -> Volume {
 
     Volume {
         name: binding.name.clone(),
-        state: match binding.hold {
+        state: match binding.stopping_hold() {
             Some(_) => VolumeState::Held,
             None if !view.is_available => VolumeState::Unavailable,
             None if view.is_missing => VolumeState::Missing,

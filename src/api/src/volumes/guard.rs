@@ -49,7 +49,7 @@ impl VolumeService {
         for binding in &bindings {
             // An import removes the volume under a hold. A failed engine is reported elsewhere.
             let loss = match self.find_loss(binding).await {
-                Ok(loss) if binding.hold.is_none() => loss,
+                Ok(loss) if binding.stopping_hold().is_none() => loss,
                 _ => previous.get(&binding.name).copied(),
             };
             if let Some(loss) = loss {

@@ -465,7 +465,7 @@ impl LocalTasks {
     /// Returns why a volume must not be used on this node now.
     fn volume_blocker(&self, binding: &VolumeBinding, store: &Store) -> Option<String> {
         let name = &binding.name;
-        if let Some(hold) = binding.hold {
+        if let Some(hold) = binding.stopping_hold() {
             let purpose = hold.purpose.participle();
             return Some(format!("volume {name} is being {purpose}"));
         }

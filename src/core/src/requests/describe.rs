@@ -140,6 +140,7 @@ pub fn action(request: &Request, cluster: &ClusterState) -> Option<String> {
         Request::RemoveIngress => "network.remove",
         Request::UpdateVolumes { change, .. } => match change {
             VolumeChange::Hold(HoldPurpose::Move | HoldPurpose::Rebind) => "volume.move",
+            VolumeChange::Hold(HoldPurpose::PreCopy) => "volume.pre-copy",
             VolumeChange::Hold(HoldPurpose::Export) => "volume.export",
             VolumeChange::Hold(HoldPurpose::Import) => "volume.import",
             VolumeChange::Hold(HoldPurpose::Backup) => "volume.hold",

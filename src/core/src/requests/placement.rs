@@ -88,8 +88,12 @@ fn update_volume(
         return Ok(write_binding(old.clone(), None));
     }
 
-    // Holding and releasing also need a volume that is not held.
-    if let Some(hold) = old.hold {
+    // Holding and releasing also need a volume that is not held, except by the same move.
+    let continues_move = change == VolumeChange::Hold(HoldPurpose::Move)
+        && old.hold == Some(new_hold(HoldPurpose::PreCopy, origin, cluster));
+    if let Some(hold) = old.hold
+        && !continues_move
+    {
         return Err(RequestError::VolumeHeld {
             name,
             purpose: hold.purpose,
@@ -141,7 +145,7 @@ fn check_bind(
     let is_in_use = cluster
         .store
         .volume(name)
-        .is_some_and(|old| old.hold.is_none());
+        .is_some_and(|old| old.stopping_hold().is_none());
     if (is_stale || is_in_use) && !is_injected(Bug::MovesStaleVolumeCopy) {
         return Err(RequestError::OutOfSequence);
     }

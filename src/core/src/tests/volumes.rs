@@ -123,3 +123,36 @@ fn same_program_twice_on_volume_is_reported_until_declared() {
     cluster.run(SEC);
     assert!(texts(&cluster.cores[0], ConditionKind::VolumeShared).is_empty());
 }
+
+#[test]
+fn pre_copy_permits_only_the_move_of_its_own_agent() {
+    use io::VolumeChange::{Bind, Hold, Release};
+    use peer_model::volume::HoldPurpose::{Backup, Move, PreCopy};
+
+    let mut cluster = Cluster::new(&[Full, Full]);
+    let mut version = None;
+    for (node, change, is_accepted) in [
+        (0, Bind(id(0)), true),
+        (0, Hold(PreCopy), true),
+        (0, Bind(id(1)), false),
+        (0, Hold(Backup), false),
+        (0, Release, false),
+        (1, Hold(Move), false),
+        (0, Hold(Move), true),
+        (0, Hold(PreCopy), false),
+        (0, Bind(id(1)), true),
+    ] {
+        let volumes = vec![("data".to_owned(), version)];
+        let result = cluster.request(node, Request::UpdateVolumes { volumes, change });
+
+        assert_eq!(
+            result.is_ok(),
+            is_accepted,
+            "{change:?} through node {node}"
+        );
+        if let Ok(receipt) = result {
+            version = Some(receipt.index);
+        }
+        cluster.run(SEC);
+    }
+}

@@ -106,6 +106,26 @@ fn drain_keeps_task_serving_and_names_commands() {
 }
 
 #[test]
+fn pre_copy_stops_no_task_and_ends_with_its_coordinator() {
+    let (mut harness, _) = database();
+    let task = harness.serving()[0].id;
+    let hold = VolumeHold {
+        node: id(1),
+        boot_id: harness.nodes[&id(1)].description.boot_id,
+        purpose: HoldPurpose::PreCopy,
+    };
+
+    harness.placement.volumes.get_mut("data").unwrap().hold = Some(hold);
+    harness.run_ticks(50);
+    assert_eq!(harness.serving()[0].id, task);
+
+    harness.node(id(1)).description.boot_id += 1;
+    harness.run_until("the hold ends", |h| {
+        h.placement.volumes["data"].hold.is_none()
+    });
+}
+
+#[test]
 fn task_resumes_on_drained_node_when_coordinator_of_hold_restarts() {
     let (mut harness, node) = database();
     harness.node(node).spec.availability = Availability::Drain;

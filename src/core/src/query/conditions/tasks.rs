@@ -378,7 +378,10 @@ impl<'a> LiveTask<'a> {
     fn held_volume(&self) -> Option<Obstacle> {
         let ClusterState { store, specs, .. } = self.query.cluster;
         for claim in specs.claims(self.task, store) {
-            if let Some(hold) = store.volume(&claim.name).and_then(|binding| binding.hold) {
+            if let Some(hold) = store
+                .volume(&claim.name)
+                .and_then(|binding| binding.stopping_hold())
+            {
                 let activity = hold.purpose.participle();
                 let cause = format!("waits while volume {} is being {activity}", claim.name);
                 let fix = "wait until `peer volume ls` shows that the copy has ended";

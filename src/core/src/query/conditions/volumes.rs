@@ -36,7 +36,7 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     for view in &volumes {
         conditions.extend(second_instance(query, view));
 
-        if view.binding.hold.is_some() {
+        if view.binding.stopping_hold().is_some() {
             conditions.extend(long_hold(query, view));
         } else if view
             .services
