@@ -8,8 +8,8 @@
 
 use super::{CALL_TIMEOUT, DockerEngine, ignore_already_done, status, to_op_error};
 use crate::volumes::{
-    ArchiveStream, CopyState, FoundVolume, Identity, LocalVolume, RootDirectory,
-    SERVICE_NAME_LABEL, Survey, VolumeSettings, VolumeUser, named_mounts,
+    ArchiveStream, CopyState, DISK_TIMEOUT, FoundVolume, Identity, LocalVolume, RootDirectory,
+    SERVICE_NAME_LABEL, Survey, VolumeSettings, VolumeUser, flush, named_mounts, on_disk,
 };
 use crate::{owned_task, refused};
 use bollard::errors::Error;
@@ -18,16 +18,17 @@ use bollard::models::{
     MountVolumeOptions, MountVolumeOptionsDriverConfig, Volume,
 };
 use bollard::query_parameters::{
-    CreateContainerOptionsBuilder, CreateImageOptionsBuilder, DownloadFromContainerOptionsBuilder,
-    ListVolumesOptions, RemoveContainerOptions, RemoveVolumeOptions, RenameContainerOptionsBuilder,
-    UploadToContainerOptionsBuilder,
+    ContainerArchiveInfoOptionsBuilder, CreateContainerOptionsBuilder, CreateImageOptionsBuilder,
+    DownloadFromContainerOptionsBuilder, ListVolumesOptions, RemoveContainerOptions,
+    RemoveVolumeOptions, RenameContainerOptionsBuilder, UploadToContainerOptionsBuilder,
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
 use hyper::body::Bytes;
 use peer_model::disk::DiskSpace;
 use peer_model::engine::{ContainerOwner, ContainerPlan, LABEL_TASK, OpError};
+use std::fs::{File, TryLockError};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -35,8 +36,6 @@ use tokio::time::timeout;
 const HELPER_IMAGE: &str = "peer-volume-helper";
 /// The directory at which a helper container mounts the volume.
 const MOUNT_DIR: &str = "volume";
-/// Timeout for removing a volume and for flushing one to disk. Both depend on its size.
-const DISK_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The engine responds to an upload only at its end. The caller detects an upload that stalls.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 3_600);
 /// The states that a helper container can record. A reader's container records none.
@@ -163,6 +162,64 @@ impl DockerEngine {
         root.volumes().measure().await.ok()
     }
 
+    /// Returns the directory of all volumes, if the agent can change their files as a container does.
+    pub(crate) async fn accessible_volumes(&self) -> Option<PathBuf> {
+        if !cfg!(target_os = "linux") || !rustix::process::geteuid().is_root() {
+            return None;
+        }
+
+        // In a user namespace, the files have other owners.
+        let info = self.system_info().await.ok()?;
+        let mut features = info.security_options.iter().flatten();
+        if features.any(|feature| matches!(feature.as_str(), "name=userns" | "name=rootless")) {
+            return None;
+        }
+
+        let checking = tokio::task::spawn_blocking(move || {
+            let directory = Path::new(&info.docker_root_dir?).join("volumes");
+            is_writable_and_in_use(&directory).then_some(directory)
+        });
+        timeout(CALL_TIMEOUT, checking).await.ok()?.ok()?
+    }
+
+    /// Returns the engine's path of a volume's files.
+    pub(crate) async fn volume_directory(&self, name: &str) -> Result<PathBuf, OpError> {
+        let volume = self.client(CALL_TIMEOUT)?.inspect_volume(name).await;
+        Ok(volume
+            .map_err(|error| to_op_error(&error))?
+            .mountpoint
+            .into())
+    }
+
+    /// Returns whether the agent finds the files of an unused volume at the engine's path.
+    ///
+    /// The two may have different mounts. The modification time in nanoseconds reveals that.
+    pub(crate) async fn sees_same_directory(&self, name: &str) -> Result<bool, OpError> {
+        let directory = self.volume_directory(name).await?;
+        let reading = on_disk("examining the volume", move || directory.metadata());
+        let Ok(own) = reading.await else {
+            return Ok(false);
+        };
+
+        // A crash may have left the container behind.
+        self.close_volume(name).await?;
+        self.create_helper(name, None, None).await?;
+        let options = ContainerArchiveInfoOptionsBuilder::default()
+            .path(&format!("/{MOUNT_DIR}"))
+            .build();
+        let info = self
+            .client(CALL_TIMEOUT)?
+            .get_container_archive_info(&helper_name(name, None), Some(options))
+            .await;
+        self.close_volume(name).await?;
+
+        let text = info.ok().and_then(|info| info.modification_time);
+        let engine_time = text.and_then(|text| text.parse::<jiff::Timestamp>().ok());
+        let own_time =
+            jiff::Timestamp::new(own.mtime(), own.mtime_nsec() as i32).map_err(refused)?;
+        Ok(engine_time == Some(own_time))
+    }
+
     pub(crate) async fn survey_volume(
         &self,
         name: &str,
@@ -270,23 +327,14 @@ impl DockerEngine {
 
     /// Flushes an incomplete copy to disk, and then changes its state to [`CopyState::Unused`].
     pub(crate) async fn complete_copy(&self, name: &str) -> Result<(), OpError> {
-        let client = self.client(CALL_TIMEOUT)?;
-        let volume = client
-            .inspect_volume(name)
-            .await
-            .map_err(|error| to_op_error(&error))?;
-
-        let flushing = tokio::task::spawn_blocking(move || flush(&volume.mountpoint));
-        timeout(DISK_TIMEOUT, flushing)
-            .await
-            .map_err(|_| OpError::TimedOut("flushing the volume to disk".to_owned()))?
-            .map_err(refused)?
-            .map_err(|error| refused(format!("cannot flush the volume to disk: {error}")))?;
+        let directory = self.volume_directory(name).await?;
+        on_disk("flushing the volume to disk", move || flush(&directory)).await?;
 
         let options = RenameContainerOptionsBuilder::default()
             .name(&helper_name(name, Some(CopyState::Unused)))
             .build();
-        let renamed = client
+        let renamed = self
+            .client(CALL_TIMEOUT)?
             .rename_container(&helper_name(name, Some(CopyState::Incomplete)), options)
             .await;
         renamed.map_err(|error| to_op_error(&error))
@@ -430,23 +478,25 @@ fn has_directory(mountpoint: &str) -> Option<bool> {
     mountpoint.try_exists().ok()
 }
 
+/// Returns whether the agent can write to this directory of volumes, and an engine is using it.
+///
+/// If the engine has mounted another disk there, the agent may still find the directory below it.
+fn is_writable_and_in_use(volumes: &Path) -> bool {
+    if rustix::fs::access(volumes, rustix::fs::Access::WRITE_OK).is_err() {
+        return false;
+    }
+
+    // A running engine keeps its database locked.
+    let database = File::open(volumes.join("metadata.db"));
+    database.is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
 fn settings_of(volume: &Volume) -> VolumeSettings {
     VolumeSettings {
         driver: volume.driver.clone(),
         options: volume.options.clone().into_iter().collect(),
         labels: volume.labels.clone().into_iter().collect(),
     }
-}
-
-/// Flushes the file system of `directory`, because the engine does not. Flushes all file systems if
-/// the agent cannot open that directory.
-fn flush(directory: &str) -> std::io::Result<()> {
-    match std::fs::File::open(directory) {
-        #[cfg(target_os = "linux")]
-        Ok(directory) => rustix::fs::syncfs(directory)?,
-        _ => rustix::fs::sync(),
-    }
-    Ok(())
 }
 
 /// Combines a volume with those of `containers` that mount it.

@@ -9,13 +9,16 @@
 
 mod archive;
 mod ledger;
+mod pre_copy;
 mod survey;
 
 pub(crate) use archive::RootDirectory;
 pub use archive::{ArchiveError, check_archive_start};
 pub(crate) use ledger::{FoundVolume, Identity};
+pub use pre_copy::PreCopy;
 pub use survey::Survey;
 
+use crate::docker::DockerEngine;
 use crate::{AnyEngine, refused};
 use archive::ArchiveScanner;
 use futures_util::StreamExt;
@@ -29,6 +32,7 @@ use peer_model::volume::{DataLoss, VolumeBinding};
 use ring::rand::SystemRandom;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
@@ -40,6 +44,8 @@ use tokio::time::timeout;
 pub const LOCAL_DRIVER: &str = "local";
 /// How long an engine may neither accept nor produce any part of an archive.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for removing a volume and for flushing one to disk. Both depend on its size.
+pub(crate) const DISK_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The container label that holds the name of a task's service.
 pub(crate) const SERVICE_NAME_LABEL: &str = "com.docker.swarm.service.name";
 
@@ -436,6 +442,77 @@ impl Volumes {
         }
     }
 
+    /// Returns whether this node can send and receive a pre-copy. It needs the engine's files.
+    pub async fn supports_pre_copy(&self) -> bool {
+        match &self.engine {
+            AnyEngine::Docker(engine) => engine.accessible_volumes().await.is_some(),
+            AnyEngine::Demo(_) => false,
+        }
+    }
+
+    fn docker(&self) -> Result<&DockerEngine, OpError> {
+        match &self.engine {
+            AnyEngine::Docker(engine) => Ok(engine),
+            AnyEngine::Demo(_) => Err(refused("the demo engine supports no pre-copy")),
+        }
+    }
+
+    /// Sends the start of an archive, with most large files of a volume that may be in use. The
+    /// receiver needs the same `id` for [`Self::remove_pre_copy`].
+    pub async fn read_pre_copy(
+        &self,
+        name: &str,
+        id: u64,
+        out: mpsc::Sender<Bytes>,
+    ) -> Result<PreCopy, OpError> {
+        let root = self.docker()?.volume_directory(name).await?;
+
+        let directory = root.clone();
+        let quiet_since = on_disk("flushing the volume to disk", move || {
+            pre_copy::prepare(&directory)
+        })
+        .await?;
+
+        pre_copy::run(out, move |writer| {
+            PreCopy::write(root, id, quiet_since, writer)
+        })
+        .await
+    }
+
+    /// Sends the rest of the archive that began with `pre_copy`. No container may use the volume.
+    pub async fn read_changes(
+        &self,
+        name: &str,
+        pre_copy: PreCopy,
+        out: mpsc::Sender<Bytes>,
+    ) -> Result<(), OpError> {
+        if self.docker()?.sees_same_directory(name).await? {
+            return pre_copy::run(out, |writer| pre_copy.finish(writer)).await;
+        }
+
+        tracing::warn!(
+            volume = name,
+            "cannot find the files of a volume; copying all of them through the engine"
+        );
+        self.read(name, out).await.map(drop)
+    }
+
+    /// Flushes a received pre-copy, so that [`Self::complete_copy`] has little left to flush.
+    pub async fn flush_pre_copy(&self) -> Result<(), OpError> {
+        let directory = self.docker()?.accessible_volumes().await;
+        let directory = directory.ok_or_else(|| refused("cannot access the engine's volumes"))?;
+        on_disk("flushing the volume to disk", move || flush(&directory)).await
+    }
+
+    /// Deletes the temporary files of the pre-copy `id` after [`Self::write`].
+    pub async fn remove_pre_copy(&self, name: &str, id: u64) -> Result<(), OpError> {
+        let root = self.docker()?.volume_directory(name).await?;
+        on_disk("deleting the temporary files of the copy", move || {
+            pre_copy::remove_directory(&root, id)
+        })
+        .await
+    }
+
     /// Creates a volume from the tar archive in `input`. The volume must not exist. Its state is
     /// [`CopyState::Incomplete`] afterwards, even if the call fails.
     pub async fn write(
@@ -592,6 +669,33 @@ impl Volumes {
     }
 }
 
+/// Runs `work`, which blocks, in another thread. `activity` describes it for errors.
+pub(crate) async fn on_disk<T: Send + 'static>(
+    activity: &str,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, OpError> {
+    timeout(DISK_TIMEOUT, tokio::task::spawn_blocking(work))
+        .await
+        .map_err(|_| OpError::TimedOut(activity.to_owned()))?
+        .map_err(refused)?
+        .map_err(|error| refused(format!("{activity} failed: {error}")))
+}
+
+/// Flushes the file system of `directory`, because the engine does not. Flushes all file systems if
+/// the agent cannot open that directory.
+pub(crate) fn flush(directory: &Path) -> io::Result<()> {
+    match std::fs::File::open(directory) {
+        #[cfg(target_os = "linux")]
+        Ok(directory) => rustix::fs::syncfs(directory)?,
+        _ => rustix::fs::sync(),
+    }
+    Ok(())
+}
+
+fn cancelled() -> OpError {
+    refused("the transfer was cancelled")
+}
+
 fn stalled() -> OpError {
     OpError::TimedOut(format!(
         "the engine made no progress for {} s",
@@ -604,7 +708,6 @@ async fn forward_archive(
     mut archive: ArchiveStream,
     out: mpsc::Sender<Bytes>,
 ) -> Result<u64, OpError> {
-    let cancelled = || refused("the transfer was cancelled");
     let mut scanner = ArchiveScanner::default();
     loop {
         let part = tokio::select! {
