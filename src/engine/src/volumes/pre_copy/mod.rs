@@ -13,6 +13,8 @@
 //! - A store to a memory mapping sets the time only if its page was clean. The file system must
 //!   therefore be flushed first, and must be one that is known to behave in this way.
 
+#[cfg(all(test, target_os = "linux"))]
+mod tests;
 mod walk;
 mod writer;
 
