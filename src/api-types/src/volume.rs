@@ -99,6 +99,7 @@ pub struct VolumeProgress {
     /// The hostname of the destination.
     pub hostname: String,
     /// The number of bytes of the volume's tar archive that the destination has received.
+    /// The count starts again after the stage `pre-copied`.
     pub bytes: u64,
     /// The reason for the stage `failed`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -112,6 +113,8 @@ string_enum! {
         Stopping = "stopping",
         /// The destination is receiving the volume.
         Copying = "copying",
+        /// The destination has the files that could be copied while the tasks run.
+        PreCopied = "pre-copied",
         /// The destination has verified the checksum and has the volume on disk.
         Copied = "copied",
         /// The destination is replacing the existing data with the copies.

@@ -18,6 +18,7 @@ use peer_api_types::{
     VolumeMove, VolumeProgress, percent_encode,
 };
 use peer_model::units::format_size;
+use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
@@ -86,8 +87,9 @@ Examples:
 
 /// Move a volume and its task to another node
 ///
-/// The task is stopped during the copy. The other bound volumes of the same task move too. If the
-/// move fails or is interrupted, the task starts again on its old node. That node keeps its copy.
+/// Where possible, the task keeps running during a first copy, and stops only for the files that have
+/// changed. The other bound volumes of the same task move too. If the move fails or is interrupted,
+/// the task starts again on its old node. That node keeps its copy.
 #[derive(Debug, Args)]
 #[command(visible_alias = "mv", after_help = MOVE_EXAMPLES)]
 pub struct Move {
@@ -394,7 +396,7 @@ pub async fn transfer(
         .map_err(ApiError::for_single_attempt)?;
     let mut lines = ProgressLines::new(response);
     let mut status = StatusLine::new();
-    let mut copy_started = Instant::now();
+    let mut pass_starts = BTreeMap::new();
 
     loop {
         let line = match lines.next().await {
@@ -416,17 +418,28 @@ pub async fn transfer(
             error,
         } = parse_response(&line)?;
         let size = format_size(bytes);
+        let pass_start = pass_starts
+            .entry(volume.clone())
+            .or_insert_with(Instant::now);
+        let seconds = pass_start.elapsed().as_secs_f64();
+
         match stage {
             TransferStage::Stopping => {
                 console.note_once(&format!("{volume}: stopping the tasks that use it"))
             }
-            TransferStage::Copying if bytes == 0 => copy_started = Instant::now(),
+            TransferStage::Copying if bytes == 0 => *pass_start = Instant::now(),
             TransferStage::Copying => {
                 status.update(&format!("{volume}: copying to {hostname}: {size}"), console)
             }
+            TransferStage::PreCopied => {
+                *pass_start = Instant::now();
+                status.clear(console);
+                console.note(&format!(
+                    "{volume}: copied {size} to {hostname} in advance, in {seconds:.1} s"
+                ));
+            }
             TransferStage::Copied => {
                 status.clear(console);
-                let seconds = copy_started.elapsed().as_secs_f64();
                 console.note(&format!(
                     "{volume}: copied {size} to {hostname} in {seconds:.1} s"
                 ));

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 const BUSY_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the tasks may take to stop, in addition to their grace period.
 const STOP_MARGIN: Duration = Duration::from_secs(120);
-const MAX_STOP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+pub const MAX_STOP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval between attempts to take or end a hold.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -130,6 +130,30 @@ impl Holds {
 
             sleep(RETRY_INTERVAL).await;
         }
+    }
+
+    /// Replaces the holds of a pre-copy with those of a move, which stop the tasks. Fails if a hold
+    /// has not lasted until now.
+    pub async fn end_pre_copy(&mut self) -> Result<(), VolumeError> {
+        let names: Vec<String> = self.held.keys().cloned().collect();
+
+        // A job may have started during the pre-copy.
+        let snapshot = self.snapshot().await?;
+        for view in names.iter().filter_map(|name| snapshot.volume(name)) {
+            check_interruptible(view)?;
+        }
+
+        for name in &names {
+            let change = VolumeChange::Hold(HoldPurpose::Move);
+            let result = self.update(name, self.version(name), change).await;
+            if let Ok(receipt) = &result
+                && let Some(held) = self.held.get_mut(name)
+            {
+                held.version = Some(receipt.index);
+            }
+            check_end(name, result)?;
+        }
+        Ok(())
     }
 
     /// Returns the version of the hold on `name`, or `None` if the volume has no binding.

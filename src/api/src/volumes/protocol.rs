@@ -77,6 +77,10 @@ pub enum Request {
     Replace(Vec<WriteRequest>),
     /// Removes the staged copy of the named volume. The response is an empty [`Message::Volumes`].
     Unstage(String),
+    /// Requests the archive of a volume in two passes. `hold` is the version of a hold for a
+    /// pre-copy. The server sends [`Message::PreCopied`] after the first pass, and continues once the
+    /// coordinator has replaced that hold with one that stops the tasks.
+    ReadWithPreCopy { name: String, hold: Hlc },
 }
 
 /// The size of a volume, and the space on its node.
@@ -88,6 +92,8 @@ pub struct Usage {
     pub unreadable: Vec<String>,
     /// The file system of the node's volumes, if the agent can measure it.
     pub space: Option<DiskSpace>,
+    /// Whether the node can send and receive an archive with a pre-copy.
+    pub supports_pre_copy: bool,
 }
 
 /// The parameters of [`Request::Write`].
@@ -102,6 +108,27 @@ pub struct WriteRequest {
     /// The version of the coordinator's hold, if the volume is bound. The server rejects the
     /// request if its own copy of the binding has a later version.
     pub hold: Option<Hlc>,
+    /// Whether the archive starts with a pre-copy.
+    pub has_pre_copy: bool,
+}
+
+impl WriteRequest {
+    /// Returns the version of the hold under which the pre-copy is made, if there is one.
+    pub fn pre_copy_hold(&self) -> Option<Hlc> {
+        self.hold.filter(|_| self.has_pre_copy)
+    }
+
+    /// Returns the request for the archive that this write needs.
+    pub fn to_read(&self) -> Request {
+        let name = self.name.clone();
+        match self.pre_copy_hold() {
+            Some(hold) => Request::ReadWithPreCopy { name, hold },
+            None => Request::Read {
+                name,
+                hold: self.hold,
+            },
+        }
+    }
 }
 
 /// What follows the [`Request`], in either direction.
@@ -120,6 +147,8 @@ pub enum Message {
     Usage(Usage),
     /// The client's archive was written to a *staged copy*, because the volume has data.
     Staged(Checksum),
+    /// The end of a pre-copy with this number of bytes, or the confirmation that it was written.
+    PreCopied(u64),
 }
 
 /// The size and the checksum of an archive.
@@ -234,7 +263,7 @@ impl MessageReader {
         loop {
             let message = self.next().await?;
             let is_last = match message {
-                Message::Data(_) | Message::Progress(_) => false,
+                Message::Data(_) | Message::Progress(_) | Message::PreCopied(_) => false,
                 Message::End(_) => true,
                 _ => return Err(unexpected_message()),
             };
@@ -256,6 +285,8 @@ pub(super) struct ArchiveReceiver<'a> {
 /// What an [`ArchiveReceiver`] received.
 pub(super) enum ArchiveItem {
     Part(Bytes),
+    /// The pre-copy has ended after this number of bytes.
+    PreCopied(u64),
     /// The archive is complete, and the sender has computed the same checksum.
     End(Checksum),
 }
@@ -281,6 +312,7 @@ impl<'a> ArchiveReceiver<'a> {
                     }
                     return Ok(ArchiveItem::End(checksum));
                 }
+                Message::PreCopied(bytes) => return Ok(ArchiveItem::PreCopied(bytes)),
                 Message::Progress(_) => {}
                 _ => return Err(unexpected_message()),
             }
@@ -402,10 +434,12 @@ mod tests {
             source: Some(source),
             replace: true,
             hold: Some(Hlc(1_001)),
+            has_pre_copy: true,
         };
         let requests = [
             ("Replace", Request::Replace(vec![write.clone()])),
             ("Unstage", Request::Unstage("data".into())),
+            ("ReadWithPreCopy", write.to_read()),
             ("List", Request::List),
             ("Find", Request::Find("data".into())),
             (
@@ -435,6 +469,7 @@ mod tests {
             ("Staged", Message::Staged(Hasher::default().finish())),
             ("Data", Message::Data(b"abc".to_vec())),
             ("Volumes", Message::Volumes(vec![volume])),
+            ("PreCopied", Message::PreCopied(1_008)),
             ("Progress", Message::Progress(1_003)),
             (
                 "End",
@@ -452,6 +487,7 @@ mod tests {
                 "Usage",
                 Message::Usage(Usage {
                     volume_bytes: 1_005,
+                    supports_pre_copy: true,
                     unreadable: vec!["file".into()],
                     space: Some(DiskSpace {
                         available_bytes: 1_006,

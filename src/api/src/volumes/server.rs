@@ -3,6 +3,7 @@
 //! A request is not aborted when its client disappears. It detects that through a closed channel,
 //! and cleans up before it releases the volume's lock.
 
+use super::hold::MAX_STOP_TIMEOUT;
 use super::locks::NameGuard;
 use super::protocol::{
     ArchiveItem, ArchiveReceiver, Checksum, Connection, Hasher, Message, MessageReader,
@@ -13,6 +14,7 @@ use super::{VolumeError, VolumeService};
 use axum::body::Bytes;
 use peer_core::view::VolumeView;
 use peer_engine::volumes::{CopyState, LocalVolume, Volumes};
+use peer_model::engine::OpError;
 use peer_model::record::Hlc;
 use peer_model::units::format_size;
 use peer_model::volume::is_valid_volume_name;
@@ -140,6 +142,7 @@ impl Session<'_> {
             | Request::Measure(name)
             | Request::Unstage(name)
             | Request::Read { name, .. }
+            | Request::ReadWithPreCopy { name, .. }
             | Request::Write(WriteRequest { name, .. })
                 if !is_valid_volume_name(&name) =>
             {
@@ -166,11 +169,16 @@ impl Session<'_> {
                     volume_bytes: survey.bytes,
                     unreadable: survey.unreadable,
                     space: volumes.space().await,
+                    supports_pre_copy: volumes.supports_pre_copy().await,
                 }))
             }
             Request::Read { name, hold } => {
                 let _guard = self.lock(&name).await?;
                 self.read(&name, hold).await.map(Message::End)
+            }
+            Request::ReadWithPreCopy { name, hold } => {
+                let _guard = self.lock(&name).await?;
+                self.read_with_pre_copy(&name, hold).await.map(Message::End)
             }
             Request::Write(request) => {
                 let _guard = self.lock(&request.name).await?;
@@ -233,8 +241,13 @@ impl Session<'_> {
 
     /// Waits until this node has the hold and no task that uses the volume. The coordinator may not
     /// have received a task that was assigned just before the hold.
-    async fn wait_for_hold(&self, name: &str, version: Hlc) -> Result<(), VolumeError> {
-        let deadline = Instant::now() + HOLD_TIMEOUT;
+    async fn wait_for_hold(
+        &self,
+        name: &str,
+        version: Hlc,
+        max_wait: Duration,
+    ) -> Result<(), VolumeError> {
+        let deadline = Instant::now() + max_wait;
         loop {
             match self.binding(name).await? {
                 Some(view) if view.index == version && view.tasks.is_empty() => return Ok(()),
@@ -244,7 +257,7 @@ impl Session<'_> {
                 _ if Instant::now() >= deadline => {
                     return Err(VolumeError::NotStopped(name.to_owned()));
                 }
-                _ => sleep(POLL_INTERVAL).await,
+                _ => self.pause().await?,
             }
         }
     }
@@ -272,7 +285,7 @@ impl Session<'_> {
     /// Sends the archive of a volume. Without a `hold`, the volume may be in use during the read.
     async fn read(&self, name: &str, hold: Option<Hlc>) -> Result<Checksum, VolumeError> {
         if let Some(version) = hold {
-            self.wait_for_hold(name, version).await?;
+            self.wait_for_hold(name, version, HOLD_TIMEOUT).await?;
             self.wait_for_disk(name).await?;
         }
 
@@ -285,38 +298,108 @@ impl Session<'_> {
         };
         check_readable(found, name, THIS_NODE)?;
 
-        let (sender, parts) = mpsc::channel(QUEUE_CAPACITY);
-        let (read, checksum) = tokio::join!(volumes.read(name, sender), self.send_parts(parts));
-        let entries = read?;
+        let mut hasher = Hasher::default();
+        let entries = self
+            .send_archive(&mut hasher, |out| volumes.read(name, out))
+            .await?;
 
         if !is_live {
             // A container that is not a task may have started in the meantime.
             self.find_stopped(name, Duration::ZERO).await?;
         }
 
-        let checksum = checksum?;
         let expected_entries = (!is_live).then_some(entries);
         volumes.check_archive(name, expected_entries).await?;
-        Ok(checksum)
+        Ok(hasher.finish())
     }
 
-    /// Sends the parts of an archive to the client, and returns their checksum.
-    async fn send_parts(&self, mut parts: mpsc::Receiver<Bytes>) -> Result<Checksum, VolumeError> {
-        let mut hasher = Hasher::default();
+    /// Sends a pre-copy under `hold`, waits until the tasks have stopped, and sends the rest.
+    async fn read_with_pre_copy(&self, name: &str, hold: Hlc) -> Result<Checksum, VolumeError> {
+        let volumes = &self.service.volumes;
+        check_readable(volumes.find(name).await?, name, THIS_NODE)?;
 
+        let mut hasher = Hasher::default();
+        let pre_copy = self
+            .send_archive(&mut hasher, |out| volumes.read_pre_copy(name, hold.0, out))
+            .await?;
+        self.send(Message::PreCopied(hasher.bytes)).await?;
+
+        let next_hold = self.wait_for_next_hold(name, hold).await?;
+        self.wait_for_hold(name, next_hold, MAX_STOP_TIMEOUT + HOLD_TIMEOUT)
+            .await?;
+        self.wait_for_disk(name).await?;
+        check_readable(
+            self.find_stopped(name, EXIT_TIMEOUT).await?,
+            name,
+            THIS_NODE,
+        )?;
+
+        self.send_archive(&mut hasher, |out| volumes.read_changes(name, pre_copy, out))
+            .await?;
+
+        // A container that is not a task may have started in the meantime.
+        self.find_stopped(name, Duration::ZERO).await?;
+        Ok(hasher.finish())
+    }
+
+    /// Returns the version of the hold that follows a pre-copy. That takes as long as the pre-copies
+    /// of the task's other volumes.
+    ///
+    /// If this is the hold of another transfer, the coordinator fails to bind the copy.
+    async fn wait_for_next_hold(&self, name: &str, previous: Hlc) -> Result<Hlc, VolumeError> {
+        loop {
+            match self.binding(name).await? {
+                Some(view) if view.index <= previous => self.pause().await?,
+                Some(view) if view.binding.stopping_hold().is_some() => return Ok(view.index),
+                _ => return Err(VolumeError::HoldLost(name.to_owned())),
+            }
+        }
+    }
+
+    /// Waits between two polls. Fails if the client is gone.
+    async fn pause(&self) -> Result<(), VolumeError> {
+        tokio::select! {
+            () = sleep(POLL_INTERVAL) => Ok(()),
+            () = self.out.closed() => Err(VolumeError::Cancelled),
+        }
+    }
+
+    async fn send(&self, message: Message) -> Result<(), VolumeError> {
+        self.out
+            .send(message)
+            .await
+            .map_err(|_| VolumeError::Cancelled)
+    }
+
+    /// Sends the parts that `read` produces to the client, and returns its result.
+    async fn send_archive<T, F: Future<Output = Result<T, OpError>>>(
+        &self,
+        hasher: &mut Hasher,
+        read: impl FnOnce(mpsc::Sender<Bytes>) -> F,
+    ) -> Result<T, VolumeError> {
+        let (sender, parts) = mpsc::channel(QUEUE_CAPACITY);
+        let (read, sent) = tokio::join!(read(sender), self.send_parts(parts, hasher));
+
+        sent?;
+        Ok(read?)
+    }
+
+    async fn send_parts(
+        &self,
+        mut parts: mpsc::Receiver<Bytes>,
+        hasher: &mut Hasher,
+    ) -> Result<(), VolumeError> {
         loop {
             let part = tokio::select! {
                 part = parts.recv() => part,
                 () = self.out.closed() => return Err(VolumeError::Cancelled),
             };
             let Some(part) = part else {
-                return Ok(hasher.finish());
+                return Ok(());
             };
 
             hasher.update(&part);
-            if self.out.send(Message::Data(part.into())).await.is_err() {
-                return Err(VolumeError::Cancelled);
-            }
+            self.send(Message::Data(part.into())).await?;
         }
     }
 
@@ -353,11 +436,7 @@ impl Session<'_> {
         if let Some(source) = &request.source {
             volumes.remove(name).await?;
 
-            let read = Request::Read {
-                name: name.to_owned(),
-                hold: request.hold,
-            };
-            let mut connection = source.send(self.service, read).await?;
+            let mut connection = source.send(self.service, request.to_read()).await?;
             let received = self.receive(name, request, &mut connection.reader).await;
             return received
                 .map(Message::End)
@@ -480,6 +559,9 @@ impl Session<'_> {
         written?;
         let checksum = checksum.ok_or(VolumeError::Checksum)?;
 
+        if let Some(hold) = request.pre_copy_hold() {
+            volumes.remove_pre_copy(name, hold.0).await?;
+        }
         volumes.complete_copy(name).await?;
         Ok(checksum)
     }
@@ -502,6 +584,11 @@ impl Session<'_> {
             };
             let part = match item {
                 ArchiveItem::Part(part) => part,
+                ArchiveItem::PreCopied(bytes) => {
+                    self.service.volumes.flush_pre_copy().await?;
+                    self.send(Message::PreCopied(bytes)).await?;
+                    continue;
+                }
                 ArchiveItem::End(checksum) => return Ok(Some(checksum)),
             };
 

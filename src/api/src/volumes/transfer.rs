@@ -8,7 +8,7 @@ use super::guard::Losses;
 use super::hold::{Holds, check_interruptible};
 use super::placement::{PlannedTask, check_node, group, rank_nodes, services_of_all};
 use super::protocol::{
-    ArchiveItem, ArchiveReceiver, Checksum, Connection, Endpoint, Hasher, IDLE_TIMEOUT, Message,
+    ArchiveItem, ArchiveReceiver, Connection, Endpoint, Hasher, IDLE_TIMEOUT, Message,
     MessageReader, MessageWriter, Request, WriteRequest, unexpected_message,
 };
 use super::server::{QUEUE_CAPACITY, check_readable, check_replaceable};
@@ -16,6 +16,7 @@ use super::space::{NewCopy, SpacePlan};
 use crate::agent_handle::{ACTOR, current_actor};
 use crate::{Api, ApiError, Snapshot};
 use axum::body::{Body, BodyDataStream, Bytes};
+use futures_util::future::try_join_all;
 use futures_util::{StreamExt, stream};
 use peer_api_types::{TransferStage, VolumeMove, VolumeProgress};
 use peer_core::io::VolumeChange;
@@ -32,7 +33,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::timeout;
 use tracing::Instrument;
 
@@ -40,6 +41,8 @@ use tracing::Instrument;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(8);
 /// The number of nodes that are tried if the client names no destination.
 pub(super) const MAX_CANDIDATES: usize = 16;
+/// The most volumes of a move with a pre-copy. Each keeps a request open until the end.
+const MAX_PRE_COPIES: usize = 8;
 /// The number of progress reports that a slow client can lag behind. Further ones are dropped.
 const PROGRESS_CAPACITY: usize = 64;
 /// How long the rest of a failed upload is read. A client that cannot send may miss the response.
@@ -155,6 +158,8 @@ pub struct Transfer {
     destination: Endpoint,
     replace: bool,
     copies: Vec<PlannedCopy>,
+    /// Whether most files are copied before the tasks stop.
+    has_pre_copy: bool,
 }
 
 /// One volume of a [`Transfer`].
@@ -236,6 +241,7 @@ impl<'a> MovePlanner<'a> {
             }
             return Ok(Transfer {
                 name: name.clone(),
+                has_pre_copy: self.can_pre_copy(&copies, &destination),
                 destination,
                 replace,
                 copies,
@@ -243,6 +249,12 @@ impl<'a> MovePlanner<'a> {
         }
 
         Err(last_error)
+    }
+
+    fn can_pre_copy(&self, copies: &[PlannedCopy], destination: &Endpoint) -> bool {
+        let sources = copies.iter().filter_map(|copy| copy.bound_to);
+        let mut nodes = sources.chain([destination.node]);
+        copies.len() <= MAX_PRE_COPIES && nodes.all(|node| self.space.supports_pre_copy(node))
     }
 
     /// Checks the copies of `volumes` to `destination`, and reserves their space there.
@@ -389,6 +401,7 @@ impl Transfer {
             destination,
             replace: false,
             copies,
+            has_pre_copy: false,
         })
     }
 
@@ -470,6 +483,7 @@ impl Transfer {
             destination,
             replace,
             copies,
+            has_pre_copy: false,
         })
     }
 
@@ -587,6 +601,7 @@ impl Transfer {
     ) -> Result<(), VolumeError> {
         for copy in &self.copies {
             let purpose = match copy.source {
+                Source::Node(_) if self.has_pre_copy => HoldPurpose::PreCopy,
                 Source::Node(_) => HoldPurpose::Move,
                 Source::Upload => HoldPurpose::Import,
                 Source::Destination => HoldPurpose::Rebind,
@@ -594,11 +609,27 @@ impl Transfer {
             holds.acquire(&copy.name, copy.bound_to, purpose).await?;
         }
 
-        let mut staged = Vec::new();
+        let nodes = api.backend.snapshot(crate::SnapshotScope::NODES).await?;
+        let destination = nodes.node(self.destination.node);
+        let copier = Copier {
+            transfer: self,
+            api,
+            reports,
+            is_to_worker: destination.is_some_and(|node| node.role == Role::Worker),
+            pre_copied: watch::Sender::new(0),
+            staged: Mutex::default(),
+        };
         let copied = tokio::select! {
-            result = self.copy_all(api, holds, uploads, &mut staged, reports) => result,
+            result = copier.copy_all(holds, uploads) => result,
             () = reports.closed() => Err(VolumeError::Cancelled),
         };
+
+        // After a pre-copy, the holds have other versions than at the start of the writes.
+        let mut staged = copier.staged.into_inner();
+        for write in &mut staged {
+            write.hold = holds.version(&write.name);
+        }
+
         if let Err(error) = copied {
             for write in staged {
                 // If this fails, the next transfer of the volume removes the copy.
@@ -644,78 +675,121 @@ impl Transfer {
             }
         }
     }
+}
 
-    /// Writes all volumes, and adds the writes that the destination has only staged to `staged`.
+/// Writes the volumes of a [`Transfer`] on its destination.
+struct Copier<'a> {
+    transfer: &'a Transfer,
+    api: &'a Api,
+    reports: &'a mpsc::Sender<VolumeProgress>,
+    is_to_worker: bool,
+    /// The number of volumes whose pre-copy has ended.
+    pre_copied: watch::Sender<usize>,
+    /// The writes that the destination has only staged.
+    staged: Mutex<Vec<WriteRequest>>,
+}
+
+impl Copier<'_> {
     async fn copy_all(
         &self,
-        api: &Api,
-        holds: &Holds,
+        holds: &mut Holds,
         uploads: &mut [BodyDataStream],
-        staged: &mut Vec<WriteRequest>,
-        reports: &mpsc::Sender<VolumeProgress>,
     ) -> Result<(), VolumeError> {
-        let nodes = api.backend.snapshot(crate::SnapshotScope::NODES).await?;
-        let is_to_worker = nodes
-            .node(self.destination.node)
-            .is_some_and(|node| node.role == Role::Worker);
-
-        // A report is dropped if the client is slow or gone.
-        let send = |progress| drop(reports.try_send(progress));
+        if self.transfer.has_pre_copy {
+            return self.copy_in_two_passes(holds).await;
+        }
 
         let mut uploads = uploads.iter_mut();
-        for copy in &self.copies {
-            let name = &copy.name;
+        for copy in &self.transfer.copies {
             let route = match &copy.source {
-                // A worker may not read from other nodes.
-                Source::Node(source) if is_to_worker => DataRoute::Relayed(source),
-                Source::Node(source) => DataRoute::Direct(source),
+                Source::Node(source) => self.route_from(source),
                 Source::Upload => DataRoute::Upload(uploads.next()),
                 Source::Destination => {
                     // Another transfer may have changed the copy before the hold began.
-                    check_copy(api, &self.destination, name).await?;
+                    check_copy(self.api, &self.transfer.destination, &copy.name).await?;
                     continue;
                 }
             };
 
-            let node_to_stop = match route {
-                DataRoute::Direct(source) | DataRoute::Relayed(source) => source.node,
-                // An import does not wait for other nodes. They may be down, and their data is
-                // unused.
-                DataRoute::Upload(_) => self.destination.node,
-            };
-            let on_waiting = || send(self.report(TransferStage::Stopping, name));
-            holds.wait_stopped(name, node_to_stop, on_waiting).await?;
-
-            let on_progress = |bytes| {
-                send(VolumeProgress {
-                    bytes,
-                    ..self.report(TransferStage::Copying, name)
-                })
-            };
-            on_progress(0);
-            let Checksum { bytes, .. } = self
-                .write_copy(api, copy, holds.version(name), route, staged, on_progress)
+            self.wait_stopped(holds, copy).await?;
+            self.write_copy(copy, holds.version(&copy.name), route)
                 .await?;
-
-            send(VolumeProgress {
-                bytes,
-                ..self.report(TransferStage::Copied, name)
-            });
         }
 
         Ok(())
     }
 
+    /// Writes all volumes at the same time, and stops their tasks when all pre-copies have ended.
+    async fn copy_in_two_passes(&self, holds: &mut Holds) -> Result<(), VolumeError> {
+        let copies = &self.transfer.copies;
+
+        let mut writes = Vec::new();
+        for copy in copies {
+            if let Source::Node(source) = &copy.source {
+                writes.push(self.write_copy(
+                    copy,
+                    holds.version(&copy.name),
+                    self.route_from(source),
+                ));
+            }
+        }
+
+        let stopping = async {
+            // This cannot fail, because the sender outlives it.
+            let _ = self
+                .pre_copied
+                .subscribe()
+                .wait_for(|count| *count >= copies.len())
+                .await;
+
+            holds.end_pre_copy().await?;
+            for copy in copies {
+                self.wait_stopped(holds, copy).await?;
+            }
+            Ok(())
+        };
+
+        tokio::try_join!(try_join_all(writes), stopping).map(drop)
+    }
+
+    fn route_from<'a>(&self, source: &'a Endpoint) -> DataRoute<'a> {
+        // A worker may not read from other nodes.
+        if self.is_to_worker {
+            DataRoute::Relayed(source)
+        } else {
+            DataRoute::Direct(source)
+        }
+    }
+
+    async fn wait_stopped(&self, holds: &Holds, copy: &PlannedCopy) -> Result<(), VolumeError> {
+        // An import does not wait for other nodes. They may be down, and their data is unused.
+        let node = match &copy.source {
+            Source::Node(source) => source.node,
+            Source::Upload | Source::Destination => self.transfer.destination.node,
+        };
+
+        let on_waiting = || self.report(TransferStage::Stopping, &copy.name, 0);
+        holds.wait_stopped(&copy.name, node, on_waiting).await
+    }
+
+    /// Sends a report. It is dropped if the client is slow or gone.
+    fn report(&self, stage: TransferStage, volume: &str, bytes: u64) {
+        let _ = self.reports.try_send(VolumeProgress {
+            bytes,
+            ..self.transfer.report(stage, volume)
+        });
+    }
+
     /// Makes the destination write one volume under the given `hold`, and waits for the result.
     async fn write_copy(
         &self,
-        api: &Api,
         copy: &PlannedCopy,
         hold: Option<Hlc>,
         route: DataRoute<'_>,
-        staged: &mut Vec<WriteRequest>,
-        on_progress: impl Fn(u64),
-    ) -> Result<Checksum, VolumeError> {
+    ) -> Result<(), VolumeError> {
+        let api = self.api;
+        let destination = &self.transfer.destination;
+
         let write = WriteRequest {
             name: copy.name.clone(),
             settings: copy.settings.clone(),
@@ -723,14 +797,15 @@ impl Transfer {
                 DataRoute::Direct(source) => Some(source.clone()),
                 DataRoute::Relayed(_) | DataRoute::Upload(_) => None,
             },
-            replace: self.replace,
+            replace: self.transfer.replace,
             hold,
+            has_pre_copy: self.transfer.has_pre_copy,
         };
         let request = Request::Write(write.clone());
         let Connection {
             mut reader,
             mut writer,
-        } = self.destination.send(&*api.deps.volumes, request).await?;
+        } = destination.send(&*api.deps.volumes, request).await?;
 
         // This completes only if the archive cannot be read. The destination's response reports
         // every other outcome.
@@ -739,11 +814,7 @@ impl Transfer {
                 DataRoute::Direct(_) | DataRoute::Upload(None) => Ok(()),
                 DataRoute::Upload(Some(upload)) => send_upload(upload, &mut writer).await,
                 DataRoute::Relayed(source) => {
-                    let read = Request::Read {
-                        name: copy.name.clone(),
-                        hold,
-                    };
-                    let relayed = relay_archive(api, source, read, &mut writer).await;
+                    let relayed = relay_archive(api, source, write.to_read(), &mut writer).await;
                     relayed.map_err(|error| error.on_node(&source.host))
                 }
             };
@@ -754,17 +825,52 @@ impl Transfer {
         };
 
         let written = tokio::select! {
-            written = wait_written(&mut reader, on_progress) => written,
+            written = self.wait_written(&mut reader, &write) => written,
             error = sending => Err(error),
         };
-        match written.map_err(|error| error.on_node(&self.destination.host))? {
-            Message::End(checksum) => Ok(checksum),
-            Message::Staged(checksum) => {
-                staged.push(write);
-                Ok(checksum)
+        written.map_err(|error| error.on_node(&destination.host))
+    }
+
+    /// Reports the destination's progress with `write` until it has ended.
+    async fn wait_written(
+        &self,
+        reader: &mut MessageReader,
+        write: &WriteRequest,
+    ) -> Result<(), VolumeError> {
+        let name = &write.name;
+        self.report(TransferStage::Copying, name, 0);
+
+        // The reports count the bytes of each pass separately.
+        let mut pass_start = 0;
+        let checksum = loop {
+            match reader.next().await? {
+                Message::Progress(bytes) => {
+                    self.report(
+                        TransferStage::Copying,
+                        name,
+                        bytes.saturating_sub(pass_start),
+                    );
+                }
+                Message::PreCopied(bytes) => {
+                    pass_start = bytes;
+                    self.report(TransferStage::PreCopied, name, bytes);
+                    self.pre_copied.send_modify(|count| *count += 1);
+                }
+                Message::End(checksum) => break checksum,
+                Message::Staged(checksum) => {
+                    self.staged.lock().await.push(write.clone());
+                    break checksum;
+                }
+                _ => return Err(unexpected_message()),
             }
-            _ => Err(unexpected_message().on_node(&self.destination.host)),
-        }
+        };
+
+        self.report(
+            TransferStage::Copied,
+            name,
+            checksum.bytes.saturating_sub(pass_start),
+        );
+        Ok(())
     }
 }
 
@@ -842,19 +948,6 @@ fn spawn(api: &Api, task: impl Future<Output = ()> + Send + 'static) {
             .run_until_cancelled_owned(task)
             .in_current_span(),
     );
-}
-
-/// Waits for the result of a [`Request::Write`].
-async fn wait_written(
-    reader: &mut MessageReader,
-    on_progress: impl Fn(u64),
-) -> Result<Message, VolumeError> {
-    loop {
-        match reader.next().await? {
-            Message::Progress(bytes) => on_progress(bytes),
-            result => return Ok(result),
-        }
-    }
 }
 
 /// Sends the client's archive. Fails only if that archive cannot be read. The destination's
@@ -993,8 +1086,10 @@ async fn forward_archive(
             item = archive.next() => item?,
             () = out.closed() => return Err(VolumeError::Cancelled),
         };
-        let ArchiveItem::Part(part) = item else {
-            return Ok(());
+        let part = match item {
+            ArchiveItem::Part(part) => part,
+            ArchiveItem::End(_) => return Ok(()),
+            ArchiveItem::PreCopied(_) => return Err(unexpected_message()),
         };
 
         out.send_timeout(Ok(Some(part)), IDLE_TIMEOUT)

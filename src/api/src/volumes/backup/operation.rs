@@ -9,7 +9,7 @@
 use super::command::{CommandError, TaskCommand, TaskContainer};
 use super::try_unlock;
 use crate::volumes::hold::Holds;
-use crate::volumes::protocol::{ArchiveItem, ArchiveReceiver, Request};
+use crate::volumes::protocol::{ArchiveItem, ArchiveReceiver, Request, unexpected_message};
 use crate::volumes::transfer::{check_not_lost, find_source};
 use crate::volumes::{Endpoint, VolumeError};
 use crate::{Api, SnapshotScope};
@@ -367,6 +367,7 @@ impl<'a> OperationRun<'a> {
                 .map_err(|error| error.on_node(&source.node.host))?
             {
                 ArchiveItem::Part(part) => upload.write(&part).await?,
+                ArchiveItem::PreCopied(_) => return Err(unexpected_message().into()),
                 ArchiveItem::End(_) => return Ok(()),
             }
         }
