@@ -35,6 +35,12 @@ impl ProcessWatcher {
 
         for container in containers {
             let Some(pid) = container.pid else { continue };
+
+            // The containers of the demo engine share one process.
+            if self.waiters.contains_key(&pid) {
+                continue;
+            }
+
             let waiter = previous
                 .remove(&pid)
                 .unwrap_or_else(|| self.spawn_waiter(container, pid));
