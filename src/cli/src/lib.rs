@@ -200,12 +200,29 @@ pub fn run<L: Subcommand>(
         return Ok(());
     }
 
+    if let Some(local) = parse_local(&args) {
+        return run_local(local);
+    }
+
     parse_and_run(args.clone(), run_local, check_machine).map_err(|error| {
         match unsupported_flags::subcommand_path(&Cli::<L>::command(), &args).as_str() {
             "run" => error.for_one_off_command(),
             _ => error,
         }
     })
+}
+
+/// Parses a valid local command. Returns `None` for all other arguments, including `--help`.
+///
+/// The definitions of the client commands take megabytes of stack and heap, which the agent and the
+/// network daemon would keep for as long as they run.
+fn parse_local<L: Subcommand>(args: &[OsString]) -> Option<L> {
+    if !L::has_subcommand(args.get(1)?.to_str()?) {
+        return None;
+    }
+
+    let command = allow_repeated_flags(L::augment_subcommands(clap::Command::new("peer")));
+    L::from_arg_matches(&command.try_get_matches_from(args).ok()?).ok()
 }
 
 fn parse_and_run<L: Subcommand>(
