@@ -494,6 +494,16 @@ pub(super) fn median(values: impl Iterator<Item = f64>) -> f64 {
     }
 }
 
+/// Formats the median of `values`, followed by their range, with `decimals` digits after the point.
+pub fn median_and_range(values: impl IntoIterator<Item = f64>, decimals: usize) -> String {
+    let values = Vec::from_iter(values);
+    let min = values.iter().copied().fold(f64::NAN, f64::min);
+    let max = values.iter().copied().fold(f64::NAN, f64::max);
+
+    let median = median(values.into_iter());
+    format!("{median:.decimals$} ({min:.decimals$} to {max:.decimals$})")
+}
+
 /// One row of the report.
 struct Metric {
     name: &'static str,

@@ -8,7 +8,7 @@
 //! The path to a remote replica is also compared with plain NAT between the same two nodes, which
 //! shows the cost of the routers and the tunnel.
 
-use super::bench::{CpuStopwatch, median};
+use super::bench::{CpuStopwatch, median, median_and_range};
 use super::http::{request, request_json};
 use super::load::scenarios::{is_userspace, wait_ready};
 use super::process::is_installed;
@@ -557,37 +557,41 @@ pub(super) fn milliseconds_after(text: &str, key: &str) -> Result<f64> {
 }
 
 impl MeshReport {
-    /// Returns the median of `metric` over all rounds. `metric` receives the results of `path` and
+    /// Returns the value of `metric` in each round. `metric` receives the results of `path` and
     /// of `baseline`.
-    fn median_against(
+    fn values_against(
         &self,
         path: RequestPath,
         baseline: RequestPath,
         metric: impl Fn(&PathResult, &PathResult) -> f64,
-    ) -> f64 {
+    ) -> Vec<f64> {
         let values = self.rounds.iter().filter_map(|round| {
             let result = round.iter().find(|result| result.path == path)?;
             let baseline = round.iter().find(|result| result.path == baseline)?;
             Some(metric(result, baseline))
         });
-        median(values)
+        values.collect()
     }
 
-    /// Like [`Self::median_against`], with the direct path as the baseline.
+    /// Returns the median of [`Self::values_against`], with the direct path as the baseline.
     fn median_of(
         &self,
         path: RequestPath,
         metric: impl Fn(&PathResult, &PathResult) -> f64,
     ) -> f64 {
-        self.median_against(path, RequestPath::Direct, metric)
+        median(
+            self.values_against(path, RequestPath::Direct, metric)
+                .into_iter(),
+        )
     }
 
-    /// Returns the median throughput to a remote replica, as a multiple of that of plain NAT. `load`
+    /// Formats the throughput to a remote replica, as a multiple of that of plain NAT. `load`
     /// selects the kind of load.
-    fn remote_to_nat_ratio(&self, load: fn(&PathResult) -> Measurement) -> f64 {
-        self.median_against(RequestPath::Remote, RequestPath::Nat, |remote, nat| {
+    fn remote_to_nat_ratio(&self, load: fn(&PathResult) -> Measurement) -> String {
+        let ratios = self.values_against(RequestPath::Remote, RequestPath::Nat, |remote, nat| {
             load(remote).per_second / load(nat).per_second
-        })
+        });
+        median_and_range(ratios, 2)
     }
 
     /// Compares the throughput to a remote replica with that of plain NAT.
@@ -595,7 +599,7 @@ impl MeshReport {
         format!(
             "\nThroughput to a remote replica vs. plain NAT, \
              with encryption {} and direct ports {}: \
-             new connections {:.2}, keep-alive {:.2}, bulk {:.2}\n",
+             new connections {}, keep-alive {}, bulk {}\n",
             self.config.encryption,
             self.config.direct_ports,
             self.remote_to_nat_ratio(|result| result.new),

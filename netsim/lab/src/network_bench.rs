@@ -4,7 +4,7 @@
 //! unencrypted overlay and peer's two transports, from a task on node 1 to a task on node 2. Ratios
 //! are taken within a round. The services use `dnsrr`, because Swarm's virtual IPs need IPVS.
 
-use super::bench::{median, memory_kib};
+use super::bench::{median, median_and_range, memory_kib};
 use super::http::request_json;
 use super::{Lab, LabConfig, address, example_images, wait_until};
 use anyhow::{Context, Result, ensure};
@@ -88,21 +88,23 @@ pub fn run(dir: PathBuf, peer: PathBuf, rounds: usize, seconds: u64) -> Result<S
 fn write_table(report: &mut String, results: &[[Measurement; 3]]) -> Result<()> {
     writeln!(
         report,
-        "{:<18}{:>8}{:>10}{:>13}{:>10}",
-        "path", "Gbit/s", "to Swarm", "request, µs", "to Swarm"
+        "| Path | Gbit/s | Ratio to Swarm | µs per request | Difference |\n|---|---|---|---|---|"
     )?;
 
     for (index, path) in PATHS.iter().enumerate() {
-        let column = |value: fn(&Measurement, &Measurement) -> f64| {
-            median(results.iter().map(|round| value(&round[index], &round[0])))
+        let column = |decimals, value: fn(&Measurement, &Measurement) -> f64| {
+            median_and_range(
+                results.iter().map(|round| value(&round[index], &round[0])),
+                decimals,
+            )
         };
         writeln!(
             report,
-            "{path:<18}{:>8.2}{:>10.2}{:>13.0}{:>+10.0}",
-            column(|own, _| own.gbit_per_s),
-            column(|own, swarm| own.gbit_per_s / swarm.gbit_per_s),
-            column(|own, _| own.request_us),
-            column(|own, swarm| own.request_us - swarm.request_us),
+            "| {path} | {} | {} | {} | {} |",
+            column(2, |own, _| own.gbit_per_s),
+            column(2, |own, swarm| own.gbit_per_s / swarm.gbit_per_s),
+            column(0, |own, _| own.request_us),
+            column(0, |own, swarm| own.request_us - swarm.request_us),
         )?;
     }
     Ok(())
