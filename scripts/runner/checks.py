@@ -27,6 +27,7 @@ CORE_LAB_TESTS = [
     "images::small_change_on_large_base_sends_only_missing_layers",
     "lifecycle::service_lifecycle_works_with_kernel_mesh",
     "network::tasks_reach_and_resolve_only_their_own_networks",
+    "volumes::pre_copy::move_stops_task_only_for_changed_files",
     "volumes::volume_has_one_writer_and_is_never_lost_silently",
 ]
 

@@ -509,6 +509,11 @@ NEEDS = [
         tests=["long/lab-mixed-engines", "long/lab-newest-engine-*"],
         set_up=fetch_newer_engine,
     ),
+    Need(
+        "setcap",
+        tests=["lab/volumes::pre_copy::*", "long/lab-newest-*"],
+        programs={"setcap": "libcap2-bin"},
+    ),
     Need("a virtual machine", tests=["long/kernel-wireguard"], set_up=check_debian_on_x86),
     Need(
         "wireguard-go",

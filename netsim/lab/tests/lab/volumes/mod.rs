@@ -1,10 +1,11 @@
 //! Tests of bound volumes and their transfer on real engines.
 
+mod pre_copy;
+
 use crate::examples::build_images;
 use crate::support::{Cluster, KillOnDrop};
 use netsim_lab::{address, busybox_image, example_images, image};
 use std::process::Stdio;
-use std::time::Instant;
 
 const SERVICE: &str = "shop_db";
 const VOLUME: &str = "shop_data";
@@ -447,72 +448,5 @@ fn removed_volume_is_missing_unless_removed_through_the_agent() {
     assert!(!cluster.run(1, "peer volume ls").contains("deleted"));
     leave_unused_volume(&cluster, "deleted");
 
-    cluster.tear_down();
-}
-
-/// Compares a move with `tar` piped over TCP. Set `PEER_BIN` to an optimized build.
-#[test]
-#[ignore = "a benchmark"]
-fn benchmark_move_against_tar_over_tcp() {
-    const MEBIBYTES: u32 = 1_024;
-    let cluster = Cluster::up(2);
-    cluster.run(1, "head -c 1024 /dev/zero | peer volume import bench -");
-    let source = volume_dir(&cluster, 1, "bench");
-    cluster.run(
-        1,
-        &format!("head -c {MEBIBYTES}M /dev/urandom | split -b 16M - {source}/part && sync"),
-    );
-
-    cluster.docker(2, &["volume", "create", "plain"]);
-    let plain = volume_dir(&cluster, 2, "plain");
-
-    // Both measurements end when the data is on the destination's disk.
-    let receive = format!("busybox nc -l -p 7000 -e tar -C {plain} -xf - && sync -f {plain}");
-    let mut receiver = KillOnDrop(
-        cluster
-            .lab
-            .command(2, &["bash", "-c", &receive].map(str::to_owned))
-            .spawn()
-            .unwrap(),
-    );
-    cluster.wait_until(1, "the receiver listens", || {
-        cluster.run(2, "ss -ltn").contains(":7000 ")
-    });
-
-    let started = Instant::now();
-    cluster.run(
-        1,
-        &format!("tar -C {source} -cf - . >/dev/tcp/{}/7000", address(2)),
-    );
-    assert!(receiver.0.wait().unwrap().success());
-    let tar_speed = f64::from(MEBIBYTES) / started.elapsed().as_secs_f64();
-
-    let memory = || [1, 2].map(|node| cluster.lab.agent_usage(node).unwrap().resident_mib);
-    let before = memory();
-    let started = Instant::now();
-    let mut peak = before;
-    let command = ["peer", "volume", "move", "bench", "node2"].map(str::to_owned);
-    let mut moving = KillOnDrop(cluster.lab.command(1, &command).spawn().unwrap());
-    while moving.0.try_wait().unwrap().is_none() {
-        let now = memory();
-        peak = [peak[0].max(now[0]), peak[1].max(now[1])];
-        std::thread::sleep(std::time::Duration::from_millis(100));
-    }
-
-    let move_speed = f64::from(MEBIBYTES) / started.elapsed().as_secs_f64();
-    assert!(moving.0.wait().unwrap().success());
-    cluster.run(
-        2,
-        &format!("diff -r {plain} {}", volume_dir(&cluster, 2, "bench")),
-    );
-
-    eprintln!(
-        "tar over TCP: {tar_speed:.0} MiB/s; move: {move_speed:.0} MiB/s; ratio {:.2}",
-        move_speed / tar_speed
-    );
-    eprintln!(
-        "memory of the source and the destination: {before:?} MiB before the move, \
-         at most {peak:?} MiB during it"
-    );
     cluster.tear_down();
 }

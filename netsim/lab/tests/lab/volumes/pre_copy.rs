@@ -1,0 +1,261 @@
+//! Tests and a benchmark of moves that copy most files while the task runs.
+
+use super::{volume_dir, wait_for_text};
+use crate::support::{Cluster, KillOnDrop};
+use netsim_lab::bench::median_and_range;
+use netsim_lab::{address, busybox_image};
+use std::time::Instant;
+
+/// Creates 64 MiB that stay the same, some files that will change, and each type of file.
+const FILL: &str = r#"long=$(printf %0200d 0); mkdir -p old/$long
+    head -c 64M /dev/urandom >old/$long/large
+    for f in patched mapped deleted capable setuid linked; do head -c 100k /dev/urandom >$f; done
+    echo >small; ln small small2; ln linked old/link; ln -s $long//x/. soft; mkfifo pipe
+    mknod device c 1 3; echo >"$(printf 'line\nbreak\377')"
+    chown -hR 3000000:71 .; chmod 2750 . old; chmod 4755 setuid; chmod 404 linked
+    setcap cap_net_raw+ep capable cap_chown+p small"#;
+
+/// Changes files when the task stops, which is after the pre-copy.
+const TASK: &str = r#"cd /d; stop() {
+        cp -p patched /e/before; hostname 1<>patched; touch -r /e/before patched
+        rm deleted; mv old new; touch stopping; until [ -e stored ]; do sleep 0.1; done; exit
+    }; trap stop TERM; sleep 9999 & wait"#;
+
+/// Stores twice to one page of a mapping. The page is still dirty when the move begins.
+const MAPPER: &str = r#"import mmap, os, time
+memory = mmap.mmap(os.open("mapped", os.O_RDWR), 0)
+memory[:5] = b"first"
+while not os.path.exists("stopping"):
+    time.sleep(0.05)
+memory[:6] = b"second"
+open("stored", "w")"#;
+
+fn spawn(cluster: &Cluster, node: usize, script: &str) -> KillOnDrop {
+    let command = ["bash", "-c", script].map(str::to_owned);
+    KillOnDrop(cluster.lab.command(node, &command).spawn().unwrap())
+}
+
+/// Waits until the large files of a volume on `node` are old enough for a pre-copy.
+fn wait_until_quiet(cluster: &Cluster, node: usize, volume: &str) {
+    let dir = volume_dir(cluster, node, volume);
+    let recent = format!("find {dir} -size +50k -newerct '11 seconds ago'");
+    cluster.wait_until(1, "the files are old enough", || {
+        cluster.run(node, &recent).is_empty()
+    });
+}
+
+/// Describes the content and all attributes of the files in a volume.
+fn describe(cluster: &Cluster, node: usize, volume: &str) -> String {
+    let dir = volume_dir(cluster, node, volume);
+    let list = "find . -exec stat -c '%N %F %u %g %a %h %t %T %Y' {} + -type f -exec cksum {} +";
+    cluster.run(
+        node,
+        &format!("cd {dir}; ({list}; getcap -r .) | cat -v | sort"),
+    )
+}
+
+/// Moves both volumes, and checks that the copies are exact and that little was left for the stop.
+fn check_move(cluster: &Cluster, source: usize, destination: usize) {
+    wait_until_quiet(cluster, source, "data");
+    let output = cluster.run(
+        1,
+        &format!("peer volume move --replace data node{destination} 2>&1"),
+    );
+
+    let passes = Vec::from_iter(
+        output
+            .lines()
+            .filter(|line| line.starts_with("data: copied")),
+    );
+    assert!(
+        passes[0].contains("copied 64.") && passes[0].contains("in advance"),
+        "{output}"
+    );
+    assert!(passes[1].contains("KiB"), "{output}");
+
+    cluster.wait_container(destination, "db");
+    for volume in ["data", "more"] {
+        assert_eq!(
+            describe(cluster, destination, volume),
+            describe(cluster, source, volume)
+        );
+    }
+}
+
+/// Interrupts a move whose pre-copy has stalled, and checks that the task was never stopped.
+fn check_interrupted_move(cluster: &Cluster) {
+    let containers = cluster.containers(1, "db");
+    wait_until_quiet(cluster, 1, "data");
+    cluster.run(
+        2,
+        "nft 'add table ip slow; add chain ip slow in { type filter hook input priority 0; }; \
+         add rule ip slow in udp length gt 1000 limit rate over 200 kbytes/second counter drop'",
+    );
+
+    let _moving = spawn(
+        cluster,
+        1,
+        "echo $$ >/run/move.pid; exec peer volume move data node2",
+    );
+    wait_for_text(cluster, "volume ls", "Bound (being moved)");
+    cluster.wait_until(1, "the copy has begun", || {
+        !cluster
+            .run(2, "nft list table ip slow")
+            .contains("packets 0 ")
+    });
+    cluster.run(1, "kill $(cat /run/move.pid)");
+    cluster.run(2, "nft delete table ip slow");
+
+    cluster.wait_until(1, "the hold and the copies are gone", || {
+        !cluster.run(1, "peer volume ls").contains("being moved")
+            && cluster.run(2, "docker volume ls -q").is_empty()
+    });
+    assert_eq!(cluster.containers(1, "db"), containers);
+}
+
+#[test]
+fn move_stops_task_only_for_changed_files() {
+    let cluster = Cluster::up(2);
+    cluster.run(1, "head -c 1024 /dev/zero | peer volume import data -");
+    let dir = volume_dir(&cluster, 1, "data");
+    cluster.run(1, &format!("set -e; cd {dir}; {FILL}"));
+
+    let mounts = "--mount src=data,dst=/d --mount src=more,dst=/e";
+    let image = busybox_image();
+    cluster.run(
+        1,
+        &format!("peer service create -d --name db {mounts} {image} sh -c '{TASK}'"),
+    );
+    cluster.wait_container(1, "db");
+
+    check_interrupted_move(&cluster);
+
+    let mapper = spawn(
+        &cluster,
+        1,
+        &format!("cd {dir}; exec python3 -c '{MAPPER}'"),
+    );
+    let page_starts_with = |text: &str| {
+        cluster
+            .run(1, &format!("head -c 6 {dir}/mapped | cat -v"))
+            .starts_with(text)
+    };
+    cluster.wait_until(1, "the page is dirty", || page_starts_with("first"));
+    check_move(&cluster, 1, 2);
+    assert!(page_starts_with("second"));
+    drop(mapper);
+
+    // The data for a worker passes through the coordinator, and is staged.
+    cluster.run(1, "peer node demote node2");
+    check_move(&cluster, 2, 1);
+    check_move(&cluster, 1, 2);
+
+    cluster.tear_down();
+}
+
+/// The durations in one round of the benchmark, in seconds.
+struct Round {
+    tar: f64,
+    whole_move: f64,
+    downtime: f64,
+}
+
+/// Returns the seconds until `tar` has put the directory `source` of node 1 on the disk of node 2.
+fn time_tar_over_tcp(cluster: &Cluster, source: &str) -> f64 {
+    cluster.docker(2, &["volume", "create", "plain"]);
+    let plain = volume_dir(cluster, 2, "plain");
+
+    let receive = format!("busybox nc -l -p 7000 -e tar -C {plain} -xf - && sync -f {plain}");
+    let mut receiver = spawn(cluster, 2, &receive);
+    cluster.wait_until(1, "the receiver listens", || {
+        cluster.run(2, "ss -ltn").contains(":7000 ")
+    });
+
+    let started = Instant::now();
+    cluster.run(
+        1,
+        &format!("cd {source}; tar -c part* >/dev/tcp/{}/7000", address(2)),
+    );
+    assert!(receiver.0.wait().unwrap().success());
+    started.elapsed().as_secs_f64()
+}
+
+/// Moves a new volume whose task appends the time to a file, ten times per second.
+fn measure_round(cluster: &Cluster, name: &str, mebibytes: u32) -> Round {
+    cluster.run(
+        1,
+        &format!("head -c 1024 /dev/zero | peer volume import {name} -"),
+    );
+    let source = volume_dir(cluster, 1, name);
+    cluster.run(
+        1,
+        &format!(
+            "head -c {mebibytes}M /dev/urandom | split -b 16M - {source}/part && sync && \
+             peer service create -d --name {name} --stop-signal KILL --mount src={name},dst=/d {} \
+             sh -c 'while cat /proc/uptime >>/d/times; do sleep 0.1; done'",
+            busybox_image()
+        ),
+    );
+    cluster.wait_container(1, name);
+
+    let tar = time_tar_over_tcp(cluster, &source);
+    wait_until_quiet(cluster, 1, name);
+
+    let started = Instant::now();
+    cluster.run(1, &format!("peer volume move {name} node2"));
+    let whole_move = started.elapsed().as_secs_f64();
+
+    let copy = volume_dir(cluster, 2, name);
+    let times = |node, dir: &str| -> Vec<f64> {
+        let lines = cluster.run(node, &format!("cut -d' ' -f1 {dir}/times"));
+        lines.lines().map(|line| line.parse().unwrap()).collect()
+    };
+    let before = times(1, &source);
+    cluster.wait_until(1, "the task has resumed", || {
+        times(2, &copy).len() > before.len()
+    });
+    let downtime = times(2, &copy)[before.len()] - before.last().unwrap();
+
+    let plain = volume_dir(cluster, 2, "plain");
+    cluster.run(
+        2,
+        &format!("diff -r -x times {plain} {copy} && rm {plain}/* {copy}/part*"),
+    );
+    cluster.run(1, &format!("peer service rm {name} && rm {source}/part*"));
+    Round {
+        tar,
+        whole_move,
+        downtime,
+    }
+}
+
+/// Compares a move with `tar` piped over TCP. Set `PEER_BIN` to an optimized build.
+#[test]
+#[ignore = "a benchmark"]
+fn benchmark_move_against_tar_over_tcp() {
+    let cluster = Cluster::up(2);
+
+    for mebibytes in [256, 1_024] {
+        let mut rounds = Vec::new();
+        for round in 0..5 {
+            rounds.push(measure_round(
+                &cluster,
+                &format!("v{mebibytes}-{round}"),
+                mebibytes,
+            ));
+        }
+
+        let column = |value: fn(&Round) -> f64| median_and_range(rounds.iter().map(value), 2);
+        eprintln!(
+            "{mebibytes} MiB: tar {} s, move {} s, ratio of the speeds {}, downtime {} s, \
+             peak memory of the agents {:?} MiB",
+            column(|round| round.tar),
+            column(|round| round.whole_move),
+            column(|round| round.tar / round.whole_move),
+            column(|round| round.downtime),
+            [1, 2].map(|node| cluster.peak_mebibytes(node)),
+        );
+    }
+
+    cluster.tear_down();
+}
