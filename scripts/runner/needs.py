@@ -231,7 +231,7 @@ def build_virtual_machines():
     check_namespaces()
     require(os.path.exists("/dev/net/tun"), "the kernel has no TUN devices")
     require(output("scripts/vm", "build", quiet=False), "scripts/vm failed")
-    build_example_images(["nginx", "python", "postgres", "redis"])
+    build_example_images(["iperf3", "nginx", "python", "postgres", "redis"])
 
 
 def build_machines():
@@ -490,7 +490,7 @@ NEEDS = [
     ),
     Need(
         "virtual machines",
-        tests=["vm/*"],
+        tests=["vm/*", "bench/wireguard::*"],
         programs={
             "qemu-system-x86_64": "qemu-system-x86",
             "qemu-img": "qemu-utils",

@@ -93,6 +93,14 @@ SUITES = [
     ),
     Suite("tests with their own lab", "lab", PROGRAMS, binaries=(LAB,), step_per_module=True),
     Suite("tests on virtual machines", "vm", PROGRAMS, binaries=(VM,), environment=virtual_machines),
+    Suite(
+        "benchmarks on virtual machines",
+        "bench",
+        PROGRAMS,
+        binaries=(VM,),
+        ignored=True,
+        environment=virtual_machines,
+    ),
     Suite("benchmarks of crates", "bench", UNIT, names=("*::benchmark_*",), ignored=True),
     Suite("benchmarks on real engines", "bench", PROGRAMS, names=("*::benchmark_*",), ignored=True),
 ]

@@ -19,3 +19,4 @@ mod power;
 mod reboot;
 mod scenario;
 mod system;
+mod wireguard;
