@@ -137,12 +137,6 @@ impl Holds {
     pub async fn end_pre_copy(&mut self) -> Result<(), VolumeError> {
         let names: Vec<String> = self.held.keys().cloned().collect();
 
-        // A job may have started during the pre-copy.
-        let snapshot = self.snapshot().await?;
-        for view in names.iter().filter_map(|name| snapshot.volume(name)) {
-            check_interruptible(view)?;
-        }
-
         for name in &names {
             let change = VolumeChange::Hold(HoldPurpose::Move);
             let result = self.update(name, self.version(name), change).await;

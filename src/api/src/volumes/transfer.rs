@@ -742,6 +742,7 @@ impl Copier<'_> {
                 .wait_for(|count| *count >= copies.len())
                 .await;
 
+            self.check_plan_again().await?;
             holds.end_pre_copy().await?;
             for copy in copies {
                 self.wait_stopped(holds, copy).await?;
@@ -750,6 +751,41 @@ impl Copier<'_> {
         };
 
         tokio::try_join!(try_join_all(writes), stopping).map(drop)
+    }
+
+    /// Fails if the move can no longer succeed. Services, nodes and volumes can change during a
+    /// pre-copy, which may take hours.
+    async fn check_plan_again(&self) -> Result<(), VolumeError> {
+        let Transfer {
+            name,
+            destination,
+            copies,
+            ..
+        } = self.transfer;
+        let snapshot = self.api.backend.snapshot(crate::SnapshotScope::ALL).await?;
+        let bound = snapshot
+            .volume(name)
+            .ok_or_else(|| VolumeError::NotBound(name.clone()))?;
+
+        let volumes = group(&snapshot, bound);
+        check_node(&snapshot, &volumes, name, destination.node)?;
+
+        for view in volumes {
+            check_interruptible(view)?;
+
+            let binding = &view.binding;
+            let is_planned = copies.iter().any(|copy| copy.name == binding.name);
+            if !is_planned && binding.node != destination.node {
+                return Err(VolumeError::HoldLost(binding.name.clone()));
+            }
+        }
+
+        for copy in copies {
+            if let Source::Node(source) = &copy.source {
+                find_source(self.api, source, &copy.name).await?;
+            }
+        }
+        Ok(())
     }
 
     fn route_from<'a>(&self, source: &'a Endpoint) -> DataRoute<'a> {

@@ -82,8 +82,9 @@ fn check_move(cluster: &Cluster, source: usize, destination: usize) {
     }
 }
 
-/// Interrupts a move whose pre-copy has stalled, and checks that the task was never stopped.
-fn check_interrupted_move(cluster: &Cluster) {
+/// Runs the script `interruption` during a slow pre-copy, with the command's process id in `$pid`.
+/// Checks that the move fails, and that the task was never stopped.
+fn check_interrupted_move(cluster: &Cluster, interruption: &str) {
     let containers = cluster.containers(1, "db");
     wait_until_quiet(cluster, 1, "data");
     cluster.run(
@@ -92,10 +93,17 @@ fn check_interrupted_move(cluster: &Cluster) {
          add rule ip slow in udp length gt 1000 limit rate over 200 kbytes/second counter drop'",
     );
 
-    let _moving = spawn(
+    let pid_file = cluster
+        .lab
+        .config
+        .dir
+        .join("move.pid")
+        .display()
+        .to_string();
+    let mut moving = spawn(
         cluster,
         1,
-        "echo $$ >/run/move.pid; exec peer volume move data node2",
+        &format!("echo $$ >{pid_file}; exec peer volume move data node2"),
     );
     wait_for_text(cluster, "volume ls", "Bound (being moved)");
     cluster.wait_until(1, "the copy has begun", || {
@@ -103,13 +111,14 @@ fn check_interrupted_move(cluster: &Cluster) {
             .run(2, "nft list table ip slow")
             .contains("packets 0 ")
     });
-    cluster.run(1, "kill $(cat /run/move.pid)");
+    cluster.run(1, &format!("pid=$(cat {pid_file}); {interruption}"));
     cluster.run(2, "nft delete table ip slow");
 
     cluster.wait_until(1, "the hold and the copies are gone", || {
         !cluster.run(1, "peer volume ls").contains("being moved")
             && cluster.run(2, "docker volume ls -q").is_empty()
     });
+    assert!(!moving.0.wait().unwrap().success());
     assert_eq!(cluster.containers(1, "db"), containers);
 }
 
@@ -128,7 +137,9 @@ fn move_stops_task_only_for_changed_files() {
     );
     cluster.wait_container(1, "db");
 
-    check_interrupted_move(&cluster);
+    check_interrupted_move(&cluster, "kill $pid");
+    check_interrupted_move(&cluster, "peer node update --availability drain node2");
+    cluster.run(1, "peer node update --availability active node2");
 
     let mapper = spawn(
         &cluster,
