@@ -494,7 +494,10 @@ impl Volumes {
             volume = name,
             "cannot find the files of a volume; copying all of them through the engine"
         );
-        self.read(name, out).await.map(drop)
+        pre_copy::run(out.clone(), |writer| pre_copy.discard(writer)).await?;
+
+        let entries = self.read(name, out).await?;
+        self.check_archive(name, Some(entries)).await
     }
 
     /// Flushes a received pre-copy, so that [`Self::complete_copy`] has little left to flush.

@@ -174,6 +174,14 @@ impl PreCopy {
         Ok(())
     }
 
+    /// Empties all copies, so that the engine's archive can follow instead of the final pass.
+    pub(super) fn discard(self, writer: &mut ArchiveWriter) -> io::Result<()> {
+        for id in self.files.keys() {
+            writer.append_empty(&self.name_of(*id), EntryType::Regular)?;
+        }
+        Ok(())
+    }
+
     /// Empties the outdated copies, so that the receiver needs no space for two versions of a file.
     fn discard_changed_files(&mut self, writer: &mut ArchiveWriter) -> io::Result<()> {
         if self.files.is_empty() {
