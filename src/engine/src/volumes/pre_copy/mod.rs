@@ -43,6 +43,8 @@ const MIN_FILE_BYTES: u64 = 16 * 1024;
 const MAX_FILES: usize = 500_000;
 /// The setuid and setgid bits. The engine clears them when it creates a hard link.
 const SET_ID_BITS: u32 = 0o6000;
+/// ext4's limit for the names of one file. The temporary name is one more.
+const MAX_LINKS: u64 = 65_000;
 /// The number of entries after which a walk shows that it is not stalled.
 const FLUSH_ENTRIES: usize = 100;
 /// The magic numbers of ext4, XFS and Btrfs.
@@ -259,7 +261,9 @@ fn is_worth_copying(metadata: &Metadata, quiet_since: SystemTime) -> bool {
     if !metadata.is_file() || metadata.len() < MIN_FILE_BYTES {
         return false;
     }
-    if metadata.mode() & SET_ID_BITS != 0 {
+
+    // These files cannot arrive as hard links.
+    if metadata.mode() & SET_ID_BITS != 0 || metadata.nlink() >= MAX_LINKS {
         return false;
     }
 
