@@ -98,6 +98,8 @@ struct Inner {
     fetches: images::PeerFetches,
     layer_blobs: layers::LayerBlobCache,
     ledger: tokio::sync::Mutex<image_ledger::ImageLedger>,
+    /// Locked while a helper container is created. Concurrent imports of its image can fail.
+    helper_creation: tokio::sync::Mutex<()>,
     files: files::MountedFiles,
     networks: networks::NetworkState,
     requests: attachments::Requests,
@@ -130,6 +132,7 @@ impl DockerEngine {
             fetches: images::PeerFetches::default(),
             layer_blobs: layers::LayerBlobCache::default(),
             ledger: tokio::sync::Mutex::default(),
+            helper_creation: tokio::sync::Mutex::default(),
             files: files::MountedFiles::default(),
             networks: networks::NetworkState::default(),
             requests: attachments::Requests::default(),

@@ -371,6 +371,7 @@ impl DockerEngine {
         state: Option<CopyState>,
         settings: Option<&VolumeSettings>,
     ) -> Result<(), OpError> {
+        let _guard = self.inner.helper_creation.lock().await;
         let body = helper_body(volume, settings);
 
         let options = CreateContainerOptionsBuilder::default()
