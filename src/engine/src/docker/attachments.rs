@@ -270,6 +270,11 @@ impl Watcher {
         let mut referenced = BTreeSet::new();
         let mut previous = std::mem::take(&mut self.containers);
         for container in &listed {
+            // It has no network, and the engine delays its inspection until its copy has ended.
+            if super::volumes::is_helper(container) {
+                continue;
+            }
+
             let id = match &container.id {
                 Some(id) if !is_task(container) => id,
                 _ => {

@@ -51,6 +51,11 @@ fn helper_name(volume: &str, state: Option<CopyState>) -> String {
     format!("peer-volume-{role}.{volume}")
 }
 
+/// Returns whether `container` is a helper container.
+pub(super) fn is_helper(container: &ContainerSummary) -> bool {
+    container.image.as_deref() == Some(HELPER_IMAGE)
+}
+
 impl DockerEngine {
     /// Checks the existing volumes that `plan` mounts, and marks copies among them as used.
     pub(super) async fn prepare_volumes(
