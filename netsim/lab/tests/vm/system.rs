@@ -26,7 +26,16 @@ fn nodes_run_the_systems_that_the_book_lists() {
 
     // The output would have a note about any part that the book does not list.
     let diagnosis = machines.run(1, "peer doctor");
-    assert_eq!(diagnosis, "Checked 3 nodes: no problems found.");
+    let findings = Vec::from_iter(
+        diagnosis
+            .lines()
+            .filter(|line| !line.is_empty() && !line.starts_with(' ')),
+    );
+    let expected = [
+        "info [backup]: these volumes have no backup: shop_data",
+        "Checked 3 nodes: no problems found.",
+    ];
+    assert_eq!(findings, expected);
 }
 
 #[test]
