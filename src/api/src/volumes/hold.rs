@@ -1,4 +1,4 @@
-//! The holds of one transfer. A hold keeps a volume's tasks stopped.
+//! The holds of one transfer. Except during a pre-copy, a hold keeps a volume's tasks stopped.
 //!
 //! Every hold ends. [`Holds::end`] or [`Holds::resume`] ends it while this agent runs, and the
 //! leader ends it otherwise.

@@ -251,6 +251,7 @@ impl<'a> MovePlanner<'a> {
         Err(last_error)
     }
 
+    /// Returns whether a move can begin with a pre-copy. Its nodes must have been measured.
     fn can_pre_copy(&self, copies: &[PlannedCopy], destination: &Endpoint) -> bool {
         let sources = copies.iter().filter_map(|copy| copy.bound_to);
         let mut nodes = sources.chain([destination.node]);
@@ -773,6 +774,7 @@ impl Copier<'_> {
         for view in volumes {
             check_interruptible(view)?;
 
+            // A volume that the task has gained would stay behind, so the task could run nowhere.
             let binding = &view.binding;
             let is_planned = copies.iter().any(|copy| copy.name == binding.name);
             if !is_planned && binding.node != destination.node {

@@ -486,7 +486,7 @@ fn has_directory(mountpoint: &str) -> Option<bool> {
 
 /// Returns whether the agent can write to this directory of volumes, and an engine is using it.
 ///
-/// If the engine has mounted another disk there, the agent may still find the directory below it.
+/// The agent may not see a disk that was mounted there after its start. It then finds an old directory.
 fn is_writable_and_in_use(volumes: &Path) -> bool {
     if rustix::fs::access(volumes, rustix::fs::Access::WRITE_OK).is_err() {
         return false;
