@@ -3,29 +3,29 @@
 //! Each transfer is checked first, without stopping anything. It then runs in its own task, so that
 //! it resumes the volume's tasks even if the client disconnects.
 
+mod copier;
+mod export;
+
+pub use export::{ExportItem, start_export};
+
 use super::VolumeError;
 use super::guard::Losses;
 use super::hold::{Holds, check_interruptible};
 use super::placement::{PlannedTask, check_node, group, rank_nodes, services_of_all};
-use super::protocol::{
-    ArchiveItem, ArchiveReceiver, Connection, Endpoint, Hasher, IDLE_TIMEOUT, Message,
-    MessageReader, MessageWriter, Request, WriteRequest, unexpected_message,
-};
-use super::server::{QUEUE_CAPACITY, check_readable, check_replaceable};
+use super::protocol::{Endpoint, IDLE_TIMEOUT, Message, Request, WriteRequest, unexpected_message};
+use super::server::{check_readable, check_replaceable};
 use super::space::{NewCopy, SpacePlan};
 use crate::agent_handle::{ACTOR, current_actor};
 use crate::{Api, ApiError, Snapshot};
 use axum::body::{Body, BodyDataStream, Bytes};
-use futures_util::future::try_join_all;
+use copier::Copier;
 use futures_util::{StreamExt, stream};
 use peer_api_types::{TransferStage, VolumeMove, VolumeProgress};
-use peer_core::io::VolumeChange;
 use peer_core::view::VolumeView;
 use peer_engine::volumes::{
     ArchiveError, CopyState, LocalVolume, VolumeSettings, check_archive_start,
 };
 use peer_model::ids::NodeId;
-use peer_model::record::Hlc;
 use peer_model::trust::Role;
 use peer_model::volume::{DataLoss, HoldPurpose};
 use std::cmp::Reverse;
@@ -33,7 +33,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Mutex, mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tracing::Instrument;
 
@@ -612,21 +612,16 @@ impl Transfer {
 
         let nodes = api.backend.snapshot(crate::SnapshotScope::NODES).await?;
         let destination = nodes.node(self.destination.node);
-        let copier = Copier {
-            transfer: self,
-            api,
-            reports,
-            is_to_worker: destination.is_some_and(|node| node.role == Role::Worker),
-            pre_copied: watch::Sender::new(0),
-            staged: Mutex::default(),
-        };
+        let is_to_worker = destination.is_some_and(|node| node.role == Role::Worker);
+
+        let copier = Copier::new(self, api, reports, is_to_worker);
         let copied = tokio::select! {
             result = copier.copy_all(holds, uploads) => result,
             () = reports.closed() => Err(VolumeError::Cancelled),
         };
 
         // After a pre-copy, the holds have other versions than at the start of the writes.
-        let mut staged = copier.staged.into_inner();
+        let mut staged = copier.into_staged();
         for write in &mut staged {
             write.hold = holds.version(&write.name);
         }
@@ -676,250 +671,6 @@ impl Transfer {
             }
         }
     }
-}
-
-/// Writes the volumes of a [`Transfer`] on its destination.
-struct Copier<'a> {
-    transfer: &'a Transfer,
-    api: &'a Api,
-    reports: &'a mpsc::Sender<VolumeProgress>,
-    is_to_worker: bool,
-    /// The number of volumes whose pre-copy has ended.
-    pre_copied: watch::Sender<usize>,
-    /// The writes that the destination has only staged.
-    staged: Mutex<Vec<WriteRequest>>,
-}
-
-impl Copier<'_> {
-    async fn copy_all(
-        &self,
-        holds: &mut Holds,
-        uploads: &mut [BodyDataStream],
-    ) -> Result<(), VolumeError> {
-        if self.transfer.has_pre_copy {
-            return self.copy_in_two_passes(holds).await;
-        }
-
-        let mut uploads = uploads.iter_mut();
-        for copy in &self.transfer.copies {
-            let route = match &copy.source {
-                Source::Node(source) => self.route_from(source),
-                Source::Upload => DataRoute::Upload(uploads.next()),
-                Source::Destination => {
-                    // Another transfer may have changed the copy before the hold began.
-                    check_copy(self.api, &self.transfer.destination, &copy.name).await?;
-                    continue;
-                }
-            };
-
-            self.wait_stopped(holds, copy).await?;
-            self.write_copy(copy, holds.version(&copy.name), route)
-                .await?;
-        }
-
-        Ok(())
-    }
-
-    /// Writes all volumes at the same time, and stops their tasks when all pre-copies have ended.
-    async fn copy_in_two_passes(&self, holds: &mut Holds) -> Result<(), VolumeError> {
-        let copies = &self.transfer.copies;
-
-        let mut writes = Vec::new();
-        for copy in copies {
-            if let Source::Node(source) = &copy.source {
-                writes.push(self.write_copy(
-                    copy,
-                    holds.version(&copy.name),
-                    self.route_from(source),
-                ));
-            }
-        }
-
-        let stopping = async {
-            // This cannot fail, because the sender outlives it.
-            let _ = self
-                .pre_copied
-                .subscribe()
-                .wait_for(|count| *count >= copies.len())
-                .await;
-
-            self.check_plan_again().await?;
-            holds.end_pre_copy().await?;
-            for copy in copies {
-                self.wait_stopped(holds, copy).await?;
-            }
-            Ok(())
-        };
-
-        tokio::try_join!(try_join_all(writes), stopping).map(drop)
-    }
-
-    /// Fails if the move can no longer succeed. Services, nodes and volumes can change during a
-    /// pre-copy, which may take hours.
-    async fn check_plan_again(&self) -> Result<(), VolumeError> {
-        let Transfer {
-            name,
-            destination,
-            copies,
-            ..
-        } = self.transfer;
-        let snapshot = self.api.backend.snapshot(crate::SnapshotScope::ALL).await?;
-        let bound = snapshot
-            .volume(name)
-            .ok_or_else(|| VolumeError::NotBound(name.clone()))?;
-
-        let volumes = group(&snapshot, bound);
-        check_node(&snapshot, &volumes, name, destination.node)?;
-
-        for view in volumes {
-            check_interruptible(view)?;
-
-            // A volume that the task has gained would stay behind, so the task could run nowhere.
-            let binding = &view.binding;
-            let is_planned = copies.iter().any(|copy| copy.name == binding.name);
-            if !is_planned && binding.node != destination.node {
-                return Err(VolumeError::HoldLost(binding.name.clone()));
-            }
-        }
-
-        for copy in copies {
-            if let Source::Node(source) = &copy.source {
-                find_source(self.api, source, &copy.name).await?;
-            }
-        }
-        Ok(())
-    }
-
-    fn route_from<'a>(&self, source: &'a Endpoint) -> DataRoute<'a> {
-        // A worker may not read from other nodes.
-        if self.is_to_worker {
-            DataRoute::Relayed(source)
-        } else {
-            DataRoute::Direct(source)
-        }
-    }
-
-    async fn wait_stopped(&self, holds: &Holds, copy: &PlannedCopy) -> Result<(), VolumeError> {
-        // An import does not wait for other nodes. They may be down, and their data is unused.
-        let node = match &copy.source {
-            Source::Node(source) => source.node,
-            Source::Upload | Source::Destination => self.transfer.destination.node,
-        };
-
-        let on_waiting = || self.report(TransferStage::Stopping, &copy.name, 0);
-        holds.wait_stopped(&copy.name, node, on_waiting).await
-    }
-
-    /// Sends a report. It is dropped if the client is slow or gone.
-    fn report(&self, stage: TransferStage, volume: &str, bytes: u64) {
-        let _ = self.reports.try_send(VolumeProgress {
-            bytes,
-            ..self.transfer.report(stage, volume)
-        });
-    }
-
-    /// Makes the destination write one volume under the given `hold`, and waits for the result.
-    async fn write_copy(
-        &self,
-        copy: &PlannedCopy,
-        hold: Option<Hlc>,
-        route: DataRoute<'_>,
-    ) -> Result<(), VolumeError> {
-        let api = self.api;
-        let destination = &self.transfer.destination;
-
-        let write = WriteRequest {
-            name: copy.name.clone(),
-            settings: copy.settings.clone(),
-            source: match route {
-                DataRoute::Direct(source) => Some(source.clone()),
-                DataRoute::Relayed(_) | DataRoute::Upload(_) => None,
-            },
-            replace: self.transfer.replace,
-            hold,
-            has_pre_copy: self.transfer.has_pre_copy,
-        };
-        let request = Request::Write(write.clone());
-        let Connection {
-            mut reader,
-            mut writer,
-        } = destination.send(&*api.deps.volumes, request).await?;
-
-        // This completes only if the archive cannot be read. The destination's response reports
-        // every other outcome.
-        let sending = async {
-            let sent = match route {
-                DataRoute::Direct(_) | DataRoute::Upload(None) => Ok(()),
-                DataRoute::Upload(Some(upload)) => send_upload(upload, &mut writer).await,
-                DataRoute::Relayed(source) => {
-                    let relayed = relay_archive(api, source, write.to_read(), &mut writer).await;
-                    relayed.map_err(|error| error.on_node(&source.host))
-                }
-            };
-            match sent {
-                Ok(()) => std::future::pending().await,
-                Err(error) => error,
-            }
-        };
-
-        let written = tokio::select! {
-            written = self.wait_written(&mut reader, &write) => written,
-            error = sending => Err(error),
-        };
-        written.map_err(|error| error.on_node(&destination.host))
-    }
-
-    /// Reports the destination's progress with `write` until it has ended.
-    async fn wait_written(
-        &self,
-        reader: &mut MessageReader,
-        write: &WriteRequest,
-    ) -> Result<(), VolumeError> {
-        let name = &write.name;
-        self.report(TransferStage::Copying, name, 0);
-
-        // The reports count the bytes of each pass separately.
-        let mut pass_start = 0;
-        let checksum = loop {
-            match reader.next().await? {
-                Message::Progress(bytes) => {
-                    self.report(
-                        TransferStage::Copying,
-                        name,
-                        bytes.saturating_sub(pass_start),
-                    );
-                }
-                Message::PreCopied(bytes) => {
-                    pass_start = bytes;
-                    self.report(TransferStage::PreCopied, name, bytes);
-                    self.pre_copied.send_modify(|count| *count += 1);
-                }
-                Message::End(checksum) => break checksum,
-                Message::Staged(checksum) => {
-                    self.staged.lock().await.push(write.clone());
-                    break checksum;
-                }
-                _ => return Err(unexpected_message()),
-            }
-        };
-
-        self.report(
-            TransferStage::Copied,
-            name,
-            checksum.bytes.saturating_sub(pass_start),
-        );
-        Ok(())
-    }
-}
-
-/// How the archive of a volume reaches the destination.
-enum DataRoute<'a> {
-    /// The destination reads it from this node.
-    Direct(&'a Endpoint),
-    /// The coordinator reads it from this node and passes it on.
-    Relayed(&'a Endpoint),
-    /// The coordinator passes the client's archive on.
-    Upload(Option<&'a mut BodyDataStream>),
 }
 
 impl PlannedCopy {
@@ -988,44 +739,6 @@ fn spawn(api: &Api, task: impl Future<Output = ()> + Send + 'static) {
     );
 }
 
-/// Sends the client's archive. Fails only if that archive cannot be read. The destination's
-/// response reports every other outcome.
-async fn send_upload(
-    upload: &mut BodyDataStream,
-    writer: &mut MessageWriter,
-) -> Result<(), VolumeError> {
-    let mut hasher = Hasher::default();
-
-    loop {
-        let part = match timeout(IDLE_TIMEOUT, upload.next()).await {
-            Ok(Some(Ok(part))) => part,
-            Ok(Some(Err(error))) => return Err(VolumeError::Upload(error.to_string())),
-            Ok(None) => break,
-            Err(_) => return Err(upload_stalled()),
-        };
-
-        hasher.update(&part);
-        if writer.send(Message::Data(part.into())).await.is_err() {
-            return Ok(());
-        }
-    }
-
-    let _ = writer.send(Message::End(hasher.finish())).await;
-    Ok(())
-}
-
-/// Reads an archive from `source` and sends it to `writer`. Fails only if the source does. The
-/// destination's response reports every other outcome.
-async fn relay_archive(
-    api: &Api,
-    source: &Endpoint,
-    request: Request,
-    writer: &mut MessageWriter,
-) -> Result<(), VolumeError> {
-    let mut connection = source.send(&*api.deps.volumes, request).await?;
-    connection.reader.relay_archive(writer).await
-}
-
 fn upload_stalled() -> VolumeError {
     VolumeError::Upload(format!(
         "too little data arrived within {} s",
@@ -1037,101 +750,4 @@ fn upload_stalled() -> VolumeError {
 pub async fn discard_upload(mut upload: BodyDataStream) {
     let discarding = async { while let Some(Ok(_)) = upload.next().await {} };
     let _ = timeout(DISCARD_TIMEOUT, discarding).await;
-}
-
-/// An item of an export: a part of the archive, or `None` after its verified end.
-pub type ExportItem = Result<Option<Bytes>, VolumeError>;
-
-/// Starts an export. Unless `live` is set, the volume's tasks are stopped until it ends. Dropping
-/// the receiver cancels it.
-pub async fn start_export(
-    api: Arc<Api>,
-    snapshot: &Snapshot,
-    name: &str,
-    live: bool,
-) -> Result<mpsc::Receiver<ExportItem>, VolumeError> {
-    let source = Endpoint::of_volume(snapshot, name)?;
-    if live {
-        check_not_lost(&api, &source, name).await?;
-    } else {
-        find_source(&api, &source, name).await?;
-    }
-
-    let (out, items) = mpsc::channel(QUEUE_CAPACITY);
-    let name = name.to_owned();
-    spawn(&api.clone(), async move {
-        let mut holds = Holds::new(api.clone());
-        let result = if live {
-            forward_archive(&api, &source, &name, None, &out).await
-        } else {
-            export_stopped(&api, &mut holds, &source, &name, &out).await
-        };
-        let result = result.map_err(|error| error.on_node(&source.host));
-
-        holds.resume().await;
-
-        if let Err(error) = &result {
-            tracing::warn!(volume = name, %error, "volume export failed");
-        }
-
-        // The client may be gone. Without this item, it treats the archive as incomplete.
-        let _ = out.send_timeout(result.map(|()| None), IDLE_TIMEOUT).await;
-    });
-
-    Ok(items)
-}
-
-/// Stops the volume's tasks, sends its archive, and resumes them. Fails if the hold did not last
-/// until the end, because the archive may then be inconsistent.
-async fn export_stopped(
-    api: &Api,
-    holds: &mut Holds,
-    source: &Endpoint,
-    name: &str,
-    out: &mpsc::Sender<ExportItem>,
-) -> Result<(), VolumeError> {
-    holds
-        .acquire(name, Some(source.node), HoldPurpose::Export)
-        .await?;
-    tokio::select! {
-        stopped = holds.wait_stopped(name, source.node, || {}) => stopped?,
-        () = out.closed() => return Err(VolumeError::Cancelled),
-    }
-
-    forward_archive(api, source, name, holds.version(name), out).await?;
-
-    holds.end(name, VolumeChange::Resume).await?;
-    Ok(())
-}
-
-/// Reads the archive of the volume `name` from `source`, and passes its parts to the client.
-async fn forward_archive(
-    api: &Api,
-    source: &Endpoint,
-    name: &str,
-    hold: Option<Hlc>,
-    out: &mpsc::Sender<ExportItem>,
-) -> Result<(), VolumeError> {
-    let request = Request::Read {
-        name: name.to_owned(),
-        hold,
-    };
-    let mut connection = source.send(&*api.deps.volumes, request).await?;
-    let mut archive = ArchiveReceiver::new(&mut connection.reader);
-
-    loop {
-        let item = tokio::select! {
-            item = archive.next() => item?,
-            () = out.closed() => return Err(VolumeError::Cancelled),
-        };
-        let part = match item {
-            ArchiveItem::Part(part) => part,
-            ArchiveItem::End(_) => return Ok(()),
-            ArchiveItem::PreCopied(_) => return Err(unexpected_message()),
-        };
-
-        out.send_timeout(Ok(Some(part)), IDLE_TIMEOUT)
-            .await
-            .map_err(|_| VolumeError::Cancelled)?;
-    }
 }
