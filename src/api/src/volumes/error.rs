@@ -97,6 +97,10 @@ pub enum VolumeError {
          repeat the command"
     )]
     HoldLost(String),
+    #[error(
+        "the task began to use volume {0} during the move; repeat the command to move that too"
+    )]
+    Added(String),
     #[error("a task may still use volume {0}; repeat the command")]
     NotStopped(String),
     #[error(
@@ -256,6 +260,7 @@ impl From<VolumeError> for ApiError {
             | NoSpace { .. }
             | Busy(_)
             | HoldLost(_)
+            | Added(_)
             | Unsuitable { .. }
             | NoDestination(_) => StatusCode::CONFLICT,
             Upload(_) | Compressed { .. } | InvalidArchive(_) | Cancelled => {

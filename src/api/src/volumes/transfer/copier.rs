@@ -139,7 +139,7 @@ impl<'t> Copier<'t> {
             let binding = &view.binding;
             let is_planned = copies.iter().any(|copy| copy.name == binding.name);
             if !is_planned && binding.node != destination.node {
-                return Err(VolumeError::HoldLost(binding.name.clone()));
+                return Err(VolumeError::Added(binding.name.clone()));
             }
         }
 
