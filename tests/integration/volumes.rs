@@ -126,6 +126,8 @@ async fn move_copies_all_volumes_of_task_and_overwrites_only_on_request() {
     let cli = start_with_db(3, &["data", "wal"]).await;
 
     let output = cli.try_run(0, "volume move data node3").await;
+    let reason = "during the whole copy: on node2, the built-in engine has no files";
+    assert!(output.stderr.contains(reason), "{output:?}");
     assert!(
         output.stderr.contains("wal: copied 3.001MiB to node3"),
         "{output:?}"

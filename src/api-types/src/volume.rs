@@ -101,6 +101,9 @@ pub struct VolumeProgress {
     /// The number of bytes of the volume's tar archive that the destination has received.
     /// The count starts again after the stage `pre-copied`.
     pub bytes: u64,
+    /// In the stage `planned`, the reason why a move has no pre-copy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
     /// The reason for the stage `failed`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<ErrorBody>,
@@ -109,6 +112,8 @@ pub struct VolumeProgress {
 string_enum! {
     /// The stage of a move or an import.
     pub enum TransferStage {
+        /// The checks have passed with a warning.
+        Planned = "planned",
         /// The tasks that use the volume are stopping.
         Stopping = "stopping",
         /// The destination is receiving the volume.

@@ -415,6 +415,7 @@ pub async fn transfer(
             volume,
             hostname,
             bytes,
+            warning,
             error,
         } = parse_response(&line)?;
         let size = format_size(bytes);
@@ -422,6 +423,10 @@ pub async fn transfer(
             .entry(volume.clone())
             .or_insert_with(Instant::now);
         let seconds = pass_start.elapsed().as_secs_f64();
+
+        if let Some(warning) = warning {
+            console.warn(&format!("{volume}: {warning}"));
+        }
 
         match stage {
             TransferStage::Stopping => {
@@ -455,7 +460,7 @@ pub async fn transfer(
                 status.clear(console);
                 return Err(reported_failure(&volume, &error.unwrap_or_default()));
             }
-            TransferStage::Other(_) => {}
+            TransferStage::Planned | TransferStage::Other(_) => {}
         }
     }
 }

@@ -14,7 +14,7 @@
 use super::VolumeError;
 use super::guard::Losses;
 use axum::body::Bytes;
-use peer_engine::volumes::{LocalVolume, VolumeSettings};
+use peer_engine::volumes::{LocalVolume, PreCopyRole, VolumeSettings};
 use peer_model::disk::DiskSpace;
 use peer_model::ids::NodeId;
 use peer_model::record::Hlc;
@@ -81,6 +81,8 @@ pub enum Request {
     /// pre-copy. The server sends [`Message::PreCopied`] after the first pass, and continues once the
     /// coordinator has replaced that hold with one that stops the tasks.
     ReadWithPreCopy { name: String, hold: Hlc },
+    /// Requests [`Message::PreCopyObstacle`].
+    CheckPreCopy(PreCopyRole),
 }
 
 /// The size of a volume, and the space on its node.
@@ -92,8 +94,6 @@ pub struct Usage {
     pub unreadable: Vec<String>,
     /// The file system of the node's volumes, if the agent can measure it.
     pub space: Option<DiskSpace>,
-    /// Whether the node can send and receive an archive with a pre-copy.
-    pub supports_pre_copy: bool,
 }
 
 /// The parameters of [`Request::Write`].
@@ -149,6 +149,8 @@ pub enum Message {
     Staged(Checksum),
     /// The end of a pre-copy with this number of bytes, or the confirmation that it was written.
     PreCopied(u64),
+    /// Why the server cannot have the requested role in a pre-copy, if it cannot.
+    PreCopyObstacle(Option<String>),
 }
 
 /// The size and the checksum of an archive.
@@ -440,6 +442,10 @@ mod tests {
             ("Replace", Request::Replace(vec![write.clone()])),
             ("Unstage", Request::Unstage("data".into())),
             ("ReadWithPreCopy", write.to_read()),
+            (
+                "CheckPreCopy",
+                Request::CheckPreCopy(PreCopyRole::Destination),
+            ),
             ("List", Request::List),
             ("Find", Request::Find("data".into())),
             (
@@ -470,6 +476,10 @@ mod tests {
             ("Data", Message::Data(b"abc".to_vec())),
             ("Volumes", Message::Volumes(vec![volume])),
             ("PreCopied", Message::PreCopied(1_008)),
+            (
+                "PreCopyObstacle",
+                Message::PreCopyObstacle(Some("zfs".into())),
+            ),
             ("Progress", Message::Progress(1_003)),
             (
                 "End",
@@ -487,7 +497,6 @@ mod tests {
                 "Usage",
                 Message::Usage(Usage {
                     volume_bytes: 1_005,
-                    supports_pre_copy: true,
                     unreadable: vec!["file".into()],
                     space: Some(DiskSpace {
                         available_bytes: 1_006,

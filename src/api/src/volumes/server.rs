@@ -169,8 +169,11 @@ impl Session<'_> {
                     volume_bytes: survey.bytes,
                     unreadable: survey.unreadable,
                     space: volumes.space().await,
-                    supports_pre_copy: volumes.supports_pre_copy().await,
                 }))
+            }
+            Request::CheckPreCopy(role) => {
+                let obstacle = volumes.pre_copy_obstacle(role).await?;
+                Ok(Message::PreCopyObstacle(obstacle))
             }
             Request::Read { name, hold } => {
                 let _guard = self.lock(&name).await?;

@@ -8,7 +8,7 @@ use super::transfer::exchange;
 use crate::Api;
 use peer_model::ids::NodeId;
 use peer_model::units::format_size;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How long a node examines the files of one volume. The size of the rest is not counted.
@@ -31,8 +31,6 @@ pub struct SpacePlan {
     sizes: BTreeMap<String, u64>,
     /// The space that earlier transfers will take on each node.
     planned: BTreeMap<NodeId, u64>,
-    /// The measured nodes that support a pre-copy.
-    pre_copy_nodes: BTreeSet<NodeId>,
 }
 
 impl SpacePlan {
@@ -47,7 +45,7 @@ impl SpacePlan {
             return Ok(*bytes);
         }
 
-        let usage = self.measure(api, source, name).await?;
+        let usage = measure(api, source, name).await?;
         if !usage.unreadable.is_empty() {
             return Err(VolumeError::Unreadable {
                 volume: name.to_owned(),
@@ -70,7 +68,7 @@ impl SpacePlan {
         let mut planned = self.planned.get(&destination.node).copied().unwrap_or(0);
 
         for copy in copies {
-            let existing = self.measure(api, destination, copy.name).await?;
+            let existing = measure(api, destination, copy.name).await?;
             let Some(space) = existing.space else {
                 return Ok(());
             };
@@ -94,26 +92,12 @@ impl SpacePlan {
         self.planned.insert(destination.node, planned);
         Ok(())
     }
+}
 
-    /// Returns whether `node` has reported in a measurement that it supports a pre-copy.
-    pub fn supports_pre_copy(&self, node: NodeId) -> bool {
-        self.pre_copy_nodes.contains(&node)
-    }
-
-    async fn measure(
-        &mut self,
-        api: &Api,
-        node: &Endpoint,
-        name: &str,
-    ) -> Result<Usage, VolumeError> {
-        let request = Request::Measure(name.to_owned());
-        let Message::Usage(usage) = exchange(api, node, request, MEASURE_TIMEOUT).await? else {
-            return Err(unexpected_message().on_node(&node.host));
-        };
-
-        if usage.supports_pre_copy {
-            self.pre_copy_nodes.insert(node.node);
-        }
-        Ok(usage)
+async fn measure(api: &Api, node: &Endpoint, name: &str) -> Result<Usage, VolumeError> {
+    let request = Request::Measure(name.to_owned());
+    match exchange(api, node, request, MEASURE_TIMEOUT).await? {
+        Message::Usage(usage) => Ok(usage),
+        _ => Err(unexpected_message().on_node(&node.host)),
     }
 }

@@ -167,24 +167,33 @@ impl DockerEngine {
         root.volumes().measure().await.ok()
     }
 
-    /// Returns the directory of all volumes, if the agent can change their files as a container does.
-    pub(crate) async fn accessible_volumes(&self) -> Option<PathBuf> {
+    /// Returns the engine's path of all volumes.
+    pub(crate) async fn directory_of_volumes(&self) -> Result<PathBuf, OpError> {
+        let root = self.system_info().await?.docker_root_dir;
+        let root = root.ok_or_else(|| refused("the engine does not report its data directory"))?;
+        Ok(Path::new(&root).join("volumes"))
+    }
+
+    /// Returns why the agent cannot change the files of volumes as a container does, if it cannot.
+    pub(crate) async fn file_access_obstacle(&self) -> Result<Option<String>, OpError> {
         if !cfg!(target_os = "linux") || !rustix::process::geteuid().is_root() {
-            return None;
+            return Ok(Some("the agent does not run as root on Linux".to_owned()));
         }
 
         // In a user namespace, the files have other owners.
-        let info = self.system_info().await.ok()?;
+        let info = self.system_info().await?;
         let mut features = info.security_options.iter().flatten();
         if features.any(|feature| matches!(feature.as_str(), "name=userns" | "name=rootless")) {
-            return None;
+            return Ok(Some(
+                "the engine is rootless or uses userns-remap".to_owned(),
+            ));
         }
 
-        let checking = tokio::task::spawn_blocking(move || {
-            let directory = Path::new(&info.docker_root_dir?).join("volumes");
-            is_writable_and_in_use(&directory).then_some(directory)
-        });
-        timeout(CALL_TIMEOUT, checking).await.ok()?.ok()?
+        let directory = self.directory_of_volumes().await?;
+        on_disk("examining the volumes", move || {
+            Ok(directory_obstacle(&directory))
+        })
+        .await
     }
 
     /// Returns the engine's path of a volume's files.
@@ -484,17 +493,25 @@ fn has_directory(mountpoint: &str) -> Option<bool> {
     mountpoint.try_exists().ok()
 }
 
-/// Returns whether the agent can write to this directory of volumes, and an engine is using it.
-///
-/// The agent may not see a disk that was mounted there after its start. It then finds an old directory.
-fn is_writable_and_in_use(volumes: &Path) -> bool {
+/// Returns why the agent cannot work in this directory of volumes, if it cannot.
+fn directory_obstacle(volumes: &Path) -> Option<String> {
+    let path = volumes.display();
     if rustix::fs::access(volumes, rustix::fs::Access::WRITE_OK).is_err() {
-        return false;
+        return Some(format!("the agent cannot write to {path}"));
     }
 
-    // A running engine keeps its database locked.
+    // The agent may not see a disk that was mounted there after its start. It then finds an old
+    // directory, whose database no running engine keeps locked.
     let database = File::open(volumes.join("metadata.db"));
-    database.is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
+    let is_in_use =
+        database.is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)));
+    if !is_in_use {
+        return Some(format!(
+            "the agent and the engine see different files in {path}"
+        ));
+    }
+
+    None
 }
 
 fn settings_of(volume: &Volume) -> VolumeSettings {

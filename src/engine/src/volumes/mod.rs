@@ -15,7 +15,7 @@ mod survey;
 pub(crate) use archive::RootDirectory;
 pub use archive::{ArchiveError, check_archive_start};
 pub(crate) use ledger::{FoundVolume, Identity};
-pub use pre_copy::PreCopy;
+pub use pre_copy::{PreCopy, PreCopyRole};
 pub use survey::Survey;
 
 use crate::docker::DockerEngine;
@@ -442,12 +442,26 @@ impl Volumes {
         }
     }
 
-    /// Returns whether this node can send and receive a pre-copy. It needs the engine's files.
-    pub async fn supports_pre_copy(&self) -> bool {
-        match &self.engine {
-            AnyEngine::Docker(engine) => engine.accessible_volumes().await.is_some(),
-            AnyEngine::Demo(_) => false,
+    /// Returns why this node cannot have this `role` in a pre-copy, if it cannot.
+    pub async fn pre_copy_obstacle(&self, role: PreCopyRole) -> Result<Option<String>, OpError> {
+        let AnyEngine::Docker(engine) = &self.engine else {
+            return Ok(Some("the built-in engine has no files".to_owned()));
+        };
+
+        let obstacle = engine.file_access_obstacle().await?;
+        if obstacle.is_some() || role == PreCopyRole::Destination {
+            return Ok(obstacle);
         }
+
+        let directory = engine.directory_of_volumes().await?;
+        let checking = on_disk("examining the volumes", move || {
+            Ok(pre_copy::has_known_file_system(&directory))
+        });
+        if !checking.await? {
+            return Ok(Some("the volumes are not on ext4, XFS or Btrfs".to_owned()));
+        }
+
+        Ok(None)
     }
 
     fn docker(&self) -> Result<&DockerEngine, OpError> {
@@ -502,8 +516,7 @@ impl Volumes {
 
     /// Flushes a received pre-copy, so that [`Self::complete_copy`] has little left to flush.
     pub async fn flush_pre_copy(&self) -> Result<(), OpError> {
-        let directory = self.docker()?.accessible_volumes().await;
-        let directory = directory.ok_or_else(|| refused("cannot access the engine's volumes"))?;
+        let directory = self.docker()?.directory_of_volumes().await?;
         on_disk("flushing the volume to disk", move || flush(&directory)).await
     }
 

@@ -57,7 +57,7 @@ impl<'t> Copier<'t> {
         holds: &mut Holds,
         uploads: &mut [BodyDataStream],
     ) -> Result<(), VolumeError> {
-        if self.transfer.has_pre_copy {
+        if self.transfer.has_pre_copy() {
             return self.copy_in_two_passes(holds).await;
         }
 
@@ -198,7 +198,7 @@ impl<'t> Copier<'t> {
             },
             replace: self.transfer.replace,
             hold,
-            has_pre_copy: self.transfer.has_pre_copy,
+            has_pre_copy: self.transfer.has_pre_copy(),
         };
         let request = Request::Write(write.clone());
         let Connection {

@@ -23,7 +23,7 @@ use futures_util::{StreamExt, stream};
 use peer_api_types::{TransferStage, VolumeMove, VolumeProgress};
 use peer_core::view::VolumeView;
 use peer_engine::volumes::{
-    ArchiveError, CopyState, LocalVolume, VolumeSettings, check_archive_start,
+    ArchiveError, CopyState, LocalVolume, PreCopyRole, VolumeSettings, check_archive_start,
 };
 use peer_model::ids::NodeId;
 use peer_model::trust::Role;
@@ -94,6 +94,18 @@ pub async fn losses(api: &Api, node: &Endpoint) -> Result<Losses, VolumeError> {
     }
 }
 
+/// Returns why `node` cannot have this `role` in a pre-copy, if it cannot.
+pub async fn pre_copy_obstacle(
+    api: &Api,
+    node: &Endpoint,
+    role: PreCopyRole,
+) -> Result<Option<String>, VolumeError> {
+    match exchange(api, node, Request::CheckPreCopy(role), QUERY_TIMEOUT).await? {
+        Message::PreCopyObstacle(obstacle) => Ok(obstacle),
+        _ => Err(unexpected_message().on_node(&node.host)),
+    }
+}
+
 /// Fails if `node`, to which the volume `name` is bound, no longer has its data.
 pub(super) async fn check_not_lost(
     api: &Api,
@@ -158,8 +170,17 @@ pub struct Transfer {
     destination: Endpoint,
     replace: bool,
     copies: Vec<PlannedCopy>,
-    /// Whether most files are copied before the tasks stop.
-    has_pre_copy: bool,
+    pre_copy: PreCopyPlan,
+}
+
+/// Whether a [`Transfer`] copies most files before the tasks stop.
+#[derive(PartialEq, Eq)]
+enum PreCopyPlan {
+    Possible,
+    /// A move stops the tasks for the whole copy, for this reason.
+    Impossible(String),
+    /// The transfer reads no volume.
+    NotApplicable,
 }
 
 /// One volume of a [`Transfer`].
@@ -241,7 +262,7 @@ impl<'a> MovePlanner<'a> {
             }
             return Ok(Transfer {
                 name: name.clone(),
-                has_pre_copy: self.can_pre_copy(&copies, &destination),
+                pre_copy: self.plan_pre_copy(&copies, &destination).await?,
                 destination,
                 replace,
                 copies,
@@ -251,11 +272,37 @@ impl<'a> MovePlanner<'a> {
         Err(last_error)
     }
 
-    /// Returns whether a move can begin with a pre-copy. Its nodes must have been measured.
-    fn can_pre_copy(&self, copies: &[PlannedCopy], destination: &Endpoint) -> bool {
-        let sources = copies.iter().filter_map(|copy| copy.bound_to);
-        let mut nodes = sources.chain([destination.node]);
-        copies.len() <= MAX_PRE_COPIES && nodes.all(|node| self.space.supports_pre_copy(node))
+    /// Decides whether a move begins with a pre-copy.
+    async fn plan_pre_copy(
+        &self,
+        copies: &[PlannedCopy],
+        destination: &Endpoint,
+    ) -> Result<PreCopyPlan, VolumeError> {
+        if copies.is_empty() {
+            return Ok(PreCopyPlan::NotApplicable);
+        }
+        if copies.len() > MAX_PRE_COPIES {
+            let reason = format!("the task has more than {MAX_PRE_COPIES} volumes");
+            return Ok(PreCopyPlan::Impossible(reason));
+        }
+
+        let mut nodes = Vec::new();
+        for copy in copies {
+            if let Source::Node(source) = &copy.source {
+                nodes.push((source, PreCopyRole::Source));
+            }
+        }
+        nodes.dedup();
+        nodes.push((destination, PreCopyRole::Destination));
+
+        for (node, role) in nodes {
+            if let Some(obstacle) = pre_copy_obstacle(self.api, node, role).await? {
+                let reason = format!("on {}, {obstacle}", node.host);
+                return Ok(PreCopyPlan::Impossible(reason));
+            }
+        }
+
+        Ok(PreCopyPlan::Possible)
     }
 
     /// Checks the copies of `volumes` to `destination`, and reserves their space there.
@@ -402,7 +449,7 @@ impl Transfer {
             destination,
             replace: false,
             copies,
-            has_pre_copy: false,
+            pre_copy: PreCopyPlan::NotApplicable,
         })
     }
 
@@ -484,7 +531,7 @@ impl Transfer {
             destination,
             replace,
             copies,
-            has_pre_copy: false,
+            pre_copy: PreCopyPlan::NotApplicable,
         })
     }
 
@@ -544,6 +591,16 @@ impl Transfer {
     ) -> mpsc::Receiver<VolumeProgress> {
         let (reports, receiver) = mpsc::channel(PROGRESS_CAPACITY);
 
+        if let PreCopyPlan::Impossible(reason) = &self.pre_copy {
+            // This cannot fail, because the channel is new.
+            let _ = reports.try_send(VolumeProgress {
+                warning: Some(format!(
+                    "no task can use it during the whole copy: {reason}"
+                )),
+                ..self.report(TransferStage::Planned, &self.name)
+            });
+        }
+
         spawn(&api.clone(), async move {
             let mut holds = Holds::new(api.clone());
             let result = self.run(&api, &mut holds, &mut uploads, &reports).await;
@@ -561,6 +618,10 @@ impl Transfer {
         });
 
         receiver
+    }
+
+    fn has_pre_copy(&self) -> bool {
+        self.pre_copy == PreCopyPlan::Possible
     }
 
     /// Logs the result, and returns the last report for the client.
@@ -602,7 +663,7 @@ impl Transfer {
     ) -> Result<(), VolumeError> {
         for copy in &self.copies {
             let purpose = match copy.source {
-                Source::Node(_) if self.has_pre_copy => HoldPurpose::PreCopy,
+                Source::Node(_) if self.has_pre_copy() => HoldPurpose::PreCopy,
                 Source::Node(_) => HoldPurpose::Move,
                 Source::Upload => HoldPurpose::Import,
                 Source::Destination => HoldPurpose::Rebind,

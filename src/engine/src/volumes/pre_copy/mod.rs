@@ -22,6 +22,7 @@ use super::{STALL_TIMEOUT, cancelled};
 use crate::refused;
 use hyper::body::Bytes;
 use peer_model::engine::OpError;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io;
@@ -49,6 +50,15 @@ const MAX_LINKS: u64 = 65_000;
 const FLUSH_ENTRIES: usize = 100;
 /// The magic numbers of ext4, XFS and Btrfs.
 const KNOWN_FILE_SYSTEMS: [i128; 3] = [0xef53, 0x5846_5342, 0x9123_683e];
+
+/// The part that a node has in a pre-copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PreCopyRole {
+    /// The node reads the volume.
+    Source,
+    /// The node writes the copy.
+    Destination,
+}
 
 /// Identifies a file, regardless of its names.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -243,11 +253,16 @@ impl PreCopy {
     }
 }
 
+/// Returns whether the change times in `directory` are known to reveal every change.
+pub(super) fn has_known_file_system(directory: &Path) -> bool {
+    rustix::fs::statfs(directory)
+        .is_ok_and(|found| KNOWN_FILE_SYSTEMS.contains(&found.f_type.into()))
+}
+
 /// Flushes the file system of `root`. If a file's last change was before the returned time, its next
 /// one will be visible. That is never the case on an unknown file system.
 pub(super) fn prepare(root: &Path) -> io::Result<SystemTime> {
-    let file_system = rustix::fs::statfs(root);
-    if !file_system.is_ok_and(|found| KNOWN_FILE_SYSTEMS.contains(&found.f_type.into())) {
+    if !has_known_file_system(root) {
         return Ok(UNIX_EPOCH);
     }
 
