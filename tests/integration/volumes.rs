@@ -201,6 +201,18 @@ async fn move_copies_all_volumes_of_task_and_overwrites_only_on_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn doctor_names_node_whose_volumes_have_no_pre_copy() {
+    let cli = start_with_db(3, &["data"]).await;
+
+    let report = cli.try_run(0, "doctor --format json").await.stdout;
+    let report: serde_json::Value = serde_json::from_str(&report).unwrap();
+
+    let mut notes = report["Notes"].as_array().unwrap().iter();
+    let note = notes.find(|note| note["Check"] == "volume-move").unwrap();
+    assert_eq!(note["Nodes"], serde_json::json!(["node2"]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn move_with_killed_client_resumes_task_and_removes_partial_copy() {
     let cli = start_with_db(3, &["data"]).await;
     start_paused_move(&cli).await.kill().await.unwrap();

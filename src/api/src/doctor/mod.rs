@@ -6,7 +6,7 @@
 //!   filter. `proxied_ports` applies that to the published ports of a running agent.
 //! - `units` checks the systemd units of a machine.
 //! - `systems` adds a note, which is not a problem, if a machine has an untested part.
-//! - `backups` adds notes about the data that has no backup.
+//! - `backups` adds notes about the data that has no backup, and `moves` about slow moves.
 //! - `stream` runs those checks on other nodes.
 //! - `cluster` compares the nodes' reports, and examines the paths between nodes.
 //! - [`hosts`] checks that the hosts of the routes lead to the cluster.
@@ -17,6 +17,7 @@ mod cluster;
 mod firewall;
 pub mod hosts;
 mod machine;
+mod moves;
 #[cfg(target_os = "linux")]
 mod proxied_ports;
 mod stream;
@@ -74,15 +75,24 @@ pub(crate) async fn diagnose(api: &Api) -> ApiResult {
             api.deps.doctor.check_hosts().await
         }
     };
-    let (reports, network, host_findings) = tokio::join!(
+    let checking_moves = async {
+        if machine_only {
+            Vec::new()
+        } else {
+            moves::notes(api, &snapshot).await
+        }
+    };
+    let (reports, network, host_findings, move_notes) = tokio::join!(
         check_nodes(api, &snapshot, machine_only),
         probing,
-        checking_hosts
+        checking_hosts,
+        checking_moves
     );
 
     let mut findings = cluster::node_findings(&snapshot, &reports);
     findings.extend(snapshot.conditions.iter().cloned().map(Finding::from));
     findings.extend(host_findings);
+    findings.extend(move_notes);
     if !machine_only {
         findings.extend(backups::notes(&snapshot, &api.backend.repositories().await?).await);
     }
