@@ -9,7 +9,7 @@ use peer_io_util::problems::ProblemReporter;
 use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::units::format_size;
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -85,6 +85,7 @@ fn create_reserve(dir: &Path) -> io::Result<File> {
     let mut file = File::create(&path)?;
     std::fs::remove_file(&path)?;
 
-    file.write_all(&vec![0xff; RESERVE_BYTES as usize])?;
+    // The allocator would keep a buffer of the whole size for as long as the agent runs.
+    io::copy(&mut io::repeat(0xff).take(RESERVE_BYTES), &mut file)?;
     Ok(file)
 }
