@@ -213,6 +213,23 @@ async fn doctor_names_node_whose_volumes_have_no_pre_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn move_fails_and_resumes_task_when_destination_is_drained_during_copy() {
+    let cli = start_with_db(3, &["data"]).await;
+    let moving = start_paused_move(&cli).await;
+
+    cli.run(0, "node update --availability drain node3").await;
+    cli.demo.engine.set_volume_reads_paused(false);
+
+    let output = moving.wait_with_output().await.unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success(), "{errors}");
+    assert!(errors.contains("node3 cannot run the tasks"), "{errors}");
+
+    cli.run(0, "node update --availability active node3").await;
+    assert_move_can_be_repeated(&cli).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn move_with_killed_client_resumes_task_and_removes_partial_copy() {
     let cli = start_with_db(3, &["data"]).await;
     start_paused_move(&cli).await.kill().await.unwrap();

@@ -58,9 +58,23 @@ impl<'t> Copier<'t> {
         uploads: &mut [BodyDataStream],
     ) -> Result<(), VolumeError> {
         if self.transfer.has_pre_copy() {
-            return self.copy_in_two_passes(holds).await;
+            self.copy_in_two_passes(holds).await?;
+        } else {
+            self.copy_in_turn(holds, uploads).await?;
         }
 
+        if self.transfer.reads_volumes() {
+            self.check_plan_again().await?;
+        }
+        Ok(())
+    }
+
+    /// Writes one volume after the other, each when its tasks have stopped.
+    async fn copy_in_turn(
+        &self,
+        holds: &Holds,
+        uploads: &mut [BodyDataStream],
+    ) -> Result<(), VolumeError> {
         let mut uploads = uploads.iter_mut();
         for copy in &self.transfer.copies {
             let route = match &copy.source {
@@ -116,7 +130,7 @@ impl<'t> Copier<'t> {
     }
 
     /// Fails if the move can no longer succeed. Services, nodes and volumes can change during a
-    /// pre-copy, which may take hours.
+    /// copy, which may take hours.
     async fn check_plan_again(&self) -> Result<(), VolumeError> {
         let Transfer {
             name,

@@ -624,6 +624,13 @@ impl Transfer {
         self.pre_copy == PreCopyPlan::Possible
     }
 
+    /// Returns whether this is a move that copies data.
+    fn reads_volumes(&self) -> bool {
+        self.copies
+            .iter()
+            .any(|copy| matches!(copy.source, Source::Node(_)))
+    }
+
     /// Logs the result, and returns the last report for the client.
     fn conclude(&self, result: Result<(), VolumeError>) -> VolumeProgress {
         let volume = &self.name;
