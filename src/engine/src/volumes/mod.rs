@@ -404,6 +404,13 @@ impl Volumes {
             )));
         }
 
+        if let Some(file) = survey.ambiguous_link {
+            return Err(refused(format!(
+                "the engine's archive of volume {name} confuses hard links in different subvolumes \
+                 or mounts; replace the link {file:?} with a copy"
+            )));
+        }
+
         match entries {
             Some(entries) if entries < survey.entries => Err(refused(format!(
                 "the engine omitted {} files of volume {name}; its log names them: journalctl -u \

@@ -3,6 +3,7 @@
 //! The engine silently omits from an archive what it cannot read. The agent may have fewer rights
 //! than the engine, or no access to the directory at all, so all counts are lower bounds.
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirEntry, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -25,6 +26,18 @@ pub struct Survey {
     pub entries: u64,
     /// The first files that cannot be read, each with the reason.
     pub unreadable: Vec<String>,
+    /// A file that the engine's archive confuses with another one. The engine identifies hard links
+    /// by their inode number alone, which repeats in each Btrfs subvolume and in each mount.
+    pub ambiguous_link: Option<PathBuf>,
+}
+
+/// What a walk must remember between two entries.
+#[derive(Default)]
+struct WalkState {
+    /// The directories that remain to be visited.
+    directories: Vec<PathBuf>,
+    /// The device of each inode number that has several names.
+    link_devices: BTreeMap<u64, u64>,
 }
 
 impl Survey {
@@ -33,8 +46,9 @@ impl Survey {
         let deadline = Instant::now() + max_time;
         let mut survey = Self::default();
 
-        let mut directories = vec![root.to_owned()];
-        while let Some(directory) = directories.pop() {
+        let mut state = WalkState::default();
+        state.directories.push(root.to_owned());
+        while let Some(directory) = state.directories.pop() {
             let entries = match fs::read_dir(&directory) {
                 Ok(entries) => entries,
                 Err(error) => {
@@ -55,7 +69,7 @@ impl Survey {
                         break;
                     }
                 };
-                if let Err(error) = survey.add_entry(&entry, &mut directories) {
+                if let Err(error) = survey.add_entry(&entry, &mut state) {
                     survey.add_error(root, &entry.path(), &error);
                 }
             }
@@ -64,17 +78,24 @@ impl Survey {
         survey
     }
 
-    /// Counts one entry, and appends it to `directories` if it is one.
-    fn add_entry(&mut self, entry: &DirEntry, directories: &mut Vec<PathBuf>) -> io::Result<()> {
+    /// Counts one entry, and queues it if it is a directory.
+    fn add_entry(&mut self, entry: &DirEntry, state: &mut WalkState) -> io::Result<()> {
         let metadata = entry.metadata()?;
         if metadata.file_type().is_socket() {
             return Ok(());
         }
         self.entries += 1;
 
+        if !metadata.is_dir() && metadata.nlink() > 1 {
+            let earlier = state.link_devices.insert(metadata.ino(), metadata.dev());
+            if earlier.is_some_and(|device| device != metadata.dev()) {
+                self.ambiguous_link = Some(entry.path());
+            }
+        }
+
         if metadata.is_dir() {
             self.bytes = self.bytes.saturating_add(BLOCK_BYTES);
-            directories.push(entry.path());
+            state.directories.push(entry.path());
         } else if metadata.is_file() {
             // The hard links of a file share its blocks.
             let bytes = metadata.len().next_multiple_of(BLOCK_BYTES) / metadata.nlink().max(1);
@@ -118,7 +139,7 @@ mod tests {
         let expected = Survey {
             bytes: (1 << 20) + BLOCK_BYTES,
             entries: 4,
-            unreadable: Vec::new(),
+            ..Survey::default()
         };
         assert_eq!(Survey::of(dir.path(), Duration::from_secs(60)), expected);
     }
