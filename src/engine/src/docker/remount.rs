@@ -31,6 +31,18 @@ pub(super) fn replace_mounts(files: &[PathBuf]) -> Vec<io::Result<()>> {
         .collect()
 }
 
+/// Returns the mount points that a process sees. `process` is its name in `/proc`.
+#[cfg(target_os = "linux")]
+pub(super) fn mount_points(process: &str) -> io::Result<Vec<PathBuf>> {
+    linux::mount_points(process)
+}
+
+/// Fails, because other systems have no mount namespaces.
+#[cfg(not(target_os = "linux"))]
+pub(super) fn mount_points(_process: &str) -> io::Result<Vec<PathBuf>> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
 #[cfg(target_os = "linux")]
 mod linux {
     use nix::sched::{CloneFlags, setns, unshare};
@@ -216,6 +228,11 @@ mod linux {
 
         let below_mount_point = file.strip_prefix(&mount.mount_point).ok()?;
         Some((&mount.device, mount.root.join(below_mount_point)))
+    }
+
+    pub(super) fn mount_points(process: &str) -> io::Result<Vec<PathBuf>> {
+        let mounts = read_mounts(File::open(format!("/proc/{process}/mountinfo"))?)?;
+        Ok(mounts.into_iter().map(|mount| mount.mount_point).collect())
     }
 
     fn read_mounts(mut mountinfo: impl Read) -> io::Result<Vec<Mount>> {

@@ -6,6 +6,7 @@
 //! The labels of a volume cannot change, so the name of the helper container records the
 //! [`CopyState`]. The container also keeps `docker volume prune` from removing the copy.
 
+use super::remount::mount_points;
 use super::{CALL_TIMEOUT, DockerEngine, ignore_already_done, status, to_op_error};
 use crate::volumes::{
     ArchiveStream, CopyState, DISK_TIMEOUT, FoundVolume, Identity, LocalVolume, RootDirectory,
@@ -30,6 +31,7 @@ use std::fs::{File, TryLockError};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -189,9 +191,15 @@ impl DockerEngine {
             ));
         }
 
+        // The socket may belong to systemd instead, which has the same mounts as the engine.
+        let connection = UnixStream::connect(&self.inner.socket)
+            .await
+            .map_err(refused)?;
+        let engine_pid = connection.peer_cred().map_err(refused)?.pid();
+
         let directory = self.directory_of_volumes().await?;
         on_disk("examining the volumes", move || {
-            Ok(directory_obstacle(&directory))
+            Ok(directory_obstacle(&directory).or_else(|| mount_obstacle(&directory, engine_pid)))
         })
         .await
     }
@@ -512,6 +520,27 @@ fn directory_obstacle(volumes: &Path) -> Option<String> {
     }
 
     None
+}
+
+/// Returns why the agent may miss files that are mounted inside a volume, if it may.
+fn mount_obstacle(volumes: &Path, engine_pid: Option<i32>) -> Option<String> {
+    let engine_mounts = engine_pid.and_then(|pid| mount_points(&pid.to_string()).ok());
+    let Some(engine_mounts) = engine_mounts else {
+        return Some("the agent cannot see the engine's process".to_owned());
+    };
+    let own_mounts = mount_points("self").unwrap_or_default();
+
+    let hidden = engine_mounts
+        .iter()
+        .filter(|path| {
+            path.parent()
+                .is_some_and(|parent| parent.starts_with(volumes))
+        })
+        .find(|path| !own_mounts.contains(path))?;
+    Some(format!(
+        "only the engine sees the mount at {}",
+        hidden.display()
+    ))
 }
 
 fn settings_of(volume: &Volume) -> VolumeSettings {

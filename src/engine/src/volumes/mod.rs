@@ -507,7 +507,10 @@ impl Volumes {
         pre_copy: PreCopy,
         out: mpsc::Sender<Bytes>,
     ) -> Result<(), OpError> {
-        if self.docker()?.sees_same_directory(name).await? {
+        // The mounts may have changed during the pre-copy.
+        let engine = self.docker()?;
+        let has_access = engine.file_access_obstacle().await?.is_none();
+        if has_access && engine.sees_same_directory(name).await? {
             return pre_copy::run(out, |writer| pre_copy.finish(writer)).await;
         }
 

@@ -164,6 +164,47 @@ fn move_stops_task_only_for_changed_files() {
     cluster.tear_down();
 }
 
+#[test]
+fn mounts_inside_volume_are_copied_exactly_or_refused() {
+    let cluster = Cluster::up(2);
+    cluster.run(1, "head -c 1024 /dev/zero | peer volume import data -");
+    let dir = volume_dir(&cluster, 1, "data");
+
+    // Each tmpfs counts its inodes from the same start. `sh` is the shell that gets the mounts.
+    let mount = |sh: &str, name: &str| {
+        let script = format!(
+            "mkdir -p {dir}/{name}; mount -t tmpfs t {dir}/{name}; cd {dir}/{name}; \
+             echo {name} >file; ln file link"
+        );
+        cluster.run(1, &format!("{sh} -ec '{script}'"));
+    };
+    let shell_of = |command: &str| {
+        let node_dir = cluster.lab.config.dir.join("1");
+        format!(
+            "nsenter -m -t $(pgrep -of '^{command} {}/') sh",
+            node_dir.display()
+        )
+    };
+
+    let agent = shell_of("[^ ]*peer start --data-dir");
+    mount(&agent, "a");
+    mount(&agent, "b");
+    let error = cluster.run(1, "! peer volume export data 2>&1 >/dev/null");
+    assert!(error.contains("confuses hard links"), "{error}");
+    cluster.run(1, &format!("{agent} -c 'umount {dir}/a {dir}/b'"));
+
+    mount(&shell_of("dockerd --data-root"), "wal");
+    let output = cluster.run(1, "peer volume move data node2 2>&1");
+    assert!(
+        output.contains("only the engine sees the mount"),
+        "{output}"
+    );
+
+    let copy = volume_dir(&cluster, 2, "data");
+    cluster.run(2, &format!("grep -x wal {copy}/wal/link"));
+    cluster.tear_down();
+}
+
 /// The durations in one round of the benchmark, in seconds.
 struct Round {
     tar: f64,
