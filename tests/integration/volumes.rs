@@ -126,7 +126,7 @@ async fn move_copies_all_volumes_of_task_and_overwrites_only_on_request() {
     let cli = start_with_db(3, &["data", "wal"]).await;
 
     let output = cli.try_run(0, "volume move data node3").await;
-    let reason = "during the whole copy: on node2, the built-in engine has no files";
+    let reason = "for the whole copy, because on node2, the built-in engine has no files";
     assert!(output.stderr.contains(reason), "{output:?}");
     assert!(
         output.stderr.contains("wal: copied 3.001MiB to node3"),
@@ -201,7 +201,7 @@ async fn move_copies_all_volumes_of_task_and_overwrites_only_on_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn doctor_names_node_whose_volumes_have_no_pre_copy() {
+async fn doctor_names_sources_and_destinations_without_pre_copy() {
     let cli = start_with_db(3, &["data"]).await;
 
     let report = cli.try_run(0, "doctor --format json").await.stdout;
@@ -209,7 +209,10 @@ async fn doctor_names_node_whose_volumes_have_no_pre_copy() {
 
     let mut notes = report["Notes"].as_array().unwrap().iter();
     let note = notes.find(|note| note["Check"] == "volume-move").unwrap();
-    assert_eq!(note["Nodes"], serde_json::json!(["node2"]));
+    assert_eq!(
+        note["Nodes"],
+        serde_json::json!(["node1", "node2", "node3"])
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,4 @@
-//! Notes about nodes whose volumes can move only with a long downtime.
+//! Notes about nodes that make the downtime of a volume's move long.
 
 use super::MAX_CONCURRENT_NODES;
 use super::systems::NOTE_SEVERITY;
@@ -8,23 +8,38 @@ use crate::{Api, Snapshot};
 use futures_util::{StreamExt, stream};
 use peer_api_types::{Check, Finding, Severity};
 use peer_engine::volumes::PreCopyRole;
-use std::collections::BTreeMap;
 
-/// Returns a note for each node that has a bound volume and cannot send a pre-copy.
+/// Returns a note for each node that prevents the pre-copy of a bound volume.
 pub async fn notes(api: &Api, snapshot: &Snapshot) -> Vec<Finding> {
-    if snapshot.nodes.len() < 2 {
+    if snapshot.nodes.len() < 2 || snapshot.volumes.is_empty() {
         return Vec::new();
     }
 
-    let mut sources = BTreeMap::new();
-    for view in &snapshot.volumes {
-        if let Ok(source) = Endpoint::of_volume(snapshot, &view.binding.name) {
-            sources.insert(source.node, source);
-        }
+    let mut checks = Vec::new();
+    for node in &snapshot.nodes {
+        let Some(description) = &node.description else {
+            continue;
+        };
+        let endpoint = Endpoint {
+            node: node.id,
+            addr: description.addr,
+            host: description.hostname.clone(),
+        };
+
+        // A source must also meet all conditions for a destination.
+        let has_volume = snapshot
+            .volumes
+            .iter()
+            .any(|view| view.binding.node == node.id);
+        let role = if has_volume {
+            PreCopyRole::Source
+        } else {
+            PreCopyRole::Destination
+        };
+        checks.push(check_node(api, endpoint, role));
     }
 
-    stream::iter(sources.into_values())
-        .map(|source| check_source(api, source))
+    stream::iter(checks)
         .buffer_unordered(MAX_CONCURRENT_NODES)
         .take_until(tokio::time::sleep(super::TIMEOUT))
         .filter_map(std::future::ready)
@@ -32,11 +47,9 @@ pub async fn notes(api: &Api, snapshot: &Snapshot) -> Vec<Finding> {
         .await
 }
 
-async fn check_source(api: &Api, source: Endpoint) -> Option<Finding> {
+async fn check_node(api: &Api, node: Endpoint, role: PreCopyRole) -> Option<Finding> {
     // Other checks report a node or an engine that does not respond.
-    let obstacle = pre_copy_obstacle(api, &source, PreCopyRole::Source)
-        .await
-        .ok()??;
+    let obstacle = pre_copy_obstacle(api, &node, role).await.ok()??;
 
     let problem = format!("`peer volume move` stops a task for the whole copy, because {obstacle}");
     let fix = "change that, or plan for the downtime";
@@ -44,5 +57,5 @@ async fn check_source(api: &Api, source: Endpoint) -> Option<Finding> {
         severity: Severity::from(NOTE_SEVERITY),
         ..Finding::warning(Check::from("volume-move"), problem, fix)
     };
-    Some(note.on(source.host))
+    Some(note.on(node.host))
 }

@@ -504,8 +504,15 @@ fn has_directory(mountpoint: &str) -> Option<bool> {
 /// Returns why the agent cannot work in this directory of volumes, if it cannot.
 fn directory_obstacle(volumes: &Path) -> Option<String> {
     let path = volumes.display();
-    if rustix::fs::access(volumes, rustix::fs::Access::WRITE_OK).is_err() {
-        return Some(format!("the agent cannot write to {path}"));
+    match rustix::fs::access(volumes, rustix::fs::Access::WRITE_OK) {
+        Ok(()) => {}
+        Err(rustix::io::Errno::ROFS) => {
+            return Some(format!(
+                "the volumes are read-only for the agent (add `ReadWritePaths={path}` to its \
+                 systemd unit, and restart it)"
+            ));
+        }
+        Err(error) => return Some(format!("the agent cannot write to {path}: {error}")),
     }
 
     // The agent may not see a disk that was mounted there after its start. It then finds an old

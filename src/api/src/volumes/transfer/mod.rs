@@ -595,7 +595,7 @@ impl Transfer {
             // This cannot fail, because the channel is new.
             let _ = reports.try_send(VolumeProgress {
                 warning: Some(format!(
-                    "no task can use it during the whole copy: {reason}"
+                    "its tasks stop for the whole copy, because {reason}"
                 )),
                 ..self.report(TransferStage::Planned, &self.name)
             });

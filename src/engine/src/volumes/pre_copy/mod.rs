@@ -12,6 +12,7 @@
 //!   files that have changed within [`QUIET_TIME`].
 //! - A store to a memory mapping sets the time only if its page was clean. The file system must
 //!   therefore be flushed first, and must be one that is known to behave in this way.
+//! - XFS's `swapext` call does not set it at all. Its user, `xfs_fsr`, swaps only equal content.
 
 #[cfg(all(test, target_os = "linux"))]
 mod tests;
@@ -76,7 +77,7 @@ impl FileId {
     }
 }
 
-/// Differs after every change of a file's content or attributes.
+/// Reveals a change of a file's content or attributes.
 #[derive(PartialEq, Eq)]
 struct FileVersion {
     change_seconds: i64,
