@@ -30,6 +30,8 @@ use tokio::io::AsyncWriteExt;
 const EXPORT_START_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// How long the checks of all moves of a drain may take. They measure each volume.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+const OUTDATED_COPY_NOTE: &str =
+    "The previous node keeps an outdated copy. List the copies with: peer volume ls";
 
 /// Manage the volumes of services
 #[derive(Debug, Subcommand)]
@@ -298,8 +300,7 @@ async fn move_volume(args: &Move, client: &Client, console: &mut Console) -> Res
     transfer(&path, None, client, console).await?;
 
     if !args.no_copy {
-        console
-            .note("The previous node keeps an outdated copy. List the copies with: peer volume ls");
+        console.note(OUTDATED_COPY_NOTE);
     }
     console.line(&args.volume)
 }
@@ -334,10 +335,14 @@ pub async fn move_all(
     let path = format!("/peer/nodes/{}/volume-moves", percent_encode(node_id));
     let moves: Vec<VolumeMove> = client.get_with_timeout(&path, None, PLAN_TIMEOUT).await?;
 
-    for planned in moves {
+    for planned in &moves {
         let parameters = [("from", node_id), ("node", planned.node_id.as_str())];
         let path = action_path(&planned.volume, "move", &parameters);
         transfer(&path, None, client, console).await?;
+    }
+
+    if !moves.is_empty() {
+        console.note(OUTDATED_COPY_NOTE);
     }
     Ok(())
 }
@@ -433,9 +438,10 @@ pub async fn transfer(
                 console.note_once(&format!("{volume}: stopping the tasks that use it"))
             }
             TransferStage::Copying if bytes == 0 => *pass_start = Instant::now(),
-            TransferStage::Copying => {
-                status.update(&format!("{volume}: copying to {hostname}: {size}"), console)
-            }
+            TransferStage::Copying => status.update(
+                &format!("{volume}: copying to {hostname}: {size} so far"),
+                console,
+            ),
             TransferStage::PreCopied => {
                 *pass_start = Instant::now();
                 status.clear(console);

@@ -29,9 +29,9 @@ pub enum VolumeError {
     )]
     Exists { volume: String, host: String },
     #[error(
-        "{host} already has data in volume {volume}; to use that data instead of the data on \
-         {from}, run `peer volume move --no-copy {volume} {host}`; to overwrite it with the data \
-         on {from}, run `peer volume move --replace {volume} {host}`"
+        "{host} already has data in volume {volume}, but the current data is on {from}; to \
+         overwrite the copy on {host}, run `peer volume move --replace {volume} {host}`; to use \
+         that copy, which may be outdated, run `peer volume move --no-copy {volume} {host}`"
     )]
     DestinationHasData {
         volume: String,
@@ -183,6 +183,8 @@ pub enum VolumeError {
     /// A failure on another node, or of the connection to it.
     #[error("{host}: {reason}")]
     Node { host: String, reason: String },
+    #[error("{0}; the volume has not moved, and it is safe to repeat the command")]
+    NotMoved(Box<Self>),
     /// The error that the other end of a connection reported.
     #[error("{0}")]
     Remote(String),
@@ -202,6 +204,14 @@ impl VolumeError {
                 host: host.to_owned(),
                 reason: self.to_string(),
             },
+            other => other,
+        }
+    }
+
+    /// Adds the outcome to a node's failure during the copy of a move.
+    pub fn for_unfinished_move(self) -> Self {
+        match self {
+            Self::Node { .. } => Self::NotMoved(Box::new(self)),
             other => other,
         }
     }

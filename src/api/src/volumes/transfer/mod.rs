@@ -699,6 +699,10 @@ impl Transfer {
                 // If this fails, the next transfer of the volume removes the copy.
                 let _ = query(api, &self.destination, Request::Unstage(write.name)).await;
             }
+
+            if self.reads_volumes() {
+                return Err(error.for_unfinished_move());
+            }
             return Err(error);
         }
 
