@@ -248,8 +248,21 @@ fn refused(message: impl ToString) -> OpError {
     OpError::Refused(truncate_message(&message.to_string()))
 }
 
+/// Omits the middle of a long message. The engine puts the cause at the end.
 fn truncate_message(message: &str) -> String {
-    message.trim().chars().take(MAX_ERROR_CHARS).collect()
+    const GAP: &str = " ... ";
+
+    let message = message.trim();
+    let length = message.chars().count();
+    if length <= MAX_ERROR_CHARS {
+        return message.to_owned();
+    }
+
+    let start_chars = MAX_ERROR_CHARS / 2;
+    let end_chars = MAX_ERROR_CHARS - start_chars - GAP.len();
+    let start: String = message.chars().take(start_chars).collect();
+    let end: String = message.chars().skip(length - end_chars).collect();
+    format!("{start}{GAP}{end}")
 }
 
 fn not_owned_error(name: &str) -> OpError {
@@ -264,6 +277,14 @@ mod tests {
     use super::*;
     use peer_model::ids::{ClusterId, NodeId};
     use std::collections::BTreeMap;
+
+    #[test]
+    fn long_message_keeps_its_start_and_its_cause() {
+        let short = truncate_message(&format!("symlink {}: too long", "ä".repeat(5_000)));
+
+        assert_eq!(short.chars().count(), MAX_ERROR_CHARS);
+        assert!(short.starts_with("symlink ä") && short.ends_with("ä: too long"));
+    }
 
     #[test]
     fn engine_flag_accepts_demo_and_unix_socket() {
