@@ -189,6 +189,14 @@ pub fn reset_nodes(lab: &Lab) -> Result<()> {
     })
 }
 
+/// Gives every node a freshly started engine that belongs to no cluster.
+pub fn restart_engines(lab: &Lab) -> Result<()> {
+    for node in 1..=lab.config.nodes {
+        lab.kill_engine(node)?;
+    }
+    reset_nodes(lab)
+}
+
 fn reset_node(lab: &Lab, node: usize) -> Result<()> {
     if lab.is_agent_running(node) {
         lab.kill_agent(node)?;
@@ -197,11 +205,14 @@ fn reset_node(lab: &Lab, node: usize) -> Result<()> {
 
     let node_dir = lab.node_dir(node).display().to_string();
     sh(&format!("rm -rf {node_dir}/peer {node_dir}/peer.sock"))?;
-    // Ignore failure: the table exists only if an agent left it behind.
-    sh_ok(&format!(
-        "ip netns exec {} nft delete table ip peer",
-        namespace(node)
-    ));
+
+    // Ignore failures: the tables exist only if an agent left them behind.
+    for table in ["ip peer", "ip peer-isolation", "inet peer-tunnel"] {
+        sh_ok(&format!(
+            "ip netns exec {} nft delete table {table}",
+            namespace(node)
+        ));
+    }
 
     // An engine that cannot leave its Swarm is killed, and then restarted without its Swarm state.
     if lab.is_engine_running(node) {

@@ -4,7 +4,7 @@ use crate::example_images;
 use crate::network_bench::{Measurement, deploy, measure, set_encrypted};
 use crate::swarm_bench::cluster::Cluster;
 use crate::swarm_bench::metrics::{self, Sample};
-use crate::swarm_bench::orchestrator::Orchestrator;
+use crate::swarm_bench::orchestrator::{Orchestrator, restart_engines};
 use anyhow::Result;
 
 const STREAM_SECONDS: u64 = 3;
@@ -12,8 +12,15 @@ const STREAM_SECONDS: u64 = 3;
 /// Measures one TCP stream and a sequence of requests. Swarm's overlay is never encrypted.
 pub fn between_tasks(cluster: &Cluster) -> Result<Vec<Sample>> {
     let lab = cluster.lab;
-    let is_peer = cluster.orchestrator == Orchestrator::Peer;
+    let orchestrator = cluster.orchestrator;
+    let is_peer = orchestrator == Orchestrator::Peer;
     let cli = if is_peer { "peer" } else { "docker" };
+
+    // An engine keeps the gossip keys of an earlier Swarm, and its overlays then do not work.
+    restart_engines(lab)?;
+    orchestrator.prepare_nodes(lab)?;
+    let formed = orchestrator.form_cluster(lab, cluster.nodes, cluster.image())?;
+    let cluster = formed.cluster;
 
     example_images::build(&["iperf3"])?;
     example_images::import(lab, &Vec::from_iter(1..=cluster.nodes), &["iperf3"])?;

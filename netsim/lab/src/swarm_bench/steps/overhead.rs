@@ -8,7 +8,7 @@ use crate::bench::{cpu_s, dockerd_pid, memory_kib};
 use crate::load::{self, Load, LoadConfig, Mode};
 use crate::swarm_bench::cluster::{Cluster, service_spec};
 use crate::swarm_bench::metrics::{self, Sample};
-use crate::swarm_bench::orchestrator::{Orchestrator, reset_nodes};
+use crate::swarm_bench::orchestrator::{Orchestrator, restart_engines};
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use std::net::SocketAddr;
@@ -225,14 +225,6 @@ pub fn idle(cluster: &Cluster) -> Result<Vec<Sample>> {
         (metrics::IDLE_CPU_WORKER, Some(worker.cpu_s_per_min)),
         (metrics::IDLE_BYTES_WORKER, Some(worker.traffic_kb_per_min)),
     ])
-}
-
-/// Gives every node a freshly started engine that belongs to no cluster.
-fn restart_engines(lab: &Lab) -> Result<()> {
-    for node in 1..=lab.config.nodes {
-        lab.kill_engine(node)?;
-    }
-    reset_nodes(lab)
 }
 
 /// Returns how much more a node costs as a member of the cluster than with its engine alone.
