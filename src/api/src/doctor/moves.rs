@@ -8,12 +8,15 @@ use crate::{Api, Snapshot};
 use futures_util::{StreamExt, stream};
 use peer_api_types::{Check, Finding, Severity};
 use peer_engine::volumes::PreCopyRole;
+use std::collections::BTreeSet;
 
 /// Returns a note for each node that prevents the pre-copy of a bound volume.
 pub async fn notes(api: &Api, snapshot: &Snapshot) -> Vec<Finding> {
     if snapshot.nodes.len() < 2 || snapshot.volumes.is_empty() {
         return Vec::new();
     }
+
+    let sources = BTreeSet::from_iter(snapshot.volumes.iter().map(|view| view.binding.node));
 
     let mut checks = Vec::new();
     for node in &snapshot.nodes {
@@ -27,11 +30,7 @@ pub async fn notes(api: &Api, snapshot: &Snapshot) -> Vec<Finding> {
         };
 
         // A source must also meet all conditions for a destination.
-        let has_volume = snapshot
-            .volumes
-            .iter()
-            .any(|view| view.binding.node == node.id);
-        let role = if has_volume {
+        let role = if sources.contains(&node.id) {
             PreCopyRole::Source
         } else {
             PreCopyRole::Destination
