@@ -100,7 +100,7 @@ pub enum VolumeError {
     #[error(
         "the task began to use volume {0} during the move; repeat the command to move that too"
     )]
-    Added(String),
+    AddedDuringMove(String),
     #[error("a task may still use volume {0}; repeat the command")]
     NotStopped(String),
     #[error(
@@ -270,7 +270,7 @@ impl From<VolumeError> for ApiError {
             | NoSpace { .. }
             | Busy(_)
             | HoldLost(_)
-            | Added(_)
+            | AddedDuringMove(_)
             | Unsuitable { .. }
             | NoDestination(_) => StatusCode::CONFLICT,
             Upload(_) | Compressed { .. } | InvalidArchive(_) | Cancelled => {

@@ -191,7 +191,7 @@ impl DockerEngine {
             ));
         }
 
-        // The socket may belong to systemd instead, which has the same mounts as the engine.
+        // With socket activation, this finds systemd, whose mounts the engine normally shares.
         let connection = UnixStream::connect(&self.inner.socket)
             .await
             .map_err(refused)?;
@@ -539,10 +539,7 @@ fn mount_obstacle(volumes: &Path, engine_pid: Option<i32>) -> Option<String> {
 
     let hidden = engine_mounts
         .iter()
-        .filter(|path| {
-            path.parent()
-                .is_some_and(|parent| parent.starts_with(volumes))
-        })
+        .filter(|path| *path != volumes && path.starts_with(volumes))
         .find(|path| !own_mounts.contains(path))?;
     Some(format!(
         "only the engine sees the mount at {}",

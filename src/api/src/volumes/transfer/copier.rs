@@ -153,7 +153,7 @@ impl<'t> Copier<'t> {
             let binding = &view.binding;
             let is_planned = copies.iter().any(|copy| copy.name == binding.name);
             if !is_planned && binding.node != destination.node {
-                return Err(VolumeError::Added(binding.name.clone()));
+                return Err(VolumeError::AddedDuringMove(binding.name.clone()));
             }
         }
 
