@@ -106,14 +106,19 @@ impl Mesh {
     }
 }
 
-/// Returns a TCP port that has no listener.
-pub async fn free_port() -> u16 {
-    TcpListener::bind((LOCALHOST, 0))
-        .await
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .port()
+/// Returns a TCP port that has no listener, and reserves it until the process exits.
+pub fn free_port() -> u16 {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(([0, 0, 0, 0], 0).into()).unwrap();
+    let port = socket.local_addr().unwrap().port();
+
+    // While this socket is open, Linux assigns the port to no other socket, but lets a server with
+    // `SO_REUSEADDR` listen on it.
+    if cfg!(target_os = "linux") {
+        std::mem::forget(socket);
+    }
+    port
 }
 
 pub fn table(published: u16, targets: &[u16]) -> Arc<RouteTable> {
@@ -193,8 +198,8 @@ pub async fn round_trip(port: u16, payload: &str) -> String {
 async fn connections_are_balanced_retried_and_forward_half_close() {
     let a = replica("a").await;
     let b = replica("b").await;
-    let closed_port = free_port().await;
-    let port = free_port().await;
+    let closed_port = free_port();
+    let port = free_port();
     let mut mesh = Mesh::start();
     mesh.plane.apply(1, table(port, &[a, closed_port, b]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
@@ -214,8 +219,8 @@ async fn connections_are_balanced_retried_and_forward_half_close() {
 #[tokio::test]
 async fn refused_canary_connections_are_counted_and_retried_on_stable_replica() {
     let stable = replica("stable").await;
-    let closed_port = free_port().await;
-    let port = free_port().await;
+    let closed_port = free_port();
+    let port = free_port();
     let mut mesh = Mesh::start();
     mesh.activate(1, with_split(table(port, &[stable, closed_port]), 1, 25))
         .await;
@@ -234,8 +239,8 @@ async fn refused_canary_connections_are_counted_and_retried_on_stable_replica() 
 /// timed out. The replica's agent had only been starting.
 #[tokio::test]
 async fn only_replica_is_retried_while_client_waits() {
-    let port = free_port().await;
-    let target = free_port().await;
+    let port = free_port();
+    let target = free_port();
     let mut mesh = Mesh::start();
     mesh.plane.apply(1, table(port, &[target]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
@@ -266,7 +271,7 @@ async fn occupied_port_is_reported_and_bound_once_free() {
     let a = replica("a").await;
     let occupied = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
     let port = occupied.local_addr().unwrap().port();
-    let other = free_port().await;
+    let other = free_port();
     let mut routes = (*table(port, &[a])).clone();
     routes.ports.extend(table(other, &[a]).ports.clone());
     let mut mesh = Mesh::start();
@@ -288,7 +293,7 @@ async fn proxy_protocol_sends_client_address_to_replica() {
     // The second address gives a dual-stack listener, which reports IPv4 clients as mapped
     // addresses.
     for bind in [LOCALHOST, Ipv4Addr::UNSPECIFIED.into()] {
-        let port = free_port().await;
+        let port = free_port();
         let mut routes = (*table(port, &[replica("a").await])).clone();
         let options = PortOptions {
             proxy_protocol: Some(ProxyProtocol::V1),
@@ -316,7 +321,7 @@ async fn proxy_protocol_sends_client_address_to_replica() {
 #[tokio::test]
 async fn reset_is_forwarded_in_both_directions() {
     let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
-    let port = free_port().await;
+    let port = free_port();
     let target = listener.local_addr().unwrap().port();
     let mut mesh = Mesh::start();
     mesh.plane.apply(1, table(port, &[target]));
@@ -364,11 +369,10 @@ async fn reset_is_forwarded_in_both_directions() {
 #[tokio::test]
 async fn view_lists_draining_replica_until_its_connections_close() {
     let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
-    let port = free_port().await;
+    let port = free_port();
     let target = listener.local_addr().unwrap().port();
     let mut mesh = Mesh::start();
-    mesh.plane
-        .apply(1, table(port, &[target, free_port().await]));
+    mesh.plane.apply(1, table(port, &[target, free_port()]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
     let client = TcpStream::connect((LOCALHOST, port)).await.unwrap();
     let (server, _) = within("the connection at the replica", listener.accept())
@@ -559,7 +563,7 @@ async fn udp_flow_keeps_its_replica_and_replies_from_requested_address() {
 
 #[tokio::test]
 async fn refused_datagram_is_retried_on_another_replica() {
-    let closed_port = free_port().await;
+    let closed_port = free_port();
     let b = udp_replica("b").await;
     let port = UdpSocket::bind((LOCALHOST, 0))
         .await
@@ -664,7 +668,7 @@ async fn tunnel_connects_only_to_published_targets() {
 
 #[tokio::test]
 async fn range_is_reported_with_the_limit_and_opens_no_socket() {
-    let first = free_port().await;
+    let first = free_port();
     let mut routes = (*table(first, &[first])).clone();
     routes.ranges.insert((Protocol::Tcp, first), u16::MAX);
     let mut mesh = Mesh::start();

@@ -88,7 +88,7 @@ async fn start(local_table: fn(u16, &[u16]) -> Arc<RouteTable>) -> TwoNodes {
 
     let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
-    let port = free_port().await;
+    let port = free_port();
     let mut routes = RouteTable::clone(&local_table(port, &[address.port()]));
     let backends = &routes.ports[&(Protocol::Tcp, port)];
     let backend = Backend {

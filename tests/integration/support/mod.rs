@@ -35,8 +35,17 @@ pub fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Returns a TCP port that is currently free on all local addresses.
+/// Returns a TCP port that has no listener, and reserves it until the process exits.
 pub fn free_port() -> u16 {
-    let listener = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
-    listener.local_addr().unwrap().port()
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(([0, 0, 0, 0], 0).into()).unwrap();
+    let port = socket.local_addr().unwrap().port();
+
+    // While this socket is open, Linux assigns the port to no other socket, but lets a server with
+    // `SO_REUSEADDR` listen on it.
+    if cfg!(target_os = "linux") {
+        std::mem::forget(socket);
+    }
+    port
 }

@@ -50,7 +50,7 @@ impl Node {
         let reserved = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
         routes.edge = Arc::new(EdgeSettings {
             http_port: reserved.local_addr().unwrap().port(),
-            https_port: free_port().await,
+            https_port: free_port(),
             trusted_proxies: vec![trusted.parse().unwrap()],
             accept_proxy_protocol: false,
             access_log: false,

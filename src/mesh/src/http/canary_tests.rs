@@ -74,7 +74,7 @@ async fn keep_alive_client_follows_each_weight_exactly() {
         replica("stable").await,
         replica("canary").await,
     ];
-    let port = free_port().await;
+    let port = free_port();
     let mut mesh = Mesh::start();
     mesh.activate(1, http_table(port, &targets[..2])).await;
     let mut client = Client::connect(port).await;
@@ -93,7 +93,7 @@ async fn keep_alive_client_follows_each_weight_exactly() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn switching_between_groups_under_load_fails_no_request() {
     let targets = [replica("blue").await, replica("green").await];
-    let port = free_port().await;
+    let port = free_port();
     let mut mesh = Mesh::start();
     let table = |percent| with_split(http_table(port, &targets), 1, percent);
     mesh.activate(1, table(0)).await;
@@ -140,7 +140,7 @@ async fn server_errors_are_counted_from_http_status_and_grpc_status() {
     ];
     // Each case goes to its own replica, in round robin.
     let targets = [replica("canary").await; 8];
-    let port = free_port().await;
+    let port = free_port();
     let mut mesh = Mesh::start();
     mesh.activate(
         1,
@@ -180,9 +180,9 @@ async fn retried_request_counts_against_the_canary_but_succeeds() {
     let targets = [
         replica("stable").await,
         start_closing_server().await.0,
-        free_port().await,
+        free_port(),
     ];
-    let port = free_port().await;
+    let port = free_port();
     let mut mesh = Mesh::start();
     mesh.activate(1, with_split(http_table(port, &targets), 2, 50))
         .await;
@@ -201,7 +201,7 @@ async fn retried_request_counts_against_the_canary_but_succeeds() {
 #[tokio::test]
 async fn request_counts_as_unfinished_when_its_client_gives_up() {
     let hanging = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
-    let port = free_port().await;
+    let port = free_port();
     let mut mesh = Mesh::start();
     mesh.activate(
         1,
@@ -241,7 +241,7 @@ enum Ending {
 async fn counts_of(protocol: AppProtocol, response: &'static str, ending: Ending) -> TrafficCounts {
     let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
     let target = listener.local_addr().unwrap().port();
-    let port = free_port().await;
+    let port = free_port();
     let mut mesh = Mesh::start();
     let table = table_with_protocol(protocol, port, &[target]);
     mesh.activate(1, with_split(table, 1, 100)).await;
@@ -386,7 +386,7 @@ fn benchmark_throughput_with_and_without_counting() {
         .build()
         .unwrap();
     let pairs = load.block_on(async {
-        let port = free_port().await;
+        let port = free_port();
         let targets = [minimal_replica().await, minimal_replica().await];
         let tables = [
             http_table(port, &targets),

@@ -44,7 +44,7 @@ fn replica_failures(mesh: &Mesh) -> u64 {
 async fn aborted_upload_is_no_failure_of_the_replica() {
     for protocol in [AppProtocol::Http, AppProtocol::H2c] {
         let replica = server("a").await;
-        let port = free_port().await;
+        let port = free_port();
         let mut mesh = Mesh::start();
         let table = table_with_protocol(protocol, port, &[replica.port]);
         mesh.activate(1, with_split(table, 1, 100)).await;
@@ -66,7 +66,7 @@ async fn aborted_upload_is_no_failure_of_the_replica() {
 async fn replica_that_drops_a_stalled_upload_has_not_failed() {
     let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
     let target = listener.local_addr().unwrap().port();
-    let port = free_port().await;
+    let port = free_port();
     let mut mesh = Mesh::start();
     mesh.activate(1, http_table(port, &[target])).await;
 
@@ -89,7 +89,7 @@ async fn replica_that_stops_after_the_clients_fin_has_no_error() {
     for response in ["", PARTIAL_RESPONSE] {
         let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
         let target = listener.local_addr().unwrap().port();
-        let port = free_port().await;
+        let port = free_port();
         let mut mesh = Mesh::start();
         let table = http_table(port, &[target]);
         mesh.activate(1, with_split(table, 1, 100)).await;
@@ -187,7 +187,7 @@ async fn h2c_connection_passes_to_another_client_only_when_idle_and_never_reset(
     let (sender, mut arrivals) = mpsc::unbounded_channel();
     tokio::spawn(serve_h2c(listener, sender));
 
-    let port = free_port().await;
+    let port = free_port();
     let mut mesh = Mesh::start();
     let table = table_with_protocol(AppProtocol::H2c, port, &[target]);
     mesh.activate(1, table).await;
@@ -218,7 +218,7 @@ async fn busy_h2c_connection_gets_no_request_once_keep_alive_is_off() {
     let (sender, mut arrivals) = mpsc::unbounded_channel();
     tokio::spawn(serve_h2c(listener, sender));
 
-    let port = free_port().await;
+    let port = free_port();
     let mut mesh = Mesh::start();
     let table = table_with_protocol(AppProtocol::H2c, port, &[target]);
     mesh.activate(1, table.clone()).await;

@@ -58,7 +58,7 @@ impl Proxy {
             }
         });
 
-        let port = free_port().await;
+        let port = free_port();
         let mut mesh = Mesh::start();
         mesh.activate(1, http_table(port, &[target])).await;
         Self {
@@ -139,7 +139,7 @@ impl H2Client {
 #[tokio::test]
 async fn ambiguous_http1_request_is_refused() {
     let replica = server("a").await;
-    let port = free_port().await;
+    let port = free_port();
     let mut mesh = Mesh::start();
     mesh.activate(1, http_table(port, &[replica.port])).await;
 
@@ -185,7 +185,7 @@ async fn ambiguous_http1_request_is_refused() {
 #[tokio::test]
 async fn ambiguous_h2_request_is_refused() {
     let replica = server("a").await;
-    let port = free_port().await;
+    let port = free_port();
     let mut mesh = Mesh::start();
     mesh.activate(1, http_table(port, &[replica.port])).await;
     let client = H2Client::connect(port, 65_535).await;
@@ -340,8 +340,8 @@ async fn slow_download_outlives_stall_timeout() {
 #[tokio::test]
 async fn port_with_unread_responses_sheds_load_and_other_port_serves() {
     let replica = server("a").await;
-    let attacked = free_port().await;
-    let other = free_port().await;
+    let attacked = free_port();
+    let other = free_port();
     let mut routes = (*http_table(attacked, &[replica.port])).clone();
     let other_routes = http_table(other, &[replica.port]);
     routes.ports.extend(other_routes.ports.clone());

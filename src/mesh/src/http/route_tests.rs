@@ -27,10 +27,10 @@ pub(super) struct Edge {
 
 impl Edge {
     pub(super) async fn start(options: &str, replicas: &[u16]) -> Self {
-        let port = free_port().await;
+        let port = free_port();
         let mut https_port = port;
         while https_port == port {
-            https_port = free_port().await;
+            https_port = free_port();
         }
 
         let settings = EdgeSettings {

@@ -229,7 +229,7 @@ mod tests {
     async fn send(request: &str) -> Ends {
         let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
         let target = listener.local_addr().unwrap().port();
-        let port = free_port().await;
+        let port = free_port();
         let mut mesh = Mesh::start();
         mesh.activate(1, http_table(port, &[target])).await;
 

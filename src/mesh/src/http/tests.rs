@@ -205,7 +205,7 @@ fn replica_name(text: &str) -> &str {
 async fn requests_are_balanced_and_client_connection_survives_deregistration() {
     let a = server("a").await;
     let b = server("b").await;
-    let port = free_port().await;
+    let port = free_port();
     let mut mesh = Mesh::start();
     mesh.plane.apply(1, http_table(port, &[a.port, b.port]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
@@ -262,7 +262,7 @@ async fn requests_are_balanced_and_client_connection_survives_deregistration() {
 async fn replica_crash_fails_no_request() {
     let a = server("a").await;
     let b = server("b").await;
-    let port = free_port().await;
+    let port = free_port();
     let mut mesh = Mesh::start();
     mesh.plane.apply(1, http_table(port, &[a.port, b.port]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
@@ -290,8 +290,8 @@ async fn replica_crash_fails_no_request() {
 async fn request_without_response_is_retried_only_when_safe() {
     let (faulty, attempts) = start_closing_server().await;
     let good = server("good").await;
-    let closed_port = free_port().await;
-    let port = free_port().await;
+    let closed_port = free_port();
+    let port = free_port();
     let mut mesh = Mesh::start();
     mesh.plane.apply(1, http_table(port, &[faulty, good.port]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
@@ -363,7 +363,7 @@ async fn request_without_response_is_retried_only_when_safe() {
 async fn open_request_delays_drain_until_response() {
     let mut a = server("a").await;
     let b = server("b").await;
-    let port = free_port().await;
+    let port = free_port();
     let mut mesh = Mesh::start();
     mesh.plane.apply(1, http_table(port, &[a.port]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
@@ -423,7 +423,7 @@ async fn upgraded_connection_forwards_raw_bytes() {
             .await
             .unwrap();
     });
-    let port = free_port().await;
+    let port = free_port();
     let mut mesh = Mesh::start();
     mesh.plane.apply(1, http_table(port, &[target]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
@@ -453,8 +453,8 @@ async fn upgraded_connection_forwards_raw_bytes() {
 #[tokio::test]
 async fn h2c_works_on_both_sides_and_preserves_trailers() {
     let a = server("a").await;
-    let http_port = free_port().await;
-    let grpc_port = free_port().await;
+    let http_port = free_port();
+    let grpc_port = free_port();
     let mut routes = (*http_table(http_port, &[a.port])).clone();
     let other = table_with_protocol(AppProtocol::H2c, grpc_port, &[a.port]);
     routes.ports.extend(other.ports.clone());
@@ -508,7 +508,7 @@ async fn h2c_works_on_both_sides_and_preserves_trailers() {
 #[tokio::test]
 async fn shutdown_completes_responses_and_sends_connection_close() {
     let mut a = server("a").await;
-    let port = free_port().await;
+    let port = free_port();
     let mut mesh = Mesh::start();
     mesh.plane.apply(1, http_table(port, &[a.port]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
@@ -548,7 +548,7 @@ async fn shutdown_completes_responses_and_sends_connection_close() {
 #[tokio::test]
 async fn connection_without_request_is_served_during_shutdown() {
     let a = server("a").await;
-    let port = free_port().await;
+    let port = free_port();
     let mut mesh = Mesh::start();
     mesh.activate(1, http_table(port, &[a.port])).await;
 
@@ -572,7 +572,7 @@ async fn connection_without_request_is_served_during_shutdown() {
 #[tokio::test]
 async fn oversized_request_head_is_rejected() {
     let a = server("a").await;
-    let port = free_port().await;
+    let port = free_port();
     let mut mesh = Mesh::start();
     mesh.plane.apply(1, http_table(port, &[a.port]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });

@@ -76,7 +76,7 @@ async fn free_udp_port() -> u16 {
 
 #[tokio::test]
 async fn next_agent_serves_clients_that_arrived_without_an_agent() {
-    let port = free_port().await;
+    let port = free_port();
     let udp_port = free_udp_port().await;
     let mut routes = RouteTable::clone(&udp_table(udp_port, &[udp_replica("u").await]));
     routes
@@ -108,7 +108,7 @@ async fn next_agent_serves_clients_that_arrived_without_an_agent() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn removed_port_closes_although_the_daemon_keeps_its_copy() {
-    let port = free_port().await;
+    let port = free_port();
     let mut agent = Agent::start(LOCALHOST, Vec::new()).await;
     agent.mesh.activate(1, table(port, &[])).await;
     let copies = agent.copies();
@@ -122,7 +122,7 @@ async fn removed_port_closes_although_the_daemon_keeps_its_copy() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn removed_node_refuses_clients_but_still_confirms_tables() {
-    let port = free_port().await;
+    let port = free_port();
     let mut agent = Agent::start(LOCALHOST, Vec::new()).await;
     agent.mesh.activate(1, table(port, &[])).await;
     let copies = agent.copies();
@@ -140,7 +140,7 @@ async fn removed_node_refuses_clients_but_still_confirms_tables() {
 
 #[tokio::test]
 async fn port_that_was_opened_without_an_agent_gets_the_wildcard_address() {
-    let port = free_port().await;
+    let port = free_port();
     let open = table(port, &[]);
     let inherited = sockets_left_by(WILDCARD, private(&open, "listen=127.0.0.1")).await;
     assert!(!accepts(UNLISTED, port).await);
@@ -153,7 +153,7 @@ async fn port_that_was_opened_without_an_agent_gets_the_wildcard_address() {
 
 #[tokio::test]
 async fn changed_publish_address_replaces_inherited_socket() {
-    let port = free_port().await;
+    let port = free_port();
     let routes = table(port, &[replica("a").await]);
     let inherited = sockets_left_by(WILDCARD, routes.clone()).await;
 
@@ -207,7 +207,7 @@ async fn udp_port_is_not_split_because_of_a_copy_of_its_own_socket() {
 #[tokio::test]
 async fn allow_resets_only_the_connections_that_it_no_longer_admits() {
     let server = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
-    let port = free_port().await;
+    let port = free_port();
     let open = table(port, &[server.local_addr().unwrap().port()]);
     let mut mesh = Mesh::start();
     mesh.activate(1, open.clone()).await;
@@ -256,7 +256,7 @@ async fn allow_ends_udp_flow_and_drops_datagrams_of_other_clients() {
 
 #[tokio::test]
 async fn listen_without_match_opens_nothing_and_is_reported() {
-    let port = free_port().await;
+    let port = free_port();
     let mut mesh = Mesh::start_on(WILDCARD);
 
     mesh.plane
