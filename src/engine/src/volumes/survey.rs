@@ -3,7 +3,7 @@
 //! The engine silently omits from an archive what it cannot read. The agent may have fewer rights
 //! than the engine, or no access to the directory at all, so all counts are lower bounds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirEntry, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -36,17 +36,44 @@ pub struct Survey {
 struct WalkState {
     /// The directories that remain to be visited.
     directories: Vec<PathBuf>,
-    /// The device of each inode number that has several names.
-    link_devices: BTreeMap<u64, u64>,
+    /// The devices that have files with several names.
+    devices_with_links: BTreeSet<u64>,
+    /// The device of each inode number that has several names, if the walk compares them.
+    link_devices: Option<BTreeMap<u64, u64>>,
+}
+
+impl WalkState {
+    /// Records a file with several names. Returns true if another device has its inode number.
+    fn add_link(&mut self, device: u64, inode: u64) -> bool {
+        self.devices_with_links.insert(device);
+
+        let Some(link_devices) = &mut self.link_devices else {
+            return false;
+        };
+        let earlier = link_devices.insert(inode, device);
+        earlier.is_some_and(|earlier| earlier != device)
+    }
 }
 
 impl Survey {
     /// Walks through `root` for at most `max_time`. Blocks.
     pub(crate) fn of(root: &Path, max_time: Duration) -> Self {
         let deadline = Instant::now() + max_time;
+        let mut state = WalkState::default();
+        let mut survey = Self::walk(root, &mut state, deadline);
+
+        // The comparison needs memory for each link, so it runs only if it can find something.
+        if state.devices_with_links.len() > 1 {
+            state.link_devices = Some(BTreeMap::new());
+            survey.ambiguous_link = Self::walk(root, &mut state, deadline).ambiguous_link;
+        }
+
+        survey
+    }
+
+    fn walk(root: &Path, state: &mut WalkState, deadline: Instant) -> Self {
         let mut survey = Self::default();
 
-        let mut state = WalkState::default();
         state.directories.push(root.to_owned());
         while let Some(directory) = state.directories.pop() {
             let entries = match fs::read_dir(&directory) {
@@ -69,7 +96,7 @@ impl Survey {
                         break;
                     }
                 };
-                if let Err(error) = survey.add_entry(&entry, &mut state) {
+                if let Err(error) = survey.add_entry(&entry, state) {
                     survey.add_error(root, &entry.path(), &error);
                 }
             }
@@ -87,8 +114,8 @@ impl Survey {
         self.entries += 1;
 
         if !metadata.is_dir() && metadata.nlink() > 1 {
-            let earlier = state.link_devices.insert(metadata.ino(), metadata.dev());
-            if earlier.is_some_and(|device| device != metadata.dev()) {
+            let is_ambiguous = state.add_link(metadata.dev(), metadata.ino());
+            if is_ambiguous {
                 self.ambiguous_link = Some(entry.path());
             }
         }
