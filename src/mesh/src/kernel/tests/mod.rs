@@ -117,11 +117,14 @@ impl Namespace {
     }
 
     /// Connects `times` times and returns the sorted names of the replicas that responded.
+    #[track_caller]
     fn responders(&self, times: usize, ip: Ipv4Addr, port: u16) -> Vec<String> {
-        let name = |greeting: String| greeting.split(' ').next().unwrap_or_default().to_owned();
-        let mut names: Vec<String> = (0..times)
-            .map(|_| name(self.read_greeting(ip, port).unwrap()))
-            .collect();
+        let mut names = Vec::new();
+        for _ in 0..times {
+            let greeting = self.read_greeting(ip, port).unwrap();
+            names.push(greeting.split(' ').next().unwrap_or_default().to_owned());
+        }
+
         names.sort();
         names
     }
@@ -155,6 +158,15 @@ impl Namespace {
 
 impl Drop for Namespace {
     fn drop(&mut self) {
+        // The namespace has the only evidence of where a packet was lost.
+        if std::thread::panicking() {
+            let script = "PATH=$PATH:/usr/sbin:/sbin; ip -br addr; ip -br link; ip neigh; ss -tan; \
+                          nstat -as; cat /proc/net/nf_conntrack; nft list sets";
+            let _ = Command::new("nsenter")
+                .args(["-t", &self.pid().to_string(), "-n", "sh", "-c", script])
+                .status();
+        }
+
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
