@@ -393,6 +393,17 @@ pub enum RequestError {
     /// A repository is not in the state that the request needs.
     #[error(transparent)]
     Repository(#[from] RepositoryError),
+    /// A volume would be bound to a node that accepts no tasks.
+    #[error(
+        "node {hostname} is drained or paused, so volume {name} was not bound to it: choose \
+         another node, or run `peer node update --availability active {hostname}`"
+    )]
+    DestinationInactive {
+        /// The volume's name.
+        name: String,
+        /// The hostname of the destination.
+        hostname: String,
+    },
 }
 
 /// The reason why a request about a repository or a backup was refused.
@@ -463,6 +474,7 @@ impl RequestError {
             | Self::UpgradeRequired { .. }
             | Self::OutdatedAgent(_)
             | Self::UnknownRequest
+            | Self::DestinationInactive { .. }
             | Self::VolumeHeld { .. } => ErrorCode::Conflict,
             Self::Tls(TlsError::JobOutdated | TlsError::NotOrdered { .. }) => ErrorCode::Conflict,
             Self::Tls(_) => ErrorCode::InvalidArgument,

@@ -20,6 +20,7 @@ use crate::io::{RequestError, ResourceKind, VolumeChange};
 use crate::repositories::editor::status_change;
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::injected_bugs::{Bug, is_injected};
+use peer_model::node::Availability;
 use peer_model::rebalance::{Moves, Rebalance, RebalancePolicy};
 use peer_model::record::{Hlc, Key, Value};
 use peer_model::repository::{BackupStatus, Target};
@@ -150,7 +151,21 @@ fn check_bind(
         return Err(RequestError::OutOfSequence);
     }
 
-    check_node_exists(node, cluster)
+    check_node_exists(node, cluster)?;
+
+    // A drain that began during the copy has not seen this volume, and would leave it behind.
+    let is_new_node = cluster
+        .store
+        .volume(name)
+        .is_none_or(|old| old.node != node);
+    if is_new_node && cluster.store.node_spec(node).availability != Availability::Active {
+        return Err(RequestError::DestinationInactive {
+            name: name.to_owned(),
+            hostname: cluster.store.hostname(node),
+        });
+    }
+
+    Ok(())
 }
 
 /// Returns a hold by the agent of `node`. The boot id lets the leader end the hold if that agent

@@ -43,7 +43,7 @@ fn create(spec_json: String) -> Request {
     }
 }
 
-fn drain(node: usize) -> Request {
+pub(super) fn drain(node: usize) -> Request {
     Request::UpdateNode {
         id: id(node),
         version: None,

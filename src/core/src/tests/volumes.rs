@@ -1,7 +1,7 @@
 //! Tests of the rules for bound volumes that the core enforces.
 
 use super::cluster::{SEC, id};
-use super::conditions::texts;
+use super::conditions::{drain, texts};
 use super::*;
 use peer_model::trust::Role::Full;
 use serde_json::json;
@@ -155,4 +155,21 @@ fn pre_copy_permits_only_the_move_of_its_own_agent() {
         }
         cluster.run(SEC);
     }
+}
+
+#[test]
+fn volume_is_not_bound_to_a_drained_node() {
+    let mut cluster = Cluster::new(&[Full, Full]);
+    cluster.request(0, drain(1)).unwrap();
+    let bind = |node| Request::UpdateVolumes {
+        volumes: vec![("data".to_owned(), None)],
+        change: io::VolumeChange::Bind(id(node)),
+    };
+
+    let error = cluster.request(0, bind(1)).unwrap_err();
+    assert!(
+        matches!(error, RequestError::DestinationInactive { .. }),
+        "{error}"
+    );
+    cluster.request(0, bind(0)).unwrap();
 }
