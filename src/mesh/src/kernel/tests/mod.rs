@@ -187,6 +187,12 @@ fn create_namespaces() -> [Namespace; 6] {
          ip addr add {NODE_INGRESS}/24 dev peer-ingress; ip link set peer-ingress up",
         other.pid()
     ));
+
+    // A bridge would otherwise use the lowest address of its ports. That changes when the kernel
+    // removes a dropped namespace, and the neighbours' packets are then lost for several seconds.
+    node.sh("ip link set lan address 02:00:00:00:00:01");
+    node.sh("ip link set docker0 address 02:00:00:00:00:02");
+
     other.sh(&format!(
         "ip addr add {OTHER}/32 dev eth0; ip link set eth0 up; ip route add default via {NODE_INGRESS} dev eth0 onlink"
     ));
