@@ -86,6 +86,7 @@ mod replacement_rules;
 mod reservations;
 mod rolling_update;
 mod rollout_status;
+mod route_targets;
 mod runs;
 mod slot_index;
 mod slots;
@@ -594,8 +595,13 @@ impl<'a> ServiceReconciler<'a> {
         task.is_finished(self.tasks.status(task.id))
     }
 
-    /// Returns whether the task is reported as running and its node is not down or removed.
+    /// Returns whether the task is reported as running and its node is not down or removed. The
+    /// task of a rollout must also listen on the targets of its routes.
     fn is_serving(&self, task: &Task) -> bool {
+        if self.awaits_route_target(task) {
+            return false;
+        }
+
         let status = self.tasks.status(task.id);
         let is_running = status
             .is_some_and(|status| status.phase == TaskPhase::Running && !status.has_lost_process);

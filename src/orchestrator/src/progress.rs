@@ -16,8 +16,7 @@ use peer_model::node::EngineState;
 use peer_model::progress::{Outcome, Progress, RolloutVerdict};
 use peer_model::rollout::{Rollout, RolloutState};
 use peer_model::spec::{Mode, ServiceSpec};
-use peer_model::task::{Slot, Task, TaskPhase, TaskStatus};
-use std::collections::BTreeSet;
+use peer_model::task::{Slot, Task, TaskPhase};
 
 /// The maximum length of a task's error in a cause.
 const MAX_ERROR_CHARS: usize = 200;
@@ -60,16 +59,9 @@ impl<'a> ServiceReconciler<'a> {
         if spec.mode.is_job() {
             self.judge_job_slots(soft_state);
         } else {
-            let route_targets = spec.route_targets();
             for slot in self.tasks.slots() {
-                let mut verdict = self.slot_verdict(slot, spec, soft_state);
-                if verdict == SlotVerdict::Stable && self.awaits_probe(slot, &route_targets) {
-                    verdict = SlotVerdict::Pending;
-                }
+                let verdict = self.slot_verdict(slot, spec, soft_state);
                 self.set_slot_verdict(slot, verdict);
-
-                let is_closed = self.has_closed_target(slot, &route_targets);
-                self.index.set(Mark::RouteTargetClosed, slot, is_closed);
             }
             if self.has_all_slots {
                 self.judge_restored_slots();
@@ -198,6 +190,10 @@ impl<'a> ServiceReconciler<'a> {
             return SlotVerdict::Completed;
         }
 
+        if let Some(verdict) = self.route_target_verdict(&newest, soft_state) {
+            return verdict;
+        }
+
         let since = soft_state.running_since(newest.id);
         if soft_state.was_stable_before_term(newest.id)
             || self.is_overdue(Some(slot), since, monitor)
@@ -206,31 +202,6 @@ impl<'a> ServiceReconciler<'a> {
         } else {
             SlotVerdict::Pending
         }
-    }
-
-    /// Returns whether a serving task of the slot has yet to report on one of these `targets`.
-    /// A new route replaces no task, so nothing else makes the verdict wait for its backends.
-    fn awaits_probe(&self, slot: Slot, targets: &BTreeSet<u16>) -> bool {
-        self.serving_statuses(slot).any(|status| {
-            let open = status.open_ports.as_ref();
-            let open = open.unwrap_or(&status.open_route_targets);
-
-            let mut unopened = targets.difference(open);
-            unopened.any(|port| !status.closed_ports.contains(port))
-        })
-    }
-
-    /// Returns whether a serving task of the slot refuses connections to one of `targets`.
-    fn has_closed_target(&self, slot: Slot, targets: &BTreeSet<u16>) -> bool {
-        self.serving_statuses(slot)
-            .any(|status| !status.closed_ports.is_disjoint(targets))
-    }
-
-    fn serving_statuses(&self, slot: Slot) -> impl Iterator<Item = &TaskStatus> {
-        self.tasks
-            .in_slot(slot)
-            .filter(|task| task.desired.is_live() && self.is_serving(task))
-            .filter_map(|task| self.tasks.status(task.id))
     }
 
     /// Returns whether the task is up to date. While a rollout is paused, every revision is.
@@ -321,6 +292,10 @@ impl<'a> ServiceReconciler<'a> {
             if self.lacks_engine(task) {
                 return format!("the engine of node {hostname} is unreachable");
             }
+        }
+
+        if let Some(error) = self.route_target_error(task) {
+            return error;
         }
 
         let error = match self.input.records.status(task) {
@@ -467,15 +442,6 @@ impl<'a> ServiceReconciler<'a> {
             warnings.push(format!(
                 "{exited_early} out of {slots} tasks exited with code 0 soon after the start, \
                  although the tasks that they replaced had kept running"
-            ));
-        }
-
-        let closed = self.index.count(Mark::RouteTargetClosed);
-        if closed > 0 {
-            warnings.push(format!(
-                "{closed} out of {slots} tasks accept no connections on the target port of a \
-                 route: see the port with `peer service ps {}`",
-                spec.name
             ));
         }
 

@@ -494,6 +494,10 @@ impl ServiceReconciler<'_> {
             return true;
         }
 
+        if self.awaits_route_target(task) {
+            return self.is_route_target_overdue(task, soft_state);
+        }
+
         let starting_since = soft_state.starting_since(task.id);
         self.is_overdue(Some(task.slot), starting_since, start_timeout(spec))
     }
@@ -673,6 +677,10 @@ impl ServiceReconciler<'_> {
         if !latest.in_rollout && self.has_failed(&latest, spec, &config, soft_state) {
             probes::hit("a rollout skipped a failing task that it had not created");
             return SlotProgress::Failed;
+        }
+
+        if self.awaits_route_target(&latest) {
+            return SlotProgress::Pending;
         }
 
         // After the monitor period, failures of the task do not affect this rollout.

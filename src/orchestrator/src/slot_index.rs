@@ -53,8 +53,6 @@ pub(super) enum Mark {
     Completed,
     /// The slot is `Completed`, but its task has exited soon after it replaced a server.
     ExitedEarly,
-    /// A serving task of the slot accepts no connections on the target of a route.
-    RouteTargetClosed,
     /// The verdict on the service leaves the slot out, because its node cannot run the task now.
     Skipped,
     /// The job's slot counts against the number of concurrent tasks.

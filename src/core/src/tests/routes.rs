@@ -458,8 +458,7 @@ fn target_that_never_opens_is_in_the_verdict_the_view_and_a_condition() {
     edge.run(65);
     let view = edge.routes().remove(0);
     assert_eq!((view.ready_backends, view.closed_tasks), (0, 1));
-    assert_eq!(progress(&edge).tasks, converged);
-    assert!(progress(&edge).warning.contains("target port of a route"));
+    assert_eq!(progress(&edge).tasks.state, VerdictState::Failed);
 
     let condition = edge.conditions(ConditionKind::RouteUnreachable);
     assert!(condition.contains("target port 9999"), "{condition}");
@@ -470,15 +469,69 @@ fn verdict_on_new_route_waits_for_probe_of_task_with_health_check() {
     let mut edge = Edge::with_running(spec_json("web", &[], &[]), Health::Healthy);
     let progress = |edge: &Edge| edge.node.core.query().services().remove(0).progress;
 
-    for (target, is_closed) in [(8080, false), (9999, true), (8080, false)] {
+    for (target, expected) in [
+        (8080, VerdictState::Converged),
+        (9999, VerdictState::Failed),
+        (8080, VerdictState::Converged),
+    ] {
         let route = format!("host=shop.test,target={target}");
         edge.deploy("web", &[route.as_str()], &[]).unwrap();
         assert_eq!(progress(&edge).rollout.state, VerdictState::InProgress);
 
-        edge.run(10);
-        let verdict = progress(&edge);
-        assert_eq!(verdict.rollout.state, VerdictState::Converged);
-        assert_eq!(verdict.warning.contains("target port"), is_closed);
+        edge.run(35);
+        assert_eq!(progress(&edge).rollout.state, expected);
+    }
+}
+
+/// Starts an update to a release that keeps its target closed, and runs it for 50 seconds.
+fn update_to_closed_target(health: Health, order: &str, action: &str) -> Edge {
+    let settings = format!(
+        r#""UpdateConfig": {{"Parallelism": 1, "Order": "{order}", "FailureAction": "{action}"}},
+           "Mode": {{"Replicated": {{"Replicas": 2}}}}, "TaskTemplate""#
+    );
+    let spec = spec_json("web", &[SHOP], &[]).replace(r#""TaskTemplate""#, &settings);
+    let mut edge = Edge::with_running(spec.clone(), health);
+
+    edge.engine.closed_ports.insert(8080);
+    edge.apply("web", spec.replace("nginx", "caddy")).unwrap();
+    edge.run(50);
+    edge
+}
+
+#[test]
+fn release_with_closed_target_fails_and_keeps_old_tasks() {
+    let cases = [
+        ("start-first", "pause", VerdictState::Paused, 2),
+        ("start-first", "rollback", VerdictState::RolledBack, 2),
+        ("stop-first", "pause", VerdictState::Paused, 1),
+    ];
+
+    for health in [Health::None, Health::Healthy] {
+        for (order, action, state, old_tasks) in cases.clone() {
+            let mut edge = update_to_closed_target(health, order, action);
+            edge.run(120);
+
+            let verdict = edge.node.core.query().services().remove(0).progress.rollout;
+            assert_eq!(verdict.state, state, "{health:?} {order}");
+            assert!(format!("{verdict:?}").contains("port 8080"), "{verdict:?}");
+
+            let service = edge.service("web").unwrap();
+            let tasks = edge.node.core.cluster.store.tasks_of(service.id);
+            let kept = tasks.filter(|task| task.desired.is_live() && task.replaces.is_none());
+            assert_eq!(kept.count(), old_tasks, "{health:?} {order}");
+        }
+    }
+}
+
+#[test]
+fn release_that_opens_its_target_late_converges() {
+    for health in [Health::None, Health::Healthy] {
+        let mut edge = update_to_closed_target(health, "start-first", "pause");
+        edge.engine.closed_ports.clear();
+        edge.run(90);
+
+        let verdict = edge.node.core.query().services().remove(0).progress.rollout;
+        assert_eq!(verdict.state, VerdictState::Converged);
     }
 }
 
