@@ -4,8 +4,19 @@ use crate::interpolate::Environment;
 use std::fmt::Display;
 use std::path::{Component, Path, PathBuf};
 
+/// The command whose rules apply to the files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Reading {
+    /// `peer stack deploy`, which matches `docker stack deploy`.
+    Stack,
+    /// `peer deploy`.
+    Project,
+}
+
 /// Settings shared by all conversions of one stack.
 pub struct Context<'a> {
+    /// The command whose rules apply.
+    pub reading: Reading,
     /// Stack name.
     pub stack: &'a str,
     /// Absolute directory of the first Compose file.

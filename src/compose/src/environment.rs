@@ -1,13 +1,14 @@
 //! A service's `environment` and `env_file`.
 //!
 //! As in `docker stack deploy`, a value in an `env_file` is the rest of its line. Quotes, `#` and
-//! `$` have no special meaning, so passwords arrive unchanged.
+//! `$` have no special meaning, so passwords arrive unchanged. `peer deploy` reads the file as
+//! Docker Compose does, like `.env`.
 
-use crate::context::Context;
+use crate::context::{Context, Reading};
 use crate::document::read_text;
 use crate::error::ComposeError;
 use crate::field::Field;
-use crate::interpolate::EnvFileError;
+use crate::interpolate::{EnvFileError, parse_env_file};
 use std::collections::BTreeMap;
 
 /// Returns the container's variables. `environment` overrides `env_file`. A name without a value
@@ -55,6 +56,16 @@ fn read_env_file(
 
     let text = read_text(&path).map_err(|error| entry.error(error))?;
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
+
+    let is_raw = entry.non_empty("format")?.as_deref() == Some("raw");
+    if context.reading == Reading::Project && !is_raw {
+        let entries = parse_env_file(text, &path, context.variables.all())
+            .map_err(|error| entry.error(error))?;
+        return Ok(entries
+            .into_iter()
+            .map(|(name, value)| (name, Some(value)))
+            .collect());
+    }
 
     let mut variables = BTreeMap::new();
     for (index, line) in text.split('\n').enumerate() {

@@ -38,6 +38,11 @@ impl Environment {
         Some(value)
     }
 
+    /// Returns all variables, without recording their use.
+    pub fn all(&self) -> &Variables {
+        &self.all
+    }
+
     /// Returns the value of a variable of the process.
     pub fn of_process(&self, name: &str) -> Option<&str> {
         self.process.get(name).map(String::as_str)
@@ -382,7 +387,8 @@ pub fn parse_env_file(
     let mut entries: Vec<(String, String)> = Vec::new();
     let mut variables = environment.clone();
 
-    for (index, line) in text.lines().enumerate() {
+    let mut lines = text.trim_start_matches('\u{feff}').lines().enumerate();
+    while let Some((index, line)) = lines.next() {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
             continue;
@@ -401,8 +407,18 @@ pub fn parse_env_file(
             return Err(EnvFileError::invalid_name(file, index + 1, name));
         }
 
-        let value = parse_env_value(raw.trim(), &variables)
-            .map_err(|reason| EnvFileError::new(file, index + 1, reason))?;
+        // A quoted value, such as a private key, may span several lines.
+        let mut raw = raw.trim().to_owned();
+        let mut parsed = parse_env_value(&raw, &variables);
+        while matches!(parsed, Err(LineError::UnclosedQuote))
+            && let Some((_, next)) = lines.next()
+        {
+            raw.push('\n');
+            raw.push_str(next);
+            parsed = parse_env_value(&raw, &variables);
+        }
+
+        let value = parsed.map_err(|reason| EnvFileError::new(file, index + 1, reason))?;
         variables.insert(name.to_owned(), value.clone());
         entries.push((name.to_owned(), value));
     }
@@ -435,8 +451,10 @@ fn unescape_until_quote(quoted: &str) -> Result<String, LineError> {
             '"' => return Ok(text),
             '\\' => match chars.next().ok_or(LineError::UnclosedQuote)? {
                 'n' => text.push('\n'),
+                'r' => text.push('\r'),
                 't' => text.push('\t'),
-                other => text.push(other),
+                escaped @ ('"' | '\\' | '$') => text.push(escaped),
+                other => text.extend(['\\', other]),
             },
             other => text.push(other),
         }

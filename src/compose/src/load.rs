@@ -1,6 +1,6 @@
 //! The steps of loading a stack, from the files to the checked and ordered services.
 
-use crate::context::{Context, LoadReport, UnknownKey, clean};
+use crate::context::{Context, LoadReport, Reading, UnknownKey, clean};
 use crate::document::{read_compose_file, read_text};
 use crate::error::{ComposeError, LoadError};
 use crate::field::{self, Field};
@@ -81,15 +81,6 @@ pub fn load_project(options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
     load_as(Reading::Project, options)
 }
 
-/// The command whose rules apply to the files.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Reading {
-    /// `peer stack deploy`, which matches `docker stack deploy`.
-    Stack,
-    /// `peer deploy`.
-    Project,
-}
-
 fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
     let mut report = LoadReport::default();
 
@@ -98,6 +89,7 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
     let from_files = read_env_files(options, &dir, &mut report)?;
     let variables = Environment::new(options.environment.clone(), from_files);
     let context = Context {
+        reading,
         stack: options.stack,
         dir: &dir,
         variables: &variables,

@@ -285,6 +285,24 @@ mod tests {
     }
 
     #[test]
+    fn env_file_is_read_as_by_docker_compose_unless_it_is_raw() {
+        let env_of = |text: &str, options: &str| {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(&file, text).unwrap();
+
+            let entry = format!("{{path: {}{options}}}", file.path().display());
+            let compose = format!("services: {{web: {{image: a, env_file: [{entry}]}}}}");
+            let stack = load(&[&compose]).unwrap();
+            serde_json::to_value(&stack.services[0].spec.container().unwrap().env).unwrap()
+        };
+
+        let text = "export A='$2a$12'\nB=\"x\\d${SET}\" # note\nC=\"one\ntwo\"\nD=pa$sword";
+        let expected = ["A=$2a$12", "B=x\\d1", "C=one\ntwo", "D=pa$sword"];
+        assert_eq!(env_of(text, ""), serde_json::json!(expected));
+        assert_eq!(env_of("A='1'", ", format: raw")[0], "A='1'");
+    }
+
+    #[test]
     fn build_in_both_forms_is_merged() {
         let stack = load(&[
             "services: {web: {build: ./web}}",
