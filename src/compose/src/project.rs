@@ -239,7 +239,7 @@ fn left_out_warning(entry: &Field<'_>, source: &str, is_whole_context: bool) -> 
          files in the image"
     );
     if volumes::is_read_only(entry) {
-        return left_out;
+        return format!("{left_out}; use `configs` for a file that the image lacks");
     }
 
     // A volume in place of the whole context would hide the code of later images.
