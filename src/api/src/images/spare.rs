@@ -134,8 +134,8 @@ async fn hold(
 fn problem(spare: &SpareImage, failure: &HoldError) -> NodeProblem {
     let name = peer_model::image::ImageRef::parse(&spare.image).familiar();
     let cause = format!(
-        "there is no spare copy of the image {name}, so the service may not survive the loss of a \
-         node: {failure}"
+        "there is no spare copy of the image {name}, so the service's next task may not start: \
+         {failure}"
     );
     let fix = match failure {
         HoldError::DiskPressure => "free disk space; `docker system df` shows its use".to_owned(),

@@ -13,7 +13,7 @@ use peer_model::image::ImageRef;
 use peer_model::node::{Availability, EngineState};
 use peer_model::pushed_image::{ImageVersion, PushedImage};
 use peer_model::record::RevisionId;
-use peer_model::spec::ServiceSpec;
+use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::task::{Task, TaskPhase};
 use peer_scheduler::{NodeInfo, rendezvous_hash};
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,8 +25,9 @@ const MIN_COPIES: usize = 2;
 struct ImageUsers<'a> {
     /// The spec of one of the tasks.
     spec: &'a ServiceSpec,
-    /// One of the tasks whose revision has registry credentials.
-    authorized: Option<&'a Task>,
+    /// One of the revisions that have registry credentials.
+    authorized: Option<(ServiceId, RevisionId)>,
+    /// It is empty if only later tasks need the image.
     nodes: BTreeSet<NodeId>,
 }
 
@@ -82,7 +83,7 @@ impl Query<'_> {
 
     /// Returns the images of which this node must hold a spare copy.
     ///
-    /// Every image that tasks run must be on `MIN_COPIES` nodes. One of them must be a full node,
+    /// Every image in use must be on `MIN_COPIES` nodes. One of them must be a full node,
     /// because only those are trusted as sources. All nodes select the same holders from the same
     /// records.
     pub fn spare_images(&self) -> Vec<SpareImage> {
@@ -100,7 +101,7 @@ impl Query<'_> {
                     service: users.spec.name.clone(),
                     auth: users
                         .authorized
-                        .and_then(|task| self.registry_auth(task.service, task.revision)),
+                        .and_then(|(service, revision)| self.registry_auth(service, revision)),
                     has_disk_pressure: self.has_disk_pressure(),
                 });
             }
@@ -118,7 +119,8 @@ impl Query<'_> {
         sealing::into_text(plaintext).ok()
     }
 
-    /// Returns the images that unfinished tasks on reachable nodes have pulled.
+    /// Returns the images that unfinished tasks on reachable nodes have pulled, and those that idle
+    /// services will need.
     fn image_users(&self) -> BTreeMap<&str, ImageUsers<'_>> {
         let ClusterState {
             store,
@@ -126,32 +128,87 @@ impl Query<'_> {
             members,
             ..
         } = self.cluster;
-        let mut by_image: BTreeMap<&str, ImageUsers<'_>> = BTreeMap::new();
 
+        let mut by_revision: BTreeMap<_, BTreeSet<NodeId>> = BTreeMap::new();
         for task in store.tasks() {
             if !task.desired.is_live() || task.is_finished(store.status_of(task)) {
                 continue;
             }
-            let (Some(node), Some(spec)) = (task.node, specs.get(task.revision)) else {
+            if let Some(node) = task.node
+                && members.is_present(node)
+                && self.has_pulled(task)
+            {
+                by_revision
+                    .entry((task.service, task.revision))
+                    .or_default()
+                    .insert(node);
+            }
+        }
+
+        for service in store.listed_services() {
+            let revision = store.effective_revision(service);
+            if specs
+                .get(revision)
+                .is_some_and(|spec| self.needs_image_later(spec))
+            {
+                by_revision.entry((service.id, revision)).or_default();
+            }
+        }
+
+        let mut by_image = BTreeMap::new();
+        for ((service, revision), nodes) in by_revision {
+            let Some(spec) = specs.get(revision) else {
                 continue;
             };
 
-            if members.is_present(node) && self.has_pulled(task) {
-                let image = spec.task.container.image.as_str();
-                let users = by_image.entry(image).or_insert_with(|| ImageUsers {
-                    spec: spec.as_ref(),
-                    authorized: None,
-                    nodes: BTreeSet::new(),
-                });
-                users.nodes.insert(node);
+            let image = spec.task.container.image.as_str();
+            let users = by_image.entry(image).or_insert_with(|| ImageUsers {
+                spec: spec.as_ref(),
+                authorized: None,
+                nodes: BTreeSet::new(),
+            });
+            users.nodes.extend(nodes);
 
-                let revision = store.revision(task.service, task.revision);
-                if revision.is_some_and(|revision| revision.registry_auth.is_some()) {
-                    users.authorized = Some(task);
-                }
+            let record = store.revision(service, revision);
+            if record.is_some_and(|record| record.registry_auth.is_some()) {
+                users.authorized = Some((service, revision));
             }
         }
         by_image
+    }
+
+    /// Returns whether a service's image needs copies while no task runs it.
+    fn needs_image_later(&self, spec: &ServiceSpec) -> bool {
+        // No operator is present when a scheduled run finds that its image is gone.
+        if spec.schedule.is_some() {
+            return true;
+        }
+
+        // No registry has a pushed image.
+        let image = ImageRef::parse(&spec.task.container.image);
+        spec.mode == Mode::Replicated(0) && self.find_pushed_version(image).is_some()
+    }
+
+    /// Returns the pairs of operating system and architecture on which an image is used. The list
+    /// is empty if they are unknown.
+    fn platforms_of(
+        &self,
+        users: &ImageUsers<'_>,
+        pushed: Option<&ImageVersion>,
+    ) -> Vec<(String, String)> {
+        if users.nodes.is_empty() {
+            return match pushed {
+                Some(version) => vec![(version.os.clone(), version.arch.clone())],
+                None => users.spec.task.placement.platforms.clone(),
+            };
+        }
+
+        users
+            .nodes
+            .iter()
+            .filter_map(|node| self.cluster.store.description(*node))
+            .map(|node| (node.os.clone(), node.arch.clone()))
+            .collect()
     }
 
     /// Selects the nodes that hold `image` in addition to the `users`, which run it.
@@ -170,14 +227,15 @@ impl Query<'_> {
             return Vec::new();
         }
 
+        let pushed = self.find_pushed_version(ImageRef::parse(image));
+        let platforms = self.platforms_of(users, pushed);
         let mut candidates: Vec<&NodeInfo> = nodes
             .values()
             .filter(|node| !users.nodes.contains(&node.id))
-            .filter(|node| self.can_hold_image_of(node.id, &users.nodes))
+            .filter(|node| self.is_working_full_node(node) && node.supports_platform(&platforms))
             .collect();
 
         // The nodes of a push probably have the image already.
-        let pushed = self.find_pushed_version(ImageRef::parse(image));
         let key = ServiceId::from_name(cluster.id, image);
         candidates.sort_by_cached_key(|node| HolderRank {
             needs_download: pushed.is_none_or(|version| !version.nodes.contains(&node.id)),
@@ -194,23 +252,13 @@ impl Query<'_> {
             .collect()
     }
 
-    /// Returns true if `node` is a working full node with the platform of one of the `users`.
-    fn can_hold_image_of(&self, node: NodeId, users: &BTreeSet<NodeId>) -> bool {
-        let ClusterState { store, members, .. } = self.cluster;
-        if self.cluster.is_worker(node) || members.is_removed(node) || !members.is_present(node) {
-            return false;
-        }
-        let Some(own) = store.description(node) else {
-            return false;
-        };
-        if own.engine != EngineState::Ready {
+    fn is_working_full_node(&self, node: &NodeInfo) -> bool {
+        let members = &self.cluster.members;
+        if self.cluster.is_worker(node.id) || members.is_removed(node.id) {
             return false;
         }
 
-        users
-            .iter()
-            .filter_map(|user| store.description(*user))
-            .any(|user| user.os == own.os && user.arch == own.arch)
+        members.is_present(node.id) && node.description.engine == EngineState::Ready
     }
 
     fn has_pulled(&self, task: &Task) -> bool {

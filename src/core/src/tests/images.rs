@@ -167,6 +167,29 @@ fn private_image_of_worker_gets_one_spare_copy_with_credentials() {
 }
 
 #[test]
+fn image_of_scheduled_job_has_two_spare_copies_between_runs() {
+    let mut cluster = Cluster::new(&[Full, Full, Full]);
+    let job = serde_json::json!({
+        "Name": "report",
+        "Labels": {"peer.schedule": "0 0 29 2 *"},
+        "TaskTemplate": {"ContainerSpec": {"Image": "report"}},
+        "Mode": {"ReplicatedJob": {}},
+    });
+    let create = Request::CreateService {
+        spec_json: job.to_string(),
+        auth: None,
+    };
+    cluster.request(0, create).unwrap();
+    cluster.run(Duration::from_secs(2));
+
+    let cores = cluster.cores.iter();
+    assert_eq!(
+        cores.flat_map(|core| core.query().spare_images()).count(),
+        2
+    );
+}
+
+#[test]
 fn spare_copy_prefers_node_that_can_run_the_service() {
     for excluded in 0..3 {
         let mut cluster = Cluster::new(&[Full, Full, Full]);
