@@ -5,7 +5,7 @@
 
 use crate::backend::{Selection, Snapshot, SnapshotScope};
 use crate::handlers::service::invalid_parameter;
-use crate::logs::{LogItem, LogLine, LogReader, LogRequest, LogTarget};
+use crate::logs::{LogItem, LogLine, LogReader, LogRequest, LogTarget, now_ns};
 use crate::render::task::{TaskRow, rows};
 use crate::request::{ParsedRequest, Query};
 use crate::response::{ApiError, ApiResult};
@@ -194,7 +194,7 @@ impl LogParams {
             LogItem::Error { task, reason } => LogLine {
                 task,
                 stderr: true,
-                at_ns: 0,
+                at_ns: now_ns(),
                 text: format!("peer: logs from node {node} are incomplete: {reason}\n")
                     .into_bytes(),
             },

@@ -106,3 +106,8 @@ impl LogSource for LogService {
         stream
     }
 }
+
+/// Returns the current time in the unit of [`LogLine::at_ns`].
+pub(crate) fn now_ns() -> u64 {
+    peer_io_util::clock::wall().0.saturating_mul(1_000_000)
+}

@@ -69,6 +69,8 @@ pub(crate) struct LogReader {
     target: LogTarget,
     /// Template for the per-node requests. Its task list is empty.
     request: LogRequest,
+    /// When the request arrived, in nanoseconds since the Unix epoch.
+    started_ns: u64,
     backend: Arc<dyn Backend>,
     source: Arc<dyn LogSource>,
     nodes: BTreeMap<NodeId, NodeStreamState>,
@@ -109,6 +111,21 @@ impl NodeStreamState {
         self.retry_at.is_some_and(|at| at <= Instant::now()) && self.open.strong_count() == 0
     }
 
+    /// Changes a repeated request so that it returns every line that the client has missed.
+    fn resume(&self, request: &mut LogRequest, started_ns: u64) {
+        let since_ns = if self.last_line_ns > 0 {
+            self.last_line_ns + 1
+        } else if request.tail == Some(0) {
+            started_ns
+        } else {
+            // The client has yet to receive the past lines.
+            return;
+        };
+
+        request.since_ns = request.since_ns.max(since_ns);
+        request.tail = None;
+    }
+
     /// Returns a reference that a new stream holds for as long as it is open.
     fn mark_open(&mut self) -> Arc<()> {
         let open = self.open.upgrade().unwrap_or_default();
@@ -128,6 +145,7 @@ impl LogReader {
         Self {
             target,
             request,
+            started_ns: super::now_ns(),
             backend,
             source,
             nodes: BTreeMap::new(),
@@ -241,16 +259,9 @@ impl LogReader {
             let state = self.nodes.entry(node).or_default();
             if is_retry {
                 state.retry_at = None;
-            }
-
-            let is_resumed = is_retry && state.last_line_ns > 0;
-            if is_resumed {
-                request.since_ns = request.since_ns.max(state.last_line_ns + 1);
-            }
-
-            // `tail` applies only to lines from before the request. New tasks and resumed streams
-            // return all lines.
-            if !is_initial && (!is_retry || is_resumed) {
+                state.resume(&mut request, self.started_ns);
+            } else if !is_initial {
+                // `tail` applies only to lines from before the request.
                 request.tail = None;
             }
 
@@ -326,7 +337,14 @@ impl LogReader {
 
         let state = self.nodes.entry(origin.node).or_default();
         match item {
-            LogItem::Line(line) => state.last_line_ns = state.last_line_ns.max(line.at_ns),
+            LogItem::Line(line) => {
+                state.last_line_ns = state.last_line_ns.max(line.at_ns);
+
+                // The node has recovered, so its next failure is reported again.
+                if state.retry_at.is_none() {
+                    state.last_error.clear();
+                }
+            }
             LogItem::Error { reason, .. } => {
                 state.retry_at = Some(Instant::now() + RETRY_DELAY);
                 if state.last_error == *reason {
@@ -360,4 +378,25 @@ fn hold_while_open(mut stream: LogStream, open: Arc<()>) -> LogStream {
     });
 
     forwarded
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_before_the_first_line_returns_all_lines_since_the_request() {
+        let mut request = LogRequest {
+            tasks: Vec::new(),
+            follow: true,
+            stdout: true,
+            stderr: true,
+            since_ns: 0,
+            until_ns: 0,
+            tail: Some(0),
+        };
+
+        NodeStreamState::default().resume(&mut request, 7);
+        assert_eq!((request.since_ns, request.tail), (7, None));
+    }
 }
