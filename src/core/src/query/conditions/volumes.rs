@@ -153,7 +153,7 @@ fn unavailability(query: &Query<'_>, view: &VolumeView) -> Option<Condition> {
     let kind = ConditionKind::VolumeUnavailable;
 
     let (state, fix) = if !query.cluster.is_member(node) {
-        ("was removed", recovery_advice(name))
+        ("was removed", advice_after_removal(query, view))
     } else if !view.is_available {
         let fix = format!("wait for the node, or {}", recovery_advice(name));
         ("is unavailable", fix)
@@ -176,6 +176,24 @@ fn unavailability(query: &Query<'_>, view: &VolumeView) -> Option<Condition> {
         format!("a task needs it, but its data is on {hostname}, which {state}"),
         fix,
     ))
+}
+
+/// Returns the fix for a volume of a removed node. A machine that joins again is a new node, but it
+/// still has the current data.
+fn advice_after_removal(query: &Query<'_>, view: &VolumeView) -> String {
+    let name = &view.binding.name;
+    let hostname = &view.hostname;
+    let advice = recovery_advice(name);
+
+    let mut nodes = query.cluster.store.nodes().into_iter();
+    if !nodes.any(|node| query.cluster.is_member(node) && query.hostname(node) == *hostname) {
+        return advice;
+    }
+
+    format!(
+        "if the new node {hostname} is the same machine, run `peer volume move --no-copy {name} \
+         {hostname}`; otherwise {advice}"
+    )
 }
 
 /// Reports a hold whose coordinator has stopped, or that has lasted for a long time.
