@@ -136,8 +136,6 @@ async fn add(args: &Add, client: &Client, console: &mut Console) -> Result<(), C
 async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     const HEADER: [&str; 5] = ["NAME", "TYPE", "FOR", "HEARTBEAT", "ERROR"];
     const FIELDS: [&str; 5] = ["Name", "Type", "For", "Heartbeat", "Error"];
-    args.reject_filters("receivers")?;
-
     let mut rows = Vec::new();
     for receiver in client.get::<Vec<ReceiverStatus>>("/peer/receivers").await? {
         let cells = vec![
@@ -156,8 +154,6 @@ async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(
 async fn active(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     const HEADER: [&str; 4] = ["NAME", "STATE", "SINCE", "MESSAGE"];
     const FIELDS: [&str; 4] = ["Name", "State", "Since", "Message"];
-    args.reject_filters("alerts")?;
-
     let mut rows = Vec::new();
     for alert in client.get::<AlertMessage>("/peer/alerts").await?.alerts {
         let cells = vec![

@@ -3,7 +3,7 @@
 use crate::client::{Client, with_optional_query};
 use crate::console::Console;
 use crate::error::CliError;
-use crate::list::{self, ListArgs, Row, encode_filters};
+use crate::list::{self, FilteredListArgs, Row, encode_filters};
 use crate::units::{Since, parse_since};
 use clap::Args;
 use peer_api_types::AuditEntry;
@@ -30,7 +30,7 @@ pub struct AuditArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
     since: Option<Since>,
     #[command(flatten)]
-    list: ListArgs,
+    list: FilteredListArgs,
 }
 
 const HEADER: [&str; 7] = [
@@ -59,7 +59,7 @@ pub async fn audit(
         .await?;
 
     let rows = entries.into_iter().map(row).collect();
-    list::print_rows(&args.list, &HEADER, rows, console)
+    list::print_rows(&args.list.output, &HEADER, rows, console)
 }
 
 fn row(entry: AuditEntry) -> Row {

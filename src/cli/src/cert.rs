@@ -121,8 +121,6 @@ const HEADER: [&str; 6] = ["NAME", "ROLE", "STATUS", "EXPIRES", "CREATED", "CHAN
 const FIELDS: [&str; 6] = ["Name", "Role", "Status", "Expires", "Created", "Changed"];
 
 async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    args.reject_filters("clients")?;
-
     let certs: Vec<ClientCert> = client.get("/peer/certs").await?;
     let now = console.now();
     let rows = certs.into_iter().map(|cert| row(cert, now)).collect();

@@ -11,9 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Options of all commands that print a list.
 #[derive(Debug, Args)]
 pub struct ListArgs {
-    /// Filter output based on conditions (e.g. name=web or label=tier=front)
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_filter)]
-    pub filter: Vec<(String, String)>,
     /// Output format: table, json, a Go template (e.g. '{{.ID}}') or a table template (e.g. 'table
     /// {{.ID}}\t{{.Name}}')
     #[arg(
@@ -31,6 +28,16 @@ pub struct ListArgs {
     pub no_trunc: bool,
 }
 
+/// Options of the commands that can also filter their list.
+#[derive(Debug, Args)]
+pub struct FilteredListArgs {
+    /// Filter output based on conditions (e.g. name=web or label=tier=front)
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_filter)]
+    pub filter: Vec<(String, String)>,
+    #[command(flatten)]
+    pub output: ListArgs,
+}
+
 /// A `--filter` value that contains no `=`.
 #[derive(Debug, thiserror::Error)]
 #[error("expected KEY=VALUE")]
@@ -40,19 +47,6 @@ pub struct InvalidFilter;
 pub fn parse_filter(text: &str) -> Result<(String, String), InvalidFilter> {
     let (key, value) = text.split_once('=').ok_or(InvalidFilter)?;
     Ok((key.trim().to_ascii_lowercase(), value.trim().to_owned()))
-}
-
-impl ListArgs {
-    /// Fails if a filter was given. Commands that cannot filter call this, because ignoring a
-    /// filter would make `-q` print too many ids.
-    pub fn reject_filters(&self, noun: &str) -> Result<(), CliError> {
-        match self.filter.first() {
-            Some((key, _)) => Err(CliError::usage(format!(
-                "--filter {key}: {noun} cannot be filtered"
-            ))),
-            None => Ok(()),
-        }
-    }
 }
 
 /// Encodes filters as Docker's `filters` query parameter. Returns `None` if there are none.

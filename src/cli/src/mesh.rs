@@ -7,7 +7,7 @@
 use super::client::Client;
 use super::console::Console;
 use super::error::CliError;
-use super::list::{self, ListArgs, Row, short_id};
+use super::list::{self, FilteredListArgs, Row, short_id};
 use clap::{Args, Subcommand};
 use peer_api_types::{ForwardingPath, Mesh, MeshPort, MeshReplica};
 use std::collections::BTreeMap;
@@ -41,7 +41,7 @@ const FORMAT_HELP: &str = "Format the output: table, json, a Go template such as
 #[command(mut_arg("format", |arg| arg.help(FORMAT_HELP)))]
 pub struct LsArgs {
     #[command(flatten)]
-    list: ListArgs,
+    list: FilteredListArgs,
 }
 
 const HEADER: [&str; 10] = [
@@ -70,10 +70,10 @@ async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(),
     let rows: Vec<Row> = mesh
         .ports
         .iter()
-        .flat_map(|port| port_rows(port, args.list.no_trunc))
+        .flat_map(|port| port_rows(port, args.list.output.no_trunc))
         .filter(|row| matches_filters(row, &filters))
         .collect();
-    list::print_rows(&args.list, &HEADER, rows, console)?;
+    list::print_rows(&args.list.output, &HEADER, rows, console)?;
 
     // `blocked` is the reason, or an empty string for a port that is open.
     for port in mesh.ports.iter().filter(|port| !port.blocked.is_empty()) {

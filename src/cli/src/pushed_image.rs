@@ -124,8 +124,6 @@ const HEADER: [&str; 6] = ["NAME", "IMAGE ID", "PLATFORM", "SIZE", "PUSHED", "SE
 const FIELDS: [&str; 6] = ["Name", "ID", "Platform", "Size", "Pushed", "Services"];
 
 async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    args.list.reject_filters("images")?;
-
     let images: Vec<ClusterImage> = client.get("/peer/images").await?;
     let now = console.now();
     let rows = images

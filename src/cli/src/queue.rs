@@ -66,8 +66,6 @@ pub async fn run(
 }
 
 async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    args.list.reject_filters("queued requests")?;
-
     let requests: Vec<QueuedRequest> = client.get("/peer/queue").await?;
     let now = console.now();
     let rows = requests

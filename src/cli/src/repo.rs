@@ -238,8 +238,6 @@ const FIELDS: [&str; 5] = [
 ];
 
 async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    args.reject_filters("repositories")?;
-
     let mut rows = Vec::new();
     for repo in client.get::<Vec<Repo>>("/peer/repos").await? {
         let state = describe_state(&repo);

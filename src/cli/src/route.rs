@@ -68,8 +68,6 @@ const FIELDS: [&str; 7] = [
 ];
 
 async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    args.reject_filters("routes")?;
-
     let routes: Vec<HttpRoute> = client.get(CHECKED_ROUTES_PATH).await?;
     list::print_rows(args, &HEADER, routes.iter().map(row).collect(), console)
 }

@@ -7,7 +7,7 @@ use super::client::{Client, no_such, with_optional_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::inspect::{InspectFormat, print_objects};
-use super::list::{self, ListArgs, Row};
+use super::list::{self, FilteredListArgs, Row};
 use super::progress::{self, Operation, WaitOptions};
 use super::service::parse_pair;
 use super::table::natural_cmp;
@@ -165,7 +165,7 @@ pub struct CreateArgs {
 #[derive(Debug, Args)]
 pub struct LsArgs {
     #[command(flatten)]
-    list: ListArgs,
+    list: FilteredListArgs,
 }
 
 /// Arguments of `inspect`.
@@ -306,7 +306,7 @@ async fn ls(
         .iter()
         .map(|object| row(kind, object, now))
         .collect();
-    list::print_rows(&args.list, kind.header(), rows, console)
+    list::print_rows(&args.list.output, kind.header(), rows, console)
 }
 
 fn row(kind: ObjectKind, object: &Object, now: Timestamp) -> Row {

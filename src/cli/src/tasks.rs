@@ -6,7 +6,7 @@ use super::client::{Client, with_query};
 use super::console::Console;
 use super::error::CliError;
 use super::image::familiar_name;
-use super::list::{self as listing, ListArgs, Row, short_id};
+use super::list::{self as listing, FilteredListArgs, Row, short_id};
 use super::table::natural_cmp;
 use super::task_error;
 use super::units::{capitalize, format_ago};
@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 #[derive(Debug, Args)]
 pub struct TaskArgs {
     #[command(flatten)]
-    list: ListArgs,
+    list: FilteredListArgs,
     /// Do not map IDs to names
     #[arg(long)]
     no_resolve: bool,
@@ -72,8 +72,14 @@ pub async fn print_tasks(
         nodes = client.get("/nodes").await?;
     }
 
-    let rows = rows(&tasks, &services, &nodes, args.list.no_trunc, console.now());
-    listing::print_rows(&args.list, &HEADER, rows, console)?;
+    let rows = rows(
+        &tasks,
+        &services,
+        &nodes,
+        args.list.output.no_trunc,
+        console.now(),
+    );
+    listing::print_rows(&args.list.output, &HEADER, rows, console)?;
 
     // No task shows that a node cannot open a port of the routing mesh.
     for service in services.iter().filter(|service| ids.contains(&service.id)) {

@@ -184,8 +184,6 @@ const HEADER: [&str; 6] = ["ID", "ROLE", "STATUS", "USES", "CREATED", "EXPIRES"]
 const FIELDS: [&str; 6] = ["ID", "Role", "Status", "Uses", "Created", "Expires"];
 
 async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    args.reject_filters("tokens")?;
-
     let tokens: Vec<JoinTokenInfo> = client.get("/peer/tokens").await?;
     let now = console.now();
     let rows = tokens.into_iter().map(|token| row(token, now)).collect();

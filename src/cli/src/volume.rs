@@ -214,8 +214,6 @@ const HEADER: [&str; 5] = ["NAME", "NODE", "STATE", "SERVICES", "OTHER COPIES"];
 const FIELDS: [&str; 5] = ["Name", "Node", "State", "Services", "OtherCopies"];
 
 async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    args.list.reject_filters("volumes")?;
-
     let VolumeList {
         volumes,
         unreachable,

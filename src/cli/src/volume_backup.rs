@@ -53,7 +53,7 @@ Examples:
 
 /// List the backups of a volume, oldest first
 #[derive(Debug, Args)]
-#[command(after_help = SNAPSHOTS_EXAMPLES, mut_arg("filter", |arg| arg.hide(true)))]
+#[command(after_help = SNAPSHOTS_EXAMPLES)]
 pub struct Snapshots {
     /// Name of the volume (default: all)
     #[arg(value_name = "VOLUME", value_parser = NonEmptyStringValueParser::new())]
@@ -174,8 +174,6 @@ pub async fn snapshots(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    args.list.reject_filters("snapshots")?;
-
     let snapshots =
         fetch_snapshots(args.repo.name.as_deref(), args.volume.as_deref(), client).await?;
     if let Some(volume) = &args.volume

@@ -13,7 +13,7 @@ use crate::client::{Client, no_such, with_optional_query};
 use crate::console::Console;
 use crate::error::{CliError, combine_errors};
 use crate::inspect::{InspectFormat, print_objects};
-use crate::list::{self, ListArgs, Row};
+use crate::list::{self, FilteredListArgs, Row};
 use crate::table::natural_cmp;
 use crate::units::format_timestamp;
 use clap::{Args, Subcommand};
@@ -33,7 +33,7 @@ pub enum NetworkCommand {
         visible_alias = "list",
         after_help = "Examples:\n  peer network ls\n  peer network ls --filter scope=swarm -q"
     )]
-    Ls(ListArgs),
+    Ls(FilteredListArgs),
     /// Display detailed information on one or more networks
     #[command(after_help = INSPECT_EXAMPLES)]
     Inspect(InspectArgs),
@@ -101,7 +101,11 @@ fn network_path(reference: &str) -> String {
 const HEADER: [&str; 5] = ["NETWORK ID", "NAME", "DRIVER", "SCOPE", "SUBNET"];
 const FIELDS: [&str; 5] = ["ID", "Name", "Driver", "Scope", "Subnet"];
 
-async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+async fn ls(
+    args: &FilteredListArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let filters = list::encode_filters(&args.filter);
     let path = with_optional_query("/networks", &[("filters", filters.as_deref())]);
     let mut networks: Vec<Network> = client.get(&path).await?;
@@ -109,9 +113,9 @@ async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(
 
     let rows = networks
         .iter()
-        .map(|network| row(network, args.no_trunc))
+        .map(|network| row(network, args.output.no_trunc))
         .collect();
-    list::print_rows(args, &HEADER, rows, console)?;
+    list::print_rows(&args.output, &HEADER, rows, console)?;
 
     for network in &networks {
         if let Some(reason) = &network.peer_subnet_error {

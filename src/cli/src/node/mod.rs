@@ -5,7 +5,7 @@ mod inspect;
 use super::client::{ApiResult, Client, no_such, with_optional_query, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
-use super::list::{self, ListArgs, Row};
+use super::list::{self, FilteredListArgs, Row};
 use super::table::natural_cmp;
 use super::tasks;
 use super::units::capitalize;
@@ -84,7 +84,7 @@ Examples:
 #[command(visible_alias = "list", after_help = LS_EXAMPLES)]
 pub struct Ls {
     #[command(flatten)]
-    list: ListArgs,
+    list: FilteredListArgs,
 }
 
 const PS_EXAMPLES: &str = "\
@@ -342,7 +342,7 @@ async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), Cli
 
     let local_id = local_node_id(&nodes, client).await?;
     let rows = nodes.iter().map(|node| row(node, &local_id)).collect();
-    list::print_rows(&args.list, &HEADER, rows, console)
+    list::print_rows(&args.list.output, &HEADER, rows, console)
 }
 
 /// Returns the id of the node that serves the API. A peer agent marks it in the node list. A Docker
@@ -523,12 +523,14 @@ mod tests {
     use peer_api_types::{ErrorBody, ErrorCode};
     use serde_json::json;
 
-    fn list_args() -> ListArgs {
-        ListArgs {
+    fn list_args(format: &str) -> FilteredListArgs {
+        FilteredListArgs {
             filter: Vec::new(),
-            format: "table".to_owned(),
-            quiet: false,
-            no_trunc: false,
+            output: list::ListArgs {
+                format: format.to_owned(),
+                quiet: false,
+                no_trunc: false,
+            },
         }
     }
 
@@ -542,9 +544,15 @@ mod tests {
             _ => (200, fixtures::nodes()),
         });
         let (mut console, out, _) = console(false);
-        ls(&Ls { list: list_args() }, &agent.client(), &mut console)
-            .await
-            .unwrap();
+        ls(
+            &Ls {
+                list: list_args("table"),
+            },
+            &agent.client(),
+            &mut console,
+        )
+        .await
+        .unwrap();
         assert_eq!(out.text(), fixtures::NODE_LS);
     }
 
@@ -558,10 +566,7 @@ mod tests {
             )
         });
         let (mut console, out, _) = console(false);
-        let list = ListArgs {
-            format: "{{.ID}} {{.Self}}".to_owned(),
-            ..list_args()
-        };
+        let list = list_args("{{.ID}} {{.Self}}");
         ls(&Ls { list }, &agent.client(), &mut console)
             .await
             .unwrap();

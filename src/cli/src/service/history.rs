@@ -47,8 +47,6 @@ pub async fn history(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    args.list.reject_filters("revisions")?;
-
     let path = format!("/peer/services/{}/history", percent_encode(&args.service));
     let mut revisions: Vec<Revision> = client.get(&path).await?;
     revisions.sort_by_key(|revision| std::cmp::Reverse(revision.number));
@@ -233,7 +231,6 @@ mod tests {
         console.set_now("2026-11-22T20:37:30Z");
         let format = "{{.Revision}}: {{.Changes}}; {{.Note}}".to_owned();
         let list = ListArgs {
-            filter: Vec::new(),
             format,
             quiet: false,
             no_trunc: false,
@@ -301,7 +298,6 @@ mod tests {
         let (mut console, out, _) = console(false);
         console.set_now("2026-11-22T20:37:30Z");
         let list = ListArgs {
-            filter: Vec::new(),
             format: "table".to_owned(),
             quiet: false,
             no_trunc: false,

@@ -5,7 +5,7 @@ use crate::client::{Client, with_optional_query};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::image::familiar_name;
-use crate::list::{self as listing, ListArgs, Row, short_id};
+use crate::list::{self as listing, FilteredListArgs, Row, short_id};
 use crate::runs;
 use crate::table::natural_cmp;
 use clap::Args;
@@ -24,7 +24,7 @@ Examples:
 #[command(visible_alias = "list", after_help = EXAMPLES)]
 pub struct Ls {
     #[command(flatten)]
-    list: ListArgs,
+    list: FilteredListArgs,
 }
 
 const HEADER: [&str; 6] = ["ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS"];
@@ -38,7 +38,7 @@ pub async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(),
 /// Prints the services that match both the user's filters and `extra_filters`. Their notes
 /// follow on stderr.
 pub async fn print_services(
-    args: &ListArgs,
+    args: &FilteredListArgs,
     extra_filters: &[(String, String)],
     client: &Client,
     console: &mut Console,
@@ -52,9 +52,9 @@ pub async fn print_services(
 
     let rows = services
         .iter()
-        .map(|service| row(service, args.no_trunc))
+        .map(|service| row(service, args.output.no_trunc))
         .collect();
-    listing::print_rows(args, &HEADER, rows, console)?;
+    listing::print_rows(&args.output, &HEADER, rows, console)?;
 
     for service in &services {
         print_notes(service, console);

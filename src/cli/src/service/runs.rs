@@ -68,8 +68,6 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `peer service runs`.
 pub async fn list(args: &Runs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    args.list.reject_filters("runs")?;
-
     let service = match fetch_service(&args.service, client).await {
         Ok(service) => service,
         Err(error) => return Err(suggest_full_name(error, &args.service, client).await),

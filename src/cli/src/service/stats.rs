@@ -207,7 +207,6 @@ fn format_sizes(first: u64, second: u64) -> String {
 /// Runs `peer service stats`.
 pub async fn stats(args: &Stats, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let output = ListArgs {
-        filter: Vec::new(),
         format: args.format.clone(),
         quiet: false,
         no_trunc: false,

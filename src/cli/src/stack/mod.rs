@@ -26,7 +26,7 @@ pub use folder::{FolderArgs, deploy_folder};
 use super::client::{Client, no_such, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
-use super::list::{self, ListArgs, Row};
+use super::list::{self, FilteredListArgs, Row};
 use super::progress::{self, CrashPolicy, WaitOptions, WaitTarget};
 use super::route;
 use super::service;
@@ -201,7 +201,7 @@ pub struct DiffArgs {
 #[derive(Debug, Args)]
 pub struct LsArgs {
     #[command(flatten)]
-    list: ListArgs,
+    list: FilteredListArgs,
 }
 
 /// Arguments of `peer stack ps`.
@@ -219,7 +219,7 @@ pub struct ServicesArgs {
     #[arg(value_name = "STACK", value_parser = parse_stack_name)]
     stack: String,
     #[command(flatten)]
-    list: ListArgs,
+    list: FilteredListArgs,
 }
 
 /// Arguments of `peer stack rollback`.
@@ -602,7 +602,7 @@ async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(),
         rows.push(Row::new(name.to_owned(), &["Name", "Services"], cells));
     }
     rows.sort_by(|a, b| natural_cmp(&a.id, &b.id));
-    list::print_rows(&args.list, &["NAME", "SERVICES"], rows, console)
+    list::print_rows(&args.list.output, &["NAME", "SERVICES"], rows, console)
 }
 
 fn no_such_stack(stack: &str) -> CliError {

@@ -123,8 +123,6 @@ const FIELDS: [&str; 7] = [
 ];
 
 async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    args.reject_filters("certificates")?;
-
     let certificates: Vec<TlsCertificate> = client.get(CERTIFICATES_PATH).await?;
     let rows = certificates.into_iter().map(row).collect();
     list::print_rows(args, &HEADER, rows, console)
