@@ -1,6 +1,6 @@
 """Runs the tests and installs what they need.
 
-Usage: scripts/test [--list] [WHAT...]
+Usage: scripts/test [--list] [--resume] [WHAT...]
 
 WHAT is one or more of:
   gate          what every change must pass, plus the tests for the files that have changed since
@@ -18,6 +18,7 @@ WHAT is one or more of:
   a pattern     for the ids of tests, such as 'lab/mesh::*'
 
 --list prints the ids of the selected tests instead of running them.
+--resume saves the results of this commit after each step, and runs only the tests that have none.
 
 Debian packages are installed only as root. A test that cannot run on this machine is counted as
 skipped, or as failed if the environment variable CI is set.
@@ -34,6 +35,7 @@ import history
 import needs
 import nextest
 from checks import CHECKS, Check
+from journal import Journal
 from labs import LabError
 from report import Report, Result, Status, format_duration
 from selection import Selection, matches, patterns_for_changes
@@ -193,6 +195,24 @@ def run_step(title: str, tests, report: Report):
 
     for result in results:
         report.add(result)
+    if report.journal:
+        report.journal.append(results)
+
+
+def resume(tests, commit: str, report: Report) -> list:
+    """Reports the saved results of `commit`, and returns the tests that have none."""
+    report.journal = Journal(commit)
+    saved = report.journal.read()
+
+    remaining = []
+    for test in tests:
+        if test.id in saved:
+            report.add(saved[test.id])
+        else:
+            remaining.append(test)
+
+    print(f"{len(tests) - len(remaining)} results are from {report.journal.file}")
+    return remaining
 
 
 def run_required(tests, report: Report) -> float:
@@ -253,7 +273,11 @@ def main(arguments) -> int:
 
     report = Report()
     commit = history.clean_commit()
-    selection = parse_selection([argument for argument in arguments if argument != "--list"])
+    if "--resume" in arguments and not commit:
+        print("error: --resume needs a commit; commit your changes first", file=sys.stderr)
+        return 2
+
+    selection = parse_selection([word for word in arguments if word not in ("--list", "--resume")])
 
     tests = build_tests(selection, report)
     if tests is None:
@@ -271,6 +295,9 @@ def main(arguments) -> int:
     if "--list" in arguments:
         print("\n".join(test.id for test in tests))
         return 0
+
+    if "--resume" in arguments:
+        tests = resume(tests, commit, report)
 
     tests = set_up(tests, report)
     seconds = run_required([test for test in tests if selection.requires(test.id)], report)

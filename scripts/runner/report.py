@@ -40,6 +40,8 @@ class Report:
         self.started_at = time.monotonic()
         self.steps = []
         self.results = []
+        # Where the results of each step are saved, if the run can be resumed.
+        self.journal = None
 
     def elapsed(self) -> float:
         """Returns the seconds since the run started."""

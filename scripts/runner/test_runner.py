@@ -23,6 +23,28 @@ from selection import Selection, patterns_for_changes
 from shell import ROOT
 
 
+class ResumeTest(unittest.TestCase):
+    def test_resumed_run_keeps_the_passes_and_failures_of_its_commit(self):
+        tests = [
+            main.Test("sim/good", checks.Check("sim/good", lambda: True)),
+            main.Test("sim/bad", checks.Check("sim/bad", lambda: False)),
+            main.Test("sim/later"),
+        ]
+
+        with contextlib.ExitStack() as stack:
+            directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            stack.enter_context(mock.patch("journal.target_dir", return_value=directory))
+            stack.enter_context(contextlib.redirect_stdout(io.StringIO()))
+
+            first = Report()
+            main.run_required(main.resume(tests[:2], "one", first), first)
+
+            second = Report()
+            self.assertEqual(main.resume(tests, "one", second), tests[2:])
+            self.assertEqual(len(second.with_status(Status.FAILED)), 1)
+            self.assertEqual(main.resume(tests, "other", Report()), tests)
+
+
 class SelectionTest(unittest.TestCase):
     def test_gate_leaves_out_slow_tests_until_a_change_adds_them(self):
         unchanged = Selection(requested=[], has_gate=True, added=[])
