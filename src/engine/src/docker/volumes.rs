@@ -16,7 +16,7 @@ use crate::{owned_task, refused};
 use bollard::errors::Error;
 use bollard::models::{
     ContainerCreateBody, ContainerSummary, ContainerSummaryStateEnum, HostConfig, Mount, MountType,
-    MountVolumeOptions, MountVolumeOptionsDriverConfig, Volume,
+    MountVolumeOptions, MountVolumeOptionsDriverConfig, SystemInfo, Volume,
 };
 use bollard::query_parameters::{
     ContainerArchiveInfoOptionsBuilder, CreateContainerOptionsBuilder, CreateImageOptionsBuilder,
@@ -171,9 +171,7 @@ impl DockerEngine {
 
     /// Returns the engine's path of all volumes.
     pub(crate) async fn directory_of_volumes(&self) -> Result<PathBuf, OpError> {
-        let root = self.system_info().await?.docker_root_dir;
-        let root = root.ok_or_else(|| refused("the engine does not report its data directory"))?;
-        Ok(Path::new(&root).join("volumes"))
+        volumes_path(&self.system_info().await?)
     }
 
     /// Returns why the agent cannot change the files of volumes as a container does, if it cannot.
@@ -197,7 +195,7 @@ impl DockerEngine {
             .map_err(refused)?;
         let engine_pid = connection.peer_cred().map_err(refused)?.pid();
 
-        let directory = self.directory_of_volumes().await?;
+        let directory = volumes_path(&info)?;
         on_disk("examining the volumes", move || {
             Ok(directory_obstacle(&directory).or_else(|| mount_obstacle(&directory, engine_pid)))
         })
@@ -473,6 +471,13 @@ fn helper_body(volume: &str, settings: Option<&VolumeSettings>) -> ContainerCrea
         }),
         ..Default::default()
     }
+}
+
+/// Returns the path of all volumes of the engine that has reported `info`.
+fn volumes_path(info: &SystemInfo) -> Result<PathBuf, OpError> {
+    let root = info.docker_root_dir.as_deref();
+    let root = root.ok_or_else(|| refused("the engine does not report its data directory"))?;
+    Ok(Path::new(root).join("volumes"))
 }
 
 /// Returns true for the random names that the engine gives to anonymous volumes.
