@@ -130,7 +130,7 @@ impl<'a> TlsRecords<'a> {
     }
 
     /// Returns the added certificates that cover a host, valid or not.
-    pub fn added_for(&self, host: &HostName) -> Vec<&'a Certificate> {
+    fn added_for(&self, host: &HostName) -> Vec<&'a Certificate> {
         let exact = self.added.get(host);
         let by_wildcard = host.wildcard().and_then(|name| self.added.get(&name));
         let lists = exact.into_iter().chain(by_wildcard);
@@ -247,7 +247,7 @@ impl<'a> TlsRecords<'a> {
     }
 
     /// Returns true if `directory` is the CA at which the cluster orders.
-    pub fn is_current_ca(&self, directory: &str) -> bool {
+    fn is_current_ca(&self, directory: &str) -> bool {
         self.acme
             .is_some_and(|settings| settings.directory == directory)
     }

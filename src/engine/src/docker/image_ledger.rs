@@ -257,7 +257,7 @@ impl DockerEngine {
         }
     }
 
-    pub(super) async fn list_image_names(&self) -> Result<ImageNames, OpError> {
+    async fn list_image_names(&self) -> Result<ImageNames, OpError> {
         let options = ListImagesOptionsBuilder::default()
             .all(true)
             .digests(true)

@@ -41,7 +41,7 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 
 /// The driver that stores a volume on the node.
-pub const LOCAL_DRIVER: &str = "local";
+const LOCAL_DRIVER: &str = "local";
 /// How long an engine may neither accept nor produce any part of an archive.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for removing a volume and for flushing one to disk. Both depend on its size.
