@@ -195,10 +195,6 @@ impl DependencyWait {
     /// Fails if an optional dependency has no task that can start. It may need something that its
     /// dependent has yet to release.
     fn check_can_start(&self, tasks: &[Task]) -> Result<(), CliError> {
-        let is_blocked = |task: &Task| {
-            let state = &task.status.state;
-            matches!(state, TaskState::Pending | TaskState::Rejected) && !task.status.err.is_empty()
-        };
         if let Some(error) = &self.task_error
             && tasks.iter().all(is_blocked)
         {
@@ -227,6 +223,12 @@ pub async fn up_to_date_tasks(service: &str, client: &Client) -> Result<Vec<Task
 /// Returns true if the task has failed, or could not be started.
 pub fn has_failed(task: &Task) -> bool {
     matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
+}
+
+/// Returns true if an error keeps the task from starting.
+fn is_blocked(task: &Task) -> bool {
+    let state = &task.status.state;
+    matches!(state, TaskState::Pending | TaskState::Rejected) && !task.status.err.is_empty()
 }
 
 /// Returns the number of failures that ends the wait. With `max_attempts`, the cluster ends it.

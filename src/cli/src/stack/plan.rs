@@ -237,13 +237,15 @@ async fn has_failed_permanently(service: &Service, client: &Client) -> Result<bo
 
     // A task that was lost with its node is shown as failed, but it may be running there.
     let nodes: Vec<Node> = client.get("/nodes").await?;
-    let is_lost = |task: &Task| {
-        let node = nodes.iter().find(|node| node.id == task.node_id);
-        task.peer_restarts_exhausted && node.is_none_or(Node::is_down)
-    };
     Ok(tasks
         .iter()
-        .all(|task| task.status.state.is_terminal() && !is_lost(task)))
+        .all(|task| task.status.state.is_terminal() && !is_lost(task, &nodes)))
+}
+
+/// Returns true if the task is not restarted, and its node is down or was removed.
+fn is_lost(task: &Task, nodes: &[Node]) -> bool {
+    let node = nodes.iter().find(|node| node.id == task.node_id);
+    task.peer_restarts_exhausted && node.is_none_or(Node::is_down)
 }
 
 /// Returns the action for the deployed service `old`, given the `changes` of its spec.

@@ -371,6 +371,24 @@ fn early_renewals(host: &HostName, records: &TlsRecords<'_>) -> u32 {
     0
 }
 
+/// The rank of a certificate among those of one host. An earlier field outweighs the later ones.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Usefulness {
+    is_valid: bool,
+    is_from_current_ca: bool,
+    has_unexposed_key: bool,
+}
+
+impl Usefulness {
+    fn of(certificate: &Certificate, records: &TlsRecords<'_>) -> Self {
+        Self {
+            is_valid: certificate.is_valid(records.now),
+            is_from_current_ca: records.is_from_current_ca(certificate),
+            has_unexposed_key: !records.is_exposed(certificate),
+        }
+    }
+}
+
 /// Returns true if `new` takes the place of `old`. `is_awaited` is true if `new` is the result of
 /// the open attempt.
 fn replaces(
@@ -379,15 +397,10 @@ fn replaces(
     is_awaited: bool,
     records: &TlsRecords<'_>,
 ) -> bool {
-    let usefulness = |certificate: &Certificate| {
-        (
-            certificate.is_valid(records.now),
-            records.is_from_current_ca(certificate),
-            !records.is_exposed(certificate),
-        )
-    };
-    if usefulness(new) != usefulness(old) {
-        return usefulness(new) > usefulness(old);
+    let new_usefulness = Usefulness::of(new, records);
+    let old_usefulness = Usefulness::of(old, records);
+    if new_usefulness != old_usefulness {
+        return new_usefulness > old_usefulness;
     }
 
     is_awaited || new.chain.not_before > old.chain.not_before
