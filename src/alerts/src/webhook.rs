@@ -140,10 +140,13 @@ async fn post(request: Request<String>) -> Result<StatusCode, DeliveryError> {
     tcp.set_connect_timeout(Some(TIMEOUT));
     let client = Client::builder(TokioExecutor::new());
 
-    let response = match Matcher::from_env()
-        .intercept(request.uri())
-        .filter(|_| is_https)
-    {
+    let proxy = if is_https {
+        Matcher::from_env().intercept(request.uri())
+    } else {
+        None
+    };
+
+    let response = match proxy {
         Some(proxy) => {
             let mut tunnel = Tunnel::new(proxy.uri().clone(), tcp);
             if let Some(credentials) = proxy.basic_auth() {

@@ -61,6 +61,7 @@ pub fn capture(cluster: &ClusterState, now: WallTime) -> Result<Backup, RequestE
         None if store.is_ingress_removed() => BackupIngress::Removed,
         None => BackupIngress::BuiltIn,
     };
+
     let objects = [ObjectKind::Secret, ObjectKind::Config, ObjectKind::Network]
         .into_iter()
         .flat_map(|kind| store.objects(kind))
@@ -91,6 +92,11 @@ pub fn capture(cluster: &ClusterState, now: WallTime) -> Result<Backup, RequestE
         }
     }
 
+    let last_backups = store
+        .backup_statuses()
+        .filter_map(|status| Some((status.target.clone(), status.success.clone()?)))
+        .collect();
+
     Ok(Backup {
         cluster: cluster.id,
         created: now,
@@ -107,10 +113,7 @@ pub fn capture(cluster: &ClusterState, now: WallTime) -> Result<Backup, RequestE
         tls: capture_tls(cluster)?,
         repositories,
         receivers,
-        last_backups: store
-            .backup_statuses()
-            .filter_map(|status| Some((status.target.clone(), status.success.clone()?)))
-            .collect(),
+        last_backups,
     })
 }
 
@@ -436,6 +439,7 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
     for (id, node) in backup.nodes {
         values.push((Key::FormerNode(id), Value::FormerNode(node)));
     }
+
     for (name, node) in backup.volumes {
         // A backup has only the volume's node. It does not record whether the data was being copied
         // (`hold`), or whether a task has run on it (`is_unused`).
@@ -449,6 +453,7 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
         };
         values.push((Key::Volume(name), Value::Volume(binding)));
     }
+
     restore_tls(backup.tls, &mut values)?;
 
     for repository in backup.repositories {
@@ -466,6 +471,7 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
             Value::BackupStatus(Box::new(status)),
         ));
     }
+
     for receiver in backup.receivers {
         let key = Key::Receiver(receiver.settings.name.clone());
         values.push((key, Value::Receiver(Box::new(receiver))));

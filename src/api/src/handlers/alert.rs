@@ -87,18 +87,20 @@ pub async fn add(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
         delay: spec.delay.map_or(DEFAULT_DELAY, Duration::from_nanos),
         heartbeat: spec.heartbeat.map(Duration::from_nanos),
     };
+
     if !ReceiverType::ALL.contains(&settings.format) {
         return Err(ApiError::invalid_field(
             "Type",
             "expected json, slack, discord or ntfy",
         ));
     }
-    if settings
-        .heartbeat
-        .is_some_and(|interval| interval < MIN_HEARTBEAT)
+
+    if let Some(interval) = settings.heartbeat
+        && interval < MIN_HEARTBEAT
     {
         return Err(ApiError::invalid_field("Heartbeat", "expected at least 1s"));
     }
+
     if let Some(secret) = &spec.secret
         && !(1..=MAX_WEBHOOK_TEXT_BYTES).contains(&secret.len())
     {

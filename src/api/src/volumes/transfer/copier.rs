@@ -258,11 +258,8 @@ impl<'t> Copier<'t> {
         let checksum = loop {
             match reader.next().await? {
                 Message::Progress(bytes) => {
-                    self.report(
-                        TransferStage::Copying,
-                        name,
-                        bytes.saturating_sub(pass_start),
-                    );
+                    let pass_bytes = bytes.saturating_sub(pass_start);
+                    self.report(TransferStage::Copying, name, pass_bytes);
                 }
                 Message::PreCopied(bytes) => {
                     pass_start = bytes;
@@ -278,11 +275,8 @@ impl<'t> Copier<'t> {
             }
         };
 
-        self.report(
-            TransferStage::Copied,
-            name,
-            checksum.bytes.saturating_sub(pass_start),
-        );
+        let pass_bytes = checksum.bytes.saturating_sub(pass_start);
+        self.report(TransferStage::Copied, name, pass_bytes);
         Ok(())
     }
 }
