@@ -1,8 +1,8 @@
 //! Reading and interpolating Compose files as untyped trees.
 
-use crate::context::LoadReport;
+use crate::context::{Context, LoadReport, Reading};
 use crate::error::{ComposeError, ReadError};
-use crate::interpolate::{Environment, InterpolationError, interpolate};
+use crate::interpolate::{InterpolationError, interpolate, interpolate_like_compose};
 use crate::yaml;
 use serde_json::{Map, Value};
 use std::io::Read;
@@ -55,7 +55,7 @@ fn decode_utf16(bytes: &[u8], code_unit: fn([u8; 2]) -> u16) -> Option<String> {
 /// Reads a Compose file and expands its variables.
 pub fn read_compose_file(
     file: &Path,
-    variables: &Environment,
+    context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<Value, ComposeError> {
     let text = read_text(file).map_err(ComposeError::ReadComposeFile)?;
@@ -75,7 +75,7 @@ pub fn read_compose_file(
     }
 
     let mut path = String::new();
-    match interpolate_all(&mut value, variables, report, &mut path) {
+    match interpolate_all(&mut value, context, report, &mut path) {
         Ok(()) => Ok(value),
         Err(error) => Err(ComposeError::Interpolation {
             file: file.to_owned(),
@@ -89,7 +89,7 @@ pub fn read_compose_file(
 /// invalid string.
 fn interpolate_all(
     value: &mut Value,
-    variables: &Environment,
+    context: &Context<'_>,
     report: &mut LoadReport,
     path: &mut String,
 ) -> Result<(), InterpolationError> {
@@ -97,12 +97,12 @@ fn interpolate_all(
 
     match value {
         Value::String(text) if text.contains('$') => {
-            *value = interpolate_string(text, path, variables, report)?;
+            *value = interpolate_string(text, path, context, report)?;
         }
         Value::Array(list) => {
             for (index, item) in list.iter_mut().enumerate() {
                 path.push_str(&format!("[{index}]"));
-                interpolate_all(item, variables, report, path)?;
+                interpolate_all(item, context, report, path)?;
                 path.truncate(parent_length);
             }
         }
@@ -112,7 +112,7 @@ fn interpolate_all(
                     path.push('.');
                 }
                 path.push_str(key);
-                interpolate_all(value, variables, report, path)?;
+                interpolate_all(value, context, report, path)?;
                 path.truncate(parent_length);
             }
         }
@@ -126,10 +126,14 @@ fn interpolate_all(
 fn interpolate_string(
     text: &str,
     path: &str,
-    variables: &Environment,
+    context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<Value, InterpolationError> {
-    let expansion = interpolate(text, variables, &mut report.unset)?;
+    if context.reading == Reading::Project {
+        return Ok(interpolate_like_compose(text, context.variables, &mut report.unset)?.into());
+    }
+
+    let expansion = interpolate(text, context.variables, &mut report.unset)?;
     if expansion.differs_from_compose {
         report.warn(
             path,

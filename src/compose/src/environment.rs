@@ -26,10 +26,10 @@ pub fn resolve(
     }
 
     for (name, value) in &mut variables {
-        // Docker replaces an empty value too, not only a missing one.
+        // `docker stack deploy` replaces an empty value too, not only a missing one.
         let inherited = match value.as_deref() {
             None => context.variables.get(name),
-            Some("") => context.variables.of_process(name),
+            Some("") if context.reading == Reading::Stack => context.variables.of_process(name),
             Some(_) => None,
         };
         if let Some(inherited) = inherited {

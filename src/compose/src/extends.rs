@@ -1,10 +1,9 @@
 //! The `extends` key, with which a service inherits from another service in the same or another
 //! file.
 
-use crate::context::LoadReport;
+use crate::context::{Context, LoadReport};
 use crate::document::{LIST_OR_MAP_KEYS, list_to_mapping, read_compose_file};
 use crate::error::{ComposeError, ExtendsError};
-use crate::interpolate::Environment;
 use crate::project::{expand_build, is_url};
 use crate::volumes::split_short_syntax;
 use serde_json::Value;
@@ -20,7 +19,7 @@ const NOT_INHERITED: [&str; 1] = ["depends_on"];
 pub fn resolve(
     file: &mut Value,
     path: &Path,
-    variables: &Environment,
+    context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<(), ComposeError> {
     let Some(services) = file.get("services").and_then(Value::as_object) else {
@@ -34,7 +33,7 @@ pub fn resolve(
         .collect();
 
     for name in names {
-        let merged = resolve_service(file, &name, path, variables, report, 0)?;
+        let merged = resolve_service(file, &name, path, context, report, 0)?;
         file["services"][&name] = merged;
     }
     Ok(())
@@ -46,7 +45,7 @@ fn resolve_service(
     file: &Value,
     name: &str,
     path: &Path,
-    variables: &Environment,
+    context: &Context<'_>,
     report: &mut LoadReport,
     depth: usize,
 ) -> Result<Value, ComposeError> {
@@ -71,15 +70,15 @@ fn resolve_service(
         return Err(fail(ExtendsError::MissingService));
     };
     let mut base = match extends["file"].as_str() {
-        None => resolve_service(file, base_name, path, variables, report, depth + 1)?,
+        None => resolve_service(file, base_name, path, context, report, depth + 1)?,
         Some(relative_path) => {
             let base_path = dir_of(path).join(relative_path);
-            let base_file = read_compose_file(&base_path, variables, report)?;
+            let base_file = read_compose_file(&base_path, context, report)?;
             let mut base = resolve_service(
                 &base_file,
                 base_name,
                 &base_path,
-                variables,
+                context,
                 report,
                 depth + 1,
             )?;

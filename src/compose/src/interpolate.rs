@@ -131,7 +131,7 @@ pub fn interpolate(
     unset: &mut Vec<String>,
 ) -> Result<Expansion, InterpolationError> {
     let mut unset_in_compose = Vec::new();
-    let compose = expand(text, &variables.all, &mut unset_in_compose, 0);
+    let compose = expand(text, variables, &mut unset_in_compose, 0);
 
     let mut unset_in_stack = Vec::new();
     if let Some(text) = expand_like_docker_stack(text, variables, &mut unset_in_stack) {
@@ -147,6 +147,32 @@ pub fn interpolate(
         text: compose?,
         differs_from_compose: false,
     })
+}
+
+/// Like [`interpolate`], but always gives the result of Docker Compose.
+pub fn interpolate_like_compose(
+    text: &str,
+    variables: &Environment,
+    unset: &mut Vec<String>,
+) -> Result<String, InterpolationError> {
+    expand(&escape_stray_dollars(text), variables, unset, 0)
+}
+
+/// Doubles each `$` that starts no variable, as in a regular expression. Docker Compose keeps those.
+fn escape_stray_dollars(text: &str) -> String {
+    let mut out = String::new();
+    let mut rest = text;
+
+    while let Some((before, after)) = rest.split_once('$') {
+        let (name, _) = split_name(after);
+        let starts_variable = after.starts_with('{') || is_name(name);
+
+        out.push_str(before);
+        out.push_str(if starts_variable { "$" } else { "$$" });
+        rest = after.strip_prefix('$').unwrap_or(after);
+    }
+
+    out + rest
 }
 
 /// Returns the result of `docker stack deploy`, or `None` if it rejects the text.
@@ -250,7 +276,7 @@ const MAX_DEPTH: usize = 16;
 /// Expands the variables in `text` as Docker Compose does.
 fn expand(
     text: &str,
-    variables: &Variables,
+    variables: &Environment,
     unset: &mut Vec<String>,
     depth: usize,
 ) -> Result<String, InterpolationError> {
@@ -304,7 +330,7 @@ fn find_closing_brace(text: &str) -> Option<usize> {
 /// Expands the text between `${` and `}` as Docker Compose does.
 fn expand_braced(
     expression: &str,
-    variables: &Variables,
+    variables: &Environment,
     unset: &mut Vec<String>,
     depth: usize,
 ) -> Result<String, InterpolationError> {
@@ -329,7 +355,7 @@ fn expand_braced(
     let operand = chars.as_str();
 
     match (operator, value) {
-        (Some('-' | '?'), Some(value)) => Ok(value.clone()),
+        (Some('-' | '?'), Some(value)) => Ok(value.to_owned()),
         (Some('-'), None) | (Some('+'), Some(_)) => expand(operand, variables, unset, depth + 1),
         (Some('+'), None) => Ok(String::new()),
         (Some('?'), None) => {
@@ -348,9 +374,9 @@ fn expand_braced(
 }
 
 /// Returns the value of a variable. An unset variable is empty, and is appended to `unset`.
-fn lookup(name: &str, variables: &Variables, unset: &mut Vec<String>) -> String {
+fn lookup(name: &str, variables: &Environment, unset: &mut Vec<String>) -> String {
     match variables.get(name) {
-        Some(value) => value.clone(),
+        Some(value) => value.to_owned(),
         None => {
             unset.push(name.to_owned());
             String::new()
@@ -385,7 +411,7 @@ pub fn parse_env_file(
     environment: &Variables,
 ) -> Result<Vec<(String, String)>, Box<EnvFileError>> {
     let mut entries: Vec<(String, String)> = Vec::new();
-    let mut variables = environment.clone();
+    let mut variables = Environment::new(environment.clone(), Variables::new());
 
     let mut lines = text.trim_start_matches('\u{feff}').lines().enumerate();
     while let Some((index, line)) = lines.next() {
@@ -419,7 +445,7 @@ pub fn parse_env_file(
         }
 
         let value = parsed.map_err(|reason| EnvFileError::new(file, index + 1, reason))?;
-        variables.insert(name.to_owned(), value.clone());
+        variables.all.insert(name.to_owned(), value.clone());
         entries.push((name.to_owned(), value));
     }
 
@@ -427,7 +453,7 @@ pub fn parse_env_file(
 }
 
 /// Parses the text after the `=` of a line in a `.env` file.
-fn parse_env_value(raw: &str, variables: &Variables) -> Result<String, LineError> {
+fn parse_env_value(raw: &str, variables: &Environment) -> Result<String, LineError> {
     if let Some(rest) = raw.strip_prefix('\'') {
         let end = rest.find('\'').ok_or(LineError::UnclosedQuote)?;
         return Ok(rest[..end].to_owned());
@@ -463,7 +489,7 @@ fn unescape_until_quote(quoted: &str) -> Result<String, LineError> {
 
 /// Expands the variables in `text`. Returns `text` unchanged if it has an unset variable or a stray
 /// `$`.
-fn expand_if_all_set(text: &str, variables: &Variables) -> Result<String, LineError> {
+fn expand_if_all_set(text: &str, variables: &Environment) -> Result<String, LineError> {
     let mut unset = Vec::new();
     match expand(text, variables, &mut unset, 0) {
         Ok(expanded) if unset.is_empty() => Ok(expanded),
@@ -483,7 +509,12 @@ mod tests {
     }
 
     fn interpolated(text: &str) -> Result<String, InterpolationError> {
-        expand(text, &variables(), &mut Vec::new(), 0)
+        expand(
+            text,
+            &Environment::new(variables(), Variables::new()),
+            &mut Vec::new(),
+            0,
+        )
     }
 
     #[test]

@@ -86,7 +86,7 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
 
     let first = options.files.first().ok_or(ComposeError::NoFile)?;
     let dir = clean(&current_dir(&options.environment).join(first).join(".."));
-    let from_files = read_env_files(options, &dir, &mut report)?;
+    let from_files = read_env_files(reading, options, &dir, &mut report)?;
     let variables = Environment::new(options.environment.clone(), from_files);
     let context = Context {
         reading,
@@ -97,8 +97,8 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
 
     let mut merged = Value::Object(Map::new());
     for file in options.files {
-        let mut value = read_compose_file(file, &variables, &mut report)?;
-        extends::resolve(&mut value, file, &variables, &mut report)?;
+        let mut value = read_compose_file(file, &context, &mut report)?;
+        extends::resolve(&mut value, file, &context, &mut report)?;
         merge::merge_file(&mut merged, value, &context, &mut report);
     }
 
@@ -112,13 +112,15 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
         ..context
     };
 
+    let profiles = enabled_profiles(options, &context);
     let services_with_build = project::services_with_build(&merged);
     let mut builds = BTreeMap::new();
     if reading == Reading::Project {
-        builds = project::extract_builds(&mut merged, options.profiles, &context, &mut report)?;
+        warn_about_compose_file_variable(options, &context, &mut report);
+        builds = project::extract_builds(&mut merged, &profiles, &context, &mut report)?;
     }
 
-    let converted = convert(&merged, options.profiles, &context, &mut report);
+    let converted = convert(&merged, &profiles, &context, &mut report);
 
     // Report unknown keys first, because a misspelled key often causes the other errors.
     if !report.unknown.is_empty() {
@@ -138,6 +140,45 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
     }
     stack.warnings = warnings(report);
     Ok(stack)
+}
+
+/// Returns the profiles of the command line, or else those that a project's variables name.
+fn enabled_profiles(options: &LoadOptions<'_>, context: &Context<'_>) -> Vec<String> {
+    if context.reading == Reading::Stack || !options.profiles.is_empty() {
+        return options.profiles.to_vec();
+    }
+
+    let names = context
+        .variables
+        .get("COMPOSE_PROFILES")
+        .unwrap_or_default();
+    names
+        .split_terminator(',')
+        .map(|name| name.trim().to_owned())
+        .collect()
+}
+
+/// Warns if Docker Compose would read other files than a project's.
+fn warn_about_compose_file_variable(
+    options: &LoadOptions<'_>,
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) {
+    let Some(names) = context.variables.all().get("COMPOSE_FILE") else {
+        return;
+    };
+
+    for name in names.split_terminator(':') {
+        let file_name = Path::new(name).file_name();
+        if options
+            .files
+            .iter()
+            .all(|file| file.file_name() != file_name)
+        {
+            let message = format!("not reading {name}: to deploy it, name all files with -c");
+            report.warn("COMPOSE_FILE", message);
+        }
+    }
 }
 
 /// Warns if the stack uses variables from `.env`, a file that the user did not name.
@@ -235,6 +276,7 @@ fn warnings(mut report: LoadReport) -> Vec<String> {
 
 /// Returns the variables of the files in `options.env_files`, or else those of `.env` in `dir`.
 fn read_env_files(
+    reading: Reading,
     options: &LoadOptions<'_>,
     dir: &Path,
     report: &mut LoadReport,
@@ -248,6 +290,7 @@ fn read_env_files(
     if options.env_files.is_empty() && default_file.is_file() {
         match read_env_file(&default_file, &options.environment) {
             Ok(entries) => variables.extend(entries),
+            Err(error) if reading == Reading::Project => return Err(error),
             Err(error) => report.warnings.push(format!(
                 "{error}; ignoring the file, as docker stack deploy does"
             )),
@@ -388,5 +431,8 @@ pub fn is_enabled(service: &Field<'_>, enabled: &[String]) -> Result<bool, Compo
     let profiles = service
         .optional("profiles", Field::texts)?
         .unwrap_or_default();
-    Ok(profiles.is_empty() || profiles.iter().any(|profile| enabled.contains(profile)))
+    Ok(profiles.is_empty()
+        || enabled
+            .iter()
+            .any(|name| name == "*" || profiles.contains(name)))
 }

@@ -302,6 +302,42 @@ mod tests {
         assert_eq!(env_of("A='1'", ", format: raw")[0], "A='1'");
     }
 
+    fn first_container(stack: &Stack) -> serde_json::Value {
+        serde_json::to_value(stack.services[0].spec.container()).unwrap()
+    }
+
+    /// The expected variables are the output of `docker compose config`.
+    #[test]
+    fn values_mean_the_same_as_in_docker_compose() {
+        let file = "services: {web: {image: a, entrypoint: [], environment:
+            {A: '${UNSET:-${SET}}', B: '$SET-x', C: 'a$ b$1 $$SET', SET: ''}}}";
+        let container = first_container(&load(&[file]).unwrap());
+
+        let expected = ["A=1", "B=1-x", "C=a$ b$1 $SET", "SET="];
+        assert_eq!(container["Env"], serde_json::json!(expected));
+        assert_eq!(container["Command"], serde_json::json!([""]));
+    }
+
+    #[test]
+    fn profiles_come_from_the_variable_unless_the_command_names_any() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = [dir.path().join("compose.yaml")];
+        let services = "services: {a: {image: a, profiles: [a]}, b: {image: b, profiles: [b]}}";
+        std::fs::write(&files[0], services).unwrap();
+        std::fs::write(dir.path().join(".env"), "COMPOSE_PROFILES=a,b").unwrap();
+
+        for (profile, expected) in [(None, 2), (Some("a"), 1), (Some("*"), 2)] {
+            let stack = load_project(&LoadOptions {
+                files: &files,
+                stack: "shop",
+                profiles: &Vec::from_iter(profile.map(str::to_owned)),
+                environment: Variables::new(),
+                env_files: &[],
+            });
+            assert_eq!(stack.unwrap().services.len(), expected, "{profile:?}");
+        }
+    }
+
     #[test]
     fn build_in_both_forms_is_merged() {
         let stack = load(&[

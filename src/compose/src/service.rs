@@ -1,6 +1,6 @@
 //! Conversion of a Compose service to a [`ServiceSpec`].
 
-use crate::context::{Context, LoadReport};
+use crate::context::{Context, LoadReport, Reading};
 use crate::dependencies::{self, Dependency};
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
@@ -191,6 +191,20 @@ const IGNORED_KEYS: &[&str] = &[
     "annotations",
 ];
 
+/// Returns the service's `entrypoint`. In a project, an empty one removes that of the image.
+fn entrypoint(
+    field: &Field<'_>,
+    context: &Context<'_>,
+) -> Result<Option<Vec<String>>, ComposeError> {
+    let words = field.optional("entrypoint", Field::words)?;
+
+    // A spec does not distinguish an empty list from none. The engine also accepts an empty word.
+    if context.reading == Reading::Project && words.as_ref().is_some_and(Vec::is_empty) {
+        return Ok(Some(vec![String::new()]));
+    }
+    Ok(words)
+}
+
 /// Returns the service's image as written. A `build` key causes a warning, or an error if there is
 /// no image.
 fn image(field: &Field<'_>, report: &mut LoadReport) -> Result<String, ComposeError> {
@@ -350,7 +364,7 @@ fn container(
 
     Ok(ContainerSpec {
         image: Some(normalize_image(image)),
-        command: field.optional("entrypoint", Field::words)?,
+        command: entrypoint(field, context)?,
         args: field.optional("command", Field::words)?,
         dir: field.non_empty("working_dir")?,
         user: field.non_empty("user")?,
