@@ -58,25 +58,37 @@ pub fn read_compose_file(
     context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<Value, ComposeError> {
+    let document = read_document(file, context, report)?;
+    for tag in &document.tags {
+        warn_about_tag(file, tag, report);
+    }
+    Ok(document.value)
+}
+
+/// Warns that a tag in `file` is ignored.
+pub fn warn_about_tag(file: &Path, tag: &yaml::CustomTag, report: &mut LoadReport) {
+    report.warn(
+        &format!("{}:{}", file.display(), tag.line),
+        format!("the tag {} has no effect", tag.name),
+    );
+}
+
+/// Like [`read_compose_file`], but leaves the tags to the caller.
+pub fn read_document(
+    file: &Path,
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) -> Result<yaml::Document, ComposeError> {
     let text = read_text(file).map_err(ComposeError::ReadComposeFile)?;
-    let yaml::Document {
-        mut value,
-        ignored_tags,
-    } = yaml::parse(&text).map_err(|error| ComposeError::Yaml(file.to_owned(), error))?;
-    if !value.is_object() {
+    let mut document =
+        yaml::parse(&text).map_err(|error| ComposeError::Yaml(file.to_owned(), error))?;
+    if !document.value.is_object() {
         return Err(ComposeError::NotAMapping(file.to_owned()));
     }
 
-    for (line, tag) in ignored_tags {
-        report.warn(
-            &format!("{}:{line}", file.display()),
-            format!("the tag {tag} has no effect"),
-        );
-    }
-
     let mut path = String::new();
-    match interpolate_all(&mut value, context, report, &mut path) {
-        Ok(()) => Ok(value),
+    match interpolate_all(&mut document.value, context, report, &mut path) {
+        Ok(()) => Ok(document),
         Err(error) => Err(ComposeError::Interpolation {
             file: file.to_owned(),
             path,

@@ -2,10 +2,10 @@
 //! file.
 
 use crate::context::{Context, LoadReport};
-use crate::document::{LIST_OR_MAP_KEYS, list_to_mapping, read_compose_file};
+use crate::document::read_compose_file;
 use crate::error::{ComposeError, ExtendsError};
+use crate::overrides::merge;
 use crate::project::{expand_build, is_url};
-use crate::volumes::split_short_syntax;
 use serde_json::Value;
 use std::path::Path;
 
@@ -175,64 +175,4 @@ fn absolute_path(path: &str, dir: &Path) -> Option<String> {
 
     let absolute = std::path::absolute(dir.join(path)).ok()?;
     Some(absolute.display().to_string())
-}
-
-/// The subset of [`LIST_OR_MAP_KEYS`] whose values are strings or null.
-const STRING_MAP_KEYS: [&str; 3] = ["environment", "labels", "sysctls"];
-
-/// Merges a service into its base, `into`. `key` is the key that both values are stored under.
-///
-/// As in Docker Compose, mappings are merged by key, and lists are concatenated without duplicates.
-/// Commands and all other values are replaced.
-fn merge(into: &mut Value, mut from: Value, key: &str) {
-    if key == "build" {
-        expand_build(into);
-        expand_build(&mut from);
-    }
-
-    let is_list_or_map = key == "args" || LIST_OR_MAP_KEYS.contains(&key);
-    if into.is_object() != from.is_object() && is_list_or_map {
-        list_to_mapping(into);
-        list_to_mapping(&mut from);
-    }
-
-    match (into, from) {
-        (Value::Object(into), Value::Object(from)) => {
-            for (name, value) in from {
-                match into.get_mut(&name) {
-                    // A null value changes nothing, except in string maps, where it means a name
-                    // without a value.
-                    Some(_) if value.is_null() && !STRING_MAP_KEYS.contains(&key) => {}
-                    Some(existing) => merge(existing, value, &name),
-                    None => {
-                        into.insert(name, value);
-                    }
-                }
-            }
-        }
-        // A volume replaces an earlier one with the same target path.
-        (Value::Array(into), Value::Array(from)) if key == "volumes" => {
-            let new_targets: Vec<Option<String>> = from.iter().map(mount_target).collect();
-            into.retain(|old| !new_targets.contains(&mount_target(old)));
-            into.extend(from);
-        }
-        (Value::Array(into), Value::Array(from))
-            if !["command", "entrypoint", "test"].contains(&key) =>
-        {
-            let added: Vec<Value> = from.into_iter().filter(|new| !into.contains(new)).collect();
-            into.extend(added);
-        }
-        (into, from) => *into = from,
-    }
-}
-
-/// Returns the path in the container of an entry of `volumes`, in either syntax.
-fn mount_target(volume: &Value) -> Option<String> {
-    match volume.as_str() {
-        Some(text) => {
-            let parts = split_short_syntax(text);
-            parts.get(1).or(parts.first()).cloned()
-        }
-        None => volume.get("target")?.as_str().map(str::to_owned),
-    }
 }

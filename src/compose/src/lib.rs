@@ -35,6 +35,7 @@ mod field;
 mod interpolate;
 mod load;
 mod merge;
+mod overrides;
 mod ports;
 mod pre_start;
 mod project;

@@ -8,7 +8,7 @@ use crate::interpolate::{self, Environment, Variables};
 use crate::project::{self, Build};
 use crate::resources::{self, FileKind, FileObject, Network};
 use crate::service::{self, DeclaredResources, Service, UsedResources};
-use crate::{dependencies, extends, merge, volumes};
+use crate::{dependencies, extends, merge, overrides, volumes};
 use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -97,9 +97,13 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
 
     let mut merged = Value::Object(Map::new());
     for file in options.files {
-        let mut value = read_compose_file(file, &context, &mut report)?;
-        extends::resolve(&mut value, file, &context, &mut report)?;
-        merge::merge_file(&mut merged, value, &context, &mut report);
+        if reading == Reading::Project {
+            overrides::merge_file(&mut merged, file, &context, &mut report)?;
+        } else {
+            let mut value = read_compose_file(file, &context, &mut report)?;
+            extends::resolve(&mut value, file, &context, &mut report)?;
+            merge::merge_file(&mut merged, value, &context, &mut report);
+        }
     }
 
     let name = if reading == Reading::Project && options.stack.is_empty() {

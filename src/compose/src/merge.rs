@@ -6,7 +6,7 @@
 use crate::context::{Context, LoadReport};
 use crate::document::{LIST_OR_MAP_KEYS, list_to_mapping};
 use crate::field::Field;
-use crate::{environment, ports, project, volumes};
+use crate::{environment, ports, volumes};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 
@@ -267,8 +267,6 @@ fn normalize(value: &mut Value, key: &str) {
                 *value = json!(entries);
             }
         }
-        ("build", _) => project::expand_build(value),
-        ("args", _) => list_to_mapping(value),
         _ if LIST_OR_MAP_KEYS.contains(&key) => list_to_mapping(value),
         _ => {}
     }

@@ -338,6 +338,29 @@ mod tests {
         }
     }
 
+    /// The expected values are the output of `docker compose config`.
+    #[test]
+    fn files_are_merged_as_by_docker_compose() {
+        let stack = load(&[
+            "services: {web: {image: a, environment: [A=x, B=x], ports: ['53:53/udp'], tty: true,
+               dns: 1.1.1.1, volumes: ['./a:/a'], healthcheck: {test: [CMD, a]}}}",
+            "services: {web: {environment: {A: '', B: !reset null}, ports: ['53:53'], tty: false,
+               dns: 2.2.2.2, volumes: !override ['/c:/c'], healthcheck: {test: [CMD, b]}}}",
+        ])
+        .unwrap();
+
+        let container = first_container(&stack);
+        assert_eq!(container["Env"], serde_json::json!(["A="]));
+        assert_ne!(container["TTY"], true);
+        assert_eq!(container["DNSConfig"]["Nameservers"][1], "2.2.2.2");
+        assert_eq!(container["Mounts"][0]["Target"], "/c");
+        assert_eq!(container["Healthcheck"]["Test"][1], "b");
+
+        let endpoint = stack.services[0].spec.endpoint_spec.as_ref().unwrap();
+        assert_eq!(endpoint.ports.iter().flatten().count(), 2);
+        assert_eq!(stack.warnings, [""; 0]);
+    }
+
     #[test]
     fn build_in_both_forms_is_merged() {
         let stack = load(&[

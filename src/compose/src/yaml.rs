@@ -44,8 +44,17 @@ impl YamlError {
 pub struct Document {
     /// The content. It is null if the file has no document.
     pub value: Value,
-    /// The line and name of each tag that has no effect, such as `!reset`.
-    pub ignored_tags: Vec<(usize, String)>,
+    /// The tags that the parser has not applied.
+    pub tags: Vec<CustomTag>,
+}
+
+/// A tag that YAML itself does not define.
+pub struct CustomTag {
+    /// The tag as written, such as `!reset`.
+    pub name: String,
+    pub line: usize,
+    /// The keys and the indices that lead to the tag's value.
+    pub path: Vec<String>,
 }
 
 /// Parses the first document in `text`. Later documents are not read.
@@ -135,7 +144,8 @@ fn parse_strictly(text: &str) -> Result<Document, YamlError> {
         parser: Parser::new_from_str_with_options(text, options),
         position: Marker::new(0, 1, 0),
         anchors: BTreeMap::new(),
-        ignored_tags: Vec::new(),
+        tags: Vec::new(),
+        path: Vec::new(),
         bytes: 0,
     };
 
@@ -154,7 +164,7 @@ fn parse_strictly(text: &str) -> Result<Document, YamlError> {
 
     Ok(Document {
         value,
-        ignored_tags: reader.ignored_tags,
+        tags: reader.tags,
     })
 }
 
@@ -175,7 +185,9 @@ struct Reader<'a> {
     position: Marker,
     /// The values that aliases can refer to, by the parser's id of their anchor.
     anchors: BTreeMap<usize, Node>,
-    ignored_tags: Vec<(usize, String)>,
+    tags: Vec<CustomTag>,
+    /// The keys and the indices that lead to the current value.
+    path: Vec<String>,
     /// Estimated memory of all values so far.
     bytes: usize,
 }
@@ -225,7 +237,13 @@ impl<'a> Reader<'a> {
         if let Some(tag) = event.tag().map(Tag::original)
             && is_custom_tag(&tag)
         {
-            self.ignored_tags.push((self.position.line(), tag));
+            let path_bytes = self.path.iter().map(|key| VALUE_BYTES + key.len()).sum();
+            self.reserve(path_bytes, depth)?;
+            self.tags.push(CustomTag {
+                name: tag,
+                line: self.position.line(),
+                path: self.path.clone(),
+            });
         }
 
         let (value, height) = match event {
@@ -249,6 +267,14 @@ impl<'a> Reader<'a> {
         Ok(node)
     }
 
+    /// Reads the value under `key` in a collection at `depth`.
+    fn child(&mut self, key: String, event: Event<'a>, depth: usize) -> Result<Node, YamlError> {
+        self.path.push(key);
+        let node = self.node(event, depth + 1);
+        self.path.pop();
+        node
+    }
+
     /// Returns a copy of the anchored value `id`, and its height.
     fn alias(&mut self, id: usize, depth: usize) -> Result<(Value, usize), YamlError> {
         // An anchor is stored only when its value is complete.
@@ -268,7 +294,7 @@ impl<'a> Reader<'a> {
         loop {
             let item = match self.next_event()? {
                 Event::SequenceEnd => return Ok((Value::Array(items), height + 1)),
-                event => self.node(event, depth + 1)?,
+                event => self.child(items.len().to_string(), event, depth)?,
             };
             height = height.max(item.height);
             items.push(item.value);
@@ -293,7 +319,7 @@ impl<'a> Reader<'a> {
             let key = self.key(key_event, depth + 1)?;
 
             let value_event = self.next_event()?;
-            let entry = self.node(value_event, depth + 1)?;
+            let entry = self.child(key.clone(), value_event, depth)?;
             height = height.max(entry.height);
 
             if is_merge {
