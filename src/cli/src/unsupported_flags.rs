@@ -152,6 +152,9 @@ const EQUIVALENT_COMMANDS: &[(&str, &str)] = &[
     ("services", "peer service ls"),
     ("nodes", "peer node ls"),
     ("delete", "rm"),
+    ("stop", "peer service scale NAME=0"),
+    ("restart", "peer service update --force NAME"),
+    ("drain", "peer node update --availability drain NODE"),
 ];
 
 fn suggest_command(error: &clap::Error) -> Option<CliError> {
