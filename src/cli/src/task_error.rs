@@ -34,6 +34,27 @@ pub fn shorten(error: &str, max_chars: usize) -> String {
     format!("{kept}…")
 }
 
+/// Returns the fix for an error, if a registry has refused a pull.
+pub fn login_advice(error: &str) -> Option<&'static str> {
+    /// The words with which the registries and both image stores refuse a pull.
+    const DENIALS: [&str; 6] = [
+        "no basic auth credentials",
+        "pull access denied",
+        "failed to authorize",
+        "401 Unauthorized",
+        "\": unauthorized",
+        "\": denied",
+    ];
+
+    if DENIALS.iter().any(|denial| error.contains(denial)) {
+        return Some(
+            "if the image is private, run `docker login`, and repeat with --with-registry-auth",
+        );
+    }
+
+    None
+}
+
 /// Splits an error that names `peer volume` commands into its cause and that advice.
 pub fn split_volume_advice(error: &str) -> Option<(&str, &str)> {
     error
@@ -69,6 +90,13 @@ fn root_cause(error: &str) -> String {
         .unwrap_or(cause);
     let cause = cause.strip_suffix(": unknown").unwrap_or(cause);
 
+    // An error of a registry starts with a long URL, as in `Get "https://...": cause`.
+    let is_request = cause.starts_with("Get \"") || cause.starts_with("Head \"");
+    let cause = match cause.split_once("\": ") {
+        Some((_, reason)) if is_request => reason,
+        _ => cause,
+    };
+
     let is_manifest = cause.contains("manifest unknown") || cause.contains("manifest for ");
     if cause.contains("pull access denied for ") {
         "image not found or access denied".to_owned()
@@ -84,6 +112,18 @@ fn root_cause(error: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn refused_pull_keeps_its_reason_and_names_the_flag() {
+        let error = "Get \"https://example.com/v2/app/manifests/1\": no basic auth credentials";
+
+        assert_eq!(shorten(error, 50), "no basic auth credentials");
+        assert!(
+            login_advice(error)
+                .unwrap()
+                .contains("--with-registry-auth")
+        );
+    }
 
     #[test]
     fn long_error_is_reduced_to_root_cause() {

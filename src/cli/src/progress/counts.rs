@@ -197,6 +197,12 @@ impl<'a> TaskCounts<'a> {
         Some(format!("{}: {}", line.id, shorten(&line.task.status.err)))
     }
 
+    /// Returns the whole text of the first task error.
+    pub fn full_task_error(&self) -> Option<&str> {
+        let mut errors = self.tasks().map(|task| task.status.err.as_str());
+        errors.find(|error| !error.is_empty())
+    }
+
     /// Returns the advice of the first task that waits for its volume.
     pub fn volume_advice(&self) -> Option<&str> {
         self.tasks()

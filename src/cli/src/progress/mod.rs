@@ -47,6 +47,7 @@ pub const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(20);
 const VERDICT_SLACK: Duration = Duration::from_secs(1);
 const HINT_LINE: &str = "hint";
 const NODE_LINE: &str = "lost node";
+const LOGIN_LINE: &str = "registry";
 const RECOVERY_LINE: &str = "to recover";
 /// A rollback that has not converged after this many polls (about 30 s) counts as stalled, even if
 /// no task reports an error.
@@ -285,6 +286,12 @@ fn show_hints(display: &mut ProgressDisplay, services: &[WatchedService]) {
     if let Some(advice) = advice {
         show_advice(display, advice);
     }
+
+    for service in services {
+        if let Some(advice) = task_error::login_advice(&service.watcher.full_task_error) {
+            display.set(LOGIN_LINE, advice);
+        }
+    }
 }
 
 /// The state of the wait for one service.
@@ -305,6 +312,8 @@ struct ServiceWatcher<'a> {
     task_error: Option<String>,
     /// The latest value of `task_error`. A task that restarts has no error between its failures.
     last_task_error: Option<String>,
+    /// The latest error of a task, not shortened. It is empty if there was none.
+    full_task_error: String,
     /// Why a replica waited for its node at the last poll.
     node_error: Option<String>,
     /// The advice of a task that waited for its volume at the last poll.
@@ -372,6 +381,7 @@ impl<'a> ServiceWatcher<'a> {
             stalled: false,
             task_error: None,
             last_task_error: None,
+            full_task_error: String::new(),
             node_error: None,
             volume_advice: None,
             last_response: Instant::now(),
@@ -406,6 +416,11 @@ impl<'a> ServiceWatcher<'a> {
         }
         if let (None, Some(error)) = (&self.task_error, &self.last_task_error) {
             message.push_str(&format!("; earlier error: {error}"));
+        }
+
+        // The log of a pipeline may be all that its reader has.
+        if self.full_task_error.chars().count() > MAX_ERROR_CHARS {
+            message.push_str(&format!("; full error: {}", self.full_task_error));
         }
 
         CliError::new(message).hint(format!(
@@ -628,6 +643,13 @@ impl<'a> ServiceWatcher<'a> {
 
         self.task_error = counts.first_task_error();
         self.volume_advice = counts.volume_advice().map(str::to_owned);
+
+        if let Some(error) = counts.full_task_error() {
+            error.clone_into(&mut self.full_task_error);
+        }
+        if let Some(advice) = task_error::login_advice(&self.full_task_error) {
+            self.display.set(LOGIN_LINE, advice);
+        }
 
         let is_stalled = counts.has_task_error() || self.is_rollback_stalled(counts);
         if is_stalled && !self.stalled {
