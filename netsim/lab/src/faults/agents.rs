@@ -60,7 +60,10 @@ fn kill_repeatedly(harness: &Harness<'_>, rng: &mut Rng, times: usize) -> Result
 pub fn upgrade(harness: &mut Harness<'_>, rng: &mut Rng, config: &FaultsConfig) -> Result<String> {
     let (old, new) = match &config.old_binary {
         Some(old) => (old.clone(), config.peer.clone()),
-        None => (config.peer.clone(), write_next_release(config)?),
+        None => (
+            config.peer.clone(),
+            write_next_release(&config.dir, &config.peer)?,
+        ),
     };
 
     let nodes = harness.lab.config.nodes;
@@ -114,12 +117,12 @@ fn replace_binary(harness: &Harness<'_>, node: usize, binary: &Path, step: &str)
 /// Writes a stand-in for the next release, and returns its path. It is a copy of the binary that
 /// announces one more protocol version. The copy counts as another build, so it also replaces the
 /// network daemon.
-fn write_next_release(config: &FaultsConfig) -> Result<PathBuf> {
-    let dir = config.dir.join("next-release");
+pub fn write_next_release(lab_dir: &Path, peer: &Path) -> Result<PathBuf> {
+    let dir = lab_dir.join("next-release");
     fs::create_dir_all(&dir)?;
 
     let copy = dir.join("peer");
-    fs::copy(&config.peer, &copy).context("cannot copy the peer binary")?;
+    fs::copy(peer, &copy).context("cannot copy the peer binary")?;
 
     let script = dir.join("peer.sh");
     fs::write(

@@ -8,6 +8,8 @@ mod agents;
 mod machine;
 mod network;
 
+pub(crate) use agents::write_next_release;
+
 use super::chaos::{CommandCounts, EventLog, Harness};
 use super::{AgentOptions, Lab, LabConfig};
 use anyhow::{Context, Result};
