@@ -417,7 +417,7 @@ NEEDS = [
     ),
     Need(
         "restic and rclone",
-        tests=["*/backups::*", "integration/*::backups::*", "long/alerts::each_*"],
+        tests=["*/backups::*", "integration/*::backups::*", "long/alerts::each_*", "*/lab-soak"],
         programs={"openssl": "openssl", "pgrep": "procps"},
         set_up=install_restic,
     ),

@@ -181,7 +181,8 @@ impl Lab {
         Ok(command)
     }
 
-    fn agent_binary(&self, node: usize) -> Result<PathBuf> {
+    /// Returns the binary of the node's next start.
+    pub(super) fn agent_binary(&self, node: usize) -> Result<PathBuf> {
         let overrides = self
             .agents
             .binary_overrides

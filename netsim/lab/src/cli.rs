@@ -15,6 +15,7 @@ use super::machines::{self, Machines};
 use super::mesh_bench::{self, MeshBenchConfig};
 use super::network_bench;
 use super::scale::{self, Benchmark, ScaleConfig};
+use super::soak::{self, SoakConfig};
 use super::swarm_bench::{self, SwarmBenchConfig};
 use super::{Lab, LabConfig, address, image};
 use anyhow::{Context, Result, bail, ensure};
@@ -144,6 +145,9 @@ pub enum LabCommand {
     /// Check that the API is linearizable and its replies are true under faults (needs neither root
     /// nor Docker)
     Consistency(ConsistencyArgs),
+    /// Run real applications through random changes and faults, and check their data and the
+    /// agents' resources (starts its own lab)
+    Soak(SoakArgs),
 }
 
 /// Arguments of `lab up`.
@@ -404,6 +408,23 @@ pub struct ChaosArgs {
     out: PathBuf,
 }
 
+/// Arguments of `lab soak`.
+#[derive(Debug, clap::Args)]
+pub struct SoakArgs {
+    /// Duration of the run, excluding startup; a run has at least one event of each kind
+    #[arg(long, default_value_t = 60)]
+    minutes: u64,
+    /// Seed for the changes and the faults
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Path of the peer binary (default: next to this program)
+    #[arg(long, env = "PEER_BIN")]
+    peer: Option<PathBuf>,
+    /// Save logs in this directory if the run fails
+    #[arg(long, default_value = "target/soak")]
+    out: PathBuf,
+}
+
 /// Arguments of `lab faults`.
 #[derive(Debug, clap::Args)]
 pub struct FaultsArgs {
@@ -491,6 +512,7 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         LabCommand::HttpBench(args) => run_http_bench(dir, args),
         LabCommand::NetworkBench(args) => run_network_bench(dir, args),
         LabCommand::Chaos(args) => run_chaos(dir, args),
+        LabCommand::Soak(args) => run_soak(dir, args),
         LabCommand::Faults(args) => run_faults(dir, args),
         LabCommand::Consistency(args) => run_consistency(&dir, args),
     }
@@ -849,6 +871,16 @@ fn run_network_bench(dir: PathBuf, args: ThroughputBenchArgs) -> Result<()> {
     let report = network_bench::run(dir, peer, args.rounds, args.seconds)?;
     print!("{report}");
     Ok(())
+}
+
+fn run_soak(dir: PathBuf, args: SoakArgs) -> Result<()> {
+    soak::run(&SoakConfig {
+        dir,
+        peer: peer_binary(args.peer)?,
+        duration: Duration::from_secs(60 * args.minutes),
+        seed: args.seed,
+        artifacts_dir: args.out,
+    })
 }
 
 fn run_chaos(dir: PathBuf, args: ChaosArgs) -> Result<()> {

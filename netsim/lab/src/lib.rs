@@ -42,6 +42,7 @@ mod process;
 mod sandbox;
 pub mod scale;
 pub mod self_signed;
+pub mod soak;
 mod state;
 pub mod swarm_bench;
 mod teardown;
