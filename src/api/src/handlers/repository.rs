@@ -313,7 +313,7 @@ pub async fn restore(api: &Arc<Api>, call: &ParsedRequest) -> ApiResult {
     let mut archives = Vec::new();
     for (name, id) in &ids {
         let snapshot = listing.find(id)?;
-        restore::check_is_archive(snapshot, &listing.snapshots, &cluster)?;
+        restore::check_is_archive(snapshot, name, &listing.snapshots, &cluster)?;
         archives.push((*name, snapshot.bytes));
     }
 

@@ -182,9 +182,11 @@ fn no_snapshot(name: &str) -> ApiError {
     ))
 }
 
-/// Fails for a dump, with the commands that load it. `stored` has all snapshots, oldest first.
+/// Fails for a dump, with the commands that load it. `destination` is the volume to restore, and
+/// `stored` has all snapshots, oldest first.
 pub fn check_is_archive(
     snapshot: &StoredSnapshot,
+    destination: &str,
     stored: &[StoredSnapshot],
     cluster: &Snapshot,
 ) -> Result<(), ApiError> {
@@ -195,22 +197,23 @@ pub fn check_is_archive(
 
     let id = snapshot.short_id();
     let name = snapshot.volume().unwrap_or_default();
-    let view = cluster.volume(name);
-    let service = view
-        .and_then(|view| view.services.first())
-        .map_or("SERVICE", String::as_str);
+    let load = format!("peer volume restore --snapshot {id} -o - {name} | peer service exec -i");
 
-    let mut message =
-        format!("the snapshot {id} of {name} is a dump, which only its application can load:");
-    if view.is_some_and(is_lost) {
-        message.push_str(&format!(
-            " start it on an empty volume with `peer volume release {name}`, and then"
-        ));
-    }
-    message.push_str(&format!(
-        " run `peer volume restore --snapshot {id} -o - {name} | peer service exec -i {service} \
-         COMMAND`"
-    ));
+    // A dump that is loaded over live data damages it, so only a service without data is named.
+    let steps = match cluster.volume(destination).filter(|view| is_lost(view)) {
+        Some(view) => format!(
+            "stop its clients, start it on an empty volume with `peer volume release \
+             {destination}`, wait until it accepts connections, and run `{load} {} COMMAND`",
+            view.services.first().map_or("SERVICE", String::as_str)
+        ),
+        None => format!(
+            "load it into an empty database, never over existing data, with `{load} SERVICE \
+             COMMAND`"
+        ),
+    };
+    let mut message = format!(
+        "the snapshot {id} of {name} is a dump, which only its application can load: {steps}"
+    );
 
     let archive = stored
         .iter()

@@ -29,6 +29,7 @@ fn failed_empty_or_endless_dump_makes_no_snapshot() {
     site.set_labels(&["dump-command=seq 2000000", "timeout=1h"]);
     site.run("peer volume backup data; peer volume restore -o - data | cmp - <(seq 2000000)");
     site.expect_error("volume restore --replace data", "is a dump");
+    site.expect_error("volume restore --to trial data", "exec -i SERVICE COMMAND");
     assert_eq!(
         site.run("peer volume inspect -f '{{.LastBackupError}}' data"),
         ""
