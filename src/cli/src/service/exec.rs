@@ -109,7 +109,16 @@ pub async fn exec(args: &Exec, client: &Client) -> Result<(), CliError> {
         attach_stdout: true,
         attach_stderr: true,
     };
-    let created: CreatedExec = client.post(&task.container_path("exec"), &request).await?;
+    let created: CreatedExec = match client.post(&task.container_path("exec"), &request).await {
+        Err(error) if error.is_not_found() => {
+            let message = format!(
+                "{} has no running container on {}",
+                task.name, task.hostname
+            );
+            return Err(CliError::new(message).hint("it is starting or has just ended: try again"));
+        }
+        result => result?,
+    };
 
     let path = format!("/exec/{}", percent_encode(&created.id));
     let start = ExecStartRequest { tty: args.tty };
