@@ -68,7 +68,7 @@ fn quorum(query: &Query<'_>) -> Option<Condition> {
         format!(
             "only {alive} of {total} voters are reachable, so one more failure loses the quorum"
         ),
-        format!("start or reconnect {names}, or add a full node with `peer token`"),
+        format!("start or reconnect {names}, or add a full node with `peer node add`"),
     ))
 }
 
@@ -91,7 +91,7 @@ pub fn single_voter(query: &Query<'_>) -> Option<Condition> {
     let fix = if cluster.has_workers() {
         "workers cannot lead, so run `peer node promote NODE` on a full node until there are 3"
     } else {
-        "add a third full node with `peer token`"
+        "add a third full node with `peer node add`"
     };
 
     Some(Condition::warning(
