@@ -84,6 +84,7 @@ impl TestCluster {
                 Request::CreateService {
                     spec_json,
                     auth: None,
+                    existing_volumes: Vec::new(),
                 },
             )
             .await
@@ -590,6 +591,7 @@ async fn keep_alive_connection_on_http_port_survives_kill_and_update() {
     let request = Request::CreateService {
         spec_json: spec("demo/greeter:1"),
         auth: None,
+        existing_volumes: Vec::new(),
     };
     let id: ServiceId = cluster
         .request(0, request)
@@ -1016,6 +1018,7 @@ async fn at_most_once_task_stops_when_node_is_isolated() {
             Request::CreateService {
                 spec_json,
                 auth: None,
+                existing_volumes: Vec::new(),
             },
         )
         .await

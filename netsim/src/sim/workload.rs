@@ -452,6 +452,7 @@ fn build_request(
         Op::Create { service, spec } => Some(Request::CreateService {
             spec_json: spec::spec_json(service, spec),
             auth: None,
+            existing_volumes: Vec::new(),
         }),
         Op::Update { service, change } => builder.update_service(service, change),
         Op::Rollback { service } => {
@@ -485,6 +486,7 @@ fn build_request(
         Op::CreateJob { service, spec } => Some(Request::CreateService {
             spec_json: spec::job_json(service, spec),
             auth: None,
+            existing_volumes: Vec::new(),
         }),
         Op::Trigger { service } => Some(Request::TriggerJob {
             id: builder.service_id(service),

@@ -468,6 +468,9 @@ pub enum Request {
         spec_json: String,
         /// Registry credentials for pulling the image.
         auth: Option<String>,
+        /// Volumes of the service, each with the node that already has its data. The same write
+        /// binds those that are not bound yet.
+        existing_volumes: Vec<(String, NodeId)>,
     },
     /// Replaces a service's spec.
     UpdateService {

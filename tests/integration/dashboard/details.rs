@@ -37,6 +37,7 @@ async fn canary_of_stack_service_is_shown_promoted_and_aborted() {
     let create = Request::CreateService {
         spec_json: spec.to_string(),
         auth: None,
+        existing_volumes: Vec::new(),
     };
     let id = demo
         .agent(0)

@@ -168,6 +168,7 @@ async fn create_running_service(node: &RunningAgent, replicas: u32) {
     node.request(Request::CreateService {
         spec_json: spec.to_string(),
         auth: None,
+        existing_volumes: Vec::new(),
     })
     .await
     .unwrap();

@@ -66,6 +66,7 @@ async fn deploy(node: &RunningAgent, name: &str, target: NodeId) -> TaskId {
     node.request(Request::CreateService {
         spec_json,
         auth: Some("hunter-auth".into()),
+        existing_volumes: Vec::new(),
     })
     .await
     .unwrap();

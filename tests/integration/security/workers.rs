@@ -154,6 +154,7 @@ async fn start_task(agent: &RunningAgent, name: &str, constraint: &str) -> Task 
         .commit(Request::CreateService {
             spec_json,
             auth: None,
+            existing_volumes: Vec::new(),
         })
         .await;
     wait_until("the task is running", async || {

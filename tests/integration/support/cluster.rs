@@ -39,6 +39,7 @@ pub async fn deploy_with_monitor(demo: &DemoCluster, replicas: u32, monitor: Dur
     let create = Request::CreateService {
         spec_json: spec.to_string(),
         auth: None,
+        existing_volumes: Vec::new(),
     };
 
     let agent = demo.agent(0).unwrap();

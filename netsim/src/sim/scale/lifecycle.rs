@@ -145,6 +145,7 @@ impl Workload {
                 cluster.request(Request::CreateService {
                     spec_json: self.spec_json(n, "app:1"),
                     auth: None,
+                    existing_volumes: Vec::new(),
                 });
             }
             cluster.run_until("deploying", |cluster| cluster.running("app:1") == deployed)?;

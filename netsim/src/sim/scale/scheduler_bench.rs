@@ -182,6 +182,7 @@ fn create(n: usize, replicas: u64) -> Event {
         request: Request::CreateService {
             spec_json,
             auth: None,
+            existing_volumes: Vec::new(),
         },
     }
 }

@@ -148,6 +148,7 @@ pub async fn create(api: &Api, call: &ParsedRequest) -> ApiResult {
     let request = CoreRequest::CreateService {
         spec_json: spec.to_string(),
         auth,
+        existing_volumes: Vec::new(),
     };
     response::created(write(api, request, warnings).await?)
 }

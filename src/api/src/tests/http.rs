@@ -284,6 +284,7 @@ async fn service_create_passes_canonical_spec_and_warns_of_unknown_field() {
     let expected = CoreRequest::CreateService {
         spec_json: canonical.to_owned(),
         auth: Some("e30=".to_owned()),
+        existing_volumes: Vec::new(),
     };
     assert_eq!(server.agent.last_request(), expected);
     server.stop().await;

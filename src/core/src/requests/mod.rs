@@ -131,8 +131,13 @@ fn to_write(
 ) -> Result<ValidatedWrite, RequestError> {
     let write = match request {
         // Services.
-        Request::CreateService { spec_json, auth } => {
-            ServiceValidator::new(cluster).create(spec_json, auth, now)?
+        Request::CreateService {
+            spec_json,
+            auth,
+            existing_volumes,
+        } => {
+            let write = ServiceValidator::new(cluster).create(spec_json, auth, now)?;
+            placement::bind_existing(write, existing_volumes, cluster, now.wall)?
         }
         Request::UpdateService {
             id,

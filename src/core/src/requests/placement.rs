@@ -48,6 +48,22 @@ pub fn update_volumes(
     Ok(write)
 }
 
+/// Adds to the `write` of a new service the bindings of the volumes that already exist on a node.
+pub fn bind_existing(
+    mut write: ValidatedWrite,
+    volumes: Vec<(String, NodeId)>,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> Result<ValidatedWrite, RequestError> {
+    for (name, node) in volumes {
+        if cluster.store.volume(&name).is_none() {
+            let binding = update_volume(name, None, VolumeChange::Bind(node), node, cluster, now)?;
+            write.changes.extend(binding.changes);
+        }
+    }
+    Ok(write)
+}
+
 /// Validates the change of one binding. `version` is `None` if the client expects no binding.
 fn update_volume(
     name: String,

@@ -100,6 +100,7 @@ fn leader_deletes_oldest_entries_by_count_and_by_age() {
         Request::CreateService {
             spec_json: SPEC.into(),
             auth: None,
+            existing_volumes: Vec::new(),
         },
     );
     wait(&mut node, 1);

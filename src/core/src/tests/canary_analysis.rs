@@ -48,6 +48,7 @@ impl Release {
                 Request::CreateService {
                     spec_json: spec("web:1", ""),
                     auth: None,
+                    existing_volumes: Vec::new(),
                 },
             )
             .unwrap();

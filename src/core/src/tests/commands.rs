@@ -336,6 +336,7 @@ fn only_one_of_secret_removal_and_service_creation_succeeds() {
         let creation = Request::CreateService {
             spec_json: SPEC.replace(r#""Image""#, &format!(r#"{references}, "Image""#)),
             auth: None,
+            existing_volumes: Vec::new(),
         };
 
         let mut requests = [(1, creation), (2, remove_secret(&secret))];

@@ -40,6 +40,7 @@ fn create(spec_json: String) -> Request {
     Request::CreateService {
         spec_json,
         auth: None,
+        existing_volumes: Vec::new(),
     }
 }
 

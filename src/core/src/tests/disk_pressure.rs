@@ -63,6 +63,7 @@ fn images_of_earlier_revisions_are_kept_until_the_service_is_removed() {
     node.request(Request::CreateService {
         spec_json: SPEC.into(),
         auth: None,
+        existing_volumes: Vec::new(),
     })
     .unwrap();
     let id = node.core.cluster.store.services().next().unwrap().id;

@@ -35,6 +35,7 @@ fn create(node: &mut SingleNode, image: &str) -> ServiceId {
     let request = Request::CreateService {
         spec_json: SPEC.replace("nginx", image),
         auth: None,
+        existing_volumes: Vec::new(),
     };
     node.request(request).unwrap().id.parse().unwrap()
 }
@@ -66,6 +67,7 @@ fn image_of_a_pre_start_step_is_kept() {
     let request = Request::CreateService {
         spec_json: SPEC.replace(r#""TaskTemplate""#, &labels),
         auth: None,
+        existing_volumes: Vec::new(),
     };
     node.request(request).unwrap();
     push(&mut node, 'b').unwrap();
@@ -127,7 +129,14 @@ fn constrained(constraint: &str) -> String {
 /// Creates a service, and makes the full nodes see its task as running.
 fn start(cluster: &mut Cluster, spec_json: String, auth: Option<String>) -> Task {
     cluster
-        .request(0, Request::CreateService { spec_json, auth })
+        .request(
+            0,
+            Request::CreateService {
+                spec_json,
+                auth,
+                existing_volumes: Vec::new(),
+            },
+        )
         .unwrap();
     cluster.run(Duration::from_secs(2));
 
@@ -178,6 +187,7 @@ fn image_of_scheduled_job_has_two_spare_copies_between_runs() {
     let create = Request::CreateService {
         spec_json: job.to_string(),
         auth: None,
+        existing_volumes: Vec::new(),
     };
     cluster.request(0, create).unwrap();
     cluster.run(Duration::from_secs(2));
@@ -211,6 +221,7 @@ fn node_without_tasks_keeps_only_the_last_two_images_of_a_service() {
         // No task of the first revision stays behind, because none is placed.
         spec_json: constrained("node.labels.a==b").replace("nginx", "app:1"),
         auth: None,
+        existing_volumes: Vec::new(),
     };
     let id = cluster.request(0, create).unwrap().id.parse().unwrap();
 

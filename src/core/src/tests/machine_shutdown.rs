@@ -40,6 +40,7 @@ impl Web {
         let request = Request::CreateService {
             spec_json: web_spec("web:1", PINNED, ""),
             auth: None,
+            existing_volumes: Vec::new(),
         };
         cluster.request(0, request).unwrap();
         engines.run(&mut cluster, 7 * SEC);

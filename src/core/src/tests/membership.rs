@@ -233,6 +233,7 @@ fn renamed_node_names_the_services_that_are_pinned_to_its_old_name() {
     let create = Request::CreateService {
         spec_json: SPEC.replace(r#""ContainerSpec""#, pinned),
         auth: None,
+        existing_volumes: Vec::new(),
     };
     cluster.request(0, create).unwrap();
 

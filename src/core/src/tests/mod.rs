@@ -301,6 +301,7 @@ impl SingleNode {
         self.request(Request::CreateService {
             spec_json,
             auth: None,
+            existing_volumes: Vec::new(),
         })
     }
 
@@ -359,6 +360,7 @@ fn create_service(name: &str) -> Request {
     Request::CreateService {
         spec_json: SPEC.replace("web", name),
         auth: None,
+        existing_volumes: Vec::new(),
     }
 }
 

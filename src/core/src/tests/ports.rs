@@ -247,6 +247,7 @@ fn large_range_is_one_route_and_its_tasks_share_the_spec() {
     node.request(Request::CreateService {
         spec_json: spec_with_ports("rtp", 10_000..=20_000, 0),
         auth: None,
+        existing_volumes: Vec::new(),
     })
     .unwrap();
     node.advance(Duration::from_millis(100));
@@ -277,6 +278,7 @@ fn cluster_refuses_more_separate_ports_than_its_limit() {
         node.request(Request::CreateService {
             spec_json: spec_with_ports(name, numbers, 1),
             auth: None,
+            existing_volumes: Vec::new(),
         })
         .unwrap();
     }

@@ -23,6 +23,7 @@ fn cluster_with_open_port() -> Cluster {
     let request = Request::CreateService {
         spec_json: db_spec(""),
         auth: None,
+        existing_volumes: Vec::new(),
     };
     cluster.request(0, request).unwrap();
     cluster.run(SEC);
@@ -224,6 +225,7 @@ fn earlier_report_does_not_count_for_a_new_service_of_the_same_name() {
     let request = Request::CreateService {
         spec_json: db_spec(LOOPBACK),
         auth: None,
+        existing_volumes: Vec::new(),
     };
     cluster.request(0, request).unwrap();
     cluster.run(SEC);

@@ -35,6 +35,7 @@ fn create(name: &str) -> Request {
     Request::CreateService {
         spec_json: SPEC.replace("web", name),
         auth: Some("registry password".to_owned()),
+        existing_volumes: Vec::new(),
     }
 }
 
@@ -175,6 +176,7 @@ fn queued_requests_survive_restart_and_replay_in_order() {
             1,
         ),
         auth: None,
+        existing_volumes: Vec::new(),
     };
     assert_eq!(enqueue(&mut node, 2, publishing("first")), queued(2));
     assert_eq!(enqueue(&mut node, 1, publishing("second")), queued(1));

@@ -54,6 +54,7 @@ impl Cluster {
             Request::CreateService {
                 spec_json: spec.to_string(),
                 auth: None,
+                existing_volumes: Vec::new(),
             },
         ] {
             cluster.submit(request).unwrap();

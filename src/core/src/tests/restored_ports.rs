@@ -28,6 +28,7 @@ impl Web {
         node.request(Request::CreateService {
             spec_json: web("web:1", ports, labels),
             auth: None,
+            existing_volumes: Vec::new(),
         })
         .unwrap();
         node.advance(Duration::from_millis(100));

@@ -105,6 +105,7 @@ impl Edge {
             None => Request::CreateService {
                 spec_json,
                 auth: None,
+                existing_volumes: Vec::new(),
             },
         };
 

@@ -54,6 +54,7 @@ impl Fixture {
         let request = Request::CreateService {
             spec_json: spec.to_string(),
             auth: None,
+            existing_volumes: Vec::new(),
         };
         let id = node.request(request).unwrap().id.parse().unwrap();
 

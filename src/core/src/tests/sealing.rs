@@ -37,6 +37,7 @@ fn deploy(node: &mut SingleNode) -> (ServiceId, String) {
     let create = Request::CreateService {
         spec_json: spec_json.clone(),
         auth: Some("hunter3".into()),
+        existing_volumes: Vec::new(),
     };
     let id = node.request(create).unwrap().id.parse().unwrap();
     node.advance(Duration::from_secs(1));

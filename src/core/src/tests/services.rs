@@ -94,6 +94,7 @@ fn id_of_removed_object_does_not_refer_to_its_successor() {
                 template.replace("OBJECT", id)
             ),
             auth: None,
+            existing_volumes: Vec::new(),
         };
         let error = node.request(service(&first)).unwrap_err();
         assert!(
@@ -114,6 +115,7 @@ fn update_without_change_replaces_previous_spec_but_not_rollback_target() {
         .request(Request::CreateService {
             spec_json: SPEC.into(),
             auth: None,
+            existing_volumes: Vec::new(),
         })
         .unwrap()
         .id
@@ -185,6 +187,7 @@ fn scaled_canary_release_keeps_stable_revision_for_rollback_and_backup() {
         .request(Request::CreateService {
             spec_json: SPEC.into(),
             auth: None,
+            existing_volumes: Vec::new(),
         })
         .unwrap()
         .id
@@ -390,12 +393,14 @@ fn object_rotation_updates_all_services_atomically() {
         node.request(Request::CreateService {
             spec_json: spec_with_config(name),
             auth: Some("login".into()),
+            existing_volumes: Vec::new(),
         })
         .unwrap();
     }
     node.request(Request::CreateService {
         spec_json: SPEC.into(),
         auth: None,
+        existing_volumes: Vec::new(),
     })
     .unwrap();
 
@@ -450,6 +455,7 @@ fn refused_update_keeps_the_credentials() {
     let create = Request::CreateService {
         spec_json: SPEC.into(),
         auth: Some("first".into()),
+        existing_volumes: Vec::new(),
     };
     let created = node.request(create).unwrap();
     let id: ServiceId = created.id.parse().unwrap();
@@ -483,6 +489,7 @@ fn new_credentials_alone_create_no_revision() {
     let create = Request::CreateService {
         spec_json: spec.clone(),
         auth: Some("old".into()),
+        existing_volumes: Vec::new(),
     };
     let id: ServiceId = node.request(create).unwrap().id.parse().unwrap();
     let before = node.core.query().revisions(id);
@@ -547,6 +554,7 @@ fn service_with_too_many_bytes_of_configs_is_refused() {
         node.request(Request::CreateService {
             spec_json,
             auth: None,
+            existing_volumes: Vec::new(),
         })
     };
     let error = create(17).unwrap_err().to_string();
@@ -690,6 +698,7 @@ fn pending_task_survives_label_update_but_not_constraint_update() {
     let create = Request::CreateService {
         spec_json: spec("1", "absent"),
         auth: None,
+        existing_volumes: Vec::new(),
     };
     let id: ServiceId = cluster.request(0, create).unwrap().id.parse().unwrap();
     let update = |spec_json| Request::UpdateService {
@@ -719,6 +728,7 @@ fn verdict_on_earlier_change_is_hidden_until_leader_has_planned() {
     let request = Request::CreateService {
         spec_json,
         auth: None,
+        existing_volumes: Vec::new(),
     };
     assert_eq!(node.request(request).unwrap().revision, Some(1));
     node.advance(Duration::from_millis(100));

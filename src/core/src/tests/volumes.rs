@@ -24,6 +24,7 @@ fn create(node: &mut SingleNode, spec: &serde_json::Value) -> Result<usize, Requ
     let receipt = node.request(Request::CreateService {
         spec_json: spec.to_string(),
         auth: None,
+        existing_volumes: Vec::new(),
     })?;
     Ok(receipt.warnings.len())
 }
@@ -105,6 +106,7 @@ fn same_program_twice_on_volume_is_reported_until_declared() {
         let create = Request::CreateService {
             spec_json: spec.to_string(),
             auth: None,
+            existing_volumes: Vec::new(),
         };
         cluster.request(0, create).unwrap();
     }

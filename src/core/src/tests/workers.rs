@@ -21,6 +21,7 @@ fn create_constrained(name: &str, constraint: &str) -> Request {
     Request::CreateService {
         spec_json,
         auth: None,
+        existing_volumes: Vec::new(),
     }
 }
 

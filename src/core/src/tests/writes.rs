@@ -116,6 +116,7 @@ fn small_command_with_oversized_changes_is_refused_entirely() {
         node.request(Request::CreateService {
             spec_json,
             auth: None,
+            existing_volumes: Vec::new(),
         })
         .unwrap();
     }

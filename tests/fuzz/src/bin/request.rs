@@ -51,6 +51,7 @@ fuzz_target!(|data: &[u8]| {
             _ => Request::CreateService {
                 spec_json,
                 auth: None,
+                existing_volumes: Vec::new(),
             },
         };
 

@@ -25,6 +25,7 @@ fuzz_target!(|data: &[u8]| {
     node.request(Request::CreateService {
         spec_json: SPEC.to_owned(),
         auth: None,
+        existing_volumes: Vec::new(),
     });
 
     for (tag, body) in frames(data).take(MAX_EVENTS) {

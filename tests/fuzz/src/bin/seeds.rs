@@ -303,6 +303,7 @@ fn record_traffic() -> (Vec<RecordedMessage>, Disk) {
             joiner.request(Request::CreateService {
                 spec_json: (*spec).to_owned(),
                 auth: None,
+                existing_volumes: Vec::new(),
             });
         }
 

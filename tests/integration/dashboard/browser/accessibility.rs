@@ -270,6 +270,7 @@ async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
         .request(peer_core::io::Request::CreateService {
             spec_json,
             auth: None,
+            existing_volumes: Vec::new(),
         })
         .await
         .unwrap();

@@ -41,6 +41,7 @@ async fn rollout_view_promotes_aborts_and_explains_a_rollback() {
     let create = Request::CreateService {
         spec_json: spec.to_string(),
         auth: None,
+        existing_volumes: Vec::new(),
     };
     let id = demo
         .agent(0)

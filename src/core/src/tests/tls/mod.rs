@@ -93,6 +93,7 @@ impl Cluster {
         let reply = self.submit(Request::CreateService {
             spec_json: spec.to_string(),
             auth: None,
+            existing_volumes: Vec::new(),
         });
 
         let warnings = reply.unwrap().warnings.into_iter();

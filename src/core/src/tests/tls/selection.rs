@@ -159,6 +159,7 @@ fn unchanged_certificate_is_shared_between_hosts_and_tables() {
         .submit(Request::CreateService {
             spec_json,
             auth: None,
+            existing_volumes: Vec::new(),
         })
         .unwrap();
 
