@@ -1060,3 +1060,48 @@ async fn every_move_away_from_a_bind_mount_has_a_warning() {
     wait_for_status(&cli, "node3").await;
     cli.demo.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_service_starts_on_the_only_node_that_has_its_volume() {
+    let cli = CliHarness::start(PEER, 3).await;
+    let port = crate::support::free_port();
+    let create = |name: &str, options: &str| {
+        format!("service create -d --name {name} {options} demo/greeter:1")
+    };
+
+    // The scheduler would avoid the node that has a task.
+    cli.run(
+        0,
+        &create(
+            "other",
+            &format!("--constraint node.hostname==node3 -p {port}:5000"),
+        ),
+    )
+    .await;
+    cli.wait_for_output(0, "service ls", |text| text.contains("1/1"))
+        .await;
+    engine(&cli, 2).set_volume("data", &archive(1));
+
+    let refused = cli
+        .try_run(
+            0,
+            &create("db", &format!("--mount src=data,dst=/d -p {port}:5000")),
+        )
+        .await;
+    assert!(refused.stderr.contains("in use"), "{refused:?}");
+    assert_eq!(cli.run(0, "volume ls -q").await, "");
+
+    cli.run(0, &create("db", "--mount src=data,dst=/d")).await;
+    wait_for_db(&cli, 0, "node3").await;
+    assert!(has_archive(&cli, 2, "data", 1));
+
+    engine(&cli, 0).set_volume("twice", &archive(1));
+    engine(&cli, 1).set_volume("twice", &archive(2));
+    let output = cli
+        .try_run(0, &create("cache", "--mount src=twice,dst=/d"))
+        .await;
+    assert!(
+        output.stderr.contains("exists on node1, node2"),
+        "{output:?}"
+    );
+}

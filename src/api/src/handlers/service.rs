@@ -5,6 +5,7 @@ use crate::filters::Filters;
 use crate::render::network::NetworkIndex;
 use crate::request::{ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult};
+use crate::volumes::existing;
 use crate::{Api, handlers::network, lookup, render};
 use axum::http::StatusCode;
 use peer_api_types::{ErrorCode, Warning};
@@ -142,13 +143,17 @@ pub fn to_api_error(error: RequestError) -> ApiError {
 /// Handles `POST /services/create`.
 pub async fn create(api: &Api, call: &ParsedRequest) -> ApiResult {
     let auth = call.registry_auth()?;
-    let (mut spec, warnings) = read_spec(api, call).await?;
+    let (mut spec, mut warnings) = read_spec(api, call).await?;
     spec.ensure_name(random_name);
 
+    let spec_json = spec.to_string();
+    let volumes = existing::search(api, &spec_json).await?;
+    warnings.extend(volumes.warnings);
+
     let request = CoreRequest::CreateService {
-        spec_json: spec.to_string(),
+        spec_json,
         auth,
-        existing_volumes: Vec::new(),
+        existing_volumes: volumes.bindings,
     };
     response::created(write(api, request, warnings).await?)
 }
@@ -186,11 +191,14 @@ pub async fn update(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult
         return response::updated(write(api, request, Vec::new()).await?);
     }
 
-    let (spec, warnings) = read_spec(api, call).await?;
+    let (spec, mut warnings) = read_spec(api, call).await?;
+    let spec_json = spec.to_string();
+    warnings.extend(existing::search(api, &spec_json).await?.warnings);
+
     let request = CoreRequest::UpdateService {
         id,
         version,
-        spec_json: spec.to_string(),
+        spec_json,
         auth,
     };
     response::updated(write(api, request, warnings).await?)

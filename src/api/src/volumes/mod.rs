@@ -8,6 +8,7 @@
 //! - `transfer` is the coordinator's side, `hold` stops and resumes a volume's tasks, and
 //!   `placement` selects the volumes and the destination of a move.
 //!   `space` checks that the data fits there.
+//! - `existing` finds the data that a node has from before a service.
 //! - `backup` runs the operations on restic repositories, and `restore` selects snapshots.
 //! - `server` executes requests on this node's engine, and `guard` detects lost data on it.
 //! - `protocol` defines the messages between the two.
@@ -17,6 +18,7 @@
 
 mod backup;
 mod error;
+pub(crate) mod existing;
 mod guard;
 mod hold;
 mod locks;

@@ -204,7 +204,7 @@ pub fn rank_nodes(
 }
 
 /// Converts the nodes that have described themselves to the scheduler's input.
-fn scheduler_nodes(snapshot: &Snapshot) -> BTreeMap<NodeId, NodeInfo> {
+pub fn scheduler_nodes(snapshot: &Snapshot) -> BTreeMap<NodeId, NodeInfo> {
     let has_workers = snapshot.nodes.iter().any(|node| node.role == Role::Worker);
 
     let mut nodes = BTreeMap::new();

@@ -512,7 +512,7 @@ impl DockerEngine {
             }
             return Err(refused(format!(
                 "a local network named {name} conflicts with the cluster network: remove or rename \
-                 it"
+                 it, for example with `docker compose down`"
             )));
         }
 

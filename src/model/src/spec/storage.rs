@@ -216,6 +216,25 @@ impl ServiceSpec {
         claims
     }
 
+    /// Returns the names of the [claimed](Self::volume_claims) volumes that hold their own data and
+    /// have no template in their name.
+    pub fn plain_claims(&self) -> Vec<&str> {
+        if matches!(self.mode, Mode::Global | Mode::GlobalJob) {
+            return Vec::new();
+        }
+
+        let mounts = self.task.container.mounts.iter();
+        mounts
+            .filter(|mount| {
+                mount
+                    .volume_option("/DriverConfig/Options/device")
+                    .is_none()
+            })
+            .filter_map(|mount| mount.claimed_source(self, self.has_one_slot()))
+            .filter(|name| is_valid_volume_name(name))
+            .collect()
+    }
+
     /// Returns the number of each task's [volume claims](Self::volume_claims).
     pub fn claim_count(&self) -> usize {
         if matches!(self.mode, Mode::Global | Mode::GlobalJob) {
