@@ -106,10 +106,7 @@ async fn clean_up(
         if root.is_some() || expiry_at <= Instant::now() {
             expiry_at = Instant::now() + EXPIRY_INTERVAL;
 
-            let Ok(kept) = agent.query(|core| core.query().images_in_use()).await else {
-                return;
-            };
-            if let Err(error) = engine.remove_unused_images(root.as_ref(), &kept).await {
+            if let Err(error) = remove_images(&engine, &agent, root.as_ref()).await {
                 tracing::warn!(%error, "cannot remove unused images; retrying later");
             }
         }
@@ -122,4 +119,22 @@ async fn clean_up(
             sleep(CLEANUP_INTERVAL).await;
         }
     }
+}
+
+/// Removes unused images. If `root` is still short of space then, also removes those of old revisions.
+async fn remove_images(
+    engine: &DockerEngine,
+    agent: &AgentHandle,
+    root: Option<&EngineRoot>,
+) -> anyhow::Result<()> {
+    let in_use = agent.query(|core| core.query().images_in_use()).await?;
+    engine.remove_unused_images(root, &in_use).await?;
+
+    if let Some(root) = root
+        && root.measure().await?.needs_cleanup()
+    {
+        let essential = agent.query(|core| core.query().essential_images()).await?;
+        engine.remove_unused_images(Some(root), &essential).await?;
+    }
+    Ok(())
 }

@@ -387,7 +387,9 @@ async fn follow_progress(
 fn into_result(last_line: PushProgress, name: &str) -> Result<PushResult, CliError> {
     if let Some(error) = last_line.error {
         let error = reported_failure(&format!("cannot push {name}"), &error);
-        return Err(error.hint("it is safe to repeat the command"));
+        return Err(
+            error.hint("check the nodes with `peer doctor`; it is safe to repeat the command")
+        );
     }
 
     last_line

@@ -5,7 +5,7 @@
 //! id.
 
 use super::Query;
-use crate::cluster::ClusterState;
+use crate::cluster::{ClusterState, StoreExt};
 use crate::requests::images::images_of;
 use peer_model::disk::DiskSpace;
 use peer_model::record::RevisionId;
@@ -27,6 +27,23 @@ impl Query<'_> {
     /// that a service may need on this node. The revisions of a removed service stay in the store
     /// for a while, but do not count.
     pub fn images_in_use(&self) -> BTreeSet<String> {
+        self.images_of_revisions(|service, revision, image| {
+            // No registry has the earlier versions of a pushed image.
+            self.keeps_image_of(service, revision) || self.pushed_version(image).is_some()
+        })
+    }
+
+    /// Returns the part of [`Self::images_in_use`] that stays even if the disk is filling up. It
+    /// allows a rollback by one revision.
+    pub fn essential_images(&self) -> BTreeSet<String> {
+        self.images_of_revisions(|service, revision, _| self.is_essential(service, revision))
+    }
+
+    /// Returns the latest pushes, and the images of the services' revisions that `is_kept` accepts.
+    fn images_of_revisions(
+        &self,
+        is_kept: impl Fn(&Service, RevisionId, &str) -> bool,
+    ) -> BTreeSet<String> {
         let ClusterState { store, specs, .. } = self.cluster;
         let mut images: BTreeSet<String> = store
             .pushed_images()
@@ -41,10 +58,8 @@ impl Query<'_> {
                 continue;
             }
 
-            // No registry has the earlier versions of a pushed image.
-            let keeps_all = self.keeps_image_of(service, revision);
             for image in images_of(spec) {
-                if keeps_all || self.pushed_version(image).is_some() {
+                if is_kept(service, revision, image) {
                     images.insert(image.to_owned());
                 }
             }
@@ -53,19 +68,30 @@ impl Query<'_> {
         images
     }
 
+    /// Returns whether a revision runs, should run, or is the target of a plain rollback.
+    fn is_essential(&self, service: &Service, revision: RevisionId) -> bool {
+        let store = &self.cluster.store;
+        if revision == service.current || Some(revision) == service.previous {
+            return true;
+        }
+        if revision == store.effective_revision(service) {
+            return true;
+        }
+
+        let mut tasks = store.tasks_of(service.id);
+        tasks.any(|task| task.desired.is_live() && task.revision == revision)
+    }
+
     /// Returns whether this node keeps the image of a revision. The nodes that run a service keep
     /// all of them for a rollback. Other nodes would otherwise collect a spare copy of each.
     fn keeps_image_of(&self, service: &Service, revision: RevisionId) -> bool {
-        if revision == service.current || Some(revision) == service.previous {
+        if self.is_essential(service, revision) {
             return true;
         }
 
         let mut runs_elsewhere = false;
         for task in self.cluster.store.tasks_of(service.id) {
             if task.node == Some(self.cluster.me()) {
-                return true;
-            }
-            if task.desired.is_live() && task.revision == revision {
                 return true;
             }
             runs_elsewhere |= task.node.is_some();

@@ -239,4 +239,7 @@ fn node_without_tasks_keeps_only_the_last_two_images_of_a_service() {
     let kept = |node: usize| Vec::from_iter(cluster.cores[node].query().images_in_use());
     assert_eq!(kept(0), ["app:1", "app:2", "app:3"]);
     assert_eq!(kept(1), ["app:2", "app:3"]);
+
+    let essential = cluster.cores[0].query().essential_images();
+    assert_eq!(Vec::from_iter(essential), ["app:2", "app:3"]);
 }
