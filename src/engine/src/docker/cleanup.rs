@@ -4,7 +4,7 @@
 //! one by one, without force, and the engine deletes the image with its last name. A tag that a
 //! user adds at the same moment therefore survives, and keeps the image.
 
-use super::image_ledger::DownloadedImage;
+use super::image_ledger::{DownloadedImage, is_tag_of_copy};
 use super::images::uses_containerd_store;
 use super::{CALL_TIMEOUT, DockerEngine, status, to_op_error};
 use bollard::models::SystemInfo;
@@ -12,7 +12,6 @@ use bollard::query_parameters::RemoveImageOptionsBuilder;
 use peer_io_util::clock::wall;
 use peer_model::disk::DiskSpace;
 use peer_model::engine::OpError;
-use peer_model::image::LOCAL_REGISTRY;
 use peer_model::time::WallTime;
 use serde::Deserialize;
 use std::cmp::Reverse;
@@ -162,11 +161,7 @@ fn is_recent(image: &DownloadedImage, started: WallTime) -> bool {
 
 /// Returns whether an image has only the tags of copies, and no task has needed it for long.
 fn is_expired_copy(image: &DownloadedImage, now: WallTime) -> bool {
-    let is_copy = !image.names.is_empty()
-        && image
-            .names
-            .iter()
-            .all(|name| name.split('/').next() == Some(LOCAL_REGISTRY));
+    let is_copy = !image.names.is_empty() && image.names.iter().all(|name| is_tag_of_copy(name));
 
     is_copy && now.since(image.last_used) >= MAX_COPY_IDLE
 }

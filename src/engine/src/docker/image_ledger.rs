@@ -1,7 +1,8 @@
 //! The ledger of the images that this agent has downloaded. Only those may be removed by a cleanup.
 //!
 //! Invariant: an image is listed only if the engine did not have it before the agent's download,
-//! and a name is listed only if that download created it.
+//! and a name is listed only if that download created it. A user's image is also listed if the agent
+//! has given it the tag of a copy. That tag would otherwise keep every old build from being pruned.
 //!
 //! An entry is written after the download. An agent that is killed in between therefore keeps one
 //! image too many. An entry written in advance could claim an image that a user pulls later.
@@ -10,7 +11,7 @@ use super::{CALL_TIMEOUT, DockerEngine, status, to_op_error};
 use bollard::query_parameters::ListImagesOptionsBuilder;
 use peer_io_util::clock::wall;
 use peer_model::engine::OpError;
-use peer_model::image::ImageRef;
+use peer_model::image::{ImageRef, LOCAL_REGISTRY};
 use peer_model::time::WallTime;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,6 +83,11 @@ fn is_tag_created_by(name: &str, reference: &str) -> bool {
     !name.contains('@') && is_created_by(name, reference)
 }
 
+/// Returns whether `name` is a tag that only an agent creates.
+pub(super) fn is_tag_of_copy(name: &str) -> bool {
+    name.split('/').next() == Some(LOCAL_REGISTRY)
+}
+
 impl ImageLedger {
     /// Returns whether `name` is a tag of an image that this agent did not download under that tag.
     fn is_foreign_tag(&self, name: &str, present: &ImageNames) -> bool {
@@ -120,7 +126,7 @@ impl ImageLedger {
             return;
         }
         let is_users_image = before.contains_key(id) && !self.images.contains_key(id);
-        if is_users_image {
+        if is_users_image && !is_tag_of_copy(local_name) {
             return;
         }
 
@@ -344,6 +350,21 @@ mod tests {
             &["app:latest", "app@sha256:b"],
         );
         assert_eq!(ledger.images, BTreeMap::new());
+    }
+
+    #[test]
+    fn local_build_is_recorded_with_only_the_tag_of_its_push() {
+        let mut ledger = ImageLedger::default();
+        let tag = "peer.internal/app:1";
+        download(
+            &mut ledger,
+            &[("1", &["app:latest"])],
+            tag,
+            "1",
+            &["app:latest", tag],
+        );
+
+        assert_eq!(ledger.images["1"].names, set(&[tag]));
     }
 
     #[test]
