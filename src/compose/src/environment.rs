@@ -4,7 +4,7 @@
 //! `$` have no special meaning, so passwords arrive unchanged. `peer deploy` reads the file as
 //! Docker Compose does, like `.env`.
 
-use crate::context::{Context, Reading};
+use crate::context::{Context, LoadReport, Reading};
 use crate::document::read_text;
 use crate::error::ComposeError;
 use crate::field::Field;
@@ -91,15 +91,46 @@ fn read_env_file(
 }
 
 /// Returns the container's `Env`, in Docker's order.
-pub fn lines(service: &Field<'_>, context: &Context<'_>) -> Result<Vec<String>, ComposeError> {
+pub fn lines(
+    service: &Field<'_>,
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) -> Result<Vec<String>, ComposeError> {
     let mut lines = Vec::new();
     for (name, value) in resolve(service, context)? {
-        match value {
-            Some(value) => lines.push(format!("{name}={value}")),
-            None => lines.push(name),
+        let Some(mut value) = value else {
+            lines.push(name);
+            continue;
+        };
+
+        if is_quoted(&value) {
+            report.warn(
+                &service.path,
+                format!("the quotes around the value of {name} are part of that value"),
+            );
         }
+
+        // Docker Compose has no templates, so such braces are meant for the application.
+        if context.reading == Reading::Project && !uses_task_fields(&value) {
+            value = value.replace("{{", r#"{{"{{"}}"#);
+        }
+        lines.push(format!("{name}={value}"));
     }
 
     lines.sort();
     Ok(lines)
+}
+
+/// Returns true if one pair of quotes encloses the whole value.
+fn is_quoted(value: &str) -> bool {
+    ['"', '\''].into_iter().any(|quote| {
+        value.starts_with(quote) && value.ends_with(quote) && value.matches(quote).count() == 2
+    })
+}
+
+/// Returns true if a value may be one of Swarm's templates.
+fn uses_task_fields(value: &str) -> bool {
+    [".Service.", ".Node.", ".Task."]
+        .iter()
+        .any(|field| value.contains(field))
 }

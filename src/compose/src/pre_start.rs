@@ -75,7 +75,7 @@ fn convert_step(
         }
     }
 
-    let variables = environment::lines(field, context)?;
+    let variables = environment::lines(field, context, report)?;
     if !variables.is_empty() {
         step.insert("environment".to_owned(), json!(variables));
     }

@@ -362,6 +362,17 @@ mod tests {
     }
 
     #[test]
+    fn braces_are_literal_and_kept_quotes_cause_a_warning() {
+        let file = r#"services: {web: {image: a, environment:
+            ['A={{x}}', 'B={{.Task.Slot}}', 'C="c"']}}"#;
+        let stack = load(&[file]).unwrap();
+
+        let expected = [r#"A={{"{{"}}x}}"#, "B={{.Task.Slot}}", r#"C="c""#];
+        assert_eq!(first_container(&stack)["Env"], serde_json::json!(expected));
+        assert!(stack.warnings[0].contains("quotes around the value of C"));
+    }
+
+    #[test]
     fn build_in_both_forms_is_merged() {
         let stack = load(&[
             "services: {web: {build: ./web}}",

@@ -377,7 +377,7 @@ fn container(
         init: field.optional("init", Field::boolean)?,
         groups: field.optional("group_add", Field::texts)?,
         stop_grace_period: field.optional("stop_grace_period", Field::nanos)?,
-        env: omit_empty(environment::lines(field, context)?),
+        env: omit_empty(environment::lines(field, context, report)?),
         labels: Some(labels_with_namespace(field, context)?),
         hosts: field.optional("extra_hosts", |list| hosts(list, report))?,
         dns_config: dns_config(field)?,
