@@ -194,3 +194,28 @@ fn abridge(reply: Reply) -> Reply {
         Err(error) => Err(error),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_replies_match_golden_bytes() {
+        let fingerprinted = StoredReply::Fingerprinted {
+            reply: vec![2],
+            fingerprint: Sealed(vec![3]),
+        };
+        let samples = [
+            (
+                "Plain",
+                StoredReply::Plain(Err(RequestError::OutOfSequence)),
+            ),
+            ("Sealed", StoredReply::Sealed(Sealed(vec![1]))),
+            ("Fingerprinted", fingerprinted),
+        ];
+
+        peer_golden::check("stored-reply.txt", |golden| {
+            golden.variants("StoredReply", &samples)
+        });
+    }
+}

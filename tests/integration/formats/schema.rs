@@ -30,16 +30,22 @@ use serde_reflection::{
 };
 use std::net::{IpAddr, SocketAddr};
 
-fn trace() -> Registry {
-    // The tracer decodes this text for every string, and a host name must not be empty.
-    let config = TracerConfig::default().default_string_value("example.com".to_owned());
-    let mut tracer = Tracer::new(config);
-    macro_rules! trace_enums {
-        ($($name:ty),+) => { $(tracer.trace_simple_type::<$name>().unwrap();)+ };
-    }
+/// The tracer finds structs by itself, but it visits all variants only of the listed enums.
+macro_rules! trace_enums {
+    ($tracer:ident, $($name:ty),+) => {
+        $($tracer.trace_simple_type::<$name>().expect(stringify!($name));)+
+    };
+}
 
-    // The tracer finds structs by itself, but it visits all variants only of the listed enums.
+fn new_tracer() -> Tracer {
+    // The tracer decodes this text for every string, and a host name must not be empty.
+    Tracer::new(TracerConfig::default().default_string_value("example.com".to_owned()))
+}
+
+fn trace() -> Registry {
+    let mut tracer = new_tracer();
     trace_enums!(
+        tracer,
         SocketAddr,
         MemberState,
         RecoveryState,
@@ -51,6 +57,7 @@ fn trace() -> Registry {
         Message
     );
     trace_enums!(
+        tracer,
         Availability,
         EngineState,
         NetworkSupport,
@@ -59,6 +66,7 @@ fn trace() -> Registry {
         HoldPurpose
     );
     trace_enums!(
+        tracer,
         IpAddr,
         IpNet,
         Role,
@@ -68,6 +76,7 @@ fn trace() -> Registry {
         Verdict
     );
     trace_enums!(
+        tracer,
         Protocol,
         PublishMode,
         RolloutState,
@@ -90,6 +99,64 @@ fn trace() -> Registry {
     // The envelope encodes a kind instead of the tag of `Value`.
     registry.remove("Value");
     registry
+}
+
+/// Traces the requests and replies, which messages and entries carry as opaque bytes.
+fn trace_commands() -> Registry {
+    use peer_core::io;
+    use peer_model::{alert, repository, tls};
+
+    let mut tracer = new_tracer();
+    trace_enums!(
+        tracer,
+        SocketAddr,
+        IpAddr,
+        IpNet,
+        Availability,
+        Role,
+        ObjectKind,
+        HoldPurpose,
+        RebalancePolicy,
+        ClientRole,
+        LimitScope,
+        CertificateId,
+        Consistency,
+        Target,
+        Job,
+        tls::FailureKind,
+        tls::AcmeReport,
+        repository::RepositoryRequest,
+        alert::AlertRequest,
+        io::VolumeChange,
+        io::ContainerAccess,
+        io::BarrierKind,
+        io::RunSignal,
+        io::Request
+    );
+    trace_enums!(
+        tracer,
+        PublishMode,
+        Protocol,
+        peer_model::spec::SwarmError,
+        peer_model::trust::TokenState,
+        peer_model::object::ObjectMetaError,
+        peer_model::edge::EdgeSettingsError,
+        peer_network::allocator::SubnetError,
+        peer_crypto::SealError,
+        tls::TlsError,
+        io::AdmissionError,
+        io::CanaryError,
+        io::EdgeError,
+        io::QueueError,
+        io::RepositoryError,
+        io::RunError,
+        io::RequestError,
+        io::WriteReceipt
+    );
+
+    tracer
+        .registry()
+        .expect("every enum must be listed in this function")
 }
 
 fn describe(format: &Format) -> String {
@@ -130,8 +197,21 @@ fn describe_variant(tag: u32, variant: &VariantFormat) -> String {
 
 #[test]
 fn every_nested_type_matches_golden_schema() {
-    peer_golden::check("schema.txt", |golden| {
-        for (name, container) in trace() {
+    check_schema("schema.txt", trace());
+}
+
+#[test]
+fn requests_and_replies_match_golden_schema() {
+    let known = trace();
+    let mut registry = trace_commands();
+    registry.retain(|name, format| known.get(name) != Some(format));
+
+    check_schema("command-schema.txt", registry);
+}
+
+fn check_schema(file_name: &str, registry: Registry) {
+    peer_golden::check(file_name, |golden| {
+        for (name, container) in registry {
             match container {
                 ContainerFormat::UnitStruct => golden.text(&name, "()"),
                 ContainerFormat::NewTypeStruct(inner) => {

@@ -130,3 +130,45 @@ fn targets(request: &Request) -> Vec<Target> {
         _ => Vec::new(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::entries::Command;
+    use crate::ticket::Fingerprint;
+    use peer_model::audit::Actor;
+
+    #[test]
+    fn command_with_pins_matches_golden_bytes() {
+        let service = ServiceId::from_u128(1);
+        let targets = [
+            Target::Service(service),
+            Target::Object(ObjectKind::Config, ObjectId::from_u128(2)),
+            Target::Placement(service),
+        ];
+        peer_golden::assert_all_variants("Target", &targets);
+
+        let pins = targets.map(|target| Pin {
+            target,
+            name: "web".to_owned(),
+            created: WallTime(1_000),
+            tasks: Some(3),
+        });
+        let command = Command {
+            request: Request::Leave,
+            actor: Some(Actor {
+                client: "ann".to_owned(),
+                source: "socket".to_owned(),
+            }),
+            fingerprint: Some(Fingerprint {
+                route: [4; 16],
+                content: Some([5; 16]),
+            }),
+            pins: pins.into(),
+        };
+
+        peer_golden::check("command.txt", |golden| {
+            golden.round_trip("Command", &command);
+        });
+    }
+}

@@ -587,3 +587,45 @@ fn context(command: CommandId) -> Vec<u8> {
 fn disk_key(number: u64) -> Vec<u8> {
     [DISK_PREFIX, &number.to_be_bytes()].concat()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn queued_request_matches_golden_bytes() {
+        let sealed = || Sealed(vec![1]);
+        let states = [
+            ("Waiting", State::Waiting { request: sealed() }),
+            (
+                "Sent",
+                State::Sent {
+                    request: sealed(),
+                    since: 2,
+                },
+            ),
+            ("Applied", State::Applied),
+            (
+                "Refused",
+                State::Refused {
+                    reason: Some(sealed()),
+                },
+            ),
+            ("Expired", State::Expired),
+            ("Unknown", State::Unknown),
+        ];
+        let item = Item {
+            command: CommandId::from_u128(3),
+            queued_at: WallTime(1_000),
+            client: "ann".to_owned(),
+            action: "service.create".to_owned(),
+            subject: Subject::new("web", Key::Service(ServiceId::from_u128(4))),
+            state: State::Applied,
+        };
+
+        peer_golden::check("queue-disk.txt", |golden| {
+            golden.variants("State", &states);
+            golden.round_trip("Item", &item);
+        });
+    }
+}
