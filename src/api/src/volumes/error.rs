@@ -108,7 +108,11 @@ pub enum VolumeError {
          space for its data directory or repair the disk, and repeat the command"
     )]
     StopNotSaved(String),
-    #[error("{host} cannot run the tasks of volume {volume}: {reason}; choose another node")]
+    #[error(
+        "{host} cannot run the tasks of volume {volume}: {reason}; choose another node, or first \
+         change the service with `peer deploy --detach` or `peer service update --detach`, which \
+         then waits for the move"
+    )]
     Unsuitable {
         volume: String,
         host: String,
