@@ -292,14 +292,20 @@ fn relay_error(host: &Destination, code: Option<i32>, stderr: &[u8]) -> CliError
     }
 
     // `peer` prefixes its errors, and may print a hint after them. `ssh` does neither.
-    let reason = printable(stderr)
+    let output = printable(stderr);
+    let reason = output
         .lines()
         .find_map(|line| line.strip_prefix("error: "))
         .map(str::to_owned)
         .or_else(|| last_line(stderr))
         .unwrap_or_else(|| "the connection was closed".to_owned());
+
+    let remote_hint = output.lines().find_map(|line| line.strip_prefix("hint: "));
+    let hint = remote_hint
+        .unwrap_or("check the agent and its version: systemctl status peer; peer --version");
+
     CliError::new(format!("cannot connect to the agent on {host}: {reason}"))
-        .hint("check the agent and its version on that host: systemctl status peer; peer --version")
+        .hint(format!("on that host, {hint}"))
 }
 
 /// Returns the error output of a process that has ended or is about to end.
@@ -385,6 +391,14 @@ mod tests {
         assert_eq!(dir.metadata().unwrap().permissions().mode() & 0o777, 0o700);
         drop(agent);
         assert!(!dir.exists());
+    }
+
+    #[test]
+    fn relay_error_keeps_the_remote_hint() {
+        let stderr = b"error: permission denied\nhint: join the group peer\n";
+        let error = relay_error(&"ann@node1".parse().unwrap(), Some(1), stderr);
+
+        assert!(format!("{error:?}").contains("on that host, join the group peer"));
     }
 
     #[test]
