@@ -81,7 +81,10 @@ impl WebhookUrl {
     /// Returns the format that the URL's host expects, or JSON for an unknown host.
     pub fn default_format(&self) -> ReceiverType {
         match self.uri.host() {
-            Some("hooks.slack.com") => ReceiverType::Slack,
+            // The other two also take the message from the field `text`.
+            Some("hooks.slack.com" | "api.telegram.org" | "chat.googleapis.com") => {
+                ReceiverType::Slack
+            }
             Some("discord.com" | "discordapp.com") => ReceiverType::Discord,
             Some("ntfy.sh") => ReceiverType::Ntfy,
             _ => ReceiverType::Json,
@@ -189,6 +192,16 @@ fn root_cause(mut error: &dyn std::error::Error) -> DeliveryError {
 mod tests {
     use super::*;
     use peer_model::tls::SecretText;
+
+    #[test]
+    fn telegram_gets_the_format_with_a_text_field() {
+        let url = "https://api.telegram.org/bot1:a/sendMessage?chat_id=2";
+
+        assert_eq!(
+            url.parse::<WebhookUrl>().unwrap().default_format(),
+            ReceiverType::Slack
+        );
+    }
 
     /// The secret and the body are those of RFC 4231, section 4.3.
     #[test]
