@@ -120,7 +120,11 @@ pub enum RouteError {
     #[error(transparent)]
     Options(#[from] PortOptionsError),
     /// This option does not exist.
-    #[error("unknown option {0:?}: expected one of {known}", known = known_options())]
+    #[error(
+        "unknown option {0:?}: expected one of {known}; for other features, route to a proxy such \
+         as nginx",
+        known = known_options()
+    )]
     UnknownOption(String),
     /// An option has an invalid value.
     #[error("invalid {key} {value}: {reason}")]
