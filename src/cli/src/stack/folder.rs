@@ -3,7 +3,7 @@
 use super::applied::AppliedChanges;
 use super::build::{BuildArgs, provide_images};
 use super::report::Format;
-use super::validate::check_services;
+use super::validate::check_project;
 use super::{
     COMPOSE_FILE_NAMES, ComposeArgs, DeployArgs, ResolveImage, apply_or_roll_back, diff,
     parse_stack_name, print_report, reserve_stdout,
@@ -173,7 +173,7 @@ async fn prepare(
             .hint("name the stack: peer deploy STACK")
     })?;
 
-    check_services(&stack)?;
+    check_project(&stack)?;
     provide_images(&mut stack, &folder.build, folder.quiet, client, console).await?;
     Ok(stack)
 }

@@ -23,7 +23,26 @@ pub fn check_services(stack: &Stack) -> Result<(), CliError> {
     combine_errors(errors)
 }
 
-fn check_spec(mut spec: ServiceSpec, is_built: bool) -> Result<(), SpecError> {
+/// Like [`check_services`], but also fails for a spec that Swarm stores although no task can run.
+pub fn check_project(stack: &Stack) -> Result<(), CliError> {
+    check_services(stack)?;
+
+    let mut errors = Vec::new();
+    for service in &stack.services {
+        let is_built = stack.builds_image(service.spec.image());
+        if let Ok(Some(reason)) = check_spec(service.spec.clone(), is_built) {
+            let name = &service.short_name;
+            errors.push(CliError::new(format!(
+                "services.{name}: no task could start: {reason}"
+            )));
+        }
+    }
+
+    combine_errors(errors)
+}
+
+/// Returns why the nodes would reject every task of a valid spec, if they would.
+fn check_spec(mut spec: ServiceSpec, is_built: bool) -> Result<Option<String>, SpecError> {
     // Secrets and configs have no ids yet. A credential spec can refer to a config.
     let container = spec.container_mut();
     container.secrets = None;
@@ -36,8 +55,8 @@ fn check_spec(mut spec: ServiceSpec, is_built: bool) -> Result<(), SpecError> {
     }
 
     let canonical = CanonicalSpec::parse(&json!(spec).to_string())?;
-    peer_model::spec::parse(&canonical.to_string())?;
-    Ok(())
+    let parsed = peer_model::spec::parse(&canonical.to_string())?;
+    Ok(parsed.task.container.rejection)
 }
 
 #[cfg(test)]
@@ -59,7 +78,7 @@ mod tests {
             stack: "st".to_owned(),
         };
         let stack = args.load(&mut crate::testing::console(false).0).unwrap();
-        check_services(&stack)
+        check_project(&stack)
     }
 
     #[test]
@@ -70,6 +89,13 @@ mod tests {
 
         let expected = "services.nightly.deploy.labels: peer.schedule: only a job";
         assert!(error.message().starts_with(expected), "{error:?}");
+    }
+
+    #[test]
+    fn project_whose_tasks_would_be_rejected_is_refused() {
+        let error = check("services: {web: {image: x, volumes: ['d:/data']}}").unwrap_err();
+
+        assert!(error.message().contains("no task could start"), "{error:?}");
     }
 
     #[test]
