@@ -38,7 +38,13 @@ Examples:
 pub struct FolderArgs {
     /// Path to a Compose file, or - for standard input; later files override earlier ones [default:
     /// compose.yaml or docker-compose.yml in this folder or above it]
-    #[arg(short = 'c', long = "compose-file", value_name = "FILE")]
+    #[arg(
+        short = 'c',
+        short_alias = 'f',
+        alias = "file",
+        long = "compose-file",
+        value_name = "FILE"
+    )]
     files: Vec<PathBuf>,
     /// Enable the services of a profile
     #[arg(long, value_name = "NAME")]
