@@ -107,6 +107,7 @@ fn parse_service(root: &JsonCursor<'_>, findings: &mut Findings) -> Result<Servi
     spec.backup = parse_backup(&spec)?;
     spec.pre_start = parse_pre_start(&spec)?;
     check_storage(&spec, &mut findings.warnings)?;
+    check_time_zone(&spec, findings);
     check_port_labels(&spec, findings)?;
     spec.task.container.host_port_addresses = check_private_ports(&spec)?;
 
@@ -122,6 +123,22 @@ fn parse_service(root: &JsonCursor<'_>, findings: &mut Findings) -> Result<Servi
     }
 
     Ok(spec)
+}
+
+/// Warns about a job that has a time zone only in its environment.
+fn check_time_zone(spec: &ServiceSpec, findings: &mut Findings) {
+    let label = super::SCHEDULE_TIMEZONE_LABEL;
+    if spec.schedule.is_none() || spec.labels.contains_key(label) {
+        return;
+    }
+
+    let mut variables = spec.task.container.env.iter();
+    if variables.any(|variable| variable.starts_with("TZ=") && !variable.ends_with("UTC")) {
+        findings.warn(SpecError::in_label(
+            label,
+            "not set, so the schedule is in UTC, whatever the variable TZ is",
+        ));
+    }
 }
 
 /// Refuses an invalid `peer.port.*` label, and warns about one that has no effect.
