@@ -20,6 +20,8 @@ use peer_model::task::{Slot, Task, TaskPhase};
 
 /// The maximum length of a task's error in a cause.
 const MAX_ERROR_CHARS: usize = 200;
+/// The exit code of a process that SIGKILL has ended.
+const KILLED_EXIT_CODE: i64 = 128 + 9;
 /// The maximum number of nodes that a warning names.
 const MAX_NAMED_NODES: usize = 3;
 
@@ -62,6 +64,9 @@ impl<'a> ServiceReconciler<'a> {
             for slot in self.tasks.slots() {
                 let verdict = self.slot_verdict(slot, spec, soft_state);
                 self.set_slot_verdict(slot, verdict);
+
+                let was_killed = self.was_predecessor_killed(slot);
+                self.index.set(Mark::PredecessorKilled, slot, was_killed);
             }
             if self.has_all_slots {
                 self.judge_restored_slots();
@@ -202,6 +207,15 @@ impl<'a> ServiceReconciler<'a> {
         } else {
             SlotVerdict::Pending
         }
+    }
+
+    /// Returns whether the current revision has replaced a task that outlasted its grace period.
+    fn was_predecessor_killed(&self, slot: Slot) -> bool {
+        self.tasks
+            .live_in_slot(slot)
+            .filter(|task| task.in_rollout && task.revision == self.service.current)
+            .filter_map(|task| self.tasks.status(task.replaces?))
+            .any(|old| old.phase == TaskPhase::Shutdown && old.exit_code == Some(KILLED_EXIT_CODE))
     }
 
     /// Returns whether the task is up to date. While a rollout is paused, every revision is.
@@ -442,6 +456,15 @@ impl<'a> ServiceReconciler<'a> {
             warnings.push(format!(
                 "{exited_early} out of {slots} tasks exited with code 0 soon after the start, \
                  although the tasks that they replaced had kept running"
+            ));
+        }
+
+        let killed = self.index.count(Mark::PredecessorKilled);
+        let stop_signal = spec.task.container.stop_signal.as_deref();
+        if killed > 0 && !matches!(stop_signal, Some("KILL" | "SIGKILL" | "9")) {
+            warnings.push(format!(
+                "{killed} old tasks were killed after their grace period, which ends their open \
+                 requests: handle the stop signal, or raise stop_grace_period"
             ));
         }
 

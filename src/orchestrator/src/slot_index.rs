@@ -53,6 +53,8 @@ pub(super) enum Mark {
     Completed,
     /// The slot is `Completed`, but its task has exited soon after it replaced a server.
     ExitedEarly,
+    /// The task that the latest rollout has replaced in the slot had to be killed.
+    PredecessorKilled,
     /// The verdict on the service leaves the slot out, because its node cannot run the task now.
     Skipped,
     /// The job's slot counts against the number of concurrent tasks.

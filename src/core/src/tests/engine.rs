@@ -16,6 +16,8 @@ pub struct Engine {
     pub address: Option<IpAddr>,
     /// The ports on which the containers accept no connections.
     pub closed_ports: BTreeSet<u16>,
+    /// The exit code of a container that is stopped.
+    pub stop_code: i64,
 }
 
 impl Engine {
@@ -25,6 +27,7 @@ impl Engine {
             health: Health::None,
             address: None,
             closed_ports: BTreeSet::new(),
+            stop_code: 0,
         }
     }
 
@@ -62,7 +65,7 @@ impl Engine {
             }
             EngineOp::Stop { name, .. } => {
                 self.containers.get_mut(&name).unwrap().state = ContainerState::Exited {
-                    code: 0,
+                    code: self.stop_code,
                     error: String::new(),
                     at: WallTime(0),
                 };

@@ -525,6 +525,21 @@ fn release_with_closed_target_fails_and_keeps_old_tasks() {
 }
 
 #[test]
+fn update_warns_only_if_an_old_task_had_to_be_killed() {
+    for (stop_code, has_warning) in [(0, false), (143, false), (137, true)] {
+        let spec = spec_json("web", &[SHOP], &[]);
+        let mut edge = Edge::with_running(spec.clone(), Health::None);
+        edge.engine.stop_code = stop_code;
+
+        edge.apply("web", spec.replace("nginx", "caddy")).unwrap();
+        edge.run(90);
+
+        let progress = edge.node.core.query().services().remove(0).progress;
+        assert_eq!(progress.warning.contains("stop_grace_period"), has_warning);
+    }
+}
+
+#[test]
 fn release_that_opens_its_target_late_converges() {
     for health in [Health::None, Health::Healthy] {
         let mut edge = update_to_closed_target(health, "start-first", "pause");
