@@ -4,8 +4,9 @@
 //! generic prefixes are removed first.
 
 /// Generic prefixes that the engine puts before the root cause.
-const GENERIC_PREFIXES: [&str; 8] = [
+const GENERIC_PREFIXES: [&str; 9] = [
     "Error response from daemon: ",
+    "invalid mount config for type \"bind\": ",
     "starting container failed: ",
     "failed to create task for container: ",
     "failed to create shim task: ",
@@ -34,8 +35,8 @@ pub fn shorten(error: &str, max_chars: usize) -> String {
     format!("{kept}…")
 }
 
-/// Returns the fix for an error, if a registry has refused a pull.
-pub fn login_advice(error: &str) -> Option<&'static str> {
+/// Returns the fix for an error, if the engine's text lacks it.
+pub fn advice(error: &str) -> Option<&'static str> {
     /// The words with which the registries and both image stores refuse a pull.
     const DENIALS: [&str; 6] = [
         "no basic auth credentials",
@@ -49,6 +50,12 @@ pub fn login_advice(error: &str) -> Option<&'static str> {
     if DENIALS.iter().any(|denial| error.contains(denial)) {
         return Some(
             "if the image is private, run `docker login`, and repeat with --with-registry-auth",
+        );
+    }
+
+    if error.contains("bind source path does not exist") {
+        return Some(
+            "create the path on the nodes, or set bind.create_host_path in the Compose file",
         );
     }
 
@@ -118,11 +125,16 @@ mod tests {
         let error = "Get \"https://example.com/v2/app/manifests/1\": no basic auth credentials";
 
         assert_eq!(shorten(error, 50), "no basic auth credentials");
-        assert!(
-            login_advice(error)
-                .unwrap()
-                .contains("--with-registry-auth")
-        );
+        assert!(advice(error).unwrap().contains("--with-registry-auth"));
+    }
+
+    #[test]
+    fn missing_bind_source_keeps_its_path_and_names_the_option() {
+        let error =
+            "invalid mount config for type \"bind\": bind source path does not exist: /srv/a";
+
+        assert!(shorten(error, 50).ends_with("/srv/a"));
+        assert!(advice(error).unwrap().contains("create_host_path"));
     }
 
     #[test]

@@ -54,7 +54,8 @@ impl CrashHistory {
     /// that has recovered never does.
     pub fn observe(&mut self, tasks: &[Task], now: Instant) {
         for task in tasks {
-            if task.status.state != TaskState::Failed {
+            // A node retries a rejected task just as indefinitely.
+            if !matches!(task.status.state, TaskState::Failed | TaskState::Rejected) {
                 continue;
             }
 

@@ -47,7 +47,7 @@ pub const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(20);
 const VERDICT_SLACK: Duration = Duration::from_secs(1);
 const HINT_LINE: &str = "hint";
 const NODE_LINE: &str = "lost node";
-const LOGIN_LINE: &str = "registry";
+const FIX_LINE: &str = "fix";
 const RECOVERY_LINE: &str = "to recover";
 /// A rollback that has not converged after this many polls (about 30 s) counts as stalled, even if
 /// no task reports an error.
@@ -288,8 +288,8 @@ fn show_hints(display: &mut ProgressDisplay, services: &[WatchedService]) {
     }
 
     for service in services {
-        if let Some(advice) = task_error::login_advice(&service.watcher.full_task_error) {
-            display.set(LOGIN_LINE, advice);
+        if let Some(advice) = task_error::advice(&service.watcher.full_task_error) {
+            display.set(FIX_LINE, advice);
         }
     }
 }
@@ -647,8 +647,8 @@ impl<'a> ServiceWatcher<'a> {
         if let Some(error) = counts.full_task_error() {
             error.clone_into(&mut self.full_task_error);
         }
-        if let Some(advice) = task_error::login_advice(&self.full_task_error) {
-            self.display.set(LOGIN_LINE, advice);
+        if let Some(advice) = task_error::advice(&self.full_task_error) {
+            self.display.set(FIX_LINE, advice);
         }
 
         let is_stalled = counts.has_task_error() || self.is_rollback_stalled(counts);
