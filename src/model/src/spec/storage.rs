@@ -530,6 +530,8 @@ pub(super) fn check_storage(
         ));
     }
 
+    warn_about_mounts_without_backup(spec, warnings);
+
     for (field, config) in [
         ("UpdateConfig.Order", &spec.update),
         ("RollbackConfig.Order", &spec.rollback),
@@ -544,6 +546,26 @@ pub(super) fn check_storage(
     }
 
     Ok(())
+}
+
+/// Warns about each writable bind mount that the service's backups leave out.
+fn warn_about_mounts_without_backup(spec: &ServiceSpec, warnings: &mut Vec<Warning>) {
+    // A service without a bound volume has a warning of its own.
+    if spec.backup.is_none() || !spec.binds_volumes() {
+        return;
+    }
+
+    for mount in &spec.task.container.mounts {
+        let holds_data = !mount.read_only && mount.storage(spec) == Storage::Local;
+        if holds_data && mount.kind == MountKind::Bind {
+            let message = format!(
+                "the backups of {} leave out the bind mount at {}: use a named volume for it, or \
+                 mount it read-only",
+                spec.name, mount.target
+            );
+            warnings.push(Warning::new(WarningCode::General, message));
+        }
+    }
 }
 
 /// Checks that the label at the JSON path `field` is absent, `true` or `false`.
