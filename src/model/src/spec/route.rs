@@ -405,7 +405,11 @@ impl<'a> Options<'a> {
         let protocol = match self.get("protocol") {
             None | Some("http") => AppProtocol::Http,
             Some("h2c") => AppProtocol::H2c,
-            Some(other) => return Err(invalid("protocol", other, "expected http or h2c")),
+            Some(other) => {
+                let reason = "expected http or h2c, because a route connects without TLS; use the \
+                              container's HTTP port, or publish its TLS port";
+                return Err(invalid("protocol", other, reason));
+            }
         };
 
         let mut options = PortOptions {
