@@ -34,8 +34,8 @@ use peer_model::network::{manages_own_network, outside_dns_servers};
 use peer_model::probes;
 use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::record::{Hlc, Key, RevisionId};
-use peer_model::spec::ServiceSpec;
 use peer_model::spec::template::{self, TemplateContext};
+use peer_model::spec::{STACK_LABEL, ServiceSpec};
 use peer_model::task::{DesiredState, Task, TaskPhase, TaskStatus};
 use peer_network::builder::{ServiceInput, TableBuilder, TaskInput};
 use peer_network::table::{AmbiguousName, DnsClient, Peer, Transport};
@@ -48,8 +48,6 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 const SHORT_ID_LEN: usize = 12;
 /// The maximum number of the [`hostnames_on_networks`].
 const MAX_HIDDEN_HOSTNAMES: usize = 256;
-/// The service label that holds the name of the stack.
-const STACK_LABEL: &str = "com.docker.stack.namespace";
 
 /// The network table of a node that takes part in the cluster network, and its inputs.
 pub struct NetworkRoutes {

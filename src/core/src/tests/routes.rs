@@ -540,6 +540,31 @@ fn update_warns_only_if_an_old_task_had_to_be_killed() {
 }
 
 #[test]
+fn rollback_of_a_failed_deploy_is_reported_until_the_next_change() {
+    let in_stack = r#""Labels": {"com.docker.stack.namespace": "shop", "#;
+    let spec = spec_json("web", &[SHOP], &[]).replace(r#""Labels": {"#, in_stack);
+    let mut edge = Edge::with_running(spec.clone(), Health::None);
+    edge.apply("web", spec.replace("8080", "9999")).unwrap();
+    edge.run(65);
+
+    let id = edge.service("web").unwrap().id;
+    let rollback = Request::RollbackService {
+        id,
+        version: None,
+        to: None,
+    };
+    edge.node.request(rollback).unwrap();
+    edge.run(10);
+    assert!(
+        edge.conditions(ConditionKind::RolledBack)
+            .contains("port 9999")
+    );
+
+    edge.apply("web", spec).unwrap();
+    assert_eq!(edge.conditions(ConditionKind::RolledBack), "");
+}
+
+#[test]
 fn release_that_opens_its_target_late_converges() {
     for health in [Health::None, Health::Healthy] {
         let mut edge = update_to_closed_target(health, "start-first", "pause");

@@ -74,7 +74,9 @@ pub use schedule::{
 };
 pub use sealed_env::{env_json, has_env_placeholder, with_env_placeholder, with_restored_env};
 pub use security::{Seccomp, SecurityOptions, SelinuxLabel};
-pub use storage::{DISPOSABLE_LABEL, SHARED_LABEL, STATELESS_LABEL, SecondWriter, VolumeClaim};
+pub use storage::{
+    DISPOSABLE_LABEL, SHARED_LABEL, STACK_LABEL, STATELESS_LABEL, SecondWriter, VolumeClaim,
+};
 
 use crate::generic_resources::GenericResources;
 use crate::object::{FileRef, NetworkRef};

@@ -32,7 +32,7 @@ pub const STATELESS_LABEL: &str = "peer.stateless";
 pub(super) const UNBOUND_LABEL: &str = "com.peer.owner-has-several-slots";
 
 /// Service label with the name of the service's stack.
-const STACK_LABEL: &str = "com.docker.stack.namespace";
+pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 
 /// File system types of the local driver whose data every node can reach.
 const SHARED_FILE_SYSTEMS: [&str; 8] = [

@@ -16,11 +16,12 @@ use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::canary::CanaryOutcome;
 use peer_model::ids::NodeId;
 use peer_model::node::Availability;
+use peer_model::progress::RolloutVerdict;
 use peer_model::record::{Key, RevisionId};
 use peer_model::rollout::Rollout;
 use peer_model::run::{JobRuns, PreStartState};
 use peer_model::service::Service;
-use peer_model::spec::{Mode, ServiceSpec};
+use peer_model::spec::{Mode, STACK_LABEL, ServiceSpec};
 use peer_model::task::{Slot, Task, TaskPhase};
 use peer_model::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet};
@@ -604,8 +605,8 @@ impl<'a> ServiceSurvey<'a> {
         self.describe(ConditionKind::TasksOutdated, &self.outdated, "outdated")
     }
 
-    /// Reports an automatic rollback, until the next change of the service.
-    fn rollback(&self) -> Option<Condition> {
+    /// Returns why the cluster has rolled the last update back, if it has.
+    fn automatic_rollback_cause(&self) -> Option<String> {
         let rollout = self.rollout()?;
         if self.effective == self.service.current || rollout.state.is_paused() {
             return None;
@@ -623,6 +624,32 @@ impl<'a> ServiceSurvey<'a> {
             .filter(|progress| progress.revision == self.service.current)
             .and_then(|progress| progress.rollback_cause.clone())
             .unwrap_or_else(|| self.rollout_failure(rollout));
+
+        Some(cause)
+    }
+
+    /// Returns the failure from which a stack's service was rolled back on request. A failed deploy
+    /// makes that request by itself, often in a pipeline.
+    fn failed_deploy_cause(&self) -> Option<String> {
+        if !self.service.rolled_back || !self.spec.labels.contains_key(STACK_LABEL) {
+            return None;
+        }
+
+        let progress = self.query.cluster.store.progress(self.service.id)?;
+        let reverted = progress
+            .outcome(self.service.before_last_write?)
+            .filter(|outcome| outcome.was_reverted)?;
+        match &reverted.verdict {
+            RolloutVerdict::Paused(cause) | RolloutVerdict::Failed(cause) => Some(cause.clone()),
+            _ => None,
+        }
+    }
+
+    /// Reports the rollback of a failed update, until the next change of the service.
+    fn rollback(&self) -> Option<Condition> {
+        let cause = self
+            .automatic_rollback_cause()
+            .or_else(|| self.failed_deploy_cause())?;
 
         // A canary release can be rejected for its responses, without a failed task.
         let name = &self.service.name;
