@@ -154,8 +154,11 @@ pub fn read(chain_pem: &str, key_pem: &str) -> Result<UnsealedCertificate, SiteC
 
 /// Reads the certificates in a PEM text. Fails if there is none, or if one is malformed.
 pub fn read_certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, SiteCertError> {
+    // `cat` joins two markers if a file lacks its last newline. The parser would skip the second.
+    let text = without_bom(pem).replace("----------BEGIN", "-----\n-----BEGIN");
+
     let mut certificates = Vec::new();
-    for section in CertificateDer::pem_slice_iter(without_bom(pem).as_bytes()) {
+    for section in CertificateDer::pem_slice_iter(text.as_bytes()) {
         let position = certificates.len() + 1;
         let Ok(der) = section else {
             return Err(pem_error(

@@ -151,6 +151,9 @@ fn only_lone_certificate_from_a_ca_lacks_intermediates() {
     let complete = format!("{}{}", site.chain_pem, ca.cert_pem);
     assert!(!lacks(&complete, &site.key_pem));
 
+    let joined = format!("{}{}", site.chain_pem.trim_end(), ca.cert_pem);
+    assert!(!lacks(&joined, &site.key_pem));
+
     let own = self_signed(&["app.example.com"]);
     assert!(!lacks(&own.chain_pem, &own.key_pem));
 }
