@@ -173,6 +173,9 @@ pub fn start(args: StartArgs) -> Result<(), CliError> {
         }
     };
 
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    peer_heap::start_trimming();
+
     let result = runtime()?.block_on(async {
         let mut config = options.resolve()?;
         config.trace_file = args.trace_file;
