@@ -7,8 +7,10 @@ use std::fs;
 
 /// Prints the rules, routes and links of the current network namespace, one item on each line. It
 /// omits what the kernel adds by itself: the state of rate limits, and the link-local IPv6 routes.
-const LIST_KERNEL_STATE: &str = "nft --stateless list ruleset | tr , '\\n' | grep '[0-9a-z]' | \
-     grep -v '[0-9] limit rate'; ip -4 route show table all; ip -oneline link; ip rule";
+/// It also omits the chains `pickN`, a cache with one chain for each number of backends.
+const LIST_KERNEL_STATE: &str = "nft --stateless list ruleset | sed '/chain pick/,/}/d' | \
+     tr , '\\n' | grep '[0-9a-z]' | grep -v '[0-9] limit rate'; \
+     ip -4 route show table all; ip -oneline link; ip rule";
 
 /// The amount of one resource that a node uses.
 pub struct Measurement {
