@@ -249,7 +249,7 @@ CHECKS = [
     ),
     Check("long/lab-faults", lab("faults"), (PROGRAMS,)),
     Check("long/lab-chaos", lab("chaos", "--minutes=4", f"--seed={FRESH_SEED}"), (PROGRAMS,)),
-    Check("long/lab-soak", lab("soak", "--minutes=8", f"--seed={FRESH_SEED}"), (PROGRAMS,)),
+    Check("long/lab-soak", lab("soak", "--minutes=4", f"--seed={FRESH_SEED}"), (PROGRAMS,)),
     Check(
         "long/lab-consistency",
         lab("consistency", "--rounds=6", f"--seed={FRESH_SEED}"),

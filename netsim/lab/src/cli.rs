@@ -411,7 +411,7 @@ pub struct ChaosArgs {
 /// Arguments of `lab soak`.
 #[derive(Debug, clap::Args)]
 pub struct SoakArgs {
-    /// Duration of the run, excluding startup; a run has at least one event of each kind
+    /// Duration of the random events, which follow one event of each kind
     #[arg(long, default_value_t = 60)]
     minutes: u64,
     /// Seed for the changes and the faults

@@ -45,7 +45,7 @@ pub struct SoakConfig {
     pub dir: PathBuf,
     /// Path of the `peer` binary.
     pub peer: PathBuf,
-    /// The time after which no more events start. A run has at least one event of each kind.
+    /// The duration of the random events, which follow one event of each kind.
     pub duration: Duration,
     /// Seed for the events.
     pub seed: u64,
@@ -111,7 +111,8 @@ impl<'a> Soak<'a> {
         self.settle()?;
         let start = usage::measure(&self.site)?;
 
-        while self.started_at.elapsed() < duration {
+        let end = Instant::now() + duration;
+        while Instant::now() < end {
             let kind = Kind::ALL[self.rng.index(Kind::ALL.len())];
             self.run_event(kind)?;
         }
