@@ -141,10 +141,20 @@ impl Process {
 
     /// Like [`Self::failure`], but also ends if the process hangs. A slow upload does not hang.
     pub async fn failure_or_stall(&mut self) -> Error {
-        let pid = self.pid;
+        let stall = self.stall();
         tokio::select! {
             error = self.failure() => error,
-            () = wait_for_stall(pid) => Error::Storage(format!("no data has moved for {} s", STALL_TIME.as_secs())),
+            error = stall => error,
+        }
+    }
+
+    /// Returns a future that ends once the process hangs. Poll it only while waiting for restic.
+    pub fn stall(&self) -> impl Future<Output = Error> + use<> {
+        let pid = self.pid;
+
+        async move {
+            wait_for_stall(pid).await;
+            Error::Storage(format!("no data has moved for {} s", STALL_TIME.as_secs()))
         }
     }
 

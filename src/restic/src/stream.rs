@@ -80,7 +80,13 @@ impl Upload {
             return Err(self.process.failure().await);
         }
 
-        let output = self.process.output().await?;
+        // A small file fits into restic's buffers, so its upload may begin only now.
+        let stall = self.process.stall();
+        let output = tokio::select! {
+            output = self.process.output() => output?,
+            error = stall => return Err(error),
+        };
+
         let last_line = output.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
         let summary: Summary = serde_json::from_slice(last_line.unwrap_or_default())?;
         check_size(self.bytes, summary.total_bytes_processed)?;
@@ -116,7 +122,13 @@ impl Download {
     /// Returns the next part. Returns `None` only after the whole file.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         let mut part = BytesMut::with_capacity(PART_BYTES);
-        if self.process.output.read_buf(&mut part).await? > 0 {
+        let stall = self.process.stall();
+        let length = tokio::select! {
+            length = self.process.output.read_buf(&mut part) => length?,
+            error = stall => return Err(error),
+        };
+
+        if length > 0 {
             self.bytes += part.len() as u64;
             return Ok(Some(part.freeze()));
         }

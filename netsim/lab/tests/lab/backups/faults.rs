@@ -250,6 +250,17 @@ fn hanging_storage_does_not_keep_task_stopped() {
 }
 
 #[test]
+fn hanging_storage_ends_backup_that_fits_into_buffers() {
+    let mut site = Site::with_volume();
+    site.in_volume(NODE, "data", "head -c 24M /dev/urandom >file");
+
+    let output = site.run_and_kill("volume backup data", Victim::FrozenServer);
+
+    assert!(output_text(&output).contains("no data has moved"));
+    site.tear_down();
+}
+
+#[test]
 fn drain_during_backup_resumes_task_with_its_data() {
     let site = Site::with_volume();
     let checksum = site.write_data();
