@@ -1105,3 +1105,25 @@ async fn new_service_starts_on_the_only_node_that_has_its_volume() {
         "{output:?}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_service_warns_if_it_may_miss_an_existing_volume() {
+    let mut cli = CliHarness::start(PEER, 3).await;
+    wait_for_three_voters(&cli).await;
+    engine(&cli, 1).set_volume("media", &archive(1));
+
+    let create = "service create -d --replicas 2 --mount src=media,dst=/d demo/greeter:1";
+    let output = cli.try_run(0, create).await;
+    assert!(output.stderr.contains("exists on node2"), "{output:?}");
+
+    cli.demo.kill(2).await;
+    cli.wait_for_output(0, "node ls", |text| text.contains("Down"))
+        .await;
+
+    let create = "service create -d --mount src=data,dst=/d demo/greeter:1";
+    let output = cli.try_run(0, create).await;
+    assert!(
+        output.stderr.contains("already exist on node3"),
+        "{output:?}"
+    );
+}

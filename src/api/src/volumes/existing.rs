@@ -37,7 +37,7 @@ pub async fn search(api: &Api, spec_json: &str) -> Result<ExistingVolumes, ApiEr
     let Ok(spec) = spec::parse(spec_json) else {
         return Ok(found);
     };
-    let mut names = BTreeSet::from_iter(spec.plain_claims());
+    let mut names = BTreeSet::from_iter(spec.plain_volumes());
     if names.is_empty() {
         return Ok(found);
     }
@@ -62,6 +62,14 @@ pub async fn search(api: &Api, spec_json: &str) -> Result<ExistingVolumes, ApiEr
         .all(|view| view.service.name != spec.name);
 
     for (name, nodes) in holders {
+        if !spec.plain_claims().contains(&name.as_str()) {
+            if !eligible.is_subset(&nodes) {
+                let fix = "several tasks are not bound to a volume, so add a placement constraint";
+                found.warnings.push(warning(&snapshot, &name, &nodes, fix));
+            }
+            continue;
+        }
+
         let only_choice = nodes
             .intersection(&eligible)
             .next()
@@ -71,7 +79,13 @@ pub async fn search(api: &Api, spec_json: &str) -> Result<ExistingVolumes, ApiEr
             // The task can run nowhere else.
             Some(_) if eligible.len() == 1 => {}
             Some(node) if is_new => found.bindings.push((name, *node)),
-            _ => found.warnings.push(warning(&snapshot, &name, &nodes)),
+            _ => {
+                let fix = format!(
+                    "check `peer volume ls`, and select the data with `peer volume move --no-copy \
+                     {name} NODE`"
+                );
+                found.warnings.push(warning(&snapshot, &name, &nodes, &fix));
+            }
         }
     }
     Ok(found)
@@ -106,8 +120,14 @@ async fn find_holders(
     warnings: &mut Vec<Warning>,
 ) -> BTreeMap<String, BTreeSet<NodeId>> {
     let deadline = Instant::now() + SEARCH_TIMEOUT;
+    let mut unchecked = Vec::new();
     let mut queries = Vec::new();
-    for endpoint in snapshot.nodes.iter().filter_map(Endpoint::of) {
+    for node in &snapshot.nodes {
+        let Some(endpoint) = Endpoint::of(node) else {
+            unchecked.push(snapshot.hostname(node.id));
+            continue;
+        };
+
         queries.push(async move {
             let listed = timeout_at(deadline, transfer::list(api, &endpoint)).await;
             (endpoint, listed)
@@ -115,7 +135,6 @@ async fn find_holders(
     }
 
     let mut holders: BTreeMap<String, BTreeSet<NodeId>> = BTreeMap::new();
-    let mut unchecked = Vec::new();
     let mut responses = stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES);
     while let Some((endpoint, listed)) = responses.next().await {
         let Ok(Ok(volumes)) = listed else {
@@ -144,13 +163,12 @@ async fn find_holders(
     holders
 }
 
-fn warning(snapshot: &Snapshot, name: &str, nodes: &BTreeSet<NodeId>) -> Warning {
+fn warning(snapshot: &Snapshot, name: &str, nodes: &BTreeSet<NodeId>, fix: &str) -> Warning {
     let mut hostnames = Vec::from_iter(nodes.iter().map(|node| snapshot.hostname(*node)));
     hostnames.sort();
 
     let message = format!(
-        "volume {name} already exists on {}, but the task may start without that data: check \
-         `peer volume ls`, and select the data with `peer volume move --no-copy {name} NODE`",
+        "volume {name} already exists on {}, but a task may start without that data: {fix}",
         hostnames.join(", ")
     );
     Warning::new(WarningCode::General, message)

@@ -216,9 +216,17 @@ impl ServiceSpec {
         claims
     }
 
-    /// Returns the names of the [claimed](Self::volume_claims) volumes that hold their own data and
-    /// have no template in their name.
+    /// Returns the [plain volumes](Self::plain_volumes) that are [claimed](Self::volume_claims).
     pub fn plain_claims(&self) -> Vec<&str> {
+        if !self.has_one_slot() {
+            return Vec::new();
+        }
+        self.plain_volumes()
+    }
+
+    /// Returns the names of the node-local volumes that hold their own data and have no template in
+    /// their name. A global service has none, because its data belongs to each node.
+    pub fn plain_volumes(&self) -> Vec<&str> {
         if matches!(self.mode, Mode::Global | Mode::GlobalJob) {
             return Vec::new();
         }
@@ -230,7 +238,7 @@ impl ServiceSpec {
                     .volume_option("/DriverConfig/Options/device")
                     .is_none()
             })
-            .filter_map(|mount| mount.claimed_source(self, self.has_one_slot()))
+            .filter_map(|mount| mount.claimed_source(self, true))
             .filter(|name| is_valid_volume_name(name))
             .collect()
     }
