@@ -170,6 +170,9 @@ async fn move_copies_all_volumes_of_task_and_overwrites_only_on_request() {
     cli.try_run(0, "volume move data node1")
         .await
         .expect_error("node1 cannot run the tasks of volume data");
+    cli.try_run(0, "volume move data node1")
+        .await
+        .expect_error("`peer deploy --detach`");
     cli.try_run(0, "volume move data node9")
         .await
         .expect_error("no such node: node9");
@@ -227,6 +230,7 @@ async fn move_fails_and_resumes_task_when_destination_is_drained_during_copy() {
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success(), "{errors}");
     assert!(errors.contains("node3 cannot run the tasks"), "{errors}");
+    assert!(!errors.contains("--detach"), "{errors}");
 
     cli.run(0, "node update --availability active node3").await;
     assert_move_can_be_repeated(&cli).await;

@@ -109,6 +109,11 @@ pub enum VolumeError {
     )]
     StopNotSaved(String),
     #[error(
+        "{host} cannot run the tasks of volume {volume}: the node is not ready and active; check \
+         `peer node ls`, or choose another node"
+    )]
+    DestinationUnavailable { volume: String, host: String },
+    #[error(
         "{host} cannot run the tasks of volume {volume}: {reason}; choose another node, or first \
          change the service with `peer deploy --detach` or `peer service update --detach`, which \
          then waits for the move"
@@ -232,6 +237,11 @@ impl VolumeError {
                 host,
                 reason,
             },
+            Self::DestinationUnavailable { volume, host } => Self::UnsuitableForImport {
+                volume,
+                host,
+                reason: "the node is not ready and active".to_owned(),
+            },
             other => other,
         }
     }
@@ -275,6 +285,7 @@ impl From<VolumeError> for ApiError {
             | Busy(_)
             | HoldLost(_)
             | AddedDuringMove(_)
+            | DestinationUnavailable { .. }
             | Unsuitable { .. }
             | NoDestination(_) => StatusCode::CONFLICT,
             Upload(_) | Compressed { .. } | InvalidArchive(_) | Cancelled => {

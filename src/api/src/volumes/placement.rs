@@ -182,6 +182,10 @@ pub fn rank_nodes(
     for node in nodes.values() {
         let host = node.description.hostname.clone();
         let endpoint = match unsuitable_reason(&mut scheduler, node, &services) {
+            _ if !node.is_ready() => Err(VolumeError::DestinationUnavailable {
+                volume: name.to_owned(),
+                host,
+            }),
             Some(reason) => Err(VolumeError::Unsuitable {
                 volume: name.to_owned(),
                 host,
@@ -246,10 +250,6 @@ fn unsuitable_reason(
             return Some(error.to_string());
         }
         scheduler.reserve(node.id, view.service.id, &view.spec);
-    }
-
-    if !node.is_ready() {
-        return Some("the node is not ready and active".to_owned());
     }
 
     None
