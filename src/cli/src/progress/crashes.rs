@@ -78,13 +78,17 @@ impl CrashHistory {
         let task = self.crashed_task.as_ref().filter(|_| self.is_overdue)?;
 
         let message = format!(
-            "the tasks of service {name} have kept crashing for {} minutes: {}",
+            "the tasks of service {name} have kept failing for {} minutes: {}",
             CRASH_TIMEOUT.as_secs() / 60,
             task.status.plain_error()
         );
-        Some(CliError::new(message).hint(format!(
-            "see the logs with: peer service logs {name}; to wait longer, set --timeout"
-        )))
+
+        // A rejected task never had a container, so it has no log.
+        let advice = match task.status.state {
+            TaskState::Rejected => "see the tasks with: peer service ps --no-trunc",
+            _ => "see the logs with: peer service logs",
+        };
+        Some(CliError::new(message).hint(format!("{advice} {name}; to wait longer, set --timeout")))
     }
 }
 
