@@ -441,7 +441,16 @@ pub fn parse_env_file(
         {
             raw.push('\n');
             raw.push_str(next);
-            parsed = parse_env_value(&raw, &variables);
+
+            // Parsing the whole value after each line would take quadratic time.
+            let ends_value = if raw.starts_with('"') {
+                unescape_until_quote(next).is_ok()
+            } else {
+                next.contains('\'')
+            };
+            if ends_value {
+                parsed = parse_env_value(&raw, &variables);
+            }
         }
 
         let value = parsed.map_err(|reason| EnvFileError::new(file, index + 1, reason))?;
