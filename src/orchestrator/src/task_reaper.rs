@@ -93,13 +93,29 @@ impl ServiceReconciler<'_> {
                 probes::hit("a task from before the clock was set back was pruned first");
             }
 
-            let newest_first = history.iter().rev();
-            to_delete.extend(newest_first.skip(keep_count).map(|entry| entry.id));
+            let kept_failure = self.latest_failure_of_schedule(&history);
+            for entry in history.iter().rev().skip(keep_count) {
+                if Some(entry.id) != kept_failure {
+                    to_delete.push(entry.id);
+                }
+            }
         }
 
         for id in to_delete {
             self.tasks.remove(id);
         }
+    }
+
+    /// Returns the newest unsuccessful task in the sorted `history` of a scheduled job. Later runs
+    /// would otherwise displace its log before an operator has read it.
+    fn latest_failure_of_schedule(&self, history: &[HistoryEntry]) -> Option<TaskId> {
+        let spec = self.specs.get(&self.target_revision());
+        if spec.is_none_or(|spec| spec.schedule.is_none()) {
+            return None;
+        }
+
+        let mut newest_first = history.iter().rev().map(|entry| entry.id);
+        newest_first.find(|id| self.phase(*id) != TaskPhase::Complete)
     }
 
     /// Returns whether the task has completed in a job's current run, or has a grant. Such tasks

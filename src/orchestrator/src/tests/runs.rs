@@ -73,6 +73,19 @@ fn instant_runs_once_although_leader_changes_at_every_step() {
 }
 
 #[test]
+fn latest_failed_task_outlives_successful_runs() {
+    let mut harness = scheduled("fails", json!({}));
+    harness.run_for(22 * SECOND);
+
+    harness.deploy_spec(scheduled_spec("succeeds", json!({})));
+    harness.run_for(100 * SECOND);
+
+    let is_kept = |index: usize| harness.tasks.contains_key(&harness.runs.started[index]);
+    assert_eq!([0, 1, 2].map(is_kept), [false, true, false]);
+    assert_eq!(harness.run_outcomes()[2..], [Some(Succeeded); 10]);
+}
+
+#[test]
 fn suspended_schedule_starts_nothing() {
     let mut harness = scheduled("succeeds", json!({"peer.schedule.suspend": "true"}));
     harness.run_for(12 * SECOND);
