@@ -539,13 +539,13 @@ fn update_warns_only_if_an_old_task_had_to_be_killed() {
     }
 }
 
-#[test]
-fn rollback_of_a_failed_deploy_is_reported_until_the_next_change() {
+/// Rolls a bad deploy back after `secs` seconds, and expects a condition with this `cause`.
+fn assert_rollback_is_reported(secs: u64, cause: &str) {
     let in_stack = r#""Labels": {"com.docker.stack.namespace": "shop", "#;
     let spec = spec_json("web", &[SHOP], &[]).replace(r#""Labels": {"#, in_stack);
     let mut edge = Edge::with_running(spec.clone(), Health::None);
     edge.apply("web", spec.replace("8080", "9999")).unwrap();
-    edge.run(65);
+    edge.run(secs);
 
     let id = edge.service("web").unwrap().id;
     let rollback = Request::RollbackService {
@@ -555,13 +555,20 @@ fn rollback_of_a_failed_deploy_is_reported_until_the_next_change() {
     };
     edge.node.request(rollback).unwrap();
     edge.run(10);
-    assert!(
-        edge.conditions(ConditionKind::RolledBack)
-            .contains("port 9999")
-    );
+    assert!(edge.conditions(ConditionKind::RolledBack).contains(cause));
 
     edge.apply("web", spec).unwrap();
     assert_eq!(edge.conditions(ConditionKind::RolledBack), "");
+}
+
+#[test]
+fn rollback_of_a_failed_deploy_is_reported_until_the_next_change() {
+    assert_rollback_is_reported(65, "port 9999");
+}
+
+#[test]
+fn rollback_of_a_timed_out_deploy_is_reported_until_the_next_change() {
+    assert_rollback_is_reported(5, "had not converged");
 }
 
 #[test]

@@ -639,8 +639,14 @@ impl<'a> ServiceSurvey<'a> {
         let reverted = progress
             .outcome(self.service.before_last_write?)
             .filter(|outcome| outcome.was_reverted)?;
+        let spec = self.query.cluster.specs.get(reverted.revision)?;
+
         match &reverted.verdict {
             RolloutVerdict::Paused(cause) | RolloutVerdict::Failed(cause) => Some(cause.clone()),
+            // The deploy has timed out. For a canary release, an early rollback is a normal result.
+            RolloutVerdict::Superseded if spec.canary.is_none() => {
+                Some("it had not converged".to_owned())
+            }
             _ => None,
         }
     }
