@@ -307,6 +307,29 @@ pub fn shared_route_warning(
     Some(Warning::new(WarningCode::General, text))
 }
 
+/// Returns a warning if an update replaces the tasks and also moves a route to a new target port.
+/// The route changes at once, while the old tasks still run.
+pub fn changed_target_warning(old: &ServiceSpec, new: &ServiceSpec) -> Option<Warning> {
+    if old.task.container == new.task.container {
+        return None;
+    }
+
+    let old_routes = by_address(&old.routes);
+    let old_targets = old.route_targets();
+    let target = new
+        .routes
+        .iter()
+        .filter(|route| old_routes.contains_key(&address(route)))
+        .filter_map(|route| Some(route.proxy()?.target))
+        .find(|target| !old_targets.contains(target))?;
+
+    let text = format!(
+        "a route moves to port {target} at once, so its requests fail until a task listens there: \
+         to change a port without a gap, first deploy a release that listens on both"
+    );
+    Some(Warning::new(WarningCode::General, text))
+}
+
 /// Returns one warning for each reason why hosts of the service `id` get no certificate.
 pub fn certificate_warnings(
     id: ServiceId,

@@ -572,6 +572,27 @@ fn rollback_of_a_timed_out_deploy_is_reported_until_the_next_change() {
 }
 
 #[test]
+fn update_warns_only_if_it_changes_both_tasks_and_target() {
+    for (image, port, has_warning) in [
+        ("caddy", "8080", false),
+        ("nginx", "3000", false),
+        ("caddy", "3000", true),
+    ] {
+        let mut edge = Edge::new();
+        let spec = spec_json("web", &[SHOP], &[]);
+        edge.apply("web", spec.clone()).unwrap();
+
+        let changed = spec.replace("nginx", image).replace("8080", port);
+        let warnings = edge.apply("web", changed).unwrap().warnings;
+
+        assert_eq!(
+            format!("{warnings:?}").contains("listens on both"),
+            has_warning
+        );
+    }
+}
+
+#[test]
 fn release_that_opens_its_target_late_converges() {
     for health in [Health::None, Health::Healthy] {
         let mut edge = update_to_closed_target(health, "start-first", "pause");
