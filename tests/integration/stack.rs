@@ -344,3 +344,19 @@ async fn diff_and_dashboard_find_new_image_under_the_same_tag() {
     assert!(inspected.contains(&id), "{inspected}");
     cli.demo.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deploy_warns_that_it_resumes_a_suspended_job() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let schedule = "mode: replicated-job, labels: {peer.schedule: '0 0 29 2 *'}";
+    let services = [format!(
+        "job: {{image: 'demo/greeter:1', deploy: {{{schedule}}}}}"
+    )];
+    deploy(&cli, "st", "-d", &services).await;
+    cli.run(0, "service update -d --schedule-suspend st_job")
+        .await;
+
+    let output = deploy(&cli, "st", "-d", &services).await;
+
+    assert!(output.stderr.contains("suspended job st_job"), "{output:?}");
+}

@@ -9,7 +9,7 @@ use crate::console::Console;
 use crate::error::CliError;
 use crate::image;
 use crate::network::network_names;
-use crate::runs::has_hook;
+use crate::runs::{has_hook, is_suspended};
 use crate::spec_diff::{Difference, differences};
 use crate::table::natural_cmp;
 use base64::Engine;
@@ -22,7 +22,7 @@ use peer_compose::{
     Condition, Content, FileKind, FileObject, IMAGE_LABEL, Stack, is_predefined_network,
 };
 use peer_model::network::OVERLAY;
-use peer_model::spec::SCHEDULE_LABEL;
+use peer_model::spec::{SCHEDULE_LABEL, SCHEDULE_SUSPEND_LABEL};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The changes that make the cluster match the Compose files.
@@ -172,6 +172,7 @@ pub async fn plan<'a>(
         let action = match old {
             None => ServiceAction::Create,
             Some(old) => {
+                warn_about_resumed_schedule(&service.spec, old, console);
                 keep_force_update(&mut service.spec, old);
                 let changes = differences(&old.spec, &versions.spec_of(&service), &names);
 
@@ -198,6 +199,17 @@ pub async fn plan<'a>(
         services,
         obsolete: obsolete_services(stack, &deployed),
     })
+}
+
+/// Warns if files that do not mention a suspension end it. An operator may have set it by hand.
+fn warn_about_resumed_schedule(spec: &ServiceSpec, old: &Service, console: &mut Console) {
+    if is_suspended(&old.spec) && spec.label(SCHEDULE_SUSPEND_LABEL).is_none() {
+        console.warn(&format!(
+            "a deploy resumes the suspended job {}: to keep it suspended, add \
+             {SCHEDULE_SUSPEND_LABEL}=true to its deploy.labels",
+            old.name()
+        ));
+    }
 }
 
 /// Keeps the counter of `service update --force`. Changing it would replace all tasks.
