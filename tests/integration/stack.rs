@@ -360,3 +360,22 @@ async fn deploy_warns_that_it_resumes_a_suspended_job() {
 
     assert!(output.stderr.contains("suspended job st_job"), "{output:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dry_run_warns_only_about_addresses_of_other_stacks() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let ports = format!("ports: ['{}:5000']", crate::support::free_port());
+    deploy(&cli, "first", "-d", &[greeter("web", &ports)]).await;
+
+    for (stack, has_warning) in [("first", false), ("second", true)] {
+        let output = cli
+            .try_run(0, &format!("deploy --dry-run -c c.yml {stack}"))
+            .await;
+
+        assert_eq!(
+            output.stderr.contains("first_web has it"),
+            has_warning,
+            "{output:?}"
+        );
+    }
+}

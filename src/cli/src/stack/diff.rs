@@ -2,15 +2,15 @@
 
 use super::plan::{self, ObjectAction, Plan, ServiceAction, ServicePlan};
 use super::report::Format;
-use super::sequence::check_kept_services;
+use super::sequence::{check_distinct_routes, check_kept_services, warn_about_taken_addresses};
 use super::{ComposeArgs, DiffArgs};
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
 use crate::spec_diff::Difference;
-use peer_api_types::ServiceSpec;
+use peer_api_types::{Service, ServiceSpec};
 use peer_compose::{FileKind, Stack};
-use peer_model::spec::PRE_START_LABEL;
+use peer_model::spec::{PRE_START_LABEL, STACK_LABEL};
 use serde::Serialize;
 
 /// The result for `--format`.
@@ -99,6 +99,11 @@ pub async fn compare(
     console: &mut Console,
 ) -> Result<bool, CliError> {
     let plan = plan::plan(stack, args, client, console).await?;
+    check_distinct_routes(&plan.services)?;
+
+    let mut others: Vec<Service> = client.get("/services").await?;
+    others.retain(|service| service.spec.label(STACK_LABEL) != Some(args.stack.as_str()));
+    warn_about_taken_addresses(&plan, &others, console);
 
     let refusal = check_kept_services(&plan).err();
     if let Some(refusal) = &refusal {

@@ -427,6 +427,27 @@ pub fn check_kept_services(plan: &Plan<'_>) -> Result<(), CliError> {
     Ok(())
 }
 
+/// Warns about the ports and routes of the plan that a service outside the stack already has.
+pub fn warn_about_taken_addresses(plan: &Plan<'_>, others: &[Service], console: &mut Console) {
+    let mut owners = BTreeMap::new();
+    for other in others {
+        for address in ingress_addresses(&other.spec) {
+            owners.insert(address, other.name());
+        }
+    }
+
+    for next in &plan.services {
+        for address in ingress_addresses(&next.service.spec) {
+            if let Some(owner) = owners.get(&address) {
+                console.warn(&format!(
+                    "service {} cannot get {address}, because service {owner} has it",
+                    next.service.name
+                ));
+            }
+        }
+    }
+}
+
 /// Describes the ports and routes that a spec has on all nodes, such as `port 80/tcp`.
 fn ingress_addresses(spec: &ServiceSpec) -> Vec<String> {
     spec.ports()
