@@ -57,6 +57,17 @@ fn unreachable(error: impl ToString) -> CommandError {
     CommandError::Unreachable(error.to_string())
 }
 
+/// Converts the engine's reason for not starting a command. If the container exits during the
+/// request, only the text says so.
+fn start_error(message: &str) -> CommandError {
+    const EXITED: [&str; 3] = ["is not running", "in a stopped", "that has stopped"];
+
+    if EXITED.iter().any(|text| message.contains(text)) {
+        return CommandError::NoTask;
+    }
+    CommandError::NotStarted(message.to_owned())
+}
+
 /// The container in which the commands of a backup run.
 pub struct TaskContainer<'a> {
     api: &'a Api,
@@ -131,7 +142,7 @@ impl<'a> TaskContainer<'a> {
         }
 
         let error: ErrorBody = read_json(response).await?;
-        Err(CommandError::NotStarted(error.message))
+        Err(start_error(&error.message))
     }
 }
 
@@ -216,7 +227,7 @@ impl TaskCommand {
         }
         if is_at_start && self.held_back.starts_with(START_FAILURE) {
             let message = String::from_utf8_lossy(&self.held_back);
-            return Err(CommandError::NotStarted(message.trim().to_owned()));
+            return Err(start_error(message.trim()));
         }
 
         let data_bytes = self
@@ -274,5 +285,19 @@ impl TaskCommand {
                 .drain(..self.errors.len().saturating_sub(QUOTED_BYTES));
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn container_that_exits_during_the_start_counts_as_missing_task() {
+        let exited = "Container 4612 is not running: Exited (137) Less than a second ago";
+        assert!(matches!(start_error(exited), CommandError::NoTask));
+
+        let no_shell = "OCI runtime exec failed: exec: \"sh\": executable file not found";
+        assert!(matches!(start_error(no_shell), CommandError::NotStarted(_)));
     }
 }
