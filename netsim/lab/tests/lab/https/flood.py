@@ -111,10 +111,18 @@ def flood_websockets(count):
     connections = []
     for number in range(count):
         connection = context.wrap_socket(connect(), server_hostname=HOST)
-        connection.sendall(request.encode())
-        response = connection.recv(4096)
-        assert response.startswith(b"HTTP/1.1 101"), f"WebSocket {number}: {response}"
-        connections.append(connection)
+        try:
+            connection.sendall(request.encode())
+            response = connection.recv(4096)
+        except OSError:
+            response = b""
+
+        # The newest connection of the flood is evicted first, possibly before its response.
+        if response:
+            assert response.startswith(b"HTTP/1.1 101"), f"WebSocket {number}: {response}"
+            connections.append(connection)
+
+    assert len(connections) >= 0.9 * count, f"only {len(connections)} WebSockets were opened"
 
 
 if KIND == "websockets":
