@@ -17,11 +17,14 @@ use peer_model::progress::{Outcome, Progress, RolloutVerdict};
 use peer_model::rollout::{Rollout, RolloutState};
 use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::task::{Slot, Task, TaskPhase};
+use std::time::Duration;
 
 /// The maximum length of a task's error in a cause.
 const MAX_ERROR_CHARS: usize = 200;
 /// The exit code of a process that SIGKILL has ended.
 const KILLED_EXIT_CODE: i64 = 128 + 9;
+/// How long a verdict waits for the exit code of a stopped task. A removed container has none.
+const EXIT_CODE_WAIT: Duration = Duration::from_secs(2);
 /// The maximum number of nodes that a warning names.
 const MAX_NAMED_NODES: usize = 3;
 
@@ -199,14 +202,38 @@ impl<'a> ServiceReconciler<'a> {
             return verdict;
         }
 
+        if soft_state.was_stable_before_term(newest.id) {
+            return SlotVerdict::Stable;
+        }
+        if self.awaits_exit_code_of_predecessor(&newest, soft_state) {
+            return SlotVerdict::Pending;
+        }
+
         let since = soft_state.running_since(newest.id);
-        if soft_state.was_stable_before_term(newest.id)
-            || self.is_overdue(Some(slot), since, monitor)
-        {
+        if self.is_overdue(Some(slot), since, monitor) {
             SlotVerdict::Stable
         } else {
             SlotVerdict::Pending
         }
+    }
+
+    /// Returns whether it is too early for [`Self::was_predecessor_killed`]. A node reports a stop
+    /// first, and the exit code after its next listing.
+    fn awaits_exit_code_of_predecessor(&mut self, task: &Task, soft_state: &SoftState) -> bool {
+        let Some(id) = task.replaces.filter(|_| task.in_rollout) else {
+            return false;
+        };
+        let Some(old) = self.tasks.status(id) else {
+            return false;
+        };
+
+        let was_stopped = old.phase == TaskPhase::Shutdown && old.container_id.is_some();
+        if !was_stopped || old.exit_code.is_some() {
+            return false;
+        }
+
+        let ended = soft_state.ended_since(id);
+        ended.is_some() && !self.is_overdue(Some(task.slot), ended, EXIT_CODE_WAIT)
     }
 
     /// Returns whether the current revision has replaced a task that outlasted its grace period.

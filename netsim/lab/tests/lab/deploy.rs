@@ -78,3 +78,18 @@ fn folder_is_deployed_once_and_crashing_release_rolls_back() {
 
     cluster.tear_down();
 }
+
+#[test]
+fn update_warns_about_the_last_task_that_it_has_killed() {
+    let cluster = Cluster::up(1);
+    cluster.create(1, "web", 9000, &["--env=DEAF=1", "--stop-grace-period=2s"]);
+
+    for order in ["start-first", "stop-first"] {
+        let update = format!("peer service update -q --force --update-order {order} web 2>&1");
+        let output = cluster.run(1, &update);
+
+        assert!(output.contains("were killed"), "{order}: {output}");
+    }
+
+    cluster.tear_down();
+}
