@@ -82,7 +82,7 @@ async fn measure(
             has_warned = result.is_err();
 
             let space = result.ok();
-            let needs_cleanup = space.is_some_and(DiskSpace::needs_cleanup);
+            let needs_cleanup = space.is_some_and(|space| engine.needs_cleanup(space));
             cleanup.send_replace(needs_cleanup.then(|| root.clone()));
             if measurements.send(space).await.is_err() {
                 return;
@@ -131,7 +131,7 @@ async fn remove_images(
     engine.remove_unused_images(root, &in_use).await?;
 
     if let Some(root) = root
-        && root.measure().await?.needs_cleanup()
+        && engine.needs_cleanup(root.measure().await?)
     {
         let essential = agent.query(|core| core.query().essential_images()).await?;
         engine.remove_unused_images(Some(root), &essential).await?;

@@ -1,6 +1,6 @@
 //! Image cleanup and disk pressure, on a real engine with a small file system.
 
-use crate::support::Cluster;
+use crate::support::{Cluster, output_text};
 use netsim_lab::{busybox_image, image};
 
 /// The size of node 2's file system. Pressure starts below 20 MiB.
@@ -199,5 +199,41 @@ fn full_disk_removes_only_unused_pulled_images_and_stops_new_tasks() {
     cluster.wait_running(1, "web", "2", 1);
     cluster.wait_ready(1, 2);
     cluster.wait_until(1, "the spare copy is downloaded", || !is_at_risk());
+    cluster.tear_down();
+}
+
+#[test]
+fn image_that_does_not_fit_makes_room_for_the_next_push() {
+    let cluster = Cluster::up(2);
+    cluster.lab.stop_engine(2).unwrap();
+    cluster.lab.shrink_engine_disk(2, DISK_MIB).unwrap();
+    cluster.lab.start_engine(2).unwrap();
+    cluster.restart_agent(2);
+
+    let dir = cluster.lab.config.dir.display();
+    let push_new_image = |mib: u64| {
+        let script = format!("cd {dir}; truncate -s {mib}M data; tar c data | docker import - app");
+        cluster.run(1, &script);
+
+        let push = ["peer", "image", "push", "app"].map(str::to_owned);
+        cluster.lab.exec(1, &push).unwrap()
+    };
+
+    // The first image is unused now. A load needs twice the size of its image.
+    for mib in [60, 1] {
+        let output = push_new_image(mib);
+        assert!(output.status.success(), "{output:?}");
+    }
+    let refused = output_text(&push_new_image(80));
+    assert!(refused.contains("no space left"), "{refused}");
+
+    cluster.wait_until(2, "the unused image is removed", || {
+        cluster
+            .docker(2, &["images", "-q", "peer.internal/app"])
+            .lines()
+            .count()
+            == 1
+    });
+    cluster.run(1, "peer image push app");
     cluster.tear_down();
 }

@@ -6,7 +6,7 @@
 
 use super::image_ledger::{DownloadedImage, is_tag_of_copy};
 use super::images::uses_containerd_store;
-use super::{CALL_TIMEOUT, DockerEngine, status, to_op_error};
+use super::{CALL_TIMEOUT, DockerEngine, lock, status, to_op_error};
 use bollard::models::SystemInfo;
 use bollard::query_parameters::RemoveImageOptionsBuilder;
 use peer_io_util::clock::wall;
@@ -19,6 +19,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// An image is kept for this long after a task needed it, because its container may not exist yet.
 /// It exceeds the time for which the result of a pull is cached.
@@ -27,6 +28,9 @@ const MIN_IDLE: Duration = Duration::from_secs(15);
 /// A copy from another node or from a push is removed after this time without use, even if the disk
 /// has enough space.
 const MAX_COPY_IDLE: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// How long the disk counts as full after an image did not fit. It covers several cleanups.
+const OUT_OF_SPACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The socket of the system's containerd. It may also be written with the prefix `/var`.
 const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
@@ -191,6 +195,26 @@ impl DockerEngine {
         self.root().await?.measure().await
     }
 
+    /// Returns whether unused images should be removed, given the current `space`.
+    pub fn needs_cleanup(&self, space: DiskSpace) -> bool {
+        // A large image may need more than the thresholds keep free. The engine deletes a failed
+        // download, so no measurement shows that.
+        let out_of_space_at = *lock(&self.inner.out_of_space_at);
+        if out_of_space_at.is_some_and(|time| time.elapsed() < OUT_OF_SPACE_PERIOD) {
+            return true;
+        }
+
+        space.needs_cleanup()
+    }
+
+    /// Causes a cleanup if a pull or a load has failed for lack of space. Returns `error`.
+    pub(super) fn record_download_error(&self, error: OpError) -> OpError {
+        if error.to_string().contains("no space left on device") {
+            *lock(&self.inner.out_of_space_at) = Some(Instant::now());
+        }
+        error
+    }
+
     /// Saves the changes of the ledger of downloaded images, such as the times of their last use.
     pub async fn save_image_ledger(&self) -> io::Result<()> {
         self.inner.ledger.lock().await.save().await
@@ -234,7 +258,10 @@ impl DockerEngine {
         candidates.sort_by_key(|(_, image)| image.last_used);
         for (id, image) in candidates.iter().filter(|(id, _)| !in_use.contains(id)) {
             let needs_space = match root {
-                Some(root) => root.measure().await.is_ok_and(DiskSpace::needs_cleanup),
+                Some(root) => root
+                    .measure()
+                    .await
+                    .is_ok_and(|space| self.needs_cleanup(space)),
                 None => false,
             };
             if needs_space || is_expired_copy(image, started) {

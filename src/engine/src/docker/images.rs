@@ -304,13 +304,13 @@ impl DockerEngine {
         while let Some(line) = lines
             .try_next()
             .await
-            .map_err(|error| to_op_error(&error))?
+            .map_err(|error| self.record_download_error(to_op_error(&error)))?
         {
             // The containerd store reports a corrupt layer as ordinary output.
             if let Some(text) = line.stream
                 && text.starts_with("Error unpacking")
             {
-                return Err(refused(text));
+                return Err(self.record_download_error(refused(text)));
             }
         }
         Ok(())
