@@ -6,6 +6,7 @@ use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
 use crate::service::FrameDecoder;
+use crate::task_error;
 use peer_api_types::{Task, TaskState, percent_encode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -77,11 +78,14 @@ impl CrashHistory {
     pub fn error(&self, name: &str) -> Option<CliError> {
         let task = self.crashed_task.as_ref().filter(|_| self.is_overdue)?;
 
-        let message = format!(
+        let mut message = format!(
             "the tasks of service {name} have kept failing for {} minutes: {}",
             CRASH_TIMEOUT.as_secs() / 60,
             task.status.plain_error()
         );
+        if let Some(fix) = task_error::advice(&task.status.err) {
+            message.push_str(&format!("; {fix}"));
+        }
 
         // A rejected task never had a container, so it has no log.
         let advice = match task.status.state {

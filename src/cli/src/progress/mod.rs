@@ -422,6 +422,9 @@ impl<'a> ServiceWatcher<'a> {
         if self.full_task_error.chars().count() > MAX_ERROR_CHARS {
             message.push_str(&format!("; full error: {}", self.full_task_error));
         }
+        if let Some(fix) = task_error::advice(&self.full_task_error) {
+            message.push_str(&format!("; {fix}"));
+        }
 
         CliError::new(message).hint(format!(
             "the operation continues in the background; see task errors with: \
