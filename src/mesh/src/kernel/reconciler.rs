@@ -818,7 +818,7 @@ impl Reconciler {
         self.install_rules().await;
 
         // The waiting clients' next SYN then takes the new path.
-        self.delete_stale_entries(Scan::Recent);
+        self.delete_stale_entries(Scan::Unreachable);
 
         let mut blocked: BTreeMap<NodeId, BTreeSet<u16>> = BTreeMap::new();
         for addr in self.direct_probe.blocked() {

@@ -12,6 +12,7 @@
 use super::netfilter::Netfilter;
 use super::rules::{self, Rules, Target};
 use peer_linux::conntrack::{ConnectionState, ConntrackEntry, EntryFilter, Timeouts};
+use peer_linux::removal::REROUTE_AFTER;
 use peer_model::ids::NodeId;
 use peer_model::limits::DRAIN_GRACE;
 use peer_routing::{BackendAddress, Port, RouteTable};
@@ -28,12 +29,14 @@ const REMOVED_TARGET_MAX_AGE: Duration = Duration::from_secs(130);
 const REMOVED_TARGET_MIN_AGE: Duration = Duration::from_secs(1);
 
 /// The entries that [`StaleEntryCleaner::delete_stale`] examines.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Scan {
     /// All entries.
     Full,
     /// The entries of recently removed targets, and of targets on nodes that are down.
     Recent,
+    /// Like `Recent`, after the removal of targets that cannot answer a connection attempt.
+    Unreachable,
 }
 
 /// Remembers the targets that may have stale entries, and deletes those entries.
@@ -125,7 +128,7 @@ impl StaleEntryCleaner {
 
         let dump = match scan {
             Scan::Full => netfilter.dump(EntryFilter::All),
-            Scan::Recent => {
+            Scan::Recent | Scan::Unreachable => {
                 let down = targets
                     .iter()
                     .filter(|(_, addr)| down_ips.contains(addr.ip()));
@@ -142,7 +145,7 @@ impl StaleEntryCleaner {
             targets_with_entries.insert(entry.target());
 
             let is_removed = !targets.contains(&entry.target());
-            let is_obsolete = is_removed && self.is_obsolete(entry, &netfilter.timeouts);
+            let is_obsolete = is_removed && self.is_obsolete(entry, scan, &netfilter.timeouts);
             if is_obsolete || is_stuck_on(&down_ips, entry, &netfilter.timeouts) {
                 netfilter.delete(entry);
             } else if is_removed && entry.state == ConnectionState::Udp {
@@ -156,9 +159,10 @@ impl StaleEntryCleaner {
     }
 
     /// Returns true if `entry`, whose target is no longer in the rules, must be deleted.
-    fn is_obsolete(&self, entry: &ConntrackEntry, timeouts: &Timeouts) -> bool {
+    fn is_obsolete(&self, entry: &ConntrackEntry, scan: Scan, timeouts: &Timeouts) -> bool {
         match entry.state {
-            ConnectionState::SynSent | ConnectionState::Reset => true,
+            ConnectionState::SynSent => !self.may_still_answer(entry.target(), scan),
+            ConnectionState::Reset => true,
             ConnectionState::Finished => !timeouts.recently_finished(entry),
             // Delete an idle flow, because a new client may reuse its source port. Delete a busy
             // flow after the drain grace period, because it would otherwise keep sending to the
@@ -173,6 +177,17 @@ impl StaleEntryCleaner {
             | ConnectionState::FinWait
             | ConnectionState::CloseWait => false,
         }
+    }
+
+    /// Returns true if a removed target's answer to a SYN may be on its way. If it arrived between
+    /// the dump and the deletion, the deletion would reset an established connection.
+    fn may_still_answer(&self, target: Target, scan: Scan) -> bool {
+        if scan == Scan::Unreachable {
+            return false;
+        }
+
+        let removed_at = self.removed_targets.get(&target);
+        removed_at.is_some_and(|at| at.elapsed() < REROUTE_AFTER)
     }
 
     /// Deletes all entries of the ports that have become private in `table`. Their connections
@@ -245,4 +260,23 @@ fn container_addrs(table: &RouteTable) -> BTreeSet<SocketAddrV4> {
         .chain(table.draining_targets.values())
         .filter_map(rules::as_ipv4)
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use peer_model::spec::Protocol;
+
+    #[tokio::test(start_paused = true)]
+    async fn removed_target_gets_time_to_answer_unless_it_is_unreachable() {
+        let target = (Protocol::Tcp, "10.0.0.2:80".parse().unwrap());
+        let mut cleaner = StaleEntryCleaner::default();
+        cleaner.record_removal(target);
+
+        assert!(cleaner.may_still_answer(target, Scan::Recent));
+        assert!(!cleaner.may_still_answer(target, Scan::Unreachable));
+
+        tokio::time::advance(REROUTE_AFTER).await;
+        assert!(!cleaner.may_still_answer(target, Scan::Recent));
+    }
 }
