@@ -33,7 +33,7 @@ Environment:
 
 Examples:
   sudo sh install.sh
-  sudo sh install.sh peer_1.0.0-rc.1_amd64.deb
+  sudo sh install.sh peer_1.0.0-rc.2_amd64.deb
   sudo sh install.sh --uninstall
 END
 }

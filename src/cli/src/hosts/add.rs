@@ -28,7 +28,7 @@ Examples:
   peer node add --init root@node1 root@node2 root@node3     create a cluster of three nodes
   peer node add admin@node4                                 add a node to this node's cluster
   peer -H ssh://root@node1 node add --role worker --label zone=east root@node5
-  peer node add --file peer_1.0.0-rc.1_arm64.deb root@node6";
+  peer node add --file peer_1.0.0-rc.2_arm64.deb root@node6";
 
 /// Install peer on hosts over SSH and add them to the cluster
 ///

@@ -28,8 +28,8 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 const EXAMPLES: &str = "\
 Examples:
-  peer cluster upgrade peer-1.0.0-rc.1-linux-amd64.tar.gz
-  peer -H ssh://admin@node1 cluster upgrade peer_1.0.0-rc.1_amd64.deb peer_1.0.0-rc.1_arm64.deb
+  peer cluster upgrade peer-1.0.0-rc.2-linux-amd64.tar.gz
+  peer -H ssh://admin@node1 cluster upgrade peer_1.0.0-rc.2_amd64.deb peer_1.0.0-rc.2_arm64.deb
   peer node update --label-add peer.ssh=admin@203.0.113.7:2222 node2     set the SSH destination";
 
 /// Upgrade the agents over SSH, one node at a time
