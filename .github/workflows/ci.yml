@@ -38,7 +38,11 @@ jobs:
       matrix:
         tier: ${{ fromJSON(github.event_name == 'schedule' && '["full"]' || '["unit", "integration", "release", "sim", "lab"]') }}
     steps:
+      # The upgrade test builds an old commit. In the container, another user owns the clone.
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - run: git config --global --add safe.directory "$PWD"
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-nextest

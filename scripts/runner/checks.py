@@ -8,7 +8,7 @@ from typing import Callable
 
 import docker_sdk
 from nextest import BUILDS, PROGRAMS, SIMULATOR, UNIT, build_and_list
-from needs import NEEDS, newer_engine_programs
+from needs import NEEDS, newer_engine_programs, old_release_binary
 from selection import GATE, NOT_IN_GATE, RULES, matches
 from shell import ROOT, cargo_metadata, output, run, target_dir
 from suites import LAB, is_in_no_tier, suite_of
@@ -216,6 +216,10 @@ def lab(*arguments) -> Callable:
     return lambda: run(target_dir() / "debug/lab", *arguments)
 
 
+def check_upgrade() -> bool:
+    return run(target_dir() / "debug/lab", "faults", "upgrade", "--old", old_release_binary())
+
+
 CLIPPY = ["clippy", "--locked", "--workspace", "--all-targets", "--all-features"]
 FRESH_SEEDS = f"--seeds={FRESH_SEED}..{FRESH_SEED + 40}"
 
@@ -248,6 +252,7 @@ CHECKS = [
         (PROGRAMS,),
     ),
     Check("long/lab-faults", lab("faults"), (PROGRAMS,)),
+    Check("long/lab-upgrade", check_upgrade, (PROGRAMS,)),
     Check("long/lab-chaos", lab("chaos", "--minutes=4", f"--seed={FRESH_SEED}"), (PROGRAMS,)),
     Check("long/lab-soak", lab("soak", "--minutes=4", f"--seed={FRESH_SEED}"), (PROGRAMS,)),
     Check(

@@ -9,12 +9,15 @@ import os
 import platform
 import shutil
 import sys
+import tempfile
 from dataclasses import dataclass, field
 from typing import Callable, Optional
 
 from selection import matches
 from shell import ROOT, is_root, output, run, succeeds, target_dir
 
+# The commit of 1.0.0-rc.2, which froze the formats. `long/lab-upgrade` starts from its binary.
+OLD_RELEASE_COMMIT = "3af5911d5b62e2b0d04094b9524bb209753f5626"
 AXE_VERSION = "4.14.1"
 # The name of the archive that tests/docker-sdk/source.txt pins.
 SDK_SOURCE = "docker-7.0.0"
@@ -307,6 +310,29 @@ def fetch_newer_engine():
     programs.rename(newer_engine_programs())
 
 
+def old_release_binary():
+    """Returns the program that `build_old_release` creates."""
+    return target_dir() / f"old-release-{OLD_RELEASE_COMMIT[:12]}/peer"
+
+
+def build_old_release():
+    program = old_release_binary()
+    if program.exists():
+        return
+
+    # With the same target directory, Cargo would overwrite the current build.
+    with tempfile.TemporaryDirectory(dir=target_dir()) as source:
+        export = ["git", "archive", f"--output={source}/source.tar", OLD_RELEASE_COMMIT]
+        require(run(*export), f"commit {OLD_RELEASE_COMMIT} is missing; run `git fetch --unshallow`")
+        require(run("tar", "xf", "source.tar", cwd=source), "cannot unpack its source")
+
+        build = ["cargo", "build", "--locked", "--bin=peer", "--target-dir=target"]
+        require(run("env", "CARGO_INCREMENTAL=0", *build, cwd=source), "it does not build")
+
+        program.parent.mkdir(exist_ok=True)
+        os.rename(f"{source}/target/debug/peer", program)
+
+
 def set_up_advisory_audit():
     if "ADVISORY_DB" not in os.environ:
         database = "https://github.com/RustSec/advisory-db"
@@ -513,6 +539,12 @@ NEEDS = [
         "setcap",
         tests=["lab/volumes::pre_copy::*", "long/lab-newest-*"],
         programs={"setcap": "libcap2-bin"},
+    ),
+    Need(
+        "the old release",
+        tests=["long/lab-upgrade"],
+        programs={"git": "git"},
+        set_up=build_old_release,
     ),
     Need("a virtual machine", tests=["long/kernel-wireguard"], set_up=check_debian_on_x86),
     Need(
