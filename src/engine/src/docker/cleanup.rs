@@ -29,8 +29,8 @@ const MIN_IDLE: Duration = Duration::from_secs(15);
 /// has enough space.
 const MAX_COPY_IDLE: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How long the disk counts as full after an image did not fit. It covers several cleanups.
-const OUT_OF_SPACE_PERIOD: Duration = Duration::from_secs(60);
+/// How long the agent tries to make room after an image did not fit. It covers several cleanups.
+const SHORTAGE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The socket of the system's containerd. It may also be written with the prefix `/var`.
 const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
@@ -44,6 +44,34 @@ pub struct EngineRoot {
     engine_id: String,
     /// The directory of the system's containerd, if it holds the images and the writable layers.
     containerd_root: Option<PathBuf>,
+}
+
+/// A download that has failed for lack of space.
+///
+/// A large image may need more than the thresholds keep free. The engine deletes a failed download
+/// and does not report its size, so each failure doubles the free space.
+#[derive(Debug)]
+pub(super) struct Shortage {
+    failed_at: Instant,
+    /// The free space that ends the shortage. The first measurement after the failure sets it.
+    goal_bytes: Option<u64>,
+}
+
+impl Shortage {
+    fn new() -> Self {
+        Self {
+            failed_at: Instant::now(),
+            goal_bytes: None,
+        }
+    }
+
+    /// Records a measurement of the free space, and returns whether more is needed.
+    fn observe(&mut self, available_bytes: u64) -> bool {
+        let doubled = available_bytes.saturating_mul(2);
+        let goal_bytes = *self.goal_bytes.get_or_insert(doubled);
+
+        available_bytes < goal_bytes && self.failed_at.elapsed() < SHORTAGE_PERIOD
+    }
 }
 
 /// The reason why the engine's file system cannot be measured.
@@ -197,22 +225,22 @@ impl DockerEngine {
 
     /// Returns whether unused images should be removed, given the current `space`.
     pub fn needs_cleanup(&self, space: DiskSpace) -> bool {
-        // A large image may need more than the thresholds keep free. The engine deletes a failed
-        // download, so no measurement shows that.
-        let out_of_space_at = *lock(&self.inner.out_of_space_at);
-        if out_of_space_at.is_some_and(|time| time.elapsed() < OUT_OF_SPACE_PERIOD) {
+        if let Some(shortage) = lock(&self.inner.shortage).as_mut()
+            && shortage.observe(space.available_bytes)
+        {
             return true;
         }
 
         space.needs_cleanup()
     }
 
-    /// Causes a cleanup if a pull or a load has failed for lack of space. Returns `error`.
-    pub(super) fn record_download_error(&self, error: OpError) -> OpError {
-        if error.to_string().contains("no space left on device") {
-            *lock(&self.inner.out_of_space_at) = Some(Instant::now());
+    /// Causes a cleanup if a pull or a load has failed for lack of space.
+    pub(super) fn record_download_result(&self, result: &Result<(), OpError>) {
+        if let Err(error) = result
+            && error.to_string().contains("no space left on device")
+        {
+            *lock(&self.inner.shortage) = Some(Shortage::new());
         }
-        error
     }
 
     /// Saves the changes of the ledger of downloaded images, such as the times of their last use.
@@ -374,6 +402,15 @@ mod tests {
             .await
             .is_err()
         );
+    }
+
+    #[test]
+    fn shortage_ends_when_free_space_has_doubled() {
+        let mut shortage = Shortage::new();
+
+        assert!(shortage.observe(100));
+        assert!(shortage.observe(199));
+        assert!(!shortage.observe(200));
     }
 
     #[test]

@@ -220,7 +220,11 @@ impl DockerEngine {
         let download = self.begin_download().await;
         let (sender, parts) = mpsc::channel(QUEUE_CAPACITY);
         let mut filter = ArchiveFilter::new(sender);
-        let mut loading = std::pin::pin!(self.load_archive(parts));
+        let mut loading = std::pin::pin!(async {
+            let result = self.load_archive(parts).await;
+            self.record_download_result(&result);
+            result
+        });
 
         // The engine receives the files while they are checked, but loads nothing without the
         // manifest.
@@ -304,13 +308,13 @@ impl DockerEngine {
         while let Some(line) = lines
             .try_next()
             .await
-            .map_err(|error| self.record_download_error(to_op_error(&error)))?
+            .map_err(|error| to_op_error(&error))?
         {
             // The containerd store reports a corrupt layer as ordinary output.
             if let Some(text) = line.stream
                 && text.starts_with("Error unpacking")
             {
-                return Err(self.record_download_error(refused(text)));
+                return Err(refused(text));
             }
         }
         Ok(())

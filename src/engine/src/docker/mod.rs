@@ -98,8 +98,8 @@ struct Inner {
     fetches: images::PeerFetches,
     layer_blobs: layers::LayerBlobCache,
     ledger: tokio::sync::Mutex<image_ledger::ImageLedger>,
-    /// When an image last did not fit on the disk.
-    out_of_space_at: Mutex<Option<Instant>>,
+    /// The last download that did not fit on the disk.
+    shortage: Mutex<Option<cleanup::Shortage>>,
     /// Locked while a helper container is created. Concurrent imports of its image can fail.
     helper_creation: tokio::sync::Mutex<()>,
     files: files::MountedFiles,
@@ -134,7 +134,7 @@ impl DockerEngine {
             fetches: images::PeerFetches::default(),
             layer_blobs: layers::LayerBlobCache::default(),
             ledger: tokio::sync::Mutex::default(),
-            out_of_space_at: Mutex::default(),
+            shortage: Mutex::default(),
             helper_creation: tokio::sync::Mutex::default(),
             files: files::MountedFiles::default(),
             networks: networks::NetworkState::default(),
@@ -606,10 +606,11 @@ impl Engine for DockerEngine {
 
     async fn execute(&self, owner: ContainerOwner, op: EngineOp) -> Result<(), OpError> {
         match op {
-            EngineOp::Pull { image, auth } => self
-                .pull(&image, auth)
-                .await
-                .map_err(|error| self.record_download_error(error)),
+            EngineOp::Pull { image, auth } => {
+                let result = self.pull(&image, auth).await;
+                self.record_download_result(&result);
+                result
+            }
             EngineOp::Create(plan) => self.create(owner, &plan).await,
             EngineOp::Start { name } => self.start(owner, &name).await,
             EngineOp::Stop {
