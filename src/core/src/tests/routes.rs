@@ -539,8 +539,9 @@ fn update_warns_only_if_an_old_task_had_to_be_killed() {
     }
 }
 
-/// Rolls a bad deploy back after `secs` seconds, and expects a condition with this `cause`.
-fn assert_rollback_is_reported(secs: u64, cause: &str) {
+/// Rolls a bad deploy back after `secs` seconds, and returns the resulting conditions. Asserts that
+/// the next change ends them.
+fn conditions_after_rollback(secs: u64) -> String {
     let in_stack = r#""Labels": {"com.docker.stack.namespace": "shop", "#;
     let spec = spec_json("web", &[SHOP], &[]).replace(r#""Labels": {"#, in_stack);
     let mut edge = Edge::with_running(spec.clone(), Health::None);
@@ -555,20 +556,26 @@ fn assert_rollback_is_reported(secs: u64, cause: &str) {
     };
     edge.node.request(rollback).unwrap();
     edge.run(10);
-    assert!(edge.conditions(ConditionKind::RolledBack).contains(cause));
+    let conditions = edge.conditions(ConditionKind::RolledBack);
 
     edge.apply("web", spec).unwrap();
     assert_eq!(edge.conditions(ConditionKind::RolledBack), "");
+    conditions
 }
 
 #[test]
 fn rollback_of_a_failed_deploy_is_reported_until_the_next_change() {
-    assert_rollback_is_reported(65, "port 9999");
+    assert!(conditions_after_rollback(65).contains("port 9999"));
 }
 
 #[test]
 fn rollback_of_a_timed_out_deploy_is_reported_until_the_next_change() {
-    assert_rollback_is_reported(5, "had not converged");
+    assert!(conditions_after_rollback(28).contains("had not converged"));
+}
+
+#[test]
+fn early_rollback_without_a_failure_is_not_reported() {
+    assert_eq!(conditions_after_rollback(5), "");
 }
 
 #[test]

@@ -25,6 +25,10 @@ use peer_model::spec::{Mode, STACK_LABEL, ServiceSpec};
 use peer_model::task::{Slot, Task, TaskPhase};
 use peer_model::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// How long an update must have been in progress for its rollback to count as a failure.
+const DEPLOY_GRACE: Duration = Duration::from_secs(25);
 
 /// Adds the conditions of all services, and of the drains that they block.
 pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
@@ -639,16 +643,30 @@ impl<'a> ServiceSurvey<'a> {
         let reverted = progress
             .outcome(self.service.before_last_write?)
             .filter(|outcome| outcome.was_reverted)?;
-        let spec = self.query.cluster.specs.get(reverted.revision)?;
 
         match &reverted.verdict {
             RolloutVerdict::Paused(cause) | RolloutVerdict::Failed(cause) => Some(cause.clone()),
-            // The deploy has timed out. For a canary release, an early rollback is a normal result.
-            RolloutVerdict::Superseded if spec.canary.is_none() => {
+            RolloutVerdict::Superseded if self.was_overdue(reverted.revision) => {
                 Some("it had not converged".to_owned())
             }
             _ => None,
         }
+    }
+
+    /// Returns true if a revision had had time to converge when it was rolled back. An earlier
+    /// rollback has another cause, such as the failure of another service of the stack.
+    fn was_overdue(&self, id: RevisionId) -> bool {
+        let ClusterState { store, specs, .. } = self.query.cluster;
+        let Some(revision) = store.revision(self.service.id, id) else {
+            return false;
+        };
+
+        // For a canary release, a rollback is a normal result at any time.
+        if specs.get(id).is_none_or(|spec| spec.canary.is_some()) {
+            return false;
+        }
+
+        self.service.updated.since(revision.created) >= DEPLOY_GRACE
     }
 
     /// Reports the rollback of a failed update, until the next change of the service.
