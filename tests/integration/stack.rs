@@ -362,19 +362,20 @@ async fn deploy_warns_that_it_resumes_a_suspended_job() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dry_run_warns_only_about_addresses_of_other_stacks() {
+async fn dry_run_fails_only_for_addresses_of_other_stacks() {
     let cli = CliHarness::start(PEER, 1).await;
     let ports = format!("ports: ['{}:5000']", crate::support::free_port());
     deploy(&cli, "first", "-d", &[greeter("web", &ports)]).await;
 
-    for (stack, has_warning) in [("first", false), ("second", true)] {
+    for (stack, is_refused) in [("first", false), ("second", true)] {
         let output = cli
             .try_run(0, &format!("deploy --dry-run -c c.yml {stack}"))
             .await;
 
+        assert_eq!(output.code, Some(i32::from(is_refused)));
         assert_eq!(
             output.stderr.contains("first_web has it"),
-            has_warning,
+            is_refused,
             "{output:?}"
         );
     }

@@ -2,7 +2,7 @@
 
 use super::plan::{self, ObjectAction, Plan, ServiceAction, ServicePlan};
 use super::report::Format;
-use super::sequence::{check_distinct_routes, check_kept_services, warn_about_taken_addresses};
+use super::sequence::{check_distinct_routes, check_free_addresses, check_kept_services};
 use super::{ComposeArgs, DiffArgs};
 use crate::client::Client;
 use crate::console::Console;
@@ -103,7 +103,7 @@ pub async fn compare(
 
     let mut others: Vec<Service> = client.get("/services").await?;
     others.retain(|service| service.spec.label(STACK_LABEL) != Some(args.stack.as_str()));
-    warn_about_taken_addresses(&plan, &others, console);
+    check_free_addresses(&plan, &others)?;
 
     let refusal = check_kept_services(&plan).err();
     if let Some(refusal) = &refusal {

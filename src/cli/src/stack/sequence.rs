@@ -427,8 +427,8 @@ pub fn check_kept_services(plan: &Plan<'_>) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Warns about the ports and routes of the plan that a service outside the stack already has.
-pub fn warn_about_taken_addresses(plan: &Plan<'_>, others: &[Service], console: &mut Console) {
+/// Fails if the plan adds a port or route that a service outside the stack already has.
+pub fn check_free_addresses(plan: &Plan<'_>, others: &[Service]) -> Result<(), CliError> {
     let mut owners = BTreeMap::new();
     for other in others {
         for address in ingress_addresses(&other.spec) {
@@ -437,15 +437,26 @@ pub fn warn_about_taken_addresses(plan: &Plan<'_>, others: &[Service], console: 
     }
 
     for next in &plan.services {
+        let kept = match &next.old {
+            Some(old) => ingress_addresses(&old.spec),
+            None => Vec::new(),
+        };
+
         for address in ingress_addresses(&next.service.spec) {
-            if let Some(owner) = owners.get(&address) {
-                console.warn(&format!(
+            if let Some(owner) = owners.get(&address)
+                && !kept.contains(&address)
+            {
+                let message = format!(
                     "service {} cannot get {address}, because service {owner} has it",
                     next.service.name
-                ));
+                );
+                let hint = "choose another one, or remove it from that service first";
+                return Err(CliError::new(message).hint(hint));
             }
         }
     }
+
+    Ok(())
 }
 
 /// Describes the ports and routes that a spec has on all nodes, such as `port 80/tcp`.
