@@ -181,21 +181,23 @@ pub fn rank_nodes(
     let mut candidates = Vec::new();
     for node in nodes.values() {
         let host = node.description.hostname.clone();
-        let endpoint = match unsuitable_reason(&mut scheduler, node, &services) {
-            _ if !node.is_ready() => Err(VolumeError::DestinationUnavailable {
+        let endpoint = if !node.is_ready() {
+            Err(VolumeError::DestinationUnavailable {
                 volume: name.to_owned(),
                 host,
-            }),
-            Some(reason) => Err(VolumeError::Unsuitable {
+            })
+        } else if let Some(reason) = unsuitable_reason(&mut scheduler, node, &services) {
+            Err(VolumeError::Unsuitable {
                 volume: name.to_owned(),
                 host,
                 reason,
-            }),
-            None => Ok(Endpoint {
+            })
+        } else {
+            Ok(Endpoint {
                 node: node.id,
                 addr: node.description.addr,
                 host,
-            }),
+            })
         };
         candidates.push(Candidate {
             node: node.id,

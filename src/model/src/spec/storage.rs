@@ -231,6 +231,9 @@ impl ServiceSpec {
             return Vec::new();
         }
 
+        // These are the volumes that a single replica would claim.
+        let has_one_slot = true;
+
         let mounts = self.task.container.mounts.iter();
         mounts
             .filter(|mount| {
@@ -238,7 +241,7 @@ impl ServiceSpec {
                     .volume_option("/DriverConfig/Options/device")
                     .is_none()
             })
-            .filter_map(|mount| mount.claimed_source(self, true))
+            .filter_map(|mount| mount.claimed_source(self, has_one_slot))
             .filter(|name| is_valid_volume_name(name))
             .collect()
     }
