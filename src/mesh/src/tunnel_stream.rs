@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use peer_transport::stream::ByteStream;
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
@@ -49,11 +49,7 @@ impl Carrier for ByteStream {
         cx: &mut Context<'_>,
         bytes: Vec<u8>,
     ) -> Poll<io::Result<usize>> {
-        let mut buffers = [Bytes::from(bytes)];
-        let write = pin!(self.writer_mut().write_chunks(&mut buffers));
-
-        let written = ready!(write.poll(cx))?;
-        Poll::Ready(Ok(written.bytes))
+        self.writer_mut().poll_write_shared(cx, &Bytes::from(bytes))
     }
 
     fn stop_reading(&mut self) {

@@ -7,6 +7,7 @@
 //! - Messages are opaque bytes to this crate. They must not be empty.
 //!
 //! `dial` and `accept` create links, `recv` reads from them, and `send` writes to them.
+//! `send_buffer` shares a saturated link among its streams.
 //! `maintenance` checks links periodically, and `state` tracks them. `join_client` and
 //! `join_server` implement joining a cluster, with `join_rate_limit` against guessed tokens. `tls`
 //! and `quic_config` configure connections, and `close_reason` classifies their errors.
@@ -61,6 +62,7 @@ mod port_probe;
 mod quic_config;
 mod recv;
 mod send;
+mod send_buffer;
 mod state;
 pub mod stream;
 mod timers;
@@ -70,7 +72,7 @@ mod tunnel;
 pub use duplicates::DUPLICATE_REPORT_INTERVAL;
 pub use join_client::{JoinError, JoinOutcome, JoinParams, join};
 pub use tls::TlsError;
-pub use tunnel::{RecvStream, SendStream, TunnelHalf};
+pub use tunnel::{RecvStream, SendStream};
 
 use bytes::Bytes;
 use links::OutgoingMessage;

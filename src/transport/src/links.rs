@@ -17,6 +17,7 @@
 use super::Timing;
 use super::close_reason::ConnectFailure;
 use super::duplicates::Instance;
+use super::send_buffer::SendBuffer;
 use bytes::Bytes;
 use peer_identity::Credential;
 use peer_model::ids::NodeId;
@@ -51,6 +52,8 @@ const _: () = assert!(MAX_IN_FLIGHT_BYTES >= peer_model::limits::MAX_MESSAGE_BYT
 pub struct Link {
     /// The QUIC connection.
     pub conn: Connection,
+    /// Shares the send buffer of `conn` among messages and tunnels.
+    pub send_buffer: SendBuffer,
     /// The remote node.
     pub node: NodeId,
     /// The credential that the remote node presented.
@@ -82,6 +85,7 @@ impl Link {
     ) -> Self {
         Self {
             conn,
+            send_buffer: SendBuffer::default(),
             node: credential.node(),
             credential,
             key_replaced_at: OnceLock::new(),

@@ -1,7 +1,7 @@
 //! QUIC parameters. Unauthenticated clients get minimal limits, which are raised after they
 //! authenticate as members.
 
-use super::Timing;
+use super::{Timing, send_buffer};
 use peer_identity::Identity;
 use quinn::{
     Connection, ConnectionIdGenerator, EndpointConfig, IdleTimeout, TransportConfig, VarInt,
@@ -104,6 +104,7 @@ fn base(timing: &Timing) -> TransportConfig {
         .max_idle_timeout(IdleTimeout::try_from(timing.idle).ok())
         .initial_rtt(INITIAL_RTT)
         .stream_receive_window(STREAM_WINDOW)
+        .send_window(send_buffer::FULL_BYTES)
         .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER))
         .datagram_send_buffer_size(DATAGRAM_BUFFER);
     config

@@ -6,10 +6,11 @@
 use super::close_reason::STREAM_TOO_SLOW;
 use super::links::{Link, LinkUse, MAX_IN_FLIGHT_BYTES, OutgoingMessage};
 use super::state::{NetState, SendStep};
+use super::tunnel::SendStream;
 use bytes::Bytes;
 use peer_model::ids::NodeId;
-use quinn::SendStream;
 use std::sync::Arc;
+use tokio::io::AsyncWriteExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
@@ -76,7 +77,9 @@ async fn send_message(
 
     match timeout(state.timing.message, open).await {
         Ok(Some((stream, permit))) => {
-            state.spawn(write(state.clone(), link, stream, item.bytes, permit));
+            let node = link.node;
+            let stream = SendStream::new(stream, Arc::new(link));
+            state.spawn(write(state.clone(), node, stream, item.bytes, permit));
         }
         // The link has closed.
         Ok(None) => state.requeue(link.node, item),
@@ -93,7 +96,7 @@ async fn send_message(
 /// message.
 async fn write(
     state: Arc<NetState>,
-    link: LinkUse,
+    node: NodeId,
     mut stream: SendStream,
     bytes: Bytes,
     _permit: OwnedSemaphorePermit,
@@ -107,7 +110,7 @@ async fn write(
     match timeout(state.timing.message, transfer).await {
         Ok(Some(code)) => {
             tracing::warn!(
-                node = %link.node,
+                %node,
                 code = code.into_inner(),
                 "the peer rejected a message"
             );
@@ -115,7 +118,7 @@ async fn write(
         // The peer received the message, or the link closed.
         Ok(None) => {}
         Err(_) => {
-            tracing::warn!(node = %link.node, "timed out sending a message");
+            tracing::warn!(%node, "timed out sending a message");
             // This fails only if the stream has already ended.
             let _ = stream.reset(STREAM_TOO_SLOW);
         }

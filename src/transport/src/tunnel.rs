@@ -4,22 +4,30 @@
 //! [`LinkUse`], which keeps the link from being closed as unused.
 
 use super::links::LinkUse;
+use super::send_buffer::Quantum;
+use bytes::Bytes;
 use std::io;
 use std::ops::{Deref, DerefMut};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The sending half of a tunnel.
-pub type SendStream = TunnelHalf<quinn::SendStream>;
-/// The receiving half of a tunnel.
-pub type RecvStream = TunnelHalf<quinn::RecvStream>;
-
-/// A QUIC stream that keeps its link open until the stream is dropped.
+/// The sending half of a tunnel, or the stream of a message.
+///
+/// Write through [`AsyncWrite`] or [`Self::poll_write_shared`]. quinn's own methods do not get a
+/// fair share of a saturated link.
 #[derive(Debug)]
-pub struct TunnelHalf<S> {
-    stream: S,
+pub struct SendStream {
+    stream: quinn::SendStream,
+    link: Arc<LinkUse>,
+    quantum: Quantum,
+}
+
+/// The receiving half of a tunnel.
+#[derive(Debug)]
+pub struct RecvStream {
+    stream: quinn::RecvStream,
     _link_use: Arc<LinkUse>,
 }
 
@@ -29,27 +37,77 @@ pub(crate) fn wrap(
     link_use: LinkUse,
 ) -> (SendStream, RecvStream) {
     let link_use = Arc::new(link_use);
-    let send = TunnelHalf {
-        stream: send,
-        _link_use: link_use.clone(),
-    };
-    let recv = TunnelHalf {
+    let send = SendStream::new(send, link_use.clone());
+    let recv = RecvStream {
         stream: recv,
         _link_use: link_use,
     };
     (send, recv)
 }
 
-impl<S> Deref for TunnelHalf<S> {
-    type Target = S;
+impl SendStream {
+    /// Wraps a stream of `link`.
+    pub(crate) fn new(stream: quinn::SendStream, link: Arc<LinkUse>) -> Self {
+        Self {
+            stream,
+            link,
+            quantum: Quantum::default(),
+        }
+    }
 
-    fn deref(&self) -> &S {
+    /// Like [`AsyncWrite::poll_write`], but does not copy `bytes`.
+    pub fn poll_write_shared(
+        &mut self,
+        cx: &mut Context<'_>,
+        bytes: &Bytes,
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_with(bytes.len(), |stream, length| {
+            let mut chunks = [bytes.slice(..length)];
+            let write = pin!(stream.write_chunks(&mut chunks));
+
+            let written = ready!(write.poll(cx))?;
+            Poll::Ready(Ok(written.bytes))
+        })
+    }
+
+    /// Passes a write of `length` bytes through the link's send buffer.
+    fn poll_write_with(
+        &mut self,
+        length: usize,
+        mut write_prefix: impl FnMut(&mut quinn::SendStream, usize) -> Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
+        let buffer = &self.link.send_buffer;
+
+        buffer.poll_write(&self.link.conn, &mut self.quantum, length, |length| {
+            write_prefix(&mut self.stream, length)
+        })
+    }
+}
+
+impl Deref for SendStream {
+    type Target = quinn::SendStream;
+
+    fn deref(&self) -> &Self::Target {
         &self.stream
     }
 }
 
-impl<S> DerefMut for TunnelHalf<S> {
-    fn deref_mut(&mut self) -> &mut S {
+impl DerefMut for SendStream {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.stream
+    }
+}
+
+impl Deref for RecvStream {
+    type Target = quinn::RecvStream;
+
+    fn deref(&self) -> &Self::Target {
+        &self.stream
+    }
+}
+
+impl DerefMut for RecvStream {
+    fn deref_mut(&mut self) -> &mut Self::Target {
         &mut self.stream
     }
 }
@@ -70,7 +128,9 @@ impl AsyncWrite for SendStream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        AsyncWrite::poll_write(Pin::new(&mut self.stream), cx, bytes)
+        self.poll_write_with(bytes.len(), |stream, length| {
+            AsyncWrite::poll_write(Pin::new(stream), cx, &bytes[..length])
+        })
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

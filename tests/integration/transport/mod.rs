@@ -3,4 +3,5 @@
 mod conformance;
 mod join;
 mod links;
+mod saturation;
 mod versions;
