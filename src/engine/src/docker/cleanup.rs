@@ -55,6 +55,8 @@ pub(super) struct Shortage {
     failed_at: Instant,
     /// The free space that ends the shortage. The first measurement after the failure sets it.
     goal_bytes: Option<u64>,
+    /// Stays true when the next download uses the space that was freed for it.
+    has_ended: bool,
 }
 
 impl Shortage {
@@ -62,6 +64,7 @@ impl Shortage {
         Self {
             failed_at: Instant::now(),
             goal_bytes: None,
+            has_ended: false,
         }
     }
 
@@ -70,7 +73,10 @@ impl Shortage {
         let doubled = available_bytes.saturating_mul(2);
         let goal_bytes = *self.goal_bytes.get_or_insert(doubled);
 
-        available_bytes < goal_bytes && self.failed_at.elapsed() < SHORTAGE_PERIOD
+        if available_bytes >= goal_bytes || self.failed_at.elapsed() >= SHORTAGE_PERIOD {
+            self.has_ended = true;
+        }
+        !self.has_ended
     }
 }
 
@@ -223,7 +229,7 @@ impl DockerEngine {
         self.root().await?.measure().await
     }
 
-    /// Returns whether unused images should be removed, given the current `space`.
+    /// Records the current `space`, and returns whether unused images should be removed.
     pub fn needs_cleanup(&self, space: DiskSpace) -> bool {
         if let Some(shortage) = lock(&self.inner.shortage).as_mut()
             && shortage.observe(space.available_bytes)
@@ -411,6 +417,9 @@ mod tests {
         assert!(shortage.observe(100));
         assert!(shortage.observe(199));
         assert!(!shortage.observe(200));
+
+        // The download has succeeded.
+        assert!(!shortage.observe(50));
     }
 
     #[test]
