@@ -21,6 +21,9 @@ const MAX_SOURCE_CONNECTIONS: usize = 1024;
 const BATCH_DIVISOR: usize = 128;
 /// One connection in this many is too new to make room for another.
 const NEWEST_DIVISOR: usize = 8;
+/// The memory of new requests is divided by this in the ranking, because it is probably free again
+/// in a moment. Otherwise a browser that loads a page would rank above an attacker's idle stream.
+const NEW_REQUESTS_DIVISOR: usize = 8;
 
 /// What a port is running out of.
 #[derive(Clone, Copy)]
@@ -32,10 +35,13 @@ pub enum Shortage {
 }
 
 impl Shortage {
-    /// Returns how much the eviction of a connection would free.
+    /// Returns how much the eviction of a connection would help.
     fn amount_of(self, summary: &UsageSummary) -> usize {
         match self {
             Self::Connections => 1,
+            Self::Memory if summary.has_only_new_requests => {
+                summary.charged_bytes.div_ceil(NEW_REQUESTS_DIVISOR)
+            }
             Self::Memory => summary.charged_bytes,
         }
     }
@@ -338,6 +344,28 @@ mod tests {
         admissions.evict(Shortage::Connections);
         assert_eq!(evict(&admissions, Shortage::Connections, &mut clients), [2]);
         assert_eq!(evict(&admissions, Shortage::Connections, &mut clients), [1]);
+    }
+
+    fn start_requests(client: &Client, count: usize) -> Vec<impl Sized + use<>> {
+        let request = hyper::Request::new(String::new());
+        let start = |_| client.usage.admit(&request).unwrap();
+        (0..count).map(start).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn memory_of_new_requests_counts_less_than_memory_that_stays() {
+        for (new_requests, age_seconds, victim) in [(8, 0, 0), (8, 2, 1), (50, 0, 1)] {
+            let admissions = Arc::new(Admissions::default());
+            let mut clients = vec![silent(&admissions, 0), silent(&admissions, 1)];
+
+            let _old = start_requests(&clients[0], 4);
+            tokio::time::advance(Duration::from_secs(2)).await;
+            let _new = start_requests(&clients[1], new_requests);
+            tokio::time::advance(Duration::from_secs(age_seconds)).await;
+
+            let evicted = evict(&admissions, Shortage::Memory, &mut clients);
+            assert_eq!(evicted, [victim], "{new_requests} for {age_seconds} s");
+        }
     }
 
     #[tokio::test(start_paused = true)]

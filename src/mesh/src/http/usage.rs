@@ -8,7 +8,7 @@
 //! streams have no timeout here. The exception is a client that has sent its FIN. It has probably
 //! left, so its connection is charged in full, and counts as a slow transfer.
 //!
-//! The data path only updates counters. [`ConnectionUsage::watch`] reads the clock, and only while
+//! A transfer only updates counters. [`ConnectionUsage::watch`] reads the clock, and only while
 //! a transfer is waiting.
 
 mod prefetch;
@@ -42,6 +42,8 @@ use tokio_util::sync::CancellationToken;
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// A connection that has been idle or slow for this long is among the first that the edge evicts.
 const UNPRODUCTIVE_AFTER: Duration = Duration::from_secs(5);
+/// A request counts as new for this long.
+const NEW_REQUEST_AGE: Duration = Duration::from_secs(1);
 
 /// The memory that a connection holds without a charge, which is enough for one ordinary request.
 /// The limits on connections bound the sum.
@@ -88,6 +90,8 @@ pub struct StreamBuffers {
 pub struct UsageSummary {
     /// True if the connection has been handshaking, idle or slow for a while.
     pub is_unproductive: bool,
+    /// True if the connection has requests in progress, and all of them have just started.
+    pub has_only_new_requests: bool,
     /// The connection's charge to the budget of its port.
     pub charged_bytes: usize,
 }
@@ -153,7 +157,9 @@ impl ConnectionState {
         self.requests.len() < max_requests && self.cancels <= MAX_CANCELS
     }
 
-    fn start(&mut self, id: u64, request: RequestState) {
+    fn start(&mut self, id: u64, mut request: RequestState) {
+        request.started_at = Some(Instant::now());
+
         self.idle_since = None;
         self.request_bytes += request.held_bytes();
         self.requests.insert(id, request);
@@ -209,6 +215,16 @@ impl ConnectionState {
         }
 
         self.requests.values().all(RequestState::is_unproductive)
+    }
+
+    fn has_only_new_requests(&self, now: Instant) -> bool {
+        let Some(oldest) = self.requests.values().next() else {
+            return false;
+        };
+
+        oldest
+            .started_at
+            .is_some_and(|at| now - at < NEW_REQUEST_AGE)
     }
 
     /// Evicts a connection with a large incomplete head or TLS message under pressure. Otherwise,
@@ -496,6 +512,7 @@ impl ConnectionUsage {
 
         UsageSummary {
             is_unproductive: state.is_unproductive(now),
+            has_only_new_requests: state.has_only_new_requests(now),
             charged_bytes: state.charged_bytes,
         }
     }

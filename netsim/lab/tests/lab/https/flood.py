@@ -117,7 +117,7 @@ def flood_websockets(count):
         except OSError:
             response = b""
 
-        # The newest connection of the flood is evicted first, possibly before its response.
+        # A connection of the flood can be evicted before its response.
         if response:
             assert response.startswith(b"HTTP/1.1 101"), f"WebSocket {number}: {response}"
             connections.append(connection)

@@ -29,6 +29,8 @@ pub(super) fn fields_bytes(fields: &HeaderMap) -> usize {
 
 #[derive(Default)]
 pub(super) struct RequestState {
+    /// `None` while the request waits in the queue.
+    pub(super) started_at: Option<Instant>,
     /// The memory of one copy of the request head.
     pub(super) head_bytes: usize,
     /// The memory of the part of the body that was read while the request waited. It counts until
