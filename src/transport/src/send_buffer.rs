@@ -19,19 +19,35 @@ pub const FULL_BYTES: u64 = 10 * 1024 * 1024;
 const MAX_BYTES: u64 = 64 * 1024 * 1024;
 /// What one stream may write into a full buffer per round.
 const QUANTUM_BYTES: usize = 16 * 1024;
+/// The first quantum of a stream, which suffices for a short message or to set up a tunnel. Those of
+/// all possible streams stay below [`FULL_BYTES`], so new streams cannot keep a round from ending.
+const FIRST_QUANTUM_BYTES: usize = 512;
 
 /// The state that all streams of one link share.
 #[derive(Debug, Default)]
 pub struct SendBuffer {
-    /// Every write holds this lock, so that none sees the limit that another one has raised.
+    /// Every write holds this lock, so that none sees the limit that another one has raised. quinn's
+    /// driver can see it, and then wakes the blocked streams in vain.
     round: Mutex<u64>,
 }
 
-/// How much of its quantum one stream has used.
+/// What one stream may still write into a full buffer.
 #[derive(Debug, Default)]
 pub struct Quantum {
-    round: u64,
-    used_bytes: usize,
+    /// `None` until the stream first has to wait.
+    round: Option<u64>,
+    left_bytes: usize,
+}
+
+impl Quantum {
+    /// Refills the quantum if it is not that of `round`.
+    fn renew(&mut self, round: u64) {
+        match self.round.replace(round) {
+            None => self.left_bytes = FIRST_QUANTUM_BYTES,
+            Some(previous) if previous != round => self.left_bytes = QUANTUM_BYTES,
+            Some(_) => {}
+        }
+    }
 }
 
 impl SendBuffer {
@@ -53,21 +69,17 @@ impl SendBuffer {
             return Poll::Ready(Ok(count));
         }
 
-        if quantum.round != *round {
-            quantum.round = *round;
-            quantum.used_bytes = 0;
-        }
-        let allowed_bytes = QUANTUM_BYTES - quantum.used_bytes;
-        if allowed_bytes == 0 {
+        quantum.renew(*round);
+        if quantum.left_bytes == 0 {
             return Poll::Pending;
         }
 
         conn.set_send_window(MAX_BYTES);
-        let written = write_prefix(length.min(allowed_bytes));
+        let written = write_prefix(length.min(quantum.left_bytes));
         conn.set_send_window(FULL_BYTES);
 
         let count = ready!(written)?;
-        quantum.used_bytes += count;
+        quantum.left_bytes -= count;
         Poll::Ready(Ok(count))
     }
 }

@@ -55,14 +55,19 @@ impl SendStream {
         }
     }
 
-    /// Like [`AsyncWrite::poll_write`], but does not copy `bytes`.
+    /// Like [`AsyncWrite::poll_write`], but usually does not copy `bytes`.
     pub fn poll_write_shared(
         &mut self,
         cx: &mut Context<'_>,
         bytes: &Bytes,
     ) -> Poll<io::Result<usize>> {
         self.poll_write_with(bytes.len(), |stream, length| {
-            let mut chunks = [bytes.slice(..length)];
+            // A slice would keep more memory alive than the buffer counts.
+            if length < bytes.len() {
+                return AsyncWrite::poll_write(Pin::new(stream), cx, &bytes[..length]);
+            }
+
+            let mut chunks = [bytes.clone()];
             let write = pin!(stream.write_chunks(&mut chunks));
 
             let written = ready!(write.poll(cx))?;

@@ -3,6 +3,7 @@
 //! They count bytes instead of time, so the machine's speed does not matter.
 
 use crate::support::net::*;
+use futures_util::FutureExt;
 use peer_transport::{NetEvent, RecvStream, SendStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -95,4 +96,24 @@ async fn all_streams_share_a_saturated_link_and_its_buffer_is_bounded() {
         let share = download.received();
         assert!(share > equal_share / 4, "one got only {share} bytes");
     }
+}
+
+#[tokio::test]
+async fn new_streams_write_at_once_but_add_little_to_a_full_buffer() {
+    let founder = founder();
+    let sender = start(&founder);
+    let mut receiver = start(&member_of(&founder));
+
+    let mut tunnels = Vec::new();
+    for _ in 0..2 * MAX_BUFFERED / CHUNK_BYTES {
+        tunnels.push(open_tunnel(&sender, &mut receiver).await);
+    }
+
+    // The loop never yields, so nothing is sent meanwhile.
+    let mut buffered = 0;
+    for (send, _) in &mut tunnels {
+        let written = send.write(&[0; CHUNK_BYTES]).now_or_never();
+        buffered += written.expect("the write has to wait").unwrap();
+    }
+    assert!(buffered < MAX_BUFFERED, "{buffered} bytes are buffered");
 }
