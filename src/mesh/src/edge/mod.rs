@@ -95,7 +95,7 @@ enum Opened {
     Local(ClientStream),
     /// A full node has accepted the connection.
     Relayed {
-        client: RawStream,
+        client: Box<RawStream>,
         server: Box<RawStream>,
         handle: Box<RelayHandle>,
     },
@@ -208,7 +208,7 @@ impl Edge {
                     biased;
                     () = self.context.stop.cancelled() => {}
                     () = usage.watch(routing, port) => {}
-                    () = relay::copy(client, *server, &usage, &stop) => {}
+                    () = relay::copy(*client, *server, &usage, &stop) => {}
                     () = handle.close_on_stop(&*self.tunnels, &stop) => {}
                 }
             }
@@ -238,7 +238,7 @@ impl Edge {
                 certificate_hosts: None,
                 is_trusted_proxy,
             });
-            return Ok(Opened::Local(ClientStream::Plain(stream)));
+            return Ok(Opened::Local(ClientStream::Plain(Box::new(stream))));
         }
 
         info.usage.set_buffers(tls::buffers(entrance));
@@ -285,7 +285,7 @@ impl Edge {
         };
 
         Ok(Opened::Relayed {
-            client: hello.into_raw(),
+            client: Box::new(hello.into_raw()),
             server: Box::new(server),
             handle: Box::new(handle),
         })

@@ -200,7 +200,7 @@ impl AsyncWrite for RawStream {
 /// The stream on which a client sends HTTP.
 pub enum ClientStream {
     /// A stream without TLS.
-    Plain(RawStream),
+    Plain(Box<RawStream>),
     /// A stream whose TLS handshake is complete.
     Tls(Box<TlsStream<RawStream>>),
 }

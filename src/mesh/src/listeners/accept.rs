@@ -293,7 +293,7 @@ impl Acceptor {
 
         if context.routing.options(port).is_http() {
             let info = client_info(port, from, to, &self.budget, permits);
-            let stream = ClientStream::Plain(RawStream::tcp(stream));
+            let stream = ClientStream::Plain(Box::new(RawStream::tcp(stream)));
             let serve = http::serve(stream, context, info, self.stop.clone());
             self.tasks.spawn(serve);
             return;
