@@ -26,8 +26,8 @@ const FIRST_QUANTUM_BYTES: usize = 512;
 /// The state that all streams of one link share.
 #[derive(Debug, Default)]
 pub struct SendBuffer {
-    /// Every write holds this lock, so that none sees the limit that another one has raised. quinn's
-    /// driver can see it, and then wakes the blocked streams in vain.
+    /// Every write holds this lock, so a raised limit applies to only one write. quinn's driver does
+    /// not take the lock, which can cause spurious wake-ups of blocked streams.
     round: Mutex<u64>,
 }
 
