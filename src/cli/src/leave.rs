@@ -8,7 +8,9 @@ use super::error::CliError;
 use super::list::encode_filters;
 use super::{node, progress};
 use clap::Args;
-use peer_api_types::{Availability, ClusterStatus, ErrorCode, NodeRole, Task, UpdateResponse};
+use peer_api_types::{
+    Availability, ClusterStatus, ErrorCode, Node, NodeRole, Task, UpdateResponse,
+};
 use peer_model::units::Nanos;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -229,7 +231,7 @@ enum AgentState {
     Running,
 }
 
-/// Drains the node, and waits until its tasks have moved. It stays drained if this fails.
+/// Drains the node, and waits until its tasks have moved. A failure does not undo the drain.
 async fn drain(
     id: &str,
     name: &str,
@@ -285,6 +287,8 @@ async fn wait_until_drained(
 
     loop {
         let remaining = count_active_tasks(id, client).await?;
+        check_still_drained(id, client).await?;
+
         if last_count != Some(remaining) {
             let tasks = if remaining == 1 {
                 "1 task".to_owned()
@@ -312,6 +316,22 @@ async fn wait_until_drained(
         }
         tokio::time::sleep(progress::POLL_INTERVAL).await;
     }
+}
+
+/// Fails if another client has ended the drain. The tasks would then stay, and the node would leave
+/// unexpectedly whenever it next became empty.
+async fn check_still_drained(id: &str, client: &Client) -> Result<(), CliError> {
+    let node: Node = client.get(&node::node_path(id)).await?;
+    if node.spec.availability == Availability::Drain {
+        return Ok(());
+    }
+
+    let message = format!(
+        "{} has not left the cluster: its availability was changed to {} during the drain",
+        node.description.hostname,
+        node.spec.availability.as_str()
+    );
+    Err(CliError::new(message).hint("to drain it again and leave: peer leave"))
 }
 
 /// Prints why tasks have no node, if there are such tasks.
@@ -504,6 +524,7 @@ mod tests {
     #[tokio::test]
     async fn leave_drains_node_before_removing_it() {
         let mut polls = 0;
+        let mut availability = "active";
         let mut removed = false;
         let agent = FakeAgent::start(move |request| {
             match (request.method.as_str(), request.path.as_str()) {
@@ -514,10 +535,11 @@ mod tests {
                 ),
                 ("GET", "/nodes/n1") => (
                     200,
-                    json!({ "ID": "n1", "Version": { "Index": 3 }, "Spec": { "Availability": "active" } }),
+                    json!({ "ID": "n1", "Version": { "Index": 3 }, "Spec": { "Availability": availability } }),
                 ),
                 ("POST", "/nodes/n1/update?version=3") => {
                     assert_eq!(request.body["Availability"], "drain");
+                    availability = "drain";
                     (200, json!({}))
                 }
                 ("GET", r#"/tasks?filters={"node":{"n1":true}}"#) => {

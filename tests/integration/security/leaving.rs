@@ -2,7 +2,7 @@
 
 use super::harness::{start_pair, start_with_config};
 use crate::support::agent_process::AgentProcess;
-use crate::support::cli::CliCommand;
+use crate::support::cli::{CliCommand, wait_for_output};
 use crate::support::{TIMEOUT, free_port, http, wait_until};
 use peer_agent::ExitReason;
 use peer_core::io::{Request, RequestError};
@@ -152,4 +152,36 @@ async fn removal_after_rejected_self_removal_is_not_reported_as_leave() {
         timeout(TIMEOUT, node2.agent.wait()).await.unwrap(),
         ExitReason::Removed
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leave_fails_when_another_operator_ends_the_drain() {
+    let root = tempfile::tempdir().unwrap();
+    let node1 = AgentProcess::start(root.path(), 1, "").await;
+    let join = format!(
+        "--join {} --token {}",
+        node1.join_addr().await,
+        node1.join_token().await
+    );
+    let node2 = AgentProcess::start(root.path(), 2, &join).await;
+    node2.wait_for_ready_nodes(2).await;
+
+    // This task has no other node to go to, so the drain cannot finish.
+    let create = "service create --name pinned --constraint node.hostname==node2 \
+                  --update-order start-first demo/greeter:1";
+    node2.peer(create).run().await.expect_success();
+
+    for availability in ["active", "pause"] {
+        let end_drain = async {
+            wait_for_output(&mut node1.peer("node ls"), |list| list.contains("Drain")).await;
+
+            let update = format!("node update --availability {availability} node2");
+            node1.peer(&update).run().await.expect_success();
+        };
+        let mut leave = node2.peer("leave");
+        let (output, ()) = tokio::join!(leave.run(), end_drain);
+
+        output.expect_error(&format!("availability was changed to {availability}"));
+        node1.wait_for_ready_nodes(2).await;
+    }
 }

@@ -3,7 +3,7 @@
 use super::{FaultsConfig, random_other_node};
 use crate::chaos::{CommandMix, Harness, TIMEOUT};
 use crate::wait_until;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use netsim::invariants::Violation;
 use netsim::rng::Rng;
 use std::fs;
@@ -18,6 +18,8 @@ const MAX_KILL_DELAY_MS: u64 = 1_000;
 /// After this many kills, all agents must become ready. This detects a stuck agent before another
 /// kill restarts it.
 const KILLS_IN_A_ROW: usize = 5;
+/// How many times in a row the operators may cancel `peer leave`.
+const MAX_CANCELLED_LEAVES: usize = 10;
 /// How long operators change services after each upgrade or downgrade.
 const CHANGES_BETWEEN_UPGRADES: Duration = Duration::from_secs(2);
 
@@ -209,12 +211,27 @@ pub fn joins(harness: &mut Harness<'_>, rng: &mut Rng, times: usize) -> Result<S
     ))
 }
 
+/// Runs `peer leave`, and repeats it if an operator reactivates or pauses `node` during the drain.
+fn leave(harness: &Harness<'_>, node: usize) -> Result<()> {
+    for _ in 0..=MAX_CANCELLED_LEAVES {
+        let Err(error) = harness.lab.peer_ok(node, &["leave", "--timeout", "5m"]) else {
+            return Ok(());
+        };
+        if !error.to_string().contains("its availability was changed") {
+            return Err(error);
+        }
+
+        harness.events.log_node(node, "leave cancelled");
+    }
+
+    bail!("every attempt to leave was cancelled")
+}
+
 /// Makes `node` leave, lose its data and join again, `times` times.
 fn rejoin_repeatedly(harness: &Harness<'_>, node: usize, token: &str, times: usize) -> Result<()> {
     let lab = harness.lab;
     for iteration in 1..=times {
-        lab.peer_ok(node, &["leave"])
-            .with_context(|| format!("leave number {iteration}"))?;
+        leave(harness, node).with_context(|| format!("leave number {iteration}"))?;
         wait_until("the agent exits after leaving", TIMEOUT, || {
             !lab.is_agent_running(node)
         })?;
