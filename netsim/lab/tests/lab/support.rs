@@ -521,7 +521,7 @@ pub fn output_text(output: &Output) -> String {
 }
 
 /// Lists the host resources that any lab could create: processes, mounts, namespaces, links,
-/// cgroups, firewall rules and directories.
+/// cgroups and firewall rules. Also lists the lab directories of this process.
 fn host_resources() -> String {
     let commands = [
         "pgrep -a 'tini|dockerd|containerd|docker-regist' | cut -d' ' -f2- | grep -v defunct | \
@@ -531,7 +531,8 @@ fn host_resources() -> String {
         "ip -o link | cut -d: -f2",
         "find /sys/fs/cgroup -maxdepth 2 -name 'peerlab*' -type d",
         "iptables -S 2>/dev/null | grep -i peerlab",
-        "ls -d /tmp/pl[0-9]* /tmp/li[0-9]* 2>/dev/null",
+        // Other directories may vanish, because the watchdog of a killed test removes its own last.
+        "ls -d /tmp/pl$PPID* /tmp/li$PPID* 2>/dev/null",
     ];
 
     let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap());
