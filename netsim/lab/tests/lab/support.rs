@@ -531,7 +531,8 @@ fn host_resources() -> String {
         "ip -o link | cut -d: -f2",
         "find /sys/fs/cgroup -maxdepth 2 -name 'peerlab*' -type d",
         "iptables -S 2>/dev/null | grep -i peerlab",
-        // Other directories may vanish, because the watchdog of a killed test removes its own last.
+        // `$PPID` is this test's process. The directories of other tests do not count, because
+        // the watchdog of a killed test can still be removing them.
         "ls -d /tmp/pl$PPID* /tmp/li$PPID* 2>/dev/null",
     ];
 
