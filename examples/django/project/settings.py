@@ -31,6 +31,9 @@ DATABASES = {
         "PASSWORD": read_secret("db_password"),
         "CONN_MAX_AGE": 60,
         "CONN_HEALTH_CHECKS": True,
+        # A connection waits while the database has no ready task. Without a limit, such requests
+        # occupy every worker, and the pages that need no database fail too.
+        "OPTIONS": {"connect_timeout": 3},
     }
 }
 

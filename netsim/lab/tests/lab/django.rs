@@ -153,6 +153,7 @@ fn schema_change_fails_no_request_and_broken_migration_changes_no_task() {
         deploy_first_release(&project);
         deploy_schema_change(&project);
         deploy_broken_migration(&project);
+        serve_without_database(site);
     });
 }
 
@@ -208,4 +209,25 @@ fn deploy_broken_migration(project: &Project) {
     });
 
     assert_eq!(project.containers(), before);
+}
+
+/// Connections to a service without a ready task wait. They must not keep the workers from
+/// serving a page that needs no database.
+fn serve_without_database(site: &Site) {
+    // Three for each worker, because the first one can fail at once on an old connection.
+    const ABANDONED_REQUESTS: usize = 18;
+
+    site.peer("service update --detach --no-resolve-image --health-cmd false visits_db");
+    site.cluster
+        .wait_until(1, "the database's new task is starting", || {
+            site.peer("service ps visits_db").contains("Starting")
+        });
+
+    for _ in 0..ABANDONED_REQUESTS {
+        let output = site.curl(1, HOST, &format!("--fail --max-time 0.5 https://{HOST}/"));
+        assert!(!output.status.success(), "the database should be down");
+    }
+
+    let page = output_text(&site.curl(1, HOST, &format!("https://{HOST}/none")));
+    assert!(page.contains("<h1>Not Found</h1>"), "{page}");
 }
