@@ -9,6 +9,7 @@
 //! - `tracker` counts the changes, and passes them to `recorder`.
 //! - `recorder` compares each changed object with its previous state, and returns the events.
 //! - `canary` and `runs` have the events of canary releases and of recorded runs.
+//! - `early` delays the events of records that arrive before their cause.
 //! - `builder` collects an event's attributes.
 //!
 //! Recording is off until [`crate::Core::enable_event_recording`] is called. The simulator
@@ -16,6 +17,7 @@
 
 mod builder;
 mod canary;
+mod early;
 mod recorder;
 mod runs;
 mod tracker;

@@ -15,6 +15,7 @@
 
 use super::builder::EventBuilder;
 use super::canary::{self, ReportedOutcomes};
+use super::early::{EarlyEvent, EarlyEvents, is_rollout_early};
 use super::runs::RunSnapshots;
 use super::{ClusterEvent, ClusterEventKind, StartTime, change_id};
 use crate::cluster::{ClusterState, StoreExt};
@@ -52,6 +53,7 @@ pub struct EventRecorder {
     changed_keys: BTreeSet<Key>,
     /// Nodes whose liveness changed since events were last taken.
     changed_nodes: BTreeSet<NodeId>,
+    early_events: EarlyEvents,
 
     nodes: BTreeMap<NodeId, NodeSnapshot>,
     services: BTreeMap<ServiceId, ServiceSnapshot>,
@@ -127,6 +129,7 @@ impl EventRecorder {
             started_index: cluster.log.applied().index,
             changed_keys: store.records().map(|record| record.key.clone()).collect(),
             changed_nodes: BTreeSet::new(),
+            early_events: EarlyEvents::default(),
             nodes: BTreeMap::new(),
             services: BTreeMap::new(),
             rollouts: BTreeMap::new(),
@@ -171,14 +174,16 @@ impl EventRecorder {
     ) -> Vec<ClusterEvent> {
         let mut events = Vec::new();
         for key in self.take_changed_keys(cluster) {
-            // This also updates the snapshot, so it is needed for old records too.
-            let key_events = self.events_of_record(cluster, &key);
+            events.extend(self.record_change(cluster, &key, now));
 
-            let record = cluster.store.record(&key);
-            if !record.is_some_and(|record| self.is_history(record)) {
-                events.extend(key_events);
+            if let Key::Service(service) = key {
+                events.extend(self.release_early_events(cluster, service));
             }
         }
+        for service in self.early_events.overdue_services(now.mono) {
+            events.extend(self.release_early_events(cluster, service));
+        }
+
         for node in std::mem::take(&mut self.changed_nodes) {
             events.extend(self.node_events(cluster, node));
         }
@@ -195,6 +200,71 @@ impl EventRecorder {
             .skip(excess)
             .map(|event| event.build(now.wall))
             .collect()
+    }
+
+    /// Handles a changed record, and returns those of its events that can be reported now.
+    fn record_change(&mut self, cluster: &ClusterState, key: &Key, now: Now) -> Vec<EventBuilder> {
+        let awaited_service = self.awaited_service(cluster, key);
+
+        // This also updates the snapshot, so it is needed for old records too.
+        let events = self.events_of_record(cluster, key);
+
+        let record = cluster.store.record(key);
+        if record.is_some_and(|record| self.is_history(record)) {
+            return Vec::new();
+        }
+        let Some(service) = awaited_service else {
+            return events;
+        };
+
+        let task = match *key {
+            Key::Task(id) | Key::TaskStatus(id) => Some(id),
+            _ => None,
+        };
+        for event in events {
+            let early = EarlyEvent { event, task };
+            self.early_events.push(service, early, now.mono);
+        }
+        Vec::new()
+    }
+
+    /// Returns the service whose next change must be reported before the events of a record. Call
+    /// this before the record's snapshot is updated.
+    fn awaited_service(&self, cluster: &ClusterState, key: &Key) -> Option<ServiceId> {
+        let store = &cluster.store;
+        let (service, is_early) = match *key {
+            Key::Rollout(service) => (service, is_rollout_early(store, store.rollout(service)?)),
+            Key::CanaryReport(service, _) => (service, false),
+            Key::Task(id) | Key::TaskStatus(id) => match self.tasks.get(&id) {
+                Some(known) => (known.service, false),
+                None => {
+                    let task = store.task(id)?;
+                    let revision = store.revision(task.service, task.revision);
+                    (task.service, revision.is_none())
+                }
+            },
+            _ => return None,
+        };
+
+        let must_wait = is_early || self.early_events.contains(service);
+        must_wait.then_some(service)
+    }
+
+    /// Returns the events that have waited for `service`, with the attributes that they lacked.
+    fn release_early_events(
+        &mut self,
+        cluster: &ClusterState,
+        service: ServiceId,
+    ) -> Vec<EventBuilder> {
+        let mut events = Vec::new();
+        for EarlyEvent { mut event, task } in self.early_events.take(service) {
+            if let Some(task) = task.and_then(|id| cluster.store.task(id)) {
+                let snapshot = TaskSnapshot::of(cluster, task, None);
+                event = with_service_attributes(event, cluster, &snapshot);
+            }
+            events.push(event);
+        }
+        events
     }
 
     /// Returns true if the record was written before this generation started.
@@ -714,31 +784,42 @@ fn task_event(
     id: TaskId,
     task: &TaskSnapshot,
 ) -> EventBuilder {
+    let node_id = task.node.map(|node| node.to_string()).unwrap_or_default();
+    let node_name = task
+        .node
+        .map(|node| hostname_or_empty(cluster, node))
+        .unwrap_or_default();
+
+    let event = EventBuilder::new(ClusterEventKind::Task, action, id)
+        .with("com.docker.swarm.node.id", node_id)
+        .with("node.name", node_name)
+        .with("attempt", task.attempt)
+        .with("change", change_id(task.revision));
+    with_service_attributes(event, cluster, task)
+}
+
+/// Sets the attributes of a task's event that depend on its service or revision.
+fn with_service_attributes(
+    event: EventBuilder,
+    cluster: &ClusterState,
+    task: &TaskSnapshot,
+) -> EventBuilder {
     let spec = cluster.specs.get(task.revision);
     let image = spec.map_or("", |spec| &spec.task.container.image);
-    let node_id = task.node.map(|node| node.to_string()).unwrap_or_default();
     let service = cluster
         .specs
         .service_name(task.service, task.revision, &cluster.store)
         .unwrap_or_default();
-    let node = task
-        .node
-        .map(|node| hostname_or_empty(cluster, node))
-        .unwrap_or_default();
     let name = match task.slot {
         Slot::Replica(slot) => format!("{service}.{slot}"),
-        Slot::Node(_) => format!("{service}.{node}"),
+        Slot::Node(node) => format!("{service}.{}", hostname_or_empty(cluster, node)),
     };
 
-    EventBuilder::new(ClusterEventKind::Task, action, id)
+    event
         .with("name", name)
         .with("com.docker.swarm.service.id", task.service_public_id)
         .with("com.docker.swarm.service.name", service)
-        .with("com.docker.swarm.node.id", node_id)
-        .with("node.name", node)
         .with("image", image)
-        .with("attempt", task.attempt)
-        .with("change", change_id(task.revision))
 }
 
 /// Returns the event for the latest change of an API client's certificates.

@@ -12,6 +12,7 @@ mod deregistration;
 mod disk;
 mod disk_pressure;
 mod engine;
+mod events;
 mod housekeeping;
 mod images;
 mod local_tasks;
