@@ -68,6 +68,11 @@ fn is_event(event: &Value, kind: &str, action: &str) -> bool {
     event["Type"] == kind && event["Action"] == action
 }
 
+/// The action is `create` if the task's status has arrived before its assignment.
+fn is_task_started(event: &Value) -> bool {
+    event["Type"] == "task" && attribute_of(event, "state.new") == "running"
+}
+
 fn attribute_of<'a>(event: &'a Value, attribute: &str) -> &'a str {
     event["Actor"]["Attributes"][attribute]
         .as_str()
@@ -85,9 +90,6 @@ async fn stream_reports_node_service_task_and_rollout_events() {
     .await;
 
     let id = deploy(&demo, 2).await;
-    let is_task_started = |event: &Value| {
-        is_event(event, "task", "update") && attribute_of(event, "state.new") == "running"
-    };
     let created = stream
         .wait_for("the service", |event| is_event(event, "service", "create"))
         .await;
@@ -204,6 +206,8 @@ async fn stream_reports_node_service_task_and_rollout_events() {
         "node2"
     );
 
+    let is_task_removed = |event: &Value| is_event(event, "task", "remove");
+    let earlier_removals = stream.count(is_task_removed);
     let remove = Request::RemoveService {
         id: id.parse().unwrap(),
         created: None,
@@ -214,11 +218,13 @@ async fn stream_reports_node_service_task_and_rollout_events() {
             is_event(event, "service", "remove")
         })
         .await;
-    stream
-        .wait_for("the removal of a task", |event| {
-            is_event(event, "task", "remove")
-        })
-        .await;
+
+    // The tasks' tombstones travel by gossip, so they may have arrived first.
+    if stream.count(is_task_removed) == earlier_removals {
+        stream
+            .wait_for("the removal of a task", is_task_removed)
+            .await;
+    }
 
     let times: Vec<u64> = stream
         .events
@@ -282,9 +288,6 @@ async fn restarted_node_emits_only_new_events() {
     let mut demo = start_cluster(2).await;
     let mut stream = EventStream::open(&demo.socket(0), "since=1").await;
     let service_id = deploy(&demo, 1).await;
-    let is_task_started = |event: &Value| {
-        is_event(event, "task", "update") && attribute_of(event, "state.new") == "running"
-    };
     stream.wait_for("a running task", is_task_started).await;
 
     demo.kill(1).await;
