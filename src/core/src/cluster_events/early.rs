@@ -16,6 +16,9 @@ use std::time::Duration;
 
 /// How long events wait for a change. It may never arrive, for example after a forced recovery.
 const MAX_DELAY: Duration = Duration::from_secs(5);
+/// The number of one service's events that ends their wait. A much larger burst would overflow the
+/// API's buffer of events.
+const MAX_QUEUE_LEN: usize = 256;
 
 /// The events that wait for a change of their service.
 #[derive(Default)]
@@ -28,7 +31,7 @@ struct Queue {
     events: Vec<EarlyEvent>,
 }
 
-/// An event of a task, a rollout or a canary release.
+/// An event of a task, a rollout, a run or a canary release.
 pub struct EarlyEvent {
     /// The event. That of a task may lack the attributes that come from its revision.
     pub event: EventBuilder,
@@ -59,11 +62,11 @@ impl EarlyEvents {
         }
     }
 
-    /// Returns the services whose first event has waited for [`MAX_DELAY`].
+    /// Returns the services whose events have reached [`MAX_DELAY`] or [`MAX_QUEUE_LEN`].
     pub fn overdue_services(&self, now: MonoTime) -> Vec<ServiceId> {
         self.queues
             .iter()
-            .filter(|(_, queue)| queue.deadline <= now)
+            .filter(|(_, queue)| queue.deadline <= now || queue.events.len() >= MAX_QUEUE_LEN)
             .map(|(service, _)| *service)
             .collect()
     }

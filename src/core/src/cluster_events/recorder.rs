@@ -234,7 +234,7 @@ impl EventRecorder {
         let store = &cluster.store;
         let (service, is_early) = match *key {
             Key::Rollout(service) => (service, is_rollout_early(store, store.rollout(service)?)),
-            Key::CanaryReport(service, _) => (service, false),
+            Key::CanaryReport(service, _) | Key::JobRuns(_, service) => (service, false),
             Key::Task(id) | Key::TaskStatus(id) => match self.tasks.get(&id) {
                 Some(known) => (known.service, false),
                 None => {

@@ -38,9 +38,13 @@ fn apply(cluster: &mut Cluster, request: Request) -> ServiceId {
     receipt.id.parse().unwrap()
 }
 
+fn is_entry_for_observer(_from: usize, to: usize, message: &Message) -> bool {
+    to == OBSERVER && matches!(message, Message::Log(_))
+}
+
 /// Applies a request whose decisions reach the observer, but whose entry does not.
 fn apply_without_entry(cluster: &mut Cluster, request: Request) {
-    cluster.loss = Some(|_, to, message| to == OBSERVER && matches!(message, Message::Log(_)));
+    cluster.loss = Some(is_entry_for_observer);
     cluster.request(0, request).unwrap();
     cluster.run(SEC / 2);
 
@@ -151,4 +155,23 @@ fn rollout_whose_entry_never_arrives_is_reported_after_delay() {
     let events = take_events(&mut cluster);
 
     assert_eq!(events[..2], ["service update web", "rollout updating web"]);
+}
+
+#[test]
+fn many_tasks_that_overtake_their_service_are_reported_at_once() {
+    let mut cluster = observed_cluster();
+    let mut spec: serde_json::Value = serde_json::from_str(SPEC).unwrap();
+    spec["Mode"] = serde_json::json!({"Replicated": {"Replicas": 300}});
+    let create = Request::CreateService {
+        spec_json: spec.to_string(),
+        auth: None,
+        existing_volumes: Vec::new(),
+    };
+
+    cluster.loss = Some(is_entry_for_observer);
+    cluster.request(0, create).unwrap();
+    cluster.run(SEC / 2);
+
+    assert!(cluster.service_names(OBSERVER).is_empty());
+    assert_eq!(take_events(&mut cluster).len(), 300);
 }
