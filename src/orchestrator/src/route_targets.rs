@@ -20,9 +20,8 @@ impl ServiceReconciler<'_> {
             return Vec::new();
         };
 
-        let open = status.open_ports.as_ref();
-        let open = open.unwrap_or(&status.open_route_targets);
-        spec.route_targets().difference(open).copied().collect()
+        let targets = spec.route_targets().into_iter();
+        targets.filter(|port| !status.has_opened(*port)).collect()
     }
 
     /// Returns whether a rollout must still wait for the task to open a target.

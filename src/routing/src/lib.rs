@@ -330,6 +330,9 @@ pub struct Endpoint {
     pub routable: bool,
     /// The result of [`open_ports`].
     pub open_ports: Option<BTreeSet<u16>>,
+    /// Maps each new target of routes that the task has not opened to the port on which the task
+    /// still receives their requests. It does not apply to published ports.
+    pub previous_targets: BTreeMap<u16, u16>,
     /// The container's IP address, if the task is local and its container is running.
     pub local_ip: Option<IpAddr>,
     /// The task's address on the ingress network, if both its node and the local node can use it.

@@ -163,9 +163,19 @@ struct UsedPools<'a> {
 /// The addresses of one port of a local container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct LocalTarget {
+    protocol: Protocol,
     address: SocketAddr,
+    /// The last port, if this is a range.
+    last: Option<u16>,
     /// The claim for the ingress address that leads to `address`.
     ingress: Option<ClaimKey>,
+}
+
+impl LocalTarget {
+    /// Returns the container's port.
+    fn port(&self) -> Port {
+        (self.protocol, self.address.port())
+    }
 }
 
 /// The side of a [`Split`] that a task is on. Without a release, all tasks are stable.
@@ -264,6 +274,17 @@ impl PortLayout {
         ports
             .map(|(port, routed)| (Frontend::Port(*port), *routed))
             .chain(targets.map(|target| (Frontend::Route(*target), RoutedPort::from(*target))))
+    }
+
+    /// Returns the target of each frontend, if the container of `endpoint` runs on the node `me`.
+    fn local_targets(&self, endpoint: Option<&Endpoint>, me: NodeId) -> Vec<LocalTarget> {
+        let Some(endpoint) = endpoint else {
+            return Vec::new();
+        };
+
+        self.frontends()
+            .filter_map(|(frontend, routed)| endpoint.local_target(frontend, &routed, me))
+            .collect()
     }
 
     fn is_preview(&self, frontend: Frontend) -> bool {
@@ -431,6 +452,19 @@ impl Endpoint {
         }
     }
 
+    /// Returns `routed` with the port on which this task receives the traffic of `frontend`.
+    fn own_port(&self, frontend: Frontend, routed: &RoutedPort) -> RoutedPort {
+        let previous = match frontend {
+            Frontend::Route(_) => self.previous_targets.get(&routed.target).copied(),
+            Frontend::Port(_) => None,
+        };
+
+        RoutedPort {
+            target: previous.unwrap_or(routed.target),
+            ..*routed
+        }
+    }
+
     /// Returns the task as a backend of `frontend`, with its pool, if it is ready.
     fn backend(
         &self,
@@ -438,7 +472,8 @@ impl Endpoint {
         routed: &RoutedPort,
         me: NodeId,
     ) -> Option<(PoolKey, Backend)> {
-        if !self.is_ready(routed) {
+        let routed = self.own_port(frontend, routed);
+        if !self.is_ready(&routed) {
             return None;
         }
 
@@ -482,6 +517,7 @@ impl Endpoint {
             return None;
         }
 
+        let routed = self.own_port(frontend, routed);
         let ingress = match frontend {
             // Containers can connect to ingress addresses, which would bypass the restrictions.
             Frontend::Port(_) if routed.is_private => None,
@@ -495,7 +531,9 @@ impl Endpoint {
         };
 
         Some(LocalTarget {
+            protocol: frontend.protocol(),
             address: SocketAddr::new(self.local_ip?, routed.target),
+            last: routed.last,
             ingress,
         })
     }
@@ -647,38 +685,40 @@ impl Router {
             return false;
         };
 
-        let mut changed = false;
-        for (frontend, routed) in routes.layout.frontends() {
-            let before = old.and_then(|endpoint| endpoint.local_target(frontend, &routed, self.me));
-            let after = new.and_then(|endpoint| endpoint.local_target(frontend, &routed, self.me));
-            if before == after {
-                continue;
-            }
-            changed = true;
+        let before = routes.layout.local_targets(old, self.me);
+        let after = routes.layout.local_targets(new, self.me);
+        if before == after {
+            return false;
+        }
 
-            let table = Arc::make_mut(&mut self.table);
-            let key = (task, (frontend.protocol(), routed.target));
+        // Several frontends can share a target, so all removals precede the first insertion. An old
+        // target drains until `prune_draining_targets` removes it.
+        let table = Arc::make_mut(&mut self.table);
+        for target in before {
+            let key = (task, target.port());
+            table.local_targets.remove(&key);
+            table.draining_targets.insert(key, target.address);
 
-            // The old target drains until `prune_draining_targets` removes it.
-            if let Some(LocalTarget { address, ingress }) = before {
-                table.local_targets.remove(&key);
-                table.draining_targets.insert(key, address);
-                if let Some(claim_key) = ingress {
-                    self.ingress_claims.remove(claim_key, table);
-                }
-            }
-
-            if let Some(LocalTarget { address, ingress }) = after {
-                table.draining_targets.remove(&key);
-                table.local_targets.insert(key, address);
-                if let Some(claim_key) = ingress {
-                    let last = routed.last;
-                    let claim = Claim { address, last };
-                    self.ingress_claims.insert(claim_key, claim, table);
-                }
+            if let Some(claim_key) = target.ingress {
+                self.ingress_claims.remove(claim_key, table);
             }
         }
-        changed
+
+        for target in after {
+            let key = (task, target.port());
+            table.draining_targets.remove(&key);
+            table.local_targets.insert(key, target.address);
+
+            if let Some(claim_key) = target.ingress {
+                let claim = Claim {
+                    address: target.address,
+                    last: target.last,
+                };
+                self.ingress_claims.insert(claim_key, claim, table);
+            }
+        }
+
+        true
     }
 
     /// Replaces the frontends of a service that has no endpoints.

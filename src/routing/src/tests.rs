@@ -36,6 +36,7 @@ fn endpoint(task: u128, node_number: u128) -> Endpoint {
         liveness: Liveness::Alive,
         routable: true,
         open_ports: None,
+        previous_targets: BTreeMap::new(),
         local_ip: (node(node_number) == ME).then_some(IpAddr::from([172, 17, 0, task as u8])),
         ingress_ip: None,
         is_canary: false,

@@ -148,11 +148,22 @@ fn certificate_problem(status: Option<&CertificateStatus>) -> Option<Problem> {
 
 fn replica_problem(view: &RouteView) -> Option<Problem> {
     let target = view.route.proxy()?.target;
+    let service = &view.service_name;
+
+    if let Some(previous) = view.previous_target {
+        let text = format!(
+            "no task accepts connections on port {target}, so the requests still go to port \
+             {previous}: see `peer service ps {service}`"
+        );
+        return Some(Problem {
+            state: RouteState::Ready,
+            text,
+        });
+    }
     if view.ready_backends > 0 {
         return None;
     }
 
-    let service = &view.service_name;
     let text = if view.closed_tasks > 0 {
         format!(
             "no task accepts connections on port {target}: check `peer service logs {service}`, \
@@ -228,6 +239,7 @@ mod tests {
             route: Route::parse(&format!("host=app.example.com,{options}")).unwrap(),
             ready_backends: 1,
             closed_tasks: 0,
+            previous_target: None,
             conflict: None,
             blocked_nodes: Vec::new().into(),
         }
@@ -311,6 +323,19 @@ mod tests {
         });
         let route = render(&view, CertificateState::Missing, None);
         assert_eq!(route.state, RouteState::Conflict);
+    }
+
+    #[test]
+    fn route_on_its_previous_target_is_ready_and_names_both_ports() {
+        let mut view = view("target=81,tls=off");
+        view.closed_tasks = 1;
+        view.previous_target = Some(80);
+
+        let route = render(&view, CertificateState::Missing, None);
+
+        assert_eq!(route.state, RouteState::Ready);
+        assert!(route.error.contains("port 81"), "{}", route.error);
+        assert!(route.error.contains("go to port 80"), "{}", route.error);
     }
 
     #[test]

@@ -18,8 +18,24 @@ use std::sync::Arc;
 pub(super) struct TargetTasks {
     /// See [`RouteView::ready_backends`].
     pub ready: usize,
+    /// Those of the `ready` tasks that receive the requests on the route's own target.
+    on_target: usize,
+    /// The port on which one of the other `ready` tasks receives them.
+    other_port: Option<u16>,
     /// See [`RouteView::closed_tasks`].
     pub closed: usize,
+}
+
+impl TargetTasks {
+    /// See [`RouteView::previous_target`].
+    pub fn previous_target(&self) -> Option<u16> {
+        // A target that has not been probed yet is no problem.
+        if self.on_target > 0 || self.closed == 0 {
+            return None;
+        }
+
+        self.other_port
+    }
 }
 
 impl Query<'_> {
@@ -57,6 +73,7 @@ impl Query<'_> {
                 route: route.clone(),
                 ready_backends: tasks.ready,
                 closed_tasks: tasks.closed,
+                previous_target: tasks.previous_target(),
                 conflict: address_conflict.or_else(|| port_conflict.clone()),
                 blocked_nodes: blocked_nodes.clone(),
             });
@@ -78,11 +95,22 @@ impl Query<'_> {
                 continue;
             };
 
-            // A task with a health check is a backend even while its port is closed.
             if status.closed_ports.contains(&target.target) {
                 tasks.closed += 1;
-            } else if backends.is_some_and(|backends| backends.contains(task.id)) {
-                tasks.ready += 1;
+            }
+
+            // A task with a health check is a backend even while its port is closed.
+            let backend = backends.and_then(|backends| backends.get(task.id));
+            let port = backend.map(|backend| backend.target);
+            let Some(port) = port.filter(|port| !status.closed_ports.contains(port)) else {
+                continue;
+            };
+
+            tasks.ready += 1;
+            if port == target.target {
+                tasks.on_target += 1;
+            } else {
+                tasks.other_port = Some(port);
             }
         }
         tasks

@@ -364,6 +364,9 @@ pub struct RouteView {
     pub ready_backends: usize,
     /// The number of started tasks that have accepted no connection on the route's target so far.
     pub closed_tasks: usize,
+    /// The port to which the requests still go, if the target has changed and no task accepts
+    /// connections on it.
+    pub previous_target: Option<u16>,
     /// The service that keeps requests from the route.
     pub conflict: Option<RouteConflict>,
     /// The nodes that cannot open a port of the edge. It is the same for all routes.

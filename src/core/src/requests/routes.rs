@@ -307,25 +307,24 @@ pub fn shared_route_warning(
     Some(Warning::new(WarningCode::General, text))
 }
 
-/// Returns a warning if an update replaces the tasks and also moves a route to a new target port.
-/// The route changes at once, while the old tasks still run.
-pub fn changed_target_warning(old: &ServiceSpec, new: &ServiceSpec) -> Option<Warning> {
+/// Returns a warning if an update replaces the tasks and also changes the protocol of a route. The
+/// protocol changes at once, while the old tasks still run.
+pub fn changed_protocol_warning(old: &ServiceSpec, new: &ServiceSpec) -> Option<Warning> {
     if old.task.container == new.task.container {
         return None;
     }
 
     let old_routes = by_address(&old.routes);
-    let old_targets = old.route_targets();
-    let target = new
-        .routes
-        .iter()
-        .filter(|route| old_routes.contains_key(&address(route)))
-        .filter_map(|route| Some(route.proxy()?.target))
-        .find(|target| !old_targets.contains(target))?;
+    let route = new.routes.iter().find(|route| {
+        let old_proxy = old_routes.get(&address(route)).and_then(|old| old.proxy());
+        let proxies = old_proxy.zip(route.proxy());
+        proxies.is_some_and(|(old, new)| old.options.protocol != new.options.protocol)
+    })?;
 
     let text = format!(
-        "a route moves to port {target} at once, so its requests fail until a task listens there: \
-         to change a port without a gap, first deploy a release that listens on both"
+        "the route for {} changes its protocol at once, so the old tasks may fail its requests: to \
+         avoid a gap, first deploy a release that serves both protocols",
+        route.address()
     );
     Some(Warning::new(WarningCode::General, text))
 }

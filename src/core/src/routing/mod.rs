@@ -21,10 +21,12 @@
 
 mod deregister;
 mod network;
+mod previous_targets;
 mod restrictions;
 
 pub use deregister::{Deregistrations, MAX_PENDING_CONFIRMATIONS};
 pub use network::{ambiguous_name_problem, hostnames_on_networks};
+pub use previous_targets::previous_targets;
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::Effect;
@@ -37,9 +39,9 @@ use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::network::NetworkSupport;
 use peer_model::node::{EngineState, Liveness, NodeDescription};
 use peer_model::problem::{ConditionKind, NodeProblem};
-use peer_model::record::Key;
+use peer_model::record::{Key, RevisionId};
 use peer_model::service::Service;
-use peer_model::spec::{PortAccess, PortOptions, Protocol, PublishedPort, Route, ServiceSpec};
+use peer_model::spec::{PortAccess, PortOptions, Protocol, PublishedPort, ServiceSpec};
 use peer_model::task::Task;
 use peer_network::table::Target;
 use peer_network::{Change, NetworkTable};
@@ -48,6 +50,7 @@ use peer_routing::{
     ServicePorts, Subnets,
 };
 use peer_store::Store;
+use previous_targets::last_converged_revision;
 use restrictions::Restrictions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -90,6 +93,9 @@ pub struct Routes {
     service_of: BTreeMap<TaskId, ServiceId>,
     /// The services whose routes are those of an automatic rollback's target.
     rolled_back: BTreeSet<ServiceId>,
+    /// The services that have routes, each with the result of [`last_converged_revision`] from
+    /// which its backends were computed.
+    converged_revisions: BTreeMap<ServiceId, Option<RevisionId>>,
 
     /// The restrictions in the route table, and the nodes that have not applied them.
     pub restrictions: Restrictions,
@@ -134,6 +140,7 @@ impl Routes {
             router: Router::new(me),
             service_of: BTreeMap::new(),
             rolled_back: BTreeSet::new(),
+            converged_revisions: BTreeMap::new(),
             restrictions: Restrictions::default(),
             dirty_services: BTreeSet::new(),
             dirty_tasks: BTreeSet::new(),
@@ -163,6 +170,9 @@ impl Routes {
             // A rollout changes with every replaced task, but matters only in these two cases.
             Key::Rollout(id) if self.involves_rollback(id, store) => self.mark_service(id),
             Key::Rollout(id) | Key::CanaryCommand(id) if self.involves_canary(id, store) => {
+                self.mark_service(id)
+            }
+            Key::Progress(id) if self.has_new_converged_revision(id, store) => {
                 self.mark_service(id)
             }
             Key::NodeDescription(node) => {
@@ -200,6 +210,13 @@ impl Routes {
     /// Returns true if the service's routes have, or should have, a share for canary tasks.
     fn involves_canary(&self, service: ServiceId, store: &Store) -> bool {
         self.router.has_canary(service) || canary_traffic(service, store).is_some()
+    }
+
+    /// Returns true if the previous targets of the service's routes come from another revision now.
+    fn has_new_converged_revision(&self, service: ServiceId, store: &Store) -> bool {
+        self.converged_revisions
+            .get(&service)
+            .is_some_and(|used| *used != last_converged_revision(service, store))
     }
 
     fn mark_service(&mut self, service: ServiceId) {
@@ -524,6 +541,7 @@ impl Routes {
         } else {
             self.rolled_back.remove(&id);
         }
+        self.converged_revisions.remove(&id);
 
         let Some(service) = store.service(id) else {
             return self.remove_routes(id);
@@ -538,6 +556,11 @@ impl Routes {
         let Some(spec) = cluster.specs.get(store.effective_revision(service)) else {
             return false;
         };
+
+        if !routes.is_empty() {
+            let converged = last_converged_revision(id, store);
+            self.converged_revisions.insert(id, converged);
+        }
 
         let endpoints: Vec<Endpoint> = store
             .tasks_of(id)
@@ -583,6 +606,7 @@ impl Routes {
             node_addr,
             routable: peer_routing::is_routable(task, status, liveness),
             open_ports: peer_routing::open_ports(task, status, liveness),
+            previous_targets: previous_targets(task, cluster),
             liveness: routing_rank(liveness, cluster.store.description(node)),
             local_ip: executor.address(task.id),
             ingress_ip: self
@@ -637,7 +661,10 @@ impl Routes {
     /// left, so that clients must wait for the replacement.
     fn is_last_backend(&self, id: TaskId, cluster: &ClusterState) -> bool {
         let store = &cluster.store;
-        let Some(service) = store.task(id).and_then(|task| store.service(task.service)) else {
+        let Some(task) = store.task(id) else {
+            return false;
+        };
+        let Some(service) = store.service(task.service) else {
             return false;
         };
 
@@ -650,13 +677,16 @@ impl Routes {
             return true;
         }
 
-        let routes = cluster.specs.effective_routes(service, store);
-        let has_emptied_route = |route: &Route| {
-            RouteTarget::of(service.id, route)
-                .is_some_and(|to| self.has_emptied(Frontend::Route(to), to.target, id, store))
-        };
-        if routes.iter().any(has_emptied_route) {
-            return true;
+        let previous = previous_targets(task, cluster);
+        for route in cluster.specs.effective_routes(service, store) {
+            let Some(to) = RouteTarget::of(service.id, route) else {
+                continue;
+            };
+
+            let target = previous.get(&to.target).copied().unwrap_or(to.target);
+            if self.has_emptied(Frontend::Route(to), target, id, store) {
+                return true;
+            }
         }
 
         let Some(virtual_ips) = store.virtual_ips(service.id) else {

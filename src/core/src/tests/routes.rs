@@ -8,6 +8,7 @@ use peer_api_types::VerdictState;
 use peer_model::edge::{EdgeSettings, EdgeSettingsChange};
 use peer_model::spec::TlsMode;
 use peer_model::task::Task;
+use std::collections::BTreeSet;
 
 const SHOP: &str = "host=shop.test,target=8080";
 
@@ -140,6 +141,15 @@ impl Edge {
 
     fn routes(&self) -> Vec<RouteView> {
         self.node.core.query().routes()
+    }
+
+    /// Returns the ports of the tasks to which the requests for `shop.test` go.
+    fn backend_ports(&self) -> BTreeSet<u16> {
+        let table = self.node.core.routes.router_table();
+        let frontend = table.hosts.find("shop.test", "/").unwrap().frontend();
+
+        let backends = table.backends(frontend.unwrap()).unwrap();
+        backends.iter().map(|backend| backend.target).collect()
     }
 
     fn tasks(&self) -> Vec<Task> {
@@ -448,7 +458,8 @@ fn running_task_becomes_backend_of_new_targets_without_replacement_or_canary() {
 
 #[test]
 fn target_that_never_opens_is_in_the_verdict_the_view_and_a_condition() {
-    let mut edge = Edge::with_running(spec_json("web", &[SHOP], &[]), Health::None);
+    let other_host = ["host=other.test,target=8080"];
+    let mut edge = Edge::with_running(spec_json("web", &other_host, &[]), Health::None);
     let progress = |edge: &Edge| edge.node.core.query().services().remove(0).progress;
     let converged = progress(&edge).tasks;
 
@@ -579,23 +590,99 @@ fn early_rollback_without_a_failure_is_not_reported() {
 }
 
 #[test]
-fn update_warns_only_if_it_changes_both_tasks_and_target() {
-    for (image, port, has_warning) in [
-        ("caddy", "8080", false),
-        ("nginx", "3000", false),
-        ("caddy", "3000", true),
+fn update_warns_only_if_it_changes_both_tasks_and_protocol() {
+    for (image, target, has_warning) in [
+        ("caddy", "3000", false),
+        ("nginx", "8080,protocol=h2c", false),
+        ("caddy", "8080,protocol=h2c", true),
     ] {
         let mut edge = Edge::new();
         let spec = spec_json("web", &[SHOP], &[]);
         edge.apply("web", spec.clone()).unwrap();
 
-        let changed = spec.replace("nginx", image).replace("8080", port);
+        let changed = spec.replace("nginx", image).replace("8080", target);
         let warnings = edge.apply("web", changed).unwrap().warnings;
 
         assert_eq!(
-            format!("{warnings:?}").contains("listens on both"),
+            format!("{warnings:?}").contains("both protocols"),
             has_warning
         );
+    }
+}
+
+/// Returns the spec of a service with start-first updates, and with a route for `shop.test`.
+fn release(image: &str, target: u16) -> String {
+    let settings = r#""UpdateConfig": {"Order": "start-first"}, "TaskTemplate""#;
+    let route = format!("host=shop.test,target={target}");
+
+    spec_json("web", &[route.as_str()], &[])
+        .replace(r#""TaskTemplate""#, settings)
+        .replace("nginx", image)
+}
+
+#[test]
+fn wrong_target_fails_the_change_and_keeps_the_route_on_the_previous_one() {
+    for health in [Health::None, Health::Healthy] {
+        let mut edge = Edge::with_running(release("nginx", 8080), health);
+        edge.engine.closed_ports.insert(9998);
+
+        // The previous target is the last one that has worked, and not the task's first one.
+        edge.apply("web", release("nginx", 8081)).unwrap();
+        edge.run(10);
+        assert_eq!(edge.backend_ports(), [8081].into(), "{health:?}");
+
+        for target in [9999, 9998] {
+            edge.apply("web", release("nginx", target)).unwrap();
+            assert_eq!(edge.backend_ports(), [8081].into(), "{health:?}");
+            edge.run(65);
+            assert_eq!(edge.backend_ports(), [8081].into(), "{health:?}");
+        }
+
+        let verdict = edge.node.core.query().services().remove(0).progress.rollout;
+        let condition = edge.conditions(ConditionKind::RouteUnreachable);
+        assert_eq!(verdict.state, VerdictState::Failed);
+        assert_eq!(edge.routes()[0].previous_target, Some(8081));
+        assert!(condition.contains("leads to port 8081"), "{condition}");
+    }
+}
+
+#[test]
+fn old_task_serves_its_own_target_until_a_release_opens_the_new_one() {
+    for health in [Health::None, Health::Healthy] {
+        let mut edge = Edge::with_running(release("nginx", 8080), health);
+        edge.run(60);
+
+        edge.apply("web", release("caddy", 9999)).unwrap();
+        edge.run(30);
+        assert!(edge.backend_ports().contains(&8080), "{health:?}");
+        assert_eq!(edge.routes()[0].ready_backends, 1, "{health:?}");
+        assert_eq!(edge.conditions(ConditionKind::RouteUnreachable), "");
+        assert_eq!(edge.conditions(ConditionKind::PortClosed), "");
+
+        edge.engine.closed_ports.clear();
+        edge.run(90);
+        assert_eq!(edge.backend_ports(), [9999].into(), "{health:?}");
+        assert_eq!(edge.routes()[0].previous_target, None);
+    }
+}
+
+#[test]
+fn rollback_keeps_the_replaced_task_on_its_own_target() {
+    for health in [Health::None, Health::Healthy] {
+        let mut edge = Edge::with_running(release("nginx", 8080), health);
+        edge.apply("web", release("caddy", 3000)).unwrap();
+        edge.run(90);
+        edge.engine.closed_ports.insert(8080);
+
+        let rollback = Request::RollbackService {
+            id: edge.service("web").unwrap().id,
+            version: None,
+            to: None,
+        };
+        edge.node.request(rollback).unwrap();
+
+        assert_eq!(edge.routes()[0].route.proxy().unwrap().target, 8080);
+        assert_eq!(edge.backend_ports(), [3000].into(), "{health:?}");
     }
 }
 

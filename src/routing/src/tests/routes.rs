@@ -98,6 +98,50 @@ fn route_leads_only_to_tasks_that_have_opened_its_target() {
     assert_eq!(tasks_of(router.table(), "a.com"), [2, 3]);
 }
 
+/// Returns a local task that still receives the requests for port 8081 on port 8080.
+fn on_previous_target() -> Endpoint {
+    Endpoint {
+        open_ports: Some([8080].into()),
+        previous_targets: [(8081, 8080)].into(),
+        ..endpoint(1, 1)
+    }
+}
+
+#[test]
+fn previous_target_applies_to_routes_but_not_to_published_ports() {
+    let routes = routes(&["host=a.com,target=8081"]);
+    let ports = [port(90, 8081)];
+    let published = ServicePorts {
+        ports: &ports,
+        ..routed(WEB, &routes)
+    };
+    let mut router = Router::new(ME);
+    router.update(WEB, &published, [on_previous_target()].into_iter());
+
+    let table = router.table();
+    let task = TaskId::from_u128(1);
+    let backends = table.backends(frontend_of(table, "a.com")).unwrap();
+    let previous_key = (task, (Protocol::Tcp, 8080));
+    assert_eq!(backends.get(task).unwrap().target, 8080);
+    assert!(table.local_targets.contains_key(&previous_key));
+    assert!(backend_tasks(table, 90).is_empty());
+}
+
+#[test]
+fn previous_target_stays_local_while_another_route_uses_it() {
+    let texts = ["host=a.com,target=8081", "host=b.com,target=8080"];
+    let mut router = Router::new(ME);
+    set_routes(&mut router, WEB, &texts, &[on_previous_target()]);
+
+    let task = TaskId::from_u128(1);
+    router.update_task(WEB, task, Some(endpoint(1, 1)));
+
+    let local_targets = &router.table().local_targets;
+    for target in [8080, 8081] {
+        assert!(local_targets.contains_key(&(task, (Protocol::Tcp, target))));
+    }
+}
+
 #[test]
 fn changed_target_keeps_running_tasks_and_drains_old_target() {
     let mut router = Router::new(ME);

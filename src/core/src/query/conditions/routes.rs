@@ -48,8 +48,8 @@ fn lost_route(query: &Query<'_>, service: &Service) -> Option<Condition> {
     ))
 }
 
-/// Reports a route that has no backend because the tasks refuse connections to its target.
-/// `closed_ports` are the ports that a running task has kept closed for a long time.
+/// Reports a route whose target no task has opened. `closed_ports` are the ports that a running
+/// task has kept closed for a long time.
 pub fn unreachable_route(
     query: &Query<'_>,
     service: &Service,
@@ -67,16 +67,23 @@ pub fn unreachable_route(
         if target.options.preview || !closed_ports.contains(&target.target) {
             continue;
         }
-        let is_new = checked.insert(target);
-        if !is_new || query.target_tasks(target).ready > 0 {
+        if !checked.insert(target) {
             continue;
         }
+
+        let tasks = query.target_tasks(target);
+        let effect = match tasks.previous_target() {
+            Some(port) => format!("still leads to port {port} and may fail after a restart"),
+            None if tasks.ready == 0 => "fails".to_owned(),
+            None => continue,
+        };
 
         return Some(Condition::error(
             ConditionKind::RouteUnreachable,
             Subject::service(&service.name),
             format!(
-                "its route for {} fails, because no task accepts connections on the target port {}",
+                "its route for {} {effect}, because no task accepts connections on the target port \
+                 {}",
                 route.address(),
                 target.target
             ),

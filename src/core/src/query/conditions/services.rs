@@ -12,6 +12,7 @@ use super::{age, list};
 use crate::cluster::{ClusterState, StoreExt};
 use crate::planning::node_info;
 use crate::query::Query;
+use crate::routing::previous_targets;
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::canary::CanaryOutcome;
 use peer_model::ids::NodeId;
@@ -323,8 +324,20 @@ impl<'a> ServiceSurvey<'a> {
         if let Some(status) = self.query.cluster.store.status_of(task)
             && age(&self.query, status.since) >= PROGRESS_GRACE
         {
-            self.closed_ports.extend(&status.closed_ports);
+            let unneeded = self.targets_of_successor(task);
+            self.closed_ports
+                .extend(status.closed_ports.difference(&unneeded));
         }
+    }
+
+    /// Returns the new targets of routes that `task` need not open, because an update replaces it.
+    fn targets_of_successor(&self, task: &Task) -> BTreeSet<u16> {
+        if self.is_up_to_date(task) {
+            return BTreeSet::new();
+        }
+
+        let previous = previous_targets(task, self.query.cluster);
+        previous.into_keys().collect()
     }
 
     /// Records whether the only healthy task of `slot` is outdated, or has a failed successor.
