@@ -14,7 +14,7 @@
 //!
 //! For canary tests, `FAIL_PERCENT=N` answers that share of the HTTP requests with status 500,
 //! evenly spaced, and `DELAY_MS=N` delays each HTTP response. With `ACCEPT_LIMIT=N`, the server
-//! closes its TCP port after that many connections, and keeps running.
+//! closes its TCP port after that many connections, and keeps running. `TCP_PORT=N` moves that port.
 //!
 //! For network tests, the response to `/source`, and to the datagram `source`, is the client's IP
 //! address. The response to `/large` has a megabyte. A datagram that starts with `log ` is printed.
@@ -175,7 +175,8 @@ fn serve(version: &str, mode: &str) {
 
     // Bind UDP first, because the readiness probe checks only the TCP port.
     let socket = UdpSocket::bind("0.0.0.0:5000").unwrap();
-    let listener = TcpListener::bind("0.0.0.0:5000").unwrap();
+    let port = number_from_env("TCP_PORT", 5000);
+    let listener = TcpListener::bind(format!("0.0.0.0:{port}")).unwrap();
 
     let slow_stop = mode == "slow";
     std::thread::spawn(move || {

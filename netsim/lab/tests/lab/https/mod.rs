@@ -1,6 +1,6 @@
 //! Routes and certificates, with a real CA and real clients.
 //!
-//! The test in this file is short. The tests in the submodules belong to the tier `long`.
+//! The tests in this file are short. The tests in the submodules belong to the tier `long`.
 
 mod attacks;
 mod backend;
@@ -48,6 +48,32 @@ fn one_order_serves_every_node_and_update_fails_no_request() {
             assert!(body.starts_with("Hello from greeter 2"), "{body}");
         }
         assert_eq!(site.pebble.order_count(), 2, "the update caused an order");
+    });
+}
+
+#[test]
+fn changes_of_the_target_fail_no_request() {
+    with_site(Setup::default(), |site| {
+        let _dns = site.route_to_greeters();
+        site.wait_served(HOST);
+        let retarget = |port: u16| format!("--route-add host={HOST},target={port}");
+
+        site.under_load(HOST, || {
+            site.peer(&format!("service update -d {} web", retarget(5001)));
+            for node in [1, 2] {
+                let description = format!("node {node} reports the wrong target");
+                site.cluster.wait_until(1, &description, || {
+                    let routes = site.cluster.peer(node, &["route", "ls"]);
+                    routes.contains("still go to port 5000")
+                });
+            }
+
+            site.peer(&format!(
+                "service update -q --image {} --env-add TCP_PORT=6000 {} web",
+                image("2"),
+                retarget(6000)
+            ));
+        });
     });
 }
 
