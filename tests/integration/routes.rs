@@ -239,3 +239,27 @@ async fn route_moves_only_to_a_service_that_works_and_fails_no_request() {
     output.expect_success();
     site.wait_for_greeting("Green").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_reports_a_target_that_lacks_the_protocol_of_its_route() {
+    let dir = tempfile::tempdir().unwrap();
+    let agent = AgentProcess::start(dir.path(), 1, "").await;
+    agent.wait_for_ready_nodes(1).await;
+
+    let site = Site::new();
+    let ports = json!({ "HttpPort": site.http_port, "HttpsPort": site.https_port });
+    let response = http::post("/peer/tls/settings", &ports).send(&agent.socket);
+    response.await.expect_json(200);
+
+    for (protocol, is_reported) in [("http", false), ("h2c", true)] {
+        let route = format!("host=*.example.com,target=5000,tls=off,protocol={protocol}");
+        let mut service = stack_service("1", "Hello", false);
+        service["deploy"]["labels"] = json!({"peer.route.web": route});
+        let output = deploy_stack(&agent, dir.path(), json!({ "web": service })).await;
+        output.expect_success();
+
+        let findings = agent.get("/peer/doctor").await["Findings"].to_string();
+        let is_found = findings.contains("leads to port 5000 of service shop_web");
+        assert_eq!(is_found, is_reported, "{findings}");
+    }
+}

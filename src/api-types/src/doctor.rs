@@ -120,7 +120,7 @@ string_enum! {
         Clock = "clock",
         /// A node's copy of the command log.
         Quorum = "quorum",
-        /// The DNS records and the HTTP port of the routes' hosts, and the DNS hook.
+        /// The DNS records and the HTTP port of the routes' hosts, their targets, and the DNS hook.
         Routes = "routes",
     }
 }

@@ -223,7 +223,7 @@ async fn resolve(name: String) -> Result<BTreeSet<IpAddr>, Problem> {
 }
 
 /// Runs a few jobs at a time, and returns the results of those that end within the time limit.
-async fn run_bounded<F: Future>(jobs: Vec<F>) -> Vec<F::Output> {
+pub(super) async fn run_bounded<F: Future>(jobs: Vec<F>) -> Vec<F::Output> {
     futures_util::stream::iter(jobs)
         .buffer_unordered(MAX_CONCURRENT)
         .take_until(tokio::time::sleep(STEP_TIMEOUT))

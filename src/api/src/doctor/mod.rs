@@ -10,6 +10,7 @@
 //! - `stream` runs those checks on other nodes.
 //! - `cluster` compares the nodes' reports, and examines the paths between nodes.
 //! - [`hosts`] checks that the hosts of the routes lead to the cluster.
+//! - `targets` checks that the targets of the routes respond with HTTP.
 
 mod backups;
 mod cluster;
@@ -22,6 +23,7 @@ mod moves;
 mod proxied_ports;
 mod stream;
 mod systems;
+mod targets;
 #[cfg(test)]
 mod tests;
 #[cfg(target_os = "linux")]

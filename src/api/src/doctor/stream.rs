@@ -5,7 +5,7 @@
 //!
 //! The server may be a worker, so the client limits and cleans everything that it receives.
 
-use super::{Machine, cluster, hosts, systems};
+use super::{Machine, cluster, hosts, systems, targets};
 use crate::agent_handle::AgentHandle;
 use crate::backend::{Backend, SnapshotScope};
 use futures_util::future::BoxFuture;
@@ -147,12 +147,17 @@ impl DoctorService {
         let reading_ports = self.agent.query(|core| hosts::used_ports(core.query()));
         let edge_ports = reading_ports.await.ok()?;
 
-        let (mut findings, closed_ports) = tokio::join!(
+        let reading_targets = self.agent.query(|core| core.query().local_route_targets());
+        let route_targets = reading_targets.await.ok()?;
+
+        let (mut findings, closed_ports, wrong_targets) = tokio::join!(
             self.machine.check(),
             self.machine
-                .check_proxied_ports(self.mesh.as_ref(), &edge_ports, self.publish_on)
+                .check_proxied_ports(self.mesh.as_ref(), &edge_ports, self.publish_on),
+            targets::check(route_targets)
         );
         findings.extend(closed_ports);
+        findings.extend(wrong_targets);
         findings.extend(self.check_dns_hook().await);
         findings.retain(|finding| !conditions.iter().any(|known| repeats(finding, known)));
 

@@ -1,7 +1,7 @@
 //! Queries for HTTP routes and the settings of the edge, which serves them.
 
 use super::Query;
-use super::view::{BlockedNode, RouteConflict, RouteView};
+use super::view::{BlockedNode, LocalRouteTarget, RouteConflict, RouteView};
 use crate::cluster::{ClusterState, StoreExt};
 use peer_model::edge::EdgeSettings;
 use peer_model::host::HostName;
@@ -9,8 +9,9 @@ use peer_model::node::Liveness;
 use peer_model::problem::{ConditionKind, MAX_PROBLEMS, printable};
 use peer_model::service::Service;
 use peer_model::spec::{Route, TlsMode};
-use peer_routing::RouteTarget;
-use std::collections::BTreeMap;
+use peer_routing::{BackendAddress, Backends, RouteTarget};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 /// The tasks behind the destination of a route.
@@ -81,6 +82,33 @@ impl Query<'_> {
 
         views.sort_by_cached_key(|view| view.route.address());
         views
+    }
+
+    /// Returns one ready task on this node for each destination of the routes that are in effect.
+    pub fn local_route_targets(&self) -> Vec<LocalRouteTarget> {
+        let table = self.routes.router_table();
+
+        let mut visited = BTreeSet::new();
+        let mut targets = Vec::new();
+        for served in table.hosts.iter() {
+            let Some(destination) = RouteTarget::of(served.service, &served.route) else {
+                continue;
+            };
+            if !visited.insert(destination) {
+                continue;
+            }
+
+            if let Some(address) = table.backends(destination).and_then(local_address) {
+                targets.push(LocalRouteTarget {
+                    service_name: served.service_name.clone(),
+                    route: served.route.address(),
+                    protocol: destination.options.protocol,
+                    address,
+                });
+            }
+        }
+
+        targets
     }
 
     /// Counts the live tasks of the destination's service that serve it, and those that refuse it.
@@ -173,4 +201,12 @@ impl Query<'_> {
         }
         blocked
     }
+}
+
+/// Returns the address and the port of the first backend that runs on this node.
+fn local_address(backends: &Backends) -> Option<SocketAddr> {
+    backends.iter().find_map(|backend| match backend.address {
+        BackendAddress::Local(ip) => Some(SocketAddr::new(ip, backend.target)),
+        BackendAddress::Remote { .. } => None,
+    })
 }

@@ -28,7 +28,7 @@ use peer_model::repository::BackupStatus;
 use peer_model::rollout::Rollout;
 use peer_model::run::Run;
 use peer_model::service::{Revision, Service};
-use peer_model::spec::{Mode, Route, ServiceSpec};
+use peer_model::spec::{AppProtocol, Mode, Route, RouteAddress, ServiceSpec};
 use peer_model::task::{Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
 use peer_model::trust::Role;
@@ -36,6 +36,7 @@ use peer_model::volume::VolumeBinding;
 pub use peer_orchestrator::RebalanceError;
 use peer_routing::Port;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 /// A service with its spec and task counts.
@@ -371,6 +372,19 @@ pub struct RouteView {
     pub conflict: Option<RouteConflict>,
     /// The nodes that cannot open a port of the edge. It is the same for all routes.
     pub blocked_nodes: Arc<[BlockedNode]>,
+}
+
+/// A container on this node to which a route forwards requests.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LocalRouteTarget {
+    /// The name of the service that has the route.
+    pub service_name: String,
+    /// The host and the path of the route.
+    pub route: RouteAddress,
+    /// The protocol in which the route forwards its requests.
+    pub protocol: AppProtocol,
+    /// The container's address and port.
+    pub address: SocketAddr,
 }
 
 /// A conflict that an automatic rollback has caused. It is displayed as a clause.
