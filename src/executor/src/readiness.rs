@@ -64,8 +64,11 @@ impl ServedPorts {
 pub struct ReadinessPorts {
     /// The result of [`probed_ports`], and the `route_targets`.
     probed: BTreeSet<u16>,
-    /// The ports to which the service's routes forward.
+    /// The ports to which the service's routes forward, including their previous targets.
     route_targets: BTreeSet<u16>,
+    /// The ports that are probed only because routes had them as targets. They may stay closed, so
+    /// the status does not list them as closed.
+    optional: BTreeSet<u16>,
     /// The lowest TCP ports, if all of them are in runs that are not probed. They are tested only
     /// while the task starts.
     start_of_run: BTreeSet<u16>,
@@ -115,6 +118,16 @@ impl ReadinessPorts {
         readiness
     }
 
+    /// Also probes these ports, on which the task receives the requests of routes until it has
+    /// opened their new targets.
+    #[must_use]
+    pub fn with_previous_targets(mut self, targets: BTreeSet<u16>) -> Self {
+        self.optional = &targets - &self.probed;
+        self.probed.extend(&targets);
+        self.route_targets.extend(targets);
+        self
+    }
+
     /// Remembers from an earlier assignment that the service runs with all its ports closed. The
     /// tasks that showed this may have stopped since.
     pub(super) fn keep_all_closed(&mut self, earlier: &Self) {
@@ -141,7 +154,7 @@ impl ReadinessPorts {
         // The task must first open any one port.
         let closed = &self.at_start() - open;
         if open.is_empty() {
-            return closed;
+            return &closed - &self.optional;
         }
 
         // It must then open the ports that the service's other tasks serve.
@@ -217,7 +230,7 @@ impl TaskMachine {
         };
         self.status
             .closed_ports
-            .retain(|port| closed.contains(port));
+            .retain(|port| closed.contains(port) && !assignment.readiness.optional.contains(port));
 
         // With a timeout of zero, the probe does not delay the task's other operations.
         self.send_probe(closed, Duration::ZERO, ctx);
@@ -285,7 +298,10 @@ impl TaskMachine {
             Some(open_ports) => open_ports.extend(opened),
             None => self.status.open_route_targets.extend(opened),
         }
-        self.status.closed_ports = closed;
+        self.status.closed_ports = match &self.assignment {
+            Some(assignment) => &closed - &assignment.readiness.optional,
+            None => closed,
+        };
     }
 
     /// Returns whether the status lists an open port, or lets DNS list the task while it starts.

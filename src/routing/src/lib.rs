@@ -330,7 +330,7 @@ pub struct Endpoint {
     pub routable: bool,
     /// The result of [`open_ports`].
     pub open_ports: Option<BTreeSet<u16>>,
-    /// Maps each new target of routes that the task has not opened to the port on which the task
+    /// Maps each new target of routes that the task has not opened to the open port on which it
     /// still receives their requests. It does not apply to published ports.
     pub previous_targets: BTreeMap<u16, u16>,
     /// The container's IP address, if the task is local and its container is running.

@@ -27,6 +27,7 @@ use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, SpecCache, StoreExt};
 use crate::io::Notice;
 use crate::outbox::Outbox;
+use crate::routing::target_moves;
 use peer_crypto::Keyring;
 use peer_executor::{Assignment, Executor};
 use peer_model::engine::ContainerOwner;
@@ -296,7 +297,18 @@ impl LocalTasks {
             inputs.extend([Key::Task(writer.id), Key::Service(writer.service)]);
             start_blocked = Some("waiting for the task of a removed service to stop".to_owned());
         }
+
+        // The previous targets of routes are probed until the change has converged.
+        let moves = target_moves(task, store, specs);
+        if !moves.is_empty() {
+            inputs.push(Key::Progress(task.service));
+        }
         self.set_inputs(task.id, inputs);
+
+        let readiness = self
+            .served_ports
+            .readiness(task, ports, route_targets, store)
+            .with_previous_targets(moves.iter().map(|each| each.from).collect());
 
         // The engine would create an empty volume together with the container.
         let data_wait = volumes
@@ -314,9 +326,7 @@ impl LocalTasks {
             spec: config.spec,
             auth: config.auth,
             ingress,
-            readiness: self
-                .served_ports
-                .readiness(task, ports, route_targets, store),
+            readiness,
             files: config.files,
             networks: config.networks,
             create_blocked: config.create_blocked.or(data_wait.clone()),

@@ -19,6 +19,7 @@ use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, SpecCache, StoreExt, publishes_tcp};
 use crate::entries::Changes;
 use crate::io::{EdgeError, RequestError, Warning, WarningCode};
+use crate::routing::moves_between;
 use crate::tls::{Provider, TlsRecords};
 use peer_model::edge::{EdgeSettings, EdgeSettingsChange};
 use peer_model::host::HostName;
@@ -307,26 +308,38 @@ pub fn shared_route_warning(
     Some(Warning::new(WarningCode::General, text))
 }
 
-/// Returns a warning if an update replaces the tasks and also changes the protocol of a route. The
-/// protocol changes at once, while the old tasks still run.
-pub fn changed_protocol_warning(old: &ServiceSpec, new: &ServiceSpec) -> Option<Warning> {
+/// Returns a warning if an update replaces the tasks, and also changes a route in a way that applies
+/// to the old tasks at once.
+pub fn changed_target_warning(old: &ServiceSpec, new: &ServiceSpec) -> Option<Warning> {
     if old.task.container == new.task.container {
         return None;
     }
 
     let old_routes = by_address(&old.routes);
-    let route = new.routes.iter().find(|route| {
-        let old_proxy = old_routes.get(&address(route)).and_then(|old| old.proxy());
-        let proxies = old_proxy.zip(route.proxy());
-        proxies.is_some_and(|(old, new)| old.options.protocol != new.options.protocol)
-    })?;
+    let old_targets = old.route_targets();
+    let moves = moves_between(&old.routes, &new.routes);
 
-    let text = format!(
-        "the route for {} changes its protocol at once, so the old tasks may fail its requests: to \
-         avoid a gap, first deploy a release that serves both protocols",
-        route.address()
-    );
-    Some(Warning::new(WarningCode::General, text))
+    for route in &new.routes {
+        let old_proxy = old_routes.get(&address(route)).and_then(|old| old.proxy());
+        let Some((old_proxy, proxy)) = old_proxy.zip(route.proxy()) else {
+            continue;
+        };
+
+        let is_port_served =
+            old_targets.contains(&proxy.target) || moves.iter().any(|each| each.to == proxy.target);
+        if is_port_served && proxy.options.protocol == old_proxy.options.protocol {
+            continue;
+        }
+
+        let text = format!(
+            "the route for {} changes at once, so the old tasks may fail its requests: to avoid a \
+             gap, first deploy a release that serves both the old and the new route",
+            route.address()
+        );
+        return Some(Warning::new(WarningCode::General, text));
+    }
+
+    None
 }
 
 /// Returns one warning for each reason why hosts of the service `id` get no certificate.

@@ -23,7 +23,7 @@ use super::owned_jobs::{HookAction, idle_hook_warning};
 use super::ports::{assign_ports, check_cluster_ports};
 use super::private_ports::{absent_nodes_warning, check_rollback_target, opening_warning};
 use super::routes::{
-    RouteCheck, certificate_warnings, changed_protocol_warning, shared_route_warning,
+    RouteCheck, certificate_warnings, changed_target_warning, shared_route_warning,
 };
 use super::runs::{check_unowned, schedule_changes, unscheduled_warning};
 use super::unbound_data;
@@ -260,7 +260,7 @@ impl<'a> ServiceValidator<'a> {
             id, &spec, self.store, self.specs, now.wall,
         ));
         warnings.extend(shared_route_warning(id, &spec, self.store, self.specs));
-        warnings.extend(old_spec.and_then(|old| changed_protocol_warning(old, &spec)));
+        warnings.extend(old_spec.and_then(|old| changed_target_warning(old, &spec)));
         let ports = self.assign_ports(id, &spec, &self.own_ports(&service, effective))?;
         let binding_warning =
             old_spec.and_then(|old| self.ignored_binding_warning(service.public_id(), old, &spec));

@@ -26,7 +26,7 @@ mod restrictions;
 
 pub use deregister::{Deregistrations, MAX_PENDING_CONFIRMATIONS};
 pub use network::{ambiguous_name_problem, hostnames_on_networks};
-pub use previous_targets::previous_targets;
+pub use previous_targets::{moves_between, previous_targets, target_moves};
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::Effect;
@@ -606,7 +606,7 @@ impl Routes {
             node_addr,
             routable: peer_routing::is_routable(task, status, liveness),
             open_ports: peer_routing::open_ports(task, status, liveness),
-            previous_targets: previous_targets(task, cluster),
+            previous_targets: previous_targets(task, &cluster.store, &cluster.specs),
             liveness: routing_rank(liveness, cluster.store.description(node)),
             local_ip: executor.address(task.id),
             ingress_ip: self
@@ -677,7 +677,7 @@ impl Routes {
             return true;
         }
 
-        let previous = previous_targets(task, cluster);
+        let previous = previous_targets(task, store, &cluster.specs);
         for route in cluster.specs.effective_routes(service, store) {
             let Some(to) = RouteTarget::of(service.id, route) else {
                 continue;

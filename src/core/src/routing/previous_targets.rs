@@ -1,88 +1,116 @@
 //! The rule that a route moves to a new target port only once a task has opened that port.
 //!
 //! A service's routes change at once, but its tasks are replaced one by one. Until a task has
-//! opened a route's new target, it receives the route's requests on the *previous* target. An
-//! update can therefore move an application to another port, and a wrong target fails the change
-//! but no request.
+//! opened a route's new target, it receives the route's requests on a *previous* target. An update
+//! can therefore move an application to another port, and a wrong target takes no requests away
+//! from the tasks that still run.
+//!
+//! # Invariants
+//!
+//! - A task receives requests on a previous target only if a probe has found that port open.
+//! - A target that a converged revision has replaced is no previous target.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::{SpecCache, StoreExt};
 use peer_model::ids::ServiceId;
-use peer_model::progress::RolloutVerdict;
+use peer_model::progress::{Outcome, RolloutVerdict};
 use peer_model::record::RevisionId;
-use peer_model::service::Service;
-use peer_model::spec::{Route, ServiceSpec};
+use peer_model::spec::Route;
 use peer_model::task::Task;
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// A change of the port to which routes forward.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TargetMove {
+    /// The target in an earlier revision.
+    pub from: u16,
+    /// The target in the effective revision.
+    pub to: u16,
+}
+
 /// Returns the value of [`peer_routing::Endpoint::previous_targets`] for `task`.
-pub fn previous_targets(task: &Task, cluster: &ClusterState) -> BTreeMap<u16, u16> {
-    let ClusterState { store, specs, .. } = cluster;
-    let Some(service) = store.service(task.service) else {
-        return BTreeMap::new();
-    };
+pub fn previous_targets(task: &Task, store: &Store, specs: &SpecCache) -> BTreeMap<u16, u16> {
+    let mut targets = BTreeMap::new();
     let Some(status) = store.status_of(task) else {
-        return BTreeMap::new();
+        return targets;
     };
 
+    for TargetMove { from, to } in target_moves(task, store, specs) {
+        if status.has_opened(from) && !status.has_opened(to) {
+            targets.entry(to).or_insert(from);
+        }
+    }
+    targets
+}
+
+/// Returns the moves from the targets that `task` may still serve, newest first. The task's node
+/// must probe those targets.
+pub fn target_moves(task: &Task, store: &Store, specs: &SpecCache) -> Vec<TargetMove> {
+    let mut moves = Vec::new();
+    let Some(service) = store.service(task.service) else {
+        return moves;
+    };
+    let Some(own_spec) = specs.get(task.revision) else {
+        return moves;
+    };
     let routes = specs.effective_routes(service, store);
     if routes.is_empty() {
-        return BTreeMap::new();
+        return moves;
     }
-    let Some(previous) = previous_spec(task, service, cluster) else {
-        return BTreeMap::new();
-    };
 
-    let mut targets = moved_targets(&previous.routes, routes);
-    targets.retain(|new, _| !status.has_opened(*new));
-    targets
+    let effective = store.effective_revision(service);
+    for revision in recent_revisions(service.id, store) {
+        if revision == effective || service.is_revision_of_predecessor(revision) {
+            continue;
+        }
+
+        // The targets of another release may lead to anything in this task's container.
+        if let Some(spec) = specs.get(revision)
+            && !spec.needs_replacement(own_spec)
+        {
+            moves.extend(moves_between(&spec.routes, routes));
+        }
+    }
+    moves
 }
 
 /// Returns the revision of `service` that has converged most recently.
 pub fn last_converged_revision(service: ServiceId, store: &Store) -> Option<RevisionId> {
-    let outcomes = &store.progress(service)?.outcomes;
-    let outcome = outcomes
-        .iter()
-        .rfind(|outcome| outcome.verdict == RolloutVerdict::Converged)?;
+    let outcome = outcomes_until_converged(service, store).last()?;
     Some(outcome.revision)
 }
 
-/// Returns the spec whose routes `task` has served so far, unless it is the effective one.
-fn previous_spec<'a>(
-    task: &Task,
-    service: &Service,
-    cluster: &'a ClusterState,
-) -> Option<&'a ServiceSpec> {
-    let ClusterState { store, specs, .. } = cluster;
-    let effective = store.effective_revision(service);
-    let own_spec = specs.get(task.revision)?;
-    let is_kept_by = |revision: RevisionId| {
-        let spec = specs.get(revision);
-        spec.is_some_and(|spec| !spec.needs_replacement(own_spec))
+/// Returns the outcomes of the service's rollouts, in their order, up to the last converged one.
+fn outcomes_until_converged(service: ServiceId, store: &Store) -> &[Outcome] {
+    let Some(progress) = store.progress(service) else {
+        return &[];
     };
 
-    // A rollback restores targets that the tasks which it keeps have served before.
-    if service.rolled_back && is_kept_by(effective) {
-        return None;
+    let has_converged = |outcome: &Outcome| outcome.verdict == RolloutVerdict::Converged;
+    match progress.outcomes.iter().rposition(has_converged) {
+        Some(last) => &progress.outcomes[..=last],
+        None => &[],
     }
-
-    // A change of only a route keeps the tasks, so their own revision can have an older target.
-    let previous = match last_converged_revision(service.id, store) {
-        Some(converged) if converged == task.revision || is_kept_by(converged) => converged,
-        _ => task.revision,
-    };
-    if previous == effective {
-        return None;
-    }
-
-    specs.get(previous).map(AsRef::as_ref)
 }
 
-/// Maps each target of the `new` routes to the port from which those routes have moved.
+/// Returns the last converged revision and those that were selected after it, newest first.
+fn recent_revisions(service: ServiceId, store: &Store) -> Vec<RevisionId> {
+    let mut revisions: Vec<RevisionId> = store.revisions(service).map(|each| each.id).collect();
+    revisions.reverse();
+
+    // After a rollback, a revision that has ended earlier can have a higher id.
+    if let Some((converged, earlier)) = outcomes_until_converged(service, store).split_last() {
+        let has_ended_earlier = |id| earlier.iter().any(|outcome| outcome.revision == id);
+        revisions.retain(|id| *id >= converged.revision && !has_ended_earlier(*id));
+    }
+    revisions
+}
+
+/// Returns a move for each target of the `new` routes that was another port in the `old` ones.
 ///
-/// Routes with one target share their backends. A target therefore has no entry if its routes come
+/// Routes with one target share their backends. A target therefore has no move if its routes come
 /// from different ports, or if one of them has changed its protocol.
-fn moved_targets(old: &[Route], new: &[Route]) -> BTreeMap<u16, u16> {
+pub fn moves_between(old: &[Route], new: &[Route]) -> Vec<TargetMove> {
     let old_proxies: BTreeMap<_, _> = old
         .iter()
         .filter_map(|route| Some(((&route.host, &route.path), route.proxy()?)))
@@ -106,7 +134,8 @@ fn moved_targets(old: &[Route], new: &[Route]) -> BTreeMap<u16, u16> {
 
     origins
         .into_iter()
-        .filter(|(target, origin)| target != origin && !excluded.contains(target))
+        .filter(|(to, from)| to != from && !excluded.contains(to))
+        .map(|(to, from)| TargetMove { from, to })
         .collect()
 }
 
@@ -122,10 +151,11 @@ mod tests {
     #[test]
     fn target_has_an_origin_only_if_all_its_routes_agree() {
         let old = routes(&["a.test,target=1", "b.test,target=1", "c.test,target=2"]);
-        let moved = |new: &[&str]| Vec::from_iter(moved_targets(&old, &routes(new)));
+        let moved = |new: &[&str]| moves_between(&old, &routes(new));
+        let to_nine = [TargetMove { from: 1, to: 9 }];
 
-        assert_eq!(moved(&["a.test,target=9", "b.test,target=9"]), [(9, 1)]);
-        assert_eq!(moved(&["a.test,target=9", "b.test,target=1"]), [(9, 1)]);
+        assert_eq!(moved(&["a.test,target=9", "b.test,target=9"]), to_nine);
+        assert_eq!(moved(&["a.test,target=9", "b.test,target=1"]), to_nine);
 
         assert_eq!(moved(&["a.test,target=9", "c.test,target=9"]), []);
         assert_eq!(moved(&["a.test,target=2", "c.test,target=2"]), []);

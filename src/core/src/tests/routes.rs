@@ -119,6 +119,16 @@ impl Edge {
         self.apply(name, spec_json(name, routes, ports))
     }
 
+    /// Requests a rollback, as an operator would.
+    fn roll_back(&mut self, name: &str) {
+        let rollback = Request::RollbackService {
+            id: self.service(name).unwrap().id,
+            version: None,
+            to: None,
+        };
+        self.node.request(rollback).unwrap();
+    }
+
     /// Returns a service from its latest update to the revision before it, as a failure would.
     fn roll_back_automatically(&mut self, name: &str) {
         let service = self.service(name).unwrap().clone();
@@ -559,13 +569,7 @@ fn conditions_after_rollback(secs: u64) -> String {
     edge.apply("web", spec.replace("8080", "9999")).unwrap();
     edge.run(secs);
 
-    let id = edge.service("web").unwrap().id;
-    let rollback = Request::RollbackService {
-        id,
-        version: None,
-        to: None,
-    };
-    edge.node.request(rollback).unwrap();
+    edge.roll_back("web");
     edge.run(10);
     let conditions = edge.conditions(ConditionKind::RolledBack);
 
@@ -590,23 +594,26 @@ fn early_rollback_without_a_failure_is_not_reported() {
 }
 
 #[test]
-fn update_warns_only_if_it_changes_both_tasks_and_protocol() {
-    for (image, target, has_warning) in [
-        ("caddy", "3000", false),
-        ("nginx", "8080,protocol=h2c", false),
-        ("caddy", "8080,protocol=h2c", true),
+fn update_warns_only_if_old_tasks_cannot_keep_their_targets() {
+    let spec = |image: &str, shop: &str, blog: &str| {
+        let shop = format!("host=shop.test,target={shop}");
+        let blog = format!("host=blog.test,target={blog}");
+        spec_json("web", &[shop.as_str(), blog.as_str()], &[]).replace("nginx", image)
+    };
+
+    for (changed, has_warning) in [
+        (spec("caddy", "3000", "81"), false),
+        (spec("nginx", "80,protocol=h2c", "81"), false),
+        (spec("caddy", "80,protocol=h2c", "81"), true),
+        (spec("caddy", "3000", "3000"), true),
     ] {
         let mut edge = Edge::new();
-        let spec = spec_json("web", &[SHOP], &[]);
-        edge.apply("web", spec.clone()).unwrap();
+        edge.apply("web", spec("nginx", "80", "81")).unwrap();
 
-        let changed = spec.replace("nginx", image).replace("8080", target);
         let warnings = edge.apply("web", changed).unwrap().warnings;
 
-        assert_eq!(
-            format!("{warnings:?}").contains("both protocols"),
-            has_warning
-        );
+        let text = format!("{warnings:?}");
+        assert_eq!(text.contains("changes at once"), has_warning, "{text}");
     }
 }
 
@@ -647,6 +654,53 @@ fn wrong_target_fails_the_change_and_keeps_the_route_on_the_previous_one() {
 }
 
 #[test]
+fn new_task_of_the_same_release_serves_the_previous_target() {
+    for health in [Health::None, Health::Healthy] {
+        let mut edge = Edge::with_running(release("nginx", 8080), health);
+        let two_replicas = r#""Mode": {"Replicated": {"Replicas": 2}}, "TaskTemplate""#;
+        let scaled = release("nginx", 9999).replace(r#""TaskTemplate""#, two_replicas);
+
+        edge.apply("web", scaled).unwrap();
+        edge.run(20);
+
+        assert_eq!(edge.backend_ports(), [8080].into(), "{health:?}");
+        assert_eq!(edge.routes()[0].ready_backends, 2, "{health:?}");
+    }
+}
+
+#[test]
+fn previous_target_that_never_opened_is_neither_used_nor_reported() {
+    for health in [Health::None, Health::Healthy] {
+        let mut edge = Edge::with_running(release("nginx", 9999), health);
+        edge.engine.closed_ports.insert(9998);
+
+        edge.apply("web", release("nginx", 9998)).unwrap();
+        edge.run(130);
+
+        let view = edge.routes().remove(0);
+        assert_eq!(view.ready_backends, 0, "{health:?}");
+        assert_eq!(view.previous_target, None, "{health:?}");
+
+        let store = &edge.node.core.cluster.store;
+        let status = store.status_of(&edge.tasks()[0]).unwrap();
+        assert_eq!(status.closed_ports, [9998].into(), "{health:?}");
+    }
+}
+
+#[test]
+fn reverted_target_is_no_previous_target() {
+    let mut edge = Edge::with_running(release("nginx", 8080), Health::None);
+    edge.apply("web", release("nginx", 9090)).unwrap();
+    edge.run(10);
+    edge.roll_back("web");
+    edge.run(10);
+
+    edge.apply("web", release("nginx", 9999)).unwrap();
+
+    assert_eq!(edge.backend_ports(), [8080].into());
+}
+
+#[test]
 fn old_task_serves_its_own_target_until_a_release_opens_the_new_one() {
     for health in [Health::None, Health::Healthy] {
         let mut edge = Edge::with_running(release("nginx", 8080), health);
@@ -674,12 +728,7 @@ fn rollback_keeps_the_replaced_task_on_its_own_target() {
         edge.run(90);
         edge.engine.closed_ports.insert(8080);
 
-        let rollback = Request::RollbackService {
-            id: edge.service("web").unwrap().id,
-            version: None,
-            to: None,
-        };
-        edge.node.request(rollback).unwrap();
+        edge.roll_back("web");
 
         assert_eq!(edge.routes()[0].route.proxy().unwrap().target, 8080);
         assert_eq!(edge.backend_ports(), [3000].into(), "{health:?}");

@@ -293,15 +293,19 @@ fn any_service() -> impl Strategy<Value = ServiceInput> {
         "redirect=b\\.com|target=808[01](,preview=true)?",
         0..4,
     );
-    let endpoints = prop::collection::vec((any_endpoint(), any::<bool>()), 0..4);
+    let previous_targets = prop::collection::btree_map(8080..8082u16, 8079..8082u16, 0..2);
+    let endpoints = prop::collection::vec((any_endpoint(), any::<bool>(), previous_targets), 0..4);
     let percent = prop::option::of(0..=100u8);
 
     (routes, any::<bool>(), percent, endpoints).prop_map(
         |(routes, has_port, percent, endpoints)| {
-            let endpoints = endpoints.into_iter().map(|(endpoint, is_canary)| Endpoint {
-                is_canary,
-                ..endpoint
-            });
+            let endpoints = endpoints
+                .into_iter()
+                .map(|(endpoint, is_canary, previous_targets)| Endpoint {
+                    is_canary,
+                    previous_targets,
+                    ..endpoint
+                });
             ServiceInput {
                 routes: routes
                     .iter()

@@ -73,7 +73,7 @@ pub fn unreachable_route(
 
         let tasks = query.target_tasks(target);
         let effect = match tasks.previous_target() {
-            Some(port) => format!("still leads to port {port} and may fail after a restart"),
+            Some(port) => format!("still leads to port {port}"),
             None if tasks.ready == 0 => "fails".to_owned(),
             None => continue,
         };

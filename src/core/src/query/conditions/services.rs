@@ -336,8 +336,8 @@ impl<'a> ServiceSurvey<'a> {
             return BTreeSet::new();
         }
 
-        let previous = previous_targets(task, self.query.cluster);
-        previous.into_keys().collect()
+        let ClusterState { store, specs, .. } = self.query.cluster;
+        previous_targets(task, store, specs).into_keys().collect()
     }
 
     /// Records whether the only healthy task of `slot` is outdated, or has a failed successor.
