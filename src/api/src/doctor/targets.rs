@@ -5,8 +5,8 @@
 //!
 //! Each node sends one `OPTIONS` request, or the preface of HTTP/2, to one of its own tasks for
 //! each target. A target that sends nothing in time is not reported, because it may only be busy.
-//! nginx, Apache and Go reject plain HTTP on a TLS port with status 400, and other servers close the
-//! connection. Only after such a response does the check also start a TLS handshake.
+//! nginx, Apache and Go reject plain HTTP on a TLS port with status 400, and other servers close
+//! the connection. Only after such a response does the check also start a TLS handshake.
 
 use super::hosts::run_bounded;
 use peer_api_types::{Check, Finding};
@@ -156,6 +156,10 @@ fn finding(target: &LocalRouteTarget, response: Response) -> Option<Finding> {
         Response::Http2 => ("serves only HTTP/2", "add `protocol=h2c` to the route"),
         Response::Tls => ("expects TLS", USE_PLAIN_PORT),
         Response::Other => ("does not respond with HTTP", USE_PLAIN_PORT),
+        Response::Closed if is_h2c => (
+            "closes a connection in HTTP/2",
+            "remove `protocol=h2c` from the route, unless the server supports HTTP/2 without TLS",
+        ),
         Response::Closed => ("closes the connection without a response", USE_PLAIN_PORT),
     };
 
