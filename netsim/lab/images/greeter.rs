@@ -14,7 +14,9 @@
 //!
 //! For canary tests, `FAIL_PERCENT=N` answers that share of the HTTP requests with status 500,
 //! evenly spaced, and `DELAY_MS=N` delays each HTTP response. With `ACCEPT_LIMIT=N`, the server
-//! closes its TCP port after that many connections, and keeps running. `TCP_PORT=N` moves that port.
+//! closes its TCP port after that many connections, and keeps running.
+//!
+//! With `TCP_PORT=N`, the server accepts its TCP connections on that port.
 //!
 //! For network tests, the response to `/source`, and to the datagram `source`, is the client's IP
 //! address. The response to `/large` has a megabyte. A datagram that starts with `log ` is printed.

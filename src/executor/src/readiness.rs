@@ -11,7 +11,8 @@
 //! after [`PORT_WAIT`].
 //!
 //! A health check alone decides whether its task is ready. The targets of that task's routes are
-//! still probed, but only to report which of them are open.
+//! still probed. The result decides whether a change of a target has succeeded, and whether the
+//! task still receives requests on the previous target.
 //!
 //! A *run* is a sequence of consecutive port numbers.
 //!
@@ -67,7 +68,7 @@ pub struct ReadinessPorts {
     /// The ports to which the service's routes forward, including their previous targets.
     route_targets: BTreeSet<u16>,
     /// The ports that are probed only because routes had them as targets. They may stay closed, so
-    /// the status does not list them as closed.
+    /// the task does not wait for them, and its status does not list them as closed.
     optional: BTreeSet<u16>,
     /// The lowest TCP ports, if all of them are in runs that are not probed. They are tested only
     /// while the task starts.
@@ -152,9 +153,10 @@ impl ReadinessPorts {
         }
 
         // The task must first open any one port.
-        let closed = &self.at_start() - open;
+        let required = &self.at_start() - &self.optional;
+        let closed = &required - open;
         if open.is_empty() {
-            return &closed - &self.optional;
+            return closed;
         }
 
         // It must then open the ports that the service's other tasks serve.
@@ -228,9 +230,10 @@ impl TaskMachine {
             Some(open) => &assignment.readiness.probed - open,
             None => route_targets - &self.status.open_route_targets,
         };
+        let reported = &closed - &assignment.readiness.optional;
         self.status
             .closed_ports
-            .retain(|port| closed.contains(port) && !assignment.readiness.optional.contains(port));
+            .retain(|port| reported.contains(port));
 
         // With a timeout of zero, the probe does not delay the task's other operations.
         self.send_probe(closed, Duration::ZERO, ctx);

@@ -101,7 +101,7 @@ pub const MAX_CLUSTER_ROUTES: usize = 10_000;
 /// Maximum number of subnets of trusted proxies. The edge compares each client with all of them.
 pub const MAX_TRUSTED_PROXIES: usize = 256;
 /// Maximum number of a container's ports to which a service's HTTP routes forward. The readiness
-/// probe tests all of them, in addition to [`MAX_PROBED_PORTS`].
+/// probe tests all of them, and as many previous targets, in addition to [`MAX_PROBED_PORTS`].
 pub const MAX_ROUTE_TARGETS: usize = 16;
 /// Maximum length of the path of an HTTP route.
 pub const MAX_ROUTE_PATH_BYTES: usize = 256;

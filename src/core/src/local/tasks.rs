@@ -300,7 +300,7 @@ impl LocalTasks {
 
         // The previous targets of routes are probed until the change has converged.
         let moves = target_moves(task, store, specs);
-        if !moves.is_empty() {
+        if task.desired.is_live() && !moves.is_empty() {
             inputs.push(Key::Progress(task.service));
         }
         self.set_inputs(task.id, inputs);

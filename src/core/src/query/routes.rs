@@ -127,18 +127,20 @@ impl Query<'_> {
                 tasks.closed += 1;
             }
 
-            // A task with a health check is a backend even while its port is closed.
-            let backend = backends.and_then(|backends| backends.get(task.id));
-            let port = backend.map(|backend| backend.target);
-            let Some(port) = port.filter(|port| !status.closed_ports.contains(port)) else {
+            let Some(backend) = backends.and_then(|backends| backends.get(task.id)) else {
                 continue;
             };
 
+            // A task with a health check is a backend even while its port is closed.
+            if status.closed_ports.contains(&backend.target) {
+                continue;
+            }
+
             tasks.ready += 1;
-            if port == target.target {
+            if backend.target == target.target {
                 tasks.on_target += 1;
             } else {
-                tasks.other_port = Some(port);
+                tasks.other_port = Some(backend.target);
             }
         }
         tasks

@@ -308,8 +308,8 @@ pub fn shared_route_warning(
     Some(Warning::new(WarningCode::General, text))
 }
 
-/// Returns a warning if an update replaces the tasks, and also changes a route in a way that applies
-/// to the old tasks at once.
+/// Returns a warning if an update replaces the tasks, and also changes a route in a way that
+/// applies to the old tasks at once.
 pub fn changed_target_warning(old: &ServiceSpec, new: &ServiceSpec) -> Option<Warning> {
     if old.task.container == new.task.container {
         return None;

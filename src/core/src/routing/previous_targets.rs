@@ -12,6 +12,7 @@
 
 use crate::cluster::{SpecCache, StoreExt};
 use peer_model::ids::ServiceId;
+use peer_model::limits::MAX_ROUTE_TARGETS;
 use peer_model::progress::{Outcome, RolloutVerdict};
 use peer_model::record::RevisionId;
 use peer_model::spec::Route;
@@ -43,8 +44,8 @@ pub fn previous_targets(task: &Task, store: &Store, specs: &SpecCache) -> BTreeM
     targets
 }
 
-/// Returns the moves from the targets that `task` may still serve, newest first. The task's node
-/// must probe those targets.
+/// Returns the moves from the targets that `task` may still serve, newest first, and at most
+/// [`MAX_ROUTE_TARGETS`]. The task's node must probe those targets.
 pub fn target_moves(task: &Task, store: &Store, specs: &SpecCache) -> Vec<TargetMove> {
     let mut moves = Vec::new();
     let Some(service) = store.service(task.service) else {
@@ -64,13 +65,23 @@ pub fn target_moves(task: &Task, store: &Store, specs: &SpecCache) -> Vec<Target
             continue;
         }
 
+        let Some(spec) = specs.get(revision).filter(|spec| spec.routes != routes) else {
+            continue;
+        };
+
         // The targets of another release may lead to anything in this task's container.
-        if let Some(spec) = specs.get(revision)
-            && !spec.needs_replacement(own_spec)
-        {
-            moves.extend(moves_between(&spec.routes, routes));
+        if spec.needs_replacement(own_spec) {
+            continue;
+        }
+
+        for target_move in moves_between(&spec.routes, routes) {
+            if !moves.contains(&target_move) {
+                moves.push(target_move);
+            }
         }
     }
+
+    moves.truncate(MAX_ROUTE_TARGETS);
     moves
 }
 
@@ -98,18 +109,21 @@ fn recent_revisions(service: ServiceId, store: &Store) -> Vec<RevisionId> {
     let mut revisions: Vec<RevisionId> = store.revisions(service).map(|each| each.id).collect();
     revisions.reverse();
 
-    // After a rollback, a revision that has ended earlier can have a higher id.
-    if let Some((converged, earlier)) = outcomes_until_converged(service, store).split_last() {
-        let has_ended_earlier = |id| earlier.iter().any(|outcome| outcome.revision == id);
-        revisions.retain(|id| *id >= converged.revision && !has_ended_earlier(*id));
-    }
+    let outcomes = outcomes_until_converged(service, store);
+    let Some(converged) = outcomes.last() else {
+        return revisions;
+    };
+
+    // A rollback converges on an old revision, so revisions with higher ids can precede it.
+    let newest_ended = outcomes.iter().map(|outcome| outcome.revision).max();
+    revisions.retain(|id| Some(*id) > newest_ended || *id == converged.revision);
     revisions
 }
 
 /// Returns a move for each target of the `new` routes that was another port in the `old` ones.
 ///
 /// Routes with one target share their backends. A target therefore has no move if its routes come
-/// from different ports, or if one of them has changed its protocol.
+/// from different ports, or if one of them is new or has changed its protocol.
 pub fn moves_between(old: &[Route], new: &[Route]) -> Vec<TargetMove> {
     let old_proxies: BTreeMap<_, _> = old
         .iter()
@@ -123,6 +137,7 @@ pub fn moves_between(old: &[Route], new: &[Route]) -> Vec<TargetMove> {
             continue;
         };
         let Some(old_proxy) = old_proxies.get(&(&route.host, &route.path)) else {
+            excluded.insert(proxy.target);
             continue;
         };
 
@@ -160,6 +175,6 @@ mod tests {
         assert_eq!(moved(&["a.test,target=9", "c.test,target=9"]), []);
         assert_eq!(moved(&["a.test,target=2", "c.test,target=2"]), []);
         assert_eq!(moved(&["a.test,target=9,protocol=h2c"]), []);
-        assert_eq!(moved(&["a.test,path=/new,target=9"]), []);
+        assert_eq!(moved(&["a.test,target=9", "new.test,target=9"]), []);
     }
 }

@@ -688,11 +688,35 @@ fn previous_target_that_never_opened_is_neither_used_nor_reported() {
 }
 
 #[test]
+fn release_with_corrected_target_does_not_wait_for_the_wrong_one() {
+    let mut edge = Edge::with_running(release("nginx", 8080), Health::None);
+    edge.engine.closed_ports.insert(8080);
+    edge.apply("web", release("caddy", 8080)).unwrap();
+    edge.run(5);
+
+    edge.apply("web", release("caddy", 9000)).unwrap();
+    edge.run(30);
+
+    let verdict = edge.node.core.query().services().remove(0).progress.rollout;
+    assert_eq!(verdict.state, VerdictState::Converged);
+}
+
+#[test]
 fn reverted_target_is_no_previous_target() {
     let mut edge = Edge::with_running(release("nginx", 8080), Health::None);
+    let first = edge.service("web").unwrap().clone();
+
+    // The first of these changes is superseded before its probe, so it gets no outcome.
     edge.apply("web", release("nginx", 9090)).unwrap();
+    edge.apply("web", release("nginx", 9091)).unwrap();
     edge.run(10);
-    edge.roll_back("web");
+
+    let rollback = Request::RollbackService {
+        id: first.id,
+        version: None,
+        to: Some(first.current),
+    };
+    edge.node.request(rollback).unwrap();
     edge.run(10);
 
     edge.apply("web", release("nginx", 9999)).unwrap();

@@ -337,7 +337,13 @@ impl<'a> ServiceSurvey<'a> {
         }
 
         let ClusterState { store, specs, .. } = self.query.cluster;
-        previous_targets(task, store, specs).into_keys().collect()
+        let mut targets: BTreeSet<u16> = previous_targets(task, store, specs).into_keys().collect();
+
+        // A published port has no previous target, so it is unreachable while its target is closed.
+        for port in &self.spec.ports {
+            targets.remove(&port.target);
+        }
+        targets
     }
 
     /// Records whether the only healthy task of `slot` is outdated, or has a failed successor.
