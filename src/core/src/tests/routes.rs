@@ -494,6 +494,7 @@ fn verdict_on_new_route_waits_for_probe_of_task_with_health_check() {
     for (target, expected) in [
         (8080, VerdictState::Converged),
         (9999, VerdictState::Failed),
+        (8081, VerdictState::Converged),
         (8080, VerdictState::Converged),
     ] {
         let route = format!("host=shop.test,target={target}");
