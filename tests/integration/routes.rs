@@ -169,6 +169,17 @@ async fn route_with_added_certificate_is_served_by_every_node_and_restored_from_
     assert_eq!(restored.get("/peer/tls/settings").await, settings);
 }
 
+/// Starts a cluster of one node that serves its routes on the ports of `site`.
+async fn start_single_node(dir: &Path, site: &Site) -> AgentProcess {
+    let agent = AgentProcess::start(dir, 1, "").await;
+    agent.wait_for_ready_nodes(1).await;
+
+    let ports = json!({ "HttpPort": site.http_port, "HttpsPort": site.https_port });
+    let response = http::post("/peer/tls/settings", &ports).send(&agent.socket);
+    response.await.expect_json(200);
+    agent
+}
+
 /// Returns a service of a Compose file that runs the greeter with this tag.
 fn stack_service(tag: &str, greeting: &str, has_route: bool) -> Value {
     let mut service = json!({
@@ -211,13 +222,8 @@ async fn serve_during(site: &Site, deploy: impl Future<Output = Output>) -> Outp
 #[tokio::test(flavor = "multi_thread")]
 async fn route_moves_only_to_a_service_that_works_and_fails_no_request() {
     let dir = tempfile::tempdir().unwrap();
-    let agent = AgentProcess::start(dir.path(), 1, "").await;
-    agent.wait_for_ready_nodes(1).await;
-
     let site = Site::new();
-    let ports = json!({ "HttpPort": site.http_port, "HttpsPort": site.https_port });
-    let response = http::post("/peer/tls/settings", &ports).send(&agent.socket);
-    response.await.expect_json(200);
+    let agent = start_single_node(dir.path(), &site).await;
 
     let services = json!({"blue": stack_service("1", "Blue", true)});
     let output = deploy_stack(&agent, dir.path(), services).await;
@@ -243,13 +249,8 @@ async fn route_moves_only_to_a_service_that_works_and_fails_no_request() {
 #[tokio::test(flavor = "multi_thread")]
 async fn doctor_reports_a_target_that_lacks_the_protocol_of_its_route() {
     let dir = tempfile::tempdir().unwrap();
-    let agent = AgentProcess::start(dir.path(), 1, "").await;
-    agent.wait_for_ready_nodes(1).await;
-
     let site = Site::new();
-    let ports = json!({ "HttpPort": site.http_port, "HttpsPort": site.https_port });
-    let response = http::post("/peer/tls/settings", &ports).send(&agent.socket);
-    response.await.expect_json(200);
+    let agent = start_single_node(dir.path(), &site).await;
 
     for (protocol, is_reported) in [("http", false), ("h2c", true)] {
         let route = format!("host=*.example.com,target=5000,tls=off,protocol={protocol}");
