@@ -6,7 +6,7 @@
 //!
 //! - Any `ndots` option stops the forwarding of names without a dot. The option is therefore hidden
 //!   from the engine, and appears only in that file.
-//! - Some engine versions forward nothing for a container that has only internal networks. The file
+//! - Older engines may forward nothing for a container that has only internal networks. The file
 //!   then names the router directly.
 
 use super::files::label_for_containers;
@@ -138,7 +138,7 @@ fn resolv_conf(
 
     let options = setting_values("options", &own.options, host);
     let has_ndots = options.iter().any(|option| option.starts_with("ndots:"));
-    let is_isolated = networks.iter().all(is_internal) && isolates_internal_networks(version);
+    let is_isolated = networks.iter().all(is_internal) && may_isolate_internal_networks(version);
     if !has_ndots && !is_isolated {
         return None;
     }
@@ -195,15 +195,18 @@ fn is_internal(network: &ResolvedNetwork) -> bool {
     NetworkSpec::parse(json).is_ok_and(|spec| spec.internal)
 }
 
-/// Returns true for the engine versions that forward no query from an internal network.
-fn isolates_internal_networks(version: &str) -> bool {
+/// Returns true for the engine versions that may forward no query from an internal network.
+///
+/// The first fix for CVE-2024-29018 does that, and 25.0.7 and 26.1.3 have corrected it. Every older
+/// version counts, because distributions backport the fix without changing the version.
+fn may_isolate_internal_networks(version: &str) -> bool {
     let numbers: Vec<u32> = version
         .split(|c: char| !c.is_ascii_digit())
         .map_while(|n| n.parse().ok())
         .collect();
     matches!(
         numbers[..],
-        [23, 0, 11, ..] | [25, 0, 5..=6, ..] | [26, 0, ..] | [26, 1, 0..=2, ..]
+        [..=24, ..] | [25, 0, 0..=6, ..] | [26, 0, ..] | [26, 1, 0..=2, ..]
     )
 }
 
@@ -272,13 +275,13 @@ mod tests {
         let networks = [overlay("back", 1, true), overlay("front", 2, false)];
         let needs_file =
             |networks, version| resolv_conf(networks, &DnsConfig::default(), "", version).is_some();
-        for version in ["23.0.11", "25.0.5", "25.0.6-ce", "26.0.2", "26.1.2+dfsg1"] {
+        for version in ["20.10.24+dfsg1", "24.0.7", "25.0.6-ce", "26.0.2", "26.1.2"] {
             assert!(
                 needs_file(&networks[..1], version) && !needs_file(&networks, version),
                 "{version}"
             );
         }
-        for version in ["20.10.24+dfsg1", "23.0.1", "25.0.7", "26.1.3", "28.5.2", ""] {
+        for version in ["25.0.7", "26.1.3", "26.1.5+dfsg1", "28.5.2", ""] {
             assert!(!needs_file(&networks[..1], version), "{version}");
         }
     }
