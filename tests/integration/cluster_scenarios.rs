@@ -9,7 +9,7 @@ use crate::support::http::{self, Connection};
 use crate::support::{free_port, wait_until};
 use anyhow::ensure;
 use peer_core::Core;
-use peer_core::io::{Request, RequestError, WriteReceipt};
+use peer_core::io::{BarrierKind, Request, RequestError, WriteReceipt};
 use peer_core::view::TaskView;
 use peer_demo::DemoCluster;
 use peer_model::engine::ContainerOwner;
@@ -992,12 +992,15 @@ async fn node_without_quorum_refuses_writes_and_restarts_containers() {
     cluster.demo.restart(1).await.unwrap();
     cluster.demo.restart(2).await.unwrap();
 
+    // A restarted node names the former leader before the election, so only a barrier shows that
+    // the cluster accepts changes again.
+    wait_until("a barrier passes", async || {
+        let barrier = Request::Barrier(BarrierKind::Write);
+        cluster.request(1, barrier).await
+    })
+    .await;
+
     // The refused update left no revision, so the next one is the second.
-    cluster
-        .wait_until(1, "there is a leader", |core| {
-            core.query().cluster().leader.is_some()
-        })
-        .await;
     cluster.update(1, id, "demo/greeter:2", 3).await;
     let revisions = cluster.query(1, move |core| core.query().revisions(id));
     assert_eq!(revisions.await.len(), 2);
