@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 /// Time limit for one connection.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum number of findings, so that they do not displace the node's other findings.
+/// Maximum number of listed targets, so that they do not displace the node's other findings.
 const MAX_FINDINGS: usize = 8;
 /// The number of bytes that identify the protocol of a response.
 const PREFIX_BYTES: usize = 5;
@@ -65,6 +65,7 @@ impl Response {
 /// Returns a warning for each target that does not respond in its route's protocol. It takes at
 /// most 10 s.
 pub(super) async fn check(targets: Vec<LocalRouteTarget>) -> Vec<Finding> {
+    let target_count = targets.len();
     let mut jobs = Vec::new();
     for target in targets {
         jobs.push(async move {
@@ -73,9 +74,33 @@ pub(super) async fn check(targets: Vec<LocalRouteTarget>) -> Vec<Finding> {
         });
     }
 
-    let mut findings: Vec<Finding> = run_bounded(jobs).await.into_iter().flatten().collect();
+    summarize(run_bounded(jobs).await, target_count)
+}
+
+/// Returns the first findings, and says what they omit. `results` has one entry for each of the
+/// `target_count` targets whose check has ended in time.
+fn summarize(results: Vec<Option<Finding>>, target_count: usize) -> Vec<Finding> {
+    let has_unchecked_targets = results.len() < target_count;
+    let mut findings: Vec<Finding> = results.into_iter().flatten().collect();
     findings.sort();
-    findings.truncate(MAX_FINDINGS);
+
+    if findings.len() > MAX_FINDINGS {
+        findings.truncate(MAX_FINDINGS);
+        findings.push(Finding::warning(
+            Check::Routes,
+            "further targets of routes have problems that are not listed",
+            "fix the listed problems, and run `peer doctor` again",
+        ));
+    }
+
+    if has_unchecked_targets {
+        findings.push(Finding::warning(
+            Check::Routes,
+            "some targets of routes were not checked within the time limit",
+            "check with `curl` that the routes respond, and run `peer doctor` again",
+        ));
+    }
+
     findings
 }
 
@@ -250,6 +275,21 @@ mod tests {
 
             assert!(findings[0].problem.ends_with("expects TLS"), "{findings:?}");
         }
+    }
+
+    #[test]
+    fn summary_reports_omitted_and_unchecked_targets() {
+        let problem = Some(Finding::warning(Check::Routes, "problem", "fix"));
+
+        let complete = summarize(vec![problem.clone(); MAX_FINDINGS], MAX_FINDINGS);
+        assert_eq!(complete.len(), MAX_FINDINGS);
+
+        let truncated = summarize(vec![problem; 20], 20);
+        assert_eq!(truncated.len(), MAX_FINDINGS + 1);
+        assert!(truncated[MAX_FINDINGS].problem.contains("not listed"));
+
+        let unchecked = summarize(vec![None], 2);
+        assert!(unchecked[0].problem.contains("not checked"));
     }
 
     #[tokio::test]
