@@ -31,6 +31,7 @@ struct FakeEngine {
     names: Arc<Mutex<BTreeSet<String>>>,
     list_times: Arc<Mutex<Vec<Instant>>>,
     list_latency: Arc<Mutex<Duration>>,
+    info_latency: Arc<Mutex<Duration>>,
 }
 
 impl FakeEngine {
@@ -42,6 +43,7 @@ impl FakeEngine {
             names: Arc::default(),
             list_times: Arc::default(),
             list_latency: Arc::default(),
+            info_latency: Arc::default(),
         }
     }
 
@@ -70,7 +72,10 @@ impl Engine for FakeEngine {
     }
 
     async fn info(&self) -> Result<EngineInfo, OpError> {
-        self.check_reachable().await.map(|()| EngineInfo::default())
+        self.check_reachable().await?;
+        let latency = *self.info_latency.lock().unwrap();
+        sleep(latency).await;
+        Ok(EngineInfo::default())
     }
 
     async fn execute(&self, _: ContainerOwner, op: EngineOp) -> Result<(), OpError> {
@@ -305,6 +310,64 @@ async fn engine_down_at_startup_is_reported_unreachable() {
     assert_eq!(harness.expect_unreachable().await, "switched off");
     harness.engine.mode.send_replace(Mode::Up);
     harness.expect_up().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn engine_that_is_slow_at_startup_is_reachable() {
+    for (info_secs, list_secs) in [(3, 0), (0, 7), (30, 30)] {
+        let engine = FakeEngine::new();
+        *engine.info_latency.lock().unwrap() = Duration::from_secs(info_secs);
+        *engine.list_latency.lock().unwrap() = Duration::from_secs(list_secs);
+
+        Harness::with_engine(engine).expect_up().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn engine_that_stalls_briefly_at_startup_is_reachable() {
+    let engine = FakeEngine::new();
+    engine.mode.send_replace(Mode::Hung);
+    let mut harness = Harness::with_engine(engine);
+
+    sleep(Duration::from_secs(5)).await;
+    harness.engine.mode.send_replace(Mode::Up);
+
+    harness.expect_up().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn engine_that_hangs_at_startup_is_reported_unreachable() {
+    let engine = FakeEngine::new();
+    engine.mode.send_replace(Mode::Hung);
+    let mut harness = Harness::with_engine(engine);
+    let started_at = Instant::now();
+
+    harness.expect_unreachable().await;
+
+    assert!(started_at.elapsed() < Duration::from_secs(9));
+}
+
+#[tokio::test(start_paused = true)]
+async fn engine_that_responds_only_to_pings_at_startup_is_reported_unreachable() {
+    let engine = FakeEngine::new();
+    *engine.info_latency.lock().unwrap() = Duration::from_secs(3_600);
+    let mut harness = Harness::with_engine(engine);
+
+    let reason = harness.expect_unreachable().await;
+
+    assert_eq!(reason, "no response within 60 s");
+}
+
+#[tokio::test(start_paused = true)]
+async fn engine_that_slows_down_suddenly_becomes_reachable_again() {
+    let mut harness = Harness::new();
+    harness.expect_up().await;
+
+    *harness.engine.list_latency.lock().unwrap() = Duration::from_secs(7);
+    harness.expect_unreachable().await;
+
+    harness.expect_up().await;
+    assert!(matches!(harness.next().await, EngineEvent::Changed(_)));
 }
 
 #[tokio::test(start_paused = true)]

@@ -31,6 +31,8 @@ const LIST_INTERVAL: Duration = Duration::from_secs(10);
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// A list or a second ping may also take this multiple of the last successful list's duration.
 const SLOW_ENGINE_MARGIN: u32 = 4;
+/// The longest timeout. It also applies to the first calls of a connection, when the engine's speed
+/// is not known yet.
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeouts elapse in steps of this length. A step that ends late still counts as one step.
 const TIMEOUT_STEP: Duration = Duration::from_millis(100);
@@ -102,7 +104,10 @@ impl<E: Engine> Watcher<E> {
     }
 
     async fn try_connect(&mut self) -> Result<ChangeStream, OpError> {
-        let info = with_timeout(PING_TIMEOUT, self.shared.engine.info()).await?;
+        // The ping detects a hung engine early. `info` cannot, because it runs programs, and takes
+        // seconds on a busy machine.
+        self.check_alive().await?;
+        let info = with_timeout(MAX_TIMEOUT, self.shared.engine.info()).await?;
 
         // Subscribe before the list, so that no change falls between the two.
         let changes = self.shared.engine.changes(self.shared.owner);
@@ -245,10 +250,15 @@ impl<E: Engine> Watcher<E> {
             self.pending_lists.push(op);
         }
 
+        let limit = match info {
+            Some(_) => MAX_TIMEOUT,
+            None => self.extend_if_slow(LIST_TIMEOUT),
+        };
+
         let shared = self.shared.clone();
         for _ in 0..OPTIMISTIC_LIST_ATTEMPTS {
             let before = *shared.completed_ops.lock().await;
-            let containers = self.list().await?;
+            let containers = self.list(limit).await?;
 
             // If an operation completed during the list, the result may be stale. Otherwise, the
             // lock keeps all results back until the list is delivered.
@@ -261,14 +271,13 @@ impl<E: Engine> Watcher<E> {
 
         // Operations keep completing, so their results now wait for the whole list.
         let _completed_ops = shared.completed_ops.lock().await;
-        let containers = self.list().await?;
+        let containers = self.list(limit).await?;
         self.deliver(info, containers).await;
         Ok(())
     }
 
-    async fn list(&mut self) -> Result<Vec<ObservedContainer>, OpError> {
+    async fn list(&mut self, limit: Duration) -> Result<Vec<ObservedContainer>, OpError> {
         self.last_list_at = Instant::now();
-        let limit = self.extend_if_slow(LIST_TIMEOUT);
         let containers = with_timeout(limit, self.shared.engine.list(self.shared.owner)).await?;
         self.last_list_duration = self.last_list_at.elapsed();
         Ok(containers)
