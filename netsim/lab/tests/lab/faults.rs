@@ -153,6 +153,30 @@ fn tasks_move_when_node_is_isolated_and_duplicates_stop_on_return() {
 }
 
 #[test]
+fn tasks_stay_when_engine_stalls_during_agent_restart() {
+    let cluster = Cluster::up(3);
+    cluster.create(1, "web", 9000, &["--replicas", "3"]);
+    cluster.wait_running(1, "web", "1", 3);
+    let containers = || [1, 2, 3].map(|node| cluster.containers(node, "web"));
+    let before = containers();
+    assert_eq!(before[2].len(), 1);
+
+    // The stall is longer than one ping and the leader's grace period, but shorter than two pings.
+    cluster.lab.stop_agent(3).unwrap();
+    cluster.lab.signal_engine(3, "STOP").unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| cluster.lab.start_agent(3, None).unwrap());
+        std::thread::sleep(std::time::Duration::from_secs(7));
+        cluster.lab.signal_engine(3, "CONT").unwrap();
+    });
+
+    cluster.wait_ready(3, 3);
+    cluster.wait_running(3, "web", "1", 3);
+    assert_eq!(containers(), before);
+    cluster.tear_down();
+}
+
+#[test]
 fn at_most_once_task_outlives_agent_restart_but_not_its_permit() {
     let cluster = Cluster::up(1);
     cluster.create(1, "once", 9000, &["--stop-after-disconnect", "10s"]);
