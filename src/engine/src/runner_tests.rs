@@ -371,6 +371,25 @@ async fn engine_that_slows_down_suddenly_becomes_reachable_again() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn slow_list_extends_timeout_even_if_it_is_stale() {
+    let mut harness = Harness::new();
+    harness.expect_up().await;
+    let started_at = Instant::now();
+
+    *harness.engine.list_latency.lock().unwrap() = Duration::from_secs(4);
+    harness.engine.notify_change();
+    sleep(Duration::from_secs(1)).await;
+
+    // The start makes the running list stale, and the next list exceeds the usual timeout.
+    *harness.engine.list_latency.lock().unwrap() = Duration::from_secs(7);
+    harness.handle.submit(OpId(1), start("web"));
+    harness.wait_for_result(1).await.unwrap();
+
+    assert!(matches!(harness.next().await, EngineEvent::Changed(_)));
+    assert_eq!(started_at.elapsed().as_secs(), 4 + 7);
+}
+
+#[tokio::test(start_paused = true)]
 async fn burst_of_changes_triggers_one_list() {
     let mut harness = Harness::new();
     harness.expect_up().await;

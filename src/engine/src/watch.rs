@@ -111,7 +111,7 @@ impl<E: Engine> Watcher<E> {
 
         // Subscribe before the list, so that no change falls between the two.
         let changes = self.shared.engine.changes(self.shared.owner);
-        self.publish(Some(info)).await?;
+        self.publish(Some(info), MAX_TIMEOUT).await?;
         Ok(changes)
     }
 
@@ -235,25 +235,20 @@ impl<E: Engine> Watcher<E> {
     }
 
     async fn publish_with_retry(&mut self) -> Result<(), OpError> {
-        if self.publish(None).await.is_ok() {
+        if self.publish(None, LIST_TIMEOUT).await.is_ok() {
             return Ok(());
         }
 
         sleep(INITIAL_BACKOFF).await;
-        self.publish(None).await
+        self.publish(None, LIST_TIMEOUT).await
     }
 
     /// Lists the containers and reports them. With `info`, first reports that the engine is
-    /// reachable.
-    async fn publish(&mut self, info: Option<EngineInfo>) -> Result<(), OpError> {
+    /// reachable. Each list may take `limit`, or longer if the previous list was slow.
+    async fn publish(&mut self, info: Option<EngineInfo>, limit: Duration) -> Result<(), OpError> {
         while let Ok(op) = self.list_requests.try_recv() {
             self.pending_lists.push(op);
         }
-
-        let limit = match info {
-            Some(_) => MAX_TIMEOUT,
-            None => self.extend_if_slow(LIST_TIMEOUT),
-        };
 
         let shared = self.shared.clone();
         for _ in 0..OPTIMISTIC_LIST_ATTEMPTS {
@@ -278,6 +273,7 @@ impl<E: Engine> Watcher<E> {
 
     async fn list(&mut self, limit: Duration) -> Result<Vec<ObservedContainer>, OpError> {
         self.last_list_at = Instant::now();
+        let limit = self.extend_if_slow(limit);
         let containers = with_timeout(limit, self.shared.engine.list(self.shared.owner)).await?;
         self.last_list_duration = self.last_list_at.elapsed();
         Ok(containers)
