@@ -198,7 +198,10 @@ fn terminal_is_raw_resized_and_restored(cluster: &Cluster) {
         );
 
         wait_for_line("/ #");
-        send("'while sleep 0.2; do stty size; done' Enter");
+
+        // The subshell makes the loop one job. Otherwise, each command would be a job, and a Ctrl-C
+        // that arrives just after a command has exited would reach no process.
+        send("'(while sleep 0.2; do stty size; done)' Enter");
         wait_for_line("30 100");
         run(cluster, 1, &format!("{tmux} resize-window -x 90 -y 20"));
         wait_for_line("20 90");
