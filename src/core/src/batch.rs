@@ -3,6 +3,7 @@
 use crate::io::Request;
 use peer_model::wire::codec;
 use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
 use std::fmt;
 
 /// Several requests that take effect together.
@@ -10,12 +11,12 @@ use std::fmt;
 /// The parts stay encoded. A recursive type would let a member overflow the leader's stack with
 /// deeply nested batches.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
-pub struct Batch(Vec<Vec<u8>>);
+pub struct Batch(Vec<ByteBuf>);
 
 impl Batch {
     /// Encodes the parts of a batch.
     pub fn new(parts: &[Request]) -> Self {
-        Self(parts.iter().map(codec::encode).collect())
+        Self(parts.iter().map(codec::encode).map(ByteBuf::from).collect())
     }
 
     /// Decodes the parts, in order. A part that this release cannot read is `None`.

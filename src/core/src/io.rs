@@ -543,6 +543,7 @@ pub enum Request {
         /// Docker's spec as JSON, without `Data`.
         spec_json: String,
         /// The content of a secret or config, in plaintext. The core encrypts it.
+        #[serde(with = "serde_bytes")]
         data: Vec<u8>,
     },
     /// Changes an object's labels. The name must stay the same.
@@ -567,6 +568,7 @@ pub enum Request {
         /// Docker's spec of the new object as JSON, without `Data`.
         spec_json: String,
         /// The content of a secret or config, in plaintext. The core encrypts it.
+        #[serde(with = "serde_bytes")]
         data: Vec<u8>,
     },
     /// Removes an object. Fails while a service uses it.

@@ -73,6 +73,7 @@ pub struct Object {
     /// Docker's spec as JSON, without `Data`.
     pub spec_json: String,
     /// The content. In a record, it has the form of a [`Sealed`] value unless it is empty.
+    #[serde(with = "serde_bytes")]
     pub data: Vec<u8>,
     /// When the object was created.
     pub created: WallTime,
