@@ -231,7 +231,8 @@ impl<E: Engine> Watcher<E> {
 
     /// Raises a time limit in proportion to the duration of the last list.
     fn extend_if_slow(&self, limit: Duration) -> Duration {
-        (self.last_list_duration * SLOW_ENGINE_MARGIN).clamp(limit, MAX_TIMEOUT)
+        let extended = self.last_list_duration * SLOW_ENGINE_MARGIN;
+        extended.min(MAX_TIMEOUT).max(limit)
     }
 
     async fn publish_with_retry(&mut self) -> Result<(), OpError> {
