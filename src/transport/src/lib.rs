@@ -52,6 +52,7 @@ mod dial;
 mod duplicates;
 #[cfg(test)]
 mod golden_tests;
+mod in_transit;
 pub mod interface;
 mod join_client;
 mod join_rate_limit;
@@ -412,7 +413,7 @@ impl Net {
 
     /// Sends a message without blocking. With `datagram`, uses a QUIC datagram if the message fits.
     /// The message is lost if it is too large, the node is unreachable, the node's send queue
-    /// overflows, or the link fails.
+    /// overflows, or the link fails. A large message is dropped while an equal one is in transit.
     pub fn send(&self, to: NodeId, addr: SocketAddr, bytes: Vec<u8>, datagram: bool) {
         if bytes.len() > MAX_MESSAGE_BYTES {
             tracing::error!(

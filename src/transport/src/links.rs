@@ -17,6 +17,7 @@
 use super::Timing;
 use super::close_reason::ConnectFailure;
 use super::duplicates::Instance;
+use super::in_transit::InTransit;
 use super::send_buffer::SendBuffer;
 use bytes::Bytes;
 use peer_identity::Credential;
@@ -54,6 +55,8 @@ pub struct Link {
     pub conn: Connection,
     /// Shares the send buffer of `conn` among messages and tunnels.
     pub send_buffer: SendBuffer,
+    /// The large messages that this node is sending on `conn`.
+    pub in_transit: InTransit,
     /// The remote node.
     pub node: NodeId,
     /// The credential that the remote node presented.
@@ -86,6 +89,7 @@ impl Link {
         Self {
             conn,
             send_buffer: SendBuffer::default(),
+            in_transit: InTransit::default(),
             node: credential.node(),
             credential,
             key_replaced_at: OnceLock::new(),

@@ -63,6 +63,10 @@ async fn send_message(
         return;
     }
 
+    if link.in_transit.contains(&item.bytes) {
+        return;
+    }
+
     let cost = item
         .bytes
         .len()
@@ -77,9 +81,12 @@ async fn send_message(
 
     match timeout(state.timing.message, open).await {
         Ok(Some((stream, permit))) => {
+            let bytes = Arc::new(item.bytes);
+            link.in_transit.insert(&bytes);
+
             let node = link.node;
             let stream = SendStream::new(stream, Arc::new(link));
-            state.spawn(write(state.clone(), node, stream, item.bytes, permit));
+            state.spawn(write(state.clone(), node, stream, bytes, permit));
         }
         // The link has closed.
         Ok(None) => state.requeue(link.node, item),
@@ -92,13 +99,13 @@ async fn send_message(
     }
 }
 
-/// Writes one message. Holds the in-flight permit until the peer has acknowledged the whole
-/// message.
+/// Writes one message. Holds `bytes` and the in-flight permit until the peer has acknowledged the
+/// whole message.
 async fn write(
     state: Arc<NetState>,
     node: NodeId,
     mut stream: SendStream,
-    bytes: Bytes,
+    bytes: Arc<Bytes>,
     _permit: OwnedSemaphorePermit,
 ) {
     let transfer = async {

@@ -31,19 +31,71 @@ async fn messages_of_all_sizes_are_delivered_in_both_directions() {
     assert_eq!(a.text_from(&b).await, "hello yourself");
 
     // The first round uses a new link, and the second a link whose path MTU is known.
-    for _ in 0..2 {
-        let large = "x".repeat(MAX_MESSAGE_BYTES);
+    for letter in ["x", "y"] {
+        let large = letter.repeat(MAX_MESSAGE_BYTES);
         a.send(&b, &large, false);
         assert!(b.text_from(&a).await == large);
 
         // This is too large for a datagram, so it is sent on a stream.
-        let medium = "y".repeat(20_000);
+        let medium = letter.repeat(20_000);
         b.send(&a, &medium, true);
         assert!(a.text_from(&b).await == medium);
     }
 
     assert!(a.net.rtt(b.id()).is_some() && b.net.is_connected(a.id()));
     assert_eq!(a.net.remote_addr(b.id()), Some(b.addr));
+}
+
+#[tokio::test]
+async fn large_message_is_not_sent_again_while_it_is_in_transit() {
+    let (a, mut b) = pair();
+    let repeated = "x".repeat(MAX_MESSAGE_BYTES);
+    let different = "x".repeat(MAX_MESSAGE_BYTES - 1) + "y";
+
+    for message in [&repeated, &repeated, &repeated, &different] {
+        a.send(&b, message, false);
+    }
+
+    // The streams share the link equally, so further copies would arrive first.
+    let received = BTreeSet::from([b.text_from(&a).await, b.text_from(&a).await]);
+    assert!(received == BTreeSet::from([repeated, different]));
+    b.assert_receives_only_from(&a).await;
+}
+
+#[tokio::test]
+async fn large_message_can_be_sent_again_after_it_has_arrived() {
+    let (a, mut b) = pair();
+    let message = "x".repeat(100_000);
+    a.send(&b, &message, false);
+    assert!(b.text_from(&a).await == message);
+
+    // The sender drops copies until it has the acknowledgement.
+    let b_id = b.id();
+    let b_addr = b.addr;
+    let resend = async {
+        let mut interval = tokio::time::interval(Duration::from_millis(10));
+        loop {
+            interval.tick().await;
+            a.net
+                .send(b_id, b_addr, message.clone().into_bytes(), false);
+        }
+    };
+    tokio::select! {
+        received = b.text_from(&a) => assert!(received == message),
+        () = resend => {}
+    }
+}
+
+#[tokio::test]
+async fn equal_small_messages_are_all_delivered() {
+    let (a, mut b) = pair();
+    for _ in 0..3 {
+        a.send(&b, "request", false);
+    }
+
+    for _ in 0..3 {
+        assert_eq!(b.text_from(&a).await, "request");
+    }
 }
 
 #[tokio::test]

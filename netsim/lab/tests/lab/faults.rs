@@ -429,3 +429,47 @@ fn acknowledged_write_survives_loss_of_receiving_node_and_one_other() {
     }
     cluster.tear_down();
 }
+
+/// Returns the number of bytes that a node has sent on its link.
+fn sent_bytes(cluster: &Cluster, node: usize) -> usize {
+    let counter = cluster.run(node, "cat /sys/class/net/eth0/statistics/tx_bytes");
+    counter.trim().parse().unwrap()
+}
+
+#[test]
+fn large_config_on_slow_link_is_not_sent_repeatedly() {
+    const NODES: usize = 3;
+    const CONFIGS: usize = 3;
+    const CONFIG_BYTES: usize = 1_000_000;
+
+    let cluster = Cluster::up(NODES);
+    cluster.wait_voters(1, NODES);
+    let leader = cluster.leader(1).expect("the cluster should have a leader");
+    let follower = 1 + leader % NODES;
+
+    // One copy of a config takes 0.8 s, which is four times the delay before the first resend.
+    for node in 1..=NODES {
+        let limit = "tc qdisc add dev eth0 root tbf rate 10mbit burst 128k latency 20ms";
+        cluster.run(node, limit);
+    }
+
+    let file = cluster.lab.config.dir.join("large-config");
+    std::fs::write(&file, vec![b'x'; CONFIG_BYTES]).unwrap();
+    let file = file.display().to_string();
+
+    let sent_before = sent_bytes(&cluster, leader);
+    for number in 0..CONFIGS {
+        let name = format!("large{number}");
+        cluster.peer(follower, &["config", "create", &name, &file]);
+    }
+    let sent = sent_bytes(&cluster, leader) - sent_before;
+
+    // Each follower receives an entry twice: to store it, and when it is committed. The limit
+    // allows as much again for resends while the followers write their disks. The link needs 10 s
+    // for that amount.
+    let needed = 2 * (NODES - 1) * CONFIGS * CONFIG_BYTES;
+    println!("the leader sent {sent} bytes, of which {needed} were needed");
+    assert!(sent < 2 * needed, "the leader sent {sent} bytes");
+
+    cluster.tear_down();
+}
