@@ -2,7 +2,8 @@
 //!
 //! A sample covers only one variant of each nested enum. The schema has a line with the tag of
 //! every variant, and it also shows changes that keep a sample's bytes, such as `u32` to `u64`.
-//! Renaming a type or a field does not change the format, so its line may be edited.
+//! Renaming a type or a field does not change the format, so its line may be edited. The same
+//! applies to `Seq<U8>` and `Bytes`, which have one encoding.
 //!
 //! An id appears as `[F64; 2]`, because it passes its 16 bytes to serde as two floats.
 
