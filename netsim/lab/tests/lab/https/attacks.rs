@@ -1,7 +1,7 @@
 //! Hostile clients of a route.
 
 use super::backend::{PYTHON, SCRIPTS, create_backend};
-use super::connections::{STREAM_DURATION, open_stream};
+use super::connections::{message_count, open_stream};
 use super::programs::{Background, try_run};
 use super::site::{HOST, NODES, Setup, Site, WORKER, repeat_during, with_site};
 use crate::support::{TIMEOUT, output_text};
@@ -18,7 +18,8 @@ const SLOW_CONNECTIONS: usize = 400;
 const FLOOD_SECONDS: u64 = 15;
 /// The large headers of about 1,100 WebSockets fill the memory budget of a port.
 const FLOOD_WEBSOCKETS: u64 = 1_500;
-const FLOOD_TIMEOUT: Duration = Duration::from_secs(240);
+/// Longer than a test may run, so that the stream outlasts the flood on any machine.
+const OLDER_STREAM_DURATION: Duration = Duration::from_secs(3_600);
 /// The memory budget of a node's ports, and as much again for the rest of its agent.
 const MAX_AGENT_MEBIBYTES: u64 = 512;
 
@@ -202,10 +203,15 @@ fn websocket_flood_spares_new_clients_and_older_websocket() {
 
         // Each connection of a trusted proxy counts as its own source.
         site.peer(&format!("tls settings --trusted-proxies {}/32", address(2)));
-        let older = open_stream(site, 1, "websocket");
+        let older = open_stream(site, 1, "websocket", OLDER_STREAM_DURATION);
 
         site.under_load(HOST, || flood(site, 1, "websockets", FLOOD_WEBSOCKETS));
-        older.finish(STREAM_DURATION + TIMEOUT);
+
+        // The next echo may have been on its way during the flood, so wait for two.
+        let count = message_count(&older);
+        older.wait_until("the older WebSocket carries further messages", || {
+            message_count(&older) >= count + 2
+        });
         assert_memory_is_bounded(site);
     });
 }
@@ -217,7 +223,7 @@ fn flood(site: &Site, node: usize, kind: &str, amount: u64) {
         namespace(2),
         address(node)
     );
-    Background::start(site.lab, &format!("flood-{kind}{node}"), &line).finish(FLOOD_TIMEOUT);
+    Background::start(site.lab, &format!("flood-{kind}{node}"), &line).finish_unless_stalled();
 }
 
 #[test]

@@ -9,7 +9,7 @@ use netsim_lab::address;
 use std::time::Duration;
 
 /// Longer than any timeout of the proxy.
-pub const STREAM_DURATION: Duration = Duration::from_secs(90);
+const STREAM_DURATION: Duration = Duration::from_secs(90);
 /// The exit status of curl when a connection is refused.
 const CURL_REFUSED: i32 = 7;
 /// The exit status of curl when a request times out.
@@ -59,7 +59,7 @@ fn streams_survive_changes_of_other_routes() {
         let mut streams = Vec::new();
         for node in NODES {
             for kind in ["websocket", "grpc", "upload"] {
-                streams.push(open_stream(site, node, kind));
+                streams.push(open_stream(site, node, kind, STREAM_DURATION));
             }
         }
 
@@ -89,18 +89,23 @@ fn streams_survive_changes_of_other_routes() {
     });
 }
 
-/// Starts `stream_client.py`, and waits until its stream is open.
-pub fn open_stream(site: &Site, node: usize, kind: &str) -> Background {
+/// Starts `stream_client.py`, and waits until its stream is open. The stream ends after `duration`.
+pub fn open_stream(site: &Site, node: usize, kind: &str, duration: Duration) -> Background {
     let line = format!(
         "{PYTHON} {SCRIPTS}/stream_client.py {kind} {} {HOST} {} {}",
         address(node),
         site.pebble.root.display(),
-        STREAM_DURATION.as_secs()
+        duration.as_secs()
     );
     let client = Background::start(site.lab, &format!("{kind}{node}"), &line);
 
     client.wait_until(&format!("the {kind} stream to node {node} is open"), || {
-        client.log().lines().any(|line| line == "open")
+        message_count(&client) > 0
     });
     client
+}
+
+/// Returns the number of messages that the stream of `client` has carried so far.
+pub fn message_count(client: &Background) -> usize {
+    client.log().lines().filter(|line| *line == "open").count()
 }

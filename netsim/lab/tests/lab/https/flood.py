@@ -20,6 +20,7 @@ THREADS = 8
 # All threads together stay below the limit of one address.
 HALF_OPEN_PER_THREAD = 50
 STREAMS_PER_CONNECTION = 2000
+WEBSOCKETS_PER_REPORT = 100
 
 # The frame types and values of RFC 9113.
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -110,6 +111,9 @@ def flood_websockets(count):
     context = new_context("http/1.1")
     connections = []
     for number in range(count):
+        if number % WEBSOCKETS_PER_REPORT == 0:
+            print(f"{number} of {count} WebSockets", flush=True)
+
         connection = context.wrap_socket(connect(), server_hostname=HOST)
         try:
             connection.sendall(request.encode())

@@ -71,6 +71,21 @@ impl Background {
         self.process.0.try_wait().unwrap().is_none()
     }
 
+    /// Like [`Self::finish`], but waits for as long as the program keeps printing. The time that a
+    /// fixed amount of work needs depends on the machine.
+    pub fn finish_unless_stalled(mut self) {
+        while self.is_running() {
+            let length = self.log().len();
+            let has_progressed = || self.log().len() > length || !self.is_running();
+
+            if let Err(error) = wait_until("the program makes progress", TIMEOUT, has_progressed) {
+                panic!("{error}\n{}", self.log());
+            }
+        }
+
+        self.finish(TIMEOUT);
+    }
+
     /// Waits until the program exits. Panics with its output if it fails or takes too long.
     pub fn finish(mut self, timeout: Duration) {
         if let Err(error) = wait_until("the program has exited", timeout, || !self.is_running()) {

@@ -2,7 +2,7 @@
 
 Usage: stream_client.py websocket|grpc|upload ADDRESS HOST CA_FILE SECONDS
 
-It sends a message every second, and prints `open` after the first one. It never reconnects.
+It sends a message every second, and prints `open` after each one. It never reconnects.
 """
 
 import asyncio
@@ -26,9 +26,8 @@ def paced_messages():
         time.sleep(1)
 
 
-def report_progress(message):
-    if message == MESSAGES[0]:
-        print("open", flush=True)
+def report_progress():
+    print("open", flush=True)
 
 
 def connect():
@@ -43,7 +42,7 @@ async def run_websocket():
         for message in MESSAGES:
             await connection.send(message)
             assert await asyncio.wait_for(connection.recv(), TIMEOUT_SECONDS) == message
-            report_progress(message)
+            report_progress()
             await asyncio.sleep(1)
 
 
@@ -59,7 +58,7 @@ def run_grpc():
     received = []
     for message in call(paced_messages(), timeout=len(MESSAGES) + TIMEOUT_SECONDS):
         received.append(message)
-        report_progress(message)
+        report_progress()
     assert received == MESSAGES, f"received {len(received)} messages"
 
 
@@ -74,7 +73,7 @@ def run_upload():
     connection.endheaders()
     for message in paced_messages():
         connection.send(message)
-        report_progress(message)
+        report_progress()
 
     response = connection.getresponse()
     assert response.status == 200, response.status
