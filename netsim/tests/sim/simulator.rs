@@ -489,3 +489,35 @@ fn every_exemption_has_a_plan_that_fails_without_it() {
         );
     }
 }
+
+/// Returns a plan that restores all three voters which have stored the latest term.
+fn majority_restored_at_once() -> Plan {
+    let text = include_str!("../../seeds/expected-failures/majority-restored-at-once.toml");
+    Plan::parse(text).unwrap()
+}
+
+/// This is an expected failure. Recovery reads the voters' disks, and none of them has the term any
+/// more. No exemption avoids the situation, so a sweep that reaches it fails.
+#[test]
+fn terms_decrease_when_every_disk_with_latest_term_is_restored() {
+    let plan = majority_restored_at_once();
+
+    let violation = run(&plan, TraceLevel::Off).violation;
+
+    assert_eq!(violation.expect("the plan must fail").invariant, "L2");
+}
+
+#[test]
+fn terms_increase_when_one_disk_keeps_latest_term() {
+    for kept in 0..3 {
+        let mut plan = majority_restored_at_once();
+        let position = plan.faults.iter().position(
+            |planned| matches!(planned.fault, Fault::DiskRollback { node, .. } if node == kept),
+        );
+        plan.faults.remove(position.unwrap());
+
+        let violation = run(&plan, TraceLevel::Off).violation;
+
+        assert_eq!(violation, None, "n{kept} keeps its disk");
+    }
+}
