@@ -234,6 +234,19 @@ async fn supervise(mut child: Child, mut log: MessageLog, report: mpsc::Sender<R
     );
 }
 
+/// Returns the cause if `line` reports that restic will not retry an upload of data or of an index.
+///
+/// restic cannot continue without those files. It can continue after it fails to refresh its lock.
+fn cause_of_failed_upload(line: &str) -> Option<&str> {
+    let (request, result) = line.split_once(">) ")?;
+    let (file_type, _id) = request.strip_prefix("Save(<")?.split_once('/')?;
+    if !matches!(file_type, "data" | "index") {
+        return None;
+    }
+
+    result.strip_prefix("failed: ")
+}
+
 /// Reads restic's standard error.
 struct MessageLog {
     restic: Restic,
@@ -254,7 +267,8 @@ struct ExitError {
 }
 
 impl MessageLog {
-    /// Reads messages. Returns false at their end, and true if restic has retried for too long.
+    /// Reads messages. Returns false at their end, and true if restic has retried for too long or
+    /// has given up on an upload.
     async fn read(&mut self) -> bool {
         loop {
             let mut limited = (&mut self.reader).take(MAX_LINE_BYTES);
@@ -271,7 +285,16 @@ impl MessageLog {
             }
 
             let line = std::mem::take(&mut self.line);
-            self.record(String::from_utf8_lossy(&line).trim());
+            let line = String::from_utf8_lossy(&line);
+
+            // restic 0.18.1 hangs after this error. It stops reading from `SOURCE_SCRIPT`, but
+            // still waits for its exit: https://github.com/restic/restic/issues/5683
+            if let Some(cause) = cause_of_failed_upload(&line) {
+                self.push(cause);
+                return true;
+            }
+
+            self.record(line.trim());
         }
     }
 
@@ -320,6 +343,34 @@ impl MessageLog {
             Some(_) if message.is_empty() => Err(Error::Failed(status.to_string())),
             Some(_) => Err(Error::Failed(message)),
             None => Err(Error::Killed(status.signal().unwrap_or_default())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::cause_of_failed_upload;
+
+    #[test]
+    fn failed_upload_of_data_or_index_is_fatal() {
+        for file in ["data/c066c1018c", "index/c2f8e8f7f4"] {
+            let line = format!("Save(<{file}>) failed: write /r: no space left on device");
+
+            let cause = cause_of_failed_upload(&line);
+
+            assert_eq!(cause, Some("write /r: no space left on device"));
+        }
+    }
+
+    #[test]
+    fn retries_and_other_requests_are_not_fatal() {
+        for line in [
+            "Save(<data/c066c1018c>) returned error, retrying after 1s: login failed: timeout",
+            "Save(<data/c066c1018c>) operation successful after 1 retries",
+            "Save(<lock/c066c1018c>) failed: permission denied",
+            "Remove(<data/c066c1018c>) failed: permission denied",
+        ] {
+            assert_eq!(cause_of_failed_upload(line), None, "{line}");
         }
     }
 }

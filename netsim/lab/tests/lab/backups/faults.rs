@@ -195,9 +195,10 @@ fn full_disk_of_repository_or_node_loses_nothing() {
         lab.start_engine(node).unwrap();
         root.display().to_string()
     };
-    let fill = |disk: &str| {
+    let fill = |disk: &str, free_mib: u32| {
+        let available = format!("$(df -m --output=avail {disk} | tail -1)");
         site.run(&format!(
-            "fallocate -l $(($(df -m --output=avail {disk} | tail -1) - 40))M {disk}/ballast"
+            "fallocate -l $(({available} - {free_mib}))M {disk}/ballast"
         ))
     };
 
@@ -215,9 +216,10 @@ fn full_disk_of_repository_or_node_loses_nothing() {
     ));
     site.cluster.wait_ready(1, 2);
     site.create_service(NODE, &["data"]);
-    let saved = site.in_volume(NODE, "data", "head -c 60M /dev/urandom >file; cksum <file");
+    let saved = site.in_volume(NODE, "data", "head -c 100M /dev/urandom >file; cksum <file");
 
-    fill(&repository_disk);
+    // The first upload fails, long before restic has read the whole volume. restic then hangs.
+    fill(&repository_disk, 5);
     site.expect_error("volume backup data", "no space left");
     assert_eq!(site.run("peer volume snapshots -q data"), "");
     site.wait_for_task(NODE);
@@ -226,7 +228,7 @@ fn full_disk_of_repository_or_node_loses_nothing() {
     ));
 
     let current = site.in_volume(NODE, "data", "echo more >>file; cksum <file");
-    fill(&node_disk);
+    fill(&node_disk, 40);
     site.expect_error("volume restore --replace data", "disk space");
     assert_eq!(site.checksum(), current);
 
