@@ -196,8 +196,8 @@ impl Query {
 ///
 /// A version is a 57-bit hybrid logical clock value, but JavaScript numbers have 53 bits of
 /// precision, so a browser sends back the nearest double. It is accepted if it rounds to the same
-/// double as `current` and `text` is how JavaScript prints that double. At worst, such a client
-/// overwrites another write from the same millisecond.
+/// double as `current` and `text` is how JavaScript prints that double. That never matches an
+/// earlier version, because the store keeps versions further apart than adjacent doubles.
 fn rounded_by_javascript(text: &str, version: u64, current: u64) -> bool {
     if version == current {
         return false;

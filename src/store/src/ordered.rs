@@ -14,6 +14,13 @@ use peer_model::time::{Now, WallTime};
 use peer_model::wire::codec;
 use std::collections::BTreeSet;
 
+/// The smallest difference between two versions.
+///
+/// JavaScript clients round a version to a double, so the API accepts the rounded form too. Two
+/// versions must therefore never round to the same double. Adjacent doubles of this size are 16
+/// apart in 2027, and at most 128 until the year 2527.
+const VERSION_SPACING: u64 = 256;
+
 impl Store {
     /// Applies the changes of a committed entry. A record without a value deletes its key. Returns
     /// the disk writes, which the caller must make atomic with the log's position.
@@ -64,10 +71,10 @@ impl Store {
     }
 
     /// Returns a new timestamp for an ordered record. It is higher than those of all records that
-    /// this node has, even if the wall clock went backward.
+    /// this node has, even if the wall clock went backward, and even after rounding to a double.
     pub fn next_version(&mut self, now: Now) -> Hlc {
         let latest = self.ordered_clock.max(self.clock);
-        self.ordered_clock = Hlc::new(now.wall, 0).max(Hlc(latest.0 + 1));
+        self.ordered_clock = Hlc::new(now.wall, 0).max(Hlc(latest.0 + VERSION_SPACING));
         self.ordered_clock
     }
 

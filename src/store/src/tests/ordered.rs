@@ -3,6 +3,7 @@
 use super::*;
 use peer_model::ids::ServiceId;
 use peer_model::record::RevisionId;
+use peer_model::time::WallTime;
 
 /// Returns the change of node `n`'s name in the entry `index`. `None` deletes the name.
 fn rename(n: u8, name: Option<&str>, index: u64) -> Record {
@@ -179,5 +180,24 @@ fn versions_with_a_counter_keep_increasing() {
         assert!(next > last, "{counter}");
         assert_eq!(next.counter(), counter);
         last = next;
+    }
+}
+
+#[test]
+fn versions_differ_as_doubles_while_clock_is_behind() {
+    // The years 2027, 2100 and 2500. A later timestamp loses more of its bits in a double.
+    for wall in [1_800_000_000_000, 4_100_000_000_000, 16_700_000_000_000] {
+        let mut committed = rename(1, Some("a"), 1);
+        committed.stamp.hlc = Hlc::new(WallTime(wall), 3);
+        let mut last = committed.stamp.hlc;
+
+        let mut store = load(&BTreeMap::new());
+        store.apply_ordered(vec![committed]);
+
+        for _ in 0..1_000 {
+            let next = store.next_version(time_at(1));
+            assert!(next.0 as f64 > last.0 as f64, "{last:?}, {next:?}");
+            last = next;
+        }
     }
 }
