@@ -22,8 +22,8 @@ pub enum Error {
     /// Another process has a lock that is not stale.
     #[error("the repository is locked; the lock of a lost machine expires after 30 minutes: {0}")]
     Locked(String),
-    /// Requests to the storage kept failing.
-    #[error("the repository's storage keeps failing: {0}")]
+    /// The storage has refused an upload, kept failing, or did not respond.
+    #[error("the repository's storage failed: {0}")]
     Storage(String),
     /// This signal has ended restic.
     #[error("restic was killed by signal {0}; if memory ran out, `dmesg` shows it")]

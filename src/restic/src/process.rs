@@ -202,7 +202,7 @@ async fn transferred_bytes(pid: u32) -> Option<u64> {
         .sum()
 }
 
-/// Reports the result of `child`. Ends it if its storage keeps failing, or if `report` is closed.
+/// Reports the result of `child`. Ends it if its storage has failed, or if `report` is closed.
 async fn supervise(mut child: Child, mut log: MessageLog, report: mpsc::Sender<Result<(), Error>>) {
     let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) else {
         return;
@@ -210,7 +210,7 @@ async fn supervise(mut child: Child, mut log: MessageLog, report: mpsc::Sender<R
 
     let exit = tokio::select! {
         exit = child.wait() => Some(exit),
-        true = log.read() => None,
+        ReadEnd::StorageFailed = log.read() => None,
         () = report.closed() => None,
     };
 
@@ -266,10 +266,17 @@ struct ExitError {
     message: String,
 }
 
+/// Why [`MessageLog::read`] has returned.
+enum ReadEnd {
+    /// There are no more messages.
+    Closed,
+    /// restic has retried for too long, or has given up on an upload.
+    StorageFailed,
+}
+
 impl MessageLog {
-    /// Reads messages. Returns false at their end, and true if restic has retried for too long or
-    /// has given up on an upload.
-    async fn read(&mut self) -> bool {
+    /// Reads messages until they end or show that restic cannot succeed.
+    async fn read(&mut self) -> ReadEnd {
         loop {
             let mut limited = (&mut self.reader).take(MAX_LINE_BYTES);
             let reading = limited.read_until(b'\n', &mut self.line);
@@ -279,8 +286,8 @@ impl MessageLog {
             };
 
             match read {
-                Err(_) => return true,
-                Ok(Ok(0) | Err(_)) => return false,
+                Err(_) => return ReadEnd::StorageFailed,
+                Ok(Ok(0) | Err(_)) => return ReadEnd::Closed,
                 Ok(Ok(_)) => {}
             }
 
@@ -291,7 +298,7 @@ impl MessageLog {
             // still waits for its exit: https://github.com/restic/restic/issues/5683
             if let Some(cause) = cause_of_failed_upload(&line) {
                 self.push(cause);
-                return true;
+                return ReadEnd::StorageFailed;
             }
 
             self.record(line.trim());
