@@ -196,8 +196,9 @@ impl Query {
 ///
 /// A version is a 57-bit hybrid logical clock value, but JavaScript numbers have 53 bits of
 /// precision, so a browser sends back the nearest double. It is accepted if it rounds to the same
-/// double as `current` and `text` is how JavaScript prints that double. That never matches an
-/// earlier version, because the store keeps versions further apart than adjacent doubles.
+/// double as `current` and `text` is how JavaScript prints that double. That does not match an
+/// earlier version, because the leader keeps versions further apart than adjacent doubles. A leader
+/// of 1.0.0-rc.2 does not do so while its clock is behind.
 fn rounded_by_javascript(text: &str, version: u64, current: u64) -> bool {
     if version == current {
         return false;

@@ -16,9 +16,9 @@ use std::collections::BTreeSet;
 
 /// The smallest difference between two versions.
 ///
-/// JavaScript clients round a version to a double, so the API accepts the rounded form too. Two
-/// versions must therefore never round to the same double. Adjacent doubles of this size are 16
-/// apart in 2027, and at most 128 until the year 2527.
+/// JavaScript clients round a version to a 64-bit float, so the API accepts the rounded form too.
+/// Two versions must therefore never round to the same float. At the magnitude of a version,
+/// adjacent floats are 16 apart in 2027, and at most 128 until the year 2527.
 const VERSION_SPACING: u64 = 256;
 
 impl Store {
@@ -71,7 +71,7 @@ impl Store {
     }
 
     /// Returns a new timestamp for an ordered record. It is higher than those of all records that
-    /// this node has, even if the wall clock went backward, and even after rounding to a double.
+    /// this node has, even if the wall clock went backward, and even after rounding to a float.
     pub fn next_version(&mut self, now: Now) -> Hlc {
         let latest = self.ordered_clock.max(self.clock);
         self.ordered_clock = Hlc::new(now.wall, 0).max(Hlc(latest.0 + VERSION_SPACING));

@@ -43,6 +43,7 @@ fn outdated_version_is_refused_while_clock_is_behind() {
         "/services/web",
         "/nodes/node1",
     ] {
+        // If versions were only 1 apart, 16 rounds would cover a whole gap between two floats.
         for round in 0..16 {
             check_only_first_update_applies(&socket, path, round);
         }
