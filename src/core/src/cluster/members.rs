@@ -89,6 +89,13 @@ impl Members {
             .filter(|node| !self.detector.is_worker(*node))
     }
 
+    /// Returns the other full nodes that are not down, sorted by id.
+    pub fn present_full_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.others()
+            .map(|member| member.node)
+            .filter(|node| self.is_present(*node) && !self.detector.is_worker(*node))
+    }
+
     /// Returns this node's id.
     pub fn me(&self) -> NodeId {
         self.me

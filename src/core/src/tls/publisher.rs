@@ -8,13 +8,14 @@
 use super::WallTimer;
 use super::key_holders::KeyAccess;
 use super::records::TlsRecords;
-use crate::cluster::ClusterState;
 use crate::cluster::sealing::into_text;
+use crate::cluster::{ClusterState, Members};
 use crate::io::Effect;
 use crate::local::KeyRequests;
 use crate::outbox::Outbox;
 use peer_crypto::{Keyring, SealError, data_key_id, open_with};
 use peer_model::host::HostName;
+use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::MAX_REQUESTED_CERTIFICATES;
 use peer_model::record::{Key, RevisionId};
@@ -26,6 +27,7 @@ use peer_model::tls::{
 };
 use peer_model::wire::message::Message;
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 /// Opened certificates by their data key, which differs for each certificate that was ever stored.
@@ -41,7 +43,7 @@ pub struct CertificatePublisher {
     is_dirty: bool,
     /// Expires when a certificate becomes valid or invalid.
     timer: WallTimer,
-    /// True if the table lists relays, or would if a full node were reachable.
+    /// True if the table lists relays, or would unless all full nodes were down.
     is_relaying: bool,
 
     /// The certificates in the table.
@@ -175,14 +177,11 @@ impl CertificatePublisher {
             KeyAccess::Site => !self.missing.is_empty(),
             KeyAccess::None => self.hosts.has_tls(),
         };
-        let mut relays = BTreeMap::new();
-        if self.is_relaying {
-            for node in cluster.members.reachable_full_nodes() {
-                if let Some(address) = cluster.members.address(node) {
-                    relays.insert(node, address);
-                }
-            }
-        }
+        let relays = if self.is_relaying {
+            select_relays(&cluster.members)
+        } else {
+            BTreeMap::new()
+        };
 
         CertificateTable {
             certificates,
@@ -273,6 +272,20 @@ impl CertificatePublisher {
             cluster.members.send(node, &request, outbox);
         }
     }
+}
+
+/// Returns the full nodes to which a worker relays TLS streams, with their addresses.
+fn select_relays(members: &Members) -> BTreeMap<NodeId, SocketAddr> {
+    let mut nodes: Vec<NodeId> = members.reachable_full_nodes().collect();
+
+    // After a restart, every member is away until its first message arrives. The connections that
+    // have waited for this agent are served before that.
+    if nodes.is_empty() {
+        nodes.extend(members.present_full_nodes());
+    }
+
+    let with_address = |node| Some((node, members.address(node)?));
+    nodes.into_iter().filter_map(with_address).collect()
 }
 
 /// Logs why a certificate cannot be opened, unless its key has merely not arrived.

@@ -17,8 +17,9 @@ pub struct CertificateTable {
     pub thumbprint: Option<String>,
     /// The hosts whose HTTP-01 challenges the node answers. It forwards those of other hosts.
     pub challenge_hosts: BTreeSet<HostName>,
-    /// On a worker that lacks keys, the reachable full nodes with their addresses. The worker
-    /// relays a TLS stream to one of them if it has no certificate for the stream's host.
+    /// On a worker that lacks keys, the reachable full nodes with their addresses, or else those
+    /// that are away. The worker relays a TLS stream to one of them if it has no certificate for
+    /// the stream's host.
     pub relays: BTreeMap<NodeId, SocketAddr>,
 }
 

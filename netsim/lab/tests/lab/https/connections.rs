@@ -37,6 +37,9 @@ fn agent_restart_refuses_no_connection() {
             let text = format!("node {node}: {}", output_text(&output));
             assert!(![CURL_REFUSED, CURL_TIMED_OUT].contains(&status), "{text}");
 
+            // The end of an agent causes no TLS alert about the name.
+            assert!(!text.contains("unrecognized name"), "{text}");
+
             if status != 0 {
                 failures.push(text);
             }

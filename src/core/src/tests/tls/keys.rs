@@ -54,6 +54,37 @@ fn worker_without_label_gets_no_key_and_relays_to_reachable_full_nodes() {
 }
 
 #[test]
+fn restarted_worker_has_relays_before_its_first_contact() {
+    for has_label in ["false", "true"] {
+        let mut cluster = Cluster::with_certificate(&[Full, Full, Worker, Worker], 9 * HOUR);
+        cluster.submit(set_label(2, has_label)).unwrap();
+        cluster.run(10 * SEC);
+
+        cluster.loss = Some(|_, _, _| true);
+        cluster.restart(2);
+        assert_eq!(cluster.cores[2].cluster.members.reachable().count(), 0);
+        assert!(cluster.certificates[&2].relays.keys().eq(&[id(0), id(1)]));
+    }
+}
+
+#[test]
+fn worker_relays_to_stopped_agent_only_if_no_full_node_is_reachable() {
+    let mut cluster = Cluster::with_certificate(&[Full, Full, Worker], 9 * HOUR);
+
+    for (node, relays) in [(1, vec![id(0)]), (0, vec![id(0), id(1)])] {
+        cluster.request(node, Request::Stop).unwrap();
+        cluster.run_until(|cluster| {
+            cluster.cores[2].cluster.members.liveness(id(node)) == Liveness::Away
+        });
+        cluster.stopped.insert(node);
+        assert!(cluster.certificates[&2].relays.keys().eq(&relays));
+    }
+
+    // Both nodes are down once their time for a restart has passed.
+    cluster.run_until(|cluster| cluster.certificates[&2].relays.is_empty());
+}
+
+#[test]
 fn labelled_worker_holds_keys_in_memory_until_the_label_goes() {
     let mut cluster = Cluster::with_certificate(&[Full, Worker], 9 * HOUR);
     cluster.submit(set_label(1, "true")).unwrap();
