@@ -324,7 +324,7 @@ pub struct Endpoint {
     /// Address of the agent on `node`.
     pub node_addr: SocketAddr,
     /// The local view of `node`. Replicas on [`Liveness::Alive`] nodes are preferred. A routable
-    /// task counts as down if its machine shuts down.
+    /// task counts as down if it is paused, or if its machine shuts down.
     pub liveness: Liveness,
     /// The result of [`is_routable`].
     pub routable: bool,

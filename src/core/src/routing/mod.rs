@@ -42,7 +42,7 @@ use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::record::{Key, RevisionId};
 use peer_model::service::Service;
 use peer_model::spec::{PortAccess, PortOptions, Protocol, PublishedPort, ServiceSpec};
-use peer_model::task::Task;
+use peer_model::task::{Task, TaskStatus};
 use peer_network::table::Target;
 use peer_network::{Change, NetworkTable};
 use peer_routing::{
@@ -607,7 +607,7 @@ impl Routes {
             routable: peer_routing::is_routable(task, status, liveness),
             open_ports: peer_routing::open_ports(task, status, liveness),
             previous_targets: previous_targets(task, &cluster.store, &cluster.specs),
-            liveness: routing_rank(liveness, cluster.store.description(node)),
+            liveness: routing_rank(liveness, status, cluster.store.description(node)),
             local_ip: executor.address(task.id),
             ingress_ip: self
                 .network
@@ -819,10 +819,7 @@ fn canary_of(service: ServiceId, store: &Store) -> Option<&Canary> {
 
 /// Returns the status that decides whether a task receives traffic. A stray canary task has none,
 /// and neither has a task whose process has exited.
-fn status_for_routing<'a>(
-    task: &Task,
-    store: &'a Store,
-) -> Option<&'a peer_model::task::TaskStatus> {
+fn status_for_routing<'a>(task: &Task, store: &'a Store) -> Option<&'a TaskStatus> {
     if task.is_stray_canary(store.rollout(task.service)) {
         return None;
     }
@@ -883,25 +880,29 @@ fn may_lose_containers(node: NodeId, store: &Store) -> bool {
 
 /// Returns the liveness that ranks a routable task among the replicas of its service.
 ///
-/// The tasks of a machine that shuts down are certain to stop. They rank last, also behind replicas
-/// whose node is suspect or whose agent restarts. They stay routable for a service without other
-/// replicas, because withdrawing them would only start its outage earlier.
-pub(crate) fn routing_rank(liveness: Liveness, node: Option<&NodeDescription>) -> Liveness {
-    if node.is_some_and(|node| node.is_shutting_down) {
+/// A paused task serves nothing, and the tasks of a machine that shuts down are certain to stop.
+/// They rank last, also behind replicas whose node is suspect or away, as all other nodes are when
+/// this agent starts. They stay routable for a service without other replicas, because withdrawing
+/// them would only refuse connections that they may still serve.
+pub(crate) fn routing_rank(
+    liveness: Liveness,
+    status: Option<&TaskStatus>,
+    node: Option<&NodeDescription>,
+) -> Liveness {
+    let is_paused = status.is_some_and(|status| status.is_paused);
+    let is_shutting_down = node.is_some_and(|node| node.is_shutting_down);
+
+    if is_paused || is_shutting_down {
         Liveness::Down
     } else {
         liveness
     }
 }
 
-/// Returns the liveness by which a task is routed, given that of its node. A task that is paused,
-/// or that may stop at any moment, counts as suspect. It therefore receives connections only if no
-/// other replica can serve them.
+/// Returns the liveness by which a task is routed, given that of its node. A task that may stop at
+/// any moment counts as suspect, so the replicas on nodes that are alive are preferred.
 fn task_liveness(node: Liveness, task: &Task, store: &Store) -> Liveness {
-    let is_paused = store.status_of(task).is_some_and(|status| status.is_paused);
-    let may_stop = task.node.is_some_and(|id| may_lose_containers(id, store));
-
-    if is_paused || may_stop {
+    if task.node.is_some_and(|id| may_lose_containers(id, store)) {
         node.max(Liveness::Suspect)
     } else {
         node

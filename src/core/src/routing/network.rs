@@ -581,7 +581,7 @@ impl NetworkRoutes {
             awaits_ports,
             awaits_health: peer_routing::awaits_health(task, routed_status, liveness),
             canary_percent: self.canary_percent(task),
-            liveness: routing_rank(liveness, store.description(node)),
+            liveness: routing_rank(liveness, routed_status, store.description(node)),
             dns: DnsClient::default(),
         };
 

@@ -1,6 +1,9 @@
 //! Tests of published ports.
 
+use super::cluster::{SEC, id};
 use super::*;
+use peer_model::spec::Protocol;
+use peer_model::trust::Role::Full;
 
 /// The ingress address must be in the local route table before the task is reported as running, so
 /// that other nodes never find the port closed.
@@ -427,5 +430,52 @@ fn split_follows_rollout_and_abort_command() {
                 .map(|split| split.percent),
             expected
         );
+    }
+}
+
+/// Returns the nodes to whose replicas `node` sends the connections of the port 9000.
+fn backend_nodes(cluster: &Cluster, node: usize) -> Vec<NodeId> {
+    let table = cluster.cores[node].routes.router_table();
+    let backends = &table.ports[&(Protocol::Tcp, 9000)];
+    backends.iter().map(|backend| backend.node).collect()
+}
+
+#[test]
+fn paused_replica_gets_no_connections_from_restarted_agent() {
+    for paused in 0..3 {
+        let mut cluster = Cluster::new(&[Full, Full, Full]);
+        let mut engines = Engines::new(&cluster);
+        for engine in &mut engines.nodes {
+            engine.address = "172.17.0.2".parse().ok();
+        }
+
+        // The node that restarts has a replica only if that one is paused.
+        let constraint = if paused == 2 { "none" } else { "node2" };
+        let spec_json = format!(
+            r#"{{"Name": "web", "Mode": {{"Global": {{}}}},
+                "EndpointSpec": {{"Ports": [{{"TargetPort": 5000, "PublishedPort": 9000}}]}},
+                "TaskTemplate": {{
+                    "ContainerSpec": {{"Image": "web:1"}},
+                    "Placement": {{"Constraints": ["node.hostname!={constraint}"]}}}}}}"#
+        );
+        let request = Request::CreateService {
+            spec_json,
+            auth: None,
+            existing_volumes: Vec::new(),
+        };
+        cluster.request(0, request).unwrap();
+        engines.run(&mut cluster, 7 * SEC);
+        assert!(backend_nodes(&cluster, 2).contains(&id(paused)));
+
+        engines.nodes[paused].set_health(Health::Paused);
+        engines.run(&mut cluster, 7 * SEC);
+        let healthy = backend_nodes(&cluster, 2);
+        assert!(!healthy.contains(&id(paused)));
+
+        // The other nodes are away until their first message arrives.
+        cluster.isolate(&[2]);
+        cluster.restart(2);
+        engines.run(&mut cluster, SEC);
+        assert_eq!(backend_nodes(&cluster, 2), healthy, "paused: {paused}");
     }
 }

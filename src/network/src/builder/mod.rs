@@ -68,8 +68,8 @@ pub struct TaskInput<'a> {
     pub awaits_health: bool,
     /// The canary group's percentage of the traffic, if the task belongs to that group.
     pub canary_percent: Option<u8>,
-    /// The local view of `node`. It is at best suspect if the tunnel cannot reach the node, or if
-    /// the task is paused. A routable task counts as down if its machine shuts down.
+    /// The local view of `node`. It is at best suspect if the tunnel cannot reach the node. A
+    /// routable task counts as down if it is paused, or if its machine shuts down.
     pub liveness: Liveness,
     /// What the task may resolve. Used only for a local task.
     pub dns: DnsClient,
