@@ -303,6 +303,13 @@ async fn default_logs_name_all_ids_and_contain_no_debug_syntax() {
     })
     .await;
 
+    // The first node may learn of the failure while its link to the third is still open. It then
+    // dials only after it has closed that link.
+    wait_until("the first node fails to connect", async || {
+        log(1).contains("failed to connect")
+    })
+    .await;
+
     // A socket on loopback cannot send to this address, which makes the UDP library log a warning.
     let third = start(3, "--advertise-addr 192.0.2.1").await;
     first.wait_for_ready_nodes(3).await;
