@@ -51,8 +51,8 @@ pub async fn run(client: &CaClient, job: &RenewalInfoJob) -> Result<RenewalInfo,
     };
 
     let window = RenewalWindow {
-        start: wall_time(info.suggested_window.start.unix_timestamp()),
-        end: wall_time(info.suggested_window.end.unix_timestamp()),
+        start: wall_time(info.suggested_window.start.unix_timestamp_nanos()),
+        end: wall_time(info.suggested_window.end.unix_timestamp_nanos()),
     };
     Ok(RenewalInfo {
         window: Some(window),
@@ -67,7 +67,8 @@ pub fn certificate_id(chain_pem: &str) -> Option<CertificateIdentifier<'static>>
     Some(id.into_owned())
 }
 
-fn wall_time(unix_seconds: i64) -> WallTime {
-    let seconds = u64::try_from(unix_seconds).unwrap_or(0);
-    WallTime(seconds.saturating_mul(1000))
+/// Converts nanoseconds since the Unix epoch. An earlier time becomes the epoch.
+fn wall_time(unix_nanos: i128) -> WallTime {
+    let millis = unix_nanos / 1_000_000;
+    WallTime(u64::try_from(millis).unwrap_or(0))
 }

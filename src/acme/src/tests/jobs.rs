@@ -416,14 +416,13 @@ async fn failed_hook_is_cleaned_up_and_starts_no_challenge() {
     assert!(hook.log().contains("cleanup"));
 }
 
-#[tokio::test]
-async fn renewal_window_needs_no_retry_after() {
+/// Returns the window that a job reports if the CA suggests these times, without `Retry-After`.
+async fn reported_window(start: &str, end: &str) -> Option<RenewalWindow> {
     let ca = FakeCa::start().await;
     let (chain_pem, _) = certificate();
     let path = format!("/ari/{}", renewal::certificate_id(&chain_pem).unwrap());
-    let body =
-        r#"{"suggestedWindow": {"start": "1970-01-01T00:00:01Z", "end": "1970-01-01T00:00:02Z"}}"#;
-    ca.script(&path, 200, &[], body);
+    let body = format!(r#"{{"suggestedWindow": {{"start": "{start}", "end": "{end}"}}}}"#);
+    ca.script(&path, 200, &[], &body);
 
     let job = RenewalInfoJob {
         server: Arc::new(ca.server()),
@@ -438,9 +437,27 @@ async fn renewal_window_needs_no_retry_after() {
     let Some(AcmeReport::RenewalInfo { window, .. }) = report else {
         panic!("expected a window");
     };
+    window
+}
+
+#[tokio::test]
+async fn renewal_window_needs_no_retry_after() {
+    let window = reported_window("1970-01-01T00:00:01Z", "1970-01-01T00:00:02Z").await;
+
     let expected = RenewalWindow {
         start: WallTime(1000),
         end: WallTime(2000),
+    };
+    assert_eq!(window, Some(expected));
+}
+
+#[tokio::test]
+async fn renewal_window_keeps_fractions_of_seconds() {
+    let window = reported_window("1970-01-01T00:00:01.9Z", "1970-01-01T00:00:02.25Z").await;
+
+    let expected = RenewalWindow {
+        start: WallTime(1900),
+        end: WallTime(2250),
     };
     assert_eq!(window, Some(expected));
 }
