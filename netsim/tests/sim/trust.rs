@@ -2,7 +2,7 @@
 
 use crate::planned_op;
 use netsim::sim::generate::{Profile, RunSize, generate_plan};
-use netsim::sim::plan::{Change, Fault, Op, Plan, PlannedFault, ServiceParams};
+use netsim::sim::plan::{Change, Fault, NetworkParams, Op, Plan, PlannedFault, ServiceParams};
 use netsim::sim::run::{TraceLevel, run};
 
 /// Returns a plan without faults and workers. Node 0 receives each operation at the given second.
@@ -201,6 +201,49 @@ fn large_cluster_of_mostly_workers_converges_after_faults() {
         ("a worker was admitted", 1),
         ("the cluster key was replaced", 1),
         ("a node replaced its signing key", 41),
+    ];
+    assert_probes(&plan, &probes);
+}
+
+/// The lost worker gets another block when the network is created again. Its last report still has
+/// the old address, which the routers must ignore (N4).
+#[test]
+fn container_of_lost_worker_has_no_route_outside_its_block() {
+    const WORKER: usize = 3;
+
+    let network = || "front".to_owned();
+    let create = || Op::CreateNetwork {
+        network: network(),
+        spec: NetworkParams {
+            attachable: true,
+            ..NetworkParams::default()
+        },
+    };
+    let run_container = |name: &str| Op::RunContainer {
+        container: name.to_owned(),
+        network: network(),
+    };
+
+    let mut plan = plan(4, 120, Vec::new());
+    plan.conditions.workers = vec![WORKER];
+    plan.ops = vec![
+        planned_op(10_000, 0, create()),
+        planned_op(15_000, WORKER, run_container("lost")),
+        planned_op(80_000, 0, Op::RemoveNetwork { network: network() }),
+        planned_op(100_000, 0, create()),
+        planned_op(105_000, 0, run_container("client")),
+    ];
+    plan.faults = vec![PlannedFault {
+        at_ms: 20_000,
+        fault: Fault::ReplaceMachine {
+            node: WORKER,
+            down_ms: 10_000,
+        },
+    }];
+
+    let probes = [
+        ("a machine was replaced by one with an empty disk", 1),
+        ("a standalone container got an address", 2),
     ];
     assert_probes(&plan, &probes);
 }

@@ -13,6 +13,7 @@ use peer_model::network::{Ipv4Net, StandaloneContainer};
 use peer_model::record::{Key, Value};
 use peer_model::spec::ServiceSpec;
 use peer_model::task::{DesiredState, Task, TaskPhase};
+use peer_model::trust::Role;
 use peer_network::NetworkTable;
 use peer_network::table::{Address, DnsClient, Ingress, Name, Peer, Scope, Target, Transport};
 use peer_network::table::{MAX_STARTING_TASKS, StartingTasks};
@@ -421,10 +422,28 @@ impl<'a> ExpectedTable<'a> {
             return self.nodes[n].standalone.attachments().containers;
         }
 
-        match self.core.inspect().store().get(&Key::Attachments(node)) {
+        let mut reported = match self.core.inspect().store().get(&Key::Attachments(node)) {
             Some(Value::Attachments(attachments)) => attachments.containers.clone(),
             _ => Vec::new(),
+        };
+
+        // A worker must not attract traffic for an address outside its blocks. Its last report has
+        // such an address if the network was created again while the worker was down.
+        if self.core.query().role(node) == Role::Worker {
+            for container in &mut reported {
+                container
+                    .networks
+                    .retain(|network, (ip, _)| self.is_in_block(node, *network, *ip));
+            }
         }
+
+        reported
+    }
+
+    /// Returns true if `ip` is in the block that `node` has on `network`.
+    fn is_in_block(&self, node: NodeId, network: ObjectId, ip: Ipv4Addr) -> bool {
+        self.blocks_of(node)
+            .any(|(id, block)| id == network && block.contains(&ip))
     }
 
     /// Adds the addresses that a standalone container of `node` has on attachable networks.
