@@ -198,14 +198,18 @@ fn stacks_differ_on_swarm_only_as_documented() {
     });
     swarm.remove("every-node");
 
-    // Swarm takes a task that completes for a failure.
+    // Swarm takes a task that completes for a failure, so the stack never converges.
+    swarm.deploy("runs-once", "", "");
+    cluster.wait_until(1, "the migration is complete", || {
+        swarm.task_states("runs-once").contains("Complete")
+    });
+
     let impatient = Orchestrator {
         cluster: &cluster,
         cli: "timeout 20 docker".to_owned(),
     };
     let output = impatient.try_deploy("runs-once", "", "--detach=false");
     assert_eq!(output.status.code(), Some(124), "{}", output_text(&output));
-    assert!(swarm.task_states("runs-once").contains("Complete"));
 
     swarm.deploy("runs-once", "RELEASE=2", "");
     cluster.wait_until(1, "the update is paused", || {
