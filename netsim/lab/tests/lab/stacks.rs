@@ -198,7 +198,7 @@ fn stacks_differ_on_swarm_only_as_documented() {
     });
     swarm.remove("every-node");
 
-    // Swarm takes a task that completes for a failure, so the stack never converges.
+    // Swarm treats a completed task as a failure, so the stack never converges.
     swarm.deploy("runs-once", "", "");
     cluster.wait_until(1, "the migration is complete", || {
         swarm.task_states("runs-once").contains("Complete")
