@@ -84,6 +84,7 @@ pub fn plan(task: TaskId, image: &str) -> ContainerPlan {
         networks: Vec::new(),
         hidden_hostnames: Default::default(),
         stdin_once: false,
+        keeps_anonymous_volumes: false,
         context: TemplateContext {
             service_id: PublicId::from_u128(7),
             service_name: "web".to_owned(),

@@ -803,52 +803,6 @@ async fn drain_moves_no_volume_unless_all_of_them_can_move() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn task_that_leaves_its_bind_mount_behind_is_reported() {
-    let cli = CliHarness::start(PEER, 2).await;
-    cli.run(0, "node update --availability pause node1").await;
-    cli.run(
-        0,
-        "service create -d --name db --mount type=bind,src=/srv,dst=/data demo/greeter:1",
-    )
-    .await;
-    cli.wait_for_running("db", 1).await;
-
-    cli.run(0, "node update --availability active node1").await;
-    let drain = cli
-        .try_run(0, "node update --availability drain node2")
-        .await;
-    assert!(
-        drain
-            .stderr
-            .contains("service db moves without its data in /srv"),
-        "{drain:?}"
-    );
-    let is_reported = async || {
-        let status = cli.try_run(0, "status").await.text();
-        status.contains("but the data in /srv has stayed on")
-    };
-    wait_until("the data is reported", async || is_reported().await).await;
-
-    cli.run(0, "service update -d --label-add peer.stateless=true db")
-        .await;
-    assert!(!is_reported().await);
-
-    // The return to the data leaves nothing behind.
-    cli.run(0, "node update --availability active node2").await;
-    cli.run(
-        0,
-        "service update -q --update-monitor 100ms --label-rm peer.stateless \
-         --constraint-add node.hostname==node2 db",
-    )
-    .await;
-    assert!(!is_reported().await);
-
-    let removal = cli.try_run(0, "node rm --force node2").await;
-    assert!(removal.stderr.contains("stays on node2"), "{removal:?}");
-    cli.demo.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn task_does_not_start_beside_writer_of_earlier_node() {
     let mut cli = CliHarness::start(PEER, 1).await;
     let create =
@@ -922,25 +876,22 @@ async fn removed_volume_is_error_only_while_service_uses_it() {
     cli.demo.shutdown().await;
 }
 
-/// Deploys a stack whose services run one program on the volume `st_data`, each on its own node.
+/// Deploys a stack whose services run one program on the path `/srv/a`, each on its own node.
 async fn deploy_pinned_pair(cli: &CliHarness, first: &str, second: &str) {
     let service = |host: &str| {
         format!(
-            "{{image: 'demo/greeter:1', volumes: ['data:/data'], deploy: {{placement: \
+            "{{image: 'demo/greeter:1', volumes: ['/srv/a:/data'], deploy: {{placement: \
              {{constraints: [node.hostname=={host}]}}}}}}"
         )
     };
     let services = format!("a: {}, b: {}", service(first), service(second));
-    cli.write_file(
-        "stack.yml",
-        &format!("services: {{{services}}}\nvolumes: {{data: {{}}}}\n"),
-    );
+    cli.write_file("stack.yml", &format!("services: {{{services}}}"));
     cli.run(0, "stack deploy -d --resolve-image never -c stack.yml st")
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn services_pinned_to_different_nodes_have_a_volume_each() {
+async fn services_pinned_to_different_nodes_have_a_directory_each_but_no_volume() {
     let cli = CliHarness::start(PEER, 3).await;
     deploy_pinned_pair(&cli, "node1", "node2").await;
     cli.wait_for_running("st_a", 1).await;
@@ -948,9 +899,8 @@ async fn services_pinned_to_different_nodes_have_a_volume_each() {
 
     // The same program in no stack is accepted too.
     let create = "service create -d --name third --constraint node.hostname==node3 \
-                  --mount src=st_data,dst=/data demo/greeter:1";
-    let output = cli.try_run(0, create).await;
-    assert!(output.stderr.contains("they share no data"), "{output:?}");
+                  --mount type=bind,src=/srv/a,dst=/data demo/greeter:1";
+    cli.run(0, create).await;
     let task = cli.wait_for_running("third", 1).await[0].task.id;
     cli.try_run(
         0,
@@ -965,6 +915,13 @@ async fn services_pinned_to_different_nodes_have_a_volume_each() {
     cli.wait_for_running("st_a", 1).await;
     cli.wait_for_running("st_b", 1).await;
     assert_eq!(cli.wait_for_running("third", 1).await[0].task.id, task);
+
+    // A volume's name means the same data on every node.
+    let add_volume = "service update -d --mount-add src=data,dst=/other";
+    cli.run(0, &format!("{add_volume} st_a")).await;
+    cli.try_run(0, &format!("{add_volume} st_b"))
+        .await
+        .expect_error("each would see other data");
     cli.demo.shutdown().await;
 }
 
@@ -995,73 +952,6 @@ async fn service_that_shared_a_volume_waits_for_it_when_pinned_elsewhere() {
     cli.run(0, "node update --label-add a=b node2").await;
     let volumes = cli.query(0, |core| core.query().volumes()).await;
     assert!(volumes[0].binding.separate.is_empty());
-    cli.demo.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn every_move_away_from_a_bind_mount_has_a_warning() {
-    let mut cli = CliHarness::start(PEER, 3).await;
-    wait_for_three_voters(&cli).await;
-    let assert_warns = async |cli: &CliHarness, args: &str, expected: &str| {
-        let output = cli.try_run(0, args).await;
-        assert!(
-            output.success() && output.stderr.contains(expected),
-            "{args}: {output:?}"
-        );
-    };
-    let wait_for_status = async |cli: &CliHarness, host: &str| {
-        let expected = format!("the data in /srv has stayed on {host}");
-        wait_until(&expected, async || {
-            cli.try_run(0, "status").await.text().contains(&expected)
-        })
-        .await;
-    };
-
-    // A service that can move has a warning from the start.
-    let can_move = "can start on another node without its data in /srv";
-    cli.write_file(
-        "stack.yml",
-        "services: {db: {image: 'demo/greeter:1', volumes: ['/srv:/data']}}",
-    );
-    assert_warns(
-        &cli,
-        "stack deploy -d --resolve-image never -c stack.yml st",
-        can_move,
-    )
-    .await;
-    cli.run(0, "stack rm st").await;
-    let create = "service create -d --mount type=bind,src=/srv,dst=/data --name";
-    assert_warns(&cli, &format!("{create} free demo/greeter:1"), can_move).await;
-    cli.run(0, "service scale -d free=0").await;
-    assert_warns(&cli, "service scale -d free=1", can_move).await;
-    cli.run(0, "service rm free").await;
-
-    cli.run(0, "node update --label-add db=yes node1").await;
-    let create = format!("{create} db --constraint node.labels.db==yes demo/greeter:1");
-    assert!(!cli.try_run(0, &create).await.stderr.contains("/srv"));
-    cli.wait_for_running("db", 1).await;
-
-    // A node loses the label.
-    cli.run(0, "node update --label-add db=yes node2").await;
-    assert_warns(&cli, "node update --label-rm db node1", "stays on node1").await;
-    wait_for_status(&cli, "node1").await;
-    cli.wait_for_running("db", 1).await;
-
-    // The constraints change.
-    cli.run(0, "node update --label-add db=yes node3").await;
-    let update = "service update -d --constraint-add node.hostname!=node2 db";
-    assert_warns(&cli, update, "stays on node2").await;
-    wait_for_status(&cli, "node2").await;
-    cli.wait_for_output(0, "service ps db", |text| {
-        text.lines()
-            .any(|row| row.contains("node3") && row.matches("Running").count() == 2)
-    })
-    .await;
-
-    // The node is lost.
-    cli.run(0, "node update --label-add db=yes node1").await;
-    cli.demo.kill(2).await;
-    wait_for_status(&cli, "node3").await;
     cli.demo.shutdown().await;
 }
 
@@ -1098,36 +988,46 @@ async fn new_service_starts_on_the_only_node_that_has_its_volume() {
     cli.run(0, &create("db", "--mount src=data,dst=/d")).await;
     wait_for_db(&cli, 0, "node3").await;
     assert!(has_archive(&cli, 2, "data", 1));
-
-    engine(&cli, 0).set_volume("twice", &archive(1));
-    engine(&cli, 1).set_volume("twice", &archive(2));
-    let output = cli
-        .try_run(0, &create("cache", "--mount src=twice,dst=/d"))
-        .await;
-    assert!(
-        output.stderr.contains("exists on node1, node2"),
-        "{output:?}"
-    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn new_service_warns_if_it_may_miss_an_existing_volume() {
+async fn new_service_that_may_miss_its_data_waits_for_a_selection() {
     let mut cli = CliHarness::start(PEER, 3).await;
     wait_for_three_voters(&cli).await;
-    engine(&cli, 1).set_volume("media", &archive(1));
+    let wait_for_selection = async |cli: &CliHarness, service: &str| {
+        let args = format!("service ps --no-trunc {service}");
+        cli.wait_for_output(0, &args, |text| text.contains("has no node yet"))
+            .await;
+    };
 
-    let create = "service create -d --replicas 2 --mount src=media,dst=/d demo/greeter:1";
-    let output = cli.try_run(0, create).await;
-    assert!(output.stderr.contains("exists on node2"), "{output:?}");
+    engine(&cli, 0).set_volume("data", &archive(1));
+    engine(&cli, 1).set_volume("data", &archive(2));
+    let create = "service create -d --name db --mount src=data,dst=/d demo/greeter:1";
+    cli.run(0, create).await;
+    wait_for_selection(&cli, "db").await;
+    cli.run(0, "volume move --no-copy data node2").await;
+    wait_for_db(&cli, 0, "node2").await;
 
     cli.demo.kill(2).await;
     cli.wait_for_output(0, "node ls", |text| text.contains("Down"))
         .await;
 
-    let create = "service create -d --mount src=data,dst=/d demo/greeter:1";
-    let output = cli.try_run(0, create).await;
-    assert!(
-        output.stderr.contains("already exist on node3"),
-        "{output:?}"
-    );
+    let create = "service create -d --name new --mount type=bind,src=/srv/a,dst=/d demo/greeter:1";
+    cli.run(0, create).await;
+    wait_for_selection(&cli, "new").await;
+    cli.run(0, "volume release /srv/a").await;
+    cli.wait_for_running("new", 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn update_that_adds_a_mount_finds_its_data() {
+    let cli = CliHarness::start(PEER, 3).await;
+    let create = "service create -d --name db --constraint node.hostname==node1 demo/greeter:1";
+    cli.run(0, create).await;
+    cli.wait_for_running("db", 1).await;
+    engine(&cli, 2).set_volume("data", &archive(1));
+
+    let update = "--constraint-rm node.hostname==node1 --mount-add src=data,dst=/d";
+    cli.run(0, &format!("service update -d {update} db")).await;
+    wait_for_db(&cli, 0, "node3").await;
 }

@@ -10,6 +10,7 @@ use peer_model::sealed::KeyId;
 use peer_model::service::Service;
 use peer_model::spec;
 use peer_model::trust::Role;
+use peer_model::volume::UNSELECTED_NODE;
 use std::collections::BTreeMap;
 
 /// The ordered records after one entry. A value is `None` if a trace omits it.
@@ -42,6 +43,7 @@ impl OrderedState<'_> {
                     service.name
                 ))
             }
+            Value::Volume(binding) if binding.node == UNSELECTED_NODE => None,
             Value::Volume(binding) if !self.was_member(binding.node) => Some(format!(
                 "volume {} is bound to the unknown node {}",
                 binding.name, binding.node

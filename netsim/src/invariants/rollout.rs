@@ -93,7 +93,7 @@ impl Policy {
     fn of(spec: &ServiceSpec) -> Self {
         let start_first = spec.update.order == Some(Order::StartFirst)
             && spec.rollback.order == Some(Order::StartFirst)
-            && !spec.binds_volumes();
+            && !crate::sim::spec::has_volume(spec);
 
         Self {
             parallelism: parallelism(&spec.update).max(parallelism(&spec.rollback)),

@@ -55,7 +55,7 @@ mod router;
 pub mod run;
 pub mod scale;
 pub mod shrink;
-mod spec;
+pub(crate) mod spec;
 mod standalone;
 pub mod timeline;
 pub mod trace;

@@ -1,10 +1,15 @@
 //! Builds and edits Docker `ServiceSpec` JSON for the simulated operators.
 
 use super::engine::SECOND_PORT;
+use super::plan::VolumeKind;
 use super::plan::{Change, JobParams, NetworkAttachment, NetworkParams, ServiceParams};
 use peer_model::ids::PublicId;
+use peer_model::spec::ServiceSpec;
 use peer_model::spec::{CANARY_LABEL, STOP_AFTER_DISCONNECT_LABEL};
 use serde_json::{Value, json};
+
+/// The container label that stands for a `VOLUME` of the image. Only the simulated engine reads it.
+pub const IMAGE_VOLUME_LABEL: &str = "netsim.image-volume";
 
 const NANOS_PER_MS: u64 = 1_000_000;
 /// The start of every secret and environment value. It must never reach a disk.
@@ -172,10 +177,31 @@ fn add_labels(spec: &mut Value, params: &ServiceParams) {
     }
 }
 
+/// Returns true if the tasks of a simulated service mount a volume of any kind.
+pub fn has_volume(spec: &ServiceSpec) -> bool {
+    let container = &spec.task.container;
+    !container.mounts.is_empty() || container.labels.contains_key(IMAGE_VOLUME_LABEL)
+}
+
 /// Adds the volume and the health check to a `ContainerSpec`.
 fn add_container_options(container: &mut Value, params: &ServiceParams) {
     if let Some(volume) = &params.volume {
-        container["Mounts"] = json!([{"Type": "volume", "Source": volume, "Target": "/data"}]);
+        let path = format!("/{volume}");
+        match params.volume_kind {
+            VolumeKind::Named => {
+                container["Mounts"] =
+                    json!([{"Type": "volume", "Source": volume, "Target": "/data"}]);
+            }
+            VolumeKind::Directory => {
+                let source = format!("/srv{path}");
+                container["Mounts"] =
+                    json!([{"Type": "bind", "Source": source, "Target": "/data"}]);
+            }
+            VolumeKind::Anonymous => {
+                container["Mounts"] = json!([{"Type": "volume", "Target": path}]);
+            }
+            VolumeKind::Image => container["Labels"][IMAGE_VOLUME_LABEL] = json!(path),
+        }
     }
     if params.health_check {
         container["Healthcheck"] = json!({
@@ -281,6 +307,7 @@ mod tests {
             omit_update_config: false,
             dns_round_robin: false,
             volume: Some("data-{{.Task.Slot}}".into()),
+            volume_kind: VolumeKind::Named,
             networks: vec![NetworkAttachment {
                 network: "front".into(),
                 aliases: vec!["app".into()],

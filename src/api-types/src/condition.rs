@@ -249,8 +249,6 @@ string_enum! {
         VolumeHeld = "volume-held",
         /// Two services run the same program on one bound volume.
         VolumeShared = "volume-shared",
-        /// A task has moved to another node without data that was not bound.
-        DataLeftBehind = "data-left-behind",
 
         // Backups and alerts.
         /// The cluster has a repository, and a full node has no restic that is new enough.

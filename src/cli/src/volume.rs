@@ -18,6 +18,7 @@ use peer_api_types::{
     VolumeMove, VolumeProgress, percent_encode,
 };
 use peer_model::units::format_size;
+use peer_model::volume_names::directory_volume;
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::os::fd::AsFd;
@@ -56,6 +57,18 @@ Examples:
   peer volume ls
   peer volume ls --format '{{.Name}} {{.Node}}'";
 
+/// Converts an argument to a volume's name. A path stands for the name of its host directory.
+pub(crate) fn parse_volume(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() {
+        return Err("expected the name of a volume, or the path of a host directory");
+    }
+    if !text.starts_with('/') {
+        return Ok(text.to_owned());
+    }
+
+    directory_volume(text).ok_or("this path belongs to the machine, so it is no volume")
+}
+
 /// Arguments of `peer volume ls`.
 #[derive(Debug, Args)]
 #[command(visible_alias = "list", after_help = LS_EXAMPLES)]
@@ -73,8 +86,8 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = INSPECT_EXAMPLES)]
 pub struct Inspect {
-    /// Name of a volume
-    #[arg(value_name = "VOLUME", required = true, value_parser = NonEmptyStringValueParser::new())]
+    /// Name of a volume, or path of a host directory
+    #[arg(value_name = "VOLUME", required = true, value_parser = parse_volume)]
     volumes: Vec<String>,
     /// Output format: json, or a Go template (e.g. '{{.Hostname}}')
     #[arg(short, long, value_name = "FORMAT")]
@@ -95,8 +108,8 @@ Examples:
 #[derive(Debug, Args)]
 #[command(visible_alias = "mv", after_help = MOVE_EXAMPLES)]
 pub struct Move {
-    /// Name of the volume
-    #[arg(value_name = "VOLUME", value_parser = NonEmptyStringValueParser::new())]
+    /// Name of the volume, or path of the host directory
+    #[arg(value_name = "VOLUME", value_parser = parse_volume)]
     volume: String,
     /// Hostname or ID of the destination
     #[arg(value_name = "NODE", value_parser = NonEmptyStringValueParser::new())]
@@ -120,8 +133,8 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = RELEASE_EXAMPLES)]
 pub struct Release {
-    /// Name of a volume
-    #[arg(value_name = "VOLUME", required = true, value_parser = NonEmptyStringValueParser::new())]
+    /// Name of a volume, or path of a host directory
+    #[arg(value_name = "VOLUME", required = true, value_parser = parse_volume)]
     volumes: Vec<String>,
     /// Release the volume even if its node is available or another node has a copy
     #[arg(short, long)]
@@ -139,8 +152,8 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXPORT_EXAMPLES)]
 pub struct Export {
-    /// Name of the volume
-    #[arg(value_name = "VOLUME", value_parser = NonEmptyStringValueParser::new())]
+    /// Name of the volume, or path of the host directory
+    #[arg(value_name = "VOLUME", value_parser = parse_volume)]
     volume: String,
     /// Write to a file instead of standard output
     #[arg(short, long, value_name = "FILE")]
@@ -162,8 +175,8 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = IMPORT_EXAMPLES)]
 pub struct Import {
-    /// Name of the volume
-    #[arg(value_name = "VOLUME", value_parser = NonEmptyStringValueParser::new())]
+    /// Name of the volume, or path of the host directory
+    #[arg(value_name = "VOLUME", value_parser = parse_volume)]
     volume: String,
     /// An uncompressed tar archive, or - for standard input
     #[arg(value_name = "FILE|-")]

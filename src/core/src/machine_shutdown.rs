@@ -192,7 +192,7 @@ impl PendingMoves {
             }
 
             let spec = successor_revision(task, store).and_then(|id| cluster.specs.get(id));
-            if !spec.is_some_and(|spec| moves_at_shutdown(task, spec, &nodes)) {
+            if !spec.is_some_and(|spec| moves_at_shutdown(task, spec, &nodes, store)) {
                 continue;
             }
 

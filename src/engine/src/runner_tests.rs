@@ -141,6 +141,7 @@ fn observed(name: String) -> ObservedContainer {
         named_resources: String::new(),
         bound_ports: Vec::new(),
         written_volumes: Vec::new(),
+        anonymous_volumes: Vec::new(),
         failed_check: String::new(),
     }
 }

@@ -12,6 +12,7 @@ use super::TaskContext;
 use super::state_machine::{Step, TaskMachine};
 use peer_model::engine::ContainerState;
 use peer_model::invariants::status_moves_forward;
+use peer_model::spec::STOP_AFTER_DISCONNECT_LABEL;
 use peer_model::task::{TaskPhase, TaskStatus, is_outage};
 use peer_model::time::WallTime;
 use std::time::Duration;
@@ -51,7 +52,18 @@ impl TaskMachine {
         // a new start.
         if !self.is_listed_as_running(ctx) {
             self.permit_expiry = None;
+        } else if self.permit_expiry.is_none() {
+            self.permit_expiry = self.implied_timeout().map(|timeout| ctx.now.mono + timeout);
         }
+    }
+
+    /// Returns the lifetime of a permit, if only the task's volume makes it at-most-once. An older
+    /// agent starts such a task without a permit, so the task gets this time to obtain its first.
+    fn implied_timeout(&self) -> Option<Duration> {
+        let spec = self.spec()?;
+        let has_label = spec.labels.contains_key(STOP_AFTER_DISCONNECT_LABEL);
+        let is_implied = spec.is_sole_writer_of_remote_volume() && !has_label;
+        self.disconnect_timeout().filter(|_| is_implied)
     }
 
     /// Returns whether the container exited before the stored permit expired. A later exit may be

@@ -212,6 +212,7 @@ impl TaskMachine {
         let new = TaskStatus {
             attempt,
             outage_restarts: self.status.outage_restarts,
+            anonymous_volumes: self.status.anonymous_volumes.clone(),
             phase: TaskPhase::Preparing,
             message: "preparing".to_owned(),
             ..TaskStatus::new(self.id, self.status.node, ctx.now.wall)

@@ -6,8 +6,8 @@
 //!
 //! The [crate's documentation](crate#terms) defines *assignment* and *attempt*.
 
-use super::Assignment;
 use super::file_templates::expand_file_templates;
+use super::{AnonymousVolumes, Assignment};
 use peer_model::engine::*;
 use peer_model::generic_resources::{self, ResourceNames};
 use peer_model::spec::template::{self, TemplateContext};
@@ -85,6 +85,7 @@ pub(super) fn build_container_config(
             .map(|text| expand_template(text, &context)),
         env: env(spec, &context, named_resources),
         stdin_once: container.open_stdin && task.run.is_some(),
+        keeps_anonymous_volumes: assignment.anonymous_volumes != AnonymousVolumes::Disposable,
         host_ports: spec.host_ports().cloned().collect(),
         files: assignment.files.clone(),
         networks: assignment.networks.clone(),
@@ -92,6 +93,9 @@ pub(super) fn build_container_config(
         hidden_hostnames: Default::default(),
         context,
     };
+
+    // The engine adds those of the image.
+    plan.name_anonymous_volumes(&[]);
 
     expand_file_templates(&mut plan);
     plan

@@ -87,6 +87,7 @@ mod tests {
             networks: Vec::new(),
             hidden_hostnames: Default::default(),
             stdin_once: false,
+            keeps_anonymous_volumes: false,
             context: TemplateContext {
                 service_id: PublicId::from_u128(1),
                 service_name: "web".to_owned(),

@@ -117,6 +117,8 @@ pub struct Assignment {
     pub networks: Vec<ResolvedNetwork>,
     /// The node-local volumes that belong to the task's slot alone, and that it writes to.
     pub volumes: Vec<String>,
+    /// What becomes of the container's anonymous volumes.
+    pub anonymous_volumes: AnonymousVolumes,
     /// For a one-off task that must not share `volumes` with its owner, that service.
     pub volume_owner: Option<ServiceId>,
     /// If set, no image is pulled and no container is created, and the task's status shows this
@@ -128,6 +130,19 @@ pub struct Assignment {
     /// The status that this node last stored. It is read only when the task is first assigned in
     /// this generation of the agent.
     pub stored_status: Option<TaskStatus>,
+}
+
+/// The treatment of a task's anonymous volumes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AnonymousVolumes {
+    /// They are deleted with their container.
+    Disposable,
+    /// They pass from one container to the next.
+    Kept {
+        /// The paths from the task's status that [`Assignment::start_blocked`] and
+        /// [`Assignment::volumes`] already cover. A container with another one does not start.
+        known_paths: Vec<String>,
+    },
 }
 
 /// An action or report that the caller of [`Executor::poll_output`] must handle.

@@ -715,7 +715,7 @@ impl TaskMachine {
         if self.show_blocker(|assignment| &assignment.start_blocked) {
             return false;
         }
-        if self.waits_for_writer(ctx) {
+        if self.has_unknown_volumes(ctx) || self.waits_for_writer(ctx) {
             return false;
         }
         if self.waits_for_predecessor(ctx) {

@@ -16,6 +16,11 @@ use peer_model::spec::PublishedPort;
 use peer_model::task::TaskPhase;
 use std::collections::BTreeSet;
 
+/// The number of anonymous volumes that a status lists. An image usually has one or two.
+const MAX_ANONYMOUS_VOLUMES: usize = 32;
+/// The length of the longest path of such a volume.
+const MAX_VOLUME_PATH_BYTES: usize = 512;
+
 impl TaskMachine {
     /// Advances the status to `phase`. Does nothing if the attempt has already reached it.
     pub(super) fn advance_phase(&mut self, phase: TaskPhase, message: &str, ctx: &TaskContext<'_>) {
@@ -111,8 +116,27 @@ impl TaskMachine {
         self.status.has_lost_process = is_lost && !self.status.has_ended();
     }
 
+    /// Records the paths of the container's anonymous volumes whose data could matter.
+    pub(super) fn record_anonymous_volumes(&mut self, ctx: &TaskContext<'_>) {
+        let Some(container) = self.current_container(ctx.containers) else {
+            return;
+        };
+        let Some(spec) = self.spec() else {
+            return;
+        };
+
+        self.status.anonymous_volumes = container
+            .anonymous_volumes
+            .iter()
+            .filter(|path| path.len() <= MAX_VOLUME_PATH_BYTES && spec.has_anonymous_data_at(path))
+            .take(MAX_ANONYMOUS_VOLUMES)
+            .cloned()
+            .collect();
+    }
+
     /// Publishes the status if it has changed.
     pub(super) fn publish_status(&mut self, ctx: &mut TaskContext<'_>) {
+        self.record_anonymous_volumes(ctx);
         self.forget_exited_process(ctx);
         self.record_pause(ctx);
         self.record_lost_process(ctx);

@@ -8,7 +8,7 @@
 //! are gone. The wait has no timeout, because a second writer can destroy the data.
 
 use super::state_machine::TaskMachine;
-use super::{Assignment, Executor, TaskContext, is_running};
+use super::{AnonymousVolumes, Assignment, Executor, TaskContext, is_running};
 use peer_model::ids::{ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use std::time::Duration;
@@ -92,6 +92,21 @@ fn service_of_volumes(assignment: &Assignment) -> ServiceId {
 }
 
 impl TaskMachine {
+    /// Returns whether the container has an anonymous volume that the assignment does not cover
+    /// yet. The status reports the volume, which causes a new assignment.
+    pub(super) fn has_unknown_volumes(&mut self, ctx: &TaskContext<'_>) -> bool {
+        self.record_anonymous_volumes(ctx);
+
+        let assignment = self.assignment.as_ref();
+        let Some(AnonymousVolumes::Kept { known_paths }) =
+            assignment.map(|assignment| &assignment.anonymous_volumes)
+        else {
+            return false;
+        };
+        let mut paths = self.status.anonymous_volumes.iter();
+        paths.any(|path| !known_paths.contains(path))
+    }
+
     /// Returns whether the start must wait for an earlier writer, and shows that in the status.
     pub(super) fn waits_for_writer(&mut self, ctx: &TaskContext<'_>) -> bool {
         let Some(message) = &ctx.writer_wait else {

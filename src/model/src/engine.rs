@@ -8,8 +8,9 @@
 use crate::ids::{ClusterId, NodeId, ServiceId, TaskId};
 use crate::object::{ResolvedFile, ResolvedNetwork};
 use crate::spec::template::TemplateContext;
-use crate::spec::{MountKind, Protocol, PublishedPort, TaskSpec};
+use crate::spec::{Mount, MountKind, Protocol, PublishedPort, TaskSpec};
 use crate::time::WallTime;
+use crate::volume_names::{anonymous_volume, clean_path, is_anonymous_volume, is_temporary_path};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -70,8 +71,8 @@ pub enum EngineOp {
         /// How long to wait before sending SIGKILL.
         grace: Duration,
     },
-    /// Removes the container and its anonymous volumes, and kills it first if necessary. Succeeds
-    /// if the container does not exist.
+    /// Removes the container and the anonymous volumes that its service does not keep, and kills it
+    /// first if necessary. Succeeds if the container does not exist.
     Remove {
         /// Container name.
         name: String,
@@ -113,6 +114,8 @@ pub struct ContainerPlan {
     pub env: Vec<String>,
     /// Whether standard input closes when the first attached client ends its input.
     pub stdin_once: bool,
+    /// Whether [`ContainerPlan::name_anonymous_volumes`] has an effect.
+    pub keeps_anonymous_volumes: bool,
     /// Host-mode ports to bind on this node.
     pub host_ports: Vec<PublishedPort>,
     /// Secret and config files, with their content.
@@ -127,14 +130,54 @@ pub struct ContainerPlan {
 }
 
 impl ContainerPlan {
-    /// Returns the named volumes that the container may write to, sorted.
+    /// Returns the volume names of the volumes and host directories that the container may write
+    /// to, sorted.
     pub fn written_volumes(&self) -> Vec<String> {
         let mounts = self.spec.container.mounts.iter();
         let names: BTreeSet<String> = mounts
-            .filter(|mount| mount.kind == MountKind::Volume && !mount.read_only)
-            .filter_map(|mount| mount.source.clone())
+            .filter(|mount| !mount.read_only)
+            .filter_map(Mount::volume_name)
             .collect();
         names.into_iter().collect()
+    }
+
+    /// Gives the anonymous volumes their lasting names, if the service keeps them. `image_volumes`
+    /// are the paths that the image declares as volumes.
+    pub fn name_anonymous_volumes(&mut self, image_volumes: &[String]) {
+        if !self.keeps_anonymous_volumes {
+            return;
+        }
+        let mounts = &mut Arc::make_mut(&mut self.spec).container.mounts;
+
+        for path in image_volumes {
+            let is_covered = mounts.iter().any(|mount| mount.is_at(path));
+            if !is_covered && !is_temporary_path(path) {
+                mounts.push(Mount {
+                    kind: MountKind::Volume,
+                    source: None,
+                    target: clean_path(path),
+                    read_only: false,
+                    options: BTreeMap::new(),
+                });
+            }
+        }
+
+        for mount in mounts {
+            if mount.is_anonymous_data() {
+                mount.source = Some(anonymous_volume(&self.context.service_name, &mount.target));
+            }
+        }
+    }
+
+    /// Returns [`ObservedContainer::anonymous_volumes`] for an engine that has only the plan.
+    pub fn anonymous_volumes(&self) -> Vec<String> {
+        let mounts = self.spec.container.mounts.iter();
+        let paths: BTreeSet<String> = mounts
+            .filter(|mount| mount.kind == MountKind::Volume && !mount.read_only)
+            .filter(|mount| mount.source.as_deref().is_none_or(is_anonymous_volume))
+            .map(|mount| clean_path(&mount.target))
+            .collect();
+        paths.into_iter().collect()
     }
 }
 
@@ -291,8 +334,11 @@ pub struct ObservedContainer {
     pub named_resources: String,
     /// The container's ports that are bound on the node. Empty if they are not known.
     pub bound_ports: Vec<BoundPort>,
-    /// The names of the volumes that the container may write to, sorted.
+    /// The volume names of the volumes and host directories that the container may write to, sorted.
     pub written_volumes: Vec<String>,
+    /// The paths in the container of its writable anonymous volumes, sorted. This includes those
+    /// that [`ContainerPlan::name_anonymous_volumes`] has named.
+    pub anonymous_volumes: Vec<String>,
     /// The last line of output of an unhealthy container's check, shortened and without the values
     /// of its environment. Empty for any other container.
     pub failed_check: String,

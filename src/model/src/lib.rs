@@ -94,6 +94,7 @@ pub mod trust;
 pub mod units;
 pub mod url_path;
 pub mod volume;
+pub mod volume_names;
 pub mod voter_set;
 pub mod wire;
 pub mod words;

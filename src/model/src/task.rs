@@ -284,6 +284,11 @@ pub struct TaskStatus {
     pub is_paused: bool,
     /// True if the container's process has exited, but the engine has not reported the result yet.
     pub has_lost_process: bool,
+    /// The paths in the container of the anonymous volumes whose data could matter, sorted.
+    ///
+    /// The record's [envelope](crate::wire::envelope) appends it as version 2, unless it is empty.
+    #[serde(skip)]
+    pub anonymous_volumes: Vec<String>,
 }
 
 /// Error prefix for an attempt that ended while the engine or the agent was not running, most
@@ -349,6 +354,7 @@ impl TaskStatus {
             chosen_ports: Vec::new(),
             is_paused: false,
             has_lost_process: false,
+            anonymous_volumes: Vec::new(),
         }
     }
 
@@ -366,6 +372,15 @@ impl TaskStatus {
         let has_crashed = self.phase >= TaskPhase::Failed && is_crash(&self.error);
 
         past_crashes + usize::from(has_crashed)
+    }
+
+    /// Returns true if a container of the task has been started.
+    pub fn has_run(&self) -> bool {
+        let is_started = (TaskPhase::Starting..=TaskPhase::Running).contains(&self.phase);
+        let has_finished = self.has_ended() && self.container_id.is_some();
+        let mut past = self.past_attempts.iter();
+
+        is_started || has_finished || past.any(|past| past.container_id.is_some())
     }
 
     /// Returns true if a probe has found the TCP port `port` open. With a health check, only the

@@ -12,7 +12,9 @@
 
 use crate::ids::{NodeId, ServiceId};
 use crate::problem::{ConditionKind, NodeProblem, Subject};
+use crate::spec::STATELESS_LABEL;
 use crate::time::WallTime;
+use crate::volume_names::{anonymous_prefix, directory_of};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -21,6 +23,36 @@ pub const MAX_VOLUME_NAME_BYTES: usize = 255;
 
 /// The message of a task that is stopped because its volume is held, released or on another node.
 pub const VOLUME_STOP_REASON: &str = "stopped because its volume is copied or released";
+
+/// The node of a binding whose data an operator must select, because several nodes have data under
+/// its name or a node could not be queried. No member has this id, so the volume's tasks wait.
+pub const UNSELECTED_NODE: NodeId = NodeId::from_u128(0);
+
+/// The first protocol version whose agents handle host directories and anonymous volumes.
+pub const DERIVED_VOLUMES_SINCE: u16 = 2;
+
+/// Lookups in the bindings of a cluster.
+pub trait Bindings {
+    /// Returns true if the volume has a binding.
+    fn is_bound(&self, volume: &str) -> bool;
+
+    /// Returns the bound volumes whose name starts with the service's [`anonymous_prefix`].
+    fn anonymous_volumes(&self, service: &str) -> BTreeSet<String>;
+}
+
+/// The names of all bound volumes.
+impl Bindings for BTreeSet<String> {
+    fn is_bound(&self, volume: &str) -> bool {
+        self.contains(volume)
+    }
+
+    fn anonymous_volumes(&self, service: &str) -> BTreeSet<String> {
+        let prefix = anonymous_prefix(service);
+        let following = self.range(prefix.clone()..);
+        let matching = following.take_while(|name| name.starts_with(&prefix));
+        matching.cloned().collect()
+    }
+}
 
 /// The node that has the data of a volume. Tasks that claim the volume run only on that node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,8 +69,8 @@ pub struct VolumeBinding {
     /// When the volume was bound. A hold does not change it. The node remembers which of its
     /// engine's volumes it first saw under this value, and accepts no other.
     pub since: WallTime,
-    /// The services that have another volume of this name, because their constraints keep them
-    /// apart from this one's writer. The binding does not apply to them.
+    /// The services that have other data under this name: their constraints keep them apart from
+    /// this volume's writer, or they already ran elsewhere. The binding does not apply to them.
     pub separate: BTreeSet<ServiceId>,
 }
 
@@ -81,7 +113,19 @@ impl DataLoss {
             use_of_copy(volume)
         );
 
+        let is_directory = directory_of(volume).is_some();
         let (cause, fix) = match self {
+            Self::Missing | Self::DirectoryDeleted if is_directory => (
+                "the data is missing, because the host directory is gone",
+                format!("mount its disk on {host}, or {restore_or_release}"),
+            ),
+            Self::Replaced if is_directory => (
+                "the data is missing, because an empty directory has replaced the host directory",
+                format!(
+                    "mount its disk on {host}, restore a backup with {restore}, or accept the \
+                     empty directory with `peer volume move --no-copy {volume} {host}`"
+                ),
+            ),
             Self::Missing => (
                 "the data is missing, because Docker no longer has the volume",
                 restore_or_release,
@@ -177,6 +221,32 @@ pub fn recovery_advice(volume: &str) -> String {
          --node NODE {volume} FILE`, {}, or run `peer volume release {volume}` to start with an \
          empty volume",
         use_of_copy(volume)
+    )
+}
+
+/// Why the tasks of a volume on [`UNSELECTED_NODE`] wait.
+pub const UNSELECTED_CAUSE: &str =
+    "several nodes have data under this name, or a node that may have some did not respond";
+
+/// Names the commands that select the data of a volume on [`UNSELECTED_NODE`].
+pub fn selection_advice(volume: &str) -> String {
+    format!(
+        "find the data with `peer volume ls`, and select it with `peer volume move --no-copy \
+         {volume} NODE`, or run `peer volume release {volume}` if the volume is new"
+    )
+}
+
+/// Explains why a task waits for the node `hostname`, which has its data in `source` without a
+/// binding. `problem` is the scheduler's description, such as "node down".
+pub fn unbound_waiting_reason(
+    service: &str,
+    source: &str,
+    hostname: &str,
+    problem: &str,
+) -> String {
+    format!(
+        "this replica's data in {source} is on {hostname} ({problem}): wait for the node, or give \
+         up that data with `peer service update --label-add {STATELESS_LABEL}=true {service}`"
     )
 }
 

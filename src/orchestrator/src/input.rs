@@ -17,7 +17,7 @@ use peer_model::run::{JobRuns, PreStartState};
 use peer_model::service::Service;
 use peer_model::spec::ServiceSpec;
 use peer_model::task::{Slot, Task, TaskStatus};
-use peer_model::volume::VolumeBinding;
+use peer_model::volume::{Bindings, VolumeBinding};
 use peer_scheduler::NodeInfo;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,6 +51,8 @@ pub trait Records {
     fn volumes(&self) -> Box<dyn Iterator<Item = &VolumeBinding> + '_>;
     /// Returns a volume's binding.
     fn volume(&self, name: &str) -> Option<&VolumeBinding>;
+    /// Returns the lookups that a spec needs to find its bound volumes.
+    fn bindings(&self) -> &dyn Bindings;
     /// Returns whether a secret or config is a template that is rendered separately for each task.
     /// Such a file can give a slot an identity, so the orchestrator does not run two of its tasks
     /// at once by its own choice.

@@ -95,6 +95,7 @@ mod task_overlay;
 mod task_reaper;
 #[cfg(test)]
 mod tests;
+mod unbound_data;
 mod volumes;
 mod worklist;
 

@@ -11,12 +11,13 @@ use super::ServiceReconciler;
 use super::replacement_rules::MOVE_AFTER_FAILURES;
 use super::reservations::Reservation;
 use super::slot_index::{Failure, Mark};
+use super::unbound_data::UnboundData;
 use peer_model::ids::NodeId;
 use peer_model::probes;
 use peer_model::record::RevisionId;
 use peer_model::spec::{Protocol, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
-use peer_model::volume::VolumeBinding;
+use peer_model::volume::{VolumeBinding, unbound_waiting_reason};
 use peer_scheduler::{NoSuitableNode, PlacementRequest, ReplacedTask, UnsuitableNode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -91,8 +92,9 @@ impl ServiceReconciler<'_> {
     /// 1. A global service's task runs on the node of its slot.
     /// 2. A task with bound volumes runs on their node.
     /// 3. A task of a rebalancing runs on the planned node.
-    /// 4. A task with other local data stays on its slot's previous node, if possible.
-    /// 5. The scheduler selects the best node.
+    /// 4. A task with unbound data runs on the node that has it.
+    /// 5. A task whose volumes are not bound yet stays on its slot's previous node, if possible.
+    /// 6. The scheduler selects the best node.
     fn find_node(&self, task: &Task, spec: &ServiceSpec) -> Result<NodeId, PlacementError> {
         if let Some(reason) = (self.input.address_shortage)(spec) {
             if self.is_rollout_active() {
@@ -118,7 +120,13 @@ impl ServiceReconciler<'_> {
         if let Some(planned_node) = task.replaces.and_then(|old| self.moves.get(&old)) {
             return self.check_fixed_node(*planned_node, &request);
         }
-        if let Some(node) = self.try_preferred_node(task, &request)? {
+        if let Some(data) = self.unbound_data_of(task) {
+            return self.check_node_of_unbound_data(&data, &request);
+        }
+        if let Some(node) = self.preferred_node(task)
+            && !recent_failures.contains_key(&node)
+            && self.scheduler().check_new_task(node, &request).is_ok()
+        {
             return Ok(node);
         }
 
@@ -200,44 +208,22 @@ impl ServiceReconciler<'_> {
         }
     }
 
-    /// Returns the node that has the slot's unbound data, if it accepts the task. Returns an error
-    /// if the task should wait for that node, and `None` if the task may go to any node.
-    fn try_preferred_node(
+    /// Returns the node that has the slot's unbound data, if it accepts the task.
+    fn check_node_of_unbound_data(
         &self,
-        task: &Task,
+        data: &UnboundData,
         request: &PlacementRequest,
-    ) -> Result<Option<NodeId>, PlacementError> {
-        let Some(node) = self.preferred_node(task) else {
-            return Ok(None);
-        };
-        if request.recent_failures.contains_key(&node) {
-            return Ok(None);
-        }
-
-        let Err(problem) = self.scheduler().check_new_task(node, request) else {
-            return Ok(Some(node));
-        };
-        let Some(info) = self.nodes.get(&node) else {
-            return Ok(None);
+    ) -> Result<NodeId, PlacementError> {
+        let Err(problem) = self.scheduler().check_new_task(data.node, request) else {
+            return Ok(data.node);
         };
 
-        // A suspicion ends within seconds, so it is no reason to leave data behind.
-        let is_suspect = info.is_available() && !info.is_ready();
-        if is_suspect {
-            return Err(PlacementError::FixedNode(problem));
-        }
-
-        let lacks_only_disk_space = info.is_ready()
-            && info.has_disk_pressure
-            && self.scheduler().fits_new_task(node, request);
-        if lacks_only_disk_space {
-            let hostname = self.hostname(node);
-            let reason =
-                format!("insufficient disk space on {hostname}, which has this slot's data");
-            return Err(PlacementError::Unavailable(reason));
-        }
-
-        Ok(None)
+        Err(PlacementError::Unavailable(unbound_waiting_reason(
+            &self.service.name,
+            &data.source,
+            &self.hostname(data.node),
+            &problem.to_string(),
+        )))
     }
 
     // ---- Fallback from start-first to stop-first

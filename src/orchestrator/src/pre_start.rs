@@ -106,14 +106,15 @@ impl ServiceReconciler<'_> {
 
         // During an update, the tasks can have other volumes than the target revision.
         let service = self.service.public_id();
+        let bindings = self.input.records.bindings();
         slots.retain(|slot| {
             let running = self.tasks.live_in_slot(*slot).map(|task| task.revision);
             let revisions = running.chain([self.revision_for_new_tasks(*slot)]);
 
             revisions
                 .filter_map(|revision| self.specs.get(&revision))
-                .flat_map(|task_spec| task_spec.volume_claims(spec, service, *slot))
-                .all(|claim| !claim.is_writable || !lent.contains(&claim.name))
+                .flat_map(|task_spec| task_spec.all_claims(spec, service, *slot, bindings, &[]))
+                .all(|claim| !claim.binds() || !lent.contains(&claim.name))
         });
     }
 
@@ -130,7 +131,9 @@ impl ServiceReconciler<'_> {
                 && let Some(run) = runs.active().filter(|run| run.takes_volumes())
                 && let Some(spec) = self.specs.get(&run.revision)
             {
-                volumes.extend(spec.exclusive_volumes(self.service.public_id(), ONE_OFF_SLOT));
+                let service = self.service.public_id();
+                let bindings = self.input.records.bindings();
+                volumes.extend(spec.exclusive_volumes(service, ONE_OFF_SLOT, bindings));
             }
         }
 

@@ -114,7 +114,7 @@ impl<'a> Vacancy<'a> {
 
         let ignores_state = is_injected(Bug::ProvisionalIgnoresState)
             && matches!(target_spec.mode, Mode::Replicated(1..));
-        if !target_spec.is_stateless() && !ignores_state {
+        if !target_spec.is_stateless(input.records.bindings()) && !ignores_state {
             return None;
         }
 
@@ -149,7 +149,7 @@ impl<'a> Vacancy<'a> {
                 mode: target_spec.mode,
                 ..ServiceSpec::clone(spec)
             };
-            if !scaled.is_stateless() {
+            if !scaled.is_stateless(input.records.bindings()) {
                 return None;
             }
         }

@@ -20,6 +20,7 @@ use peer_model::service::Service;
 use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::task::{Task, TaskPhase, TaskStatus};
 use peer_model::time::MonoTime;
+use peer_model::volume::Bindings;
 use peer_scheduler::{NodeInfo, PlacementRequest, ReplacedTask, Scheduler};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -108,7 +109,7 @@ pub(super) fn rebalance_automatically(
         let Ok(distribution) = Distribution::of(service, input) else {
             continue;
         };
-        if !distribution.is_covered_by(input.rebalance_policy) {
+        if !distribution.is_covered_by(input.rebalance_policy, input.records.bindings()) {
             continue;
         }
 
@@ -170,12 +171,10 @@ impl<'a> Distribution<'a> {
 
         // `HasLocalData` takes precedence over `NotConverged`, so all tasks are checked first.
         let mut is_converged = rollout.is_none_or(|r| !r.state.is_active() && !r.state.is_paused());
+        let bindings = input.records.bindings();
         for (task, status) in input.tasks_of(service.id) {
-            if spec.has_local_data()
-                || !spec
-                    .volume_claims(spec, service.public_id(), task.slot)
-                    .is_empty()
-            {
+            let claims = spec.volume_claims(spec, service.public_id(), task.slot);
+            if spec.has_local_data() || claims.iter().any(|claim| bindings.is_bound(&claim.name)) {
                 return Err(RebalanceError::HasLocalData);
             }
 
@@ -210,9 +209,9 @@ impl<'a> Distribution<'a> {
     }
 
     /// Returns whether `policy` lets the leader rebalance the service without a request.
-    fn is_covered_by(&self, policy: RebalancePolicy) -> bool {
+    fn is_covered_by(&self, policy: RebalancePolicy, bindings: &dyn Bindings) -> bool {
         let is_on_one_node = self.tasks.len() == 1;
-        (policy == RebalancePolicy::Even || is_on_one_node) && self.spec.is_stateless()
+        (policy == RebalancePolicy::Even || is_on_one_node) && self.spec.is_stateless(bindings)
     }
 
     /// Repeatedly moves a task from the most crowded node to the least crowded one, while that

@@ -22,6 +22,7 @@ use peer_model::ids::NodeId;
 use peer_model::node::Availability;
 use peer_model::spec::{Mode, Order, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task};
+use peer_model::volume::Bindings;
 use peer_scheduler::{NodeInfo, PlacementRequest, UnsuitableNode};
 use std::collections::BTreeMap;
 
@@ -77,11 +78,13 @@ pub fn moves_at_shutdown(
     task: &Task,
     spec: &ServiceSpec,
     nodes: &BTreeMap<NodeId, NodeInfo>,
+    bindings: &dyn Bindings,
 ) -> bool {
     if !matches!(spec.mode, Mode::Replicated(_)) {
         return false;
     }
-    if spec.has_local_data() || spec.task.restart.never_restarts() {
+    if spec.has_local_data() || spec.follows_binding(bindings) || spec.task.restart.never_restarts()
+    {
         return false;
     }
 
@@ -235,7 +238,9 @@ impl ServiceReconciler<'_> {
             return Some(ReplacementCause::Drained);
         }
 
-        if node.description.is_shutting_down && moves_at_shutdown(task, spec, self.nodes) {
+        let bindings = self.input.records.bindings();
+        if node.description.is_shutting_down && moves_at_shutdown(task, spec, self.nodes, bindings)
+        {
             return Some(ReplacementCause::ShuttingDown);
         }
 
@@ -424,8 +429,9 @@ impl ServiceReconciler<'_> {
         }
 
         // A task starts only after the earlier tasks on its volumes have ended.
-        let claims = spec.volume_claims(spec, self.service.public_id(), slot);
-        if self.claims_need_binding(&claims) {
+        let bindings = self.input.records.bindings();
+        let claims = spec.claims_of_slot(self.service.public_id(), slot, bindings);
+        if self.must_wait_for(&claims) || spec.is_sole_writer_of_remote_volume() {
             return Order::StopFirst;
         }
 

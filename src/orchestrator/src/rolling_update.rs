@@ -331,7 +331,7 @@ impl ServiceReconciler<'_> {
             addresses: Addresses::new(),
             run: self.active_run.map(|run| run.number),
         };
-        if self.needs_volumes(&task) || self.needs_stop_first_fallback(&task) {
+        if self.must_wait_for(&self.claims(&task)) || self.needs_stop_first_fallback(&task) {
             task.desired = DesiredState::Ready;
         }
         if self.needs_grant(&task) {
@@ -553,9 +553,10 @@ impl ServiceReconciler<'_> {
 
     /// Returns whether two specs run and place the task of `slot` in the same way.
     fn creates_same_task(&self, old: &ServiceSpec, new: &ServiceSpec, slot: Slot) -> bool {
-        // A service's labels can name its volumes, or mark them as disposable.
+        // A service's labels can name its volumes, or declare that their data does not matter.
         let service = self.service.public_id();
         let has_same_storage = old.has_local_data() == new.has_local_data()
+            && old.keeps_anonymous_volumes() == new.keeps_anonymous_volumes()
             && old.volume_claims(new, service, slot) == new.volume_claims(new, service, slot);
 
         has_same_storage

@@ -16,6 +16,7 @@ use peer_model::rollout::RolloutState;
 use peer_model::spec::parse;
 use peer_model::task::{PastAttempt, TaskStatus};
 use peer_model::time::WallTime;
+use peer_model::volume::Bindings;
 use peer_scheduler::testing::{cluster, id};
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -744,8 +745,23 @@ impl Records for Harness {
         self.placement.volumes.get(name)
     }
 
+    fn bindings(&self) -> &dyn Bindings {
+        self
+    }
+
     fn is_template(&self, _: &FileRef) -> bool {
         false
+    }
+}
+
+impl Bindings for Harness {
+    fn is_bound(&self, volume: &str) -> bool {
+        self.placement.volumes.contains_key(volume)
+    }
+
+    fn anonymous_volumes(&self, service: &str) -> BTreeSet<String> {
+        let names: BTreeSet<String> = self.placement.volumes.keys().cloned().collect();
+        names.anonymous_volumes(service)
     }
 }
 

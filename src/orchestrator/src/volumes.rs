@@ -1,39 +1,42 @@
 //! Keeps tasks on the nodes that have their data.
 //!
-//! A task *claims* the node-local volumes that belong to its slot alone. The first placement binds
-//! those volumes to the selected node, and later tasks are placed only there.
+//! A task *claims* its named volumes, host directories and anonymous volumes. The first placement
+//! binds those volumes to the selected node, and later tasks are placed only there.
 //! An operation such as a move puts a *hold* on a binding, which keeps the volume's tasks stopped.
 //!
 //! A *binding* is the record that names a volume's node. A stored binding is always *committed*: a
 //! majority of the voters has it. To *release* a volume is to delete its binding. The
 //! [crate's documentation](crate#terms) defines *slot*, *live*, *prepared* and *lost*.
 //!
-//! Two services whose constraints keep them on different nodes have two volumes, even if the name
-//! is the same. The first one gets the binding, which lists the other service as *separate*.
+//! A service can have other data under a bound name. The binding then lists it as *separate*. See
+//! [`crate::unbound_data`].
 //!
 //! # Invariants
 //!
-//! - A task with claims is created with the desired state `Ready`. It starts only when its bindings
-//!   are committed, so every later leader knows where the data is.
-//! - It also waits until the service's earlier tasks on those volumes have ended.
+//! - A task starts only when its bindings are committed, so every later leader knows where the data
+//!   is. Until then, it has the desired state `Ready`. Only its node knows the volumes of its image,
+//!   so that node waits for their bindings.
+//! - An exclusive writer also waits until the service's earlier tasks on its volumes have ended.
 //! - It keeps its assignment while its node is lost, and resumes when the node returns.
 
 use super::slot_index::Mark;
 use super::soft_state::SoftState;
 use super::{Change, ServiceReconciler};
-use peer_model::ids::NodeId;
+use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::{Availability, EngineState, Liveness};
 use peer_model::probes;
 use peer_model::record::RevisionId;
-use peer_model::spec::{ServiceSpec, VolumeClaim};
+use peer_model::spec::VolumeClaim;
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
 use peer_model::time::WallTime;
 use peer_model::trust::Role;
 use peer_model::volume::{
-    VOLUME_STOP_REASON, VolumeBinding, VolumeHold, drain_advice, recovery_advice, waiting_reason,
+    DERIVED_VOLUMES_SINCE, UNSELECTED_CAUSE, UNSELECTED_NODE, VOLUME_STOP_REASON, VolumeBinding,
+    VolumeHold, drain_advice, recovery_advice, selection_advice, waiting_reason,
 };
-use peer_scheduler::{NodeInfo, UnsuitableNode, are_kept_apart};
+use peer_model::volume_names::is_derived;
+use peer_scheduler::{NodeInfo, UnsuitableNode};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,14 +66,14 @@ impl VolumeTable {
     }
 
     /// Binds a volume to `node`, without a hold.
-    fn bind(&mut self, name: &str, node: NodeId, now: WallTime) {
+    fn bind(&mut self, name: &str, node: NodeId, separate: BTreeSet<ServiceId>, now: WallTime) {
         let binding = VolumeBinding {
             name: name.to_owned(),
             node,
             hold: None,
             is_unused: true,
             since: now,
-            separate: BTreeSet::new(),
+            separate,
         };
         self.changed.insert(name.to_owned(), binding);
     }
@@ -96,6 +99,7 @@ struct BindingCandidate {
     created: Reverse<WallTime>,
     volume: String,
     node: NodeId,
+    task: TaskId,
 }
 
 /// Returns whether the agent that coordinates a hold can no longer end it.
@@ -154,29 +158,35 @@ impl ServiceReconciler<'_> {
         claims
     }
 
-    /// Returns the node-local volumes that belong to the task's slot alone, even separate ones.
-    fn slot_volumes(&self, task: &Task) -> Vec<VolumeClaim> {
+    /// Returns the claims of a task of this service, even separate ones.
+    pub(super) fn slot_volumes(&self, task: &Task) -> Vec<VolumeClaim> {
         let Some(task_spec) = self.specs.get(&task.revision) else {
             return Vec::new();
         };
-        if task_spec.task.container.mounts.is_empty() {
-            return Vec::new();
-        }
-
         let target_spec = self.specs.get(&self.target_revision()).unwrap_or(task_spec);
-        task_spec.volume_claims(target_spec, self.service.public_id(), task.slot)
+        let status = self.tasks.status(task.id);
+
+        task_spec.all_claims(
+            target_spec,
+            self.service.public_id(),
+            task.slot,
+            self.input.records.bindings(),
+            status.map_or(&[], |status| &status.anonymous_volumes),
+        )
     }
 
-    /// Returns whether the task must wait for [`Self::can_use_volumes`] before it starts.
+    /// Returns true if the task's volumes decide where it runs.
     pub(super) fn needs_volumes(&self, task: &Task) -> bool {
-        self.claims_need_binding(&self.claims(task))
+        self.claims(task)
+            .iter()
+            .any(|claim| claim.binds() || self.binding(&claim.name).is_some())
     }
 
-    /// Returns true if a task with these claims writes to a volume, or reads one that is bound.
-    pub(super) fn claims_need_binding(&self, claims: &[VolumeClaim]) -> bool {
+    /// Returns true if a task with these claims must wait for [`Self::can_use_volumes`].
+    pub(super) fn must_wait_for(&self, claims: &[VolumeClaim]) -> bool {
         claims
             .iter()
-            .any(|claim| claim.is_writable || self.binding(&claim.name).is_some())
+            .any(|claim| claim.is_exclusive() || !self.is_claim_settled(claim))
     }
 
     // ---- Placement
@@ -222,15 +232,16 @@ impl ServiceReconciler<'_> {
     /// Returns true if the task is assigned to the node that has its data, and that node is still
     /// in the cluster. Returns false while one of its volumes is on hold.
     pub(super) fn is_with_data(&self, task: &Task) -> bool {
-        let Ok(Some(binding)) = self.binding_of(task) else {
-            return false;
+        let node = match self.binding_of(task) {
+            Ok(Some(binding)) => Some(binding.node).filter(|node| self.is_member(*node)),
+            Ok(None) => self.unbound_data_of(task).map(|data| data.node),
+            Err(_) => None,
         };
+        node.is_some() && node == task.node
+    }
 
-        let is_member = self
-            .nodes
-            .get(&binding.node)
-            .is_some_and(|node| !node.spec.removed);
-        task.node == Some(binding.node) && is_member
+    pub(super) fn is_member(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|node| !node.spec.removed)
     }
 
     /// Returns true if `node` is drained, paused or short of disk space, and a hold stopped the
@@ -334,8 +345,12 @@ impl ServiceReconciler<'_> {
         problem: &UnsuitableNode,
     ) -> String {
         let name = &binding.name;
-        let hostname = self.hostname(binding.node);
+        if binding.node == UNSELECTED_NODE {
+            let advice = selection_advice(name);
+            return format!("volume {name} has no node yet ({UNSELECTED_CAUSE}): {advice}");
+        }
 
+        let hostname = self.hostname(binding.node);
         let node = self.nodes.get(&binding.node);
         let Some(node) = node.filter(|node| !node.spec.removed) else {
             let advice = recovery_advice(name);
@@ -378,7 +393,7 @@ impl ServiceReconciler<'_> {
         let Some(node) = task.node else {
             // An unplaced task with the desired state `Running` was created before it had claims.
             // Once placed, it would start without waiting for its bindings.
-            return task.desired == DesiredState::Running && self.needs_volumes(task);
+            return task.desired == DesiredState::Running && self.must_wait_for(&self.claims(task));
         };
         if self.is_finished(task) {
             return false;
@@ -394,12 +409,20 @@ impl ServiceReconciler<'_> {
         let Some(binding) = self.binding(&claim.name) else {
             // The volume was released. A prepared task would wait forever on a drained node,
             // because `bind_volumes` does not bind the volume to that node again.
-            let waits_for_binding = claim.is_writable && task.desired == DesiredState::Ready;
+            let waits_for_binding = claim.binds() && task.desired == DesiredState::Ready;
             return waits_for_binding && self.is_drained(node);
         };
 
-        let is_elsewhere = binding.node != node && !is_injected(Bug::IgnoresVolumeBinding);
-        binding.stopping_hold().is_some() || is_elsewhere
+        if binding.stopping_hold().is_some() {
+            return true;
+        }
+        if binding.node == node || is_injected(Bug::IgnoresVolumeBinding) {
+            return false;
+        }
+
+        // The operator may still select the data that the task runs on.
+        let awaits_selection = binding.node == UNSELECTED_NODE && self.has_run(task);
+        !awaits_selection && !self.runs_on_own_copy(task, claim, binding)
     }
 
     /// Binds each unbound volume to the node of the newest task that writes to it.
@@ -409,12 +432,13 @@ impl ServiceReconciler<'_> {
             let Some(node) = task.node else { continue };
             for claim in self.claims(task) {
                 let is_unbound = self.binding(&claim.name).is_none();
-                if claim.is_writable && is_unbound && self.accepts_bindings(node) {
+                if claim.binds() && is_unbound && self.accepts_bindings(node) {
                     candidates.push(BindingCandidate {
                         desired: task.desired,
                         created: Reverse(task.created),
                         volume: claim.name,
                         node,
+                        task: task.id,
                     });
                 }
             }
@@ -423,10 +447,17 @@ impl ServiceReconciler<'_> {
         // Only the first candidate for each volume finds it unbound.
         candidates.sort_unstable();
         for candidate in candidates {
-            if self.binding(&candidate.volume).is_none() {
-                self.volumes
-                    .bind(&candidate.volume, candidate.node, self.now.wall);
+            if self.binding(&candidate.volume).is_some() {
+                continue;
             }
+
+            let separate = if self.has_run(&self.tasks[candidate.task]) {
+                self.services_with_other_copy(&candidate.volume, candidate.node)
+            } else {
+                BTreeSet::new()
+            };
+            self.volumes
+                .bind(&candidate.volume, candidate.node, separate, self.now.wall);
         }
 
         self.update_bindings();
@@ -452,7 +483,7 @@ impl ServiceReconciler<'_> {
                 };
 
                 if task.node != Some(binding.node) {
-                    if binding.applies_to(service) && self.needs_separate_volume(task, binding) {
+                    if binding.applies_to(service) && self.is_separate(task, &claim, binding) {
                         let separate = &mut self.volumes.edit(binding).separate;
                         separate.retain(|other| records.service(*other).is_some());
                         separate.insert(service);
@@ -461,69 +492,25 @@ impl ServiceReconciler<'_> {
                 }
 
                 // The constraints have changed, and the task mounts the bound volume after all.
-                if !binding.applies_to(service) {
+                if !binding.applies_to(service) && !self.is_spread(&claim) {
                     self.volumes.edit(binding).separate.remove(&service);
                 }
 
                 // The node then reports a missing volume even if it has lost its own record of it.
-                if binding.is_unused && self.phase(task.id) == TaskPhase::Running {
+                let is_running = self.phase(task.id) == TaskPhase::Running;
+                if binding.is_unused && is_running && self.can_check_data(binding) {
                     self.volumes.edit(binding).is_unused = false;
                 }
             }
         }
     }
 
-    /// Returns whether the data of `binding` is that of another service, which `task` cannot meet.
-    fn needs_separate_volume(&self, task: &Task, binding: &VolumeBinding) -> bool {
-        // A slot that has used the data waits for its move.
-        let mut history = self.tasks.in_slot(task.slot);
-        if history.any(|other| other.node == Some(binding.node)) {
-            return false;
-        }
-
-        // A constraint that no node satisfies may be a mistake.
-        let Some(spec) = self.specs.get(&task.revision) else {
-            return false;
-        };
-        if !self.nodes.values().any(|node| node.satisfies_all(spec)) {
-            return false;
-        }
-
-        self.writers_of(binding, task.slot)
-            .into_iter()
-            .any(|writer| are_kept_apart(spec, writer, self.nodes))
-    }
-
-    /// Returns the services that may run on a volume's node, and write to the volume in `slot`.
-    fn writers_of(&self, binding: &VolumeBinding, slot: Slot) -> Vec<&ServiceSpec> {
-        let mut writers = Vec::new();
-        let Some(node) = self.nodes.get(&binding.node) else {
-            return writers;
-        };
-
-        for service in self.input.records.services() {
-            // The job of a past hook or command has the constraints that its owner had then.
-            if service.owner.is_some() {
-                continue;
-            }
-
-            let Some(spec) = self.specs.get(&service.current) else {
-                continue;
-            };
-            if spec.task.container.mounts.is_empty() || !node.satisfies_all(spec) {
-                continue;
-            }
-
-            let claims = spec.volume_claims(spec, service.public_id(), slot);
-            if claims
-                .iter()
-                .any(|claim| claim.is_writable && claim.name == binding.name)
-            {
-                writers.push(spec.as_ref());
-            }
-        }
-
-        writers
+    /// Returns whether the agent of the volume's node can find the volume. An older agent would
+    /// report a host directory or an anonymous volume as missing.
+    fn can_check_data(&self, binding: &VolumeBinding) -> bool {
+        let node = self.nodes.get(&binding.node);
+        !is_derived(&binding.name)
+            || node.is_some_and(|node| node.description.protocol.max >= DERIVED_VOLUMES_SINCE)
     }
 
     /// Returns whether a volume may be bound to the node.
@@ -568,13 +555,14 @@ impl ServiceReconciler<'_> {
 
         // A task that only reads a volume does not bind it.
         if self.binding(&claim.name).is_none() {
-            return !claim.is_writable;
+            return !claim.binds();
         }
 
         !self.volumes.changed.contains_key(&claim.name)
     }
 
-    /// Returns whether a task of the service that is still stopping on `node` has one of `claims`.
+    /// Returns whether a task of the service that is still stopping on `node` has one of the
+    /// exclusive `claims`.
     fn is_used_by_stopping_task(&self, claims: &[VolumeClaim], node: NodeId) -> bool {
         if is_injected(Bug::SharesVolumeWithStoppingTask) {
             return false;
@@ -584,6 +572,10 @@ impl ServiceReconciler<'_> {
             .on_node(node)
             .filter(|task| !task.desired.is_live() && !self.is_terminal(task.id))
             .flat_map(|task| self.claims(task))
-            .any(|used| claims.iter().any(|claim| claim.name == used.name))
+            .any(|used| {
+                claims
+                    .iter()
+                    .any(|claim| claim.is_exclusive() && claim.name == used.name)
+            })
     }
 }

@@ -31,7 +31,8 @@ use peer_model::tls::{
     CertificateOrder, KeyGenerations,
 };
 use peer_model::trust::{Admission, JoinToken};
-use peer_model::volume::VolumeBinding;
+use peer_model::volume::{Bindings, VolumeBinding};
+use peer_model::volume_names::anonymous_prefix;
 use std::collections::BTreeSet;
 
 const FIRST_REVISION: RevisionId = RevisionId {
@@ -347,6 +348,16 @@ impl Store {
         }
     }
 
+    /// Iterates over the bindings whose name starts with `prefix`, sorted by name.
+    fn volumes_with_prefix(&self, prefix: &str) -> impl Iterator<Item = &VolumeBinding> {
+        let keys = Key::Volume(prefix.to_owned())..=Key::Volume(format!("{prefix}{}", char::MAX));
+        let values = self.records.values_in(keys);
+        values.filter_map(|value| match value {
+            Value::Volume(binding) => Some(binding),
+            _ => None,
+        })
+    }
+
     /// Iterates over the repositories, sorted by name.
     pub fn repositories(&self) -> impl Iterator<Item = &Repository> {
         let values = self.records.values(KeyKind::Repository);
@@ -660,5 +671,17 @@ impl Store {
         nodes.sort_unstable();
         nodes.dedup();
         nodes
+    }
+}
+
+impl Bindings for Store {
+    fn is_bound(&self, volume: &str) -> bool {
+        self.volume(volume).is_some()
+    }
+
+    fn anonymous_volumes(&self, service: &str) -> BTreeSet<String> {
+        let prefix = anonymous_prefix(service);
+        let bindings = self.volumes_with_prefix(&prefix);
+        bindings.map(|binding| binding.name.clone()).collect()
     }
 }

@@ -478,6 +478,7 @@ fn task_samples() -> Vec<(Key, Value)> {
         outage_restarts: 1,
         is_paused: true,
         has_lost_process: false,
+        anonymous_volumes: Vec::new(),
     };
 
     vec![

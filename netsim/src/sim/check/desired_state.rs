@@ -531,7 +531,7 @@ pub fn fits_anywhere(core: &Core, spec: &ServiceSpec) -> bool {
     if !spec.task.placement.constraints.is_empty() || spec.host_ports().next().is_some() {
         return false;
     }
-    if !spec.task.container.mounts.is_empty() && !are_volume_nodes_active(core) {
+    if crate::sim::spec::has_volume(spec) && !are_volume_nodes_active(core) {
         return false;
     }
 

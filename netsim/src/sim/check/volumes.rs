@@ -61,7 +61,6 @@ impl VolumeChecker {
             .engine
             .running(task)
             .find_map(|container| container.volume())
-            .map(str::to_owned)
         else {
             return;
         };
@@ -135,7 +134,7 @@ pub fn missing_binding(core: &Core, task: &Task) -> Option<Violation> {
     let claims = spec.volume_claims(spec, service.public_id(), task.slot);
     let unbound = claims
         .iter()
-        .find(|claim| claim.is_writable && store.volume(&claim.name).is_none())?;
+        .find(|claim| claim.binds() && store.volume(&claim.name).is_none())?;
 
     let message = format!(
         "{:?} may run, but volume {} has no binding",

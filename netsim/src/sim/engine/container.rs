@@ -140,8 +140,8 @@ impl Container {
     }
 
     /// Returns the name of the container's volume. A simulated container has at most one.
-    pub fn volume(&self) -> Option<&str> {
-        self.plan.spec.container.mounts.first()?.source.as_deref()
+    pub fn volume(&self) -> Option<String> {
+        self.plan.written_volumes().pop()
     }
 
     /// Returns whether the container would serve a request at `now`.
@@ -171,6 +171,7 @@ impl Container {
             named_resources: String::new(),
             bound_ports: Vec::new(),
             written_volumes: self.plan.written_volumes(),
+            anonymous_volumes: self.plan.anonymous_volumes(),
             failed_check: String::new(),
         }
     }

@@ -233,7 +233,7 @@ impl Engine {
     pub fn users_of(&self, volume: &str) -> impl Iterator<Item = &Container> {
         self.containers
             .values()
-            .filter(move |c| c.is_running() && c.volume() == Some(volume))
+            .filter(move |c| c.is_running() && c.volume().as_deref() == Some(volume))
     }
 
     /// Returns the running containers of a task.
@@ -723,7 +723,11 @@ impl Engine {
         self.last_address = self.last_address.wrapping_add(1);
         let [high, low] = self.last_address.to_be_bytes();
         let address = Ipv4Addr::new(172, 17, high, low);
-        let container = Container::new(plan, host.publishes_port(plan), address);
+
+        let mut named = plan.clone();
+        let image_volume = plan.labels.get(super::spec::IMAGE_VOLUME_LABEL);
+        named.name_anonymous_volumes(&Vec::from_iter(image_volume.cloned()));
+        let container = Container::new(&named, host.publishes_port(plan), address);
         self.containers.insert(plan.name.clone(), container);
 
         self.report_change(ctx, host);

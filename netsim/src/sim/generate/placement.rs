@@ -4,6 +4,7 @@
 use super::operations::{create, random_service_params, remove, update};
 use super::{Profile, choose, random_time_ms, shuffled, stream};
 use crate::rng::Rng;
+use crate::sim::plan::VolumeKind;
 use crate::sim::plan::{Change, Fault, Op, Plan, PlannedFault, ServiceParams};
 
 /// The service with volumes.
@@ -17,7 +18,17 @@ pub fn add_volumes(plan: &mut Plan) {
     }
 
     let slots = if rng.permille(300) { 3 } else { 1 };
+
+    // Only a single replica keeps an anonymous volume.
+    use VolumeKind::{Anonymous, Directory, Image, Named};
+    let kinds: &[VolumeKind] = match slots {
+        1 => &[Named, Directory, Anonymous, Image],
+        _ => &[Named, Directory],
+    };
+    let volume_kind = kinds[stream(plan, "volume kind").index(kinds.len())];
+
     let spec = ServiceParams {
+        volume_kind,
         replicas: Some(slots),
         second_port: 0,
         host_port: 0,
@@ -56,6 +67,7 @@ fn add_volume_operations(plan: &mut Plan, rng: &mut Rng, spec: &ServiceParams, s
         }
 
         let volume = volume_name(slots, &rng.between(1, slots).to_string());
+        let volume = spec.volume_kind.volume_name(SERVICE, &volume);
         let op = match rng.below(12) {
             0..=2 => {
                 let suffix = choose(rng, &["", "", "-stubborn", "-stubborn", "-bad"]);

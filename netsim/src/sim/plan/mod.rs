@@ -9,7 +9,7 @@ mod op;
 pub use fault::{Fault, PlannedFault, Stall};
 pub use op::{
     CaParams, Change, JobParams, NetworkAttachment, NetworkParams, Op, PlannedOp, ServiceParams,
-    UnknownKind,
+    UnknownKind, VolumeKind,
 };
 
 use super::exemptions::Exemption;

@@ -398,12 +398,45 @@ pub struct ServiceParams {
     /// The name of a node-local volume that the tasks write to. It may contain templates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<String>,
+    /// How the service declares that volume.
+    #[serde(default, skip_serializing_if = "VolumeKind::is_named")]
+    pub volume_kind: VolumeKind,
     /// The service's networks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<NetworkAttachment>,
     /// Further labels of the service, such as `peer.pre-start`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
+}
+
+/// The way in which a service declares its data.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeKind {
+    /// It mounts a named volume.
+    #[default]
+    Named,
+    /// It mounts the host directory of that name below `/srv`.
+    Directory,
+    /// It mounts an anonymous volume at the path of that name.
+    Anonymous,
+    /// Its image declares a volume at the path of that name.
+    Image,
+}
+
+impl VolumeKind {
+    fn is_named(&self) -> bool {
+        *self == Self::Named
+    }
+
+    /// Returns the name of the binding for the data that `service` calls `name`.
+    pub fn volume_name(self, service: &str, name: &str) -> String {
+        match self {
+            Self::Named => name.to_owned(),
+            Self::Directory => format!("host-directory.srv.{name}"),
+            Self::Anonymous | Self::Image => format!("{service}.anonymous.{name}"),
+        }
+    }
 }
 
 impl ServiceParams {
@@ -433,6 +466,7 @@ impl ServiceParams {
             omit_update_config: false,
             dns_round_robin: false,
             volume: None,
+            volume_kind: VolumeKind::Named,
             networks: Vec::new(),
             labels: BTreeMap::new(),
         }

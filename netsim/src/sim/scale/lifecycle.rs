@@ -249,6 +249,7 @@ impl Node {
             named_resources: String::new(),
             bound_ports: Vec::new(),
             written_volumes: Vec::new(),
+            anonymous_volumes: Vec::new(),
             failed_check: String::new(),
         };
 

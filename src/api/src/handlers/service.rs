@@ -143,17 +143,16 @@ pub fn to_api_error(error: RequestError) -> ApiError {
 /// Handles `POST /services/create`.
 pub async fn create(api: &Api, call: &ParsedRequest) -> ApiResult {
     let auth = call.registry_auth()?;
-    let (mut spec, mut warnings) = read_spec(api, call).await?;
+    let (mut spec, warnings) = read_spec(api, call).await?;
     spec.ensure_name(random_name);
 
     let spec_json = spec.to_string();
-    let volumes = existing::search(api, &spec_json).await?;
-    warnings.extend(volumes.warnings);
+    let existing_volumes = existing::search(api, &spec_json).await?;
 
     let request = CoreRequest::CreateService {
         spec_json,
         auth,
-        existing_volumes: volumes.bindings,
+        existing_volumes,
     };
     response::created(write(api, request, warnings).await?)
 }
@@ -191,9 +190,9 @@ pub async fn update(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult
         return response::updated(write(api, request, Vec::new()).await?);
     }
 
-    let (spec, mut warnings) = read_spec(api, call).await?;
+    let (spec, warnings) = read_spec(api, call).await?;
     let spec_json = spec.to_string();
-    warnings.extend(existing::search(api, &spec_json).await?.warnings);
+    existing::bind(api, existing::search(api, &spec_json).await?).await?;
 
     let request = CoreRequest::UpdateService {
         id,

@@ -136,7 +136,7 @@ async fn collect(api: &Api, snapshot: &Snapshot) -> VolumeList {
 
     for service in snapshot.listed_services() {
         for name in mounted_names(service) {
-            if let Some(volume) = volumes.get_mut(name) {
+            if let Some(volume) = volumes.get_mut(&name) {
                 volume.services.push(service.service.name.clone());
             }
         }

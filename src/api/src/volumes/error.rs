@@ -6,6 +6,7 @@ use peer_api_types::Condition;
 use peer_core::io::RequestError;
 use peer_engine::volumes::ArchiveError;
 use peer_model::engine::OpError;
+use peer_model::volume::{UNSELECTED_CAUSE, selection_advice};
 use std::io;
 
 /// The reason why an operation on a volume failed.
@@ -21,6 +22,13 @@ pub enum VolumeError {
          peer volume release --force {volume}"
     )]
     Missing { volume: String, host: String },
+    #[error("volume {0} has no node yet, because {UNSELECTED_CAUSE}; {advice}", advice = selection_advice(.0))]
+    Unselected(String),
+    #[error(
+        "the agent on {host} is too old for volume {volume}; choose another node, or run: peer \
+         cluster upgrade"
+    )]
+    AgentTooOld { volume: String, host: String },
     #[error("volume {volume} on {host} is an incomplete copy; repeat the command that wrote it")]
     Incomplete { volume: String, host: String },
     #[error(
@@ -266,6 +274,8 @@ impl From<VolumeError> for ApiError {
         let status = match error {
             Request(error) => return ApiError::from_step(error),
             NotBound(_)
+            | Unselected(_)
+            | AgentTooOld { .. }
             | Missing { .. }
             | Incomplete { .. }
             | Exists { .. }

@@ -15,6 +15,7 @@ use peer_model::engine::{
 use peer_model::ids::TaskId;
 use peer_model::problem::{ConditionKind, Severity};
 use peer_model::volume::{DataLoss, VolumeBinding};
+use peer_model::volume_names::{directory_of, is_anonymous_volume};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -39,6 +40,9 @@ impl VolumeService {
 
     /// Checks all volumes that are bound to this node, reports their losses, and returns them.
     pub(super) async fn check_bound_volumes(&self) -> Result<Losses, RequestError> {
+        // An adopted volume would otherwise count as missing.
+        let is_adopted = self.adopt_anonymous_volumes().await.is_ok();
+
         let bindings = self.local_bindings(None).await?;
         self.remove_released_replacements(&bindings).await;
         self.volumes.forget_other_data(&bindings).await;
@@ -48,8 +52,9 @@ impl VolumeService {
         let previous = std::mem::take(&mut *losses);
         for binding in &bindings {
             // An import removes the volume under a hold. A failed engine is reported elsewhere.
+            let is_comparable = is_adopted || !is_anonymous_volume(&binding.name);
             let loss = match self.find_loss(binding).await {
-                Ok(loss) if binding.stopping_hold().is_none() => loss,
+                Ok(loss) if is_comparable && binding.stopping_hold().is_none() => loss,
                 _ => previous.get(&binding.name).copied(),
             };
             if let Some(loss) = loss {
@@ -63,6 +68,21 @@ impl VolumeService {
         }
 
         Ok(losses.clone())
+    }
+
+    /// Adopts the anonymous volumes of the containers whose service has begun to keep them.
+    async fn adopt_anonymous_volumes(&self) -> Result<(), OpError> {
+        if !self.volumes.has_random_names() {
+            return Ok(());
+        }
+
+        let tasks = self
+            .agent
+            .query(|core| core.query().tasks_with_kept_volumes());
+        let tasks = tasks
+            .await
+            .map_err(|error| OpError::Busy(error.to_string()))?;
+        self.volumes.adopt_anonymous_volumes(&tasks).await
     }
 
     /// Replaces this node's reports of missing data.
@@ -129,17 +149,17 @@ impl VolumeService {
     /// Removes the incomplete copies that no request is writing, if the disk is nearly full. This
     /// node could otherwise take no task, and so not the repeated move that would replace them.
     async fn remove_abandoned_copies(&self) {
-        let names = self.volumes.begun_copies().await;
-        if names.is_empty() {
-            return;
-        }
+        for name in &self.volumes.begun_copies().await {
+            // An operator may have put other files into a host directory since then.
+            if directory_of(name).is_some() {
+                continue;
+            }
 
-        let space = self.volumes.space().await;
-        if !space.is_some_and(|space| space.is_under_pressure(true)) {
-            return;
-        }
+            let space = self.volumes.space(name).await;
+            if !space.is_some_and(|space| space.is_under_pressure(true)) {
+                continue;
+            }
 
-        for name in &names {
             let locked_name = name.strip_prefix(STAGING_PREFIX).unwrap_or(name);
             let Some(_guard) = self.locks.lock(locked_name, Duration::ZERO).await else {
                 continue;
@@ -180,7 +200,9 @@ impl GuardedEngine {
     /// Fails if a volume of `plan` is incomplete, is bound and has lost its data, or has a writer
     /// that the executor cannot see.
     async fn check_create(&self, plan: &ContainerPlan) -> Result<(), OpError> {
-        if plan.spec.container.mounts.is_empty() {
+        if plan.keeps_anonymous_volumes {
+            self.service.adopt_anonymous_volumes().await?;
+        } else if plan.spec.container.mounts.is_empty() {
             return Ok(());
         }
 
@@ -198,7 +220,7 @@ impl GuardedEngine {
         let agent = &self.service.agent;
         let claims = agent.query(move |core| core.query().claims(task)).await;
         for claim in claims.map_err(|error| OpError::Busy(error.to_string()))? {
-            if claim.is_writable {
+            if claim.binds() {
                 volumes.check_no_leftover_writer(&claim.name).await?;
             }
         }
@@ -241,6 +263,7 @@ impl Engine for GuardedEngine {
         match &op {
             EngineOp::Create(plan) => self.check_create(plan).await?,
             EngineOp::Start { .. } => self.record_new_data().await?,
+            EngineOp::Remove { .. } => self.service.adopt_anonymous_volumes().await?,
             _ => {}
         }
 

@@ -6,9 +6,11 @@ use crate::Snapshot;
 use peer_core::view::{NodeView, ServiceView, VolumeView};
 use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
-use peer_model::spec::MountKind;
+use peer_model::spec::Mount;
 use peer_model::task::Slot;
 use peer_model::trust::Role;
+use peer_model::volume::{DERIVED_VOLUMES_SINCE, UNSELECTED_NODE};
+use peer_model::volume_names::is_derived;
 use peer_scheduler::{NodeInfo, PlacementRequest, Scheduler};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,6 +36,10 @@ impl Endpoint {
             .ok_or_else(|| VolumeError::NotBound(volume.to_owned()))?;
 
         let volume = volume.to_owned();
+        if view.binding.node == UNSELECTED_NODE {
+            return Err(VolumeError::Unselected(volume));
+        }
+
         let host = view.hostname.clone();
         match snapshot.node(view.binding.node) {
             Some(node) => Self::of(node).ok_or(VolumeError::SourceDown { volume, host }),
@@ -42,12 +48,10 @@ impl Endpoint {
     }
 }
 
-/// Returns the names of the volumes in a service's spec. Their templates are not expanded.
-pub fn mounted_names(service: &ServiceView) -> impl Iterator<Item = &str> {
+/// Returns the volume names of a service's mounts, except those with a template.
+pub fn mounted_names(service: &ServiceView) -> impl Iterator<Item = String> {
     let mounts = service.spec.task.container.mounts.iter();
-    mounts
-        .filter(|mount| mount.kind == MountKind::Volume)
-        .filter_map(|mount| mount.source.as_deref())
+    mounts.filter_map(Mount::volume_name)
 }
 
 /// Returns the services that use a bound volume.
@@ -86,12 +90,14 @@ pub fn group<'a>(snapshot: &'a Snapshot, volume: &'a VolumeView) -> Vec<&'a Volu
     group
 }
 
-/// Returns the names of the volumes that each slot claims, for the services with several mounts.
+/// Returns the names of the volumes that each slot claims, for the services with several.
 fn volumes_by_slot(snapshot: &Snapshot) -> Vec<Vec<String>> {
     let mut mount_sets = Vec::new();
+    let views = snapshot.volumes.iter();
+    let bound: BTreeSet<String> = views.map(|view| view.binding.name.clone()).collect();
 
     for ServiceView { service, spec, .. } in snapshot.listed_services() {
-        if spec.task.container.mounts.len() <= 1 {
+        if spec.task.container.mounts.len() + spec.bound_anonymous_volumes(&bound).len() <= 1 {
             continue;
         }
 
@@ -104,7 +110,7 @@ fn volumes_by_slot(snapshot: &Snapshot) -> Vec<Vec<String>> {
         slots.insert(Slot::Replica(1));
 
         for slot in slots {
-            let mut claims = spec.volume_claims(spec, service.public_id(), slot);
+            let mut claims = spec.claims_of_slot(service.public_id(), slot, &bound);
             claims.retain(|claim| {
                 let view = snapshot.volume(&claim.name);
                 view.is_none_or(|view| view.binding.applies_to(service.id))
@@ -177,12 +183,19 @@ pub fn rank_nodes(
     }
 
     let services = services_of_all(snapshot, volumes);
+    let has_derived_name =
+        is_derived(name) || volumes.iter().any(|view| is_derived(&view.binding.name));
 
     let mut candidates = Vec::new();
     for node in nodes.values() {
         let host = node.description.hostname.clone();
         let endpoint = if !node.is_ready() {
             Err(VolumeError::DestinationUnavailable {
+                volume: name.to_owned(),
+                host,
+            })
+        } else if has_derived_name && node.description.protocol.max < DERIVED_VOLUMES_SINCE {
+            Err(VolumeError::AgentTooOld {
                 volume: name.to_owned(),
                 host,
             })

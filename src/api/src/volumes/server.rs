@@ -18,6 +18,7 @@ use peer_model::engine::OpError;
 use peer_model::record::Hlc;
 use peer_model::units::format_size;
 use peer_model::volume::is_valid_volume_name;
+use peer_model::volume_names::directory_of;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -116,6 +117,18 @@ pub(super) fn check_replaceable(
     Ok(())
 }
 
+/// Returns whether the new data must be complete before it replaces the `existing` volume.
+/// `has_source` is true if this node reads that data from the volume's current node.
+pub(super) fn needs_staging(existing: &LocalVolume, has_source: bool) -> bool {
+    // A host directory can be on storage that the source shares, so it may be the source itself.
+    if directory_of(&existing.name).is_some() {
+        return existing.copy != Some(CopyState::Unused);
+    }
+
+    // The volume may hold the only copy of its data, so a failed upload must not change it.
+    !has_source
+}
+
 /// The state of one request.
 struct Session<'a> {
     service: &'a VolumeService,
@@ -149,7 +162,10 @@ impl Session<'_> {
                 Err(unexpected_message())
             }
             Request::List => {
-                let mut listed = volumes.list().await?;
+                let views = self.service.agent.query(|core| core.query().volumes());
+                let bound = Vec::from_iter(views.await?.into_iter().map(|view| view.binding.name));
+
+                let mut listed = volumes.list(&bound).await?;
                 for volume in &mut listed {
                     volume.settings.options.clear();
                     volume.settings.labels.clear();
@@ -168,7 +184,7 @@ impl Session<'_> {
                 Ok(Message::Usage(Usage {
                     volume_bytes: survey.bytes,
                     unreadable: survey.unreadable,
-                    space: volumes.space().await,
+                    space: volumes.space(&name).await,
                 }))
             }
             Request::CheckPreCopy(role) => {
@@ -406,8 +422,11 @@ impl Session<'_> {
         }
     }
 
-    /// Checks that a write may happen now. Returns true if its volume exists.
-    async fn check_write(&self, request: &WriteRequest) -> Result<bool, VolumeError> {
+    /// Checks that a write may happen now. Returns its volume, if that exists.
+    async fn check_write(
+        &self,
+        request: &WriteRequest,
+    ) -> Result<Option<LocalVolume>, VolumeError> {
         let name = request.name.as_str();
         if !is_valid_volume_name(name) || !request.settings.is_stored_by_engine() {
             return Err(unexpected_message());
@@ -423,7 +442,7 @@ impl Session<'_> {
         if let Some(volume) = &existing {
             check_replaceable(volume, THIS_NODE, request.replace)?;
         }
-        Ok(existing.is_some())
+        Ok(existing)
     }
 
     /// Writes a volume, from the request's source or else from the client's archive.
@@ -434,28 +453,31 @@ impl Session<'_> {
     ) -> Result<Message, VolumeError> {
         let name = request.name.as_str();
         let volumes = &self.service.volumes;
-        let exists = self.check_write(request).await?;
+        let existing = self.check_write(request).await?;
 
-        if let Some(source) = &request.source {
-            volumes.remove(name).await?;
+        let is_staged =
+            existing.is_some_and(|volume| needs_staging(&volume, request.source.is_some()));
+        let target = if is_staged {
+            staged_name(name)
+        } else {
+            name.to_owned()
+        };
+        volumes.remove(&target).await?;
 
-            let mut connection = source.send(self.service, request.to_read()).await?;
-            let received = self.receive(name, request, &mut connection.reader).await;
-            return received
-                .map(Message::End)
-                .map_err(|error| error.on_node(&source.host));
-        }
+        let checksum = match &request.source {
+            Some(source) => {
+                let mut connection = source.send(self.service, request.to_read()).await?;
+                let received = self.receive(&target, request, &mut connection.reader).await;
+                received.map_err(|error| error.on_node(&source.host))?
+            }
+            None => self.receive(&target, request, client).await?,
+        };
 
-        if !exists {
-            return self.receive(name, request, client).await.map(Message::End);
-        }
-
-        // The volume may hold the only copy of its data, so a failed upload must not change it.
-        let staged = staged_name(name);
-        volumes.remove(&staged).await?;
-        self.receive(&staged, request, client)
-            .await
-            .map(Message::Staged)
+        Ok(if is_staged {
+            Message::Staged(checksum)
+        } else {
+            Message::End(checksum)
+        })
     }
 
     /// Replaces volumes with their staged copies. Docker cannot rename a volume.
@@ -504,7 +526,7 @@ impl Session<'_> {
             self.check_write(request).await?;
             check_readable(volumes.find(&staged).await?, &staged, THIS_NODE)?;
 
-            let Some(space) = volumes.space().await else {
+            let Some(space) = volumes.space(&request.name).await else {
                 continue;
             };
             let new = volumes.survey(&staged, MEASURE_TIME).await?;
@@ -518,8 +540,8 @@ impl Session<'_> {
 
     /// Returns how much more may be received before the free space is measured again. Fails if
     /// `part_bytes` more would put this node under disk pressure.
-    async fn allowance(&self, part_bytes: u64) -> Result<u64, VolumeError> {
-        let Some(space) = self.service.volumes.space().await else {
+    async fn allowance(&self, name: &str, part_bytes: u64) -> Result<u64, VolumeError> {
+        let Some(space) = self.service.volumes.space(name).await else {
             return Ok(SPACE_CHECK_BYTES);
         };
 
@@ -553,7 +575,7 @@ impl Session<'_> {
         let volumes = &self.service.volumes;
         let (sender, parts) = mpsc::channel(QUEUE_CAPACITY);
         let (received, written) = tokio::join!(
-            self.receive_parts(reader, sender),
+            self.receive_parts(name, reader, sender),
             volumes.write(name, &request.settings, parts)
         );
 
@@ -573,6 +595,7 @@ impl Session<'_> {
     /// `None` if the engine has stopped reading. The engine's own error then has the reason.
     async fn receive_parts(
         &self,
+        name: &str,
         reader: &mut MessageReader,
         to_engine: mpsc::Sender<Bytes>,
     ) -> Result<Option<Checksum>, VolumeError> {
@@ -598,7 +621,7 @@ impl Session<'_> {
             // The size of an upload may be unknown, and the node's tasks use the disk too.
             let part_bytes = part.len() as u64;
             if allowance < part_bytes {
-                allowance = self.allowance(part_bytes).await?;
+                allowance = self.allowance(name, part_bytes).await?;
             }
             allowance = allowance.saturating_sub(part_bytes);
 

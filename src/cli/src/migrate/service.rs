@@ -18,6 +18,7 @@ use peer_model::ids::PublicId;
 use peer_model::network::OVERLAY;
 use peer_model::spec::{self as model, Mode};
 use peer_model::task::Slot;
+use peer_model::volume_names::directory_of;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -179,7 +180,15 @@ fn claimed_volumes(
     slot: u32,
 ) -> Vec<String> {
     let claims = parsed.volume_claims(current, PublicId::from_u128(0), Slot::Replica(slot));
-    claims.into_iter().map(|claim| claim.name).collect()
+
+    // Several tasks can each have their own copy of a volume, and a directory that is only read is
+    // usually on every node.
+    let is_single = current.mode == Mode::Replicated(1);
+    claims
+        .into_iter()
+        .filter(|claim| claim.is_exclusive() || (is_single && directory_of(&claim.name).is_none()))
+        .map(|claim| claim.name)
+        .collect()
 }
 
 impl ServicePlan {
@@ -275,7 +284,7 @@ impl ServicePlan {
     /// Returns true if the service's data, ports and restart policy let its tasks start on peer
     /// while Swarm still runs it.
     fn can_start_early(&self, parsed: &model::ServiceSpec) -> bool {
-        if !parsed.is_stateless() || self.has_local_data {
+        if !parsed.is_stateless(&BTreeSet::new()) || self.has_local_data {
             return false;
         }
 
@@ -436,6 +445,10 @@ impl ServicePlan {
                 if let Some(rejection) = &parsed.task.container.rejection {
                     self.problems.push(rejection.clone());
                 }
+                if let Err(error) = parsed.check_replicas(&[]) {
+                    self.problems
+                        .push(format!("peer refuses its spec: {error}"));
+                }
                 if let Err(error) = parsed.check_label_keys(None) {
                     self.problems
                         .push(format!("peer refuses its spec: {error}"));
@@ -494,6 +507,16 @@ impl ServicePlan {
 
         // A binding keeps a task on its node. Without any, a constraint must do that.
         let machines = self.check_data_nodes(nodes);
+        if parsed.binds_volumes()
+            && self.bound_volumes.iter().all(Vec::is_empty)
+            && machines.len() > 1
+        {
+            self.problems.push(
+                "its replicas have data on several nodes, but peer runs replicas that share data \
+                 on one: merge the data and scale it to one replica first"
+                    .to_owned(),
+            );
+        }
         if self.bound_volumes.iter().all(Vec::is_empty) && !machines.is_empty() {
             self.constrain_to(machines);
         }
@@ -577,7 +600,8 @@ impl ServicePlan {
             [machine] => format!("node.id=={}", machine.peer.id),
             // A constraint cannot list alternatives, so the nodes get a common label.
             _ => {
-                self.check_replicas_are_exchangeable();
+                self.differences
+                    .push("its replicas may exchange their nodes and data".to_owned());
                 let label = self.data_label.insert(format!("data-of.{}", self.name));
                 format!("node.labels.{label}==true")
             }
@@ -588,25 +612,6 @@ impl ServicePlan {
             "the new constraint {constraint} keeps it with its data on {hosts}"
         ));
         add_constraint(&mut self.spec, constraint);
-    }
-
-    /// Reports that a replica may start on another replica's node. That prevents the move if the
-    /// service writes to a mount that depends on the slot.
-    fn check_replicas_are_exchangeable(&mut self) {
-        let per_slot = self
-            .storage
-            .iter()
-            .find(|(source, writes)| **writes && source.contains(".Task.Slot"));
-
-        match per_slot {
-            Some((source, _)) => self.problems.push(format!(
-                "{source} depends on the slot, but peer keeps a slot on its node only for a volume \
-                 that is named after the slot: move this service by hand"
-            )),
-            None => self
-                .differences
-                .push("its replicas may exchange their nodes and data".to_owned()),
-        }
     }
 
     /// Returns each bound volume with the Swarm node that has its data.

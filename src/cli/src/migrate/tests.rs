@@ -231,7 +231,10 @@ fn only_stateless_services_start_early_and_data_keeps_its_nodes() {
         "mirrors",
         &["s1", "s3"],
         mount("volume", "mirror"),
-    );
+    )
+    .spec
+    .labels_mut()
+    .insert("peer.stateless".to_owned(), "true".to_owned());
     let plan = plan(swarm);
     assert_eq!(plan.problems(), [""; 0]);
     assert_eq!(
@@ -246,9 +249,12 @@ fn only_stateless_services_start_early_and_data_keeps_its_nodes() {
         Vec::from_iter(service(&plan, "shards").bindings()),
         [("shard1", "s3"), ("shard2", "s2")]
     );
+    assert_eq!(
+        Vec::from_iter(service(&plan, "files").bindings()),
+        [("host-directory.srv.files", "s2")]
+    );
     for (name, constraint) in [
         ("web", "node.labels.swarm-role==worker"),
-        ("files", "node.id==p2"),
         ("mirrors", "node.labels.data-of.mirrors==true"),
     ] {
         assert_eq!(
@@ -283,9 +289,9 @@ fn plan_lists_each_problem_and_skips_jobs() {
     add(&mut swarm, "job", &[], json!({})).spec.mode = from_json(json!({"ReplicatedJob": {}}));
     add(
         &mut swarm,
-        "slots",
+        "replicas",
         &["s1", "s2"],
-        mount("bind", "/data/{{.Task.Slot}}"),
+        mount("bind", "/data"),
     );
     add(&mut swarm, "taken", &["s1"], json!({}));
     add(&mut peer, "taken", &[], json!({}));
@@ -298,7 +304,7 @@ fn plan_lists_each_problem_and_skips_jobs() {
         "b: a runs the same program on the volume data",
         "by-id: the mount source",
         "crashed: not all of its tasks run",
-        "slots: /data/{{.Task.Slot}} depends on the slot",
+        "replicas: peer refuses its spec: Mode: 2 replicas would write to /data",
         "taken: peer already has a service",
     ];
     assert_eq!(problems.len(), expected.len(), "{problems:#?}");

@@ -87,24 +87,26 @@ impl SpecCache {
         claims
     }
 
-    /// Returns the volumes that belong to a task's slot alone, even if the binding of that name is
-    /// another service's. See [`ServiceSpec::volume_claims`].
+    /// Returns the claims of a task, even if the binding of that name is another service's. See
+    /// [`ServiceSpec::all_claims`].
     pub fn slot_volumes(&self, task: &Task, store: &Store) -> Vec<VolumeClaim> {
         let Some(spec) = self.get(task.revision) else {
             return Vec::new();
         };
-        if spec.task.container.mounts.is_empty() {
-            return Vec::new();
-        }
+        let status = store.status_of(task);
 
-        let current = store
-            .service(task.service)
-            .and_then(|service| self.get(store.effective_revision(service)));
-        spec.volume_claims(
-            current.unwrap_or(spec),
+        spec.all_claims(
+            self.effective(task.service, store).unwrap_or(spec),
             store.public_service_id(task),
             task.slot,
+            store,
+            status.map_or(&[], |status| &status.anonymous_volumes),
         )
+    }
+
+    /// Returns the spec that a service should run.
+    pub fn effective(&self, service: ServiceId, store: &Store) -> Option<&Arc<ServiceSpec>> {
+        self.get(store.effective_revision(store.service(service)?))
     }
 
     /// Drops the specs whose revisions were deleted. The specs of a removed service stay until its

@@ -29,7 +29,7 @@ use crate::io::Notice;
 use crate::outbox::Outbox;
 use crate::routing::target_moves;
 use peer_crypto::Keyring;
-use peer_executor::{Assignment, Executor};
+use peer_executor::{AnonymousVolumes, Assignment, Executor};
 use peer_model::engine::ContainerOwner;
 use peer_model::ids::{ClusterId, NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -41,7 +41,9 @@ use peer_model::service::Service;
 use peer_model::spec::{PublishMode, ServiceSpec};
 use peer_model::task::{Task, TaskPhase, TaskStatus};
 use peer_model::time::{MonoTime, Now};
-use peer_model::volume::VolumeBinding;
+use peer_model::trust::Role;
+use peer_model::volume::{Bindings, DERIVED_VOLUMES_SINCE, VolumeBinding};
+use peer_model::volume_names::is_anonymous_volume;
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -180,6 +182,12 @@ impl LocalTasks {
             Key::TaskStatus(id) => {
                 self.served_ports.task_changed(id, store);
                 self.restore_status(id, store);
+
+                // The task claims the anonymous volumes that it reports.
+                let status = store.status(id).filter(|status| status.node == self.me);
+                if status.is_some_and(|status| !status.anonymous_volumes.is_empty()) {
+                    self.changed.push(id);
+                }
             }
             Key::Service(id) | Key::Rollout(id) | Key::Revision(id, _)
                 if let Some(service) = store.service(id) =>
@@ -287,12 +295,14 @@ impl LocalTasks {
         let written: Vec<String> = specs
             .slot_volumes(task, store)
             .into_iter()
-            .filter(|claim| claim.is_writable)
+            .filter(|claim| claim.is_exclusive())
             .map(|claim| claim.name)
             .collect();
 
         let mut inputs = self.inputs_of(task, spec, &config, &volumes, store);
-        let mut start_blocked = self.start_blocker(&volumes, store);
+        let mut start_blocked = self
+            .start_blocker(&volumes, store)
+            .or_else(|| binding_wait(task, &volumes, store));
         if let Some(writer) = self.writer_of_removed_service(task, &written, store, specs) {
             inputs.extend([Key::Task(writer.id), Key::Service(writer.service)]);
             start_blocked = Some("waiting for the task of a removed service to stop".to_owned());
@@ -332,6 +342,7 @@ impl LocalTasks {
             create_blocked: config.create_blocked.or(data_wait.clone()),
             start_blocked: data_wait.or(start_blocked),
             volumes: written,
+            anonymous_volumes: anonymous_volumes(effective.or(spec), stored_status),
             volume_owner: volume_owner(service, effective),
             stored_status: stored_status.cloned(),
         };
@@ -449,7 +460,7 @@ impl LocalTasks {
             let claims = specs.slot_volumes(other, store);
             if claims
                 .iter()
-                .any(|claim| claim.is_writable && written.contains(&claim.name))
+                .any(|claim| claim.binds() && written.contains(&claim.name))
             {
                 return Some(other);
             }
@@ -567,6 +578,42 @@ impl LocalTasks {
 
         store.write(changes, Term::ZERO, now);
     }
+}
+
+/// Returns [`Assignment::anonymous_volumes`] for a task of a service that should run `spec`.
+fn anonymous_volumes(
+    spec: Option<&Arc<ServiceSpec>>,
+    status: Option<&TaskStatus>,
+) -> AnonymousVolumes {
+    if !spec.is_some_and(|spec| spec.keeps_anonymous_volumes()) {
+        return AnonymousVolumes::Disposable;
+    }
+
+    let paths = status.map(|status| status.anonymous_volumes.clone());
+    AnonymousVolumes::Kept {
+        known_paths: paths.unwrap_or_default(),
+    }
+}
+
+/// Returns why a task must wait for the binding of an anonymous volume among `volumes`. The leader
+/// may have let the task run before its status showed that volume.
+fn binding_wait(task: &Task, volumes: &[String], store: &Store) -> Option<String> {
+    // A restart must not depend on the leader.
+    if store.status_of(task).is_some_and(TaskStatus::has_run) {
+        return None;
+    }
+
+    let mut unbound = volumes.iter().filter(|name| !store.is_bound(name));
+    let name = unbound.find(|name| is_anonymous_volume(name))?;
+
+    // An older leader would never bind it.
+    let full_nodes = store.admissions().filter(|node| node.role == Role::Full);
+    let has_older_agent = full_nodes
+        .filter(|node| !store.node_spec(node.node).removed)
+        .filter_map(|node| store.description(node.node))
+        .any(|description| description.protocol.max < DERIVED_VOLUMES_SINCE);
+
+    (!has_older_agent).then(|| format!("waiting for the leader to bind volume {name}"))
 }
 
 /// Returns [`Assignment::volume_owner`] for a task of `service`, which has this `spec`.

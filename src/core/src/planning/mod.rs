@@ -22,7 +22,7 @@ use peer_model::rollout::Rollout;
 use peer_model::run::JobRuns;
 use peer_model::service::Service;
 use peer_model::task::{Task, TaskStatus};
-use peer_model::volume::VolumeBinding;
+use peer_model::volume::{Bindings, VolumeBinding};
 use peer_orchestrator::{Assessment, ReconcileInput, Records, TaskFilter};
 use peer_scheduler::NodeInfo;
 use std::collections::BTreeMap;
@@ -118,6 +118,10 @@ impl Records for ClusterState {
 
     fn volume(&self, name: &str) -> Option<&VolumeBinding> {
         self.store.volume(name)
+    }
+
+    fn bindings(&self) -> &dyn Bindings {
+        &self.store
     }
 
     fn is_template(&self, file: &FileRef) -> bool {

@@ -1,7 +1,7 @@
 //! Queries for bound volumes.
 //!
 //! A volume is *bound* if a record, its *binding*, names the node that has its data. A task
-//! *claims* the node-local volumes that belong to its slot alone, and runs only on their node.
+//! *claims* its named volumes, host directories and anonymous volumes, and runs only on their node.
 
 use super::Query;
 use super::view::VolumeView;
@@ -11,10 +11,12 @@ use peer_model::node::EngineState;
 use peer_model::problem::{ConditionKind, NodeProblem, Subject, printable};
 use peer_model::record::Key;
 use peer_model::repository::Target;
-use peer_model::spec::VolumeClaim;
-use peer_model::task::{Slot, Task, TaskPhase};
-use peer_model::volume::{VolumeBinding, waiting_reason};
+use peer_model::spec::{ServiceSpec, VolumeClaim};
+use peer_model::task::{Slot, Task, TaskPhase, TaskStatus};
+use peer_model::volume::{UNSELECTED_NODE, VolumeBinding, unbound_waiting_reason, waiting_reason};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 impl Query<'_> {
     /// Returns all bound volumes, sorted by name.
@@ -51,13 +53,35 @@ impl Query<'_> {
         bindings.filter(is_local).cloned().collect()
     }
 
-    /// Returns the volumes that belong to a task's slot alone, whether or not they are bound.
+    /// Returns the volumes that a task claims, whether or not they are bound.
     pub fn claims(&self, task: TaskId) -> Vec<VolumeClaim> {
         let ClusterState { store, specs, .. } = self.cluster;
         match store.task(task) {
             Some(task) => specs.slot_volumes(task, store),
             None => Vec::new(),
         }
+    }
+
+    /// Returns the tasks that have run on this node and whose service keeps its anonymous volumes,
+    /// each with its spec. Of two tasks of one service, the one with the more recent data comes first.
+    pub fn tasks_with_kept_volumes(&self) -> Vec<(TaskId, Arc<ServiceSpec>)> {
+        let ClusterState { store, specs, .. } = self.cluster;
+
+        let mut tasks: Vec<&Task> = store.tasks_on(self.cluster.me()).collect();
+        tasks.retain(|task| {
+            let is_owned = store
+                .service(task.service)
+                .is_some_and(|service| service.owner.is_some());
+            let spec = specs.effective(task.service, store);
+            let has_run = store.status_of(task).is_some_and(TaskStatus::has_run);
+            has_run && !is_owned && spec.is_some_and(|spec| spec.keeps_anonymous_volumes())
+        });
+        tasks.sort_by_key(|task| Reverse((task.desired.is_live(), task.created)));
+
+        tasks
+            .into_iter()
+            .filter_map(|task| Some((task.id, specs.get(task.revision)?.clone())))
+            .collect()
     }
 
     /// Returns whether a live task of this node would create the volume `name` as an empty
@@ -85,7 +109,10 @@ impl Query<'_> {
         VolumeView {
             binding: binding.clone(),
             index: self.index(&Key::Volume(binding.name.clone())),
-            hostname: self.cluster.store.hostname(binding.node),
+            hostname: match binding.node {
+                UNSELECTED_NODE => String::new(),
+                node => self.cluster.store.hostname(node),
+            },
             is_available: self.unavailability(binding.node).is_none(),
             is_missing: self.data_loss(binding).is_some(),
             services: BTreeSet::new(),
@@ -153,7 +180,7 @@ impl Query<'_> {
                 continue;
             };
 
-            for claim in spec.volume_claims(spec, service.public_id(), Slot::Replica(1)) {
+            for claim in spec.claims_of_slot(service.public_id(), Slot::Replica(1), store) {
                 if let Some(view) = views.get_mut(claim.name.as_str())
                     && view.binding.applies_to(service.id)
                 {
@@ -172,7 +199,9 @@ impl Query<'_> {
         }
 
         let claims = self.cluster.specs.claims(task, store);
-        let binding = claims.iter().find_map(|claim| store.volume(&claim.name))?;
+        let Some(binding) = claims.iter().find_map(|claim| store.volume(&claim.name)) else {
+            return self.unbound_wait_reason(task);
+        };
         if task.node != Some(binding.node) {
             return None;
         }
@@ -187,6 +216,28 @@ impl Query<'_> {
         // The data cannot be copied while the node or its engine is unavailable.
         let can_move = false;
         Some(waiting_reason(&binding.name, &hostname, problem, can_move))
+    }
+
+    /// Like [`Self::data_wait_reason`], for data that has no binding.
+    fn unbound_wait_reason(&self, task: &Task) -> Option<String> {
+        let ClusterState { store, specs, .. } = self.cluster;
+        let node = task.node?;
+        let problem = self.unavailability(node)?;
+        let spec = specs.effective(task.service, store)?;
+
+        let volumes = specs.slot_volumes(task, store);
+        let mut bound = volumes
+            .iter()
+            .filter(|volume| store.volume(&volume.name).is_some());
+        let separate = bound
+            .find(|volume| volume.binds())
+            .map(|volume| volume.name.as_str());
+        let source = spec.unbound_data().or(separate)?;
+
+        let hostname = store.hostname(node);
+        Some(unbound_waiting_reason(
+            &spec.name, source, &hostname, problem,
+        ))
     }
 
     /// Returns why a node cannot run tasks, if there is a reason.

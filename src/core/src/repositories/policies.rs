@@ -74,7 +74,7 @@ pub fn groups_of<'a>(
     let mut groups = Vec::new();
     for slot in slots {
         let mut volumes = BTreeSet::new();
-        for claim in spec.volume_claims(spec, service.public_id(), slot) {
+        for claim in spec.claims_of_slot(service.public_id(), slot, store) {
             let binding = store.volume(&claim.name);
             if binding.is_some_and(|binding| binding.applies_to(service.id)) {
                 volumes.insert(claim.name);

@@ -17,7 +17,6 @@
 //! - The write that removes or demotes a full node also replaces the cluster key. The write that
 //!   promotes a worker also grants it the key.
 
-use super::unbound_data;
 use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::entries::Changes;
@@ -53,8 +52,7 @@ pub fn update(
         ..old
     };
 
-    let mut warnings = unbound_data::check_node(id, &node_spec, cluster);
-    warnings.extend(node_label_warnings(&node_spec.labels, &old.labels));
+    let warnings = node_label_warnings(&node_spec.labels, &old.labels);
     Ok(ValidatedWrite::put(id, key, Value::NodeSpec(node_spec)).warn(warnings))
 }
 
@@ -148,12 +146,7 @@ pub fn remove(
         });
     }
 
-    let removed = NodeSpec {
-        removed: true,
-        ..cluster.store.node_spec(id)
-    };
-    let warnings = unbound_data::check_node(id, &removed, cluster);
-    Ok(validate_removal(id, cluster)?.warn(warnings))
+    validate_removal(id, cluster)
 }
 
 /// Validates the rules that apply both to an operator's removal and to a node that leaves.

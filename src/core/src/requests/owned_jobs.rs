@@ -225,7 +225,7 @@ impl ServiceValidator<'_> {
         let Some(spec) = self.specs.get(revision) else {
             return Ok(());
         };
-        let needed = spec.exclusive_volumes(owner.public_id(), ONE_OFF_SLOT);
+        let needed = spec.exclusive_volumes(owner.public_id(), ONE_OFF_SLOT, self.store);
 
         // The executor delays the command until the tasks that are stopping have ended.
         for task in self.store.tasks_of(owner.id) {
@@ -234,7 +234,7 @@ impl ServiceValidator<'_> {
             }
 
             for claim in self.specs.slot_volumes(task, self.store) {
-                if claim.is_writable && needed.contains(&claim.name) {
+                if claim.binds() && needed.contains(&claim.name) {
                     let error = RunError::VolumeInUse {
                         service: owner.name.clone(),
                         volume: claim.name,

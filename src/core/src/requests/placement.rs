@@ -16,6 +16,7 @@
 use super::nodes::check_node_exists;
 use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};
+use crate::entries::Changes;
 use crate::io::{RequestError, ResourceKind, VolumeChange};
 use crate::repositories::editor::status_change;
 use peer_model::ids::{NodeId, ServiceId};
@@ -25,7 +26,10 @@ use peer_model::rebalance::{Moves, Rebalance, RebalancePolicy};
 use peer_model::record::{Hlc, Key, Value};
 use peer_model::repository::{BackupStatus, Target};
 use peer_model::time::WallTime;
-use peer_model::volume::{HoldPurpose, VolumeBinding, VolumeHold, is_valid_volume_name};
+use peer_model::volume::{
+    HoldPurpose, UNSELECTED_NODE, VolumeBinding, VolumeHold, is_valid_volume_name,
+};
+use peer_store::Store;
 
 /// Validates the same change of several bindings. It is applied to all of them or to none.
 /// The node `origin` coordinates a hold.
@@ -57,7 +61,11 @@ pub fn bind_existing(
 ) -> Result<ValidatedWrite, RequestError> {
     for (name, node) in volumes {
         if cluster.store.volume(&name).is_none() {
-            let binding = update_volume(name, None, VolumeChange::Bind(node), node, cluster, now)?;
+            // The data may be on a node that accepts no task. The task then waits for its move.
+            if node != UNSELECTED_NODE {
+                check_node_exists(node, cluster)?;
+            }
+            let binding = bind(name, node, cluster, now)?;
             write.changes.extend(binding.changes);
         }
     }
@@ -73,24 +81,9 @@ fn update_volume(
     cluster: &ClusterState,
     now: WallTime,
 ) -> Result<ValidatedWrite, RequestError> {
-    if !is_valid_volume_name(&name) {
-        return Err(RequestError::InvalidVolumeName);
-    }
-
     if let VolumeChange::Bind(node) = change {
         check_bind(&name, version, node, cluster)?;
-        let old = cluster.store.volume(&name);
-        let separate = old.map(|old| old.separate.clone()).unwrap_or_default();
-        let new_series = Vec::from_iter(old.and_then(|old| new_series(old, cluster, now)));
-        let binding = VolumeBinding {
-            name,
-            separate,
-            node,
-            hold: None,
-            is_unused: false,
-            since: now,
-        };
-        return Ok(write_binding(binding, None).with(new_series, Vec::new()));
+        return bind(name, node, cluster, now);
     }
 
     // All other changes need an existing binding.
@@ -122,13 +115,45 @@ fn update_volume(
         return Ok(write_binding(old.clone(), Some(hold)));
     }
 
-    // The next volume with this name has other data, so it starts a new series of backups.
-    let status = Key::BackupStatus(Target::Volume(name.clone()));
-    let mut write = ValidatedWrite::delete(name, key);
-    if cluster.store.get(&status).is_some() {
-        write.changes.push((status, None));
+    let changes = release(&name, &cluster.store);
+    Ok(ValidatedWrite::new(name, key, changes))
+}
+
+/// Returns the write that binds a volume to data that `node` has.
+fn bind(
+    name: String,
+    node: NodeId,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> Result<ValidatedWrite, RequestError> {
+    if !is_valid_volume_name(&name) {
+        return Err(RequestError::InvalidVolumeName);
     }
-    Ok(write)
+
+    let old = cluster.store.volume(&name);
+    let separate = old.map(|old| old.separate.clone()).unwrap_or_default();
+    let new_series = Vec::from_iter(old.and_then(|old| new_series(old, cluster, now)));
+    let binding = VolumeBinding {
+        name,
+        separate,
+        node,
+        hold: None,
+        is_unused: false,
+        since: now,
+    };
+    Ok(write_binding(binding, None).with(new_series, Vec::new()))
+}
+
+/// Returns the changes that delete the binding of a volume.
+pub fn release(name: &str, store: &Store) -> Changes {
+    let mut changes = vec![(Key::Volume(name.to_owned()), None)];
+
+    // The next volume with this name has other data, so it starts a new series of backups.
+    let status = Key::BackupStatus(Target::Volume(name.to_owned()));
+    if store.get(&status).is_some() {
+        changes.push((status, None));
+    }
+    changes
 }
 
 /// Starts a new series of backups for a volume that gets other data, which may be empty or old.
@@ -167,6 +192,9 @@ fn check_bind(
         return Err(RequestError::OutOfSequence);
     }
 
+    if node == UNSELECTED_NODE && version.is_none() {
+        return Ok(());
+    }
     check_node_exists(node, cluster)?;
 
     // A drain that began during the copy has not seen this volume, and would leave it behind.

@@ -26,7 +26,7 @@ use super::routes::{
     RouteCheck, certificate_warnings, changed_target_warning, shared_route_warning,
 };
 use super::runs::{check_unowned, schedule_changes, unscheduled_warning};
-use super::unbound_data;
+use super::storage::{check_data, release_disowned};
 use super::write::ValidatedWrite;
 use super::writers::check_writers;
 use crate::cluster::references::Resolver;
@@ -47,7 +47,6 @@ use peer_model::rollout::{Rollout, RolloutState};
 use peer_model::sealed::Sealed;
 use peer_model::service::{Restriction, Revision, Service};
 use peer_model::spec::{self, PublishedPort, ServiceSpec, SpecError, SwarmError};
-use peer_model::task::Slot;
 use peer_model::time::{Now, WallTime};
 use peer_scheduler::NodeInfo;
 use peer_store::Store;
@@ -125,7 +124,7 @@ impl<'a> ServiceValidator<'a> {
             self.keyring,
             &self.nodes,
         )?);
-        warnings.extend(unbound_data::check_spec(&spec, None, &self.nodes));
+        check_data(&spec, None, self.store, self.specs)?;
         warnings.extend(certificate_warnings(
             id, &spec, self.store, self.specs, now.wall,
         ));
@@ -248,22 +247,14 @@ impl<'a> ServiceValidator<'a> {
             self.keyring,
             &self.nodes,
         )?);
-        warnings.extend(unbound_data::check_spec(&spec, old_spec, &self.nodes));
-        warnings.extend(unbound_data::check_constraints(
-            &spec,
-            self.store.tasks_of(id),
-            self.store,
-            self.specs,
-            &self.nodes,
-        ));
+        check_data(&spec, Some(&service), self.store, self.specs)?;
+        let released = release_disowned(&spec, &service, self.store, self.specs);
         warnings.extend(certificate_warnings(
             id, &spec, self.store, self.specs, now.wall,
         ));
         warnings.extend(shared_route_warning(id, &spec, self.store, self.specs));
         warnings.extend(old_spec.and_then(|old| changed_target_warning(old, &spec)));
         let ports = self.assign_ports(id, &spec, &self.own_ports(&service, effective))?;
-        let binding_warning =
-            old_spec.and_then(|old| self.ignored_binding_warning(service.public_id(), old, &spec));
 
         let new = self.seal(id, spec, spec_json, auth)?;
         let stable = self.stable_revision(&service);
@@ -293,9 +284,6 @@ impl<'a> ServiceValidator<'a> {
         if !old_lacked_workers && let Some(warning) = self.missing_workers_warning(&new.parsed) {
             warnings.push(warning);
         }
-        if let Some(warning) = binding_warning {
-            warnings.push(warning);
-        }
 
         // These are repeated, because `docker stack deploy` prints the warnings of updates only.
         warnings.extend(about_labels);
@@ -311,7 +299,7 @@ impl<'a> ServiceValidator<'a> {
         let runs = schedule_changes(&service, old_spec, &new.parsed, self.store, now.wall);
 
         let write = self.write_update(service, effective, new, action, now)?;
-        Ok(write.with(runs, warnings))
+        Ok(write.with(runs, warnings).with(released, Vec::new()))
     }
 
     /// Returns the write of a valid update from the revision `effective`. It has a new revision
@@ -489,35 +477,6 @@ impl<'a> ServiceValidator<'a> {
             "TaskTemplate.Placement.Constraints",
             &reason,
         ))
-    }
-
-    /// Returns a warning if the number of replicas in `new` makes the tasks ignore a binding.
-    fn ignored_binding_warning(
-        &self,
-        id: PublicId,
-        old: &ServiceSpec,
-        new: &ServiceSpec,
-    ) -> Option<Warning> {
-        if new.mode == old.mode {
-            return None;
-        }
-
-        // Compare the volumes that the first replica claims under the old and the new mode.
-        let old_claims = new.volume_claims(old, id, Slot::Replica(1));
-        let new_claims = new.volume_claims(new, id, Slot::Replica(1));
-        let binding = old_claims
-            .into_iter()
-            .filter(|claim| !new_claims.contains(claim))
-            .find_map(|claim| self.store.volume(&claim.name))?;
-
-        let name = &binding.name;
-        let node = self.store.hostname(binding.node);
-        let reason = format!(
-            "volume {name} is on {node}, but several replicas are not bound to it, so a task on \
-             another node uses other data: to give each replica its own bound volume, add \
-             {{{{.Task.Slot}}}} to the volume's name"
-        );
-        Some(Warning::for_field(WarningCode::General, "Mode", &reason))
     }
 
     /// Validates a return to the revision `to`, or to the previous revision.
@@ -1034,7 +993,7 @@ fn label_warnings(
 /// Returns true if one dump is the backup of several volumes.
 fn has_shared_dump(spec: &ServiceSpec) -> bool {
     let mode = spec.backup.as_ref().map(|policy| policy.method.consistency);
-    mode == Some(spec::Consistency::Dump) && spec.claim_count() > 1
+    mode == Some(spec::Consistency::Dump) && spec.sample_volume_claims().len() > 1
 }
 
 /// Returns a warning if the spec has service labels among its container's labels.

@@ -132,6 +132,7 @@ pub fn created_container(name: &str, task: TaskId, attempt: u32) -> ObservedCont
         named_resources: String::new(),
         bound_ports: Vec::new(),
         written_volumes: Vec::new(),
+        anonymous_volumes: Vec::new(),
         failed_check: String::new(),
     }
 }

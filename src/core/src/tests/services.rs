@@ -566,48 +566,6 @@ fn service_with_too_many_bytes_of_configs_is_refused() {
 }
 
 #[test]
-fn scaling_service_with_bound_volume_to_two_replicas_warns() {
-    let mut node = SingleNode::new_leader();
-    let id: ServiceId = node
-        .publish("web", "9901/tcp/host")
-        .unwrap()
-        .id
-        .parse()
-        .unwrap();
-    let name = "data".to_owned();
-    let me = node.core.cluster.members.me();
-    let binding = peer_model::volume::VolumeBinding {
-        name: name.clone(),
-        node: me,
-        hold: None,
-        is_unused: true,
-        since: WallTime(0),
-        separate: Default::default(),
-    };
-    node.commit(vec![(Key::Volume(name), Some(Value::Volume(binding)))]);
-    for (replicas, warnings) in [(1, 0), (2, 1), (3, 0), (1, 0)] {
-        let container = serde_json::json!({"Image": "db", "Mounts": [{"Type": "volume", "Source": "data", "Target": "/d"}]});
-        let mode = serde_json::json!({"Replicated": {"Replicas": replicas}});
-        let spec_json =
-            serde_json::json!({"Name": "web", "Mode": mode, "TaskTemplate": {"ContainerSpec": container}}).to_string();
-        let accepted = node
-            .request(Request::UpdateService {
-                id,
-                version: None,
-                spec_json,
-                auth: None,
-            })
-            .unwrap();
-        assert_eq!(
-            accepted.warnings.len(),
-            warnings,
-            "{replicas} replicas: {:?}",
-            accepted.warnings
-        );
-    }
-}
-
-#[test]
 fn service_lookup_returns_only_candidates() {
     let mut node = SingleNode::new_leader();
     let web = node.publish("web", "9901/tcp/host").unwrap().id;

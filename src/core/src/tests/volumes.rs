@@ -57,7 +57,7 @@ fn same_program_on_volume_of_other_stack_is_refused() {
 }
 
 #[test]
-fn deliberate_sharing_is_accepted_and_only_writers_are_named() {
+fn deliberate_sharing_is_accepted_and_only_the_same_program_is_named() {
     let mut node = SingleNode::new_leader();
     create(&mut node, &database("a_db", "a")).unwrap();
 
@@ -67,7 +67,7 @@ fn deliberate_sharing_is_accepted_and_only_writers_are_named() {
 
     let mut backup = database("b_backup", "b");
     backup["TaskTemplate"]["ContainerSpec"]["Args"] = json!(["backup"]);
-    assert_eq!(create(&mut node, &backup).unwrap(), 1);
+    assert_eq!(create(&mut node, &backup).unwrap(), 0);
 
     let mut reader = database("b_reader", "b");
     reader["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["ReadOnly"] = json!(true);
@@ -76,6 +76,86 @@ fn deliberate_sharing_is_accepted_and_only_writers_are_named() {
     let mut job = database("b_job", "b");
     job["Mode"] = json!({ "ReplicatedJob": {} });
     assert_eq!(create(&mut node, &job).unwrap(), 0);
+}
+
+fn update(node: &mut SingleNode, spec: &serde_json::Value) -> Result<(), String> {
+    let request = Request::UpdateService {
+        id: ServiceId::from_name(node.core.cluster.id, spec["Name"].as_str().unwrap()),
+        version: None,
+        spec_json: spec.to_string(),
+        auth: None,
+    };
+    node.request(request)
+        .map(drop)
+        .map_err(|error| error.to_string())
+}
+
+fn bind(node: &mut SingleNode, volume: &str) {
+    let request = Request::UpdateVolumes {
+        volumes: vec![(volume.to_owned(), None)],
+        change: io::VolumeChange::Bind(node.core.cluster.me()),
+    };
+    node.request(request).unwrap();
+}
+
+#[test]
+fn second_task_on_the_data_of_one_writer_is_refused() {
+    let nfs = json!({"DriverConfig": {"Name": "local", "Options": {"type": "nfs"}}});
+
+    for mounts in [
+        json!([{ "Type": "volume", "Source": "data", "Target": "/d" }]),
+        json!([{ "Type": "bind", "Source": "/srv/db", "Target": "/d" }]),
+        json!([{ "Type": "volume", "Source": "data", "Target": "/d", "VolumeOptions": nfs }]),
+        json!([]),
+    ] {
+        let mut node = SingleNode::new_leader();
+        let mut spec = database("db", "a");
+        spec["TaskTemplate"]["ContainerSpec"]["Mounts"] = mounts.clone();
+        create(&mut node, &spec).unwrap();
+        if mounts == json!([]) {
+            bind(&mut node, "db.anonymous.d");
+        }
+
+        let mut with_canary = spec.clone();
+        with_canary["Labels"]["peer.canary"] = json!("10");
+        let error = update(&mut node, &with_canary).unwrap_err();
+        assert!(error.contains("canary release"), "{mounts}: {error}");
+
+        spec["Mode"] = json!({ "Replicated": { "Replicas": 2 } });
+        let error = update(&mut node, &spec).unwrap_err();
+        assert!(error.contains("peer.stateless=true"), "{mounts}: {error}");
+
+        spec["Labels"]["peer.stateless"] = json!("true");
+        update(&mut node, &spec).unwrap();
+        assert_eq!(node.core.cluster.store.volumes().count(), 0, "{mounts}");
+    }
+}
+
+#[test]
+fn mount_that_would_hide_an_anonymous_volume_is_refused_until_it_is_filled() {
+    let mut node = SingleNode::new_leader();
+    let named = database("db", "a");
+    let mut anonymous = named.clone();
+    anonymous["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!([]);
+    create(&mut node, &anonymous).unwrap();
+    bind(&mut node, "db.anonymous.d");
+
+    let error = update(&mut node, &named).unwrap_err();
+    assert!(error.contains("peer volume import data -"), "{error}");
+
+    bind(&mut node, "data");
+    update(&mut node, &named).unwrap();
+}
+
+#[test]
+fn global_writer_of_a_bound_name_is_refused() {
+    let mut node = SingleNode::new_leader();
+    create(&mut node, &database("db", "a")).unwrap();
+
+    let mut global = database("agent", "a");
+    global["Mode"] = json!({ "Global": {} });
+    let error = create(&mut node, &global).unwrap_err().to_string();
+    assert!(error.contains("each would see other data"), "{error}");
 }
 
 #[test]

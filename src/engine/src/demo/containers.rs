@@ -4,7 +4,7 @@ use super::greeter::{Behavior, SIGKILL_EXIT_CODE, SignalState, serve, wait_for_s
 use super::log::ContainerLog;
 use super::{Host, Image, engine_down_error};
 use crate::usage::ContainerUsage;
-use crate::volumes::{VolumeUser, named_mounts};
+use crate::volumes::VolumeUser;
 use crate::{not_owned_error, refused};
 use futures_util::future::join;
 use peer_model::engine::{
@@ -404,7 +404,10 @@ impl ContainerStore {
             containers
                 .values()
                 .filter(|c| c.host.name == host.name)
-                .filter(|c| named_mounts(&c.plan).any(|(name, _)| name == volume))
+                .filter(|c| {
+                    let mut mounts = c.plan.spec.container.mounts.iter();
+                    mounts.any(|mount| mount.volume_name().as_deref() == Some(volume))
+                })
                 .map(|container| VolumeUser {
                     container: container.plan.name.clone(),
                     is_running: container.handle.is_some(),
@@ -508,6 +511,7 @@ impl Container {
             named_resources: named_resources.cloned().unwrap_or_default(),
             bound_ports: Vec::new(),
             written_volumes: plan.written_volumes(),
+            anonymous_volumes: plan.anonymous_volumes(),
             failed_check: String::new(),
         };
 

@@ -2,13 +2,12 @@
 
 use super::DemoEngine;
 use crate::refused;
-use crate::volumes::{
-    ArchiveStream, CopyState, Identity, LocalVolume, Survey, VolumeSettings, named_mounts,
-};
+use crate::volumes::{ArchiveStream, CopyState, Identity, LocalVolume, Survey, VolumeSettings};
 use futures_util::{StreamExt, stream};
 use hyper::body::Bytes;
 use peer_model::disk::DiskSpace;
 use peer_model::engine::{ContainerOwner, ContainerPlan, OpError};
+use peer_model::spec::MountKind;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -134,7 +133,13 @@ impl DemoEngine {
     pub(super) fn prepare_volumes(&self, plan: &ContainerPlan) -> Result<(), OpError> {
         let host = &plan.context.node_hostname;
         self.with_volumes(|volumes| {
-            for (name, mount) in named_mounts(plan) {
+            // A host directory is a volume like any other here.
+            for mount in &plan.spec.container.mounts {
+                let is_read_directory = mount.kind == MountKind::Bind && mount.read_only;
+                let Some(name) = &mount.volume_name().filter(|_| !is_read_directory) else {
+                    continue;
+                };
+
                 let volume = volumes.entry(name.to_owned()).or_insert_with(|| {
                     let settings = VolumeSettings::requested_by(mount).unwrap_or_default();
                     Volume::new(settings, None)

@@ -498,6 +498,7 @@ mod tests {
             files: Vec::new(),
             hidden_hostnames: Default::default(),
             stdin_once: false,
+            keeps_anonymous_volumes: false,
             networks: vec![
                 network("front", &["web", "tasks.web"]),
                 network("back", &["web"]),

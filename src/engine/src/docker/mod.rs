@@ -7,6 +7,7 @@
 //!   a new list.
 //! - A container is looked up by name, checked for the ownership labels, and then modified by id.
 
+mod anonymous_volumes;
 mod api_socket;
 mod attachments;
 mod bridge_spec;
@@ -14,6 +15,7 @@ mod check_output;
 mod cleanup;
 mod container_rules;
 mod create;
+mod directories;
 pub mod dns;
 mod drift;
 mod events;
@@ -102,6 +104,9 @@ struct Inner {
     shortage: Mutex<Option<cleanup::Shortage>>,
     /// Locked while a helper container is created. Concurrent imports of its image can fail.
     helper_creation: tokio::sync::Mutex<()>,
+    /// Locked while the helper container that examines host paths exists.
+    path_probe: tokio::sync::Mutex<()>,
+    adopted_volumes: Mutex<anonymous_volumes::AdoptedVolumes>,
     files: files::MountedFiles,
     networks: networks::NetworkState,
     requests: attachments::Requests,
@@ -136,6 +141,8 @@ impl DockerEngine {
             ledger: tokio::sync::Mutex::default(),
             shortage: Mutex::default(),
             helper_creation: tokio::sync::Mutex::default(),
+            path_probe: tokio::sync::Mutex::default(),
+            adopted_volumes: Mutex::default(),
             files: files::MountedFiles::default(),
             networks: networks::NetworkState::default(),
             requests: attachments::Requests::default(),
@@ -242,11 +249,13 @@ impl DockerEngine {
         owner: ContainerOwner,
         plan: &ContainerPlan,
     ) -> Result<(), OpError> {
-        self.prepare_volumes(owner, plan).await?;
-
-        // From here on, the plan names its networks as the engine does.
-        let network_guard = self.reserve_networks(owner, &plan.networks).await?;
         let mut plan = plan.clone();
+        self.name_image_volumes(&mut plan).await?;
+        self.prepare_volumes(owner, &plan).await?;
+
+        // From here on, the plan names its volumes and networks as the engine does.
+        self.use_engine_names(&mut plan);
+        let network_guard = self.reserve_networks(owner, &plan.networks).await?;
         for network in &mut plan.networks {
             network.name = network_guard.engine_name(&network.name).to_owned();
         }
@@ -530,7 +539,7 @@ impl DockerEngine {
 
         let options = RemoveContainerOptionsBuilder::default()
             .force(true)
-            .v(true)
+            .v(!self.has_adopted_volume(container.inspect.mounts.as_deref()))
             .build();
 
         let client = self.client(CALL_TIMEOUT)?;

@@ -8,6 +8,7 @@
 //! only briefly for inspections of running containers. A late result triggers a change
 //! notification.
 
+use super::anonymous_volumes;
 use super::{DockerEngine, check_output, inherited_dns, lock, owned_task, to_op_error};
 use crate::connect::Sandbox;
 use crate::readiness::ProbeTarget;
@@ -26,6 +27,7 @@ use peer_model::generic_resources::RESOURCE_NAMES_LABEL;
 use peer_model::problem::ConditionKind;
 use peer_model::spec::{HOST_NETWORK, Protocol};
 use peer_model::time::WallTime;
+use peer_model::volume_names::directory_volume;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex};
@@ -396,6 +398,7 @@ fn from_list_entry(owner: ContainerOwner, summary: &ContainerSummary) -> Option<
         named_resources: named_resources(labels),
         bound_ports: Vec::new(),
         written_volumes: written_volumes(summary.mounts.as_deref()),
+        anonymous_volumes: anonymous_volumes::paths(summary.mounts.as_deref()),
         failed_check: String::new(),
     };
     Some(ListedContainer {
@@ -404,14 +407,16 @@ fn from_list_entry(owner: ContainerOwner, summary: &ContainerSummary) -> Option<
     })
 }
 
-/// Returns the sorted names of the writable volumes among `mounts`. Only volumes have a name.
+/// Returns the sorted volume names of the writable volumes and host directories among `mounts`.
 fn written_volumes(mounts: Option<&[MountPoint]>) -> Vec<String> {
     let names: BTreeSet<String> = mounts
         .unwrap_or_default()
         .iter()
         .filter(|mount| mount.rw == Some(true))
-        .filter_map(|mount| mount.name.clone())
-        .filter(|name| !name.is_empty())
+        .filter_map(|mount| match mount.name.as_deref() {
+            None | Some("") => directory_volume(mount.source.as_deref()?),
+            Some(name) => Some(name.to_owned()),
+        })
         .collect();
     names.into_iter().collect()
 }
@@ -464,6 +469,7 @@ fn from_inspection(
         named_resources: named_resources(labels),
         bound_ports: bound_ports(inspect),
         written_volumes: written_volumes(inspect.mounts.as_deref()),
+        anonymous_volumes: anonymous_volumes::paths(inspect.mounts.as_deref()),
         failed_check: check_output::of_unhealthy(inspect).unwrap_or_default(),
     })
 }
@@ -814,6 +820,7 @@ mod tests {
             named_resources: String::new(),
             bound_ports: Vec::new(),
             written_volumes: Vec::new(),
+            anonymous_volumes: Vec::new(),
             failed_check: String::new(),
         };
         let requested_at = cache.clock();

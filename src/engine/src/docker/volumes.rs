@@ -5,7 +5,12 @@
 //!
 //! The labels of a volume cannot change, so the name of the helper container records the
 //! [`CopyState`]. The container also keeps `docker volume prune` from removing the copy.
+//!
+//! A volume's name can stand for a [host directory](super::directories), or for an
+//! [adopted volume](super::anonymous_volumes).
 
+use super::cleanup::measure_file_system;
+use super::directories::{self, identify_directory, writes_to_directory};
 use super::remount::mount_points;
 use super::{CALL_TIMEOUT, DockerEngine, ignore_already_done, status, to_op_error};
 use crate::volumes::{
@@ -27,6 +32,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use hyper::body::Bytes;
 use peer_model::disk::DiskSpace;
 use peer_model::engine::{ContainerOwner, ContainerPlan, LABEL_TASK, OpError};
+use peer_model::volume_names::directory_of;
 use std::fs::{File, TryLockError};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -37,7 +43,7 @@ use tokio::time::timeout;
 
 const HELPER_IMAGE: &str = "peer-volume-helper";
 /// The directory at which a helper container mounts the volume.
-const MOUNT_DIR: &str = "volume";
+pub(super) const MOUNT_DIR: &str = "volume";
 /// The engine responds to an upload only at its end. The caller detects an upload that stalls.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 3_600);
 /// The states that a helper container can record. A reader's container records none.
@@ -59,15 +65,24 @@ pub(super) fn is_helper(container: &ContainerSummary) -> bool {
 }
 
 impl DockerEngine {
-    /// Checks the existing volumes that `plan` mounts, and marks copies among them as used.
+    /// Checks the existing volumes that `plan` mounts, and marks copies among them as used. Creates
+    /// the missing host directories whose mount requests that.
     pub(super) async fn prepare_volumes(
         &self,
         owner: ContainerOwner,
         plan: &ContainerPlan,
     ) -> Result<(), OpError> {
+        for mount in &plan.spec.container.mounts {
+            let options = mount.options.get("BindOptions");
+            let may_create = options.is_some_and(|options| options["CreateMountpoint"] == true);
+            if may_create && let Some(path) = &mount.source {
+                self.create_directory(path).await?;
+            }
+        }
+
         for (name, mount) in named_mounts(plan) {
-            let volume = match self.client(CALL_TIMEOUT)?.inspect_volume(name).await {
-                Ok(volume) => describe(owner, volume, &self.containers_mounting(name).await?),
+            let volume = match self.inspect_volume(name).await? {
+                Ok(volume) => describe(owner, name, volume, &self.containers_mounting(name).await?),
                 // The client cannot parse the status that some plugins add. If the volume is
                 // missing or its plugin fails, creating the container has the right outcome.
                 Err(Error::JsonDataError { .. } | Error::DockerResponseServerError { .. }) => {
@@ -84,6 +99,12 @@ impl DockerEngine {
         Ok(())
     }
 
+    /// The inner result is the engine's response.
+    async fn inspect_volume(&self, name: &str) -> Result<Result<Volume, Error>, OpError> {
+        let client = self.client(CALL_TIMEOUT)?;
+        Ok(client.inspect_volume(&self.engine_name(name)).await)
+    }
+
     pub(crate) async fn list_volumes(
         &self,
         owner: ContainerOwner,
@@ -98,8 +119,10 @@ impl DockerEngine {
         let volumes = listed.volumes.unwrap_or_default();
         Ok(volumes
             .into_iter()
-            .filter(|volume| !is_anonymous(&volume.name))
-            .map(|volume| describe(owner, volume, &containers))
+            .filter_map(|volume| {
+                let name = self.lasting_name(&volume.name)?;
+                Some(describe(owner, &name, volume, &containers))
+            })
             .collect())
     }
 
@@ -108,19 +131,30 @@ impl DockerEngine {
         owner: ContainerOwner,
         name: &str,
     ) -> Result<Option<LocalVolume>, OpError> {
-        let volume = match self.client(CALL_TIMEOUT)?.inspect_volume(name).await {
+        if let Some(path) = directory_of(name) {
+            return self.find_directory(owner, name, &path).await;
+        }
+
+        let volume = match self.inspect_volume(name).await? {
             Ok(volume) => volume,
             Err(error) if status(&error) == Some(404) => return Ok(None),
             Err(error) => return Err(to_op_error(&error)),
         };
 
         let containers = self.containers_mounting(name).await?;
-        Ok(Some(describe(owner, volume, &containers)))
+        Ok(Some(describe(owner, name, volume, &containers)))
     }
 
     /// Returns the identity of a volume, or `None` if it does not exist.
     pub(crate) async fn identify_volume(&self, name: &str) -> Result<Option<FoundVolume>, OpError> {
-        let volume = match self.client(CALL_TIMEOUT)?.inspect_volume(name).await {
+        if let Some(path) = directory_of(name) {
+            let reading = on_disk("examining the host directory", move || {
+                Ok(identify_directory(Path::new(&path)))
+            });
+            return reading.await.map(Some);
+        }
+
+        let volume = match self.inspect_volume(name).await? {
             Ok(volume) => volume,
             Err(error) if status(&error) == Some(404) => return Ok(None),
             // The client cannot parse the status that some plugins add.
@@ -136,6 +170,7 @@ impl DockerEngine {
         let reading = tokio::task::spawn_blocking(move || FoundVolume {
             identity: Identity::new(&settings, creation_time(&volume.mountpoint)),
             has_directory: has_directory(&volume.mountpoint),
+            is_filled_host_directory: false,
         });
         reading.await.map(Some).map_err(refused)
     }
@@ -146,6 +181,9 @@ impl DockerEngine {
         owner: ContainerOwner,
         volume: &str,
     ) -> Result<Option<String>, OpError> {
+        let directory = directory_of(volume);
+        let engine_name = self.engine_name(volume);
+
         for container in self.containers_mounting(volume).await? {
             let label = |key: &str| container.labels.as_ref()?.get(key).map(String::as_str);
             if label(LABEL_TASK).is_none() || owned_task(owner, label).is_some() {
@@ -153,8 +191,12 @@ impl DockerEngine {
             }
 
             let mut mounts = container.mounts.iter().flatten();
-            let is_writer =
-                mounts.any(|mount| mount.name.as_deref() == Some(volume) && mount.rw == Some(true));
+            let is_writer = match &directory {
+                Some(path) => writes_to_directory(&container, path),
+                None => mounts.any(|mount| {
+                    mount.name.as_ref() == Some(&engine_name) && mount.rw == Some(true)
+                }),
+            };
             let user = describe_user(owner, container_name(&container), &container);
             if is_writer && user.is_running {
                 return Ok(Some(user.container));
@@ -164,7 +206,15 @@ impl DockerEngine {
         Ok(None)
     }
 
-    pub(crate) async fn volume_space(&self) -> Option<DiskSpace> {
+    pub(crate) async fn volume_space(&self, name: &str) -> Option<DiskSpace> {
+        if let Some(path) = directory_of(name) {
+            let measuring = on_disk("measuring the host directory", move || {
+                let mut ancestors = Path::new(&path).ancestors();
+                Ok(ancestors.find_map(|ancestor| measure_file_system(ancestor).ok()))
+            });
+            return measuring.await.ok()?;
+        }
+
         let root = self.root().await.ok()?;
         root.volumes().measure().await.ok()
     }
@@ -204,7 +254,11 @@ impl DockerEngine {
 
     /// Returns the engine's path of a volume's files.
     pub(crate) async fn volume_directory(&self, name: &str) -> Result<PathBuf, OpError> {
-        let volume = self.client(CALL_TIMEOUT)?.inspect_volume(name).await;
+        if let Some(path) = directory_of(name) {
+            return Ok(path.into());
+        }
+
+        let volume = self.inspect_volume(name).await?;
         Ok(volume
             .map_err(|error| to_op_error(&error))?
             .mountpoint
@@ -221,9 +275,7 @@ impl DockerEngine {
             return Ok(false);
         };
 
-        // A crash may have left the container behind.
-        self.close_volume(name).await?;
-        self.create_helper(name, None, None).await?;
+        self.create_reader(name).await?;
         let options = ContainerArchiveInfoOptionsBuilder::default()
             .path(&format!("/{MOUNT_DIR}"))
             .build();
@@ -245,40 +297,60 @@ impl DockerEngine {
         name: &str,
         max_time: Duration,
     ) -> Result<Survey, OpError> {
-        let volume = match self.client(CALL_TIMEOUT)?.inspect_volume(name).await {
-            Ok(volume) => volume,
-            Err(error) if status(&error) == Some(404) => return Ok(Survey::default()),
-            Err(error) => return Err(to_op_error(&error)),
+        let directory = match directory_of(name) {
+            Some(path) => path,
+            None => match self.inspect_volume(name).await? {
+                Ok(volume) => volume.mountpoint,
+                Err(error) if status(&error) == Some(404) => return Ok(Survey::default()),
+                Err(error) => return Err(to_op_error(&error)),
+            },
         };
 
-        // A plugin has no directory while nothing mounts its volume.
-        if volume.mountpoint.is_empty() {
-            return Ok(Survey::default());
-        }
-
-        let walk = move || Survey::of(Path::new(&volume.mountpoint), max_time);
+        // A plugin has no directory while nothing mounts its volume, and a host path can be a file.
+        let walk = move || match Path::new(&directory) {
+            path if path.is_dir() => Survey::of(path, max_time),
+            _ => Survey::default(),
+        };
         timeout(max_time + CALL_TIMEOUT, tokio::task::spawn_blocking(walk))
             .await
             .map_err(|_| OpError::TimedOut(format!("examining the files of volume {name}")))?
             .map_err(refused)
     }
 
+    /// Returns at least the containers that mount a volume. The engine cannot select by host path.
     async fn containers_mounting(&self, volume: &str) -> Result<Vec<ContainerSummary>, OpError> {
-        self.list_containers(&[("volume", volume)]).await
+        match directory_of(volume) {
+            Some(_) => self.list_containers(&[]).await,
+            None => {
+                self.list_containers(&[("volume", &self.engine_name(volume))])
+                    .await
+            }
+        }
     }
 
     /// Starts to read a volume. [`Self::close_volume`] must follow.
     pub(crate) async fn open_volume(&self, name: &str) -> Result<ArchiveStream, OpError> {
-        // A crash may have left the container behind.
-        self.close_volume(name).await?;
-        self.create_helper(name, None, None).await?;
+        self.create_reader(name).await?;
+        self.download(&helper_name(name, None), &format!("/{MOUNT_DIR}/."))
+    }
 
+    async fn create_reader(&self, name: &str) -> Result<(), OpError> {
+        let mount = match directory_of(name) {
+            Some(path) => self.mount_for_reading(&path).await?,
+            None => mount_volume(&self.engine_name(name), None),
+        };
+        self.create_helper_named(&helper_name(name, None), mount)
+            .await
+    }
+
+    /// Returns the archive of a path in a helper container.
+    pub(super) fn download(&self, helper: &str, path: &str) -> Result<ArchiveStream, OpError> {
         let options = DownloadFromContainerOptionsBuilder::default()
-            .path(&format!("/{MOUNT_DIR}/."))
+            .path(path)
             .build();
         let archive = self
             .client(CALL_TIMEOUT)?
-            .download_from_container(&helper_name(name, None), Some(options));
+            .download_from_container(helper, Some(options));
         Ok(archive.map_err(|error| to_op_error(&error)).boxed())
     }
 
@@ -292,7 +364,11 @@ impl DockerEngine {
         name: &str,
         settings: &VolumeSettings,
     ) -> Result<(), OpError> {
-        self.create_helper(name, Some(CopyState::Incomplete), Some(settings))
+        let mount = match directory_of(name) {
+            Some(path) => directories::mount_or_create(&path)?,
+            None => mount_volume(&self.engine_name(name), Some(settings)),
+        };
+        self.create_helper_named(&helper_name(name, Some(CopyState::Incomplete)), mount)
             .await
     }
 
@@ -330,32 +406,54 @@ impl DockerEngine {
         header.set_mode(root.mode);
         header.set_mtime(root.mtime);
 
+        let helper = helper_name(name, Some(CopyState::Incomplete));
+        self.extract_entry(&helper, header, MOUNT_DIR).await
+    }
+
+    /// Extracts one entry without content at the root of a helper container.
+    pub(super) async fn extract_entry(
+        &self,
+        helper: &str,
+        mut header: tar::Header,
+        path: &str,
+    ) -> Result<(), OpError> {
         let mut builder = tar::Builder::new(Vec::new());
         builder
-            .append_data(&mut header, MOUNT_DIR, std::io::empty())
+            .append_data(&mut header, path, std::io::empty())
             .map_err(refused)?;
         let body = bollard::body_full(builder.into_inner().map_err(refused)?.into());
 
         let options = UploadToContainerOptionsBuilder::default().path("/").build();
-        let helper = helper_name(name, Some(CopyState::Incomplete));
         let uploaded = self
-            .client(CALL_TIMEOUT)?
-            .upload_to_container(&helper, Some(options), body)
+            .client(DISK_TIMEOUT)?
+            .upload_to_container(helper, Some(options), body)
             .await;
         uploaded.map_err(|error| to_op_error(&error))
     }
 
     /// Flushes an incomplete copy to disk, and then changes its state to [`CopyState::Unused`].
     pub(crate) async fn complete_copy(&self, name: &str) -> Result<(), OpError> {
+        let writer = helper_name(name, Some(CopyState::Incomplete));
+        let host_path = directory_of(name);
+        if let Some(path) = &host_path {
+            self.unwrap_file(&writer, &helper_name(name, None), path)
+                .await?;
+        }
+
         let directory = self.volume_directory(name).await?;
         on_disk("flushing the volume to disk", move || flush(&directory)).await?;
+
+        // Anything on the host can write to a directory, so it never counts as unused.
+        if host_path.is_some() {
+            return self.remove_helper_named(&writer).await;
+        }
 
         let options = RenameContainerOptionsBuilder::default()
             .name(&helper_name(name, Some(CopyState::Unused)))
             .build();
         let renamed = self
             .client(CALL_TIMEOUT)?
-            .rename_container(&helper_name(name, Some(CopyState::Incomplete)), options)
+            .rename_container(&writer, options)
             .await;
         renamed.map_err(|error| to_op_error(&error))
     }
@@ -369,33 +467,58 @@ impl DockerEngine {
         owner: ContainerOwner,
         volume: &LocalVolume,
     ) -> Result<(), OpError> {
-        for user in &volume.users {
-            self.remove(owner, &user.container).await?;
-        }
-
         for state in HELPER_STATES {
             self.remove_helper(&volume.name, state).await?;
         }
 
+        if let Some(path) = directory_of(&volume.name) {
+            let helper = helper_name(&volume.name, None);
+            return self.clear_directory(&helper, &path).await;
+        }
+
+        for user in &volume.users {
+            self.remove(owner, &user.container).await?;
+        }
+
         let client = self.client(DISK_TIMEOUT)?;
         let removed = client
-            .remove_volume(&volume.name, None::<RemoveVolumeOptions>)
+            .remove_volume(&self.engine_name(&volume.name), None::<RemoveVolumeOptions>)
             .await;
         ignore_already_done(removed)
     }
 
-    /// Creates a helper container. The engine creates a missing volume in the same call.
-    async fn create_helper(
+    /// Creates a helper container with the mount of `config`. The engine creates a missing volume
+    /// in the same call.
+    pub(super) async fn create_helper_named(
         &self,
-        volume: &str,
-        state: Option<CopyState>,
-        settings: Option<&VolumeSettings>,
+        helper: &str,
+        config: HostConfig,
     ) -> Result<(), OpError> {
-        let _guard = self.inner.helper_creation.lock().await;
-        let body = helper_body(volume, settings);
+        let created = self.replace_helper(helper, config).await?;
+        created.map_err(|error| to_op_error(&error))
+    }
 
+    /// Like [`Self::create_helper_named`]. The inner result is the engine's response.
+    pub(super) async fn replace_helper(
+        &self,
+        helper: &str,
+        config: HostConfig,
+    ) -> Result<Result<(), Error>, OpError> {
+        // A crash may have left the container behind.
+        self.remove_helper_named(helper).await?;
+
+        let _guard = self.inner.helper_creation.lock().await;
+        let body = ContainerCreateBody {
+            image: Some(HELPER_IMAGE.to_owned()),
+            cmd: Some(vec!["/never-started".to_owned()]),
+            host_config: Some(HostConfig {
+                network_mode: Some("none".to_owned()),
+                ..config
+            }),
+            ..Default::default()
+        };
         let options = CreateContainerOptionsBuilder::default()
-            .name(&helper_name(volume, state))
+            .name(helper)
             .build();
 
         let client = self.client(CALL_TIMEOUT)?;
@@ -408,7 +531,7 @@ impl DockerEngine {
             created = client.create_container(Some(options), body).await;
         }
 
-        created.map(drop).map_err(|error| to_op_error(&error))
+        Ok(created.map(drop))
     }
 
     async fn import_helper_image(&self) -> Result<(), OpError> {
@@ -429,10 +552,13 @@ impl DockerEngine {
     }
 
     async fn remove_helper(&self, volume: &str, state: Option<CopyState>) -> Result<(), OpError> {
-        let helper = helper_name(volume, state);
+        self.remove_helper_named(&helper_name(volume, state)).await
+    }
+
+    pub(super) async fn remove_helper_named(&self, helper: &str) -> Result<(), OpError> {
         let client = self.client(CALL_TIMEOUT)?;
         match client
-            .remove_container(&helper, None::<RemoveContainerOptions>)
+            .remove_container(helper, None::<RemoveContainerOptions>)
             .await
         {
             // Another removal is already in progress.
@@ -442,8 +568,8 @@ impl DockerEngine {
     }
 }
 
-/// Describes a helper container for `volume`. `settings` apply if the engine creates the volume.
-fn helper_body(volume: &str, settings: Option<&VolumeSettings>) -> ContainerCreateBody {
+/// Mounts `volume` in a helper container. `settings` apply if the engine creates the volume.
+fn mount_volume(volume: &str, settings: Option<&VolumeSettings>) -> HostConfig {
     let volume_options = MountVolumeOptions {
         no_copy: Some(true),
         labels: settings.map(|settings| settings.labels.clone().into_iter().collect()),
@@ -461,14 +587,8 @@ fn helper_body(volume: &str, settings: Option<&VolumeSettings>) -> ContainerCrea
         ..Default::default()
     };
 
-    ContainerCreateBody {
-        image: Some(HELPER_IMAGE.to_owned()),
-        cmd: Some(vec!["/never-started".to_owned()]),
-        host_config: Some(HostConfig {
-            mounts: Some(vec![mount]),
-            network_mode: Some("none".to_owned()),
-            ..Default::default()
-        }),
+    HostConfig {
+        mounts: Some(vec![mount]),
         ..Default::default()
     }
 }
@@ -478,11 +598,6 @@ fn volumes_path(info: &SystemInfo) -> Result<PathBuf, OpError> {
     let root = info.docker_root_dir.as_deref();
     let root = root.ok_or_else(|| refused("the engine does not report its data directory"))?;
     Ok(Path::new(root).join("volumes"))
-}
-
-/// Returns true for the random names that the engine gives to anonymous volumes.
-fn is_anonymous(name: &str) -> bool {
-    name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Returns when the volume at `mountpoint` was created, if the agent can access it.
@@ -560,8 +675,13 @@ fn settings_of(volume: &Volume) -> VolumeSettings {
     }
 }
 
-/// Combines a volume with those of `containers` that mount it.
-fn describe(owner: ContainerOwner, volume: Volume, containers: &[ContainerSummary]) -> LocalVolume {
+/// Combines the volume that the cluster knows as `name` with those of `containers` that mount it.
+fn describe(
+    owner: ContainerOwner,
+    name: &str,
+    volume: Volume,
+    containers: &[ContainerSummary],
+) -> LocalVolume {
     let mut copy = None;
     let mut users = Vec::new();
     for container in containers {
@@ -570,35 +690,43 @@ fn describe(owner: ContainerOwner, volume: Volume, containers: &[ContainerSummar
             continue;
         }
 
-        let name = container_name(container);
+        let user = container_name(container);
 
         // A helper container is not a user. Its name records the state of the copy.
         let helper_state = HELPER_STATES
             .into_iter()
-            .find(|state| helper_name(&volume.name, *state) == name);
+            .find(|state| helper_name(name, *state) == user);
         match helper_state {
             Some(state) => copy = copy.or(state),
-            None => users.push(describe_user(owner, name, container)),
+            None => users.push(describe_user(owner, user, container)),
         }
     }
 
     let settings = settings_of(&volume);
     LocalVolume {
-        name: volume.name,
+        name: name.to_owned(),
         settings,
         copy,
         users,
     }
 }
 
-fn container_name(container: &ContainerSummary) -> &str {
+pub(super) fn container_name(container: &ContainerSummary) -> &str {
     let first_name = container.names.iter().flatten().next();
     first_name.map_or("", |name| name.trim_start_matches('/'))
 }
 
-fn describe_user(owner: ContainerOwner, name: &str, container: &ContainerSummary) -> VolumeUser {
+pub(super) fn has_process(container: &ContainerSummary) -> bool {
     use ContainerSummaryStateEnum::{PAUSED, RESTARTING, RUNNING};
 
+    matches!(container.state, Some(RUNNING | PAUSED | RESTARTING))
+}
+
+pub(super) fn describe_user(
+    owner: ContainerOwner,
+    name: &str,
+    container: &ContainerSummary,
+) -> VolumeUser {
     let label = |key: &str| container.labels.as_ref()?.get(key).map(String::as_str);
     let is_own_task = owned_task(owner, label).is_some();
     let service = if is_own_task {
@@ -609,7 +737,7 @@ fn describe_user(owner: ContainerOwner, name: &str, container: &ContainerSummary
 
     VolumeUser {
         container: name.to_owned(),
-        is_running: matches!(container.state, Some(RUNNING | PAUSED | RESTARTING)),
+        is_running: has_process(container),
         service: service.map(str::to_owned),
     }
 }

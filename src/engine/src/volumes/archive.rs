@@ -85,7 +85,7 @@ pub(crate) struct RootDirectory {
 
 /// Follows the headers of an archive that arrives in parts of any size.
 #[derive(Default)]
-pub(super) struct ArchiveScanner {
+pub(crate) struct ArchiveScanner {
     /// The received part of the current header.
     header: Vec<u8>,
     /// The number of bytes before the next header.

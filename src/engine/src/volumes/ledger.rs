@@ -19,7 +19,8 @@ const FILE_NAME: &str = "volumes.json";
 pub(crate) enum Identity {
     /// The volume was written from an archive, and has this id in a label.
     Copy(String),
-    /// The engine created the volume at this time in seconds, if that is known.
+    /// The volume was created at this time, if that is known. The unit is seconds, or nanoseconds
+    /// for a host directory.
     Created(Option<i64>),
     /// The volume only refers to data outside the engine, so it can be created again.
     External,
@@ -53,6 +54,9 @@ pub(crate) struct FoundVolume {
     pub identity: Identity,
     /// Whether the volume's directory exists. `None` if the agent cannot see that.
     pub has_directory: Option<bool>,
+    /// True for a host directory that is not empty. An operator may replace such a directory, so
+    /// it counts as the data whatever its identity.
+    pub is_filled_host_directory: bool,
 }
 
 impl From<Identity> for FoundVolume {
@@ -60,6 +64,7 @@ impl From<Identity> for FoundVolume {
         Self {
             identity,
             has_directory: None,
+            is_filled_host_directory: false,
         }
     }
 }
@@ -86,11 +91,14 @@ pub(super) struct IncompleteCopy {
     pub replaced: Option<VolumeSettings>,
 }
 
-/// The content of the ledger. Both maps are keyed by the volume's name.
+/// The content of the ledger. All maps are keyed by the volume's name.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Entries {
     bound: BTreeMap<String, BoundData>,
     pub incomplete: BTreeMap<String, IncompleteCopy>,
+    /// The engine's name of each adopted anonymous volume.
+    #[serde(default)]
+    pub adopted: BTreeMap<String, String>,
 }
 
 impl Entries {
@@ -143,7 +151,9 @@ impl Entries {
             return has_existed.then_some(DataLoss::Missing);
         };
 
-        if let Some(known) = self.data_of(binding) {
+        if let Some(known) = self.data_of(binding)
+            && !found.is_filled_host_directory
+        {
             if known.had_directory && found.has_directory == Some(false) {
                 return Some(DataLoss::DirectoryDeleted);
             }

@@ -1,4 +1,4 @@
-//! Named volumes: listing them, and copying their content as tar archives.
+//! Volumes and host directories: listing them, and copying their content as tar archives.
 //!
 //! A volume that is written from an archive has a [`CopyState`] until a task uses it. A task never
 //! starts on an incomplete copy, and a copy that no task has used can be replaced without losing
@@ -7,28 +7,30 @@
 //! The engine stores that state, but a prune can remove it. The `ledger` therefore also records
 //! which copies are incomplete, and which volume has the data of each binding.
 
+mod adoption;
 mod archive;
 mod ledger;
 mod pre_copy;
 mod survey;
 
-pub(crate) use archive::RootDirectory;
 pub use archive::{ArchiveError, check_archive_start};
+pub(crate) use archive::{ArchiveScanner, RootDirectory};
 pub(crate) use ledger::{FoundVolume, Identity};
 pub use pre_copy::{PreCopy, PreCopyRole};
 pub use survey::Survey;
 
 use crate::docker::DockerEngine;
 use crate::{AnyEngine, refused};
-use archive::ArchiveScanner;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use hyper::body::Bytes;
 use ledger::{Entries, IncompleteCopy, Ledger};
 use peer_model::disk::DiskSpace;
 use peer_model::engine::{ContainerOwner, ContainerPlan, OpError};
+use peer_model::ids::TaskId;
 use peer_model::spec::{Mount, MountKind};
 use peer_model::volume::{DataLoss, VolumeBinding};
+use peer_model::volume_names::directory_of;
 use ring::rand::SystemRandom;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -226,22 +228,39 @@ pub struct Volumes {
     engine: AnyEngine,
     owner: ContainerOwner,
     ledger: Arc<Mutex<Ledger>>,
+    /// The tasks whose anonymous volumes need no further adoption.
+    examined_tasks: Arc<Mutex<BTreeSet<TaskId>>>,
 }
 
 impl Volumes {
     /// Creates the handle for the node in `owner`, and reads the ledger in its data directory.
     pub fn new(engine: AnyEngine, owner: ContainerOwner, data_dir: &Path) -> Self {
+        let ledger = Ledger::open(data_dir);
+        if let AnyEngine::Docker(engine) = &engine {
+            engine.set_adopted_volumes(ledger.entries.adopted.clone());
+        }
+
         Self {
             engine,
             owner,
-            ledger: Arc::new(Mutex::new(Ledger::open(data_dir))),
+            ledger: Arc::new(Mutex::new(ledger)),
+            examined_tasks: Arc::default(),
         }
     }
 
-    /// Returns all named volumes.
-    pub async fn list(&self) -> Result<Vec<LocalVolume>, OpError> {
+    /// Returns all named volumes, and those host directories among `known` that have data.
+    pub async fn list(&self, known: &[String]) -> Result<Vec<LocalVolume>, OpError> {
         let volumes = match &self.engine {
-            AnyEngine::Docker(engine) => engine.list_volumes(self.owner).await?,
+            AnyEngine::Docker(engine) => {
+                let directories = known
+                    .iter()
+                    .filter_map(|name| Some((name.clone(), directory_of(name)?)))
+                    .collect();
+
+                let mut volumes = engine.list_volumes(self.owner).await?;
+                volumes.extend(engine.list_directories(self.owner, directories).await?);
+                volumes
+            }
             AnyEngine::Demo(engine) => engine.list_volumes().await?,
         };
         Ok(self.mark_incomplete(volumes).await)
@@ -288,11 +307,13 @@ impl Volumes {
     pub async fn check_mounts(&self, plan: &ContainerPlan) -> Result<(), OpError> {
         let begun = self.begun_copies().await;
 
-        for (name, _) in named_mounts(plan) {
-            if !begun.iter().any(|other| other == name) {
+        let mounts = plan.spec.container.mounts.iter();
+        for name in mounts.filter_map(Mount::volume_name) {
+            if !begun.contains(&name) {
                 continue;
             }
 
+            let name = name.as_str();
             let found = self.identify(name).await?.map(|found| found.identity);
             let ledger = self.ledger.lock().await;
             if ledger.entries.is_incomplete(name, found.as_ref()) {
@@ -377,10 +398,11 @@ impl Volumes {
         }
     }
 
-    /// Measures the file system of the volumes. Returns `None` if the agent cannot access it.
-    pub async fn space(&self) -> Option<DiskSpace> {
+    /// Measures the file system that has the volume `name`, or would have it. Returns `None` if the
+    /// agent cannot access it.
+    pub async fn space(&self, name: &str) -> Option<DiskSpace> {
         match &self.engine {
-            AnyEngine::Docker(engine) => engine.volume_space().await,
+            AnyEngine::Docker(engine) => engine.volume_space(name).await,
             AnyEngine::Demo(engine) => engine.volume_space(),
         }
     }
@@ -582,9 +604,10 @@ impl Volumes {
         let mut settings = settings.clone();
         settings.labels.insert(COPY_LABEL.to_owned(), id.clone());
 
+        // A host directory has no labels.
         self.change_ledger(|entries| {
             let copy = entries.incomplete.entry(name.to_owned()).or_default();
-            copy.id = Some(id);
+            copy.id = directory_of(name).is_none().then_some(id);
         })
         .await?;
         Ok(settings)

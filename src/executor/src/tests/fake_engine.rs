@@ -270,6 +270,7 @@ impl FakeEngine {
                 .unwrap_or_default(),
             bound_ports: Vec::new(),
             written_volumes: plan.written_volumes(),
+            anonymous_volumes: plan.anonymous_volumes(),
             failed_check: String::new(),
         };
         self.containers.insert(plan.name.clone(), container);

@@ -197,3 +197,29 @@ fn phase_after_exit_without_agent(delay: Duration) -> TaskPhase {
 
     harness.phase(1)
 }
+
+#[test]
+fn writer_of_remote_volume_that_ran_without_permit_gets_time_to_obtain_one() {
+    let options = serde_json::json!({"DriverConfig": {"Name": "ebs"}});
+    let mut writer = spec();
+    writer.mode = peer_model::spec::Mode::Replicated(1);
+    writer.task.container.mounts = vec![peer_model::spec::Mount {
+        kind: peer_model::spec::MountKind::Volume,
+        source: Some("data".into()),
+        target: "/d".into(),
+        read_only: false,
+        options: [("VolumeOptions".to_owned(), options)].into(),
+    }];
+
+    // An older agent has started the task.
+    let mut harness = Harness::running(writer.clone());
+    writer.task.container.stop_after_disconnect = Some(secs(30));
+    let upgraded = assignment(1, DesiredState::Running, writer);
+    harness.assignments.insert(task_id(1), upgraded);
+    harness.restart_agent();
+
+    harness.run(secs(25));
+    assert_eq!(harness.first_op_time("stop"), None);
+    harness.run(secs(10));
+    assert!(harness.first_op_time("stop").is_some());
+}

@@ -573,3 +573,30 @@ fn rejected_task_is_not_retried_while_desired_ready() {
     harness.run(secs(10));
     assert_eq!(harness.phase(1), Running);
 }
+
+#[test]
+fn task_starts_only_after_its_assignment_covers_its_anonymous_volume() {
+    let mut with_volume = spec();
+    with_volume.task.container.mounts = vec![peer_model::spec::Mount {
+        kind: peer_model::spec::MountKind::Volume,
+        source: None,
+        target: "/data/".into(),
+        read_only: false,
+        options: Default::default(),
+    }];
+    let knowing = |known_paths| Assignment {
+        anonymous_volumes: crate::AnonymousVolumes::Kept { known_paths },
+        ..assignment(1, DesiredState::Running, with_volume.clone())
+    };
+
+    let mut harness = Harness::new();
+    harness.assign(knowing(Vec::new()));
+    harness.run(secs(10));
+    assert_eq!(harness.op_names(), ["pull", "create"]);
+
+    let reported = harness.status(1).anonymous_volumes.clone();
+    assert_eq!(reported, ["/data"]);
+    harness.assign(knowing(reported));
+    harness.run(secs(1));
+    assert!(harness.op_names().contains(&"start"));
+}

@@ -112,6 +112,7 @@ pub(super) fn assignment(id: u128, desired: DesiredState, spec: ServiceSpec) -> 
         create_blocked: None,
         start_blocked: None,
         stored_status: None,
+        anonymous_volumes: crate::AnonymousVolumes::Disposable,
         volume_owner: None,
     }
 }

@@ -5,6 +5,9 @@
 //! other task takes its slot before then. The setting is a label because Docker's spec has no field
 //! for it. It is part of the container spec, so changing it replaces the tasks.
 //!
+//! The only writer of a volume on a server is at-most-once without the label. Its replacement could
+//! otherwise write to the volume while it still runs behind a partition.
+//!
 //! The [crate's documentation](crate#terms) defines *slot* and *leader*.
 
 use super::SpecError;
@@ -16,6 +19,9 @@ use std::time::Duration;
 
 /// Service label that sets how long a task may run without contact with the leader.
 pub const STOP_AFTER_DISCONNECT_LABEL: &str = "peer.stop-after-disconnect";
+
+/// The timeout of a service that is at-most-once because of its volume.
+const IMPLIED_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The reason why a value of [`STOP_AFTER_DISCONNECT_LABEL`] is invalid. It contains the value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -48,14 +54,15 @@ pub fn parse_stop_after_disconnect(text: &str) -> Result<Duration, StopAfterDisc
     Ok(timeout)
 }
 
-/// Returns the label's value, if it is set. Fails if the spec also uses start-first, which would
-/// run two tasks in one slot.
+/// Returns the timeout of an at-most-once service. Fails if the spec has the label and also uses
+/// start-first, which would run two tasks in one slot.
 pub(super) fn stop_after_disconnect(
     root: &JsonCursor<'_>,
     spec: &ServiceSpec,
 ) -> Result<Option<Duration>, SpecError> {
     let Some(text) = spec.labels.get(STOP_AFTER_DISCONNECT_LABEL) else {
-        return Ok(None);
+        let is_implied = spec.is_sole_writer_of_remote_volume();
+        return Ok(is_implied.then_some(IMPLIED_TIMEOUT));
     };
 
     let invalid = |error| SpecError::in_label(STOP_AFTER_DISCONNECT_LABEL, error);

@@ -268,26 +268,34 @@ impl ServiceSpec {
     /// Returns why the tasks of this spec cannot run beside those of another revision and share the
     /// traffic with them, or `None` if they can.
     pub fn canary_obstacle(&self) -> Option<&'static str> {
-        let replicas = match self.mode {
-            Mode::Replicated(replicas) => replicas,
-            Mode::Global => return Some("is global, so it has no additional slots"),
-            Mode::ReplicatedJob { .. } | Mode::GlobalJob => return Some("is a job"),
-        };
+        self.obstacle_in_settings()
+            .or(self.canary_obstacle_in_data())
+    }
 
-        if self.task.container.stop_after_disconnect.is_some() {
-            return Some("runs at most once (peer.stop-after-disconnect)");
+    /// Returns the part of [`Self::canary_obstacle`] that is about the service's data. The leader
+    /// refuses it in a change, but a stored spec can have it.
+    pub fn canary_obstacle_in_data(&self) -> Option<&'static str> {
+        // Scaling to zero makes every volume count as that of one task, but runs no task.
+        if self.mode == Mode::Replicated(0) {
+            return None;
         }
 
-        // Scaling to zero makes every named volume count as bound, but runs no task.
-        if replicas > 0 {
-            if self.binds_volumes() {
-                return Some("writes to a volume that is bound to one task");
-            }
+        let claims = self.sample_volume_claims();
+        let is_sole_writer = claims.iter().any(|claim| claim.is_exclusive())
+            || self.is_sole_writer_of_remote_volume();
+        is_sole_writer.then_some("writes to a volume that only one task may use")
+    }
 
-            // A node starts no second user of such a volume, even if both only read it.
-            if !self.sample_volume_claims().is_empty() {
-                return Some("reads a volume that belongs to one task");
-            }
+    fn obstacle_in_settings(&self) -> Option<&'static str> {
+        match self.mode {
+            Mode::Replicated(_) => {}
+            Mode::Global => return Some("is global, so it has no additional slots"),
+            Mode::ReplicatedJob { .. } | Mode::GlobalJob => return Some("is a job"),
+        }
+
+        let is_at_most_once = self.task.container.stop_after_disconnect.is_some();
+        if is_at_most_once && !self.is_sole_writer_of_remote_volume() {
+            return Some("runs at most once (peer.stop-after-disconnect)");
         }
 
         if self.host_ports().next().is_some() {
@@ -304,6 +312,15 @@ impl ServiceSpec {
     }
 }
 
+/// Returns the error for a spec that has a canary policy and a [`ServiceSpec::canary_obstacle`].
+pub fn canary_refusal(obstacle: &str) -> SpecError {
+    let reason = format!(
+        "a canary release runs two revisions side by side, but this service {obstacle}: \
+         change that, or remove the label to use rolling updates"
+    );
+    SpecError::in_label(CANARY_LABEL, reason)
+}
+
 /// Returns the policy of a spec, and adds warnings about it. Fails if the labels are invalid, or if
 /// the service cannot have a policy.
 pub(super) fn parse_policy(
@@ -314,12 +331,8 @@ pub(super) fn parse_policy(
         return Ok(None);
     };
 
-    if let Some(obstacle) = spec.canary_obstacle() {
-        let reason = format!(
-            "a canary release runs two revisions side by side, but this service {obstacle}: \
-             change that, or remove the label to use rolling updates"
-        );
-        return Err(SpecError::in_label(CANARY_LABEL, reason));
+    if let Some(obstacle) = spec.obstacle_in_settings() {
+        return Err(canary_refusal(obstacle));
     }
 
     let gets_traffic = policy.steps.iter().any(|step| step.percent > 0);

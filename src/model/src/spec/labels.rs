@@ -7,9 +7,9 @@ use super::devices::{DEVICES_LABEL, GPUS_LABEL, PRIVILEGED_LABEL, SHM_SIZE_LABEL
 use super::error::MAX_WARNINGS;
 use super::json_cursor::quoted;
 use super::{
-    CANARY_LABEL, DISPOSABLE_LABEL, DOCKER_SOCKET_LABEL, PRE_START_LABEL, PRE_START_TIMEOUT_LABEL,
-    PortLabel, ROUTE_LABEL_PREFIX, SCHEDULE_LABEL, SHARED_LABEL, STATELESS_LABEL,
-    STOP_AFTER_DISCONNECT_LABEL, ServiceSpec, SpecError, backup, port_options, schedule,
+    CANARY_LABEL, DOCKER_SOCKET_LABEL, PRE_START_LABEL, PRE_START_TIMEOUT_LABEL, PortLabel,
+    ROUTE_LABEL_PREFIX, SCHEDULE_LABEL, SHARED_LABEL, STATELESS_LABEL, STOP_AFTER_DISCONNECT_LABEL,
+    ServiceSpec, SpecError, backup, port_options, schedule,
 };
 use crate::node::SSH_LABEL;
 use crate::tls::TLS_LABEL;
@@ -26,12 +26,11 @@ const MAX_COMPARED_CHARS: usize = 64;
 
 /// The labels that peer reads from a service. One that ends with a dot is a *family*: it stands for
 /// all keys with that prefix, which the parser checks.
-const SERVICE_LABELS: [&str; 18] = [
+const SERVICE_LABELS: [&str; 17] = [
     backup::LABEL_PREFIX,
     CANARY_LABEL,
     "peer.canary.",
     DEVICES_LABEL,
-    DISPOSABLE_LABEL,
     DOCKER_SOCKET_LABEL,
     GPUS_LABEL,
     port_options::LABEL_PREFIX,

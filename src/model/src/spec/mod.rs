@@ -31,6 +31,7 @@ mod route;
 mod schedule;
 mod schema;
 mod sealed_env;
+mod second_writer;
 mod security;
 mod size;
 mod storage;
@@ -42,7 +43,7 @@ pub use at_most_once::{
 pub use backup::{BackupMethod, BackupPolicy, Consistency, InvalidConsistency, check_setting_name};
 pub use canary::{
     BLUE_GREEN_STEPS, CANARY_LABEL, CanaryPolicy, CanaryStep, CanaryStepsError, Thresholds,
-    parse_canary_steps,
+    canary_refusal, parse_canary_steps,
 };
 pub use canonical::CanonicalSpec;
 pub use defaults::{
@@ -73,10 +74,9 @@ pub use schedule::{
     SCHEDULE_SUSPEND_LABEL, SCHEDULE_TIMEOUT_LABEL, SCHEDULE_TIMEZONE_LABEL, Schedule,
 };
 pub use sealed_env::{env_json, has_env_placeholder, with_env_placeholder, with_restored_env};
+pub use second_writer::SecondWriter;
 pub use security::{Seccomp, SecurityOptions, SelinuxLabel};
-pub use storage::{
-    DISPOSABLE_LABEL, SHARED_LABEL, STACK_LABEL, STATELESS_LABEL, SecondWriter, VolumeClaim,
-};
+pub use storage::{SHARED_LABEL, STACK_LABEL, STATELESS_LABEL, VolumeAccess, VolumeClaim};
 
 use crate::generic_resources::GenericResources;
 use crate::object::{FileRef, NetworkRef};
@@ -253,7 +253,7 @@ pub struct ContainerSpec {
     /// What a mount of the engine's socket provides. It comes from [`DOCKER_SOCKET_LABEL`].
     pub docker_socket: DockerSocket,
     /// If set, at most one task runs in each slot. The task stops itself after this long without
-    /// contact with the leader. It comes from a service label.
+    /// contact with the leader. It comes from a service label, or from a volume on a server.
     pub stop_after_disconnect: Option<Duration>,
     /// If set, Swarm stores this spec but cannot run it. The executor rejects every task with this
     /// reason, and the other fields may be incomplete.

@@ -8,13 +8,14 @@ use super::canonical::items_mut;
 use super::devices::{DEVICES_LABEL, GPUS_LABEL, PRIVILEGED_LABEL, SHM_SIZE_LABEL};
 use super::edit::edit;
 use super::json_cursor::quoted;
-use super::storage::UNBOUND_LABEL;
-use super::{DISPOSABLE_LABEL, DOCKER_SOCKET_LABEL, SHARED_LABEL, ServiceSpec, SpecError};
+use super::storage::{ANONYMOUS_VOLUMES_LABEL, UNBOUND_LABEL};
+use super::{DOCKER_SOCKET_LABEL, SHARED_LABEL, STATELESS_LABEL, ServiceSpec, SpecError};
 use crate::ids::PublicId;
 use crate::image::ImageRef;
 use crate::limits::MAX_RUN_TIMEOUT;
 use crate::task::Slot;
 use crate::units::Nanos;
+use crate::volume_names::directory_volume;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -26,12 +27,12 @@ pub const ONE_OFF_SLOT: Slot = Slot::Replica(1);
 /// describe how the service is reached, scheduled or updated.
 const INHERITED_LABELS: [&str; 7] = [
     DEVICES_LABEL,
-    DISPOSABLE_LABEL,
     DOCKER_SOCKET_LABEL,
     GPUS_LABEL,
     PRIVILEGED_LABEL,
     SHARED_LABEL,
     SHM_SIZE_LABEL,
+    STATELESS_LABEL,
 ];
 
 /// How a one-off task differs from the tasks of its service.
@@ -53,7 +54,8 @@ pub struct OneOff {
     pub tty: bool,
     /// True to keep standard input open.
     pub open_stdin: bool,
-    /// True to mount none of the service's volumes. Bind mounts and tmpfs mounts stay.
+    /// True to mount none of the service's volumes, and no host directory with its data. Other
+    /// bind mounts and tmpfs mounts stay.
     pub without_volumes: bool,
 }
 
@@ -66,6 +68,9 @@ impl OneOff {
             make_unreachable(spec);
 
             spec["Labels"] = job_labels(owner);
+            if self.uses_anonymous_volumes_of(owner) {
+                spec["Labels"][ANONYMOUS_VOLUMES_LABEL] = json!("true");
+            }
 
             let container = &mut spec["TaskTemplate"]["ContainerSpec"];
             self.edit_process(container, owner);
@@ -97,6 +102,17 @@ impl OneOff {
 
         let own = ImageRef::parse(&owner.task.container.image);
         ImageRef::parse(image).registry() == own.registry()
+    }
+
+    fn uses_anonymous_volumes_of(&self, owner: &ServiceSpec) -> bool {
+        if self.without_volumes || !owner.keeps_anonymous_volumes() {
+            return false;
+        }
+
+        // Another program declares other volumes.
+        let own = ImageRef::parse(&owner.task.container.image);
+        let image = self.image.as_deref().map(ImageRef::parse);
+        image.is_none_or(|image| image.name == own.name)
     }
 
     fn edit_process(&self, container: &mut Value, owner: &ServiceSpec) {
@@ -135,7 +151,7 @@ impl OneOff {
         if self.without_volumes
             && let Some(Value::Array(mounts)) = container.get_mut("Mounts")
         {
-            mounts.retain(|mount| mount["Type"] != "volume");
+            mounts.retain(|mount| !holds_data(mount));
         }
 
         // The job has another id, which would select another volume.
@@ -148,6 +164,13 @@ impl OneOff {
             }
         }
     }
+}
+
+/// Returns true for the JSON of a volume, or of a host directory that the task writes to.
+fn holds_data(mount: &Value) -> bool {
+    let source = mount["Source"].as_str().unwrap_or_default();
+    let is_written_directory = mount["ReadOnly"] != true && directory_volume(source).is_some();
+    mount["Type"] == "volume" || is_written_directory
 }
 
 /// Makes the spec that of one task, which runs once.

@@ -22,6 +22,7 @@ use super::version::Feature;
 use crate::ids::NodeId;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::record::{Key, Record, Stamp, Value};
+use crate::volume::DERIVED_VOLUMES_SINCE;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// An encoded key.
@@ -144,21 +145,27 @@ macro_rules! record_kinds {
 
             /// Encodes the value with all the fields that this build knows.
             pub fn to_raw(&self) -> RawValue {
-                match self {
+                let mut raw = match self {
                     $(Value::$name(value) => RawValue {
                         version: $version,
                         bytes: codec::encode_nested(value),
                     },)+
                     Value::Unknown(raw) => raw.as_ref().clone(),
+                };
+
+                if let Some(appended) = self.appended_fields() {
+                    raw.append(&appended);
                 }
+                raw
             }
 
             /// Returns the number of bytes in the encoded fields.
             pub fn encoded_len(&self) -> usize {
-                match self {
+                let length = match self {
                     $(Value::$name(value) => codec::nested_len(value),)+
                     Value::Unknown(raw) => raw.bytes.len(),
-                }
+                };
+                length + self.appended_fields().map_or(0, |appended| appended.bytes.len())
             }
 
             /// Decodes a value, and returns it with the fields that a later version has appended.
@@ -171,7 +178,12 @@ macro_rules! record_kinds {
                     $(Key::$name { .. } => read_known_fields(&raw, $version, Value::$name),)+
                     Key::Unknown(_) => None,
                 };
-                decoded.unwrap_or_else(|| (Value::Unknown(Box::new(raw)), None))
+                let Some((mut value, extension)) = decoded else {
+                    return (Value::Unknown(Box::new(raw)), None);
+                };
+
+                let extension = extension.and_then(|raw| value.read_appended_fields(raw));
+                (value, extension)
             }
         }
     };
@@ -233,6 +245,52 @@ record_kinds! {
     152 => Attachments(node), version 1, Feature::BASE;
     153 => DiskPressure(node), version 1, Feature::BASE;
     200 => AccessAudit(id), version 1, Feature::BASE;
+}
+
+impl Value {
+    /// Encodes the fields that follow those of the row's version. A value that does not use them
+    /// keeps the encoding of that version.
+    fn appended_fields(&self) -> Option<RawValue> {
+        match self {
+            Value::TaskStatus(status) if !status.anonymous_volumes.is_empty() => Some(RawValue {
+                version: DERIVED_VOLUMES_SINCE,
+                bytes: codec::encode_nested(&status.anonymous_volumes),
+            }),
+            _ => None,
+        }
+    }
+
+    /// Reads the [`Self::appended_fields`] from the start of `extension`, and returns the rest.
+    fn read_appended_fields(&mut self, extension: Box<RawValue>) -> Option<Box<RawValue>> {
+        let Value::TaskStatus(status) = self else {
+            return Some(extension);
+        };
+        let Ok((paths, rest)) = codec::decode_headerless::<Vec<String>>(&extension.bytes) else {
+            return Some(extension);
+        };
+
+        // An empty list is not encoded again, so its bytes must stay in the extension.
+        if paths.is_empty() {
+            return Some(extension);
+        }
+        status.anonymous_volumes = paths;
+
+        if extension.version == DERIVED_VOLUMES_SINCE && rest.is_empty() {
+            return None;
+        }
+        Some(Box::new(RawValue {
+            version: extension.version,
+            bytes: rest.to_vec(),
+        }))
+    }
+}
+
+impl RawValue {
+    /// Adds the fields of a later version.
+    fn append(&mut self, later: &RawValue) {
+        self.version = later.version;
+        self.bytes.extend(&later.bytes);
+    }
 }
 
 impl Writer {
@@ -336,8 +394,7 @@ impl Record {
 
         // The extension follows all the fields that this build can read.
         if let Some(extension) = &self.extension {
-            raw.version = extension.version;
-            raw.bytes.extend(&extension.bytes);
+            raw.append(extension);
         }
 
         Some(raw)
@@ -384,6 +441,33 @@ mod tests {
     use super::*;
     use crate::record::{Hlc, Term};
     use proptest::prelude::*;
+
+    #[test]
+    fn status_has_version_2_only_with_anonymous_volumes() {
+        let task = crate::ids::TaskId::from_u128(1);
+        let key = Key::TaskStatus(task);
+        let mut status =
+            crate::task::TaskStatus::new(task, NodeId::from_u128(2), Default::default());
+        let first = Value::TaskStatus(status.clone()).to_raw();
+        assert_eq!(first.version, 1);
+
+        status.anonymous_volumes = vec!["/d".to_owned()];
+        let value = Value::TaskStatus(status);
+        let second = value.to_raw();
+        assert_eq!(second.version, 2);
+        assert_eq!(second.bytes, [&first.bytes[..], b"\x01\x02/d"].concat());
+        assert_eq!(second.bytes.len(), value.encoded_len());
+        assert_eq!(Value::from_raw(&key, second.clone()), (value.clone(), None));
+
+        // The fields of a later version follow.
+        let later = RawValue {
+            version: 3,
+            bytes: vec![7],
+        };
+        let mut third = second;
+        third.append(&later);
+        assert_eq!(Value::from_raw(&key, third), (value, Some(Box::new(later))));
+    }
 
     fn encode(kind: u8, key: &[u8], version: u16, value: &[u8]) -> Vec<u8> {
         codec::encode(&Envelope {

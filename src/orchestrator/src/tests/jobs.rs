@@ -281,7 +281,7 @@ proptest! {
 
 /// Regression: slots that started after the first batch were placed without their history.
 #[test]
-fn rerun_keeps_every_slot_on_the_node_with_its_data() {
+fn all_slots_and_runs_of_a_job_use_the_node_with_its_data() {
     let spec = |tag: &str| {
         let container = json!({"Image": format!("job:{tag}"), "Mounts": [{"Type": "bind", "Source": "/d", "Target": "/d"}]});
         let mode = json!({"ReplicatedJob": {"MaxConcurrent": 1, "TotalCompletions": 4}});
@@ -291,20 +291,11 @@ fn rerun_keeps_every_slot_on_the_node_with_its_data() {
         )
         .unwrap()
     };
-    let nodes = |h: &Harness| {
-        h.completed_tasks()
-            .iter()
-            .map(|t| (t.slot, t.node))
-            .collect::<BTreeMap<_, _>>()
-    };
     let mut harness = Harness::job(3, spec("1"));
-    harness.run_until("the first slots", |h| h.completed_slots().len() == 2);
-    let used = harness.completed_tasks()[0].node.unwrap();
-    harness.node(used).spec.availability = Availability::Pause;
     harness.run_until("the first run", |h| h.completed_slots().len() == 4);
-    harness.node(used).spec.availability = Availability::Active;
-    let before = nodes(&harness);
     harness.deploy_spec(spec("2"));
     harness.run_until("the second run", |h| h.completed_slots().len() == 4);
-    assert_eq!(nodes(&harness), before);
+
+    let node = harness.placement.volumes["host-directory.d"].node;
+    assert!(harness.tasks.values().all(|task| task.node == Some(node)));
 }

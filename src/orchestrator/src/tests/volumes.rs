@@ -2,7 +2,7 @@
 
 use super::*;
 use peer_model::limits::RESTART_GRACE;
-use peer_model::node::EngineState;
+use peer_model::spec::{Order, SHARED_LABEL, STATELESS_LABEL};
 use peer_model::volume::{HoldPurpose, VolumeHold};
 
 /// Returns a running single-replica service with the volume `data`, and its node.
@@ -267,17 +267,80 @@ fn replicas_with_shared_volume_name_prefer_their_nodes() {
 }
 
 #[test]
-fn task_with_local_data_outlasts_short_engine_restart() {
-    let mut harness = Harness::with_spec(4, spec_with(2, with_volume("cache", "1"), json!({})));
+fn replica_with_unbound_data_waits_for_its_node_until_it_is_stateless() {
+    let spec = spec_with(2, with_volume("cache", "1"), json!({}));
+    let mut harness = Harness::with_spec(4, spec.clone());
     harness.run_ticks(20);
     let task = harness.serving()[0].clone();
-    harness.node(task.node.unwrap()).description.engine =
-        EngineState::Unreachable("refused".into());
-    harness.run_for(RESTART_GRACE - TICK * 2);
+    let node = task.node.unwrap();
+
+    harness.node(node).spec.availability = Availability::Drain;
+    harness.run_ticks(50);
+    let message = waiting_message(&harness);
+    assert!(message.contains("peer.stateless=true"), "{message}");
+
+    harness.node(node).liveness = Liveness::Down;
+    harness.run_for(RESTART_GRACE * 2);
     assert_eq!(harness.tasks[&task.id].desired, DesiredState::Running);
-    harness.status.get_mut(&task.id).unwrap().phase = TaskPhase::Failed;
-    harness.run_ticks(4);
-    assert_eq!(harness.tasks[&task.id].desired, DesiredState::Shutdown);
+    assert_eq!(harness.serving().len(), 1);
+
+    harness.deploy_spec(with_label(spec, STATELESS_LABEL));
+    harness.run_until("a task elsewhere", |h| h.serving().len() == 2);
+}
+
+fn with_label(mut spec: ServiceSpec, label: &str) -> ServiceSpec {
+    spec.labels.insert(label.to_owned(), "true".to_owned());
+    spec
+}
+
+#[test]
+fn replicas_that_share_a_volume_run_on_its_node_and_may_start_first() {
+    let sharing = |tag| {
+        let mut spec = spec_with(3, with_volume("data", tag), json!({}));
+        spec.update.order = Some(Order::StartFirst);
+        with_label(spec, SHARED_LABEL)
+    };
+    let mut harness = Harness::with_spec(3, sharing("1"));
+    harness.run_until("all replicas", |h| h.serving().len() == 3);
+
+    let revision = harness.deploy_spec(sharing("2"));
+    harness.run_until("the update", |h| {
+        assert!(h.serving().len() >= 3);
+        h.serving_count(revision) == 3
+    });
+
+    let node = harness.placement.volumes["data"].node;
+    assert!(harness.serving().iter().all(|task| task.node == Some(node)));
+}
+
+#[test]
+fn replicas_that_already_run_on_their_own_copies_stay_when_they_get_a_claim() {
+    let spec = spec_with(3, with_volume("data", "1"), json!({}));
+    let mut harness = Harness::with_spec(3, spec.clone());
+    harness.run_ticks(20);
+
+    harness.deploy_spec(with_label(spec, SHARED_LABEL));
+    harness.run_ticks(100);
+    assert_eq!(
+        (harness.distribution(), harness.tasks.len()),
+        (vec![1, 1, 1], 3)
+    );
+}
+
+#[test]
+fn volume_that_a_task_reports_is_bound_and_keeps_the_task_on_its_node() {
+    let mut harness = Harness::with_spec(3, spec_with(1, json!({}), json!({})));
+    harness.run_ticks(20);
+    let task = harness.serving()[0].clone();
+    harness.status.get_mut(&task.id).unwrap().anonymous_volumes = vec!["/d".into()];
+    harness.run_ticks(5);
+
+    let binding = &harness.placement.volumes["web.anonymous.d"];
+    assert_eq!(Some(binding.node), task.node);
+
+    harness.node(task.node.unwrap()).liveness = Liveness::Down;
+    harness.run_for(RESTART_GRACE * 2);
+    assert_eq!(harness.tasks.len(), 1);
 }
 
 #[test]

@@ -13,7 +13,7 @@ use super::guard::Losses;
 use super::hold::{Holds, check_interruptible};
 use super::placement::{PlannedTask, check_node, group, rank_nodes, services_of_all};
 use super::protocol::{Endpoint, IDLE_TIMEOUT, Message, Request, WriteRequest, unexpected_message};
-use super::server::{check_readable, check_replaceable};
+use super::server::{check_readable, check_replaceable, needs_staging};
 use super::space::{NewCopy, SpacePlan};
 use crate::agent_handle::{ACTOR, current_actor};
 use crate::{Api, ApiError, Snapshot};
@@ -27,7 +27,8 @@ use peer_engine::volumes::{
 };
 use peer_model::ids::NodeId;
 use peer_model::trust::Role;
-use peer_model::volume::{DataLoss, HoldPurpose};
+use peer_model::volume::{DataLoss, HoldPurpose, UNSELECTED_NODE};
+use peer_model::volume_names::directory_of;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::io;
@@ -125,7 +126,11 @@ pub async fn list(api: &Api, node: &Endpoint) -> Result<Vec<LocalVolume>, Volume
     query(api, node, Request::List).await
 }
 
-async fn find(api: &Api, node: &Endpoint, name: &str) -> Result<Option<LocalVolume>, VolumeError> {
+pub(super) async fn find(
+    api: &Api,
+    node: &Endpoint,
+    name: &str,
+) -> Result<Option<LocalVolume>, VolumeError> {
     let mut found = query(api, node, Request::Find(name.to_owned())).await?;
     Ok(found.pop())
 }
@@ -286,6 +291,11 @@ impl<'a> MovePlanner<'a> {
             return Ok(PreCopyPlan::Impossible(reason));
         }
 
+        if copies.iter().any(|copy| directory_of(&copy.name).is_some()) {
+            let reason = "the task has a host directory".to_owned();
+            return Ok(PreCopyPlan::Impossible(reason));
+        }
+
         let mut nodes = Vec::new();
         for copy in copies {
             if let Source::Node(source) = &copy.source {
@@ -327,10 +337,11 @@ impl<'a> MovePlanner<'a> {
             let Source::Node(source) = source else {
                 continue;
             };
+            let existing = find(api, destination, name).await?;
             new_copies.push(NewCopy {
                 name,
                 bytes: self.space.size_of(api, source, name).await?,
-                is_staged: is_to_worker && find(api, destination, name).await?.is_some(),
+                is_staged: existing.is_some_and(|volume| needs_staging(&volume, !is_to_worker)),
             });
         }
 
@@ -472,7 +483,8 @@ impl Transfer {
             });
         }
 
-        let node = node.or(bound_to).unwrap_or(snapshot.cluster.node);
+        let selected = bound_to.filter(|node| *node != UNSELECTED_NODE);
+        let node = node.or(selected).unwrap_or(snapshot.cluster.node);
         if snapshot.node(node).is_none()
             && let Some(view) = view
         {
@@ -513,7 +525,9 @@ impl Transfer {
             new_copies.push(NewCopy {
                 name,
                 bytes,
-                is_staged: existing.is_some(),
+                is_staged: existing
+                    .as_ref()
+                    .is_some_and(|volume| needs_staging(volume, false)),
             });
             copies.push(PlannedCopy {
                 name: name.to_owned(),

@@ -47,7 +47,7 @@ pub fn ineffective_backup_labels(spec: &ServiceSpec, store: &Store) -> Option<Co
     let kind = ConditionKind::BackupMisconfigured;
     let subject = Subject::service(&spec.name);
 
-    if spec.claim_count() == 0 {
+    if !spec.binds_volumes() && !spec.follows_binding(store) {
         return Some(Condition::error(
             kind,
             subject,

@@ -59,7 +59,6 @@ impl Query<'_> {
         subnets::collect(self, &mut conditions);
         cluster::held_addresses(self, &mut conditions);
         volumes::collect(self, &mut conditions);
-        volumes::data_left_behind(self, &mut conditions);
         backups::collect(self, &mut conditions);
         services::collect(self, &mut conditions);
         runs::collect(self, &mut conditions);

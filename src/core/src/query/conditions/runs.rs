@@ -61,7 +61,7 @@ pub fn volume_borrower<'a>(query: &Query<'a>, service: &Service) -> Option<&'a s
             continue;
         };
 
-        let volumes = spec.exclusive_volumes(service.public_id(), ONE_OFF_SLOT);
+        let volumes = spec.exclusive_volumes(service.public_id(), ONE_OFF_SLOT, store);
         if runs.job != service.id && !volumes.is_empty() {
             return store.service(runs.job).map(|job| job.name.as_str());
         }

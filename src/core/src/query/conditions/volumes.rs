@@ -5,12 +5,12 @@ use crate::cluster::{ClusterState, StoreExt};
 use crate::query::Query;
 use crate::query::view::VolumeView;
 use peer_api_types::{Condition, ConditionKind, Subject};
-use peer_model::ids::{NodeId, ServiceId};
+use peer_model::ids::ServiceId;
 use peer_model::node::Availability;
-use peer_model::spec::{SHARED_LABEL, STATELESS_LABEL, ServiceSpec};
-use peer_model::task::Task;
-use peer_model::volume::{HoldPurpose, drain_advice, recovery_advice};
-use peer_store::Store;
+use peer_model::spec::{SHARED_LABEL, ServiceSpec};
+use peer_model::volume::{
+    HoldPurpose, UNSELECTED_CAUSE, UNSELECTED_NODE, drain_advice, recovery_advice, selection_advice,
+};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -90,67 +90,22 @@ fn second_instance(query: &Query<'_>, view: &VolumeView) -> Option<Condition> {
     None
 }
 
-/// Adds a warning for each service that has a task away from its predecessor's unbound data.
-///
-/// Such a task moves as it does on Swarm, because a bind mount may be on shared storage.
-pub fn data_left_behind(query: &Query<'_>, conditions: &mut Vec<Condition>) {
-    let ClusterState { store, specs, .. } = query.cluster;
-
-    for service in store.listed_services() {
-        // The operator has chosen the node of a pinned service.
-        let spec = specs.get(store.effective_revision(service));
-        let spec = spec.filter(|spec| !spec.is_pinned());
-        let Some(source) = spec.and_then(|spec| spec.unbound_data()) else {
-            continue;
-        };
-
-        for task in store.tasks_of(service.id) {
-            let Some(node) = task.node.filter(|_| task.desired.is_live()) else {
-                continue;
-            };
-            let Some(previous) = previous_node(task, store).filter(|other| *other != node) else {
-                continue;
-            };
-
-            let previous = store.hostname(previous);
-            conditions.push(Condition::warning(
-                ConditionKind::DataLeftBehind,
-                Subject::service(&service.name),
-                format!(
-                    "a task has moved to {}, but the data in {source} has stayed on {previous}",
-                    store.hostname(node)
-                ),
-                format!(
-                    "if it needs that data, pin it with the constraint node.hostname=={previous}; \
-                     otherwise run `peer service update --label-add {STATELESS_LABEL}=true {}`",
-                    service.name
-                ),
-            ));
-            break;
-        }
-    }
-}
-
-/// Returns the node of the latest task before `task` in its slot that has had a container.
-fn previous_node(task: &Task, store: &Store) -> Option<NodeId> {
-    let has_run = |other: &Task| {
-        let status = store.status_of(other);
-        status.is_some_and(|status| status.container_id.is_some())
-    };
-
-    store
-        .tasks_in(task.service, task.slot)
-        .filter(|other| other.created < task.created && has_run(other))
-        .max_by_key(|other| other.created)?
-        .node
-}
-
 /// Reports a volume whose node cannot run the volume's task.
 fn unavailability(query: &Query<'_>, view: &VolumeView) -> Option<Condition> {
     let name = &view.binding.name;
     let node = view.binding.node;
     let hostname = &view.hostname;
     let kind = ConditionKind::VolumeUnavailable;
+
+    if node == UNSELECTED_NODE {
+        let cause = format!("a task needs it, but {UNSELECTED_CAUSE}");
+        return Some(Condition::error(
+            kind,
+            Subject::volume(name),
+            cause,
+            selection_advice(name),
+        ));
+    }
 
     let (state, fix) = if !query.cluster.is_member(node) {
         ("was removed", advice_after_removal(query, view))

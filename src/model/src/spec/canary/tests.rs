@@ -106,9 +106,6 @@ fn invalid_label_is_refused() {
 
 #[test]
 fn service_that_cannot_run_twice_is_refused() {
-    let volume = json!({ "ContainerSpec": { "Image": "db", "Mounts": [{ "Type": "volume", "Source": "data", "Target": "/d" }] } });
-    let mut read_only = volume.clone();
-    read_only["ContainerSpec"]["Mounts"][0]["ReadOnly"] = json!(true);
     for (field, value, expected) in [
         ("Mode", json!({ "Global": {} }), "is global"),
         ("Mode", json!({ "ReplicatedJob": {} }), "is a job"),
@@ -117,8 +114,6 @@ fn service_that_cannot_run_twice_is_refused() {
             json!({ "peer.canary": "10", "peer.stop-after-disconnect": "30s" }),
             "at most once",
         ),
-        ("TaskTemplate", volume, "writes to a volume"),
-        ("TaskTemplate", read_only, "reads a volume"),
         (
             "EndpointSpec",
             json!({ "Ports": [{ "TargetPort": 80, "PublishMode": "host" }] }),

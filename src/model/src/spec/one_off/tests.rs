@@ -68,6 +68,7 @@ fn other_image_gets_neither_entrypoint_nor_credentials_of_owner() {
 
 #[test]
 fn job_binds_same_volumes_as_first_replica() {
+    let unbound = std::collections::BTreeSet::new();
     for (replicas, volume, count) in [
         (1, "data", 1),
         (3, "data", 0),
@@ -76,12 +77,27 @@ fn job_binds_same_volumes_as_first_replica() {
     ] {
         let owner = owner(replicas, volume);
         let owner_spec = parse(&owner.to_string()).unwrap();
-        let expected = owner_spec.exclusive_volumes(OWNER, Slot::Replica(1));
+        let expected = owner_spec.exclusive_volumes(OWNER, Slot::Replica(1), &unbound);
         assert_eq!(expected.len(), count, "{replicas} with {volume}");
 
         let job = derive(&OneOff::default(), &owner);
-        assert_eq!(job.exclusive_volumes(JOB, ONE_OFF_SLOT), expected);
+        assert_eq!(job.exclusive_volumes(JOB, ONE_OFF_SLOT, &unbound), expected);
     }
+}
+
+#[test]
+fn job_has_anonymous_volumes_of_owner_unless_it_runs_another_program() {
+    let other_image = OneOff {
+        image: Some("tool".into()),
+        ..OneOff::default()
+    };
+    let keeps =
+        |one_off, replicas| derive(one_off, &owner(replicas, "data")).keeps_anonymous_volumes();
+
+    let same_image = OneOff::default();
+    assert!(keeps(&same_image, 1));
+    assert!(!keeps(&same_image, 2));
+    assert!(!keeps(&other_image, 1));
 }
 
 #[test]

@@ -1170,28 +1170,13 @@ fn extra_replica_is_tolerated_only_by_stateless_services() {
 }
 
 #[test]
-fn settings_that_a_schedule_or_a_backup_leaves_out_cause_warnings() {
-    let warnings_of = |labels: serde_json::Value, mode: serde_json::Value| {
-        let mounts = json!([
-            {"Type": "volume", "Source": "data", "Target": "/data"},
-            {"Type": "bind", "Source": "/srv/media", "Target": "/media"},
-        ]);
-        let container = json!({"Image": "a", "Env": ["TZ=Asia/Tokyo"], "Mounts": mounts});
-        let spec = json!({
-            "Name": "a", "Labels": labels, "Mode": mode,
-            "TaskTemplate": {"ContainerSpec": container},
-        });
+fn time_zone_that_a_schedule_ignores_causes_a_warning() {
+    let spec = json!({
+        "Name": "a", "Labels": {"peer.schedule": "@daily"}, "Mode": {"ReplicatedJob": {}},
+        "TaskTemplate": {"ContainerSpec": {"Image": "a", "Env": ["TZ=Asia/Tokyo"]}},
+    });
 
-        let (_, warnings) = super::parse_with_warnings(&spec.to_string()).unwrap();
-        format!("{warnings:?}")
-    };
-
-    let backup = warnings_of(json!({"peer.backup.repo": "a"}), json!({"Replicated": {}}));
-    assert!(backup.contains("bind mount at /media"), "{backup}");
-
-    let job = warnings_of(
-        json!({"peer.schedule": "@daily"}),
-        json!({"ReplicatedJob": {}}),
-    );
-    assert!(job.contains("the schedule is in UTC"), "{job}");
+    let (_, warnings) = super::parse_with_warnings(&spec.to_string()).unwrap();
+    let warnings = format!("{warnings:?}");
+    assert!(warnings.contains("the schedule is in UTC"), "{warnings}");
 }

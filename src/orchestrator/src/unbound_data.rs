@@ -1,0 +1,200 @@
+//! Data that shares its name with data on another node, so that one binding cannot describe it.
+//!
+//! Services whose constraints keep them apart can mount the same host path. A stored service can
+//! also have replicas that write to one name on several nodes, although the leader refuses a change
+//! that introduces this. Each such slot stays on the node where it last ran.
+//!
+//! A binding lists a service as *separate* if the service has other data under its name.
+//! [`crate::volumes`] defines *claim* and *binding*.
+//!
+//! Invariant: a new binding stops no task that has already written to its own copy.
+
+use super::{ServiceReconciler, TaskFilter};
+use peer_model::ids::{NodeId, ServiceId};
+use peer_model::spec::{Mode, ServiceSpec, VolumeClaim};
+use peer_model::task::{Slot, Task};
+use peer_model::volume::VolumeBinding;
+use peer_scheduler::are_kept_apart;
+use std::collections::BTreeSet;
+
+/// The place of a slot's data that has no binding.
+pub(super) struct UnboundData {
+    /// A volume's name or a host path.
+    pub source: String,
+    /// The member on which the slot last ran.
+    pub node: NodeId,
+}
+
+impl ServiceReconciler<'_> {
+    /// Returns whether a container of the task may have written data.
+    pub(super) fn has_run(&self, task: &Task) -> bool {
+        let status = self.input.records.status(task);
+        status.is_some_and(|status| status.has_run())
+    }
+
+    /// Returns the unbound data that the task needs, if an earlier task of its slot has left some.
+    pub(super) fn unbound_data_of(&self, task: &Task) -> Option<UnboundData> {
+        let spec = self.specs.get(&self.target_revision())?;
+        if !matches!(spec.mode, Mode::Replicated(_)) || !spec.has_local_data() {
+            return None;
+        }
+
+        let source = match spec.unbound_data() {
+            Some(source) => source.to_owned(),
+            None => self.separate_volume(task)?,
+        };
+
+        let history = self.tasks.in_slot(task.slot);
+        let last = history
+            .filter(|other| self.has_run(other))
+            .max_by_key(|other| (other.desired.is_live(), other.created))?;
+        let node = last.node.filter(|node| self.is_member(*node))?;
+        Some(UnboundData { source, node })
+    }
+
+    /// Returns a volume that the task writes to, and whose binding does not apply to its service.
+    fn separate_volume(&self, task: &Task) -> Option<String> {
+        let claims = self.claims(task);
+        let mut volumes = self.slot_volumes(task).into_iter();
+        let separate = volumes.find(|volume| volume.binds() && !claims.contains(volume))?;
+        Some(separate.name)
+    }
+
+    /// Returns whether the task's service must become separate. `task` is not on the node of
+    /// `binding`.
+    pub(super) fn is_separate(
+        &self,
+        task: &Task,
+        claim: &VolumeClaim,
+        binding: &VolumeBinding,
+    ) -> bool {
+        // A reader has written nothing, so its next task follows the binding.
+        let has_written = claim.binds() && self.runs_on_own_copy(task, claim, binding);
+        has_written || self.is_kept_from(task, binding)
+    }
+
+    /// Returns whether a task that is not on the node of `binding` may keep running there.
+    pub(super) fn runs_on_own_copy(
+        &self,
+        task: &Task,
+        claim: &VolumeClaim,
+        binding: &VolumeBinding,
+    ) -> bool {
+        if !self.has_run(task) || task.node.is_none_or(|node| self.is_down(node)) {
+            return false;
+        }
+
+        // No binding has placed replicas that run on several nodes. A reader has only come before
+        // the first writer, though, if the volume is still unused.
+        let is_unaffected = !binding.is_unused && self.is_spread(claim);
+        is_unaffected || self.is_kept_from(task, binding)
+    }
+
+    /// Returns whether the replicas that have this claim in common run on several nodes.
+    pub(super) fn is_spread(&self, claim: &VolumeClaim) -> bool {
+        let spec = self.specs.get(&self.target_revision());
+        let has_replicas = spec.is_some_and(|spec| matches!(spec.mode, Mode::Replicated(2..)));
+        if claim.is_exclusive() || !has_replicas {
+            return false;
+        }
+
+        let mut nodes = self
+            .input
+            .records
+            .tasks(TaskFilter::Service(self.service.id))
+            .filter(|task| task.desired.is_live() && self.has_run(task))
+            .filter_map(|task| task.node)
+            .filter(|node| !self.is_down(*node));
+        let first = nodes.next();
+        nodes.any(|node| Some(node) != first)
+    }
+
+    /// Returns the services that have a live task which has run on `volume` on another node than
+    /// `node`. This visits all services, so it is only for a volume that was used before its binding.
+    pub(super) fn services_with_other_copy(
+        &self,
+        volume: &str,
+        node: NodeId,
+    ) -> BTreeSet<ServiceId> {
+        let records = self.input.records;
+        let mut services = BTreeSet::new();
+
+        for service in records.services() {
+            let Some(spec) = self.specs.get(&service.current) else {
+                continue;
+            };
+            if spec.task.container.mounts.is_empty() {
+                continue;
+            }
+
+            for task in records.tasks(TaskFilter::Service(service.id)) {
+                let is_elsewhere = task.node.is_some_and(|other| {
+                    other != node && !self.is_down(other) && !self.is_drained(other)
+                });
+                if !is_elsewhere || !task.desired.is_live() || !self.has_run(task) {
+                    continue;
+                }
+
+                let claims = spec.volume_claims(spec, service.public_id(), task.slot);
+                if claims.iter().any(|claim| claim.name == volume) {
+                    services.insert(service.id);
+                }
+            }
+        }
+
+        services
+    }
+
+    /// Returns whether the data of `binding` is that of another service, which `task` cannot meet.
+    fn is_kept_from(&self, task: &Task, binding: &VolumeBinding) -> bool {
+        // A slot that has used the data waits for its move.
+        let mut history = self.tasks.in_slot(task.slot);
+        if history.any(|other| other.node == Some(binding.node)) {
+            return false;
+        }
+
+        // A constraint that no node satisfies may be a mistake.
+        let Some(spec) = self.specs.get(&task.revision) else {
+            return false;
+        };
+        if !self.nodes.values().any(|node| node.satisfies_all(spec)) {
+            return false;
+        }
+
+        self.writers_of(binding, task.slot)
+            .into_iter()
+            .any(|writer| are_kept_apart(spec, writer, self.nodes))
+    }
+
+    /// Returns the services that may run on a volume's node, and write to the volume in `slot`.
+    fn writers_of(&self, binding: &VolumeBinding, slot: Slot) -> Vec<&ServiceSpec> {
+        let mut writers = Vec::new();
+        let Some(node) = self.nodes.get(&binding.node) else {
+            return writers;
+        };
+
+        for service in self.input.records.services() {
+            // The job of a past hook or command has the constraints that its owner had then.
+            if service.owner.is_some() {
+                continue;
+            }
+
+            let Some(spec) = self.specs.get(&service.current) else {
+                continue;
+            };
+            if spec.task.container.mounts.is_empty() || !node.satisfies_all(spec) {
+                continue;
+            }
+
+            let claims = spec.volume_claims(spec, service.public_id(), slot);
+            if claims
+                .iter()
+                .any(|claim| claim.binds() && claim.name == binding.name)
+            {
+                writers.push(spec.as_ref());
+            }
+        }
+
+        writers
+    }
+}
