@@ -16,8 +16,8 @@ from typing import Callable, Optional
 from selection import matches
 from shell import ROOT, is_root, output, run, succeeds, target_dir
 
-# The commit of 1.0.0-rc.2, which froze the formats. `long/lab-upgrade` starts from its binary.
-OLD_RELEASE_COMMIT = "3af5911d5b62e2b0d04094b9524bb209753f5626"
+# The commit of format version 1. The tests of upgrades start from its binary.
+OLD_RELEASE_COMMIT = "ad6cbcdbeba1f1f304dcd9a36f1a7217b9adf192"
 AXE_VERSION = "4.14.1"
 # The name of the archive that tests/docker-sdk/source.txt pins.
 SDK_SOURCE = "docker-7.0.0"
@@ -317,6 +317,7 @@ def old_release_binary():
 
 def build_old_release():
     program = old_release_binary()
+    os.environ["PEER_TEST_OLD_RELEASE"] = str(program)
     if program.exists():
         return
 
@@ -542,7 +543,7 @@ NEEDS = [
     ),
     Need(
         "the old release",
-        tests=["long/lab-upgrade"],
+        tests=["long/lab-upgrade", "long/volumes::kinds::upgrade_*"],
         programs={"git": "git"},
         set_up=build_old_release,
     ),

@@ -72,6 +72,7 @@ SUITES = [
             "mesh::no_avoidable_failure_when_replicas_exit_immediately",
             "network::one_node_runs_200_networks",
             "runs::hook_*",
+            "volumes::kinds::upgrade_*",
             "runs::schedule_*",
             "examples::prometheus_discovers_same_targets_as_on_swarm",
         ),

@@ -153,7 +153,9 @@ impl Lab {
 
         let mut command = self.marked_command("ip");
         command
-            .args(["netns", "exec", &namespace(node), "setsid"])
+            .args(["netns", "exec", &namespace(node)])
+            .args(["sh", "-c", r#"mount --bind "$0" /srv && exec setsid "$@""#])
+            .arg(self.host_directory(node))
             .arg(peer)
             .arg("start");
         command

@@ -86,10 +86,17 @@ impl Lab {
         Ok(command)
     }
 
+    /// Returns the directory that the node's engine and agent have as `/srv`. All other paths are
+    /// the same on every node.
+    pub fn host_directory(&self, node: usize) -> PathBuf {
+        self.node_dir(node).join("srv")
+    }
+
     /// Returns the start script, which applies this module's workarounds and runs dockerd.
     fn engine_script(&self, node: usize) -> String {
         let node_dir = self.node_dir(node).display().to_string();
         let root = self.config.dir.display();
+        let host_directory = self.host_directory(node).display().to_string();
         let group = cpu_group(node).display().to_string();
         let config_file = self.engine_config_file(node).display().to_string();
 
@@ -104,6 +111,8 @@ impl Lab {
              mkdir -p /run/docker /run/containerd; \
              mount -t tmpfs lab /run/docker; \
              mount -t tmpfs lab /run/containerd; \
+             mkdir -p {host_directory}; \
+             mount --bind {host_directory} /srv; \
              mount -t sysfs sysfs /sys; \
              mount --rbind {root}/cg /sys/fs/cgroup; \
              rm -rf {node_dir}/exec {node_dir}/dockerd.pid {node_dir}/docker.sock; \

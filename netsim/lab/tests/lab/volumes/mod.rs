@@ -1,5 +1,6 @@
 //! Tests of bound volumes and their transfer on real engines.
 
+mod kinds;
 mod pre_copy;
 
 use crate::examples::build_images;
