@@ -604,11 +604,8 @@ impl EventLoop {
     }
 
     fn removes_this_node(&self, request: &Request) -> bool {
-        match request {
-            Request::RemoveNode { id, .. } => *id == self.identity.node(),
-            Request::Leave | Request::Abandon => true,
-            _ => false,
-        }
+        matches!(request, Request::Leave | Request::Abandon)
+            || request.removes_node(self.identity.node())
     }
 
     fn on_request(&mut self, request: Request, options: RequestOptions, pending: PendingRequest) {

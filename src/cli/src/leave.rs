@@ -68,12 +68,22 @@ pub async fn leave(
     } else {
         check_quorum(&status)?;
         check_other_node_is_up(&status)?;
-        drain(id, name, args, client, console).await?;
+        let version = drain(id, name, args, client, console).await?.to_string();
 
-        // Unlike the request above, this one fails if the node has become the last node meanwhile.
-        once.delete(&with_query(&node::node_path(id), &[("force", "1")]))
-            .await
+        // Unlike the request above, this one fails if the node has been reactivated or has become
+        // the last node meanwhile.
+        let query = [("force", "1"), ("version", &version)];
+        once.delete(&with_query(&node::node_path(id), &query)).await
     };
+    if let Err(error) = &removal
+        && error.is(ErrorCode::OutOfSequence)
+    {
+        check_still_drained(id, client).await?;
+
+        let message = format!("{name} has not left the cluster: another client changed the node");
+        return Err(CliError::new(message).hint("to try again: peer leave"));
+    }
+
     let agent_state = match confirm_removal(removal, client, console).await {
         Ok(agent_state) => agent_state,
         Err(error) if skips_drain || error.hint_text().is_some() => return Err(error),
@@ -231,14 +241,15 @@ enum AgentState {
     Running,
 }
 
-/// Drains the node, and waits until its tasks have moved. A failure does not undo the drain.
+/// Drains the node, and waits until its tasks have moved. Returns the node's version from before it
+/// was found empty. A failure does not undo the drain.
 async fn drain(
     id: &str,
     name: &str,
     args: &LeaveArgs,
     client: &Client,
     console: &mut Console,
-) -> Result<(), CliError> {
+) -> Result<u64, CliError> {
     node::update(
         id,
         |spec| {
@@ -257,8 +268,8 @@ async fn drain(
             return Err(CliError::interrupted());
         }
     };
-    if drained {
-        return Ok(());
+    if let Some(version) = drained {
+        return Ok(version);
     }
 
     Err(CliError::new(format!(
@@ -273,21 +284,21 @@ fn drained_hint(name: &str) -> String {
     )
 }
 
-/// Waits until no task runs on the node. Returns false on timeout.
+/// Waits until no task runs on the node. Returns the node's version, or `None` on timeout.
 async fn wait_until_drained(
     id: &str,
     timeout: Option<Nanos>,
     client: &Client,
     console: &mut Console,
-) -> Result<bool, CliError> {
+) -> Result<Option<u64>, CliError> {
     let started = Instant::now();
     let mut last_count = None;
     let mut last_change = started;
     let mut has_explained = false;
 
     loop {
+        let node = check_still_drained(id, client).await?;
         let remaining = count_active_tasks(id, client).await?;
-        check_still_drained(id, client).await?;
 
         if last_count != Some(remaining) {
             let tasks = if remaining == 1 {
@@ -300,7 +311,7 @@ async fn wait_until_drained(
             last_change = Instant::now();
         }
         if remaining == 0 {
-            return Ok(true);
+            return Ok(Some(node.version.index));
         }
 
         if last_change.elapsed() >= STUCK_AFTER {
@@ -312,18 +323,18 @@ async fn wait_until_drained(
         }
 
         if timeout.is_some_and(|timeout| started.elapsed() >= Duration::from_nanos(timeout.0)) {
-            return Ok(false);
+            return Ok(None);
         }
         tokio::time::sleep(progress::POLL_INTERVAL).await;
     }
 }
 
-/// Fails if another client has ended the drain. The tasks would then stay, and the node would leave
-/// unexpectedly whenever it next became empty.
-async fn check_still_drained(id: &str, client: &Client) -> Result<(), CliError> {
+/// Returns the node, or fails if another client has ended the drain. The tasks would then stay, and
+/// the node would leave unexpectedly whenever it next became empty.
+async fn check_still_drained(id: &str, client: &Client) -> Result<Node, CliError> {
     let node: Node = client.get(&node::node_path(id)).await?;
     if node.spec.availability == Availability::Drain {
-        return Ok(());
+        return Ok(node);
     }
 
     let message = format!(
@@ -550,7 +561,7 @@ mod tests {
                         json!([{ "Status": { "State": state } }, { "Status": { "State": "failed" } }]),
                     )
                 }
-                ("DELETE", "/nodes/n1?force=1") => {
+                ("DELETE", "/nodes/n1?force=1&version=3") => {
                     removed = true;
                     // The agent sometimes stops before it can confirm the removal.
                     (503, json!({ "message": "the agent is stopping" }))

@@ -1,6 +1,8 @@
 //! The parts of a [`Request::Batch`].
 
 use crate::io::Request;
+use peer_model::ids::NodeId;
+use peer_model::record::Hlc;
 use peer_model::wire::codec;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
@@ -24,6 +26,34 @@ impl Batch {
         self.0
             .iter()
             .map(|bytes| codec::decode(bytes, bytes.len()).ok())
+    }
+}
+
+impl Request {
+    /// Returns a [`Request::RemoveNode`] that fails unless the node's spec still has this `version`.
+    /// An empty update checks the version, because the released encoding of a removal has none.
+    pub fn remove_unchanged_node(id: NodeId, version: Hlc, force: bool) -> Self {
+        let check = Self::UpdateNode {
+            id,
+            version: Some(version),
+            availability: None,
+            labels: None,
+            name: None,
+            role: None,
+        };
+        Self::Batch(Batch::new(&[check, Self::RemoveNode { id, force }]))
+    }
+
+    /// Returns true if this request, or a part of it, is an operator's removal of `node`.
+    pub fn removes_node(&self, node: NodeId) -> bool {
+        match self {
+            Self::RemoveNode { id, .. } => *id == node,
+            Self::Batch(batch) => {
+                let mut parts = batch.parts().flatten();
+                parts.any(|part| matches!(part, Self::RemoveNode { id, .. } if id == node))
+            }
+            _ => false,
+        }
     }
 }
 

@@ -7,10 +7,11 @@ use crate::response::{self, ApiError, ApiResult, FAILED_PRECONDITION};
 use crate::volumes::VolumeError;
 use crate::{Api, lookup, render};
 use peer_api_types::{NodeRole, StringMap, Warning, WarningCode};
-use peer_core::io::{Request as CoreRequest, RequestError};
+use peer_core::io::{Reply, Request as CoreRequest, RequestError};
 use peer_core::view::NodeView;
 use peer_model::ids::NodeId;
 use peer_model::node::Availability;
+use peer_model::record::Hlc;
 use peer_model::trust::Role;
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -108,20 +109,18 @@ pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     response::updated(receipt)
 }
 
-/// Handles `DELETE /nodes/ID`.
+/// Handles `DELETE /nodes/ID`. With the parameter `version`, it fails if the node has changed.
 pub async fn remove(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     let force = call.query.flag("force");
     let snapshot = api.backend.snapshot(SnapshotScope::VOLUMES).await?;
     let node = lookup::node(&snapshot, node)?;
     let id = node.id;
+    let version = call.query.optional_version("node", node.index)?;
 
     // The agent stops if it removes its own node, so these queries come first.
     let trust_warnings = super::token::removal_warnings(api, snapshot.cluster.id, node).await?;
     let https_warnings = api.backend.https_removal_warnings(id).await?;
-    let removed = api
-        .backend
-        .request(CoreRequest::RemoveNode { id, force })
-        .await;
+    let removed = request_removal(api, id, version, force).await;
     let mut receipt = removed.map_err(|error| removal_error(id, error))?;
 
     for view in &snapshot.volumes {
@@ -138,6 +137,22 @@ pub async fn remove(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     receipt.warnings.extend(https_warnings);
 
     response::updated(receipt)
+}
+
+/// Removes the node `id`, unless it no longer has the given `version`.
+async fn request_removal(api: &Api, id: NodeId, version: Option<Hlc>, force: bool) -> Reply {
+    if let Some(version) = version {
+        let request = CoreRequest::remove_unchanged_node(id, version, force);
+        let reply = api.backend.request(request).await;
+
+        // An older leader cannot check the version.
+        if !matches!(reply, Err(RequestError::UnknownRequest)) {
+            return reply;
+        }
+    }
+
+    let request = CoreRequest::RemoveNode { id, force };
+    api.backend.request(request).await
 }
 
 /// Adds Swarm's text to the error for a node that the cluster cannot do without.

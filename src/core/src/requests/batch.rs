@@ -74,6 +74,9 @@ fn can_be_part(request: &Request) -> bool {
             | Request::SetUnlockKey(_)
             | Request::SetRebalancePolicy(_)
             | Request::Rebalance { .. }
+            // See `Request::remove_unchanged_node`.
+            | Request::UpdateNode { availability: None, labels: None, name: None, role: None, .. }
+            | Request::RemoveNode { .. }
     )
 }
 
@@ -84,6 +87,7 @@ fn append(total: &mut ValidatedWrite, later: ValidatedWrite) {
 
     total.changes.extend(later.changes);
     total.warnings.extend(later.warnings);
+    total.departing = later.departing.or(total.departing);
     total.object = later.object;
     total.key = later.key;
 }

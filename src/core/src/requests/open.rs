@@ -140,7 +140,7 @@ impl Submission {
             | Request::UpdateService { .. }
             | Request::RollbackService { .. } => Target::Service,
             Request::Leave => Target::OwnMembership,
-            Request::RemoveNode { id, .. } if id == cluster.me() => Target::OwnMembership,
+            _ if command.request.removes_node(cluster.me()) => Target::OwnMembership,
             _ => Target::Other,
         };
 

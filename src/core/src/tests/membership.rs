@@ -248,3 +248,31 @@ fn renamed_node_names_the_services_that_are_pinned_to_its_old_name() {
     let expected = "the old name: web; to keep the old name, start with --hostname node0";
     assert!(cluster.warnings.iter().any(|text| text.ends_with(expected)));
 }
+
+#[test]
+fn removal_with_version_fails_after_reactivation() {
+    let mut cluster = Cluster::new(&[Full; 4]);
+    let set_availability = |cluster: &mut Cluster, availability| {
+        let request = Request::UpdateNode {
+            id: id(0),
+            version: None,
+            availability: Some(availability),
+            labels: None,
+            name: None,
+            role: None,
+        };
+        cluster.request(1, request).unwrap().index
+    };
+
+    let drained = set_availability(&mut cluster, Availability::Drain);
+    let active = set_availability(&mut cluster, Availability::Active);
+    let reply = cluster.request(0, Request::remove_unchanged_node(id(0), drained, true));
+    assert_eq!(reply, Err(RequestError::OutOfSequence));
+
+    // The node is the leader, so it must leave the voter set first.
+    let removal = Request::remove_unchanged_node(id(0), active, true);
+    cluster.request(0, removal).unwrap();
+    cluster.run_until(|cluster| cluster.leader().is_some_and(|leader| leader != 0));
+    assert_eq!(cluster.voters(), [1, 2, 3]);
+    assert!(cluster.cores[1].query().is_removed(id(0)));
+}
