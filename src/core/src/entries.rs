@@ -13,9 +13,11 @@ use peer_model::limits::{MAX_ENTRY_BYTES, MAX_ERROR_CHARS, MAX_REPLY_BYTES};
 use peer_model::record::{Key, Record, Stamp, Term, Value};
 use peer_model::sealed::Sealed;
 use peer_model::time::Now;
+use peer_model::voter_set::Epoch;
 use peer_model::wire::codec;
 use peer_store::Store;
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 /// The context of a sealed reply.
 const REPLY_CONTEXT: &[u8] = b"reply";
@@ -55,11 +57,33 @@ enum StoredReply {
 
 /// Returns the stamp of the next entry that this node appends as the leader of `term`.
 pub fn next_stamp(term: Term, cluster: &mut ClusterState, now: Now) -> Stamp {
+    // After a forced recovery, a client may have a version that only the lost nodes stored. While
+    // the clock is behind the newest version, this node would count up to the same one.
+    let epoch = cluster.lease.voter_set().id.epoch;
+    if epoch != recorded_epoch(&cluster.store) {
+        cluster.store.skip_versions(recovery_gap(epoch));
+    }
+
     Stamp {
         term,
         hlc: cluster.store.next_version(now),
         author: cluster.me(),
     }
+}
+
+/// Returns the epoch of the latest voter set in the log. Each leader records its own.
+fn recorded_epoch(store: &Store) -> Epoch {
+    match store.get(&Key::VoterSet) {
+        Some(Value::VoterSet(voter_set)) => voter_set.id.epoch,
+        _ => Epoch::FIRST,
+    }
+}
+
+/// Returns the gap before the first version of a recovered cluster. One second covers 256,000 lost
+/// versions. The rest separates two recoveries from the same state.
+fn recovery_gap(epoch: Epoch) -> Duration {
+    let offset = epoch.node.as_u128().wrapping_add(epoch.number.into()) % 1_000;
+    Duration::from_secs(1) + Duration::from_millis(offset as u64)
 }
 
 /// Encodes the changes of the entry with the number `index`.

@@ -13,6 +13,7 @@ use peer_model::record::{Hlc, Key, Record};
 use peer_model::time::{Now, WallTime};
 use peer_model::wire::codec;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 /// The smallest difference between two versions.
 ///
@@ -76,6 +77,12 @@ impl Store {
         let latest = self.ordered_clock.max(self.clock);
         self.ordered_clock = Hlc::new(now.wall, 0).max(Hlc(latest.0 + VERSION_SPACING));
         self.ordered_clock
+    }
+
+    /// Leaves a gap of `length` between the timestamps that this node has and the next version.
+    pub fn skip_versions(&mut self, length: Duration) {
+        let latest = self.ordered_clock.max(self.clock).wall();
+        self.ordered_clock = Hlc::new(WallTime(latest.0 + length.as_millis() as u64), 0);
     }
 
     /// Like [`Store::next_version`], but returns the next timestamp whose counter is `counter`.

@@ -253,3 +253,28 @@ fn cluster_that_was_down_for_days_keeps_its_tasks() {
 
     assert!((0..5).all(|i| cluster.store(i).task(task).is_some()));
 }
+
+#[test]
+fn recovery_reuses_no_lost_version_while_the_clock_is_behind() {
+    let mut cluster = Cluster::new(&[Full; 3]);
+    let an_hour_ahead = time_at(cluster.mono + 3_600 * SEC);
+    cluster.cores[0].cluster.store.next_version(an_hour_ahead);
+    cluster.request(0, create_service("shared")).unwrap();
+    cluster.run_until(Cluster::has_converged);
+
+    let write_versions = |cluster: &mut Cluster, i: usize| -> BTreeSet<_> {
+        let requests = (0..10).map(|n| create_service(&format!("web{n}")));
+        requests
+            .map(|request| cluster.request(i, request).unwrap().index)
+            .collect()
+    };
+
+    cluster.isolate(&[2]);
+    let lost = write_versions(&mut cluster, 0);
+    cluster.stopped.extend([0, 1]);
+    cluster.run(10 * SEC);
+    cluster.request(2, Request::Recover).unwrap();
+
+    let recovered = write_versions(&mut cluster, 2);
+    assert!(lost.is_disjoint(&recovered), "{lost:?}, {recovered:?}");
+}
