@@ -18,6 +18,8 @@ use std::time::Duration;
 /// Shut-down tasks are deleted after their node has been down for this long. If the node returns,
 /// the tombstones make it stop the containers.
 const LOST_NODE_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
+/// How long a scheduled job keeps its latest failed task beyond the task history.
+const FAILURE_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// An ended task in its slot's history. The fields are compared in order, and newer is higher.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -95,7 +97,7 @@ impl ServiceReconciler<'_> {
 
             let kept_failure = self.latest_failure_of_schedule(&history);
             for entry in history.iter().rev().skip(keep_count) {
-                if Some(entry.id) != kept_failure {
+                if Some(entry.id) != kept_failure || self.has_failure_expired(entry.id) {
                     to_delete.push(entry.id);
                 }
             }
@@ -116,6 +118,17 @@ impl ServiceReconciler<'_> {
 
         let mut newest_first = history.iter().rev().map(|entry| entry.id);
         newest_first.find(|id| self.phase(*id) != TaskPhase::Complete)
+    }
+
+    /// Returns whether a failed task was shut down [`FAILURE_RETENTION`] ago. If not, sets a timer.
+    /// It uses the wall clock, so that a new leader does not start the period again.
+    fn has_failure_expired(&mut self, id: TaskId) -> bool {
+        let task = &self.tasks[id];
+        let slot = task.slot;
+        let remaining = FAILURE_RETENTION.saturating_sub(self.now.wall.since(task.updated));
+
+        self.wake_at(slot, self.now.mono + remaining);
+        remaining.is_zero()
     }
 
     /// Returns whether the task has completed in a job's current run, or has a grant. Such tasks

@@ -86,6 +86,25 @@ fn latest_failed_task_outlives_successful_runs() {
 }
 
 #[test]
+fn latest_failed_task_expires_after_a_week() {
+    let mut harness = scheduled("fails", json!({}));
+    harness.run_for(12 * SECOND);
+    harness.deploy_spec(scheduled_spec("succeeds", json!({})));
+    harness.run_for(100 * SECOND);
+    let suspended = json!({"peer.schedule.suspend": "true"});
+    harness.deploy_spec(scheduled_spec("succeeds", suspended));
+    let failed = harness.runs.started[0];
+
+    for (days, is_kept) in [(6, true), (1, false)] {
+        harness.change_leader();
+        harness.run_ticks(1);
+        harness.mono = harness.mono + days * 24 * 3_600 * SECOND;
+        harness.run_ticks(1);
+        assert_eq!(harness.tasks.contains_key(&failed), is_kept);
+    }
+}
+
+#[test]
 fn suspended_schedule_starts_nothing() {
     let mut harness = scheduled("succeeds", json!({"peer.schedule.suspend": "true"}));
     harness.run_for(12 * SECOND);
