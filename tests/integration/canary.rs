@@ -154,12 +154,16 @@ async fn result_names_a_task_error_and_a_missing_verdict() {
         .await;
     output.expect_error("failure (non-zero exit (1)) of canary task");
 
-    let output = cli
-        .try_run(
-            0,
-            "service update --canary 50:1s --image demo/greeter:2 web",
-        )
+    let args = "service update --canary 50:1s --image demo/greeter:2 web";
+    let mut update = RunningCommand::spawn(&mut cli.command(0, args));
+    update
+        .wait_for_line("the held step", |line| {
+            line.ends_with("to continue now: peer service promote web")
+        })
         .await;
+
+    let output = cli.try_run(0, "service promote web").await;
+    assert!(update.child.wait().await.unwrap().success());
     assert_contains(
         &output.stderr,
         &["warning: the canary release of web was promoted, but not analyzed: "],
@@ -404,18 +408,21 @@ async fn blue_green_serves_new_revision_only_on_preview_port_until_promoted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stack_file_label_sets_the_policy() {
     let cli = CliHarness::start(PEER, 1).await;
-    let deploy = async |image: &str, steps: &str| {
-        let deploy =
-            format!("{{labels: {{peer.canary: '{steps}'}}, update_config: {{monitor: 100ms}}}}");
+    let deploy_with_analysis = async |image: &str, steps: &str, analysis: &str| {
+        let labels = format!("{{peer.canary: '{steps}', peer.canary.analysis: '{analysis}'}}");
+        let deploy = format!("{{labels: {labels}, update_config: {{monitor: 100ms}}}}");
         cli.write_file(
             "compose.yaml",
             &format!("services: {{web: {{image: '{image}', deploy: {deploy}}}}}"),
         );
         cli.try_run(0, "stack deploy shop").await
     };
+    let deploy = async |image: &str, steps: &str| deploy_with_analysis(image, steps, "off").await;
 
     assert_contains(
-        &deploy("demo/greeter:1", "50:1s").await.text(),
+        &deploy_with_analysis("demo/greeter:1", "50:1s", "on")
+            .await
+            .text(),
         &["has no HTTP port", "shop_web: converged"],
     );
     assert_contains(

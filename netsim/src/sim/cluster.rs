@@ -211,6 +211,7 @@ impl Cluster {
             signing_key: identity.signing_key(),
             secrets: identity.secrets(entropy),
             boot_id: self.rng.next_u64(),
+            machine_boot: Some(self.nodes[n].reboots.to_string()),
             hostname: format!("n{n}"),
             addr: SocketAddr::from(([10, 0, (n >> 8) as u8, n as u8], 2377)),
             agent_version: "sim".to_owned(),
@@ -370,6 +371,7 @@ impl Cluster {
         node.disk.crash(&mut self.disk_rng);
         if end == ProcessEnd::PowerLoss {
             node.clock.reboot(ctx.now);
+            node.reboots += 1;
             node.router.reset();
             node.watchdog.reset();
             node.standalone.containers.clear();

@@ -57,7 +57,4 @@ exemptions! {
     StoppedClocks = "stopped-clocks",
     /// A node with a restored disk may report an earlier status of a task again.
     StatusAfterRestore = "status-after-restore",
-    /// A node with a restored disk that reaches no quorum for 30 s may start a task on a moved
-    /// volume.
-    VolumeAfterRestore = "volume-after-restore",
 }

@@ -642,6 +642,8 @@ fn roll_back_disk(
     let node = &mut cluster.nodes[n];
     let is_restored = node.disk.restore_snapshot(ctx.now, min_age_us);
     if is_restored {
+        // The machine boots even if its agent was not running.
+        node.reboots += 1;
         node.was_restored = true;
         node.starts_from_snapshot = true;
         cluster.check.on_disk_restored(node);

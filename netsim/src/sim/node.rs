@@ -122,6 +122,8 @@ pub struct Node {
     /// Whether other nodes reject this node's writes because its clock was days ahead. Replacing
     /// the machine resets it.
     pub writes_rejected: bool,
+    /// How often the machine has been powered off.
+    pub reboots: u32,
     /// Whether the node's disk has ever been restored from a snapshot.
     pub was_restored: bool,
     /// Whether the next start is the first one from a restored disk.
@@ -186,6 +188,7 @@ impl Node {
             restart_at: None,
             clock_jump_ms: 0,
             writes_rejected: false,
+            reboots: 0,
             was_restored: false,
             starts_from_snapshot: false,
             write_failed_at: 0,

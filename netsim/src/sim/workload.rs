@@ -414,9 +414,10 @@ fn awaited_canary_op(ctx: &Context, inspector: Inspector<'_>, rollout: &Rollout)
         return Some(Op::AbortCanary { service });
     }
 
-    // Only a running step without a duration waits for a promotion.
+    // A running step waits for a promotion if it has no duration, or too little traffic.
     let step = spec.canary.as_ref()?.steps.get(usize::from(canary.step))?;
-    if canary.phase != CanaryPhase::Running || step.duration.is_some() {
+    let is_waiting = step.duration.is_none() || rollout.is_held_for_traffic();
+    if canary.phase != CanaryPhase::Running || !is_waiting {
         return None;
     }
     if command.is_some_and(|command| command.promoted_steps > canary.step) {

@@ -68,10 +68,7 @@ impl DataDisk {
         let required = format_size(space.required_bytes());
         Some(NodeProblem::warning(
             ConditionKind::DataDiskLow,
-            format!(
-                "the file system of {path} is nearly full, and an agent that cannot write starts \
-                 no tasks"
-            ),
+            format!("the file system of {path} is nearly full, so the node gets no new tasks"),
             format!(
                 "delete files until `df -h {path}` shows {required} free, and `df -i {path}` shows \
                  free inodes"

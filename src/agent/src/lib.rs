@@ -122,6 +122,15 @@ pub struct StartError {
     pub hint: &'static str,
 }
 
+impl StartError {
+    /// The likely causes of a file in the data directory that cannot be decoded, and the ways out.
+    pub const UNREADABLE_DATA_HINT: &str = "\
+        the data directory is damaged, or is from a build before 1.0.0-rc.2, which cannot be upgraded\n\
+        to keep using it, run the build that wrote it\n\
+        otherwise move the directory away, which keeps the volumes, and then run `peer start` to \
+        create a cluster, with --join to join one, or with --restore to restore a backup";
+}
+
 /// The reason an agent exited. Unless it was stopped, it has erased the node's keys and state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExitReason {

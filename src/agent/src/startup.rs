@@ -9,10 +9,9 @@ use crate::event_loop::{Drivers, EventLoop, Inputs, Observers, StreamHandlers};
 use crate::inbox::Inbox;
 use crate::trace::TraceWriter;
 use crate::{
-    Agent, AgentConfig, ExitReason, admission, api_tls, cluster_network, dashboard, disk_space,
-    doctor, options, restore, seed,
+    Agent, AgentConfig, ExitReason, StartError, admission, api_tls, cluster_network, dashboard,
+    disk_space, doctor, options, restore, seed,
 };
-use anyhow::Context;
 use peer_api::agent_handle::{AgentHandle, Command};
 use peer_api::containers::{ContainerService, ForwardService};
 use peer_api::doctor::DoctorService;
@@ -25,7 +24,7 @@ use peer_api::volumes::VolumeService;
 use peer_api::{Api, ApiDependencies, ModeSwitch};
 use peer_core::inspect::PersistedState;
 use peer_core::io::{Boot, FirstBoot, NetworkEvent};
-use peer_core::{Autolock, Core};
+use peer_core::{Autolock, BootError, Core};
 use peer_dashboard::node_stats::NodeStats;
 use peer_dashboard::{DashboardSources, MetricsRecorder, NoticeCounters};
 use peer_disk::{Contents, Disk, DiskEvent};
@@ -45,9 +44,10 @@ use peer_netd::RouterHandle;
 use peer_transport::{Net, NetConfig, NetError, NetEvent};
 use std::io;
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -263,6 +263,32 @@ fn prepare_first_boot(
     Ok(Some(first_boot))
 }
 
+/// Returns the value of [`Boot::machine_boot`]. A data directory can also be restored without a
+/// boot, so the value includes the identity of the state file, which a copy does not have.
+pub(super) fn machine_boot(state_path: &Path) -> Option<String> {
+    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    let file = std::fs::metadata(state_path).ok()?;
+
+    // A new file may get the inode of a deleted one. Not every file system has a creation time.
+    let created = file.created().unwrap_or(UNIX_EPOCH);
+    let created_ns = created.duration_since(UNIX_EPOCH).ok()?.as_nanos();
+    Some(format!("{} {} {created_ns}", boot_id.trim(), file.ino()))
+}
+
+/// Returns the error for a state file from which the core cannot start.
+fn load_error(path: &Path, error: &BootError) -> anyhow::Error {
+    let path = path.display();
+    let reason = format!("cannot load {path}; it was not modified: {error}");
+
+    // That error already names the way out.
+    if matches!(error, BootError::Outdated(_)) {
+        return anyhow::anyhow!(reason);
+    }
+
+    let hint = StartError::UNREADABLE_DATA_HINT;
+    StartError { reason, hint }.into()
+}
+
 impl Startup {
     /// Creates the core, and publishes its names to the log and its role to the API.
     fn boot_core(
@@ -280,6 +306,7 @@ impl Startup {
             signing_key: identity.roster_entry().key,
             secrets: identity.secrets()?,
             boot_id: random::number()?,
+            machine_boot: machine_boot(&dir.state_path()),
             hostname: self.config.hostname.clone(),
             addr: self.addr,
             agent_version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -290,12 +317,8 @@ impl Startup {
             first_boot,
             alloc_record: Arc::new,
         };
-        let mut core = Core::boot(boot, self.clock.now()).with_context(|| {
-            format!(
-                "cannot load {}; it was not modified",
-                dir.state_path().display()
-            )
-        })?;
+        let mut core = Core::boot(boot, self.clock.now())
+            .map_err(|error| load_error(&dir.state_path(), &error))?;
 
         core.enable_event_recording(self.clock.now());
 

@@ -72,6 +72,45 @@ fn contents(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     named.filter(|(name, _)| name != "lock").collect()
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn state_in_an_earlier_format_is_refused_with_the_way_out() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = config(dir.path());
+    start(&config).await.unwrap().stop().await;
+
+    // An earlier format has fewer fields.
+    let (sink, reports) = std::sync::mpsc::channel();
+    let path = config.data_dir.join("state.redb");
+    let (disk, stored) = peer_disk::Disk::open(path, move |event| drop(sink.send(event))).unwrap();
+    let key = b"lease".to_vec();
+    let shorter = stored[&key].split_last().unwrap().1.to_vec();
+    disk.persist(peer_core::io::PersistId(1), vec![(key, Some(shorter))]);
+    reports.recv().unwrap();
+    drop(disk);
+
+    let error = start_error(&config).await;
+    let error: &StartError = error.downcast_ref().unwrap();
+    assert!(error.reason.contains("was not modified"), "{error}");
+    assert!(error.hint.contains("before 1.0.0-rc.2"), "{}", error.hint);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn machine_boot_changes_with_a_restored_state_file_but_not_with_a_write() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("state");
+    let copy = dir.path().join("copy");
+    std::fs::write(&path, "old").unwrap();
+    std::fs::copy(&path, &copy).unwrap();
+    let first = startup::machine_boot(&path).unwrap();
+
+    std::fs::write(&path, "new").unwrap();
+    assert_eq!(startup::machine_boot(&path).unwrap(), first);
+
+    std::fs::rename(&copy, &path).unwrap();
+    assert_ne!(startup::machine_boot(&path).unwrap(), first);
+}
+
 /// Regression test: the core's timers did not run while queries were waiting.
 #[tokio::test(flavor = "multi_thread")]
 async fn lease_is_renewed_while_queries_are_always_waiting() {

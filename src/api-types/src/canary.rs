@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 pub struct CanaryStatus {
     /// The ID of the change that started the release, as in [`crate::Revision::change`].
     pub change: String,
-    /// `starting`, `running` or `waiting` (for a promotion) while the release is in progress. Then
-    /// `promoted`, `rolled_back`, `aborted` or `superseded`.
+    /// `starting`, `running`, `waiting` (for a promotion) or `held` (for more traffic or a
+    /// promotion) while the release is in progress. Then `promoted`, `rolled_back`, `aborted` or
+    /// `superseded`.
     pub state: String,
     /// All steps of the release.
     pub steps: Vec<CanaryStep>,

@@ -32,12 +32,20 @@ pub fn of_latest_rollout(service: &Service) -> Option<&CanaryStatus> {
 
 /// Returns true if the release has not ended.
 pub fn is_active(canary: &CanaryStatus) -> bool {
-    matches!(canary.state.as_str(), "starting" | "running" | "waiting")
+    matches!(
+        canary.state.as_str(),
+        "starting" | "running" | "waiting" | "held"
+    )
 }
 
 /// Returns true if the release waits for `peer service promote`.
 pub fn is_waiting(canary: &CanaryStatus) -> bool {
     canary.state == "waiting"
+}
+
+/// Returns true if the step's time is over, but it has had too little traffic to end.
+pub fn is_held(canary: &CanaryStatus) -> bool {
+    canary.state == "held"
 }
 
 /// Returns true if the task is in one of the release's canary slots.
@@ -93,6 +101,7 @@ pub fn state(canary: &CanaryStatus, now: Option<Timestamp>) -> String {
 
     let end = match (step.duration, now) {
         _ if is_waiting(canary) => ", waiting for promotion".to_owned(),
+        _ if is_held(canary) => ", held until it has had enough requests".to_owned(),
         (None, _) => String::new(),
         (Some(nanos), None) => format!(" for {}", format_duration(nanos)),
         (Some(nanos), Some(now)) => {

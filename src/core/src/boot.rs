@@ -15,7 +15,7 @@ use crate::cluster_events::ChangeTracker;
 use crate::housekeeping::Housekeeping;
 use crate::io::{Boot, Effect, FirstBoot, Timing};
 use crate::leader::Leader;
-use crate::local::{LocalDescription, LocalTasks, PermitClient};
+use crate::local::{BindingCheck, LocalDescription, LocalTasks, PermitClient};
 use crate::outbox::{Outbox, Writes};
 use crate::planning::ProvisionalReplicas;
 use crate::replication::{AntiEntropy, DiskAge, Pusher, Resync};
@@ -84,6 +84,8 @@ struct StartState {
     lease: DurableState,
     /// When this node last ran.
     active_at: Option<WallTime>,
+    /// The boot of the machine in which the volume bindings were last confirmed.
+    confirmed_boot: Option<String>,
     /// When the run permit of each local task expires, as the value of a [`MonoTime`].
     permits: BTreeMap<TaskId, u64>,
 }
@@ -107,6 +109,7 @@ impl Core {
             members: members.unwrap_or_default(),
             lease,
             active_at: read_value(&boot, disk::ACTIVE_AT, "time of the last run")?,
+            confirmed_boot: read_value(&boot, disk::CONFIRMED_BOOT, "id of the last boot")?,
             permits: permits.unwrap_or_default(),
         };
 
@@ -202,6 +205,8 @@ impl Core {
         };
         let first_op_id = 1;
         let executor = Executor::new(owner, boot.hostname.clone(), first_op_id, now.mono);
+        let binding_check =
+            BindingCheck::new(boot.machine_boot.clone(), state.confirmed_boot.as_deref());
 
         Self {
             description: LocalDescription::new(boot, &store, now),
@@ -227,7 +232,7 @@ impl Core {
             leader: Leader::new(timing.rebalance_delay, timing.tombstone_retention),
             provisional: ProvisionalReplicas::default(),
             disk_monitor: crate::local::DiskMonitor::default(),
-            local: LocalTasks::new(owner, executor, now.mono),
+            local: LocalTasks::new(owner, executor, binding_check, now.mono),
             permits: PermitClient::default(),
             routes: Routes::new(boot.cluster, me, &boot.network),
             certificates: CertificatePublisher::default(),

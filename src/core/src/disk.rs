@@ -12,6 +12,8 @@ use serde::Serialize;
 
 /// The wall time at which this node last ran, to within an hour.
 pub const ACTIVE_AT: &[u8] = b"active-at";
+/// The boot of the machine in which this node's volume bindings were last confirmed.
+pub const CONFIRMED_BOOT: &[u8] = b"confirmed-boot";
 /// The changes that this node dropped when it rejoined a recovered cluster.
 pub const DISCARDED: &[u8] = b"discarded";
 /// The number of the latest generation.
@@ -86,6 +88,7 @@ mod tests {
         };
         let keys = [
             ACTIVE_AT,
+            CONFIRMED_BOOT,
             DISCARDED,
             GENERATION,
             LEASE,
@@ -105,6 +108,7 @@ mod tests {
         // The name of each line is the disk key.
         let [
             active_at,
+            confirmed_boot,
             discarded,
             generation,
             lease_key,
@@ -114,6 +118,7 @@ mod tests {
         ] = keys.map(|key| str::from_utf8(key).unwrap());
         peer_golden::check("disk.txt", |golden| {
             golden.value(active_at, &peer_model::time::WallTime(4_000_000_000));
+            golden.value(confirmed_boot, &"boot".to_owned());
             golden.value(discarded, &DiscardedChanges::default());
             golden.value(generation, &5_000_000_000u64);
             golden.value(lease_key, &lease);

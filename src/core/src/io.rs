@@ -86,6 +86,9 @@ pub struct Boot {
     pub secrets: NodeSecrets,
     /// A random id for this generation. It also seeds the core's random number generators.
     pub boot_id: u64,
+    /// A text that changes with each boot of the machine, and when a copy replaces the data
+    /// directory. `None` if the system cannot identify a boot.
+    pub machine_boot: Option<String>,
     /// This node's hostname.
     pub hostname: String,
     /// The address at which other members reach this node.

@@ -180,6 +180,7 @@ impl Core {
             cluster: &self.cluster,
             routes: &self.routes,
             executor: &self.local.executor,
+            binding_check: &self.local.binding_check,
             disk_space: self.disk_monitor.latest(),
             outbox: &self.outbox,
             queue: &self.requests.queue,
@@ -287,6 +288,7 @@ impl Core {
             Event::PersistFailed { id, reason } => {
                 self.outbox.warn(format!("disk write failed: {reason}"));
                 self.outbox.persist_failed(id, reason, now.mono);
+                self.report_failing_disk(now);
             }
             Event::Engine(event) => self.local.executor.handle_engine(event, now),
             Event::Mesh(event) => self.on_mesh(event, now),
@@ -478,7 +480,9 @@ impl Core {
             now,
         );
 
-        progressed |= self.local.check_bindings(&mut self.cluster, now);
+        progressed |= self
+            .local
+            .check_bindings(&mut self.cluster, &mut self.outbox, now);
         if self.is_sync_wait_over(now.mono) {
             self.local
                 .end_sync_wait(&self.cluster.store, &self.cluster.specs, now);

@@ -99,6 +99,18 @@ impl Core {
         }
     }
 
+    /// Reports a failed write to the leader, which then assigns no tasks to this node. A leader
+    /// with a failing disk loses its lease instead.
+    pub(crate) fn report_failing_disk(&mut self, now: Now) {
+        if let Some((leader, _)) = self.cluster.leader(now.mono)
+            && leader != self.cluster.me()
+        {
+            let bytes = codec::encode(&Message::DiskFailing);
+            let members = &self.cluster.members;
+            members.send_bytes_now(leader, bytes, &mut self.outbox);
+        }
+    }
+
     /// Passes a message to the component that handles it.
     fn dispatch(&mut self, from: NodeId, message: Message, now: Now) {
         let Self {
@@ -232,6 +244,7 @@ impl Core {
                     .handle_grant(from, grant, &mut self.local.executor, outbox, now);
             }
             Message::CanaryTraffic(traffic) => self.leader.handle_traffic(from, traffic),
+            Message::DiskFailing => self.leader.handle_failing_disk(from, now.mono),
             Message::ClockRequest => {
                 let response = Message::ClockResponse { wall: now.wall };
                 cluster.members.send(from, &response, outbox);

@@ -123,6 +123,9 @@ pub fn admit(
         // nothing else.
         Message::CanaryTraffic(_) => true,
 
+        // The report affects only its sender.
+        Message::DiskFailing => true,
+
         // The receiver checks that each task is assigned to the worker.
         Message::DataKeyRequest { .. } => true,
         // The receiver checks that an operator has given the worker the label.

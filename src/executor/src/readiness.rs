@@ -10,8 +10,9 @@
 //! tasks have open. A port that is closed in all tasks therefore delays no update. The wait ends
 //! after [`PORT_WAIT`].
 //!
-//! A health check alone decides whether its task is ready. The targets of that task's routes are
-//! still probed. The result decides whether a change of a target has succeeded, and whether the
+//! A health check alone decides whether its task is ready. That task's ports are still probed,
+//! because a check inside the container also passes if the program listens only on 127.0.0.1. The
+//! result decides whether an update or a change of a route's target has succeeded, and whether the
 //! task still receives requests on the previous target.
 //!
 //! A *run* is a sequence of consecutive port numbers.
@@ -214,22 +215,32 @@ impl TaskMachine {
         self.status.message = format!("waiting for port {}", ports.join(", "));
     }
 
+    /// Lists the published ports of a task that has just become healthy as closed, until a probe
+    /// finds them open. An update would otherwise stop the old task before the first probe.
+    pub(super) fn await_published_ports(&mut self) {
+        if let Some(assignment) = &self.assignment {
+            let readiness = &assignment.readiness;
+            self.status.closed_ports = &readiness.probed - &readiness.route_targets;
+        }
+    }
+
     /// Probes the ports of a running task that have not opened yet, including newly published ones.
     pub(super) fn probe_closed_ports(&mut self, ctx: &mut TaskContext<'_>) {
         let Some(assignment) = &self.assignment else {
             return;
         };
 
-        // A target that is routed again later needs a new probe.
-        let route_targets = &assignment.readiness.route_targets;
+        // A target that is routed again later needs a new probe. The ports of the task's own
+        // revision stay listed, because the leader compares the task's successor with them.
+        let probed = &assignment.readiness.probed;
+        let own_ports = assignment.spec.as_ref().map_or(&[][..], |spec| &spec.ports);
+        let is_own = |port: u16| own_ports.iter().any(|own| own.target == port);
         self.status
             .open_route_targets
-            .retain(|port| route_targets.contains(port));
+            .retain(|port| probed.contains(port) || is_own(*port));
 
-        let closed = match &self.status.open_ports {
-            Some(open) => &assignment.readiness.probed - open,
-            None => route_targets - &self.status.open_route_targets,
-        };
+        let open = self.status.open_ports.as_ref();
+        let closed = probed - open.unwrap_or(&self.status.open_route_targets);
         let reported = &closed - &assignment.readiness.optional;
         self.status
             .closed_ports

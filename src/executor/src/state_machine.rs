@@ -805,7 +805,10 @@ impl TaskMachine {
         }
 
         match health {
-            Some(Health::Healthy) => self.enter_serve(ctx),
+            Some(Health::Healthy) => {
+                self.await_published_ports();
+                self.enter_serve(ctx);
+            }
             // Without a health check, the ports show whether the container is ready.
             Some(Health::None) if self.spec().is_some() => self.enter_probe(ctx),
             Some(Health::Starting) if !awaiting_health => self.await_health(ctx),

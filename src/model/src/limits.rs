@@ -217,11 +217,11 @@ pub const LAST_REPLICA_DRAIN_GRACE: Duration = Duration::from_secs(3);
 /// A task fails if it is not running this long after it was started. Pulling the image does not
 /// count.
 pub const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long after its start an agent waits for a quorum to confirm its volume bindings. Tasks with
-/// bound volumes do not start during that time.
+/// How long a restarted agent waits for a quorum to confirm its volume bindings. Tasks with bound
+/// volumes do not start during that time. After a boot of the machine, the wait has no limit.
 pub const BINDING_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a running container without a health check may take to open its ports. After that, its
-/// task is reported as running although they are closed.
+/// How long a running container may take to open its ports. After that, its task is reported as
+/// running although they are closed, and an update fails if the old tasks served them.
 pub const PORT_WAIT: Duration = Duration::from_secs(60);
 /// Timeout for creating a container. It is long because the engine copies the image's files into
 /// each new volume.

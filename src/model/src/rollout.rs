@@ -18,6 +18,8 @@ use std::collections::BTreeSet;
 
 /// The start of the message of a rollout whose canary release was rolled back.
 const REJECTED: &str = "update rolled back: ";
+/// A part of the message of a rollout whose canary step has had too little traffic to end.
+pub const HELD_FOR_TRAFFIC: &str = "held until it has had enough requests";
 
 /// The latest rollout of a service. It applies while `to` is the service's `current` revision. When
 /// the service changes again, the record of the next rollout replaces this one.
@@ -139,6 +141,12 @@ impl Rollout {
     /// rollback.
     pub fn rejection_reason(&self) -> Option<&str> {
         self.message.strip_prefix(REJECTED)
+    }
+
+    /// Returns true if the time of the canary's step is over, but the step has had too little
+    /// traffic.
+    pub fn is_held_for_traffic(&self) -> bool {
+        self.active_canary().is_some() && self.message.contains(HELD_FOR_TRAFFIC)
     }
 
     /// Returns the task whose failure paused the rollout or started the rollback.

@@ -271,8 +271,8 @@ pub struct TaskStatus {
     /// The TCP ports on which the current attempt has accepted a connection. `None` if its ports
     /// are not probed, because it has a health check or is not running yet.
     pub open_ports: Option<BTreeSet<u16>>,
-    /// With a health check, the targets of routes that have accepted a connection. They do not
-    /// decide whether the task is ready.
+    /// With a health check, the targets of routes and of published TCP ports that have accepted a
+    /// connection. They do not decide whether the task is ready.
     pub open_route_targets: BTreeSet<u16>,
     /// The targets of published TCP ports and of routes that were probed and have accepted no
     /// connection so far. The numbers are those in the container.
@@ -368,8 +368,7 @@ impl TaskStatus {
         past_crashes + usize::from(has_crashed)
     }
 
-    /// Returns true if a probe has found the TCP port `port` open. With a health check, only the
-    /// targets of routes are probed.
+    /// Returns true if a probe has found the TCP port `port` open.
     pub fn has_opened(&self, port: u16) -> bool {
         let open = self.open_ports.as_ref();
         open.unwrap_or(&self.open_route_targets).contains(&port)

@@ -19,6 +19,7 @@
 //! - A canary slot stays in [`Canary::slots`] until its tasks have stopped or the release is
 //!   promoted. Nodes therefore never route to a canary task as if it were stable.
 //! - A step's share applies, and a step ends, only while all canary slots are serving.
+//! - A timed step with a share ends by itself only after it has had enough traffic.
 //!
 //! The decisions depend on all canary slots, so every reconciliation visits the whole service while
 //! a release is in progress.
@@ -34,7 +35,7 @@ use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::Liveness;
 use peer_model::probes;
 use peer_model::record::RevisionId;
-use peer_model::rollout::Rollout;
+use peer_model::rollout::{HELD_FOR_TRAFFIC, Rollout};
 use peer_model::spec::{CanaryPolicy, CanaryStep, Mode, ServiceSpec};
 use peer_model::task::{Slot, Task, TaskStatus};
 use peer_model::time::MonoTime;
@@ -472,10 +473,12 @@ impl ServiceReconciler<'_> {
             return StepProgress::InProgress(format!("{share}; waiting for a canary task"));
         }
 
-        let requests = (self.input.assess_canary)(self.service.id, canary).canary_requests;
-        let minimum = policy.min_requests;
-        if step.percent > 0 && requests < minimum {
-            let status = format!("{share}; waiting for at least {minimum} requests");
+        let needs_traffic =
+            step.percent > 0 && (policy.analysis.is_some() || policy.min_requests > 0);
+        let assessment = (self.input.assess_canary)(self.service.id, canary);
+        if needs_traffic && !assessment.has_enough_traffic {
+            let name = &self.service.name;
+            let status = format!("{share}; {HELD_FOR_TRAFFIC}, or `peer service promote {name}`");
             return StepProgress::InProgress(status);
         }
 
@@ -525,8 +528,8 @@ impl ServiceReconciler<'_> {
         end
     }
 
-    /// Returns whether the slot has a serving task on a node that is not suspected of a failure, or
-    /// a task that has completed.
+    /// Returns whether the slot has a task that serves the stable tasks' ports on a node that is
+    /// not suspected of a failure, or a task that has completed.
     fn has_reliable_task(&self, slot: Slot, soft_state: &SoftState) -> bool {
         if self
             .tasks
@@ -538,7 +541,7 @@ impl ServiceReconciler<'_> {
 
         self.tasks
             .live_in_slot(slot)
-            .filter(|task| self.is_serving(task))
+            .filter(|task| self.is_serving(task) && self.missing_canary_port(task).is_none())
             .filter_map(|task| self.nodes.get(&task.node?))
             .any(|node| node.liveness == Liveness::Alive && !self.is_lost(node.id, soft_state))
     }
@@ -595,46 +598,58 @@ impl ServiceReconciler<'_> {
             }
         }
 
-        self.closed_canary_port(&canary_tasks)
+        self.closed_canary_port(&canary_tasks, soft_state)
     }
 
     /// Describes a port that the stable tasks serve, but that a canary task has not opened in time.
     /// Its traffic stays with the stable tasks, so the analysis cannot detect this.
-    fn closed_canary_port(&self, canary_tasks: &[Task]) -> Option<String> {
-        let mut stable_ports: BTreeSet<u16> = BTreeSet::new();
-        let mut has_unprobed_stable_task = false;
-        for task in self.tasks.live() {
-            if self.is_canary_slot(task.slot) || !self.is_serving(task) {
-                continue;
-            }
-            match self.tasks.status(task.id).map(|status| &status.open_ports) {
-                Some(Some(open_ports)) => stable_ports.extend(open_ports),
-                Some(None) => has_unprobed_stable_task = true,
-                None => {}
-            }
-        }
-
-        for task in canary_tasks.iter().filter(|task| self.is_serving(task)) {
-            let Some(status) = self.tasks.status(task.id) else {
+    fn closed_canary_port(
+        &mut self,
+        canary_tasks: &[Task],
+        soft_state: &SoftState,
+    ) -> Option<String> {
+        for task in canary_tasks {
+            let Some(port) = self.missing_canary_port(task) else {
                 continue;
             };
 
-            // The ports of a stable task with a health check are not probed, but it serves at least
-            // one. A canary task that has opened none is therefore worse.
-            let has_no_open_port = status.open_ports.as_ref().is_some_and(BTreeSet::is_empty);
-            let is_any_port_missing = has_unprobed_stable_task && has_no_open_port;
-
-            for port in &status.closed_ports {
-                if is_any_port_missing || stable_ports.contains(port) {
-                    return Some(format!(
-                        "port {port} did not open in canary task {}",
-                        task.id
-                    ));
-                }
+            // Without a health check, the task's node has already waited for the port.
+            let has_waited = self.tasks.status(task.id)?.open_ports.is_some();
+            if has_waited || self.is_port_wait_over(task, soft_state) {
+                let id = task.id;
+                return Some(format!("port {port} did not open in canary task {id}"));
             }
         }
 
         None
+    }
+
+    /// Returns a port that the stable tasks serve, and that is closed in a serving canary task.
+    fn missing_canary_port(&self, canary_task: &Task) -> Option<u16> {
+        let status = self.tasks.status(canary_task.id)?;
+        if status.closed_ports.is_empty() || !self.is_serving(canary_task) {
+            return None;
+        }
+
+        let stable: Vec<&TaskStatus> = self
+            .tasks
+            .live()
+            .filter(|task| !self.is_canary_slot(task.slot) && self.is_serving(task))
+            .filter_map(|task| self.tasks.status(task.id))
+            .collect();
+
+        // An older agent does not probe the ports of a task with a health check, but that task
+        // serves at least one. A canary task that has opened none is therefore worse.
+        let has_no_open_port = status.open_ports.as_ref().is_some_and(BTreeSet::is_empty);
+        let has_unprobed_stable_task = stable
+            .iter()
+            .any(|stable| stable.open_ports.is_none() && stable.closed_ports.is_empty());
+        if has_no_open_port && has_unprobed_stable_task {
+            return status.closed_ports.first().copied();
+        }
+
+        let mut closed = status.closed_ports.iter().copied();
+        closed.find(|port| stable.iter().any(|stable| stable.has_opened(*port)))
     }
 
     /// Describes the failure of a canary task. Unlike in a rolling update, a failure also counts

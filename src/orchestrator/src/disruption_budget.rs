@@ -152,6 +152,10 @@ impl ServiceReconciler<'_> {
             return false;
         }
 
+        if self.has_overdue_port(&self.tasks[latest], soft_state) {
+            return false;
+        }
+
         if let Some(successor) = successor {
             return !self.has_ever_failed(successor);
         }

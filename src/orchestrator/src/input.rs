@@ -110,11 +110,9 @@ pub struct Assessment {
     pub verdict: Verdict,
     /// One sentence that explains the verdict. It becomes part of the message of a rollback.
     pub summary: String,
-    /// The requests and connections that the new revision has had in the current step. The
-    /// orchestrator only tests whether it has reached the policy's `min_requests`. The leader
-    /// therefore reports 0 before that and `min_requests` afterwards, so that not every request
-    /// causes a plan.
-    pub canary_requests: u64,
+    /// True if the current step has had enough traffic for the policy's analysis, and has reached
+    /// its `min_requests`.
+    pub has_enough_traffic: bool,
 }
 
 impl<'a> ReconcileInput<'a> {

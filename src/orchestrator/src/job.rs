@@ -70,6 +70,7 @@ impl ServiceReconciler<'_> {
             self.stop_task_on_lost_node(id, soft_state);
         }
         self.evict_from_drained_nodes();
+        self.withdraw_from_failing_disks();
         // These are the tasks that may not use their volumes on their node.
         self.stop_tasks_without_data();
         self.evict_repeatedly_failing(spec);

@@ -15,6 +15,8 @@
 //! | `placement` | Assigns tasks to nodes |
 //! | `task_overlay` | Collects the changes of tasks |
 //! | `rollout_status` | Starts, pauses, rolls back and completes an update |
+//! | `served_ports`, `route_targets` | The ports that a release must open |
+//! | `failing_disk` | Withdraws the tasks that a node cannot start |
 //! | `progress` | The verdict on a service: in progress, converged or failed |
 //! | `canary`, `analysis` | The steps of a canary release, and the comparison of its traffic |
 //! | `fencing` | Run permits of at-most-once tasks |
@@ -72,6 +74,7 @@
 pub mod analysis;
 mod canary;
 mod disruption_budget;
+mod failing_disk;
 mod fencing;
 mod input;
 mod job;
@@ -88,6 +91,7 @@ mod rolling_update;
 mod rollout_status;
 mod route_targets;
 mod runs;
+mod served_ports;
 mod slot_index;
 mod slots;
 mod soft_state;
@@ -596,9 +600,10 @@ impl<'a> ServiceReconciler<'a> {
     }
 
     /// Returns whether the task is reported as running and its node is not down or removed. The
-    /// task of a rollout must also listen on the targets of its routes.
+    /// task of a rollout must also listen on the targets of its routes, and on the ports that its
+    /// predecessor served.
     fn is_serving(&self, task: &Task) -> bool {
-        if self.awaits_route_target(task) {
+        if self.awaits_route_target(task) || self.awaits_lost_port(task) {
             return false;
         }
 

@@ -338,6 +338,9 @@ impl<'a> ServiceReconciler<'a> {
         if let Some(error) = self.route_target_error(task) {
             return error;
         }
+        if let Some(error) = self.lost_port_error(task) {
+            return error;
+        }
 
         let error = match self.input.records.status(task) {
             None => task.message.as_str(),

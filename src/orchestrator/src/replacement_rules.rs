@@ -117,7 +117,8 @@ impl ServiceReconciler<'_> {
             return Some(ReplacementCause::Updated);
         }
 
-        if self.is_failing(task.id) && self.is_reverted_by_paused_rollout(task) {
+        let is_broken = self.is_failing(task.id) || self.yields_for_closed_port(task, soft_state);
+        if is_broken && self.is_reverted_by_paused_rollout(task) {
             return Some(ReplacementCause::FailingRevision);
         }
 

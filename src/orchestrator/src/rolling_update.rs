@@ -49,6 +49,7 @@ impl ServiceReconciler<'_> {
         new_id: &mut dyn FnMut() -> TaskId,
     ) {
         self.replace_tasks_on_lost_nodes(soft_state, new_id);
+        self.withdraw_from_failing_disks();
         self.stop_tasks_after_leader_change();
         self.stop_tasks_with_port_conflict();
         self.stop_tasks_without_data();
@@ -578,7 +579,7 @@ impl ServiceReconciler<'_> {
             return false;
         }
         let has_exited = self.tasks.status(id).is_some_and(TaskStatus::has_exited);
-        if has_exited || self.is_lost(node, soft_state) {
+        if has_exited || self.is_lost(node, soft_state) || self.is_stuck_on_failing_disk(task) {
             return true;
         }
 

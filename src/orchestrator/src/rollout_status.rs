@@ -131,7 +131,7 @@ impl ServiceReconciler<'_> {
     }
 
     /// Returns the tasks that the previous rollout created and that have not passed their monitor
-    /// period, if the current revision continues or resumes that rollout.
+    /// period or have a lost port, if the current revision continues or resumes that rollout.
     fn unproven_tasks(&self, spec: &ServiceSpec, soft_state: &SoftState) -> Vec<Task> {
         let Some(previous) = self.stored_rollout else {
             return Vec::new();
@@ -152,7 +152,10 @@ impl ServiceReconciler<'_> {
             .live()
             .filter(|task| task.in_rollout && self.is_desired(task.slot))
             .filter(|task| !self.is_outdated(task) && !self.has_completed(task))
-            .filter(|task| !soft_state.has_run_for(task.id, spec.update.monitor, self.now.mono))
+            .filter(|task| {
+                !soft_state.has_run_for(task.id, spec.update.monitor, self.now.mono)
+                    || self.lost_port(task).is_some()
+            })
             .cloned()
             .collect()
     }
@@ -494,6 +497,9 @@ impl ServiceReconciler<'_> {
             return true;
         }
 
+        if self.awaits_lost_port(task) && self.is_port_wait_over(task, soft_state) {
+            return true;
+        }
         if self.awaits_route_target(task) {
             return self.is_route_target_overdue(task, soft_state);
         }
@@ -679,7 +685,7 @@ impl ServiceReconciler<'_> {
             return SlotProgress::Failed;
         }
 
-        if self.awaits_route_target(&latest) {
+        if self.awaits_route_target(&latest) || self.awaits_lost_port(&latest) {
             return SlotProgress::Pending;
         }
 

@@ -87,6 +87,8 @@ struct TaskTimers {
     longest_run: Option<Duration>,
     /// The container is created and should run, but the task is not serving yet.
     starting: Option<MonoTime>,
+    /// The container runs, and some of its probed ports are closed.
+    ports_closed: Option<MonoTime>,
     /// The desired state is shutdown or remove, but the node has not reported the exit yet.
     stopping: Option<MonoTime>,
     /// The current attempt has ended.
@@ -111,8 +113,10 @@ impl TaskTimers {
         let has_exited = status.is_some_and(TaskStatus::has_exited);
         let is_created = matches!(phase, TaskPhase::Ready | TaskPhase::Starting);
         let is_starting = is_created && task.desired == DesiredState::Running;
+        let has_closed_port = status.is_some_and(|status| !status.closed_ports.is_empty());
 
         update_timer(&mut self.running, is_running, now);
+        update_timer(&mut self.ports_closed, has_closed_port && !has_ended, now);
         update_timer(&mut self.starting, is_starting, now);
         update_timer(&mut self.stopping, !is_live && !has_exited, now);
         update_timer(&mut self.ended, has_ended, now);
@@ -355,7 +359,7 @@ impl SoftState {
             matches!(node.description.engine, EngineState::Unreachable(_))
         });
         update_node_timers(&mut self.available, nodes, now, |node| {
-            node.is_available() && !node.has_disk_pressure
+            node.is_available() && !node.has_disk_pressure && !node.is_impaired()
         });
     }
 
@@ -402,6 +406,10 @@ impl SoftState {
         self.tasks.get(&task)?.starting
     }
 
+    pub(super) fn ports_closed_since(&self, task: TaskId) -> Option<MonoTime> {
+        self.tasks.get(&task)?.ports_closed
+    }
+
     pub(super) fn stopping_since(&self, task: TaskId) -> Option<MonoTime> {
         self.tasks.get(&task)?.stopping
     }
@@ -445,7 +453,7 @@ impl SoftState {
         true
     }
 
-    /// Returns whether the node has been available, and without disk pressure, for `delay`.
+    /// Returns whether the node has been available, and able to run new tasks, for `delay`.
     pub(super) fn is_stable(&self, node: NodeId, delay: Duration, now: MonoTime) -> bool {
         self.available.get(&node).is_some_and(|since| {
             now.since(*since) >= delay || is_injected(Bug::RebalancesToUnstableNode)

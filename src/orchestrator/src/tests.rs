@@ -36,6 +36,7 @@ mod rebalance;
 mod rolling_updates;
 mod run_records;
 mod runs;
+mod served_ports;
 mod volumes;
 
 const TICK: Duration = Duration::from_millis(100);
@@ -225,7 +226,10 @@ impl Harness {
             rollout: None,
             progress: None,
             command: None,
-            assessment: Assessment::default(),
+            assessment: Assessment {
+                has_enough_traffic: true,
+                ..Assessment::default()
+            },
             tasks: BTreeMap::new(),
             status: BTreeMap::new(),
             nodes: cluster(nodes, |_, _| {}),

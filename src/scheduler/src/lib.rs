@@ -190,6 +190,7 @@ impl Scheduler {
             let id = allocation.node.id;
             let usage = allocation.usage_for(request, service_reservations.get(id));
             let score = Score {
+                is_impaired: allocation.node.is_impaired_for(request.spec),
                 failures: recent_failures.get(id).copied().unwrap_or(0),
                 path_offset: spread_tree.path_offset(index),
                 service_tasks: usage.service_tasks,

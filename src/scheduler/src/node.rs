@@ -2,7 +2,9 @@
 
 use peer_model::ids::NodeId;
 use peer_model::image::normalize_arch;
+use peer_model::network::NetworkSupport;
 use peer_model::node::{Availability, EngineState, Liveness, NodeDescription, NodeSpec};
+use peer_model::problem::ConditionKind;
 use peer_model::spec::{Constraint, NodeAttribute, ServiceSpec, is_in_network};
 use peer_model::trust::Role;
 use std::borrow::Cow;
@@ -21,7 +23,8 @@ pub struct NodeInfo {
     pub liveness: Liveness,
     /// The node's role, or `None` if the cluster has no workers.
     pub role: Option<Role>,
-    /// Whether the node is short of disk space. It is still ready, but new tasks do not fit on it.
+    /// Whether the node's engine or its agent is short of disk space, or the agent cannot write to
+    /// its disk. The node is still ready, but new tasks do not fit on it.
     pub has_disk_pressure: bool,
 }
 
@@ -85,6 +88,35 @@ impl NodeInfo {
             self.not_ready_reason(),
             None | Some(NotReadyReason::Suspect)
         )
+    }
+
+    /// Returns whether the node has a problem of this kind.
+    pub fn has_problem(&self, kind: &ConditionKind) -> bool {
+        let problems = &self.description.problems;
+        problems.iter().any(|problem| problem.kind == *kind)
+    }
+
+    /// Returns whether the node reports a problem that may keep any of its tasks from working.
+    pub fn is_impaired(&self) -> bool {
+        self.description.traffic_problem().is_some()
+            || self.has_problem(&ConditionKind::NetworkFailed)
+            || self.has_problem(&ConditionKind::OpenFilesExhausted)
+    }
+
+    /// Returns whether a task of `spec` may not work on the node. Such a node is the last choice.
+    /// It is not excluded, because all nodes may have the same problem.
+    pub fn is_impaired_for(&self, spec: &ServiceSpec) -> bool {
+        let lacks_network = matches!(self.description.network, NetworkSupport::Unavailable(_));
+        if lacks_network && !spec.task.container.networks.is_empty() {
+            return true;
+        }
+
+        let is_at_most_once = spec.task.container.stop_after_disconnect.is_some();
+        if is_at_most_once && self.has_problem(&ConditionKind::WatchdogFailed) {
+            return true;
+        }
+
+        self.is_impaired()
     }
 
     /// Returns the reason why the node accepts no new tasks, or `None` if it is ready.

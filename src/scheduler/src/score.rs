@@ -16,6 +16,8 @@ const ROOT: u32 = u32::MAX;
 /// fields, and lower is better.
 #[derive(Debug, Clone, Copy)]
 pub struct Score {
+    /// See [`crate::NodeInfo::is_impaired_for`].
+    pub is_impaired: bool,
     /// Number of recent failures of this revision on the node.
     pub failures: u32,
     /// Where the node's path starts in the [`SpreadTree`]. The offset itself is not compared, but
@@ -111,8 +113,9 @@ impl SpreadTree {
         let node_key =
             |score: &Score, id: NodeId| (score.service_tasks, score.load, score.tie_breaker, id);
 
-        a.failures
-            .cmp(&b.failures)
+        a.is_impaired
+            .cmp(&b.is_impaired)
+            .then(a.failures.cmp(&b.failures))
             .then_with(|| {
                 self.task_counts(a.path_offset)
                     .cmp(self.task_counts(b.path_offset))

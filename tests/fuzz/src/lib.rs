@@ -102,6 +102,7 @@ pub fn boot(number: u64, disk: Disk, first: Option<FirstBoot>) -> Boot {
             entropy: [number as u8; 32],
         },
         boot_id: 42 + number,
+        machine_boot: None,
         hostname: format!("n{number}"),
         addr: addr(number),
         agent_version: "0".to_owned(),

@@ -179,6 +179,7 @@ fn messages() -> Vec<Message> {
         Message::CertificateKeyRequest {
             certificates: vec![CertificateId::Added("shop".into())],
         },
+        Message::DiskFailing,
     ]
 }
 

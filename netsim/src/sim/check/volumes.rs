@@ -8,15 +8,11 @@
 
 use crate::invariants::Violation;
 use crate::sim::context::Context;
-use crate::sim::exemptions::Exemption;
-use crate::sim::node::{Node, Nodes};
+use crate::sim::node::Nodes;
 use peer_core::Core;
 use peer_model::ids::{NodeId, TaskId};
-use peer_model::limits::BINDING_CHECK_TIMEOUT;
-use peer_model::record::{Key, Value};
 use peer_model::task::Task;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 /// The history of the volumes' data.
 #[derive(Debug, Default)]
@@ -25,28 +21,6 @@ pub struct VolumeChecker {
     latest: BTreeMap<String, (u64, NodeId)>,
     /// The volumes whose data an operator has given up.
     released: BTreeSet<String>,
-}
-
-/// Returns true if the newest binding that any node has puts the volume on another node than `n`.
-fn has_moved_away(nodes: &Nodes, n: usize, volume: &str) -> bool {
-    let key = Key::Volume(volume.to_owned());
-    let records = nodes
-        .running_cores()
-        .filter_map(|(_, core)| core.inspect().store().record(&key));
-    let newest = records
-        .max_by_key(|record| record.stamp)
-        .and_then(|record| record.value.as_ref());
-    matches!(newest, Some(Value::Volume(binding)) if binding.node != nodes[n].id)
-}
-
-/// Returns whether a violation on this node is exempt: its disk was restored, and it has waited in
-/// vain for a quorum to confirm its bindings.
-fn is_exempt(ctx: &mut Context, node: &Node) -> bool {
-    // The node's clock may run fast.
-    let min_wait = BINDING_CHECK_TIMEOUT - BINDING_CHECK_TIMEOUT / 20;
-    let uptime = Duration::from_micros(ctx.now.saturating_sub(node.started_at));
-
-    node.was_restored && uptime >= min_wait && ctx.is_exempt(Exemption::VolumeAfterRestore)
 }
 
 impl VolumeChecker {
@@ -66,12 +40,6 @@ impl VolumeChecker {
             return;
         };
 
-        // The old copy of a moved volume can still equal the latest data. Writing to it must not
-        // make the rightful copy look outdated.
-        if has_moved_away(nodes, n, &volume) && is_exempt(ctx, &nodes[n]) {
-            return;
-        }
-
         let node = &mut nodes[n];
         let other_user = node
             .engine
@@ -87,14 +55,12 @@ impl VolumeChecker {
         let found = node.engine.volumes.get(&volume).copied().unwrap_or(0);
         let (latest, writer) = self.latest.get(&volume).copied().unwrap_or((0, node.id));
         if found != latest && !self.released.contains(&volume) {
-            if !is_exempt(ctx, node) {
-                ctx.report_violation("V1", || {
-                    format!(
-                        "n{n} started {task:?} on version {found} of volume {volume}, \
-                         but version {latest} exists"
-                    )
-                });
-            }
+            ctx.report_violation("V1", || {
+                format!(
+                    "n{n} started {task:?} on version {found} of volume {volume}, but version \
+                     {latest} exists"
+                )
+            });
             return;
         }
 

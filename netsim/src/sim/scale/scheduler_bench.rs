@@ -81,6 +81,7 @@ pub(super) fn boot_config(n: usize, nodes: usize) -> Boot {
         signing_key: identity.signing_key(),
         secrets: identity.secrets([n as u8; 32]),
         boot_id: n as u64 + 1,
+        machine_boot: None,
         hostname: format!("n{n}"),
         addr: addr(n),
         agent_version: "sim".to_owned(),

@@ -54,6 +54,7 @@ fn data_dir_hint(error: &DataDirError) -> Option<&'static str> {
         DataDirError::Io { .. } => Some(
             "choose a directory that this user can write to with --data-dir DIR, or run as root",
         ),
+        DataDirError::Corrupt { .. } => Some(StartError::UNREADABLE_DATA_HINT),
         DataDirError::InUse { .. } => {
             Some("to run a second agent, give it its own --data-dir, --socket and --listen-addr")
         }

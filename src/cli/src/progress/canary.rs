@@ -49,7 +49,12 @@ impl CanaryProgress {
 
     /// Updates the lines of `display`. Without a terminal, each change prints a line, so the counts
     /// change rarely and there is no countdown.
-    pub fn update_display(&mut self, display: &mut ProgressDisplay, console: &Console) {
+    pub fn update_display(
+        &mut self,
+        service: &str,
+        display: &mut ProgressDisplay,
+        console: &Console,
+    ) {
         let Some(status) = &self.status else { return };
 
         let countdown_from = if console.is_terminal {
@@ -58,7 +63,12 @@ impl CanaryProgress {
             None
         };
         display.set("canary steps", &canary::steps(status));
-        display.set(CANARY_LINE, &canary::state(status, countdown_from));
+
+        let mut state = canary::state(status, countdown_from);
+        if canary::is_held(status) {
+            state += &format!("; to continue now: peer service promote {service}");
+        }
+        display.set(CANARY_LINE, &state);
 
         if status.stable.total + status.canary.total == 0 {
             return;

@@ -501,7 +501,8 @@ impl<'a> ServiceWatcher<'a> {
             .observe(&poll, &mut self.display, self.client)
             .await?;
         self.canary.observe(&poll.service);
-        self.canary.update_display(&mut self.display, console);
+        self.canary
+            .update_display(self.target.display_name, &mut self.display, console);
         self.show_rollback(&poll);
         self.check_abort_in_time()?;
 

@@ -362,7 +362,7 @@ impl Release {
     }
 
     /// Returns only what the orchestrator acts on, because every change of it causes a plan: a bad
-    /// verdict, and whether the canary has served the required number of requests.
+    /// verdict, and whether the step has had enough traffic.
     fn assessment(&self, policy: Option<&CanaryPolicy>) -> Assessment {
         let mut assessment = Assessment::default();
         if self.finding.verdict.is_worse() {
@@ -370,9 +370,11 @@ impl Release {
             assessment.summary = self.finding.summary.clone();
         }
 
-        let required = policy.map_or(0, |policy| policy.min_requests);
-        if self.assessed_requests >= required {
-            assessment.canary_requests = required;
+        if let Some(policy) = policy {
+            let lacks_analysis =
+                policy.analysis.is_some() && !self.analyzed_percents.contains(&self.percent);
+            assessment.has_enough_traffic =
+                !lacks_analysis && self.assessed_requests >= policy.min_requests;
         }
         assessment
     }

@@ -42,6 +42,7 @@ mod acme;
 mod backups;
 mod clock_check;
 mod commands;
+mod failing_disks;
 mod former_nodes;
 mod garbage;
 mod permits;
@@ -356,6 +357,13 @@ impl Leader {
     pub fn handle_agent_missing(&mut self, node: NodeId, now: MonoTime) {
         if let Some(state) = &mut self.state {
             state.planner.permits().record_agent_missing(node, now);
+        }
+    }
+
+    /// Records that a node cannot write to its disk.
+    pub fn handle_failing_disk(&mut self, node: NodeId, now: MonoTime) {
+        if let Some(state) = &mut self.state {
+            state.planner.record_failing_disk(node, now);
         }
     }
 

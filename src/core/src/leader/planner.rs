@@ -16,14 +16,15 @@
 //! - The states of tasks and rollouts only move forward. Debug builds assert this.
 //! - A planned change of an ordered record is dropped if that record has changed since the plan.
 
+use super::failing_disks::FailingDisks;
 use crate::canary::StepAssessment;
 use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::entries::Changes;
 use crate::io::Notice;
 use crate::outbox::Outbox;
+use crate::planning;
 use crate::planning::addresses::{self, ChangedRecords};
-use crate::planning::{self, node_infos};
 use peer_model::canary::STEP_ACTION;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::invariants;
@@ -78,6 +79,7 @@ pub struct Planner {
     assessments: BTreeMap<ServiceId, StepAssessment>,
     /// Cached scheduling information about all nodes. Cleared when any node changes.
     nodes: Option<BTreeMap<NodeId, NodeInfo>>,
+    failing_disks: FailingDisks,
     /// The clocks at the previous call of [`Planner::observe_clock`].
     last_now: Option<Now>,
 }
@@ -131,6 +133,7 @@ impl Planner {
             awaits_entry: false,
             assessments: BTreeMap::new(),
             nodes: None,
+            failing_disks: FailingDisks::default(),
             last_now: None,
         }
     }
@@ -181,6 +184,21 @@ impl Planner {
 
         self.orchestrator.service_changed(service);
         self.schedule();
+    }
+
+    /// Records that a node cannot write to its disk, and schedules a plan if that is new.
+    pub fn record_failing_disk(&mut self, node: NodeId, now: MonoTime) {
+        let is_new = self.failing_disks.record(node, now);
+        if is_new {
+            self.cluster_changed();
+        }
+    }
+
+    /// Returns the scheduler's view of all nodes.
+    fn node_infos(&self, cluster: &ClusterState) -> BTreeMap<NodeId, NodeInfo> {
+        let mut nodes = planning::node_infos(cluster);
+        self.failing_disks.apply_to(&mut nodes);
+        nodes
     }
 
     /// Returns the run permits of at-most-once tasks.
@@ -329,6 +347,11 @@ impl Planner {
         outbox: &mut Outbox,
         now: Now,
     ) -> bool {
+        let has_disk_recovered = self.failing_disks.expire(now.mono);
+        if has_disk_recovered {
+            self.cluster_changed();
+        }
+
         let mut plan = self.run_orchestrator(cluster, rng, now);
         self.schedule_after(&plan, now.mono);
 
@@ -374,7 +397,10 @@ impl Planner {
 
         // The input borrows `self`, so the orchestrator is moved out for the call.
         let mut orchestrator = std::mem::take(&mut self.orchestrator);
-        let nodes = self.nodes.take().unwrap_or_else(|| node_infos(cluster));
+        let nodes = self
+            .nodes
+            .take()
+            .unwrap_or_else(|| self.node_infos(cluster));
         let plan = orchestrator.reconcile(&self.reconcile_input(cluster, &nodes), now, &mut new_id);
         self.orchestrator = orchestrator;
         self.nodes = Some(nodes);
@@ -394,6 +420,7 @@ impl Planner {
 
         let earliest = self.cooldown_until.max(now + COOLDOWN);
         let timer = earlier_deadline(plan.wake_at, Some(self.orchestrator.next_rebalance_check()));
+        let timer = earlier_deadline(timer, self.failing_disks.deadline());
         self.plan_at = timer.map(|at| at.max(earliest));
     }
 
@@ -468,7 +495,7 @@ impl Planner {
 
         // The run uses copies of the orchestrator and the allocator, and made-up task ids. It thus
         // changes no state and draws no random number.
-        let nodes = node_infos(cluster);
+        let nodes = self.node_infos(cluster);
         let mut orchestrator = self.orchestrator.clone();
         orchestrator.cluster_changed();
         let mut next = u128::MAX;

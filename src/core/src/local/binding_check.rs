@@ -3,8 +3,14 @@
 //! The machine may have been restored from a snapshot that predates the move of a volume. Another
 //! node's records prove nothing, because that node may have missed the move too. A barrier does:
 //! when it passes, this node has applied every committed change.
+//!
+//! A restored machine boots, so the first agent of each boot waits until a barrier has passed. A
+//! lone survivor gets its quorum from `peer cluster recover`. A later agent of the same boot waits
+//! for at most [`BINDING_CHECK_TIMEOUT`], because a task must not depend on other nodes.
 
 use crate::cluster::ClusterState;
+use crate::disk;
+use crate::outbox::Outbox;
 use peer_model::limits::BINDING_CHECK_TIMEOUT;
 use peer_model::probes;
 use peer_model::time::MonoTime;
@@ -12,13 +18,25 @@ use peer_model::time::MonoTime;
 /// The barrier's token. Requests count up from zero, and the queue has the highest one.
 pub const BARRIER_TOKEN: u64 = u64::MAX - 1;
 
+/// The confirmation of one generation.
+#[derive(Debug)]
+pub struct BindingCheck {
+    state: State,
+    /// Identifies the machine's current boot, if the system can.
+    machine_boot: Option<String>,
+    /// True if an earlier generation has confirmed the bindings since that boot.
+    is_boot_confirmed: bool,
+}
+
 /// The progress of the confirmation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BindingCheck {
+enum State {
     /// The agent has just started.
     New,
-    /// The barrier is open until this time.
+    /// The barrier is open, and is expected to pass by this time.
     Waiting(MonoTime),
+    /// The barrier is still open after that time, and the machine may have been restored.
+    Overdue,
     /// The barrier has passed, but the tasks have not been updated yet.
     Passed,
     /// Tasks may start on their bound volumes.
@@ -26,39 +44,70 @@ pub enum BindingCheck {
 }
 
 impl BindingCheck {
+    /// Creates the check. `confirmed_boot` is the stored value of [`disk::CONFIRMED_BOOT`].
+    pub fn new(machine_boot: Option<String>, confirmed_boot: Option<&str>) -> Self {
+        Self {
+            state: State::New,
+            is_boot_confirmed: confirmed_boot.is_some()
+                && confirmed_boot == machine_boot.as_deref(),
+            machine_boot,
+        }
+    }
+
+    /// Returns true if tasks may start on their bound volumes.
+    pub fn has_ended(&self) -> bool {
+        self.state == State::Ended
+    }
+
+    /// Returns true if the wait is long enough to need an operator's attention.
+    pub fn is_overdue(&self) -> bool {
+        self.state == State::Overdue
+    }
+
     /// Returns when [`BindingCheck::step`] must be called at the latest.
-    pub fn deadline(self) -> Option<MonoTime> {
-        match self {
-            Self::Waiting(deadline) => Some(deadline),
+    pub fn deadline(&self) -> Option<MonoTime> {
+        match self.state {
+            State::Waiting(deadline) => Some(deadline),
             _ => None,
         }
     }
 
     /// Records that the barrier has passed.
     pub fn handle_barrier_passed(&mut self) {
-        if matches!(self, Self::Waiting(_)) {
+        if matches!(self.state, State::Waiting(_) | State::Overdue) {
             probes::hit("a quorum confirmed the volume bindings after a restart");
-            *self = Self::Passed;
+            self.state = State::Passed;
         }
     }
 
     /// Starts or ends the wait. Returns true if the state has changed.
-    pub fn step(&mut self, cluster: &mut ClusterState, now: MonoTime) -> bool {
-        *self = match *self {
-            Self::New if needs_confirmation(cluster) => {
+    pub fn step(&mut self, cluster: &mut ClusterState, outbox: &mut Outbox, now: MonoTime) -> bool {
+        self.state = match self.state {
+            State::New if needs_confirmation(cluster) => {
                 cluster.log.barrier(BARRIER_TOKEN, now);
-                Self::Waiting(now + BINDING_CHECK_TIMEOUT)
+                State::Waiting(now + BINDING_CHECK_TIMEOUT)
             }
-            Self::New | Self::Passed => Self::Ended,
-
-            // A task must not depend on other nodes, so it starts without the confirmation.
-            Self::Waiting(deadline) if deadline <= now => {
+            State::New | State::Passed => {
+                self.save_confirmation(outbox);
+                State::Ended
+            }
+            State::Waiting(deadline) if deadline > now => return false,
+            State::Waiting(_) if self.is_boot_confirmed => {
                 cluster.log.cancel(BARRIER_TOKEN);
-                Self::Ended
+                State::Ended
             }
-            Self::Waiting(_) | Self::Ended => return false,
+            State::Waiting(_) => State::Overdue,
+            State::Overdue | State::Ended => return false,
         };
         true
+    }
+
+    fn save_confirmation(&self, outbox: &mut Outbox) {
+        if !self.is_boot_confirmed
+            && let Some(machine_boot) = &self.machine_boot
+        {
+            outbox.persist(vec![disk::put(disk::CONFIRMED_BOOT, machine_boot)]);
+        }
     }
 }
 

@@ -9,7 +9,7 @@ mod served_ports;
 mod task_keys;
 mod tasks;
 
-pub use binding_check::BARRIER_TOKEN;
+pub use binding_check::{BARRIER_TOKEN, BindingCheck};
 pub use description::LocalDescription;
 pub use disk_pressure::DiskMonitor;
 pub use key_requests::KeyRequests;

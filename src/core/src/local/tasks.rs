@@ -95,11 +95,16 @@ struct ContainerConfig {
 
 impl LocalTasks {
     /// Creates an empty set of tasks for the node in `owner`.
-    pub fn new(owner: ContainerOwner, executor: Executor, now: MonoTime) -> Self {
+    pub fn new(
+        owner: ContainerOwner,
+        executor: Executor,
+        binding_check: BindingCheck,
+        now: MonoTime,
+    ) -> Self {
         Self {
             executor,
             keys: TaskKeys::default(),
-            binding_check: BindingCheck::New,
+            binding_check,
             cluster: owner.cluster,
             me: owner.node,
             unwritten_statuses: BTreeMap::new(),
@@ -126,9 +131,14 @@ impl LocalTasks {
     }
 
     /// Advances the [`BindingCheck`]. Returns true if it made progress.
-    pub fn check_bindings(&mut self, cluster: &mut ClusterState, now: Now) -> bool {
-        let has_changed = self.binding_check.step(cluster, now.mono);
-        if has_changed && self.binding_check == BindingCheck::Ended {
+    pub fn check_bindings(
+        &mut self,
+        cluster: &mut ClusterState,
+        outbox: &mut Outbox,
+        now: Now,
+    ) -> bool {
+        let has_changed = self.binding_check.step(cluster, outbox, now.mono);
+        if has_changed && self.binding_check.has_ended() {
             self.assign_live(&cluster.store, &cluster.specs, now);
         }
         has_changed
@@ -485,7 +495,7 @@ impl LocalTasks {
             return Some(format!("volume {name} is on {hostname}"));
         }
 
-        if self.binding_check != BindingCheck::Ended {
+        if !self.binding_check.has_ended() {
             return Some(format!(
                 "waiting for a quorum to confirm that volume {name} is still on this node"
             ));

@@ -16,6 +16,7 @@ use peer_model::canary::CanaryCommand;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::limits::REBALANCE_DELAY;
 use peer_model::object::FileRef;
+use peer_model::problem::ConditionKind;
 use peer_model::progress::Progress;
 use peer_model::rebalance::Moves;
 use peer_model::rollout::Rollout;
@@ -37,14 +38,18 @@ pub fn node_infos(cluster: &ClusterState) -> BTreeMap<NodeId, NodeInfo> {
 
 /// Returns one entry of [`node_infos`].
 pub fn node_info(id: NodeId, cluster: &ClusterState) -> Option<NodeInfo> {
+    let description = cluster.store.description(id)?;
+    let mut problems = description.problems.iter();
+    let is_data_disk_low = problems.any(|problem| problem.kind == ConditionKind::DataDiskLow);
+
     Some(NodeInfo {
         id,
-        description: cluster.store.description(id)?.clone(),
+        description: description.clone(),
         spec: cluster.store.node_spec(id),
         liveness: cluster.members.liveness(id),
         // Without workers, a constraint on the role matches every node.
         role: cluster.has_workers().then(|| cluster.role(id)),
-        has_disk_pressure: cluster.disk_pressure(id).is_some(),
+        has_disk_pressure: is_data_disk_low || cluster.disk_pressure(id).is_some(),
     })
 }
 

@@ -139,9 +139,13 @@ impl Query<'_> {
         // An operator has promoted the steps with an index below `promoted_steps`.
         let has_command =
             command.is_some_and(|command| command.abort || command.promoted_steps > canary.step);
+        let rollout = self.cluster.store.rollout(service);
+        let is_held = rollout.is_some_and(|rollout| rollout.is_held_for_traffic());
         let state = match canary.phase {
             CanaryPhase::Starting => "starting",
-            _ if is_manual && !has_command => "waiting",
+            _ if has_command => "running",
+            _ if is_manual => "waiting",
+            _ if is_held => "held",
             _ => "running",
         };
 

@@ -53,6 +53,7 @@ pub struct Query<'a> {
     pub(crate) cluster: &'a ClusterState,
     pub(crate) routes: &'a Routes,
     pub(crate) executor: &'a Executor,
+    pub(crate) binding_check: &'a crate::local::BindingCheck,
     pub(crate) disk_space: Option<peer_model::disk::DiskSpace>,
     pub(crate) outbox: &'a Outbox,
     pub(crate) queue: &'a RequestQueue,

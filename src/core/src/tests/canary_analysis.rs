@@ -419,7 +419,7 @@ fn timed_step_waits_for_its_own_minimum_of_requests() {
     release.run(10 * SEC);
     assert_eq!(
         (&*release.status().state, release.status().step),
-        ("running", 1)
+        ("held", 1)
     );
     release.load(WORKER, 6, 0);
     release.run(3 * SEC);
@@ -430,12 +430,28 @@ fn timed_step_waits_for_its_own_minimum_of_requests() {
 }
 
 #[test]
-fn step_without_traffic_is_reported_as_not_analyzed() {
+fn step_without_traffic_is_held_and_its_promotion_is_reported_as_not_analyzed() {
     let mut release = Release::start(r#""peer.canary": "10:20s,50:3s""#);
     release.load(WORKER, 10, 0);
     assert_eq!(release.status().verdict, "acceptable");
 
     release.run(20 * SEC);
+    assert_eq!(
+        (&*release.status().state, release.status().step),
+        ("held", 1)
+    );
+    let core = &release.cluster.cores[HOST];
+    let text = conditions::texts(core, ConditionKind::CanaryWaiting).concat();
+    assert!(text.contains("`peer service promote web`"), "{text}");
+
+    let promotion = Request::PromoteCanary {
+        id: release.service,
+        change: None,
+        step: None,
+        full: false,
+    };
+    release.cluster.request(HOST, promotion).unwrap();
+    release.run(10 * SEC);
 
     let status = release.status();
     assert_eq!(

@@ -52,6 +52,8 @@ pub struct Cluster {
     pub cut: Vec<(usize, usize)>,
     /// Selects further messages that are lost.
     pub loss: Option<Loss>,
+    /// The nodes whose disk writes fail.
+    pub full_disks: BTreeSet<usize>,
     request_count: u64,
     replies: BTreeMap<RequestId, Reply>,
     pub warnings: Vec<String>,
@@ -67,6 +69,8 @@ pub struct Cluster {
 struct Machine {
     role: Role,
     disk: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// How often the machine has booted again.
+    reboots: u32,
     /// How far the node's clocks are behind.
     clock_lag: Duration,
     /// The nodes that the transport refuses, each with its removal record.
@@ -83,6 +87,7 @@ impl Cluster {
             stopped: BTreeSet::new(),
             cut: Vec::new(),
             loss: None,
+            full_disks: BTreeSet::new(),
             request_count: 0,
             replies: BTreeMap::new(),
             warnings: Vec::new(),
@@ -132,6 +137,7 @@ impl Cluster {
         self.machines.push(Machine {
             role,
             disk: BTreeMap::new(),
+            reboots: 0,
             clock_lag: Duration::ZERO,
             bans: BTreeMap::new(),
         });
@@ -154,6 +160,12 @@ impl Cluster {
         self.stopped.remove(&i);
         self.acme_jobs.remove(&i);
         self.connect_engine(i);
+    }
+
+    /// Like [`Cluster::restart`], in a new boot of the node's machine.
+    pub fn reboot(&mut self, i: usize) {
+        self.machines[i].reboots += 1;
+        self.restart(i);
     }
 
     fn connect_engine(&mut self, i: usize) {
@@ -179,6 +191,7 @@ impl Cluster {
             role: self.machines[i].role,
             secrets,
             boot_id,
+            machine_boot: Some(self.machines[i].reboots.to_string()),
             hostname: format!("node{i}"),
             addr: addr(i),
             network: NetworkSupport::Available(network),
@@ -246,6 +259,10 @@ impl Cluster {
     /// Carries out an effect of node `i`. Returns the event that it causes, and that event's node.
     fn carry_out(&mut self, i: usize, effect: Effect) -> Option<(usize, Event)> {
         match effect {
+            Effect::Persist { id, .. } if self.full_disks.contains(&i) => {
+                let reason = "no space left".to_owned();
+                return Some((i, Event::PersistFailed { id, reason }));
+            }
             Effect::Persist { id, writes, .. } => {
                 write_to_disk(&mut self.machines[i].disk, writes);
                 return Some((i, Event::Persisted(id)));

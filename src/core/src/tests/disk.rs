@@ -1,6 +1,10 @@
 //! Tests of persistence and of slow or failing disks.
 
+use super::cluster::{SEC, id};
 use super::*;
+use peer_model::problem::NodeProblem;
+use peer_model::trust::Role::{Full, Worker};
+use serde_json::json;
 
 #[test]
 fn write_is_acknowledged_only_when_durable() {
@@ -143,4 +147,89 @@ fn first_boot_is_persisted_atomically() {
         .collect();
     assert!(disk.contains_key(crate::disk::LEASE) && disk.contains_key(crate::disk::GENERATION));
     assert!(disk.record(&Key::Cluster).is_some() && disk.record(&Key::NodeSpec(ME)).is_some());
+}
+
+/// Creates a service or a job whose spec has this `mode` and these `labels`.
+fn create(
+    cluster: &mut Cluster,
+    name: &str,
+    mode: serde_json::Value,
+    labels: serde_json::Value,
+) -> ServiceId {
+    let spec = json!({
+        "Name": name,
+        "Labels": labels,
+        "Mode": mode,
+        "TaskTemplate": { "ContainerSpec": { "Image": "app" } },
+    });
+    let request = Request::CreateService {
+        spec_json: spec.to_string(),
+        auth: None,
+        existing_volumes: Vec::new(),
+    };
+    cluster.request(0, request).unwrap();
+    ServiceId::from_name(cluster.cores[0].cluster.id, name)
+}
+
+fn replicas(count: u32) -> serde_json::Value {
+    json!({ "Replicated": { "Replicas": count } })
+}
+
+#[test]
+fn tasks_of_node_with_failing_disk_run_elsewhere_until_it_recovers() {
+    for role in [Full, Worker] {
+        let mut cluster = Cluster::new(&[Full, Full, Full, role]);
+        let mut engines = Engines::new(&cluster);
+        cluster.full_disks.insert(3);
+
+        let web = create(&mut cluster, "web", replicas(8), json!({}));
+        engines.run(&mut cluster, 15 * SEC);
+
+        let running = engines.nodes.iter().map(|engine| engine.running_count());
+        assert_eq!(running.sum::<usize>(), 8);
+        let verdict = &cluster.store(0).progress(web).unwrap().rollout;
+        assert_eq!(*verdict, peer_model::progress::RolloutVerdict::Converged);
+
+        cluster.full_disks.clear();
+        engines.run(&mut cluster, 10 * SEC);
+        assert_eq!(engines.nodes[3].running_count(), 0);
+
+        create(&mut cluster, "api", replicas(4), json!({}));
+        engines.run(&mut cluster, 3 * SEC);
+        assert_eq!(engines.nodes[3].running_count(), 1);
+    }
+}
+
+#[test]
+fn run_that_was_assigned_to_failing_disk_starts_elsewhere() {
+    let mut cluster = Cluster::new(&[Full, Full, Full, Worker]);
+    let mut engines = Engines::new(&cluster);
+    let mode = json!({ "ReplicatedJob": { "MaxConcurrent": 4, "TotalCompletions": 4 } });
+    let job = create(
+        &mut cluster,
+        "job",
+        mode,
+        json!({ "peer.schedule": "0 3 1 1 *" }),
+    );
+    engines.run(&mut cluster, SEC);
+
+    cluster.full_disks.insert(3);
+    cluster.request(0, Request::TriggerJob { id: job }).unwrap();
+    engines.run(&mut cluster, 10 * SEC);
+
+    let running = engines.nodes.iter().map(|engine| engine.running_count());
+    assert_eq!(running.sum::<usize>(), 4);
+}
+
+#[test]
+fn node_with_nearly_full_data_directory_gets_no_tasks() {
+    let mut cluster = Cluster::new(&[Full, Full]);
+    let kind = ConditionKind::DataDiskLow;
+    let problems = vec![NodeProblem::warning(kind.clone(), "", "")];
+    cluster.handle(1, Event::Problems { kind, problems });
+
+    create(&mut cluster, "web", replicas(4), json!({}));
+    cluster.run(SEC);
+
+    assert_eq!(cluster.store(0).tasks_on(id(0)).count(), 4);
 }

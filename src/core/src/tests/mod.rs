@@ -149,6 +149,7 @@ impl SingleNode {
                 entropy: [3; 32],
             },
             boot_id: 42,
+            machine_boot: Some("first".into()),
             hostname: "one".into(),
             addr: "10.0.0.1:7373".parse().unwrap(),
             agent_version: "0".into(),

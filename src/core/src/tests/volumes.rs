@@ -175,3 +175,57 @@ fn volume_is_not_bound_to_a_drained_node() {
     );
     cluster.request(0, bind(0)).unwrap();
 }
+
+/// Returns a cluster whose last node has run a task on a bound volume. Only that node is up, and
+/// its container is gone.
+fn lone_survivor() -> (Cluster, Engines) {
+    let mut cluster = Cluster::new(&[Full; 3]);
+    let mut engines = Engines::new(&cluster);
+    let mut spec = database("db", "a");
+    spec["TaskTemplate"]["Placement"] = json!({ "Constraints": ["node.hostname==node2"] });
+    let create = Request::CreateService {
+        spec_json: spec.to_string(),
+        auth: None,
+        existing_volumes: Vec::new(),
+    };
+    cluster.request(0, create).unwrap();
+    engines.run(&mut cluster, 3 * SEC);
+    assert_eq!(engines.nodes[2].running_count(), 1);
+
+    cluster.stopped.extend([0, 1]);
+    let engines = Engines::new(&cluster);
+    (cluster, engines)
+}
+
+#[test]
+fn booted_machine_starts_no_task_on_its_volume_until_recovery() {
+    let (mut cluster, mut engines) = lone_survivor();
+
+    // A restart of the agent does not end the wait.
+    for start in [Cluster::reboot, Cluster::restart] {
+        start(&mut cluster, 2);
+        engines.run(&mut cluster, 2 * limits::BINDING_CHECK_TIMEOUT);
+        assert_eq!(engines.nodes[2].running_count(), 0);
+    }
+    let text = texts(&cluster.cores[2], ConditionKind::VolumeUnavailable).concat();
+    assert!(text.contains("have not moved: data"), "{text}");
+    assert!(
+        text.contains("`peer cluster recover` on this node"),
+        "{text}"
+    );
+
+    cluster.request(2, Request::Recover).unwrap();
+    engines.run(&mut cluster, 3 * SEC);
+    assert_eq!(engines.nodes[2].running_count(), 1);
+    assert!(texts(&cluster.cores[2], ConditionKind::VolumeUnavailable).is_empty());
+}
+
+#[test]
+fn restarted_agent_starts_task_on_its_volume_without_a_quorum() {
+    let (mut cluster, mut engines) = lone_survivor();
+
+    cluster.restart(2);
+    engines.run(&mut cluster, limits::BINDING_CHECK_TIMEOUT + 3 * SEC);
+
+    assert_eq!(engines.nodes[2].running_count(), 1);
+}

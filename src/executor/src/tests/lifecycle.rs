@@ -252,7 +252,7 @@ fn udp_only_task_is_not_probed() {
 }
 
 #[test]
-fn health_check_replaces_port_probe() {
+fn health_check_alone_decides_readiness() {
     let mut harness = Harness::new();
     harness.engine.behaviour.health = Health::Starting;
     harness.assign(assignment(1, DesiredState::Running, publishing(5000)));
@@ -264,7 +264,7 @@ fn health_check_replaces_port_probe() {
     harness.run(secs(1));
     assert_eq!(
         (harness.phase(1), harness.op_names()),
-        (Running, vec!["pull", "create", "start"])
+        (Running, vec!["pull", "create", "start", "probe"])
     );
 }
 

@@ -307,6 +307,22 @@ fn closed_route_target_of_healthy_task_is_reported_but_decides_nothing() {
     assert_eq!(harness.ops.len(), ops, "an open target is not probed again");
 }
 
+#[test]
+fn published_port_of_healthy_task_counts_as_closed_until_it_opens() {
+    let mut harness = Harness::new();
+    harness.engine.behaviour.health = Health::Healthy;
+    harness.engine.behaviour.closed_ports = [4000].into();
+    let spec = publishing_all([4000, 5000]);
+    harness.assign(assignment(1, DesiredState::Running, spec));
+    harness.run(secs(20));
+
+    let mut statuses = harness.statuses.iter();
+    let first_running = statuses.find(|status| status.phase == Running).unwrap();
+    assert_eq!(first_running.closed_ports, [4000, 5000].into());
+    assert_eq!(state(&harness), (Running, vec![], vec![4000]));
+    assert!(harness.status(1).has_opened(5000));
+}
+
 /// The task's own revision has no route, and its service has just lost the route.
 #[test]
 fn task_is_deregistered_after_its_later_route_was_removed() {

@@ -246,6 +246,10 @@ pub enum Message {
         /// The certificates whose keys the sender cannot open.
         certificates: Vec<CertificateId>,
     },
+
+    /// Sent to the leader after each failed disk write, about once a second. The sender cannot
+    /// report this in a record, because it sends only records that are on its disk.
+    DiskFailing,
 }
 
 /// The traffic of one canary release that the sender has carried. The counts are cumulative.
@@ -281,7 +285,7 @@ pub struct PermitRequest {
 pub fn traffic_category(bytes: &[u8]) -> &'static str {
     // The tag follows the codec's two header bytes. It is the variant's position in `Message`.
     match bytes.get(2) {
-        Some(0..=2 | 13 | 14 | 25) => "membership",
+        Some(0..=2 | 13 | 14 | 25 | 27) => "membership",
         Some(3 | 7..=12 | 15 | 16 | 22 | 23 | 26) => "records",
         Some(4 | 5 | 24) => "routing",
         Some(6 | 17 | 18 | 20 | 21) => "lease",
@@ -460,6 +464,7 @@ mod tests {
         for (message, expected) in [
             (Message::Gossip(Vec::new()), "membership"),
             (Message::Leaving, "membership"),
+            (Message::DiskFailing, "membership"),
             (
                 Message::MemberLeaving {
                     node: author,

@@ -317,27 +317,58 @@ fn worse_verdict_rolls_back_with_its_summary() {
     harness.assessment = Assessment {
         verdict: Verdict::Slower,
         summary: "it is slow".into(),
-        canary_requests: 99,
+        has_enough_traffic: false,
     };
     harness.assert_rolled_back(CanaryOutcome::RolledBack);
     assert_eq!(harness.message(), "update rolled back: it is slow");
 }
 
 #[test]
-fn min_requests_holds_a_timed_step() {
-    let mut harness = Harness::running(3, &Deployment::default());
-    let mut spec = release("2", STEPS).spec();
-    spec.canary.as_mut().unwrap().min_requests = 100;
-    harness.update(spec);
-    harness.assessment.canary_requests = 99;
+fn timed_step_without_enough_traffic_is_held() {
+    let mut harness = in_first_step(STEPS);
+    harness.assessment.has_enough_traffic = false;
     harness.run_for(STEP * 2);
     assert_eq!(
         harness.message(),
-        "canary step 1 of 2: 10% of the traffic; waiting for at least 100 requests"
+        "canary step 1 of 2: 10% of the traffic; held until it has had enough requests, or \
+         `peer service promote web`"
     );
-    harness.assessment.canary_requests = 100;
+
+    harness.assessment.has_enough_traffic = true;
     harness.reconcile_and_apply();
     assert_eq!(harness.canary().step, 1);
+}
+
+#[test]
+fn timed_step_without_analysis_needs_no_traffic() {
+    let mut harness = Harness::running(3, &Deployment::default());
+    let mut spec = release("2", STEPS).spec();
+    spec.canary.as_mut().unwrap().analysis = None;
+    harness.assessment.has_enough_traffic = false;
+    harness.update(spec);
+
+    assert_eq!(harness.run_to_verdict(), RolloutVerdict::Converged);
+}
+
+#[test]
+fn healthy_canary_with_closed_port_is_not_promoted_and_rolls_back() {
+    let mut harness = in_first_step("0:manual");
+    let task = harness.canary_task().id;
+    for (id, status) in &mut harness.status {
+        if *id == task {
+            status.closed_ports = [80].into();
+        } else {
+            status.open_route_targets = [80].into();
+        }
+    }
+
+    harness.command(u8::MAX, false);
+    harness.run_for(peer_model::limits::PORT_WAIT - TICK);
+    assert!(harness.canary().phase.is_active());
+
+    harness.run_ticks(2);
+    let rejection = format!("update rolled back: port 80 did not open in canary task {task}");
+    assert_eq!(harness.message(), rejection);
 }
 
 #[test]

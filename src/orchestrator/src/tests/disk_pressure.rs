@@ -128,3 +128,19 @@ fn task_resumes_after_a_copy_of_its_volume() {
     harness.node(node).description.boot_id += 1;
     harness.run_until("the task resumes", |h| h.serving().len() == 1);
 }
+
+#[test]
+fn impaired_node_is_the_last_choice() {
+    use peer_model::problem::{ConditionKind, NodeProblem};
+
+    for (impaired, expected) in [(1..=1, [0, 3, 3]), (1..=3, [2, 2, 2])] {
+        let mut harness = Harness::with_spec(3, spec(6, "1"));
+        for node in impaired {
+            let problem = NodeProblem::error(ConditionKind::ForwardingFailed, "", "");
+            harness.node(id(node)).description.problems.push(problem);
+        }
+
+        harness.run_ticks(20);
+        assert_eq!(harness.distribution(), expected);
+    }
+}

@@ -43,6 +43,40 @@ pub fn failing_disk(query: &Query<'_>) -> Option<NodeProblem> {
     ))
 }
 
+/// Reports the volumes on which no task starts, because no quorum has confirmed them since the
+/// machine booted.
+pub fn unconfirmed_volumes(query: &Query<'_>) -> Option<NodeProblem> {
+    if !query.binding_check.is_overdue() {
+        return None;
+    }
+
+    let cluster = query.cluster;
+    let me = cluster.me();
+    let own = cluster.store.volumes().filter(|binding| binding.node == me);
+    let names: Vec<String> = own.map(|binding| binding.name.clone()).collect();
+    if names.is_empty() {
+        return None;
+    }
+
+    let place = if cluster.is_worker(me) {
+        "a surviving full node"
+    } else {
+        "this node"
+    };
+    Some(NodeProblem::error(
+        ConditionKind::VolumeUnavailable,
+        format!(
+            "it has booted or was restored, so no task starts on these volumes until a quorum \
+             confirms that they have not moved: {}",
+            list(names)
+        ),
+        format!(
+            "start the other nodes; if they are permanently lost, run `peer cluster recover` on \
+             {place}"
+        ),
+    ))
+}
+
 /// Reports a restarted voter that cannot vote before nodes that are down have responded (R10).
 fn waiting_voter(query: &Query<'_>) -> Option<NodeProblem> {
     let cluster = query.cluster;

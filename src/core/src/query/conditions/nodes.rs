@@ -57,8 +57,10 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     }
 
     let hostname = query.hostname(query.cluster.me());
-    let own = query.observed_problems();
-    for problem in own.into_iter().chain(local::failing_disk(query)) {
+    let mut own = query.observed_problems();
+    own.extend(local::failing_disk(query));
+    own.extend(local::unconfirmed_volumes(query));
+    for problem in own {
         conditions.push(problem.to_condition(&hostname));
     }
 }

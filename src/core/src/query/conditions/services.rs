@@ -710,16 +710,18 @@ impl<'a> ServiceSurvey<'a> {
     fn waiting_canary(&self) -> Option<Condition> {
         let canary = self.rollout()?.active_canary()?;
         let status = self.query.canary_status(self.service, canary.id)?;
-        if status.state != "waiting" {
-            return None;
-        }
+        let awaited = match status.state.as_str() {
+            "waiting" => "an operator",
+            "held" => "more requests or an operator",
+            _ => return None,
+        };
 
         let name = &self.service.name;
         Some(Condition::warning(
             ConditionKind::CanaryWaiting,
             self.subject(),
             format!(
-                "its canary release waits for an operator at {}% of the traffic",
+                "its canary release waits for {awaited} at {}% of the traffic",
                 status.percent
             ),
             format!("run `peer service promote {name}` or `peer service abort {name}`"),

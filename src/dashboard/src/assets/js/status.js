@@ -59,7 +59,7 @@ export function lastContact(node) {
 
 export const hasOpenRollout = (service) => Boolean(service.rollout) && !service.rollout.state.endsWith("completed");
 export const isPaused = (service) => Boolean(service.rollout?.state.endsWith("paused"));
-export const isCanaryActive = (canary) => ["starting", "running", "waiting"].includes(canary?.State);
+export const isCanaryActive = (canary) => ["starting", "running", "waiting", "held"].includes(canary?.State);
 
 /** Returns the number of slots that run the service's current revision. */
 export const updatedSlots = (service) =>
@@ -78,6 +78,7 @@ const ROLLOUT_STATUSES = {
 /** Returns the status of the latest update, or null if there was none. */
 export function rolloutStatus({ rollout, canary }) {
   if (canary?.State === "waiting") return status("warn", "Awaiting promotion", "pause");
+  if (canary?.State === "held") return status("warn", "Awaiting traffic or promotion", "pause");
   if (isCanaryActive(canary)) return status("busy", `Canary at ${canary.Percent}%`);
   return rollout ? (ROLLOUT_STATUSES[rollout.state] ?? status("quiet", rollout.state)) : null;
 }

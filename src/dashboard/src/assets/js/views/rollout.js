@@ -239,6 +239,7 @@ function stepProgress(canary, index, report) {
   if (canary.State === "rolled_back") return progress(1, "bad", "Failed");
   if (canary.State === "aborted") return progress(1, "warn", "Aborted", "undo");
   if (canary.State === "superseded") return progress(0, "quiet", "Superseded", "skip");
+  if (canary.State === "held") return progress(1, "warn", "Awaiting traffic", "pause");
   if (canary.State === "waiting" || !durationMs) return progress(1, "warn", "Awaiting promotion", "pause");
   const elapsedMs = Math.max(0, (report?.Now ?? Date.now()) - Date.parse(canary.Since));
   return progress(
