@@ -37,6 +37,7 @@ mod rebalance;
 mod rolling_updates;
 mod run_records;
 mod runs;
+mod served_ports;
 mod volumes;
 
 const TICK: Duration = Duration::from_millis(100);
@@ -226,7 +227,10 @@ impl Harness {
             rollout: None,
             progress: None,
             command: None,
-            assessment: Assessment::default(),
+            assessment: Assessment {
+                has_enough_traffic: true,
+                ..Assessment::default()
+            },
             tasks: BTreeMap::new(),
             status: BTreeMap::new(),
             nodes: cluster(nodes, |_, _| {}),
