@@ -1,6 +1,8 @@
 //! The state that all steps of loading a stack share.
 
+use crate::error::ComposeError;
 use crate::interpolate::Environment;
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::path::{Component, Path, PathBuf};
 
@@ -75,6 +77,15 @@ pub struct UnknownKey {
     pub suggestion: Option<String>,
 }
 
+/// A use of a variable that is not set, and has no default.
+#[derive(Debug)]
+pub struct UnsetVariable {
+    /// Name of the variable.
+    pub name: String,
+    /// Path of the value that uses it.
+    pub path: String,
+}
+
 /// Problems collected during loading, which become warnings and errors at the end.
 #[derive(Debug, Default)]
 pub struct LoadReport {
@@ -84,8 +95,16 @@ pub struct LoadReport {
     pub applied: Vec<String>,
     /// Unknown keys, which become errors.
     pub unknown: Vec<UnknownKey>,
-    /// Names of variables that were used but not set.
-    pub unset: Vec<String>,
+    /// The other errors that did not stop the conversion.
+    pub refused: Vec<ComposeError>,
+    /// Unset variables, which become errors unless no deployed service uses them.
+    pub unset: Vec<UnsetVariable>,
+    /// Names of the services that another service extends.
+    pub extended: BTreeSet<String>,
+    /// Total size of the values in which variables were expanded.
+    pub expanded_bytes: usize,
+    /// Lines for the plan, about decisions that the files do not show.
+    pub notes: Vec<String>,
     /// All other warnings.
     pub warnings: Vec<String>,
 }
@@ -109,11 +128,11 @@ impl LoadReport {
     }
 
     /// Records the conversion of a value that `docker stack deploy` ignores. Returns the value if
-    /// it is valid, and skips it with a warning otherwise.
+    /// it is valid. Otherwise the conversion continues without it, and the load fails at its end.
     pub fn apply_or_skip<T>(
         &mut self,
         path: &str,
-        converted: Result<T, impl Display>,
+        converted: Result<T, ComposeError>,
     ) -> Option<T> {
         match converted {
             Ok(value) => {
@@ -121,7 +140,7 @@ impl LoadReport {
                 Some(value)
             }
             Err(error) => {
-                self.record_skipped(error);
+                self.refused.push(error);
                 None
             }
         }

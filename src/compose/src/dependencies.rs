@@ -8,7 +8,6 @@ use crate::error::{ComposeError, KeyError, LoadError, Obstacle};
 use crate::field::Field;
 use crate::service::Service;
 use peer_api_types::{ModeKind, RestartCondition, RestartPolicy, ServiceSpec};
-use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The state of a dependency that its dependent waits for.
@@ -86,17 +85,15 @@ fn parse_options(options: &Field<'_>, report: &mut LoadReport) -> Result<Depende
     })
 }
 
-/// Sorts the services by name, except that each comes after its dependencies. `section` is the
-/// `services` section that they were converted from.
+/// Sorts the services by name, except that each comes after its dependencies.
 ///
 /// A dependency that can never be met is an error if it is required, and is removed otherwise.
 pub fn resolve(
     mut services: Vec<Service>,
-    section: &Field<'_>,
     report: &mut LoadReport,
 ) -> Result<Vec<Service>, LoadError> {
     services.sort_by(|a, b| a.short_name.cmp(&b.short_name));
-    apply_no_restart(&mut services, section, report);
+    apply_no_restart(&mut services);
 
     let mut errors = Vec::new();
     for index in 0..services.len() {
@@ -136,9 +133,9 @@ pub fn resolve(
     Ok(sorted)
 }
 
-/// Applies `restart: "no"`, which is also Compose's default, to the services that must complete.
-/// `docker stack deploy` ignores that value, but it rejects a file with such a condition.
-fn apply_no_restart(services: &mut [Service], section: &Field<'_>, report: &mut LoadReport) {
+/// Gives the services that must complete Compose's default, `restart: "no"`. `docker stack deploy`
+/// rejects a file with such a condition.
+fn apply_no_restart(services: &mut [Service]) {
     let must_complete: BTreeSet<String> = services
         .iter()
         .flat_map(|service| &service.depends_on)
@@ -147,27 +144,16 @@ fn apply_no_restart(services: &mut [Service], section: &Field<'_>, report: &mut 
         .collect();
 
     for service in services {
-        if restart_policy(&service.spec).is_some() {
+        // A job completes with its default policy too.
+        if restart_policy(&service.spec).is_some() || is_job(&service.spec) {
             continue;
         }
 
-        let restart = &section.value[service.short_name.as_str()]["restart"];
-        let is_explicit = *restart == "no" || *restart == Value::Bool(false);
-
         if must_complete.contains(&service.short_name) {
-            // A job completes with its default policy too.
-            if is_explicit || !is_job(&service.spec) {
-                service.spec.task_mut().restart_policy = Some(RestartPolicy {
-                    condition: Some(RestartCondition::None),
-                    ..RestartPolicy::default()
-                });
-            }
-        } else if is_explicit {
-            report.warn(
-                &format!("services.{}.restart", service.short_name),
-                "\"no\" is ignored, as by docker stack deploy, so the tasks are restarted: set \
-                 deploy.restart_policy.condition to none",
-            );
+            service.spec.task_mut().restart_policy = Some(RestartPolicy {
+                condition: Some(RestartCondition::None),
+                ..RestartPolicy::default()
+            });
         }
     }
 }

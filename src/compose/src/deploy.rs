@@ -41,7 +41,7 @@ pub fn convert_deploy(
     task.restart_policy = if let Some(policy) = deploy.get("restart_policy") {
         Some(restart_policy(&policy, report)?)
     } else if let Some(restart) = service.get("restart") {
-        legacy_restart_policy(&restart)?
+        legacy_restart_policy(&restart, report)?
     } else {
         None
     };
@@ -238,7 +238,10 @@ fn restart_policy(
 }
 
 /// Converts the service's `restart` key.
-fn legacy_restart_policy(restart: &Field<'_>) -> Result<Option<RestartPolicy>, ComposeError> {
+fn legacy_restart_policy(
+    restart: &Field<'_>,
+    report: &mut LoadReport,
+) -> Result<Option<RestartPolicy>, ComposeError> {
     let text = if restart.value == &Value::Bool(false) {
         "no".to_owned()
     } else {
@@ -254,8 +257,11 @@ fn legacy_restart_policy(restart: &Field<'_>) -> Result<Option<RestartPolicy>, C
     };
 
     let (condition, max_attempts) = match name {
-        // Whether "no" applies depends on the other services. See `dependencies`.
-        "" | "no" => return Ok(None),
+        "" => return Ok(None),
+        "no" => {
+            report.record_applied(&restart.path);
+            (RestartCondition::None, None)
+        }
         "always" | "unless-stopped" => (RestartCondition::Any, None),
         "on-failure" => (RestartCondition::OnFailure, Some(attempts)),
         _ => return Err(restart.error(KeyError::InvalidRestart(text))),

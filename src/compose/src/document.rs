@@ -1,23 +1,26 @@
 //! Reading and interpolating Compose files as untyped trees.
 
-use crate::context::{Context, LoadReport, Reading};
+use crate::context::{Context, LoadReport, Reading, UnsetVariable};
 use crate::error::{ComposeError, ReadError};
-use crate::interpolate::{InterpolationError, interpolate, interpolate_like_compose};
+use crate::interpolate::{
+    InterpolationError, MAX_EXPANDED_BYTES, interpolate, interpolate_like_compose,
+};
 use crate::yaml;
 use serde_json::{Map, Value};
 use std::io::Read;
 use std::path::Path;
 
 /// Maximum size of a Compose file or an environment file.
-const MAX_FILE_BYTES: u64 = 4 * 1024 * 1024;
+const MAX_FILE_BYTES: usize = 4 * 1024 * 1024;
 
 /// Reads a text file, or stdin for `-`. It must be UTF-8, or UTF-16 with a byte order mark, as
 /// PowerShell writes it. Fails if it is larger than [`MAX_FILE_BYTES`].
 pub fn read_text(file: &Path) -> Result<String, ReadError> {
-    let bytes = read_bounded(file).map_err(|error| ReadError::Io(file.to_owned(), error))?;
-    if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(ReadError::TooLarge(file.to_owned(), MAX_FILE_BYTES));
-    }
+    let bytes = if file == Path::new("-") {
+        read_bounded(std::io::stdin().lock(), file, MAX_FILE_BYTES)?
+    } else {
+        read_bytes(file, MAX_FILE_BYTES)?
+    };
 
     let text = match bytes.as_slice() {
         [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
@@ -27,20 +30,23 @@ pub fn read_text(file: &Path) -> Result<String, ReadError> {
     text.ok_or_else(|| ReadError::Encoding(file.to_owned()))
 }
 
-/// Reads at most one byte more than [`MAX_FILE_BYTES`], which is enough to detect a larger file.
-fn read_bounded(file: &Path) -> std::io::Result<Vec<u8>> {
-    let limit = MAX_FILE_BYTES + 1;
-    let mut bytes = Vec::new();
+/// Reads a file. Fails if it has more than `max_bytes`.
+pub fn read_bytes(file: &Path, max_bytes: usize) -> Result<Vec<u8>, ReadError> {
+    let source =
+        std::fs::File::open(file).map_err(|error| ReadError::Io(file.to_owned(), error))?;
+    read_bounded(source, file, max_bytes)
+}
 
-    if file == Path::new("-") {
-        std::io::stdin()
-            .lock()
-            .take(limit)
-            .read_to_end(&mut bytes)?;
-    } else {
-        std::fs::File::open(file)?
-            .take(limit)
-            .read_to_end(&mut bytes)?;
+fn read_bounded(source: impl Read, file: &Path, max_bytes: usize) -> Result<Vec<u8>, ReadError> {
+    // Reading one more byte detects a file that is too large.
+    let mut bytes = Vec::new();
+    source
+        .take(max_bytes as u64 + 1)
+        .read_to_end(&mut bytes)
+        .map_err(|error| ReadError::Io(file.to_owned(), error))?;
+
+    if bytes.len() > max_bytes {
+        return Err(ReadError::TooLarge(file.to_owned(), max_bytes as u64));
     }
     Ok(bytes)
 }
@@ -52,28 +58,8 @@ fn decode_utf16(bytes: &[u8], code_unit: fn([u8; 2]) -> u16) -> Option<String> {
     String::from_utf16(&units).ok()
 }
 
-/// Reads a Compose file and expands its variables.
-pub fn read_compose_file(
-    file: &Path,
-    context: &Context<'_>,
-    report: &mut LoadReport,
-) -> Result<Value, ComposeError> {
-    let document = read_document(file, context, report)?;
-    for tag in &document.tags {
-        warn_about_tag(file, tag, report);
-    }
-    Ok(document.value)
-}
-
-/// Warns that a tag in `file` is ignored.
-pub fn warn_about_tag(file: &Path, tag: &yaml::CustomTag, report: &mut LoadReport) {
-    report.warn(
-        &format!("{}:{}", file.display(), tag.line),
-        format!("the tag {} has no effect", tag.name),
-    );
-}
-
-/// Like [`read_compose_file`], but leaves the tags to the caller.
+/// Reads a Compose file and expands its variables. The caller must apply the tags of the result,
+/// which are `!reset` and `!override`. Only a project can have them.
 pub fn read_document(
     file: &Path,
     context: &Context<'_>,
@@ -84,6 +70,21 @@ pub fn read_document(
         yaml::parse(&text).map_err(|error| ComposeError::Yaml(file.to_owned(), error))?;
     if !document.value.is_object() {
         return Err(ComposeError::NotAMapping(file.to_owned()));
+    }
+
+    for tag in std::mem::take(&mut document.tags) {
+        if !tag.is_for_merging() {
+            let place = format!("{}:{}", file.display(), tag.line);
+            report.warn(&place, format!("the tag {} has no effect", tag.name));
+        } else if context.reading == Reading::Stack {
+            return Err(ComposeError::TagInStack(
+                file.to_owned(),
+                tag.line,
+                tag.name,
+            ));
+        } else {
+            document.tags.push(tag);
+        }
     }
 
     let mut path = String::new();
@@ -109,7 +110,7 @@ fn interpolate_all(
 
     match value {
         Value::String(text) if text.contains('$') => {
-            *value = interpolate_string(text, path, context, report)?;
+            *value = interpolate_string(text, path, context, report)?.into();
         }
         Value::Array(list) => {
             for (index, item) in list.iter_mut().enumerate() {
@@ -140,35 +141,31 @@ fn interpolate_string(
     path: &str,
     context: &Context<'_>,
     report: &mut LoadReport,
-) -> Result<Value, InterpolationError> {
-    if context.reading == Reading::Project {
-        return Ok(interpolate_like_compose(text, context.variables, &mut report.unset)?.into());
+) -> Result<String, InterpolationError> {
+    let mut unset = Vec::new();
+    let expanded = match context.reading {
+        Reading::Project => interpolate_like_compose(text, context.variables, &mut unset)?,
+        Reading::Stack => interpolate(text, context.variables, &mut unset)?,
+    };
+
+    report.expanded_bytes += expanded.len();
+    if report.expanded_bytes > MAX_EXPANDED_BYTES {
+        return Err(InterpolationError::TotalTooLarge);
     }
 
-    let expansion = interpolate(text, context.variables, &mut report.unset)?;
-    if expansion.differs_from_compose {
-        report.warn(
-            path,
-            "variables are expanded as by docker stack deploy, which may not give the intended \
-             value here: write ${NAME} with braces and $$ for a dollar sign, and use no $ in a \
-             default and no hyphen in an error message",
-        );
+    // Docker reads such a mode as decimal, so that 0400 lets the group write the file.
+    if context.reading == Reading::Stack && is_file_mode(path) && unset.is_empty() {
+        if !expanded.starts_with('0') {
+            return Err(InterpolationError::AmbiguousMode);
+        }
+        report.record_applied(path);
     }
 
-    // The mode must become a number here, because a string would later be parsed as octal.
-    if is_file_mode(path)
-        && let Ok(mode) = expansion.text.parse::<u32>()
-    {
-        report.warn(
-            path,
-            format!(
-                "a mode from a variable is decimal, as in docker stack deploy: using 0{mode:o}"
-            ),
-        );
-        return Ok(mode.into());
+    for name in unset {
+        let path = path.to_owned();
+        report.unset.push(UnsetVariable { name, path });
     }
-
-    Ok(expansion.text.into())
+    Ok(expanded)
 }
 
 /// Returns true if `path` is the mode of a secret or config that a service uses.

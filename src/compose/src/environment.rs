@@ -79,7 +79,7 @@ fn read_env_file(
             None => (line, None),
         };
         if name.is_empty() || name.contains([' ', '\t']) {
-            return Err(entry.error(EnvFileError::invalid_name(&path, index + 1, name)));
+            return Err(entry.error(EnvFileError::invalid_name(&path, index + 1)));
         }
 
         // A name without a value is skipped unless the variable is set.

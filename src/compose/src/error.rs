@@ -40,6 +40,21 @@ impl LoadError {
             ComposeError::NoServices => Some(
                 "if all services belong to profiles, enable one with --profile NAME".to_owned(),
             ),
+            ComposeError::UnsetVariable { name, .. } => Some(format!(
+                "set it in the environment or in .env; write ${{{name}:-}} if it is optional, or \
+                 $$ for a literal dollar sign"
+            )),
+            ComposeError::UnreadFile(_) => Some(
+                "name all files with -c, or ignore the variable: COMPOSE_FILE= peer deploy"
+                    .to_owned(),
+            ),
+            ComposeError::EnvFile(_) => {
+                Some("correct the line, or name another file with --env-file".to_owned())
+            }
+            ComposeError::TagInStack(..) => Some(
+                "deploy the files with peer deploy, or remove the key from the earlier file"
+                    .to_owned(),
+            ),
             ComposeError::Key(_, error) => error.hint(),
             _ => None,
         }
@@ -58,6 +73,9 @@ pub enum ComposeError {
     /// The list of Compose files is empty.
     #[error("no Compose file")]
     NoFile,
+    /// The variable `COMPOSE_FILE` names this file, but the command does not.
+    #[error("COMPOSE_FILE names {0}, which peer deploy does not read by itself")]
+    UnreadFile(String),
     /// A Compose file is unreadable.
     #[error("--compose-file {0}")]
     ReadComposeFile(ReadError),
@@ -83,6 +101,26 @@ pub enum ComposeError {
         /// The reason.
         error: InterpolationError,
     },
+    /// A value uses a variable that is not set, and has no default.
+    #[error("{path}: the variable {name} is not set")]
+    UnsetVariable {
+        /// The key path of the first such value.
+        path: String,
+        /// The name of the variable.
+        name: String,
+    },
+    /// This line of a stack's file has this tag, which only a project can use.
+    #[error(
+        "{}:{}: cannot apply {}, because the files are merged as by docker stack deploy",
+        .0.display(), .1, .2
+    )]
+    TagInStack(PathBuf, usize, String),
+    /// This line of a file has this tag at a place where it cannot be applied.
+    #[error(
+        "{}:{}: cannot apply {} here: put it on a key of a mapping, outside of any list",
+        .0.display(), .1, .2
+    )]
+    MisplacedTag(PathBuf, usize, String),
     /// The `extends` key of a service can't be resolved.
     #[error("{}: services.{service}.extends: {error}", .file.display())]
     Extends {
@@ -243,6 +281,24 @@ pub enum KeyError {
     /// The secret or config with this name is not defined.
     #[error("{1} is not defined")]
     UndefinedFile(FileKind, String),
+    /// A cluster cannot apply this value, and the tasks would be less restricted without it.
+    #[error("cannot apply {0:?}, and the tasks may be less restricted without it")]
+    UnappliedRestriction(String),
+    /// A cluster does not have this network mode.
+    #[error("cannot apply {0:?}, and the tasks would join the stack's network instead")]
+    UnsupportedNetworkMode(String),
+    /// A later file defines an internal network again, without that key.
+    #[error(
+        "the later definition replaces the earlier one, as in docker stack deploy, and would drop \
+         internal: repeat that key in the later file"
+    )]
+    InternalDropped,
+    /// A later file gives a variable an empty value, which Docker's rules ignore.
+    #[error(
+        "an empty value does not override the earlier one, as in docker stack deploy: remove the \
+         variable from one of the files"
+    )]
+    EmptyOverride,
     /// A service uses both the host network and other networks.
     #[error("host cannot be combined with networks")]
     HostModeWithNetworks,
@@ -355,6 +411,14 @@ impl KeyError {
             }
             Self::LocalBindMount(_) => {
                 "use configs for a file, a named volume for data, or an absolute path on the nodes"
+                    .to_owned()
+            }
+            Self::UnappliedRestriction(_) | Self::SecurityOption(_) => {
+                "correct the value, or delete it to run the tasks without it".to_owned()
+            }
+            Self::UnsupportedNetworkMode(_) => {
+                "delete the key; to isolate the service, give it a network of its own with \
+                 internal: true"
                     .to_owned()
             }
             Self::ImpossibleDependency(obstacle) => obstacle.hint().to_owned(),

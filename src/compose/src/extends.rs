@@ -2,10 +2,11 @@
 //! file.
 
 use crate::context::{Context, LoadReport};
-use crate::document::read_compose_file;
+use crate::document::read_document;
 use crate::error::{ComposeError, ExtendsError};
-use crate::overrides::merge;
+use crate::overrides::{apply_tags, merge};
 use crate::project::{expand_build, is_url};
+use crate::yaml::Document;
 use serde_json::Value;
 use std::path::Path;
 
@@ -14,35 +15,28 @@ const MAX_DEPTH: usize = 8;
 /// Keys that are not inherited, as in Docker Compose.
 const NOT_INHERITED: [&str; 1] = ["depends_on"];
 
-/// Replaces each service that has `extends` with the merged definition. `path` is the location of
-/// `file`.
+/// Returns the content of `file`, in which each service that has `extends` is replaced with the
+/// merged definition. `path` is the location of the file.
 pub fn resolve(
-    file: &mut Value,
+    file: &Document,
     path: &Path,
     context: &Context<'_>,
     report: &mut LoadReport,
-) -> Result<(), ComposeError> {
-    let Some(services) = file.get("services").and_then(Value::as_object) else {
-        return Ok(());
-    };
+) -> Result<Value, ComposeError> {
+    let mut resolved = file.value.clone();
 
-    let names: Vec<String> = services
-        .iter()
-        .filter(|(_, service)| service.get("extends").is_some())
-        .map(|(name, _)| name.clone())
-        .collect();
-
-    for name in names {
-        let merged = resolve_service(file, &name, path, context, report, 0)?;
-        file["services"][&name] = merged;
+    for (name, service) in file.value["services"].as_object().into_iter().flatten() {
+        if service.get("extends").is_some() {
+            resolved["services"][name] = resolve_service(file, name, path, context, report, 0)?;
+        }
     }
-    Ok(())
+    Ok(resolved)
 }
 
 /// Returns the service `name` of `file`, merged with the services that it extends. `depth` is the
 /// number of `extends` keys that led to it.
 fn resolve_service(
-    file: &Value,
+    file: &Document,
     name: &str,
     path: &Path,
     context: &Context<'_>,
@@ -55,7 +49,7 @@ fn resolve_service(
         error,
     };
 
-    let Some(mut service) = file["services"].get(name).cloned() else {
+    let Some(mut service) = file.value["services"].get(name).cloned() else {
         return Err(fail(ExtendsError::UndefinedService(name.to_owned())));
     };
     let Some(extends) = remove_key(&mut service, "extends") else {
@@ -69,11 +63,13 @@ fn resolve_service(
     let Some(base_name) = extends["service"].as_str().or(extends.as_str()) else {
         return Err(fail(ExtendsError::MissingService));
     };
+    report.extended.insert(base_name.to_owned());
+
     let mut base = match extends["file"].as_str() {
         None => resolve_service(file, base_name, path, context, report, depth + 1)?,
         Some(relative_path) => {
             let base_path = dir_of(path).join(relative_path);
-            let base_file = read_compose_file(&base_path, context, report)?;
+            let base_file = read_document(&base_path, context, report)?;
             let mut base = resolve_service(
                 &base_file,
                 base_name,
@@ -93,7 +89,10 @@ fn resolve_service(
     for key in NOT_INHERITED {
         remove_key(&mut base, key);
     }
-    merge(&mut base, service, "");
+    merge(&mut base, service.clone(), "");
+
+    let root = ["services".to_owned(), name.to_owned()];
+    apply_tags(&mut base, &service, &root, &file.tags, path)?;
     Ok(base)
 }
 

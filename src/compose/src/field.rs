@@ -296,8 +296,8 @@ impl<'a> Field<'a> {
         Ok(())
     }
 
-    /// Reads a mapping whose keys Docker does not validate. Keys match in any case, and unknown
-    /// keys cause only a warning. Returns the mapping with its keys in lower case.
+    /// Like [`Self::check_keys`], for a mapping whose keys Docker matches in any case. Returns the
+    /// mapping with its keys in lower case.
     pub fn lenient_map(
         &self,
         known: &[&str],
@@ -305,20 +305,13 @@ impl<'a> Field<'a> {
     ) -> Result<Value, ComposeError> {
         let mut map = Map::new();
         for (key, value) in self.map()? {
-            let lowercase = key.to_lowercase();
-            if !known.contains(&lowercase.as_str()) && !key.starts_with("x-") {
-                let suggestion = suggest_key(key, known)
-                    .map(|key| format!("; did you mean {key}?"))
-                    .unwrap_or_default();
-                report.warn(
-                    &format!("{}.{key}", self.path),
-                    format!("ignoring an unsupported key{suggestion}"),
-                );
-            }
-
-            map.insert(lowercase, value.clone());
+            map.insert(key.to_lowercase(), value.clone());
         }
-        Ok(Value::Object(map))
+
+        // Without a new SELinux label, a container has no more access than with it.
+        let lowercase = Value::Object(map);
+        Field::new(&self.path, &lowercase).check_keys(known, &["selinux"], report)?;
+        Ok(lowercase)
     }
 }
 

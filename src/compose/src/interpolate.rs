@@ -1,8 +1,12 @@
 //! Variable interpolation (`${VAR}`) in Compose files, and the parser for `.env` files.
 
+use peer_model::limits::MAX_SPEC_BYTES;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+
+/// Maximum total size of the expanded values of an environment file, or of a stack's Compose files.
+pub const MAX_EXPANDED_BYTES: usize = 64 * 1024 * 1024;
 
 /// Variable values by name.
 pub type Variables = BTreeMap<String, String>;
@@ -54,27 +58,42 @@ impl Environment {
     }
 }
 
-/// The reason why a value can't be expanded.
+/// The reason why a value can't be expanded. The messages omit the value, which may be a password.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InterpolationError {
-    /// This text nests too many variables.
-    #[error("{0:?} has variables nested more than {MAX_DEPTH} deep")]
-    TooDeep(String),
-    /// This text has a `${` that is not closed.
-    #[error("{0:?} has a ${{ without a closing }}")]
-    UnclosedBrace(String),
-    /// This text has a `$` that is not followed by a name.
-    #[error("{0:?} has a $ that does not start a variable: write $$ for a literal dollar sign")]
-    StrayDollar(String),
-    /// This expression starts with the given invalid name.
-    #[error("${{{0}}}: {1:?} is not a valid variable name")]
-    InvalidName(String, String),
-    /// This expression has an unknown operator.
+    /// The value nests too many variables.
+    #[error("variables are nested more than {MAX_DEPTH} deep")]
+    TooDeep,
+    /// The expanded value would not fit in a spec.
+    #[error("the expanded value exceeds the limit of {MAX_SPEC_BYTES} bytes")]
+    ValueTooLarge,
+    /// All expanded values together are too large.
+    #[error("the expanded values together exceed the limit of {MAX_EXPANDED_BYTES} bytes")]
+    TotalTooLarge,
+    /// A `${` is not closed.
+    #[error("a ${{ has no closing }}: write $$ for a literal dollar sign")]
+    UnclosedBrace,
+    /// A `$` is not followed by a name.
+    #[error("a $ does not start a variable: write $$ for a literal dollar sign")]
+    StrayDollar,
+    /// An expression starts with an invalid name.
+    #[error("a ${{ is not followed by a valid variable name")]
+    InvalidName,
+    /// An expression has an unknown operator.
     #[error(
-        "invalid syntax in ${{{0}}}: expected ${{VAR}}, ${{VAR:-default}}, ${{VAR:?error}} or \
+        "invalid syntax in ${{...}}: expected ${{VAR}}, ${{VAR:-default}}, ${{VAR:?error}} or \
          ${{VAR:+replacement}}"
     )]
-    InvalidOperator(String),
+    InvalidOperator,
+    /// The two syntaxes give different results.
+    #[error(
+        "docker stack deploy and Docker Compose expand this value differently: write ${{NAME}} \
+         with braces, and use no $ or brace in a default and no hyphen in an error message"
+    )]
+    Ambiguous,
+    /// A file mode from a variable may be octal or decimal.
+    #[error("a mode from a variable must be octal and start with 0, as in 0440")]
+    AmbiguousMode,
     /// This required variable has no value. The second string is the explanation from the file.
     #[error("the variable {0} is missing: {1}")]
     Required(String, String),
@@ -98,58 +117,44 @@ impl EnvFileError {
         })
     }
 
-    pub(crate) fn invalid_name(file: &Path, line: usize, name: &str) -> Box<Self> {
-        Self::new(file, line, LineError::InvalidName(name.to_owned()))
+    pub(crate) fn invalid_name(file: &Path, line: usize) -> Box<Self> {
+        Self::new(file, line, LineError::InvalidName)
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 enum LineError {
-    #[error("{0:?} is not a valid variable name")]
-    InvalidName(String),
+    #[error("expected NAME=VALUE, with a name that has no spaces")]
+    InvalidName,
+    #[error(
+        "the variable {0} is not set in the environment or on an earlier line: set it, write \
+         ${{{0}:-}} if it is optional, or put the value in single quotes"
+    )]
+    Unset(String),
     #[error("a quote is not closed")]
     UnclosedQuote,
     #[error(transparent)]
     Interpolation(#[from] InterpolationError),
 }
 
-/// A text with its variables expanded.
-pub struct Expansion {
-    /// The result.
-    pub text: String,
-    /// True if Docker Compose would give another result or an error.
-    pub differs_from_compose: bool,
-}
-
 /// Expands the variables in `text`, and appends the names of unset variables to `unset`.
 ///
-/// If `docker stack deploy` accepts the text, the result is Docker's. Otherwise the text is
-/// expanded as by Docker Compose, which also has `${VAR:+replacement}` and `${VAR+replacement}`.
+/// The result is that of Docker Compose. Fails if `docker stack deploy` accepts the text with
+/// another result, because running services may depend on that one.
 pub fn interpolate(
     text: &str,
     variables: &Environment,
     unset: &mut Vec<String>,
-) -> Result<Expansion, InterpolationError> {
-    let mut unset_in_compose = Vec::new();
-    let compose = expand(text, variables, &mut unset_in_compose, 0);
+) -> Result<String, InterpolationError> {
+    let expanded = expand(text, variables, unset, 0)?;
 
-    let mut unset_in_stack = Vec::new();
-    if let Some(text) = expand_like_docker_stack(text, variables, &mut unset_in_stack) {
-        unset.extend(unset_in_stack);
-        return Ok(Expansion {
-            differs_from_compose: compose.as_ref() != Ok(&text),
-            text,
-        });
+    match expand_like_docker_stack(text, variables) {
+        Some(other) if other != expanded => Err(InterpolationError::Ambiguous),
+        _ => Ok(expanded),
     }
-
-    unset.extend(unset_in_compose);
-    Ok(Expansion {
-        text: compose?,
-        differs_from_compose: false,
-    })
 }
 
-/// Like [`interpolate`], but always gives the result of Docker Compose.
+/// Like [`interpolate`], but does not compare with `docker stack deploy`, and keeps a stray `$`.
 pub fn interpolate_like_compose(
     text: &str,
     variables: &Environment,
@@ -177,26 +182,24 @@ fn escape_stray_dollars(text: &str) -> String {
 
 /// Returns the result of `docker stack deploy`, or `None` if it rejects the text.
 ///
-/// Docker's syntax has surprises that running services depend on. Variables do not nest. An
+/// Docker's syntax has surprises. Variables do not nest. An
 /// operator needs no braces, so `$A-b` is `${A-b}`. An error counts only if no valid variable
 /// follows it.
-fn expand_like_docker_stack(
-    text: &str,
-    variables: &Environment,
-    unset: &mut Vec<String>,
-) -> Option<String> {
+fn expand_like_docker_stack(text: &str, variables: &Environment) -> Option<String> {
     let mut out = String::new();
     let mut rest = text;
     let mut is_last_variable_valid = true;
 
-    while let Some((before, after)) = rest.split_once('$') {
+    while out.len() <= MAX_SPEC_BYTES
+        && let Some((before, after)) = rest.split_once('$')
+    {
         out.push_str(before);
 
         if let Some(tail) = after.strip_prefix('$') {
             out.push('$');
             rest = tail;
         } else if let Some((expression, tail)) = split_variable(after) {
-            let value = evaluate(expression, variables, unset);
+            let value = evaluate(expression, variables);
             is_last_variable_valid = value.is_some();
             out.push_str(value.unwrap_or_default());
             rest = tail;
@@ -243,11 +246,7 @@ fn split_expression(text: &str) -> Option<(&str, &str)> {
 }
 
 /// Returns the value of an expression, or `None` if a required variable is missing.
-fn evaluate<'a>(
-    expression: &'a str,
-    variables: &'a Environment,
-    unset: &mut Vec<String>,
-) -> Option<&'a str> {
+fn evaluate<'a>(expression: &'a str, variables: &'a Environment) -> Option<&'a str> {
     // Docker searches for the operators in this order, also inside the operand of another one.
     for operator in [":-", "-", ":?", "?"] {
         let Some((name, operand)) = expression.split_once(operator) else {
@@ -263,11 +262,7 @@ fn evaluate<'a>(
         };
     }
 
-    let value = variables.get(expression);
-    if value.is_none() {
-        unset.push(expression.to_owned());
-    }
-    Some(value.unwrap_or_default())
+    Some(variables.get(expression).unwrap_or_default())
 }
 
 /// Maximum nesting of variables inside defaults and replacements.
@@ -281,7 +276,7 @@ fn expand(
     depth: usize,
 ) -> Result<String, InterpolationError> {
     if depth > MAX_DEPTH {
-        return Err(InterpolationError::TooDeep(text.to_owned()));
+        return Err(InterpolationError::TooDeep);
     }
 
     let mut out = String::with_capacity(text.len());
@@ -293,17 +288,20 @@ fn expand(
             out.push('$');
             rest = tail;
         } else if let Some(braced) = after.strip_prefix('{') {
-            let end = find_closing_brace(braced)
-                .ok_or_else(|| InterpolationError::UnclosedBrace(text.to_owned()))?;
+            let end = find_closing_brace(braced).ok_or(InterpolationError::UnclosedBrace)?;
             out.push_str(&expand_braced(&braced[..end], variables, unset, depth)?);
             rest = &braced[end + 1..];
         } else {
             let (name, tail) = split_name(after);
             if !is_name(name) {
-                return Err(InterpolationError::StrayDollar(text.to_owned()));
+                return Err(InterpolationError::StrayDollar);
             }
             out.push_str(&lookup(name, variables, unset));
             rest = tail;
+        }
+
+        if out.len() > MAX_SPEC_BYTES {
+            return Err(InterpolationError::ValueTooLarge);
         }
     }
 
@@ -336,10 +334,7 @@ fn expand_braced(
 ) -> Result<String, InterpolationError> {
     let (name, rest) = split_name(expression);
     if !is_name(name) {
-        return Err(InterpolationError::InvalidName(
-            expression.to_owned(),
-            name.to_owned(),
-        ));
+        return Err(InterpolationError::InvalidName);
     }
     if rest.is_empty() {
         return Ok(lookup(name, variables, unset));
@@ -369,7 +364,7 @@ fn expand_braced(
                 reason.to_owned(),
             ))
         }
-        _ => Err(InterpolationError::InvalidOperator(expression.to_owned())),
+        _ => Err(InterpolationError::InvalidOperator),
     }
 }
 
@@ -403,8 +398,8 @@ fn is_name(name: &str) -> bool {
 /// `NAME` takes its value from `environment`.
 ///
 /// Unquoted and double-quoted values are interpolated with `environment` and the earlier lines. A
-/// value with an unset variable or a stray `$` is kept unchanged, because passwords can contain
-/// dollar signs.
+/// value with an unset `$NAME` or a stray `$` is kept unchanged, because passwords can contain
+/// dollar signs. An unset `${NAME}` is an error.
 pub fn parse_env_file(
     text: &str,
     file: &Path,
@@ -412,6 +407,7 @@ pub fn parse_env_file(
 ) -> Result<Vec<(String, String)>, Box<EnvFileError>> {
     let mut entries: Vec<(String, String)> = Vec::new();
     let mut variables = Environment::new(environment.clone(), Variables::new());
+    let mut expanded_bytes = 0;
 
     let mut lines = text.trim_start_matches('\u{feff}').lines().enumerate();
     while let Some((index, line)) = lines.next() {
@@ -430,7 +426,7 @@ pub fn parse_env_file(
 
         let name = name.trim();
         if name.is_empty() || name.contains(char::is_whitespace) {
-            return Err(EnvFileError::invalid_name(file, index + 1, name));
+            return Err(EnvFileError::invalid_name(file, index + 1));
         }
 
         // A quoted value, such as a private key, may span several lines.
@@ -454,6 +450,13 @@ pub fn parse_env_file(
         }
 
         let value = parsed.map_err(|reason| EnvFileError::new(file, index + 1, reason))?;
+
+        expanded_bytes += value.len();
+        if expanded_bytes > MAX_EXPANDED_BYTES {
+            let reason = InterpolationError::TotalTooLarge.into();
+            return Err(EnvFileError::new(file, index + 1, reason));
+        }
+
         variables.all.insert(name.to_owned(), value.clone());
         entries.push((name.to_owned(), value));
     }
@@ -496,13 +499,20 @@ fn unescape_until_quote(quoted: &str) -> Result<String, LineError> {
     }
 }
 
-/// Expands the variables in `text`. Returns `text` unchanged if it has an unset variable or a stray
+/// Expands the variables in `text`. Returns `text` unchanged if it has an unset `$NAME` or a stray
 /// `$`.
 fn expand_if_all_set(text: &str, variables: &Environment) -> Result<String, LineError> {
     let mut unset = Vec::new();
-    match expand(text, variables, &mut unset, 0) {
+    let expanded = expand(text, variables, &mut unset, 0);
+
+    let braced = BTreeSet::from_iter(text.split("${").skip(1).map(|rest| split_name(rest).0));
+    if let Some(name) = unset.iter().find(|name| braced.contains(name.as_str())) {
+        return Err(LineError::Unset(name.clone()));
+    }
+
+    match expanded {
         Ok(expanded) if unset.is_empty() => Ok(expanded),
-        Ok(_) | Err(InterpolationError::StrayDollar(_)) => Ok(text.to_owned()),
+        Ok(_) | Err(InterpolationError::StrayDollar) => Ok(text.to_owned()),
         Err(error) => Err(error.into()),
     }
 }
@@ -527,24 +537,21 @@ mod tests {
     }
 
     #[test]
-    fn docker_stack_result_wins_and_is_flagged_if_compose_differs() {
+    fn value_that_docker_stack_expands_differently_is_refused() {
         let environment = Environment::new(variables(), Variables::new());
-        for (text, expected, differs) in [
-            ("${A}-${U:-d}$$", "1-d$", false),
-            ("${A:+y}", "y", false),
-            ("$A-b", "1", true),
-            ("${U:-${A}}", "${A}", true),
-            ("${A:?must be non-empty}", "empty", true),
-            ("$2y$A", "2y1", true),
+        let result = |text| interpolate(text, &environment, &mut Vec::new());
+
+        assert_eq!(result("${A}-${U:-d}$$").unwrap(), "1-d$");
+        assert_eq!(result("${A:+y}").unwrap(), "y");
+        for text in [
+            "$A-b",
+            "${U:-${A}}",
+            "${A:?must be non-empty}",
+            "$2y$A",
+            "${U:?x}$A",
         ] {
-            let expansion = interpolate(text, &environment, &mut Vec::new()).unwrap();
-            assert_eq!(
-                (expansion.text.as_str(), expansion.differs_from_compose),
-                (expected, differs),
-                "{text}"
-            );
+            assert!(result(text).is_err(), "{text}");
         }
-        assert!(interpolate("$A$2y", &environment, &mut Vec::new()).is_err());
     }
 
     #[test]
@@ -570,8 +577,7 @@ mod tests {
                 &Environment::new(variables(), Variables::new()),
                 &mut unset
             )
-            .unwrap()
-            .text,
+            .unwrap(),
             ""
         );
         assert_eq!(unset, ["U", "V"]);
@@ -625,7 +631,7 @@ mod tests {
             parse_env_file("x\n=1", Path::new(".env"), &Variables::new())
                 .unwrap_err()
                 .to_string(),
-            ".env: line 2: \"\" is not a valid variable name"
+            ".env: line 2: expected NAME=VALUE, with a name that has no spaces"
         );
         assert!(
             parse_env_file("A=\"x", Path::new(".env"), &Variables::new())

@@ -1,7 +1,7 @@
 //! The steps of loading a stack, from the files to the checked and ordered services.
 
-use crate::context::{Context, LoadReport, Reading, UnknownKey, clean};
-use crate::document::{read_compose_file, read_text};
+use crate::context::{Context, LoadReport, Reading, UnknownKey, UnsetVariable, clean};
+use crate::document::{read_document, read_text};
 use crate::error::{ComposeError, LoadError};
 use crate::field::{self, Field};
 use crate::interpolate::{self, Environment, Variables};
@@ -30,6 +30,8 @@ pub struct Stack {
     pub configs: Vec<FileObject>,
     /// Services, each after the services that it depends on.
     pub services: Vec<Service>,
+    /// Lines for the plan, about decisions that the files do not show.
+    pub notes: Vec<String>,
     /// Warnings to show to the user.
     pub warnings: Vec<String>,
 }
@@ -86,7 +88,7 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
 
     let first = options.files.first().ok_or(ComposeError::NoFile)?;
     let dir = clean(&current_dir(&options.environment).join(first).join(".."));
-    let from_files = read_env_files(reading, options, &dir, &mut report)?;
+    let from_files = read_env_files(options, &dir)?;
     let variables = Environment::new(options.environment.clone(), from_files);
     let context = Context {
         reading,
@@ -100,11 +102,14 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
         if reading == Reading::Project {
             overrides::merge_file(&mut merged, file, &context, &mut report)?;
         } else {
-            let mut value = read_compose_file(file, &context, &mut report)?;
-            extends::resolve(&mut value, file, &context, &mut report)?;
+            let document = read_document(file, &context, &mut report)?;
+            let value = extends::resolve(&document, file, &context, &mut report)?;
             merge::merge_file(&mut merged, value, &context, &mut report);
         }
     }
+
+    let profiles = enabled_profiles(options, &context);
+    check_variables(&merged, &profiles, &report)?;
 
     let name = if reading == Reading::Project && options.stack.is_empty() {
         project::stack_name(&merged, &context)?
@@ -116,11 +121,10 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
         ..context
     };
 
-    let profiles = enabled_profiles(options, &context);
     let services_with_build = project::services_with_build(&merged);
     let mut builds = BTreeMap::new();
     if reading == Reading::Project {
-        warn_about_compose_file_variable(options, &context, &mut report);
+        check_compose_file_variable(options, &context)?;
         builds = project::extract_builds(&mut merged, &profiles, &context, &mut report)?;
     }
 
@@ -131,6 +135,10 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
         let errors = report.unknown.into_iter().map(unknown_key_error).collect();
         return Err(LoadError(errors));
     }
+    if !report.refused.is_empty() {
+        return Err(LoadError(report.refused));
+    }
+
     let mut stack = converted?;
     stack.builds = builds;
     stack.services_with_build = services_with_build;
@@ -142,8 +150,53 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
     if options.env_files.is_empty() {
         warn_about_dotenv_variables(reading, &variables, &mut report);
     }
+    stack.notes = std::mem::take(&mut report.notes);
     stack.warnings = warnings(report);
     Ok(stack)
+}
+
+/// Fails with one error for each unset variable that the deployed part of the files uses.
+fn check_variables(
+    merged: &Value,
+    profiles: &[String],
+    report: &LoadReport,
+) -> Result<(), LoadError> {
+    let mut services = report.extended.clone();
+    for (name, service) in section(merged, "services").entries()? {
+        if is_enabled(&service, profiles)? {
+            services.insert(name.to_owned());
+        }
+    }
+
+    let mut names = BTreeSet::new();
+    let mut errors = Vec::new();
+    for UnsetVariable { name, path } in &report.unset {
+        if is_deployed(path, &services) && !names.contains(name) {
+            names.insert(name);
+            errors.push(ComposeError::UnsetVariable {
+                path: path.clone(),
+                name: name.clone(),
+            });
+        }
+    }
+
+    if errors.is_empty() {
+        return Ok(());
+    }
+    Err(LoadError(errors))
+}
+
+/// Returns true if the value at `path` can affect a deploy that reads only these `services`.
+fn is_deployed(path: &str, services: &BTreeSet<String>) -> bool {
+    let Some(in_services) = path.strip_prefix("services.") else {
+        // An extension has an effect only through its aliases, which have their own paths.
+        return !path.starts_with("x-");
+    };
+
+    // The name of a service can contain dots. Its profiles decide whether it is deployed at all.
+    in_services.match_indices('.').any(|(end, _)| {
+        services.contains(&in_services[..end]) || in_services[end..].starts_with(".profiles")
+    })
 }
 
 /// Returns the profiles of the command line, or else those that a project's variables name.
@@ -162,27 +215,27 @@ fn enabled_profiles(options: &LoadOptions<'_>, context: &Context<'_>) -> Vec<Str
         .collect()
 }
 
-/// Warns if Docker Compose would read other files than a project's.
-fn warn_about_compose_file_variable(
+/// Fails if a project has only the default file, while Docker Compose would read other files. They
+/// may hold the settings for production.
+fn check_compose_file_variable(
     options: &LoadOptions<'_>,
     context: &Context<'_>,
-    report: &mut LoadReport,
-) {
-    let Some(names) = context.variables.all().get("COMPOSE_FILE") else {
-        return;
+) -> Result<(), ComposeError> {
+    let [file] = options.files else {
+        return Ok(());
     };
+    let stem = file.file_stem().unwrap_or_default();
+    if stem != "compose" && stem != "docker-compose" {
+        return Ok(());
+    }
 
-    for name in names.split_terminator(':') {
-        let file_name = Path::new(name).file_name();
-        if options
-            .files
-            .iter()
-            .all(|file| file.file_name() != file_name)
-        {
-            let message = format!("not reading {name}: to deploy it, name all files with -c");
-            report.warn("COMPOSE_FILE", message);
+    let names = context.variables.all().get("COMPOSE_FILE");
+    for name in names.map_or("", String::as_str).split_terminator(':') {
+        if Path::new(name).file_name() != file.file_name() {
+            return Err(ComposeError::UnreadFile(name.to_owned()));
         }
     }
+    Ok(())
 }
 
 /// Warns if the stack uses variables from `.env`, a file that the user did not name.
@@ -267,24 +320,12 @@ fn warnings(mut report: LoadReport) -> Vec<String> {
         ));
     }
 
-    let unset: BTreeSet<String> = report.unset.into_iter().collect();
-    for name in unset {
-        warnings.push(format!(
-            "the variable {name} is not set: using an empty string"
-        ));
-    }
-
     warnings.dedup();
     warnings
 }
 
 /// Returns the variables of the files in `options.env_files`, or else those of `.env` in `dir`.
-fn read_env_files(
-    reading: Reading,
-    options: &LoadOptions<'_>,
-    dir: &Path,
-    report: &mut LoadReport,
-) -> Result<Variables, ComposeError> {
+fn read_env_files(options: &LoadOptions<'_>, dir: &Path) -> Result<Variables, ComposeError> {
     let mut variables = Variables::new();
     for file in options.env_files {
         variables.extend(read_env_file(file, &options.environment)?);
@@ -292,13 +333,7 @@ fn read_env_files(
 
     let default_file = dir.join(".env");
     if options.env_files.is_empty() && default_file.is_file() {
-        match read_env_file(&default_file, &options.environment) {
-            Ok(entries) => variables.extend(entries),
-            Err(error) if reading == Reading::Project => return Err(error),
-            Err(error) => report.warnings.push(format!(
-                "{error}; ignoring the file, as docker stack deploy does"
-            )),
-        }
+        variables.extend(read_env_file(&default_file, &options.environment)?);
     }
 
     Ok(variables)
@@ -364,7 +399,8 @@ fn convert(
         networks,
         secrets,
         configs,
-        services: dependencies::resolve(services, &section(merged, "services"), report)?,
+        services: dependencies::resolve(services, report)?,
+        notes: Vec::new(),
         warnings: Vec::new(),
     })
 }

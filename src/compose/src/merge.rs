@@ -1,10 +1,12 @@
 //! Merges several Compose files with the same result as `docker stack deploy`.
 //!
 //! Docker's rules differ from those of Docker Compose, and some of them lose settings. For example,
-//! `false` does not override `true`. Each such loss causes a warning.
+//! `false` does not override `true`. Such a loss is an error if it would open a network or keep
+//! the value of a variable, and otherwise causes a warning.
 
 use crate::context::{Context, LoadReport};
 use crate::document::{LIST_OR_MAP_KEYS, list_to_mapping};
+use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use crate::{environment, ports, volumes};
 use serde_json::{Map, Value, json};
@@ -63,6 +65,11 @@ fn warn(report: &mut LoadReport, path: &str, message: &str) {
 
 /// Replaces the definition of a network, volume, secret or config as a whole.
 fn replace(earlier: &mut Value, later: Value, path: &str, report: &mut LoadReport) {
+    if drops_internal(earlier, &later) {
+        let error = ComposeError::Key(path.to_owned(), KeyError::InternalDropped);
+        report.refused.push(error);
+    }
+
     let earlier_keys = earlier.as_object().into_iter().flat_map(Map::keys);
     let lost: Vec<&str> = earlier_keys
         .filter(|key| later.get(key).is_none())
@@ -76,6 +83,14 @@ fn replace(earlier: &mut Value, later: Value, path: &str, report: &mut LoadRepor
     }
 
     *earlier = later;
+}
+
+/// Returns true if `earlier` is an internal network, and `later` creates an open one by default.
+fn drops_internal(earlier: &Value, later: &Value) -> bool {
+    let is_internal = Field::new("", &earlier["internal"])
+        .boolean()
+        .unwrap_or(false);
+    is_internal && later["internal"].is_null() && later["external"].is_null()
 }
 
 fn merge_service(
@@ -283,7 +298,8 @@ fn merge_map_entry(
 ) {
     match map_key {
         "environment" if is_zero(&later, "") && !is_zero(earlier, "") => {
-            warn_if_kept(earlier, "", path, report);
+            let error = ComposeError::Key(path.to_owned(), KeyError::EmptyOverride);
+            report.refused.push(error);
         }
         "networks" if later.is_null() => {}
         "networks" if earlier.is_object() && later.is_object() => {

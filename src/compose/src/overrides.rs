@@ -1,12 +1,12 @@
 //! Merges definitions as Docker Compose does, for `extends` and for the files of a project.
 
 use crate::context::{Context, LoadReport};
-use crate::document::{LIST_OR_MAP_KEYS, list_to_mapping, read_document, warn_about_tag};
+use crate::document::{LIST_OR_MAP_KEYS, list_to_mapping, read_document};
 use crate::error::ComposeError;
 use crate::extends;
 use crate::project::expand_build;
 use crate::volumes::split_short_syntax;
-use crate::yaml::{CustomTag, Document};
+use crate::yaml::CustomTag;
 use serde_json::Value;
 use std::path::Path;
 
@@ -23,40 +23,50 @@ pub fn merge_file(
     context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<(), ComposeError> {
-    let Document { value, tags } = read_document(file, context, report)?;
+    let document = read_document(file, context, report)?;
+    let extended = extends::resolve(&document, file, context, report)?;
 
-    let mut extended = value.clone();
-    extends::resolve(&mut extended, file, context, report)?;
-    merge(merged, extended, "");
+    merge(merged, extended.clone(), "");
+    apply_tags(merged, &extended, &[], &document.tags, file)
+}
 
+/// Applies those `tags` of `file` that are below the key path `root`. `own` is the file's value at
+/// that path, and `merged` is the result of merging it into its base.
+pub fn apply_tags(
+    merged: &mut Value,
+    own: &Value,
+    root: &[String],
+    tags: &[CustomTag],
+    file: &Path,
+) -> Result<(), ComposeError> {
     for tag in tags {
-        if apply_tag(merged, &value, &tag).is_none() {
-            warn_about_tag(file, &tag, report);
+        let Some(path @ [_, ..]) = tag.path.strip_prefix(root) else {
+            continue;
+        };
+
+        if apply_tag(merged, own, path, &tag.name).is_none() {
+            let name = tag.name.clone();
+            return Err(ComposeError::MisplacedTag(file.to_owned(), tag.line, name));
         }
     }
     Ok(())
 }
 
-/// Removes the key with `!reset`, or gives the key with `!override` only the value from its `file`.
-/// Returns `None` if the tag has no effect.
-fn apply_tag(mut merged: &mut Value, mut file: &Value, tag: &CustomTag) -> Option<()> {
-    // An alias copies the value of an extension, but not its tags.
-    if tag.path.first()?.starts_with("x-") {
-        return None;
-    }
-
-    let (key, parents) = tag.path.split_last()?;
+/// Removes the key at `path` for `!reset`, or gives it only its `own` value for `!override`.
+/// Returns `None` if the path does not lead to a key of a mapping.
+fn apply_tag(mut merged: &mut Value, mut own: &Value, path: &[String], tag: &str) -> Option<()> {
+    let (key, parents) = path.split_last()?;
     for parent in parents {
         merged = merged.get_mut(parent)?;
-        file = file.get(parent)?;
+        own = own.get(parent)?;
     }
 
     let mapping = merged.as_object_mut()?;
-    match tag.name.as_str() {
-        "!reset" => mapping.remove(key),
-        "!override" => mapping.insert(key.clone(), file.get(key)?.clone()),
-        _ => return None,
-    };
+    if tag == "!reset" {
+        mapping.remove(key);
+    } else {
+        mapping.insert(key.clone(), own.get(key)?.clone());
+    }
     Some(())
 }
 

@@ -2,24 +2,111 @@
 //!
 //! An entry's address becomes the option `listen`. `docker stack deploy` does not support
 //! addresses, so a warning suggests the label that works with both tools.
+//!
+//! A file for development often publishes its database without an address. In a cluster, that would
+//! open it on every node, so a project gets such a port only on loopback.
 
-use crate::context::LoadReport;
+use crate::context::{Context, LoadReport, Reading};
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use crate::syntax::{Port, PortError, Ports};
+use peer_api_types::omit_empty;
+use peer_model::limits::MAX_PORTS;
 use peer_model::spec::{PortAccess, PortLabel};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
-/// Returns the service's ports, ordered by published port as in Docker. `labels` are the service's
-/// own labels.
+/// The usual ports of databases, caches and queues.
+const DATABASE_PORTS: &[u16] = &[
+    1433,  // SQL Server
+    1521,  // Oracle
+    1883,  // MQTT without TLS
+    2181,  // ZooKeeper
+    2379,  // etcd
+    2380,  // etcd, between members
+    3306,  // MySQL and MariaDB
+    4222,  // NATS
+    5432,  // PostgreSQL
+    5671,  // AMQP with TLS
+    5672,  // AMQP
+    5984,  // CouchDB
+    6333,  // Qdrant
+    6334,  // Qdrant, gRPC
+    6379,  // Redis and Valkey
+    6432,  // PgBouncer
+    6650,  // Pulsar
+    7474,  // Neo4j
+    7687,  // Neo4j, Bolt
+    7700,  // Meilisearch
+    8086,  // InfluxDB
+    8108,  // Typesense
+    8529,  // ArangoDB
+    8983,  // Solr
+    9042,  // Cassandra
+    9092,  // Kafka
+    9200,  // Elasticsearch and OpenSearch
+    9300,  // Elasticsearch, between members
+    11211, // Memcached
+    11300, // Beanstalkd
+    15672, // RabbitMQ, management
+    19530, // Milvus
+    26257, // CockroachDB
+    26379, // Redis Sentinel
+    27017, // MongoDB
+    28015, // RethinkDB
+    29092, // Kafka, second listener
+    33060, // MySQL, X protocol
+    61616, // ActiveMQ
+];
+/// A container serves the web on these ports, whatever the number on which they are published.
+const WEB_PORTS: [u16; 3] = [80, 443, 8080];
+/// A longer range, such as one for media streams, contains a database's port only by chance.
+const MAX_DATABASE_RANGE: usize = 16;
+
+/// The ports of a service.
+#[derive(Default)]
+pub struct ServicePorts {
+    /// The ports in the order of the file.
+    pub all: Vec<Port>,
+    /// The indices in `all` of the databases' ports that have no address and no restricting label.
+    open_databases: Vec<usize>,
+}
+
+impl ServicePorts {
+    /// Opens the ports of databases only on loopback, unless the file decides who can reach them.
+    pub fn keep_databases_private(&mut self, service: &str, report: &mut LoadReport) {
+        for &index in &self.open_databases {
+            let port = &mut self.all[index];
+            port.access
+                .listen
+                .insert(IpAddr::from(Ipv4Addr::LOCALHOST).into());
+
+            let published = omit_empty(port.published).map(|number| number.to_string());
+            let entry = format!("{}:{}", published.unwrap_or_default(), port.target);
+            report.notes.push(format!(
+                "service {service}: port {} opens only on 127.0.0.1, as it belongs to a database \
+                 or a queue; to open it to everyone, write 0.0.0.0:{entry}",
+                entry.trim_start_matches(':')
+            ));
+        }
+    }
+
+    /// Returns the ports, ordered by published port as in Docker.
+    pub fn into_joined(mut self) -> Vec<Port> {
+        self.all.sort_by_key(|port| port.published);
+        join_addresses(self.all)
+    }
+}
+
+/// Returns the service's ports. `labels` are the service's own labels.
 pub fn convert(
     service: &Field<'_>,
     labels: &BTreeMap<String, String>,
+    context: &Context<'_>,
     report: &mut LoadReport,
-) -> Result<Vec<Port>, ComposeError> {
-    let mut all = Vec::new();
+) -> Result<ServicePorts, ComposeError> {
+    let mut converted = ServicePorts::default();
     for entry in service.optional_items("ports")? {
         if entry.value.is_object() {
             let known = ["target", "published", "protocol", "mode", "host_ip"];
@@ -27,6 +114,11 @@ pub fn convert(
         }
 
         let (mut ports, address) = parse(&entry)?;
+        let count = converted.all.len() + ports.len();
+        if count > MAX_PORTS {
+            return Err(entry.error(PortError::TooMany(count)));
+        }
+
         if let Some(address) = address.filter(|address| !address.is_unspecified()) {
             let label = PortLabel::parse(&format!("listen={address}"))
                 .map_err(|reason| entry.error(PortError::from(reason)))?;
@@ -34,15 +126,37 @@ pub fn convert(
                 port.access = label.access.clone();
             }
 
-            if let Some(port) = ports.iter().find(|port| !has_listen_label(port, labels)) {
+            if context.reading == Reading::Stack
+                && let Some(port) = ports.iter().find(|port| !has_listen_label(port, labels))
+            {
                 report.warn(&entry.path, missing_label_warning(port, address));
             }
         }
-        all.extend(ports);
+
+        let may_be_database = address.is_none() && ports.len() <= MAX_DATABASE_RANGE;
+        for port in ports {
+            if may_be_database && is_database(&port) && is_open(&port, labels) {
+                converted.open_databases.push(converted.all.len());
+            }
+            converted.all.push(port);
+        }
     }
 
-    all.sort_by_key(|port| port.published);
-    Ok(join_addresses(all))
+    Ok(converted)
+}
+
+fn is_database(port: &Port) -> bool {
+    if WEB_PORTS.contains(&port.target) {
+        return false;
+    }
+
+    DATABASE_PORTS.contains(&port.target) || DATABASE_PORTS.contains(&port.published)
+}
+
+/// Returns true if neither the port's entry nor a label restricts it.
+fn is_open(port: &Port, labels: &BTreeMap<String, String>) -> bool {
+    let from_labels = PortAccess::from_labels(labels, port.published, port.target);
+    !port.access.is_private() && !from_labels.is_private()
 }
 
 fn has_listen_label(port: &Port, labels: &BTreeMap<String, String>) -> bool {

@@ -2,9 +2,12 @@
 
 use crate::NAMESPACE_LABEL;
 use crate::context::{Context, LoadReport};
-use crate::error::{ComposeError, KeyError, ReadError};
+use crate::document::read_bytes;
+use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
+use crate::service::restrictions;
 use peer_api_types::{Driver, Ipam, IpamConfig, NetworkCreateRequest, omit_empty};
+use peer_model::limits::{MAX_CONFIG_BYTES, MAX_SECRET_BYTES};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -17,6 +20,10 @@ pub struct Network {
     pub name: String,
     /// Body of the create request. `None` for an external network, which must already exist.
     pub create: Option<NetworkCreateRequest>,
+    /// The key `internal`, which an external network can have too.
+    pub internal: Option<bool>,
+    /// The key `attachable`, which an external network can have too.
+    pub attachable: Option<bool>,
 }
 
 /// Returns true if the engine provides the network with this name. Such a network has no aliases,
@@ -165,6 +172,7 @@ fn network(
         "labels",
     ];
     field.check_keys(&known, &["enable_ipv6"], report)?;
+    restrictions::check_network(field)?;
 
     let ResolvedName { name, is_external } = resolve_name(short_name, field, context)?;
     let create = if is_external {
@@ -177,6 +185,8 @@ fn network(
         short_name: short_name.to_owned(),
         name,
         create,
+        internal: field.optional("internal", Field::boolean)?,
+        attachable: field.optional("attachable", Field::boolean)?,
     })
 }
 
@@ -319,7 +329,11 @@ fn read_data(
 ) -> Result<Vec<u8>, ComposeError> {
     if let Some(file) = field.get("file") {
         let path = context.path(&file.text()?);
-        return std::fs::read(&path).map_err(|error| file.error(ReadError::Io(path, error)));
+        let max_bytes = match kind {
+            FileKind::Secret => MAX_SECRET_BYTES,
+            FileKind::Config => MAX_CONFIG_BYTES,
+        };
+        return read_bytes(&path, max_bytes).map_err(|error| file.error(error));
     }
 
     if let Some(environment) = field.get("environment") {

@@ -1,5 +1,7 @@
 //! Conversion of a Compose service to a [`ServiceSpec`].
 
+pub mod restrictions;
+
 use crate::context::{Context, LoadReport, Reading};
 use crate::dependencies::{self, Dependency};
 use crate::error::{ComposeError, KeyError};
@@ -16,7 +18,7 @@ use peer_api_types::{
     omit_empty,
 };
 use peer_model::image::{DOCKER_HUB, ImageRef};
-use peer_model::spec::{HOST_NETWORK, PortOptions, Route};
+use peer_model::spec::{BRIDGE_NETWORK, HOST_NETWORK, PortOptions, Route};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -171,7 +173,7 @@ const KNOWN_KEYS: &[&str] = &[
 ];
 
 /// Keys that are ignored with a warning. `docker stack` ignores them too, or they only apply to a
-/// single host.
+/// single host. [`restrictions`] refuses the values that must not be ignored.
 const IGNORED_KEYS: &[&str] = &[
     "cgroup_parent",
     "cgroup",
@@ -253,6 +255,7 @@ pub fn convert_service(
     report: &mut LoadReport,
 ) -> Result<Service, ComposeError> {
     field.check_keys(KNOWN_KEYS, IGNORED_KEYS, report)?;
+    restrictions::check_service(field)?;
     let name = context.scoped(short_name);
 
     // An image error is returned last, so that unknown keys in the rest of the service are still
@@ -272,12 +275,28 @@ pub fn convert_service(
         image_name, field, declared, used, context, report,
     )?);
     task.log_driver = field.optional("logging", |logging| log_driver(logging, report))?;
-    let ports = ports::convert(field, &labels, report)?;
-    task.networks = Some(networks(short_name, field, &ports, declared, used, report)?);
+
+    let mut ports = ports::convert(field, &labels, context, report)?;
+    let attachments = match network_of_mode(field, &ports.all, context, report)? {
+        Some(network) => vec![NetworkAttachmentConfig {
+            target: Some(network.to_owned()),
+            ..Default::default()
+        }],
+        None => networks(short_name, field, declared, used, report)?,
+    };
+
+    // On the host network, the container opens its ports itself.
+    let is_on_host = attachments
+        .iter()
+        .any(|network| network.target.as_deref() == Some(HOST_NETWORK));
+    if context.reading == Reading::Project && !is_on_host {
+        ports.keep_databases_private(&name, report);
+    }
+    task.networks = Some(attachments);
 
     deploy::convert_deploy(field, &mut spec, report)?;
     pre_start::convert(field, &mut spec, context, report)?;
-    publish(&ports, &mut spec).map_err(|reason| field.error(reason))?;
+    publish(&ports.into_joined(), &mut spec).map_err(|reason| field.error(reason))?;
     let depends_on = dependencies::parse(field, report)?;
 
     image?;
@@ -407,15 +426,9 @@ fn privileges(
 
     let mut privileges = Privileges::default();
     for item in service.optional_items("security_opt")? {
-        // Work on a copy, so that an invalid option changes nothing.
-        let mut changed = privileges.clone();
-        match apply_security_option(&mut changed, &item.text()?, |name| context.path(name)) {
-            Ok(()) => {
-                report.record_applied(&path);
-                privileges = changed;
-            }
-            Err(error) => report.record_skipped(item.error(error)),
-        }
+        apply_security_option(&mut privileges, &item.text()?, |name| context.path(name))
+            .map_err(|error| item.error(error))?;
+        report.record_applied(&path);
     }
     Ok(privileges)
 }
@@ -704,39 +717,35 @@ fn log_driver(logging: &Field<'_>, report: &mut LoadReport) -> Result<Driver, Co
     })
 }
 
-/// Returns true if `network_mode` puts the service on the host network.
-fn uses_host_network(
+/// Returns the engine's network that `network_mode` selects, if it selects one.
+fn network_of_mode(
     service: &Field<'_>,
     ports: &[Port],
+    context: &Context<'_>,
     report: &mut LoadReport,
-) -> Result<bool, ComposeError> {
+) -> Result<Option<&'static str>, ComposeError> {
     let Some(mode) = service.get("network_mode") else {
-        return Ok(false);
+        return Ok(None);
     };
+
+    // A stack that Docker has deployed may rely on the network that it got in place of the bridge.
+    let has_networks = service.get("networks").is_some();
+    let may_use_bridge = context.reading == Reading::Project && !has_networks;
 
     match mode.text()?.as_str() {
         HOST_NETWORK => {}
-        "none" => {
-            report.warn(
-                &mode.path,
-                "ignoring none: the tasks have network access, and other services can connect to \
-                 them",
-            );
-            return Ok(false);
-        }
-        _ => {
-            report.ignored.push(mode.path);
-            return Ok(false);
-        }
+        "" => return Ok(None),
+        BRIDGE_NETWORK | "default" if may_use_bridge => return Ok(Some(BRIDGE_NETWORK)),
+        other => return Err(mode.error(KeyError::UnsupportedNetworkMode(other.to_owned()))),
     }
 
-    if service.get("networks").is_some() {
+    if has_networks {
         report.record_skipped(mode.error(KeyError::HostModeWithNetworks));
-        return Ok(false);
+        return Ok(None);
     }
     if ports.iter().any(needs_forwarding) {
         report.record_skipped(mode.error(KeyError::HostModeWithPorts));
-        return Ok(false);
+        return Ok(None);
     }
 
     report.warn(
@@ -745,7 +754,7 @@ fn uses_host_network(
          node",
     );
     report.record_applied(&mode.path);
-    Ok(true)
+    Ok(Some(HOST_NETWORK))
 }
 
 /// Returns true unless the published port is the port on which a task on the host network listens.
@@ -757,18 +766,10 @@ fn needs_forwarding(port: &Port) -> bool {
 fn networks(
     short_name: &str,
     field: &Field<'_>,
-    ports: &[Port],
     declared: &DeclaredResources<'_>,
     used: &mut UsedResources,
     report: &mut LoadReport,
 ) -> Result<Vec<NetworkAttachmentConfig>, ComposeError> {
-    if uses_host_network(field, ports, report)? {
-        return Ok(vec![NetworkAttachmentConfig {
-            target: Some(HOST_NETWORK.to_owned()),
-            ..Default::default()
-        }]);
-    }
-
     let mut attachments = requested_attachments(field, report)?;
     if attachments.is_empty() {
         attachments.insert("default".to_owned(), Default::default());

@@ -1,6 +1,6 @@
 //! Tests of the Compose file loader.
 
-use crate::{LoadError, LoadOptions, Stack, Variables, load};
+use crate::{LoadError, LoadOptions, Stack, Variables, load, load_project};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
@@ -30,6 +30,48 @@ impl TestFiles {
             environment,
             env_files: &[],
         })
+    }
+}
+
+/// Loads `files` as `peer deploy` does.
+fn project(files: &[(&str, &str)]) -> Result<Stack, LoadError> {
+    let dir = TestFiles::new(files);
+    let paths: Vec<PathBuf> = files
+        .iter()
+        .filter(|(name, _)| name.ends_with(".yml"))
+        .map(|(name, _)| dir.0.path().join(name))
+        .collect();
+
+    load_project(&LoadOptions {
+        files: &paths,
+        stack: "st",
+        profiles: &[],
+        environment: Variables::new(),
+        env_files: &[],
+    })
+}
+
+/// Returns a file with the service `a`, which has the further `keys`.
+fn service_with(keys: &str) -> String {
+    format!("services: {{a: {{image: x, {keys}}}}}")
+}
+
+/// Returns the errors of both commands for `c.yml` and the other `files`. A success gives "".
+fn errors_of(compose: &str, files: &[(&str, &str)]) -> [String; 2] {
+    let files = [&[("c.yml", compose)], files].concat();
+
+    [TestFiles::new(&files).load(&["c.yml"]), project(&files)].map(|result| {
+        result
+            .err()
+            .map(|error| error.to_string())
+            .unwrap_or_default()
+    })
+}
+
+#[track_caller]
+fn assert_refused(compose: &str, files: &[(&str, &str)], expected: &str) {
+    for error in errors_of(compose, files) {
+        assert!(error.contains(expected), "{compose}: {error:?}");
     }
 }
 
@@ -619,17 +661,10 @@ fn security_opt_becomes_privileges() {
         ("no-new-privileges=maybe", "not a supported security option"),
         ("systempaths=unconfined", "not a supported security option"),
     ] {
-        let stack = load(&format!("[{option}]")).unwrap();
-        let [warning] = stack.warnings.as_slice() else {
-            panic!("{:?}", stack.warnings)
-        };
+        let error = load(&format!("[{option}]")).unwrap_err().to_string();
         assert!(
-            warning.contains("services.web.security_opt") && warning.contains(reason),
-            "{warning}"
-        );
-        assert_eq!(
-            spec(&stack, "web")["TaskTemplate"]["ContainerSpec"]["Privileges"],
-            json!({})
+            error.contains("services.web.security_opt") && error.contains(reason),
+            "{error}"
         );
     }
 }
@@ -638,10 +673,6 @@ fn security_opt_becomes_privileges() {
 fn mistakes_that_docker_accepts_are_warnings() {
     for (service, expected) in [
         (
-            "devices: [fuse]",
-            "devices[0]: device \"fuse\": expected absolute paths",
-        ),
-        (
             "network_mode: host, networks: [default]",
             "host cannot be combined with networks",
         ),
@@ -649,7 +680,6 @@ fn mistakes_that_docker_accepts_are_warnings() {
             "network_mode: host, ports: ['80:80']",
             "host cannot be combined with ports",
         ),
-        ("network_mode: none", "other services can connect to them"),
         (
             "depends_on: [b]",
             "depends_on: ignoring b: the stack has no such service",
@@ -660,23 +690,11 @@ fn mistakes_that_docker_accepts_are_warnings() {
         ),
         ("extra_hosts: [stray]", "extra_hosts: ignoring \"stray\""),
         (
-            "volumes: ['/a:/a:/b']",
-            "volumes[0]: ignoring the unsupported option \"/b\"",
+            "volumes: ['/a:/a:ro,z']",
+            "volumes[0]: ignoring the unsupported option \"z\"",
         ),
-        (
-            "volumes: [{type: tmpfs, target: /a, tmpfs: {sise: 1}}]",
-            "sise: ignoring an unsupported key; did you mean size?",
-        ),
-        (
-            "tmpfs: /a, volumes: [/a/]",
-            "already the target of another mount",
-        ),
-        ("restart: no", "set deploy.restart_policy.condition to none"),
-        (
-            "user: $HOME-x",
-            "user: variables are expanded as by docker stack deploy",
-        ),
-        ("ports: !reset []", "c.yml:1: the tag !reset has no effect"),
+        ("ipc: 'service:b'", "no effect in a cluster: services.a.ipc"),
+        ("user: !custom u", "c.yml:1: the tag !custom has no effect"),
         (
             "ports: ['127.0.0.1:80:80']",
             "ports[0]: the port opens only on 127.0.0.1, but docker stack deploy",
@@ -778,7 +796,6 @@ fn service_without_replicas_may_depend_on_another_one() {
 #[test]
 fn service_that_must_complete_gets_the_restart_policy_of_compose() {
     for (keys, expected) in [
-        ("restart: 'no'", json!("none")),
         ("user: u", json!("none")),
         ("restart: on-failure", json!("on-failure")),
         ("deploy: {mode: replicated-job}", Value::Null),
@@ -791,7 +808,7 @@ fn service_that_must_complete_gets_the_restart_policy_of_compose() {
 }
 
 #[test]
-fn unused_or_invalid_dot_env_changes_nothing() {
+fn unused_dot_env_changes_nothing_and_invalid_one_is_refused() {
     let file = ("c.yml", "services: {a: {image: x, environment: {A: ''}}}");
     let stack = TestFiles::new(&[file, (".env", "A=$2y$10$x")])
         .load(&["c.yml"])
@@ -801,17 +818,19 @@ fn unused_or_invalid_dot_env_changes_nothing() {
         json!(["A="])
     );
     assert!(stack.warnings.is_empty(), "{:?}", stack.warnings);
-    let stack = TestFiles::new(&[file, (".env", "A='open")])
-        .load(&["c.yml"])
-        .unwrap();
-    assert!(stack.warnings[0].contains(".env: line 1: a quote is not closed; ignoring the file"));
+
+    assert_refused(
+        file.1,
+        &[(".env", "A='open")],
+        ".env: line 1: a quote is not closed",
+    );
 }
 
 #[test]
 fn merge_warns_about_each_lost_setting() {
     let earlier = "services: {a: {image: x, read_only: true, privileged: true, ports: ['53:53', '127.0.0.1:53:53/udp'], \
-                   environment: [A=1], healthcheck: {test: a}}}\nvolumes: {data: {external: true}}";
-    let later = "services: {a: {read_only: false, privileged: false, environment: [A=], healthcheck: {test: b}}}\n\
+                   healthcheck: {test: a}}}\nvolumes: {data: {external: true}}";
+    let later = "services: {a: {read_only: false, privileged: false, healthcheck: {test: b}}}\n\
                  volumes: {data: }";
     let stack = TestFiles::new(&[("a.yml", earlier), ("b.yml", later)])
         .load(&["a.yml", "b.yml"])
@@ -821,10 +840,10 @@ fn merge_warns_about_each_lost_setting() {
         .iter()
         .filter_map(|warning| warning.split(':').next())
         .collect();
-    let in_service = ["ports", "environment.A", "healthcheck.test", "read_only"]
-        .map(|key| format!("services.a.{key}"));
-    assert_eq!(paths[..4], in_service);
-    assert_eq!(paths[4..], ["volumes.data", "services.a.ports[0]"]);
+    let in_service =
+        ["ports", "healthcheck.test", "read_only"].map(|key| format!("services.a.{key}"));
+    assert_eq!(paths[..3], in_service);
+    assert_eq!(paths[3..], ["volumes.data", "services.a.ports[0]"]);
     assert_eq!(spec(&stack, "a")["Labels"].get("peer.privileged"), None);
 }
 
@@ -843,4 +862,233 @@ fn utf16_file_is_read() {
         spec(&files.load(&["c.yml"]).unwrap(), "a")["TaskTemplate"]["ContainerSpec"]["User"],
         "é"
     );
+}
+
+#[test]
+fn restart_no_is_applied_without_a_dependent() {
+    let stack = project(&[("c.yml", &service_with("restart: 'no'"))]).unwrap();
+
+    let policy = &spec(&stack, "a")["TaskTemplate"]["RestartPolicy"];
+    assert_eq!(policy["Condition"], "none");
+}
+
+#[test]
+fn unset_variable_is_refused_if_a_deployed_service_uses_it() {
+    let debug = "b: {image: x, profiles: [debug], user: $KEY}";
+
+    for file in [
+        service_with("environment: {A: '${KEY}'}"),
+        service_with("command: [run, '--key=$KEY']"),
+        service_with("profiles: ['${KEY}']"),
+        format!("x-a: &a $KEY\n{}", service_with("user: *a")),
+        format!("volumes: {{v: {{name: 'v$KEY'}}}}\n{}", service_with("")),
+        format!("services: {{a: {{extends: b}}, {debug}}}"),
+    ] {
+        assert_refused(&file, &[], "the variable KEY is not set");
+    }
+
+    let unset_in_file = [(".env", "URL=db://u:${KEY}@db")];
+    assert_refused(
+        &service_with(""),
+        &unset_in_file,
+        "line 1: the variable KEY is not set",
+    );
+
+    for file in [
+        service_with("user: '${KEY:-}'"),
+        format!("x-unused: $KEY\nservices: {{a: {{image: x}}, {debug}}}"),
+    ] {
+        assert_eq!(errors_of(&file, &[]), ["", ""], "{file}");
+    }
+}
+
+#[test]
+fn errors_do_not_quote_commands_or_variables() {
+    for (keys, dot_env) in [
+        ("command: 'run --password ${P}'", "P=\"hunter'2\""),
+        ("pre_start: [{command: 'run ${P}'}]", "P=\"hunter'2\""),
+        ("", "P=hunter${2"),
+        ("", "P=${hunter!}"),
+        ("", "hunter 2=="),
+    ] {
+        for error in errors_of(&service_with(keys), &[(".env", dot_env)]) {
+            assert!(
+                !error.is_empty() && !error.contains("hunter"),
+                "{dot_env}: {error}"
+            );
+        }
+    }
+}
+
+#[test]
+fn restriction_that_cannot_be_applied_is_refused() {
+    for (keys, path) in [
+        ("network_mode: none", "network_mode"),
+        ("network_mode: 'service:vpn'", "network_mode"),
+        ("network_mode: 'container:vpn'", "network_mode"),
+        ("cgroup_parent: limited.slice", "cgroup_parent"),
+        ("cgroup: private", "cgroup"),
+        ("ipc: none", "ipc"),
+        ("userns_mode: auto", "userns_mode"),
+        ("volumes: ['/etc:/a:readonly']", "volumes[0]"),
+        ("tmpfs: '/run:size=small'", "tmpfs"),
+        ("tmpfs: /a, volumes: [/a/]", "tmpfs"),
+        ("devices: [fuse]", "devices[0]"),
+        (
+            "volumes: [{type: tmpfs, target: /a, tmpfs: {sise: 1}}]",
+            "volumes[0].tmpfs.sise",
+        ),
+    ] {
+        assert_refused(&service_with(keys), &[], &format!("services.a.{path}: "));
+    }
+
+    let option = "com.docker.network.bridge.enable_icc";
+    let network = format!("networks: {{default: {{driver_opts: {{{option}: false}}}}}}");
+    assert_refused(&format!("{network}\n{}", service_with("")), &[], option);
+}
+
+#[test]
+fn bridge_mode_keeps_a_project_off_the_default_network() {
+    let file = service_with("network_mode: bridge");
+    let stack = project(&[("c.yml", &file)]).unwrap();
+
+    let networks = &spec(&stack, "a")["TaskTemplate"]["Networks"];
+    assert_eq!(*networks, json!([{ "Target": "bridge" }]));
+    assert!(errors_of(&file, &[])[0].contains("cannot apply \"bridge\""));
+}
+
+#[test]
+fn reset_is_applied_through_extends_or_refused() {
+    let file = "services: {base: {image: x, ports: ['80:80']}, a: {extends: mid},
+                  mid: {extends: base, ports: !reset []}}";
+
+    let stack = project(&[("c.yml", file)]).unwrap();
+    assert_eq!(spec(&stack, "a")["EndpointSpec"]["Ports"], Value::Null);
+    assert!(errors_of(file, &[])[0].contains("c.yml:2: cannot apply !reset"));
+
+    assert_refused(
+        &service_with("ports: [!reset '80:80']"),
+        &[],
+        "cannot apply !reset",
+    );
+    let aliased = "services: {a: &a {image: x, ports: !reset []}, b: *a}";
+    assert_refused(aliased, &[], "an anchor cannot contain !reset");
+}
+
+#[test]
+fn merge_that_would_open_a_network_or_keep_a_variable_is_refused() {
+    let earlier = format!(
+        "networks: {{default: {{internal: true}}}}\n{}",
+        service_with("environment: [DEBUG=1]")
+    );
+
+    for (later, expected) in [
+        ("networks: {default: {labels: [a]}}", "would drop internal"),
+        (
+            "services: {a: {environment: [DEBUG=]}}",
+            "does not override",
+        ),
+    ] {
+        let files = TestFiles::new(&[("a.yml", &earlier), ("b.yml", later)]);
+        let error = files.load(&["a.yml", "b.yml"]).unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn mode_from_a_variable_is_octal() {
+    let load = |mode: &str| {
+        let secrets = format!("secrets: [{{source: s, mode: '${{M:-{mode}}}'}}]");
+        let file = format!(
+            "secrets: {{s: {{external: true}}}}\n{}",
+            service_with(&secrets)
+        );
+        TestFiles::new(&[("c.yml", &file)]).load(&["c.yml"])
+    };
+
+    let container = &spec(&load("0400").unwrap(), "a")["TaskTemplate"]["ContainerSpec"];
+    assert_eq!(container["Secrets"][0]["File"]["Mode"], 0o400);
+    assert!(load("256").is_err());
+}
+
+#[test]
+fn database_port_of_a_project_is_private_unless_the_file_decides() {
+    let loopback = Some("listen=127.0.0.1");
+    let allowed = "ports: ['5432:5432'], deploy: {labels: {peer.port.5432: allow=10.0.0.1}}";
+    let on_host = "network_mode: host, ports: [{target: 5432, published: 5432, mode: host}]";
+
+    for (keys, number, expected) in [
+        ("ports: ['6379:6379']", "6379", loopback),
+        ("ports: ['15432:5432']", "15432", loopback),
+        ("ports: ['6379:7000']", "6379", loopback),
+        ("ports: [3306]", "target.3306", loopback),
+        (
+            "ports: [{target: 5672, published: 5672, mode: host}]",
+            "5672",
+            loopback,
+        ),
+        ("ports: ['0.0.0.0:5432:5432']", "5432", None),
+        (
+            "ports: ['10.0.0.1:5432:5432']",
+            "5432",
+            Some("listen=10.0.0.1"),
+        ),
+        ("ports: ['8086:80']", "8086", None),
+        ("ports: ['5000-6000:5000-6000/udp']", "5432", None),
+        (allowed, "5432", Some("allow=10.0.0.1")),
+        (on_host, "5432", None),
+    ] {
+        let stack = project(&[("c.yml", &service_with(keys))]).unwrap();
+
+        let label = stack.services[0].spec.label(&format!("peer.port.{number}"));
+        assert_eq!(label, expected, "{keys}");
+    }
+}
+
+#[test]
+fn oversized_input_is_refused_with_its_limit() {
+    let doubling = |times: usize| format!("A=xx\n{}", "A=$A$A\n".repeat(times));
+    let plain = service_with("");
+    assert_refused(&plain, &[(".env", &doubling(22))], "limit of 1048576 bytes");
+
+    let copies = doubling(18) + &"B=$A\n".repeat(200);
+    assert_refused(&plain, &[(".env", &copies)], "limit of 67108864 bytes");
+
+    let uses = service_with(&format!("command: [{}]", "$A, ".repeat(200)));
+    assert_refused(&uses, &[(".env", &doubling(18))], "limit of 67108864 bytes");
+
+    let large = "x".repeat(2 << 20);
+    for (section, limit) in [("secrets", "512000"), ("configs", "1024000")] {
+        let file = format!("{section}: {{s: {{file: large}}}}\n{plain}");
+        assert_refused(
+            &file,
+            &[("large", &large)],
+            &format!("limit of {limit} bytes"),
+        );
+    }
+
+    for (ports, expected) in [
+        (
+            "'1-65535:1-65535'",
+            "ports[0]: 65535 ports, more than the 12000",
+        ),
+        (
+            "'1-9000', '1-9000/udp'",
+            "ports[1]: 18000 ports, more than the 12000",
+        ),
+    ] {
+        assert_refused(&service_with(&format!("ports: [{ports}]")), &[], expected);
+    }
+}
+
+#[test]
+fn project_without_a_file_of_compose_file_variable_is_refused() {
+    let file = service_with("");
+    let compose = ("compose.yml", file.as_str());
+    let variable = (".env", "COMPOSE_FILE=compose.yml:prod.yml");
+
+    let error = project(&[compose, variable]).unwrap_err();
+
+    assert!(error.to_string().contains("names prod.yml"), "{error}");
+    assert!(project(&[compose, ("prod.yml", "{}"), variable]).is_ok());
 }

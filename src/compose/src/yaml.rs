@@ -57,6 +57,13 @@ pub struct CustomTag {
     pub path: Vec<String>,
 }
 
+impl CustomTag {
+    /// Returns true for `!reset` and `!override`, which change how definitions are merged.
+    pub fn is_for_merging(&self) -> bool {
+        matches!(self.name.as_str(), "!reset" | "!override")
+    }
+}
+
 /// Parses the first document in `text`. Later documents are not read.
 pub fn parse(text: &str) -> Result<Document, YamlError> {
     let mut text = text.strip_prefix('\u{feff}').unwrap_or(text).to_owned();
@@ -230,6 +237,7 @@ impl<'a> Reader<'a> {
     /// Reads the value that starts with `event`.
     fn node(&mut self, event: Event<'a>, depth: usize) -> Result<Node, YamlError> {
         let bytes_before = self.bytes;
+        let tags_before = self.tags.len();
         let anchor = event.anchor_id();
         let text_bytes = event.scalar().map_or(0, |(text, _)| text.len());
         self.reserve(VALUE_BYTES + text_bytes, depth)?;
@@ -258,6 +266,16 @@ impl<'a> Reader<'a> {
             bytes: self.bytes - bytes_before,
             height,
         };
+
+        // An alias copies only the value, so it would keep what the tag removes.
+        if anchor.is_some()
+            && self.tags[tags_before..]
+                .iter()
+                .any(CustomTag::is_for_merging)
+        {
+            let reason = "an anchor cannot contain !reset or !override: put it in each service";
+            return Err(self.error(reason));
+        }
 
         // The copy that is kept for aliases counts against the limit too.
         if let Some(id) = anchor {

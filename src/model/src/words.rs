@@ -2,10 +2,10 @@
 
 use std::str::Chars;
 
-/// A quote is not closed. The string is the whole input.
+/// A quote is not closed. The message omits the input, which may contain a password.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("unclosed quote in {0:?}")]
-pub struct UnclosedQuote(String);
+#[error("the value has an unclosed quote")]
+pub struct UnclosedQuote;
 
 /// Splits comma-separated fields with CSV quoting, so `a=1,"b=2,3"` is two fields. Fails if a quote
 /// is not closed.
@@ -29,7 +29,7 @@ pub fn split_fields(text: &str) -> Result<Vec<String>, UnclosedQuote> {
     }
 
     if quoted {
-        return Err(UnclosedQuote(text.to_owned()));
+        return Err(UnclosedQuote);
     }
 
     fields.push(field);
@@ -47,8 +47,6 @@ impl std::str::FromStr for ShellWords {
     type Err = UnclosedQuote;
 
     fn from_str(text: &str) -> Result<Self, UnclosedQuote> {
-        let unclosed_quote = || UnclosedQuote(text.to_owned());
-
         let mut words = Vec::new();
         // This is `None` between words. Quotes can start a word that stays empty.
         let mut word: Option<String> = None;
@@ -63,7 +61,7 @@ impl std::str::FromStr for ShellWords {
                 }
                 '#' if word.is_none() => skip_line(&mut chars),
                 '\'' | '"' => {
-                    let quoted = read_quoted(&mut chars, c).ok_or_else(unclosed_quote)?;
+                    let quoted = read_quoted(&mut chars, c).ok_or(UnclosedQuote)?;
                     word.get_or_insert_default().push_str(&quoted);
                 }
                 '\\' => {

@@ -19,6 +19,9 @@ use std::path::Path;
 /// stack has four services and up to three files.
 const GENERATED_STACKS: usize = 80;
 
+/// The errors with which peer refuses a merge that Docker accepts.
+const REFUSED_MERGES: [&str; 2] = ["would drop internal", "does not override the earlier one"];
+
 const VARIABLES: [(&str, &str); 6] = [
     ("SET", "value"),
     ("EMPTY", ""),
@@ -83,16 +86,23 @@ impl Project {
         command.words("--resolve-image never st").run().await
     }
 
-    /// Deploys with both programs. Returns `None` if Docker rejects the files.
-    async fn compare(&self) -> Option<Comparison> {
+    /// Deploys with both programs. Fails if Docker rejects the files, or peer refuses their merge.
+    async fn compare(&self) -> Result<Comparison, Rejection> {
         let [of_docker, of_peer] =
             ["docker.sock", "peer.sock"].map(|name| Recorder::start(&self.root.path().join(name)));
         let reference = self.run("docker", &of_docker.socket, "deploy").await;
         if !reference.success() {
-            return None;
+            return Err(Rejection::ByDocker);
         }
 
         let deploy = self.run(PEER, &of_peer.socket, "deploy -d").await;
+        if REFUSED_MERGES
+            .iter()
+            .any(|error| deploy.stderr.contains(error))
+        {
+            assert!(is_intended("refused-files") && !deploy.success());
+            return Err(Rejection::ByPeer);
+        }
         assert!(
             deploy.success(),
             "peer rejects what Docker accepts: {}\n{}",
@@ -112,22 +122,18 @@ impl Project {
             .run(PEER, &of_docker.socket, "diff")
             .await
             .expect_success();
-        Some(Comparison {
+        Ok(Comparison {
             differences,
             warnings: deploy.stderr,
             diff,
         })
     }
 
-    /// Asserts that both programs create the same objects. Returns false if Docker rejects the
-    /// files.
-    async fn assert_same(&self) -> bool {
-        let Some(Comparison {
+    /// Asserts that both programs create the same objects, unless one of them rejects the files.
+    async fn assert_same(&self) -> Result<(), Rejection> {
+        let Comparison {
             differences, diff, ..
-        }) = self.compare().await
-        else {
-            return false;
-        };
+        } = self.compare().await?;
 
         let files = self.files.join("\n# next file\n");
         assert!(
@@ -138,8 +144,14 @@ impl Project {
             diff.is_empty(),
             "{files}\npeer stack diff reports changes after docker stack deploy:\n{diff}"
         );
-        true
+        Ok(())
     }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Rejection {
+    ByDocker,
+    ByPeer,
 }
 
 struct Comparison {
@@ -268,8 +280,8 @@ async fn generated_files_give_the_same_objects() {
             break;
         }
         let unused = generator.unused.clone();
-        if !Project::new(&generator.stack()).assert_same().await {
-            rejected += 1;
+        if let Err(rejection) = Project::new(&generator.stack()).assert_same().await {
+            rejected += usize::from(rejection == Rejection::ByDocker);
             generator.unused = unused;
         }
     }
@@ -357,17 +369,14 @@ async fn handwritten_files_give_the_same_objects() {
             vec![service(
                 "user: own\n    <<: {user: inherited, hostname: inherited}",
             )],
-            vec![
-                service("ports: [80]\n    dns: [1.1.1.1]"),
-                service("ports: !reset []\n    dns: !override [8.8.8.8]"),
-            ],
         ]);
     }
 
     for files in stacks {
-        assert!(
+        assert_eq!(
             Project::new(&files).assert_same().await,
-            "Docker rejects {files:#?}"
+            Ok(()),
+            "{files:#?}"
         );
     }
 }
@@ -436,6 +445,11 @@ async fn keys_that_only_peer_applies_are_named_in_a_warning() {
             "ContainerSpec.Mounts",
         ),
         (
+            "restart: 'no'",
+            "services.a.restart",
+            "TaskTemplate.RestartPolicy",
+        ),
+        (
             "network_mode: host",
             "services.a.network_mode",
             "TaskTemplate.Networks",
@@ -496,7 +510,6 @@ services:
     networks: [zulu, alpha]
     cap_add: [net_admin, chown]
     extra_hosts: {db: 10.0.0.1, db1: 10.0.0.2}
-    restart: "no"
     volumes:
       - outside:/outside:ro
       - {type: bind, source: ./site/, target: /site, read_only: true, bind: {}, consistency: cached}

@@ -99,6 +99,7 @@ fn respond(path: &[&str], body: Value, objects: &mut Objects) -> Option<Value> {
             .map(|(name, spec)| describe(kind, name, spec))
             .collect(),
         [kind, name] => describe(kind, name, existing(objects, kind).get(name)?),
+        ["peer", "network", "settings"] => json!({ "Encrypted": true }),
         ["peer", "secrets", id, "compare"] => {
             let name = id.strip_prefix("id-")?;
             let secret = objects.get("secrets")?.get(name)?;
@@ -123,7 +124,10 @@ fn existing(objects: &Objects, kind: &str) -> BTreeMap<String, Value> {
 /// Returns an object as the API lists it. Its id is derived from its name.
 fn describe(kind: &str, name: &str, spec: &Value) -> Value {
     match kind {
-        "networks" => json!({ "Id": format!("id-{name}"), "Name": name, "Scope": "swarm" }),
+        "networks" => json!({
+            "Id": format!("id-{name}"), "Name": name, "Scope": "swarm",
+            "Internal": spec["Internal"] == true, "Attachable": spec["Attachable"] == true,
+        }),
         _ => json!({ "ID": format!("id-{name}"), "Spec": spec }),
     }
 }

@@ -26,7 +26,7 @@ services:
     image: ${REDIS_IMAGE}
     entrypoint: redis-server --dir /data --protected-mode no --appendonly yes --appendfsync always
     volumes: ["redis:/data"]
-    ports: ["6379:6379"]
+    ports: ["0.0.0.0:6379:6379"]
 
   etcd1:
     <<: *etcd
@@ -34,7 +34,7 @@ services:
       etcd --name etcd1 --advertise-client-urls http://etcd1:2379
       --initial-advertise-peer-urls http://etcd1:2380
     volumes: ["etcd1:/data"]
-    ports: ["23791:2379"]
+    ports: ["0.0.0.0:23791:2379"]
 
   etcd2:
     <<: *etcd
@@ -42,7 +42,7 @@ services:
       etcd --name etcd2 --advertise-client-urls http://etcd2:2379
       --initial-advertise-peer-urls http://etcd2:2380
     volumes: ["etcd2:/data"]
-    ports: ["23792:2379"]
+    ports: ["0.0.0.0:23792:2379"]
 
   etcd3:
     <<: *etcd
@@ -50,6 +50,6 @@ services:
       etcd --name etcd3 --advertise-client-urls http://etcd3:2379
       --initial-advertise-peer-urls http://etcd3:2380
     volumes: ["etcd3:/data"]
-    ports: ["23793:2379"]
+    ports: ["0.0.0.0:23793:2379"]
 
 volumes: {redis: {}, etcd1: {}, etcd2: {}, etcd3: {}}

@@ -6,6 +6,7 @@
 
 use super::{UnclosedQuote, split_fields};
 use peer_api_types::{PortConfig, Protocol, PublishMode, ServiceSpec, omit_empty};
+use peer_model::limits::MAX_PORTS;
 use peer_model::spec::{PortAccess, PortAccessError, PortLabel, PortOptions, PortOptionsError};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -86,6 +87,12 @@ pub enum PortError {
     /// A range ends before it starts.
     #[error("invalid range {0:?}: the first port is greater than the last")]
     ReversedRange(String),
+    /// A range or a service has this many ports, which is too many.
+    #[error(
+        "{0} ports, more than the {MAX_PORTS} that a service can publish: use a smaller range, or \
+         the host network"
+    )]
+    TooMany(usize),
     /// The published range and the target range can't be paired.
     #[error(
         "the port ranges differ in size: {published} published ports and {target} target ports"
@@ -250,7 +257,12 @@ fn parse_range(text: &str) -> Result<RangeInclusive<u16>, PortError> {
     if first > last {
         return Err(PortError::ReversedRange(text.to_owned()));
     }
-    Ok(first..=last)
+
+    let range = first..=last;
+    if range.len() > MAX_PORTS {
+        return Err(PortError::TooMany(range.len()));
+    }
+    Ok(range)
 }
 
 fn parse_port(text: &str) -> Result<u16, PortError> {
