@@ -108,8 +108,8 @@ impl DockerSettings {
             return None;
         }
 
-        let config = std::fs::read(self.dir.join("config.json")).ok()?;
-        let ConfigFile { current_context } = serde_json::from_slice(&config).ok()?;
+        let config = crate::read_user_file(self.dir.join("config.json")).ok()?;
+        let ConfigFile { current_context } = serde_json::from_str(&config).ok()?;
         let spec = self
             .load("the current Docker context", &current_context)
             .ok()
@@ -127,11 +127,11 @@ impl DockerSettings {
 
         let id = hex::encode(digest(&SHA256, name.as_bytes()));
         let path = self.dir.join("contexts/meta").join(&id).join("meta.json");
-        let bytes = std::fs::read(&path).map_err(|error| match error.kind() {
+        let text = crate::read_user_file(&path).map_err(|error| match error.kind() {
             std::io::ErrorKind::NotFound => context_error(source, name, "no such Docker context"),
             _ => context_error(source, name, &format!("{}: {error}", path.display())),
         })?;
-        let file: ContextFile = serde_json::from_slice(&bytes).map_err(|error| {
+        let file: ContextFile = serde_json::from_str(&text).map_err(|error| {
             context_error(source, name, &format!("{}: {error}", path.display()))
         })?;
 

@@ -94,7 +94,7 @@ struct RegistryAuth {
 /// Fails if `config.json` is unreadable or invalid, or if the credentials are in a credential
 /// store.
 pub fn stored_auth(image: &str) -> Result<Option<String>, CliError> {
-    match std::fs::read_to_string(config_file()) {
+    match crate::read_user_file(config_file()) {
         Ok(text) => auth_from_config(&text, registry(image)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(CliError::new(format!(

@@ -17,6 +17,7 @@
 //! - Shared by several commands: `progress` waits for a rollout, `tasks` and `task_error` print
 //!   tasks, `spec_diff` compares specs, `image` resolves image references, and `transfer` uploads
 //!   archives and follows their progress. `local_engine` runs the `docker` program.
+//!   `user_file` reads files up to a size limit.
 //!
 //! Exit codes: 0 success, 1 failure, 2 usage error, 3 the agent's node was removed, 4 the change was
 //! queued, 5 the outcome of a change is unknown, 6 the agent's node has left, 130 interrupted.
@@ -84,6 +85,7 @@ mod token;
 mod transfer;
 mod units;
 mod unsupported_flags;
+mod user_file;
 mod volume;
 mod volume_backup;
 
@@ -94,6 +96,7 @@ pub use doctor::{MachineCheck, MachineOptions};
 pub use error::{CliError, colours_enabled};
 pub use network::{AddressPoolArgs, Switch};
 pub use service::parse_pair;
+pub use user_file::read_user_file;
 
 use clap::builder::{Resettable, ValueParser};
 use clap::error::{ContextKind, ContextValue, ErrorKind};

@@ -439,7 +439,7 @@ impl StartArgs {
         }
 
         if let Some(file) = &self.token_file {
-            return match std::fs::read_to_string(file) {
+            return match peer_cli::read_user_file(file) {
                 Ok(text) => validate_token("--token-file", &text).map(Some),
                 Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
                 Err(error) => Err(invalid_value("--token-file", file.display(), error)),

@@ -52,7 +52,7 @@ impl ReleaseFile {
 
     fn verify_checksum(&self) -> Result<(), CliError> {
         let path = &self.path;
-        let checksums = std::fs::read_to_string(path.with_file_name(CHECKSUMS))
+        let checksums = crate::read_user_file(path.with_file_name(CHECKSUMS))
             .map_err(|error| file_error(path, format!("cannot read {CHECKSUMS}: {error}")))?;
 
         // `sha256sum` marks a name with a space or an asterisk.
@@ -84,6 +84,10 @@ impl ReleaseFile {
     /// Computes the size and the digest of a file.
     fn read(path: &Path, name: &str, machine: Option<&'static str>) -> io::Result<Self> {
         let mut file = std::fs::File::open(path)?;
+        if !file.metadata()?.is_file() {
+            return Err(io::Error::other("not a regular file"));
+        }
+
         let mut buffer = vec![0; 64 * 1024];
         let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
         let mut size = 0;

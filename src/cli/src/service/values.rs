@@ -1,6 +1,7 @@
 //! Parsers for simple service flag values. Each returns the form that the API uses, or an error for
 //! clap to print.
 
+use crate::read_user_file;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
@@ -136,7 +137,7 @@ pub fn parse_env(text: &str) -> Result<String, ValueError> {
 /// Reads a file of `KEY=VALUE` lines. Lines that start with `#` are comments. A `KEY` alone takes
 /// its value from the CLI's environment.
 pub fn read_env_file(path: &Path) -> Result<Vec<String>, EnvFileError> {
-    let text = std::fs::read_to_string(path)?;
+    let text = read_user_file(path)?;
 
     // Skip a byte order mark.
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
