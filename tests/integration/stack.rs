@@ -1,7 +1,7 @@
 //! Tests of the order of a stack's deploy, and of the images that it selects.
 
 use crate::dashboard::client::{dashboard_link, post_action};
-use crate::support::cli::{CliHarness, Output, PEER};
+use crate::support::cli::{CliCommand, CliHarness, Output, PEER};
 use peer_core::io::Request;
 use peer_model::pushed_image::{ImageVersion, normalize_name};
 use peer_model::time::WallTime;
@@ -178,7 +178,7 @@ async fn renamed_service_is_pruned_before_its_successor_takes_the_volume() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_requested_rollback_repeats_completed_migration() {
+async fn rollback_of_a_stack_does_not_repeat_completed_migration() {
     let cli = CliHarness::start(PEER, 1).await;
     let policy = "update_config: {monitor: 30s}, rollback_config: {monitor: 100ms}";
     let one_shot = "restart_policy: {condition: none}";
@@ -204,13 +204,10 @@ async fn only_requested_rollback_repeats_completed_migration() {
         assert_eq!(old_runs().await, 1);
 
         let rollback = format!("stack rollback --timeout 20s {stack}");
-        let output = cli.try_run(0, &rollback).await;
-        assert!(
-            output.stderr.contains("earlier revision again"),
-            "{output:?}"
-        );
-        output.expect_success();
-        assert_eq!(old_runs().await, 2);
+        cli.try_run(0, &rollback)
+            .await
+            .expect_error(&format!("anyway: peer service rollback {stack}_db"));
+        assert_eq!(old_runs().await, 1);
     }
     cli.demo.shutdown().await;
 }
@@ -346,7 +343,7 @@ async fn diff_and_dashboard_find_new_image_under_the_same_tag() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn deploy_warns_that_it_resumes_a_suspended_job() {
+async fn deploy_and_rollback_keep_a_job_suspended() {
     let cli = CliHarness::start(PEER, 1).await;
     let schedule = "mode: replicated-job, labels: {peer.schedule: '0 0 29 2 *'}";
     let services = [format!(
@@ -357,8 +354,16 @@ async fn deploy_warns_that_it_resumes_a_suspended_job() {
         .await;
 
     let output = deploy(&cli, "st", "-d", &services).await;
+    assert!(
+        output.stderr.contains("st_job stays suspended"),
+        "{output:?}"
+    );
+    cli.run_failing(0, "stack rollback -d st").await;
 
-    assert!(output.stderr.contains("suspended job st_job"), "{output:?}");
+    let labels = cli
+        .run(0, "service inspect --format {{.Spec.Labels}} st_job")
+        .await;
+    assert!(labels.contains("peer.schedule.suspend:true"), "{labels}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -379,4 +384,163 @@ async fn dry_run_fails_only_for_addresses_of_other_stacks() {
             "{output:?}"
         );
     }
+}
+
+async fn image_of(cli: &CliHarness, service: &str) -> String {
+    let field = "{{.Spec.TaskTemplate.ContainerSpec.Image}}";
+    let image = cli
+        .run(0, &format!("service inspect --format {field} {service}"))
+        .await;
+    image.trim().to_owned()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rollback_of_a_stack_keeps_new_image_of_service_with_volume() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let flags = "--timeout 30s --rollback-on-failure";
+    let release = |tag: u32, migration: &str| {
+        let image = format!("image: 'demo/greeter:{tag}'");
+        let after_db = "depends_on: {db: {condition: service_healthy}}";
+        let policies = "update_config: {monitor: 100ms}, rollback_config: {monitor: 100ms}";
+        [
+            format!("db: {{{image}, volumes: ['data:/data'], {QUICK}}}"),
+            format!("web: {{{image}, deploy: {{{policies}}}}}"),
+            format!(
+                "work: {{image: '{migration}', deploy: {{mode: replicated-job, \
+                     restart_policy: {{condition: none}}}}, {after_db}}}"
+            ),
+        ]
+    };
+    deploy(&cli, "st", flags, &release(1, "demo/job:1"))
+        .await
+        .expect_success();
+
+    deploy(&cli, "st", flags, &release(2, "demo/greeter:bad"))
+        .await
+        .expect_error("st_db (its new image may have upgraded");
+    assert_eq!(image_of(&cli, "st_web").await, "demo/greeter:1");
+
+    cli.try_run(0, "stack rollback st")
+        .await
+        .expect_error("st_db was not rolled back");
+    assert_eq!(image_of(&cli, "st_db").await, "demo/greeter:2");
+    cli.demo.shutdown().await;
+}
+
+/// Returns `api`, and a `web` whose update to release 1 waits for a node.
+fn web_and_api(web: u32, api: u32) -> [String; 2] {
+    let web = match web {
+        1 => format!("web: {{{UNPLACED}, user: u}}"),
+        _ => greeter("web", &format!("user: u{web}")),
+    };
+    [
+        web,
+        format!("api: {{image: 'demo/greeter:{api}', {QUICK}}}"),
+    ]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn superseded_deploy_rolls_nothing_back() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let flags = "--timeout 30s --rollback-on-failure";
+    deploy(&cli, "st", flags, &web_and_api(0, 1))
+        .await
+        .expect_success();
+
+    let earlier = web_and_api(1, 2);
+    let (first, second) = tokio::join!(deploy(&cli, "st", flags, &earlier), async {
+        cli.wait_for_output(0, "service inspect st_web", |text| {
+            text.contains("node.id==x")
+        })
+        .await;
+        deploy(&cli, "st", flags, &web_and_api(2, 2)).await
+    });
+
+    assert_eq!(image_of(&cli, "st_api").await, "demo/greeter:2");
+    second.expect_success();
+    first.expect_error("nothing was rolled back, because another command has superseded");
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deploy_fails_if_a_converged_service_changes_before_its_end() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let flags = "--timeout 30s";
+    deploy(&cli, "st", flags, &web_and_api(0, 1))
+        .await
+        .expect_success();
+    deploy(&cli, "st", flags, &web_and_api(0, 2))
+        .await
+        .expect_success();
+
+    // The deploy finds `api` converged, and then waits for `web` until a node has the label.
+    let [_, api] = web_and_api(0, 2);
+    let policy = "update_config: {monitor: 100ms}, placement: {constraints: [node.labels.a==b]}";
+    let web = format!("web: {{image: 'demo/greeter:1', deploy: {{{policy}}}}}");
+    let services = [api, web];
+
+    let (output, ()) = tokio::join!(deploy(&cli, "st", flags, &services), async {
+        cli.wait_for_output(0, "service ps st_web", |text| {
+            text.contains("no suitable node")
+        })
+        .await;
+        cli.run(0, "service rollback --quiet st_api").await;
+
+        let node = cli.run(0, "node ls --quiet").await;
+        cli.run(0, &format!("node update --label-add a=b {}", node.trim()))
+            .await;
+    });
+
+    output.expect_error("the stack does not run these files");
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unsafe_change_is_refused_before_any_write() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let web = greeter("web", "environment: [TEST_KEY]");
+    let file = format!("services: {{{web}}}");
+    cli.write_file("c.yml", &file);
+    let mut with_key = cli.command(0, "stack deploy -d -c c.yml st");
+    with_key.env("TEST_KEY", "1").run().await.expect_success();
+    cli.run(0, "network settings --encryption off").await;
+
+    let other = greeter("other", "user: u");
+    let network = |keys: &str| format!("services: {{{other}}}\nnetworks: {{default: {{{keys}}}}}");
+    let misspelled = "z: {image: x, deploy: {labels: {peer.ports.80: listen=127.0.0.1}}}";
+    for (file, expected) in [
+        (file, "the variable TEST_KEY is not set"),
+        (network("internal: true"), "cannot apply internal: true"),
+        (
+            network("driver_opts: {encrypted: ''}"),
+            "cannot apply encrypted",
+        ),
+        (
+            format!("services: {{{other}, {misspelled}}}"),
+            "peer.ports.80",
+        ),
+        ("services: {}".to_owned(), "--prune would remove all"),
+    ] {
+        cli.write_file("c.yml", &file);
+
+        let output = cli.try_run(0, "stack deploy -d --prune -c c.yml st").await;
+
+        assert_eq!(output.stdout, "", "{file}");
+        output.expect_error(expected);
+    }
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plan_says_that_database_port_is_private() {
+    let cli = CliHarness::start(PEER, 1).await;
+    cli.write_file("c.yml", "services: {db: {image: x, ports: ['6379:6379']}}");
+
+    let plan = cli.run(0, "deploy --dry-run -c c.yml st").await;
+
+    assert!(
+        plan.contains("st_db: port 6379:6379 opens only on 127.0.0.1"),
+        "{plan}"
+    );
+    cli.demo.shutdown().await;
 }

@@ -1,18 +1,17 @@
 //! Field-by-field diff of two service specs. Both specs are normalized first, so values that Docker
 //! treats as equivalent do not differ.
 
+use crate::stack::BUILT_LABEL;
 use peer_api_types::{
     ContainerSpec, EndpointSpec, FailureAction, ResolutionMode, ServiceSpec, TaskSpec, omit_empty,
 };
 use peer_compose::DEPLOY_STAMP_LABEL;
 use peer_model::spec::CanonicalSpec;
-use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A field that is set in only one spec, or that has different values in the two specs.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "PascalCase")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Difference {
     /// The field's path, for example `TaskTemplate.ContainerSpec.Env`.
     pub path: String,
@@ -84,7 +83,7 @@ fn prune(value: Value) -> Option<Value> {
     }
 }
 
-/// Removes the fields that must not affect the comparison: the deployment timestamp label, the
+/// Removes the fields that must not affect the comparison: the labels about the last deploy, the
 /// image's platforms, empty values and defaults.
 fn normalize(spec: ServiceSpec, networks: &BTreeMap<String, String>) -> Value {
     let mut spec = serde_json::from_value(canonical(json!(spec))).unwrap_or(spec);
@@ -92,6 +91,7 @@ fn normalize(spec: ServiceSpec, networks: &BTreeMap<String, String>) -> Value {
 
     if let Some(labels) = &mut spec.labels {
         labels.remove(DEPLOY_STAMP_LABEL);
+        labels.remove(BUILT_LABEL);
     }
     if let Some(task) = &mut spec.task_template {
         normalize_task(task, networks);

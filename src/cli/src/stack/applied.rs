@@ -2,6 +2,7 @@
 //!
 //! Each object of a stack is a separate request, so a command can stop between two of them.
 
+use super::supersession::KnownServices;
 use crate::console::Console;
 use crate::error::CliError;
 
@@ -14,6 +15,8 @@ pub struct AppliedChanges {
     pub pruned: Vec<String>,
     /// The names of the services that a deploy has yet to write.
     pub remaining: Vec<String>,
+    /// The services as a deploy has read or written them.
+    pub services: KnownServices,
     /// True if the command has no further change to make.
     pub is_complete: bool,
 }

@@ -2,6 +2,7 @@
 
 use super::applied::AppliedChanges;
 use super::error_paths::{self, resource_error, service_error};
+use super::images::BUILT_LABEL;
 use super::plan::{
     ObjectAction, ObjectPlan, ObjectVersion, ObjectVersions, Plan, ServiceAction, ServicePlan,
 };
@@ -190,7 +191,11 @@ impl Writer<'_> {
         let mut spec = versions.spec_of(&plan.service);
         let stamp = self.stamp_for(plan).to_owned();
         spec.labels_mut()
-            .insert(DEPLOY_STAMP_LABEL.to_owned(), stamp);
+            .insert(DEPLOY_STAMP_LABEL.to_owned(), stamp.clone());
+        if plan.is_built {
+            spec.labels_mut()
+                .insert(BUILT_LABEL.to_owned(), "true".to_owned());
+        }
         let auth = plan.auth.as_deref();
 
         let Some(old) = &plan.old else {
@@ -201,6 +206,9 @@ impl Writer<'_> {
                 .await
                 .map_err(|error| service_error(error, short_name))?;
             self.applied.record(format!("created service {name}"));
+            self.applied
+                .services
+                .record(name, stamp, response.peer_revision);
             error_paths::print_warnings(&response.warnings, short_name, console);
             return Ok(response.peer_revision);
         };
@@ -212,6 +220,9 @@ impl Writer<'_> {
             .await
             .map_err(|error| service_error(error, short_name))?;
         self.applied.record(format!("updated service {name}"));
+        self.applied
+            .services
+            .record(name, stamp, response.peer_revision);
         error_paths::print_warnings(&response.warnings, short_name, console);
         Ok(response.peer_revision)
     }

@@ -1,5 +1,6 @@
 //! `peer stack diff`: prints the [`Plan`] of a deploy.
 
+use super::masking::{MaskedDifference, mask};
 use super::plan::{self, ObjectAction, Plan, ServiceAction, ServicePlan};
 use super::report::Format;
 use super::sequence::{check_distinct_routes, check_free_addresses, check_kept_services};
@@ -7,10 +8,9 @@ use super::{ComposeArgs, DiffArgs};
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::spec_diff::Difference;
 use peer_api_types::{Service, ServiceSpec};
 use peer_compose::{FileKind, Stack};
-use peer_model::spec::{PRE_START_LABEL, STACK_LABEL};
+use peer_model::spec::STACK_LABEL;
 use serde::Serialize;
 
 /// The result for `--format`.
@@ -18,6 +18,7 @@ use serde::Serialize;
 #[serde(rename_all = "PascalCase")]
 struct DiffReport<'a> {
     changes: &'a [Change],
+    notes: &'a [String],
     /// Why a deploy without `--prune` is refused, if it is.
     refusal: Option<String>,
 }
@@ -32,7 +33,7 @@ struct Change {
     name: String,
     /// Describes an update that has no `differences`.
     reason: String,
-    differences: Vec<Difference>,
+    differences: Vec<MaskedDifference>,
 }
 
 #[derive(Clone, Copy, Serialize)]
@@ -72,7 +73,7 @@ impl Change {
         console.line(&line)?;
 
         for difference in &self.differences {
-            console.line(&format!("    {}", format_difference(difference.clone())))?;
+            console.line(&format!("    {difference}"))?;
         }
         Ok(())
     }
@@ -114,43 +115,45 @@ pub async fn compare(
     if let Some(format) = format {
         let report = DiffReport {
             changes: &changes,
+            notes: &plan.notes,
             refusal: refusal.map(|refusal| refusal.to_string()),
         };
         format.print(&report, console)?;
     } else if changes.is_empty() {
         // Print to stderr, so that stdout is empty when nothing differs.
         console.note("no changes");
-    } else {
-        for change in &changes {
-            change.print(console)?;
+        for note in &plan.notes {
+            console.note(note);
         }
+    } else {
+        print_changes(&changes, &plan.notes, console)?;
     }
 
     Ok(!changes.is_empty())
 }
 
-/// Prints the plan that a deploy is about to apply. It omits the values of environment variables,
-/// because the output of a deploy often ends up in the log of a pipeline.
+/// Prints the plan that a deploy is about to apply.
 pub fn print_plan(plan: &Plan<'_>, stack: &str, console: &mut Console) -> Result<(), CliError> {
     let changes = all_changes(plan, console);
     if changes.is_empty() {
-        return console.line(&format!("Stack {stack} has no changes"));
+        console.line(&format!("Stack {stack} has no changes"))?;
+    } else {
+        console.line(&format!("Changes of stack {stack}:"))?;
     }
 
-    console.line(&format!("Changes of stack {stack}:"))?;
-    for mut change in changes {
-        for difference in &mut change.differences {
-            if difference.path.ends_with(".Env") || difference.path.ends_with(PRE_START_LABEL) {
-                let summary = match (&difference.old, &difference.new) {
-                    (None, _) => "(added)",
-                    (_, None) => "(removed)",
-                    _ => "(changed)",
-                };
-                difference.old = None;
-                difference.new = Some(summary.to_owned());
-            }
-        }
+    print_changes(&changes, &plan.notes, console)
+}
+
+fn print_changes(
+    changes: &[Change],
+    notes: &[String],
+    console: &mut Console,
+) -> Result<(), CliError> {
+    for change in changes {
         change.print(console)?;
+    }
+    for note in notes {
+        console.line(note)?;
     }
     Ok(())
 }
@@ -196,7 +199,7 @@ fn service_changes(plan: &Plan<'_>, console: &mut Console) -> Vec<Change> {
         changes.push(match &service.action {
             ServiceAction::Create => Change::new(Action::Create, "service", name),
             ServiceAction::Update(differences) => Change {
-                differences: differences.clone(),
+                differences: mask(differences),
                 ..Change::new(Action::Update, "service", name)
             },
             ServiceAction::Retry => Change::update("service", name, "retries the paused update"),
@@ -255,14 +258,6 @@ fn uses_object(spec: &ServiceSpec, kind: FileKind, name: &str) -> bool {
     }
 }
 
-fn format_difference(Difference { path, old, new }: Difference) -> String {
-    match (old, new) {
-        (old, None) => format!("{path}: {} ->", old.unwrap_or_default()),
-        (None, Some(new)) => format!("{path}: -> {new}"),
-        (Some(old), Some(new)) => format!("{path}: {old} -> {new}"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -276,9 +271,9 @@ mod tests {
         new: &ServiceSpec,
         networks: &BTreeMap<String, String>,
     ) -> Vec<String> {
-        crate::spec_diff::differences(old, new, networks)
-            .into_iter()
-            .map(format_difference)
+        mask(&crate::spec_diff::differences(old, new, networks))
+            .iter()
+            .map(ToString::to_string)
             .collect()
     }
 
@@ -300,7 +295,48 @@ mod tests {
             [
                 "Mode.Global: {} ->",
                 "Mode.Replicated.Replicas: -> 0",
-                "TaskTemplate.ContainerSpec.Env: [\"A=1\"] -> [\"A=2\"]"
+                "TaskTemplate.ContainerSpec.Env.A: (changed)"
+            ]
+        );
+    }
+
+    #[test]
+    fn free_text_is_named_but_not_shown() {
+        let spec = |secret: &str, variable: &str| -> ServiceSpec {
+            let options = json!({ "DriverConfig": { "Options": { "o": secret } } });
+            let container = json!({
+                "Image": variable, "Args": [secret], "Labels": { "Mode": secret },
+                "Env": [format!("{variable}=1"), format!("KEY={secret}"), "SAME=1"],
+                "Healthcheck": { "Test": ["CMD", secret] },
+                "Mounts": [{ "Type": "volume", "Source": variable, "VolumeOptions": options }],
+            });
+            let log_driver = json!({ "Options": { "token": secret } });
+            from_json(json!({
+                "Labels": { "auth": secret },
+                "TaskTemplate": { "ContainerSpec": container, "LogDriver": log_driver },
+            }))
+        };
+
+        let lines = changes(&spec("old", "a"), &spec("new", "b"), &BTreeMap::new());
+
+        assert_eq!(
+            Vec::from_iter(
+                lines
+                    .iter()
+                    .map(|line| line.replace("TaskTemplate.ContainerSpec", ""))
+            ),
+            [
+                "Labels.auth: (changed)",
+                ".Args: (changed)",
+                ".Env.KEY: (changed)",
+                ".Env.a: (removed)",
+                ".Env.b: (added)",
+                ".Healthcheck.Test: (changed)",
+                r#".Image: "a" -> "b""#,
+                ".Labels.Mode: (changed)",
+                r#".Mounts[0].Source: "a" -> "b""#,
+                ".Mounts[0].VolumeOptions.DriverConfig.Options.o: (changed)",
+                "TaskTemplate.LogDriver.Options.token: (changed)",
             ]
         );
     }
@@ -345,8 +381,8 @@ mod tests {
         assert_eq!(
             changes(&implicit, &explicit, &no_networks),
             [
-                "Labels.marked: -> \"\"",
-                "TaskTemplate.LogDriver.Options.tag: -> \"\"",
+                "Labels.marked: (added)",
+                "TaskTemplate.LogDriver.Options.tag: (added)",
                 "TaskTemplate.RestartPolicy.Delay: -> 0"
             ]
         );

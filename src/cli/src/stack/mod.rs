@@ -13,15 +13,19 @@ mod error_paths;
 mod failure_logs;
 mod folder;
 mod hooks;
+mod images;
+mod masking;
 mod plan;
 mod platform;
 mod report;
 mod rollback;
 mod route_moves;
 mod sequence;
+mod supersession;
 mod validate;
 
 pub use folder::{FolderArgs, deploy_folder};
+pub use images::BUILT_LABEL;
 
 use super::client::{Client, no_such, with_query};
 use super::console::Console;
@@ -44,6 +48,7 @@ use report::{DeployReport, Format};
 use sequence::Sequence;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use supersession::KnownServices;
 
 const DEPLOY_EXAMPLES: &str = "\
 Examples:
@@ -102,8 +107,8 @@ after_help = DIFF_EXAMPLES
     ///
     /// Each service changed by that deploy returns to its previous revision. Services that it added
     /// are kept, services removed by --prune are not restored, and services that were already
-    /// rolled back are skipped. A job or a completed task runs its earlier revision again. In a
-    /// pipeline, use `peer stack deploy --rollback-on-failure` instead: if the failed deploy
+    /// rolled back are skipped. So are migrations, jobs, and new images of services with volumes.
+    /// In a pipeline, use `peer stack deploy --rollback-on-failure` instead: if the failed deploy
     /// changed nothing, this command would revert the deploy before it.
     #[command(after_help = "Examples:\n  peer stack rollback shop\n  peer stack rollback -d shop")]
     Rollback(RollbackArgs),
@@ -129,8 +134,9 @@ pub struct ComposeArgs {
     /// Read variables from this file instead of the .env next to the first Compose file
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
-    /// Query the registry to resolve image digests
-    #[arg(long, value_enum, default_value_t = ResolveImage::Always, value_name = "WHEN")]
+    /// Query the registry to resolve image digests; with auto, a service with a volume does not
+    /// follow a tag that has moved
+    #[arg(long, value_enum, default_value_t = ResolveImage::Auto, value_name = "WHEN")]
     resolve_image: ResolveImage,
     /// Send registry authentication details to the agents
     #[arg(long)]
@@ -141,6 +147,7 @@ pub struct ComposeArgs {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum ResolveImage {
+    Auto,
     Always,
     Changed,
     Never,
@@ -170,7 +177,8 @@ pub struct DeployArgs {
     /// Fail after waiting this long, such as 10m; the rollout continues in the cluster
     #[arg(long, value_name = "DURATION")]
     timeout: Option<Nanos>,
-    /// Roll back the changed services if the deploy fails, except new services and migrations
+    /// Roll back the changed services if the deploy fails, except new services, migrations and new
+    /// images of services with volumes
     #[arg(long, conflicts_with = "detach")]
     rollback_on_failure: bool,
     /// Format the result: json, or a Go template such as '{{.Succeeded}}'
@@ -491,7 +499,6 @@ async fn roll_back_failed_deploy(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    console.note("The deploy has failed. Reverting its updates.");
     let result = rollback::revert_failed_deploy(args, stamp, applied, client, console).await;
 
     let mut errors = vec![failure];
@@ -524,6 +531,11 @@ async fn apply_stack(
     let wait_options = args.wait_options();
     let plan = plan::plan(stack, &args.compose, client, console).await?;
     sequence::check_distinct_routes(&plan.services)?;
+    if args.prune && plan.services.is_empty() && !plan.obsolete.is_empty() {
+        let message = "the files define no services, so --prune would remove all of them";
+        let hint = format!("to remove the stack, run: peer stack rm {}", stack.name);
+        return Err(CliError::new(message).hint(hint));
+    }
     if !args.prune {
         sequence::check_kept_services(&plan)?;
         sequence::warn_about_kept_services(&plan, console);
@@ -534,8 +546,13 @@ async fn apply_stack(
 
     if args.shows_details {
         diff::print_plan(&plan, &stack.name, console)?;
+    } else {
+        for note in &plan.notes {
+            console.note(note);
+        }
     }
 
+    applied.services = KnownServices::of(&plan);
     let mut writer = apply::Writer {
         client,
         applied,
@@ -555,6 +572,11 @@ async fn apply_stack(
     if !args.detach {
         let targets: Vec<WaitTarget> = sequence.deployed.into_values().collect();
         progress::wait_all(&targets, client, console).await?;
+
+        let known = &writer.applied.services;
+        known
+            .check_still_deployed(&plan, &stack.name, client)
+            .await?;
     }
 
     // These are pruned last, so that a failed deploy does not remove them.

@@ -2,25 +2,24 @@
 //! it. Making a plan changes nothing.
 
 use super::dependency::{has_failed, up_to_date_tasks};
-use super::validate::check_services;
-use super::{ComposeArgs, ResolveImage, deployed_services, with_filter};
+use super::images::{self, BoundServices};
+use super::validate::{check_changes, check_services};
+use super::{ComposeArgs, deployed_services, with_filter};
 use crate::client::{Client, no_such, with_query};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::image;
 use crate::network::network_names;
-use crate::runs::{has_hook, is_suspended};
+use crate::runs::{has_hook, is_scheduled, is_suspended};
 use crate::spec_diff::{Difference, differences};
 use crate::table::natural_cmp;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{
-    CompareResponse, Ipam, ModeKind, Network, NetworkCreateRequest, Node, Object, ObjectSpec,
-    Service, ServiceSpec, Task, UpdateState, VERSION_OF_LABEL, percent_encode,
+    ClusterNetworkSettings, CompareResponse, Ipam, ModeKind, Network, NetworkCreateRequest, Node,
+    Object, ObjectSpec, Service, ServiceSpec, Task, UpdateState, VERSION_OF_LABEL, percent_encode,
 };
-use peer_compose::{
-    Condition, Content, FileKind, FileObject, IMAGE_LABEL, Stack, is_predefined_network,
-};
+use peer_compose::{Condition, Content, FileKind, FileObject, Stack, is_predefined_network};
 use peer_model::network::OVERLAY;
 use peer_model::spec::{SCHEDULE_LABEL, SCHEDULE_SUSPEND_LABEL};
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,6 +34,8 @@ pub struct Plan<'a> {
     pub services: Vec<ServicePlan>,
     /// The deployed services that the files no longer contain.
     pub obsolete: Vec<Service>,
+    /// Lines about the decisions that the files do not show.
+    pub notes: Vec<String>,
 }
 
 /// The plan for one secret or config.
@@ -62,6 +63,8 @@ pub struct ServicePlan {
     pub old: Option<Service>,
     /// The registry credentials. Set only with `--with-registry-auth`.
     pub auth: Option<String>,
+    /// True if this deploy has built the image.
+    pub is_built: bool,
     pub action: ServiceAction,
 }
 
@@ -127,8 +130,8 @@ impl ObjectVersion {
     }
 }
 
-/// Compares the stack with the cluster. Fails if an external object is missing, or if a stack with
-/// a hook has an invalid service.
+/// Compares the stack with the cluster. Fails if an external object is missing, if a network is less
+/// restricted than in the files, or if a stack with a hook has an invalid service.
 pub async fn plan<'a>(
     stack: &'a Stack,
     args: &ComposeArgs,
@@ -141,6 +144,8 @@ pub async fn plan<'a>(
     }
 
     let deployed = deployed_services(&args.stack, client).await?;
+    check_changes(stack, &deployed)?;
+    check_encryption(stack, client).await?;
     let networks = missing_networks(stack, client, console).await?;
 
     let mut objects = Vec::new();
@@ -153,6 +158,8 @@ pub async fn plan<'a>(
     let versions = planned_versions(&objects);
 
     let names = network_names(client).await?;
+    let mut bound = BoundServices::default();
+    let mut notes = stack.notes.clone();
     let mut services = Vec::new();
     for service in &stack.services {
         let old = deployed.get(&service.name);
@@ -165,14 +172,17 @@ pub async fn plan<'a>(
         let mut service = service.clone();
 
         // A built image is already pinned to the result of its push.
-        if !stack.builds_image(service.spec.image()) {
-            pin_image(&mut service.spec, old, args.resolve_image, client, console).await;
+        let is_built = stack.builds_image(service.spec.image());
+        if !is_built {
+            let resolve = args.resolve_image;
+            let spec = &mut service.spec;
+            notes.extend(images::pin(spec, old, resolve, &mut bound, client, console).await?);
         }
 
         let action = match old {
             None => ServiceAction::Create,
             Some(old) => {
-                warn_about_resumed_schedule(&service.spec, old, console);
+                notes.extend(keep_suspension(&mut service.spec, old));
                 keep_force_update(&mut service.spec, old);
                 let changes = differences(&old.spec, &versions.spec_of(&service), &names);
 
@@ -189,6 +199,7 @@ pub async fn plan<'a>(
             service,
             old: old.cloned(),
             auth,
+            is_built,
             action,
         });
     }
@@ -198,18 +209,28 @@ pub async fn plan<'a>(
         objects,
         services,
         obsolete: obsolete_services(stack, &deployed),
+        notes,
     })
 }
 
-/// Warns if files that do not mention a suspension end it. An operator may have set it by hand.
-fn warn_about_resumed_schedule(spec: &ServiceSpec, old: &Service, console: &mut Console) {
-    if is_suspended(&old.spec) && spec.label(SCHEDULE_SUSPEND_LABEL).is_none() {
-        console.warn(&format!(
-            "a deploy resumes the suspended job {}: to keep it suspended, add \
-             {SCHEDULE_SUSPEND_LABEL}=true to its deploy.labels",
-            old.name()
-        ));
+/// Keeps a job suspended if the files do not mention it, because an operator may be restoring its
+/// database. Returns a note for the plan in that case.
+fn keep_suspension(spec: &mut ServiceSpec, old: &Service) -> Option<String> {
+    if !is_suspended(&old.spec) || !is_scheduled(spec) {
+        return None;
     }
+    if spec.label(SCHEDULE_SUSPEND_LABEL).is_some() {
+        return None;
+    }
+
+    spec.labels_mut()
+        .insert(SCHEDULE_SUSPEND_LABEL.to_owned(), "true".to_owned());
+
+    let name = old.name();
+    Some(format!(
+        "service {name} stays suspended; to resume it: peer service update \
+         --schedule-suspend=false {name}"
+    ))
 }
 
 /// Keeps the counter of `service update --force`. Changing it would replace all tasks.
@@ -281,33 +302,6 @@ fn update_action(old: &Service, changes: Vec<Difference>, has_auth: bool) -> Ser
     }
 }
 
-/// Pins the image to a digest according to `--resolve-image`. With `changed` and `never`, the old
-/// digest is kept while the file names the same image.
-async fn pin_image(
-    spec: &mut ServiceSpec,
-    old: Option<&Service>,
-    resolve: ResolveImage,
-    client: &Client,
-    console: &mut Console,
-) {
-    let same_image = old.is_some_and(|old| old.spec.label(IMAGE_LABEL) == spec.label(IMAGE_LABEL));
-    let old_image = old.map_or("", |old| old.spec.image());
-
-    match resolve {
-        ResolveImage::Changed | ResolveImage::Never if same_image && !old_image.is_empty() => {
-            spec.container_mut().image = Some(old_image.to_owned());
-        }
-        ResolveImage::Never => {}
-        _ => {
-            let stored = image::stored_auth(spec.image()).ok().flatten();
-            if let Err(warning) = image::pin_digest(client, spec, stored.as_deref()).await {
-                // Warn once per image rather than once per service.
-                console.note_once(&warning.to_string());
-            }
-        }
-    }
-}
-
 /// Returns the deployed services that the Compose files no longer contain.
 fn obsolete_services(stack: &Stack, old_services: &BTreeMap<String, Service>) -> Vec<Service> {
     let desired_names: BTreeSet<&str> = stack
@@ -320,6 +314,39 @@ fn obsolete_services(stack: &Stack, old_services: &BTreeMap<String, Service>) ->
         .filter(|old| !desired_names.contains(old.name()))
         .cloned()
         .collect()
+}
+
+/// Fails if a network has the option `encrypted`, but the cluster does not encrypt its traffic.
+async fn check_encryption(stack: &Stack, client: &Client) -> Result<(), CliError> {
+    let Some(network) = stack
+        .networks
+        .iter()
+        .find(|network| requires_encryption(network))
+    else {
+        return Ok(());
+    };
+
+    let settings: ClusterNetworkSettings = client.get("/peer/network/settings").await?;
+    if settings.encrypted != Some(false) {
+        return Ok(());
+    }
+
+    let message = format!(
+        "networks.{}.driver_opts: cannot apply encrypted, because this cluster does not encrypt \
+         traffic between nodes",
+        network.short_name
+    );
+    Err(CliError::new(message)
+        .hint("delete the option, or run: peer network settings --encryption on"))
+}
+
+fn requires_encryption(network: &peer_compose::Network) -> bool {
+    let options = network
+        .create
+        .as_ref()
+        .and_then(|create| create.options.as_ref());
+    let value = options.and_then(|options| options.get("encrypted"));
+    value.is_some_and(|value| value != "false")
 }
 
 /// Returns the networks to create. Fails if a missing network is external.
@@ -347,8 +374,8 @@ async fn missing_networks<'a>(
     Ok(missing)
 }
 
-/// Returns whether a stack's network exists. Warns if its settings differ from the file's, because
-/// a network cannot be changed.
+/// Returns whether a stack's network exists. A network cannot be changed, so this fails if the file
+/// restricts it further, and warns about other differences.
 async fn network_exists(
     network: &peer_compose::Network,
     client: &Client,
@@ -363,6 +390,15 @@ async fn network_exists(
         Err(error) if error.is_not_found() => return Ok(false),
         Err(error) => return Err(error.into()),
     };
+
+    if let Some(setting) = missing_restriction(&existing, network) {
+        let message = format!(
+            "networks.{}: cannot apply {setting}, because network {} already exists without it",
+            network.short_name, network.name
+        );
+        let hint = "give the network a new name, to which its services then move";
+        return Err(CliError::new(message).hint(hint));
+    }
 
     let changed = network
         .create
@@ -380,6 +416,17 @@ async fn network_exists(
     }
 
     Ok(true)
+}
+
+/// Returns a restriction of `wanted` that `existing` lacks, as it is written in a file.
+fn missing_restriction(existing: &Network, wanted: &peer_compose::Network) -> Option<&'static str> {
+    if wanted.internal == Some(true) && !existing.internal {
+        return Some("internal: true");
+    }
+    if wanted.attachable == Some(false) && existing.attachable {
+        return Some("attachable: false");
+    }
+    None
 }
 
 /// Returns the Compose keys of the settings that differ.
@@ -544,6 +591,7 @@ async fn content_differs(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::stack::ResolveImage;
     use crate::testing::from_json;
     use serde_json::json;
 
@@ -561,8 +609,13 @@ mod tests {
         assert_eq!(all, ["driver", "internal", "attachable", "ipam"]);
     }
 
-    /// Returns the action for a service that runs the digest `1`, if the tag now has `digest`.
-    async fn action_for(digest: &'static str, resolve_image: ResolveImage) -> ServiceAction {
+    /// Returns the action for a service that runs the digest `1`, if the tag now has `digest`. Its
+    /// volume has the state `volume`.
+    async fn action_for(
+        digest: &'static str,
+        resolve_image: ResolveImage,
+        volume: &'static str,
+    ) -> ServiceAction {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("c.yml");
         std::fs::write(
@@ -589,6 +642,10 @@ mod tests {
             if request.path.starts_with("/distribution") {
                 return (200, json!({ "Descriptor": { "digest": digest } }));
             }
+            if request.path == "/peer/volumes" {
+                let volume = json!({ "State": volume, "Services": ["st_a"] });
+                return (200, json!({ "Volumes": [volume] }));
+            }
             if request.path.starts_with("/services") {
                 return (200, json!([{ "ID": "1", "Spec": deployed }]));
             }
@@ -601,23 +658,35 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn moved_tag_is_a_change_if_images_are_resolved() {
+    async fn moved_tag_is_a_change_unless_a_volume_or_the_flag_keeps_the_image() {
         let new_digest = Difference {
             path: "TaskTemplate.ContainerSpec.Image".to_owned(),
             old: Some(r#""shop:1@sha256:1""#.to_owned()),
             new: Some(r#""shop:1@sha256:2""#.to_owned()),
         };
+        let update = ServiceAction::Update(vec![new_digest]);
         assert_eq!(
-            action_for("sha256:2", ResolveImage::Always).await,
-            ServiceAction::Update(vec![new_digest])
+            action_for("sha256:2", ResolveImage::Always, "bound").await,
+            update
+        );
+        assert_eq!(
+            action_for("sha256:2", ResolveImage::Auto, "unbound").await,
+            update
         );
 
-        for (digest, resolve) in [
-            ("sha256:1", ResolveImage::Always),
-            ("sha256:2", ResolveImage::Changed),
-            ("sha256:2", ResolveImage::Never),
+        // An empty digest stands for a failed lookup.
+        for (digest, resolve, volume) in [
+            ("sha256:1", ResolveImage::Always, "unbound"),
+            ("sha256:2", ResolveImage::Changed, "unbound"),
+            ("sha256:2", ResolveImage::Never, "unbound"),
+            ("sha256:2", ResolveImage::Auto, "bound"),
+            ("sha256:2", ResolveImage::Auto, "unavailable"),
+            ("", ResolveImage::Auto, "bound"),
         ] {
-            assert_eq!(action_for(digest, resolve).await, ServiceAction::Keep);
+            assert_eq!(
+                action_for(digest, resolve, volume).await,
+                ServiceAction::Keep
+            );
         }
     }
 }

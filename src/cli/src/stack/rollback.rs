@@ -2,13 +2,14 @@
 
 use super::applied::AppliedChanges;
 use super::hooks::{failed_step_logs_command, hook_state};
+use super::images::{BoundServices, may_have_upgraded_data};
 use super::{DeployArgs, RollbackArgs, deployed_services, no_such_stack};
 use crate::client::{Client, with_query};
 use crate::console::Console;
 use crate::error::{CliError, combine_errors};
 use crate::progress::{self, Operation, WaitOptions, WaitTarget};
-use crate::runs::has_hook;
-use crate::service::one_shot::{is_repeated_by_rollback, repeat_warning};
+use crate::runs::{has_hook, is_suspended};
+use crate::service::one_shot::is_repeated_by_rollback;
 use jiff::Timestamp;
 use peer_api_types::{
     Revision, RunState, Service, ServiceSpec, UpdateResponse, UpdateState, percent_encode,
@@ -57,6 +58,42 @@ fn deploy_state(service: &Service, deploy: Option<Timestamp>) -> DeployState {
     }
 }
 
+/// A reason why the rollback of a stack leaves out a service that the deploy has changed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Harm {
+    RepeatsWork,
+    ResumesSchedule,
+    DowngradesData,
+}
+
+impl Harm {
+    /// Returns the harm that a rollback of `service` could do.
+    async fn of(
+        service: &Service,
+        bound: &mut BoundServices,
+        client: &Client,
+    ) -> Result<Option<Self>, CliError> {
+        if is_repeated_by_rollback(service, client).await? {
+            return Ok(Some(Self::RepeatsWork));
+        }
+        if is_suspended(&service.spec) && !service.rollback_spec().is_some_and(is_suspended) {
+            return Ok(Some(Self::ResumesSchedule));
+        }
+        if may_have_upgraded_data(service, bound, client).await? {
+            return Ok(Some(Self::DowngradesData));
+        }
+        Ok(None)
+    }
+
+    fn reason(self) -> &'static str {
+        match self {
+            Self::RepeatsWork => "its earlier revision must not run again",
+            Self::ResumesSchedule => "it must stay suspended",
+            Self::DowngradesData => "its new image may have upgraded the data in its volume",
+        }
+    }
+}
+
 /// Runs `peer stack rollback`, which reverts the deploy with the newest timestamp.
 pub async fn roll_back(
     args: &RollbackArgs,
@@ -77,7 +114,9 @@ pub async fn roll_back(
 
     let latest = services.values().flat_map(deploy_stamps).max().flatten();
     let mut rollback = Rollback::default();
+    let mut bound = BoundServices::default();
     let mut was_rolled_back = false;
+    let mut was_kept = false;
     for (name, service) in &services {
         let mut state = deploy_state(service, latest);
         if latest.is_none() && is_rolled_back_job(service, client).await? {
@@ -89,16 +128,33 @@ pub async fn roll_back(
             continue;
         }
 
-        let mut operation = Operation::Rollback;
-        if is_repeated_by_rollback(service, client).await? {
-            console.warn(&repeat_warning(name));
-            operation = Operation::RollbackToCompletion;
+        let Some(harm) = Harm::of(service, &mut bound, client).await? else {
+            rollback
+                .revert(service, Operation::Rollback, client, console)
+                .await?;
+            continue;
+        };
+        was_kept = true;
+
+        // A server that keeps its new image may be the one that the operator wanted to revert.
+        let message = format!(
+            "service {name} was not rolled back, because {}",
+            harm.reason()
+        );
+        let hint = format!("to roll it back anyway: peer service rollback {name}");
+        if harm == Harm::DowngradesData {
+            rollback.errors.push(CliError::new(message).hint(hint));
+        } else {
+            console.note(&format!("{message}; {hint}"));
         }
-        rollback.revert(service, operation, client, console).await?;
     }
 
     // Repeating a rollback succeeds, because the stack is then in the requested state.
     if rollback.reverted.is_empty() && rollback.errors.is_empty() && !was_rolled_back {
+        if was_kept {
+            return Err(CliError::new("no service was rolled back"));
+        }
+
         let message = "no service was rolled back, because the last deploy only added services";
         let hint = "to return to earlier services, deploy their files with --prune";
         return Err(CliError::new(message).hint(hint));
@@ -160,6 +216,16 @@ pub async fn revert_failed_deploy(
     console: &mut Console,
 ) -> Result<String, CliError> {
     let stack = &args.compose.stack;
+    let changed = applied.services.changed_by_others(stack, client).await?;
+    if !changed.is_empty() {
+        return Ok(format!(
+            "nothing was rolled back, because another command has superseded this deploy and \
+             changed {}; if that command did not deploy the latest files, deploy them again",
+            changed.join(", ")
+        ));
+    }
+
+    console.note("The deploy has failed. Reverting its updates.");
     let services = deployed_services(stack, client).await?;
     if services.is_empty() {
         return Ok(format!(
@@ -182,6 +248,7 @@ pub async fn revert_failed_deploy(
     }
 
     let mut rollback = Rollback::default();
+    let mut bound = BoundServices::default();
     let mut kept = Vec::new();
     for (name, service) in &services {
         if deploy_state(service, Some(stamp)) != DeployState::AsDeployed {
@@ -211,8 +278,8 @@ pub async fn revert_failed_deploy(
             kept.push(format!(
                 "{name} (the outcome of its pre-start hook is unknown)"
             ));
-        } else if is_repeated_by_rollback(service, client).await? {
-            kept.push(format!("{name} (its earlier revision must not run again)"));
+        } else if let Some(harm) = Harm::of(service, &mut bound, client).await? {
+            kept.push(format!("{name} ({})", harm.reason()));
         } else {
             rollback
                 .revert(service, Operation::Revert, client, console)

@@ -672,6 +672,7 @@ mod tests {
                 ..Service::default()
             }),
             auth: None,
+            is_built: false,
             action: ServiceAction::Keep,
         };
         let giver = plan("a", with_route("peer.route.old"), ServiceSpec::default());
@@ -723,6 +724,7 @@ mod tests {
                 ..Service::default()
             }),
             auth: None,
+            is_built: false,
             action: ServiceAction::Keep,
         };
         let order = |services: &[ServicePlan]| -> Vec<String> {
@@ -758,6 +760,7 @@ mod tests {
             },
             old: None,
             auth: None,
+            is_built: false,
             action: ServiceAction::Create,
         };
         let services = [

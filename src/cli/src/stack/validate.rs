@@ -5,10 +5,11 @@
 
 use super::error_paths::spec_error;
 use crate::error::{CliError, combine_errors};
-use peer_api_types::ServiceSpec;
+use peer_api_types::{Service, ServiceSpec};
 use peer_compose::Stack;
 use peer_model::spec::{CanonicalSpec, SpecError};
 use serde_json::json;
+use std::collections::BTreeMap;
 
 /// Fails with one error for each service whose spec is invalid in any cluster.
 pub fn check_services(stack: &Stack) -> Result<(), CliError> {
@@ -41,8 +42,69 @@ pub fn check_project(stack: &Stack) -> Result<(), CliError> {
     combine_errors(errors)
 }
 
+/// Fails with one error for each service whose change the cluster would refuse for its labels, or
+/// that would lose the value of a variable. `deployed` has the current services by name.
+pub fn check_changes(stack: &Stack, deployed: &BTreeMap<String, Service>) -> Result<(), CliError> {
+    let mut errors = Vec::new();
+    for service in &stack.services {
+        let old = deployed.get(&service.name).map(|old| &old.spec);
+        let is_built = stack.builds_image(service.spec.image());
+
+        if let Err(error) = check_labels(&service.spec, old, is_built) {
+            errors.push(spec_error(&error, &service.short_name));
+        }
+        if let Some(name) = old.and_then(|old| lost_variable(&service.spec, old)) {
+            let message = format!(
+                "services.{}.environment: the variable {name} is not set, but the deployed service \
+                 has a value for it",
+                service.short_name
+            );
+            let hint = "set it in the environment or in .env, or remove it from the file";
+            errors.push(CliError::new(message).hint(hint));
+        }
+    }
+
+    combine_errors(errors)
+}
+
+fn check_labels(
+    spec: &ServiceSpec,
+    old: Option<&ServiceSpec>,
+    is_built: bool,
+) -> Result<(), SpecError> {
+    // An invalid spec fails when it is written, or in `check_services`.
+    let Ok(new) = parse(spec.clone(), is_built) else {
+        return Ok(());
+    };
+
+    let old = old.and_then(|old| parse(old.clone(), is_built).ok());
+    new.check_label_keys(old.as_ref())?;
+    Ok(())
+}
+
+/// Returns a variable that has a value in `old`, and only its name in `spec`. Such an entry was to
+/// take its value from the client's environment.
+fn lost_variable<'a>(spec: &ServiceSpec, old: &'a ServiceSpec) -> Option<&'a str> {
+    let entries = spec.container()?.env.as_ref()?;
+    let old_entries = old.container()?.env.as_ref()?;
+
+    old_entries
+        .iter()
+        .filter_map(|entry| entry.split_once('='))
+        .find(|(name, value)| !value.is_empty() && entries.iter().any(|entry| entry == name))
+        .map(|(name, _)| name)
+}
+
 /// Returns why the nodes would reject every task of a valid spec, if they would.
-fn check_spec(mut spec: ServiceSpec, is_built: bool) -> Result<Option<String>, SpecError> {
+fn check_spec(spec: ServiceSpec, is_built: bool) -> Result<Option<String>, SpecError> {
+    Ok(parse(spec, is_built)?.task.container.rejection)
+}
+
+/// Parses a spec as the agent does, without the parts that a deploy completes later.
+fn parse(
+    mut spec: ServiceSpec,
+    is_built: bool,
+) -> Result<peer_model::spec::ServiceSpec, SpecError> {
     // Secrets and configs have no ids yet. A credential spec can refer to a config.
     let container = spec.container_mut();
     container.secrets = None;
@@ -55,8 +117,7 @@ fn check_spec(mut spec: ServiceSpec, is_built: bool) -> Result<Option<String>, S
     }
 
     let canonical = CanonicalSpec::parse(&json!(spec).to_string())?;
-    let parsed = peer_model::spec::parse(&canonical.to_string())?;
-    Ok(parsed.task.container.rejection)
+    peer_model::spec::parse(&canonical.to_string())
 }
 
 #[cfg(test)]

@@ -1,0 +1,132 @@
+//! Selection of the image that a deploy gives a service.
+//!
+//! A new version of a database may upgrade its files, after which the old version cannot read them.
+//! The image of a service with a bound volume therefore changes only on request: a moved tag does
+//! not upgrade it, and the rollback of a stack does not downgrade it. An image that `peer deploy`
+//! builds is the user's own application, and is exempt.
+
+use super::ResolveImage;
+use crate::client::{ApiError, Client, service_path, with_query};
+use crate::console::Console;
+use crate::image;
+use peer_api_types::{Service, ServiceSpec, VerdictState, VolumeList, VolumeState};
+use peer_compose::IMAGE_LABEL;
+use std::collections::BTreeSet;
+
+/// Service label that marks an image as built by the deploy. Like the deploy's timestamp, it is
+/// written together with other changes, and is no change itself.
+pub const BUILT_LABEL: &str = "com.peer.stack.built";
+
+/// The services that have a bound volume. A spec does not show this, because an image can declare
+/// a volume. The list is read at its first use, which queries every node.
+#[derive(Default)]
+pub struct BoundServices(Option<BTreeSet<String>>);
+
+impl BoundServices {
+    async fn contains(&mut self, service: &Service, client: &Client) -> Result<bool, ApiError> {
+        if self.0.is_none() {
+            let list: VolumeList = client.get("/peer/volumes").await?;
+            let names = list
+                .volumes
+                .into_iter()
+                .filter(|volume| volume.state != VolumeState::Unbound)
+                .flat_map(|volume| volume.services);
+            self.0 = Some(names.collect());
+        }
+
+        Ok(self
+            .0
+            .as_ref()
+            .is_some_and(|names| names.contains(service.name())))
+    }
+}
+
+/// Pins the image to a digest according to `--resolve-image`. Returns a note for the plan if the
+/// service does not follow a tag that has moved.
+pub async fn pin(
+    spec: &mut ServiceSpec,
+    old: Option<&Service>,
+    resolve: ResolveImage,
+    bound: &mut BoundServices,
+    client: &Client,
+    console: &mut Console,
+) -> Result<Option<String>, ApiError> {
+    let tag = spec.image().to_owned();
+    let old = old.filter(|old| {
+        old.spec.label(IMAGE_LABEL) == spec.label(IMAGE_LABEL) && !old.spec.image().is_empty()
+    });
+
+    match (resolve, old) {
+        (ResolveImage::Changed | ResolveImage::Never, Some(old)) => {
+            keep_image(spec, old);
+            return Ok(None);
+        }
+        (ResolveImage::Never, None) => return Ok(None),
+        _ => {}
+    }
+
+    let stored = image::stored_auth(&tag).ok().flatten();
+    let lookup = image::pin_digest(client, spec, stored.as_deref()).await;
+    if let Err(warning) = &lookup {
+        // Warn once per image rather than once per service.
+        console.note_once(&warning.to_string());
+    }
+
+    let Some(old) = old.filter(|old| differs_only_in_digest(old.spec.image(), spec.image())) else {
+        return Ok(None);
+    };
+    if resolve == ResolveImage::Always || !bound.contains(old, client).await? {
+        return Ok(None);
+    }
+
+    keep_image(spec, old);
+    if lookup.is_err() {
+        return Ok(None);
+    }
+    Ok(Some(format!(
+        "service {} keeps its image, although {tag} may have changed, because it has a volume; to \
+         update it, add --resolve-image always",
+        old.name()
+    )))
+}
+
+fn differs_only_in_digest(a: &str, b: &str) -> bool {
+    a != b && a.split('@').next() == b.split('@').next()
+}
+
+/// Gives `spec` the image of `old`, and the platforms of that image.
+fn keep_image(spec: &mut ServiceSpec, old: &Service) {
+    spec.container_mut().image = Some(old.spec.image().to_owned());
+
+    let placement = spec.task_mut().placement.get_or_insert_default();
+    placement.platforms = old.spec.placement().and_then(|old| old.platforms.clone());
+}
+
+/// Returns true if a rollback would start an earlier image on data that the current image may have
+/// upgraded. An image whose update has failed counts as not having done so: that is how a database
+/// refuses files that it cannot upgrade.
+pub async fn may_have_upgraded_data(
+    service: &Service,
+    bound: &mut BoundServices,
+    client: &Client,
+) -> Result<bool, ApiError> {
+    let has_new_image = service
+        .rollback_spec()
+        .is_some_and(|previous| previous.image() != service.spec.image());
+    if !has_new_image || service.spec.label(BUILT_LABEL).is_some() {
+        return Ok(false);
+    }
+    if !bound.contains(service, client).await? {
+        return Ok(false);
+    }
+
+    let path = with_query(&service_path(&service.id), &[("status", "true")]);
+    let current: Service = client.get(&path).await?;
+    let progress = current.peer_progress.unwrap_or_default();
+
+    Ok(match progress.rollout.state {
+        VerdictState::Converged => true,
+        VerdictState::InProgress => progress.has_started,
+        _ => false,
+    })
+}
