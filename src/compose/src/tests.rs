@@ -929,6 +929,7 @@ fn restriction_that_cannot_be_applied_is_refused() {
         ("cgroup_parent: limited.slice", "cgroup_parent"),
         ("cgroup: private", "cgroup"),
         ("ipc: none", "ipc"),
+        ("dns: [filter.internal]", "dns[0]"),
         ("userns_mode: auto", "userns_mode"),
         ("volumes: ['/etc:/a:readonly']", "volumes[0]"),
         ("tmpfs: '/run:size=small'", "tmpfs"),

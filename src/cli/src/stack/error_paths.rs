@@ -9,6 +9,9 @@ use crate::service::{label_key, last_field_name, lookup_field};
 use peer_api_types::{NetworkCreateResponse, Warnings};
 use peer_model::spec::SpecError;
 
+const INVALID_TEMPLATE: &str =
+    r#"a value is not a valid template: write {{"{{"}} for a literal {{"#;
+
 /// Maps a `ServiceSpec` path to the key within a Compose service.
 ///
 /// A `[]` suffix means that list indexes are the same in both, so the index is shown. A path must
@@ -191,6 +194,11 @@ fn message_with_key((field, reason): (&str, &str), service: &str) -> Option<Stri
         && let Some(index) = index
     {
         key_path.push_str(&format!("[{index}]"));
+    }
+
+    // The error of a template quotes a part of the value, which may be a password.
+    if key == "environment" && reason.contains('"') {
+        return Some(format!("{key_path}: {INVALID_TEMPLATE}"));
     }
 
     if let Some(label) = label_key(field, rest) {

@@ -160,6 +160,18 @@ mod tests {
     }
 
     #[test]
+    fn invalid_template_in_a_variable_is_not_quoted() {
+        let error =
+            check("services: {web: {image: x, environment: ['A=a{{hunter2']}}").unwrap_err();
+
+        assert!(
+            error.message().contains("not a valid template"),
+            "{error:?}"
+        );
+        assert!(!error.message().contains("hunter2"), "{error:?}");
+    }
+
+    #[test]
     fn secret_without_id_is_accepted() {
         let text = "services: {web: {image: x, secrets: [key]}}\nsecrets: {key: {external: true}}";
 

@@ -6,6 +6,7 @@
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use crate::volumes::split_short_syntax;
+use std::net::IpAddr;
 
 /// The ignored keys of a service that can restrict it, each with the values that do not. An entry
 /// that ends with a colon is a prefix. Tasks have a private IPC namespace by default.
@@ -53,11 +54,19 @@ const BRIDGE_OPTIONS: [(&str, &[&str]); 4] = [
     ("com.docker.network.bridge.host_binding_ipv4", &["0.0.0.0"]),
 ];
 
-/// Fails if one of the service's ignored keys or mount options restricts it.
+/// Fails if one of the service's ignored keys or values restricts it.
 pub fn check_service(service: &Field<'_>) -> Result<(), ComposeError> {
     for (key, harmless) in SERVICE_KEYS {
         if let Some(field) = service.get(key) {
             check_value(&field, &field.text()?, harmless)?;
+        }
+    }
+
+    // The agent ignores such a server, and the tasks would then use those of their node.
+    for server in service.one_or_many("dns")? {
+        let address = server.text()?;
+        if !address.is_empty() && address.parse::<IpAddr>().is_err() {
+            return Err(server.error(KeyError::InvalidAddress(address)));
         }
     }
 
