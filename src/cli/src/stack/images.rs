@@ -130,3 +130,43 @@ pub async fn may_have_upgraded_data(
         _ => false,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{FakeAgent, from_json};
+    use serde_json::json;
+
+    #[tokio::test]
+    async fn only_started_image_that_was_not_built_may_have_upgraded_data() {
+        for (label, state, has_started, expected) in [
+            ("other", "converged", true, true),
+            ("other", "in_progress", true, true),
+            ("other", "in_progress", false, false),
+            ("other", "paused", true, false),
+            (BUILT_LABEL, "converged", true, false),
+        ] {
+            let agent = FakeAgent::start(move |request| {
+                if request.path == "/peer/volumes" {
+                    return (
+                        200,
+                        json!({ "Volumes": [{ "State": "bound", "Services": ["db"] }] }),
+                    );
+                }
+
+                let progress = json!({ "Rollout": { "State": state }, "HasStarted": has_started });
+                (200, json!({ "PeerProgress": progress }))
+            });
+            let spec = |image: &str| {
+                let task = json!({ "ContainerSpec": { "Image": image } });
+                json!({ "Name": "db", "Labels": { label: "true" }, "TaskTemplate": task })
+            };
+            let service = from_json(json!({ "Spec": spec("db:2"), "PreviousSpec": spec("db:1") }));
+
+            let mut bound = BoundServices::default();
+            let result = may_have_upgraded_data(&service, &mut bound, &agent.client()).await;
+
+            assert_eq!(result.unwrap(), expected, "{label} {state} {has_started}");
+        }
+    }
+}
