@@ -4,6 +4,7 @@
 
 use crate::error::Error;
 use peer_model::host::HostName;
+use peer_model::masking::Masker;
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::io;
 use std::pin::pin;
@@ -20,7 +21,9 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the output is read after the exit. A background process may keep the pipe open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How much of the end of the hook's standard error an error quotes.
-const MAX_STDERR_BYTES: usize = 300;
+const QUOTED_CHARS: usize = 300;
+/// How much of it is kept until then. It must be masked before it is shortened.
+const MAX_STDERR_BYTES: usize = 64 * 1024;
 
 /// A failed run of the hook.
 #[derive(Debug, thiserror::Error)]
@@ -29,8 +32,8 @@ pub struct HookError {
     /// The path and the action.
     command: String,
     outcome: Outcome,
-    /// The end of the standard error.
-    stderr: Vec<u8>,
+    /// The end of the standard error, without secrets.
+    stderr: String,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -43,9 +46,16 @@ enum Outcome {
     TimedOut(Duration),
 }
 
-fn quote(stderr: &[u8]) -> String {
-    let text = String::from_utf8_lossy(stderr);
-    let words: Vec<&str> = text.split_whitespace().collect();
+/// Returns the masker for the agent's environment, which may have the DNS provider's credentials.
+fn environment_masker() -> Masker {
+    let variables = std::env::vars_os();
+    Masker::of_environment(
+        variables.map(|(name, value)| format!("{}={}", name.display(), value.display())),
+    )
+}
+
+fn quote(stderr: &str) -> String {
+    let words: Vec<&str> = stderr.split_whitespace().collect();
     if words.is_empty() {
         return String::new();
     }
@@ -101,7 +111,7 @@ impl DnsRecord {
         Err(HookError {
             command: format!("{} {action}", self.hook),
             outcome,
-            stderr,
+            stderr: environment_masker().quote_end(&stderr, QUOTED_CHARS),
         })
     }
 
@@ -221,7 +231,15 @@ pub mod tests {
 
         assert!(error.contains("has failed (exit status: 3)"), "{error}");
         assert!(error.ends_with("100000 zone not found"), "{error}");
-        assert!(error.len() < script.path.len() + 2 * MAX_STDERR_BYTES);
+        assert!(error.len() < script.path.len() + 2 * QUOTED_CHARS);
+    }
+
+    #[tokio::test]
+    async fn failed_hook_reports_no_value_of_environment() {
+        let script = Script::new("echo \"$PATH https://ann:swordfish@dns.test\" >&2; exit 1");
+        let error = present_error(&script.path).await;
+
+        assert!(error.ends_with(": *** https://ann:***@dns.test"), "{error}");
     }
 
     #[tokio::test]

@@ -15,6 +15,7 @@
 //! - Records of the past: [`audit`] and [`backup`].
 //! - The interface to the container engine: [`engine`].
 //! - Basic types: [`ids`], [`ticket`], [`time`], [`units`], [`host`], [`url_path`] and [`limits`].
+//! - The removal of secrets from quoted output: [`masking`].
 //! - Support for the simulator: [`invariants`], [`injected_bugs`] and [`probes`].
 //!
 //! # Terms
@@ -70,6 +71,7 @@ pub mod image;
 pub mod injected_bugs;
 pub mod invariants;
 pub mod limits;
+pub mod masking;
 pub mod network;
 pub mod node;
 pub mod object;

@@ -4,12 +4,10 @@
 //! only one short line, in which the values of the container's environment are masked.
 
 use bollard::models::{ContainerInspectResponse, HealthStatusEnum};
+use peer_model::masking::Masker;
 use peer_model::problem::printable;
-use std::cmp::Reverse;
 
 const MAX_CHARS: usize = 120;
-/// Shorter values, such as port numbers, would mask parts of ordinary words and numbers.
-const MIN_MASKED_BYTES: usize = 6;
 
 /// Returns the last line of the latest check's output, if the container is unhealthy.
 pub(super) fn of_unhealthy(inspect: &ContainerInspectResponse) -> Option<String> {
@@ -18,32 +16,12 @@ pub(super) fn of_unhealthy(inspect: &ContainerInspectResponse) -> Option<String>
         return None;
     }
 
-    let mut output = health.log.as_ref()?.last()?.output.clone()?;
+    let output = health.log.as_ref()?.last()?.output.as_ref()?;
     let environment = inspect.config.as_ref()?.env.as_deref().unwrap_or_default();
-    for value in values_to_mask(environment) {
-        output = output.replace(value, "***");
-    }
+    let output = Masker::of_environment(environment).mask(output);
 
     let line = output.trim().lines().next_back()?;
     Some(printable(line.trim()).chars().take(MAX_CHARS).collect())
-}
-
-/// Returns the values of `environment` and the passwords of its URLs, the longest first.
-fn values_to_mask(environment: &[String]) -> Vec<&str> {
-    let mut values = Vec::new();
-    for (_, value) in environment.iter().filter_map(|entry| entry.split_once('=')) {
-        values.push(value);
-
-        if let Some((credentials, _)) = value.rsplit_once('@')
-            && let Some((_, password)) = credentials.rsplit_once(':')
-        {
-            values.push(password);
-        }
-    }
-
-    values.retain(|value| value.len() >= MIN_MASKED_BYTES);
-    values.sort_by_key(|value| Reverse(value.len()));
-    values
 }
 
 #[cfg(test)]
