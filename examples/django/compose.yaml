@@ -45,6 +45,11 @@ services:
       test: [CMD, pg_isready, -h, 127.0.0.1, -U, postgres]
       interval: 5s
       start_period: 2m
+    # A backup stores this dump instead of stopping the database, and a restore loads it.
+    deploy:
+      labels:
+        peer.backup.dump-command: pg_dump -U postgres
+        peer.backup.restore-command: psql -U postgres
 
 volumes:
   db:

@@ -108,6 +108,9 @@ pub struct BackupSnapshot {
     /// When its series began, within which retention applies. It is set together with `trigger`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub series: String,
+    /// The ID of the cluster that stored it, if that is another one. Otherwise `""`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub other_cluster: String,
 }
 
 /// The response of `GET /peer/restore-plan`: the snapshots from which volumes would be restored.

@@ -114,6 +114,8 @@ string_enum! {
     pub enum TransferStage {
         /// The checks have passed with a warning.
         Planned = "planned",
+        /// A new instance of the service is starting, or is loading a dump.
+        Loading = "loading",
         /// The tasks that use the volume are stopping.
         Stopping = "stopping",
         /// The destination is receiving the volume.

@@ -10,9 +10,9 @@ use futures_util::future::BoxFuture;
 use peer_api_types::{CanaryStatus, Condition, QueuedRequest, Repo, RunList, Warning};
 use peer_core::io::{Fingerprint, Reply, Request, RequestError};
 use peer_core::view::{
-    AcmeView, CertificateView, ClusterView, HostCertificateView, LogStatus, NetworkStatusView,
-    NetworkView, NodeView, ObjectView, OpenRepository, RebalanceError, ReceiverView, RevisionView,
-    RouteView, ServiceView, TaskView, VolumeView,
+    AcmeView, CertificateView, ClusterView, DumpScope, HostCertificateView, LogStatus,
+    NetworkStatusView, NetworkView, NodeView, ObjectView, OpenRepository, RebalanceError,
+    ReceiverView, RevisionView, RouteView, ServiceView, TaskView, VolumeView,
 };
 use peer_core::{Core, Query};
 use peer_crypto::TokenSecret;
@@ -440,6 +440,9 @@ pub trait Backend: Send + Sync + 'static {
         volume: String,
     ) -> BoxFuture<'_, Result<OpenRepository, RequestError>>;
 
+    /// Returns how the slot that has `volume` relates to its dump, if its service has one.
+    fn dump_scope(&self, volume: String) -> BoxFuture<'_, Result<Option<DumpScope>, RequestError>>;
+
     /// Returns the receivers of alerts by name.
     fn receivers(&self) -> BoxFuture<'_, Result<BTreeMap<String, ReceiverView>, RequestError>>;
 
@@ -609,6 +612,10 @@ impl Backend for AgentHandle {
             core.query().open_repository(&name)
         });
         Box::pin(async { opening.await? })
+    }
+
+    fn dump_scope(&self, volume: String) -> BoxFuture<'_, Result<Option<DumpScope>, RequestError>> {
+        Box::pin(self.query(move |core| core.query().dump_scope(&volume)))
     }
 
     fn receivers(&self) -> BoxFuture<'_, Result<BTreeMap<String, ReceiverView>, RequestError>> {

@@ -59,7 +59,7 @@ pub struct BackupArgs {
     )]
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     schedule: Option<String>,
-    /// The snapshots to keep (default: daily=7,weekly=4,monthly=6)
+    /// The snapshots to keep (default: hourly=48,daily=7,weekly=4,monthly=6)
     #[arg(
         long,
         value_name = "RULES",

@@ -61,6 +61,8 @@ Examples:
 ///
 /// The cluster encrypts the credentials, and never shows them. Keep a copy outside the cluster:
 /// without the password, no backup can be read. The full nodes need restic 0.17.1 or later.
+///
+/// The first repository also stores the cluster's services, secrets and certificates every hour.
 #[derive(Debug, Args)]
 #[command(after_help = ADD_EXAMPLES)]
 pub struct Add {

@@ -432,6 +432,10 @@ pub async fn transfer(
         }
 
         match stage {
+            TransferStage::Loading => status.update(
+                &format!("{volume}: loading the dump in a new instance: {size} so far"),
+                console,
+            ),
             TransferStage::Stopping => {
                 console.note_once(&format!("{volume}: stopping the tasks that use it"))
             }

@@ -69,14 +69,14 @@ Examples:
   peer volume restore data                                its node is lost
   peer volume restore --all                               every lost volume
   peer volume restore --replace --snapshot 4f1c09ab data  return to an earlier state
-  peer volume restore --to data-copy data                 try a backup beside the volume
-  peer volume restore --snapshot 4f1c09ab -o - data | peer service exec -i db psql -U postgres";
+  peer volume restore --to data-copy data                 try a backup beside the volume";
 
 /// Bring a volume back from a backup
 ///
 /// If the volume's node is lost, the volume and the other volumes of its task are restored on
 /// another node, and the task starts there. Existing data is replaced only after the whole backup
-/// has arrived.
+/// has arrived. A dump is first loaded into a new instance of its service, with the command in the
+/// label peer.backup.restore-command.
 #[derive(Debug, Args)]
 #[command(after_help = RESTORE_EXAMPLES)]
 pub struct Restore {
@@ -88,7 +88,7 @@ pub struct Restore {
     all: bool,
     #[command(flatten)]
     repo: RepoFlag,
-    /// ID of a snapshot of the first volume (default: the newest)
+    /// ID of a snapshot of the first volume (default: this cluster's newest)
     #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
     snapshot: Option<String>,
     /// Hostname or ID of the destination (default: the volume's node, or else a suitable one)
@@ -149,7 +149,7 @@ fn describe(snapshot: &BackupSnapshot) -> String {
     )
 }
 
-const HEADER: [&str; 7] = [
+const HEADER: [&str; 8] = [
     "ID",
     "VOLUME",
     "TIME",
@@ -157,8 +157,9 @@ const HEADER: [&str; 7] = [
     "CONSISTENCY",
     "TRIGGER",
     "SERIES",
+    "CLUSTER",
 ];
-const FIELDS: [&str; 7] = [
+const FIELDS: [&str; 8] = [
     "ID",
     "Volume",
     "Time",
@@ -166,6 +167,7 @@ const FIELDS: [&str; 7] = [
     "Consistency",
     "Trigger",
     "Series",
+    "Cluster",
 ];
 
 /// Runs `peer volume snapshots`.
@@ -196,6 +198,11 @@ pub async fn snapshots(
         } else {
             snapshot.volume
         };
+        let cluster = if snapshot.other_cluster.is_empty() {
+            "(this)".to_owned()
+        } else {
+            snapshot.other_cluster
+        };
 
         let cells = vec![
             id.clone(),
@@ -205,6 +212,7 @@ pub async fn snapshots(
             snapshot.consistency,
             snapshot.trigger,
             format_time(&snapshot.series),
+            cluster,
         ];
         rows.push(Row::new(id, &FIELDS, cells));
     }
@@ -343,6 +351,7 @@ async fn report_unknown_volumes(
 
         let unknown: BTreeSet<String> = snapshots
             .into_iter()
+            .filter(|snapshot| snapshot.other_cluster.is_empty())
             .map(|snapshot| snapshot.volume)
             .filter(|volume| !volume.is_empty() && !known.contains(volume))
             .collect();

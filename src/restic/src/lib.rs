@@ -49,6 +49,12 @@ pub struct Restic {
     patience: Duration,
 }
 
+/// The output of `restic cat config`.
+#[derive(Deserialize)]
+struct Config {
+    id: String,
+}
+
 /// One entry in the output of `restic forget`.
 #[derive(Deserialize)]
 struct ForgetGroup {
@@ -72,18 +78,23 @@ impl Restic {
         }
     }
 
-    /// Checks that the credentials open the repository. With `init`, creates a missing one.
-    pub async fn open(&self, init: bool) -> Result<(), Error> {
+    /// Checks that the credentials open the repository, and returns its unique id. With `init`,
+    /// creates a missing one.
+    pub async fn open(&self, init: bool) -> Result<String, Error> {
+        const READ_CONFIG: [&str; 3] = ["cat", "config", "--no-lock"];
         let restic = self.interactive();
 
-        match restic.run(&["cat", "config", "--no-lock"]).await {
+        let output = match restic.run(&READ_CONFIG).await {
             // A missing bucket is an error of the storage. `init` never overwrites a repository.
             Err(Error::NoRepository(_) | Error::Storage(_)) if init => {
-                restic.run(&["init"]).await?
+                restic.run(&["init"]).await?;
+                restic.run(&READ_CONFIG).await?
             }
             result => result?,
         };
-        Ok(())
+
+        let config: Config = serde_json::from_slice(&output)?;
+        Ok(config.id)
     }
 
     /// Removes the locks of this machine's dead processes, and all locks older than 30 minutes.

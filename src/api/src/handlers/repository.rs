@@ -6,11 +6,10 @@
 use super::volume::{binding, node_parameter};
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
-use crate::volumes::restore::{self, SnapshotPicker};
+use crate::volumes::LocationCheck;
+use crate::volumes::restore::{self, DumpRestore, Part, SnapshotPicker};
 use crate::{Api, SnapshotScope, wall_time};
-use axum::body::{Body, Bytes};
 use axum::http::StatusCode;
-use futures_util::{Stream, StreamExt, stream};
 use peer_api_types::{BackupSnapshot, ClusterBackupPolicy, RepoSpec, RestorePlan};
 use peer_core::io::{Request, RequestError, ResourceKind};
 use peer_model::repository::{ClusterPolicy, RepositoryAccess, RepositoryRequest, Retention};
@@ -46,7 +45,8 @@ pub async fn list(api: &Api) -> ApiResult {
     response::ok(&api.backend.repositories().await?)
 }
 
-/// Handles `PUT /peer/repos/NAME`. It stores only credentials that open the repository.
+/// Handles `PUT /peer/repos/NAME`. It stores only credentials that open the repository, and only a
+/// repository that outlives this machine.
 pub async fn add(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
     let RepoSpec {
         url,
@@ -67,15 +67,26 @@ pub async fn add(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
         return Err(RequestError::already_exists(ResourceKind::Repository, name).into());
     }
 
+    // New credentials for a repository that the cluster already uses change nothing about its place.
+    let is_known = existing
+        .iter()
+        .any(|repository| repository.name == name && repository.location == access.location());
+    let location = if is_known {
+        LocationCheck::Passed
+    } else {
+        LocationCheck::begin(api, &access).await?
+    };
+
     let restic = Restic::new(access.clone()).await?;
-    match with_timeout(OPEN_TIMEOUT, restic.open(init)).await {
+    let id = match with_timeout(OPEN_TIMEOUT, restic.open(init)).await {
         Err(error @ ResticError::NoRepository(_)) => {
             return Err(ApiError::invalid(format!(
                 "{error}: to create one, add --init"
             )));
         }
         result => result?,
-    }
+    };
+    location.finish(api, &access, &id).await?;
 
     let name = name.to_owned();
     update(
@@ -192,6 +203,8 @@ async fn enqueue(api: &Api, request: RepositoryRequest) -> ApiResult {
 struct Listing {
     repository: String,
     restic: Restic,
+    /// The id of this cluster.
+    cluster: String,
     /// Oldest first.
     snapshots: Vec<Snapshot>,
 }
@@ -204,8 +217,10 @@ impl Listing {
 
         let restic = Restic::new(repository.access).await?;
         let snapshots = with_timeout(LIST_TIMEOUT, restic.snapshots()).await?;
+        let cluster = api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster;
         Ok(Self {
             repository: repository.name,
+            cluster: cluster.id.to_string(),
             restic,
             snapshots,
         })
@@ -224,10 +239,7 @@ impl Listing {
 
     /// Starts to read a snapshot, after the entry in the audit log.
     async fn download(&self, api: &Api, snapshot: &Snapshot) -> Result<Download, ApiError> {
-        let volume = snapshot.volume().unwrap_or_default().to_owned();
-        api.backend
-            .request(Request::RecordSnapshotRead(volume))
-            .await?;
+        record_read(api, snapshot).await?;
         Ok(self.restic.download(snapshot)?)
     }
 
@@ -247,8 +259,21 @@ impl Listing {
             consistency: snapshot.labels.consistency.as_str().to_owned(),
             trigger: trigger.to_owned(),
             series: snapshot.labels.series.rfc3339(),
+            other_cluster: match &snapshot.labels.cluster {
+                own if *own == self.cluster => String::new(),
+                other => other.clone(),
+            },
         }
     }
+}
+
+/// Adds the entry for the read of a snapshot to the audit log.
+async fn record_read(api: &Api, snapshot: &Snapshot) -> Result<(), RequestError> {
+    let volume = snapshot.volume().unwrap_or_default().to_owned();
+    api.backend
+        .request(Request::RecordSnapshotRead(volume))
+        .await?;
+    Ok(())
 }
 
 /// Handles `GET /peer/snapshots`.
@@ -275,16 +300,31 @@ pub async fn plan_restore(api: &Api, call: &ParsedRequest) -> ApiResult {
 
     let listing = Listing::read(api, call, names[0]).await?;
     let cluster = api.backend.snapshot(SnapshotScope::ALL).await?;
+
+    let companions = restore::companions(&cluster, &names).into_iter();
+    let mut scopes = BTreeMap::new();
+    for name in companions
+        .map(|view| &*view.binding.name)
+        .chain(names.clone())
+    {
+        if let Some(scope) = api.backend.dump_scope(name.to_owned()).await? {
+            scopes.insert(name.to_owned(), scope);
+        }
+    }
+
     let mut picker = SnapshotPicker {
         stored: &listing.snapshots,
+        cluster: listing.cluster.clone(),
+        scopes,
         now: wall_time(),
         warnings: Vec::new(),
     };
 
+    let id = call.query.text("snapshot");
     if call.query.flag("companions") {
-        picker.add_lost_companions(&cluster, &mut names);
+        picker.add_lost_companions(&cluster, &mut names, id)?;
     }
-    let picked = picker.pick(&names, call.query.text("snapshot"))?;
+    let picked = picker.pick(&names, id)?;
 
     response::ok(&RestorePlan {
         snapshots: picked
@@ -310,21 +350,34 @@ pub async fn restore(api: &Arc<Api>, call: &ParsedRequest) -> ApiResult {
 
     let listing = Listing::read(api, call, "").await?;
     let cluster = api.backend.snapshot(SnapshotScope::ALL).await?;
-    let mut archives = Vec::new();
-    for (name, id) in &ids {
-        let snapshot = listing.find(id)?;
-        restore::check_is_archive(snapshot, name, &listing.snapshots, &cluster)?;
-        archives.push((*name, snapshot.bytes));
+    let node = node_parameter(&cluster, &call.query, "node")?;
+    let replace = call.query.flag("replace");
+
+    let mut parts = Vec::new();
+    for (name, id) in ids {
+        parts.push(Part {
+            destination: name.to_owned(),
+            snapshot: listing.find(id)?.clone(),
+        });
     }
 
-    let node = node_parameter(&cluster, &call.query, "node")?;
-    let transfer =
-        restore::plan(api, &cluster, &archives, node, call.query.flag("replace")).await?;
+    if parts.iter().any(|part| restore::is_dump(&part.snapshot)) {
+        let snapshots = Vec::from_iter(parts.iter().map(|part| part.snapshot.clone()));
+        let restore = DumpRestore::plan(api, listing.restic, parts, node, replace).await?;
+        for snapshot in &snapshots {
+            record_read(api, snapshot).await?;
+        }
+        return Ok(response::json_lines(restore.start(api.clone())));
+    }
+
+    let sizes = parts
+        .iter()
+        .map(|part| (&*part.destination, part.snapshot.bytes));
+    let transfer = restore::plan(api, &cluster, &Vec::from_iter(sizes), node, replace).await?;
 
     let mut uploads = Vec::new();
-    for id in ids.values() {
-        let download = listing.download(api, listing.find(id)?).await?;
-        let mut upload = Body::from_stream(parts(download)).into_data_stream();
+    for part in &parts {
+        let mut upload = restore::into_upload(listing.download(api, &part.snapshot).await?);
         transfer.check_upload(&mut upload).await?;
         uploads.push(upload);
     }
@@ -336,16 +389,5 @@ pub async fn restore(api: &Arc<Api>, call: &ParsedRequest) -> ApiResult {
 pub async fn export(api: &Api, id: &str, call: &ParsedRequest) -> ApiResult {
     let listing = Listing::read(api, call, "").await?;
     let download = listing.download(api, listing.find(id)?).await?;
-    super::export::respond(call, "application/octet-stream", parts(download)).await
-}
-
-fn parts(download: Download) -> impl Stream<Item = Result<Bytes, ResticError>> {
-    let parts = stream::try_unfold(download, |mut download| async move {
-        let part = download.next().await;
-        if let Err(error) = &part {
-            tracing::warn!(%error, "cannot read a snapshot");
-        }
-        Ok(part?.map(|part| (part, download)))
-    });
-    parts.fuse()
+    super::export::respond(call, "application/octet-stream", restore::parts(download)).await
 }

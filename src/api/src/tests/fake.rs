@@ -453,6 +453,13 @@ impl Backend for FakeAgent {
         )))
     }
 
+    fn dump_scope(
+        &self,
+        _: String,
+    ) -> BoxFuture<'_, Result<Option<peer_core::view::DumpScope>, RequestError>> {
+        Box::pin(ready(Ok(None)))
+    }
+
     fn receivers(
         &self,
     ) -> BoxFuture<

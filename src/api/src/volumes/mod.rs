@@ -29,6 +29,7 @@ mod server;
 mod space;
 pub(crate) mod transfer;
 
+pub(crate) use backup::location::LocationCheck;
 pub use backup::start_backups;
 pub(crate) use error::VolumeError;
 pub use guard::GuardedEngine;

@@ -18,6 +18,7 @@ use peer_engine::volumes::{LocalVolume, PreCopyRole, VolumeSettings};
 use peer_model::disk::DiskSpace;
 use peer_model::ids::NodeId;
 use peer_model::record::Hlc;
+use peer_model::repository::RepositoryAccess;
 use peer_transport::stream::{FrameLimits, read_message, write_message};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -83,6 +84,12 @@ pub enum Request {
     ReadWithPreCopy { name: String, hold: Hlc },
     /// Requests [`Message::PreCopyObstacle`].
     CheckPreCopy(PreCopyRole),
+    /// Fails unless `access` opens the repository with this `id` on the server's node. The response
+    /// is an empty [`Message::Volumes`].
+    OpenRepository {
+        access: RepositoryAccess,
+        id: String,
+    },
 }
 
 /// The size of a volume, and the space on its node.
@@ -459,6 +466,17 @@ mod tests {
             ("Commit", Request::Commit("data".into())),
             ("Losses", Request::Losses),
             ("Measure", Request::Measure("data".into())),
+            (
+                "OpenRepository",
+                Request::OpenRepository {
+                    access: RepositoryAccess {
+                        url: "/mnt/peer".into(),
+                        password: "pw".into(),
+                        env: [("A".into(), "b".into())].into(),
+                    },
+                    id: "4f1c".into(),
+                },
+            ),
         ];
         let user = VolumeUser {
             container: "web.1".into(),

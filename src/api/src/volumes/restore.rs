@@ -2,20 +2,27 @@
 //!
 //! A volume is *lost* if its node is unavailable, or no longer has the data.
 
+mod dumps;
+
+pub use dumps::{DumpRestore, Part};
+
 use super::VolumeError;
 use super::placement::{group, rank_nodes};
 use super::transfer::{MAX_CANDIDATES, Transfer};
 use crate::{Api, ApiError, Snapshot};
-use peer_core::view::VolumeView;
+use axum::body::{Body, BodyDataStream, Bytes};
+use futures_util::{Stream, StreamExt, stream};
+use peer_core::view::{DumpScope, VolumeView};
 use peer_model::ids::NodeId;
 use peer_model::limits::SCHEDULE_CLOCK_TOLERANCE;
 use peer_model::spec::Consistency;
 use peer_model::time::WallTime;
 use peer_model::units::format_size;
-use peer_restic::Snapshot as StoredSnapshot;
+use peer_restic::{Download, Snapshot as StoredSnapshot};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A snapshot of another series that is at most this much older than the newest one is mentioned.
+/// The newest snapshot is compared with one of another series that is at most this much older.
 const OTHER_SERIES_AGE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 fn is_lost(view: &VolumeView) -> bool {
@@ -23,7 +30,7 @@ fn is_lost(view: &VolumeView) -> bool {
 }
 
 /// Returns the other volumes that the tasks of the volumes `names` need.
-fn companions<'a>(cluster: &'a Snapshot, names: &[&str]) -> Vec<&'a VolumeView> {
+pub fn companions<'a>(cluster: &'a Snapshot, names: &[&str]) -> Vec<&'a VolumeView> {
     let mut found: Vec<&VolumeView> = names
         .iter()
         .filter_map(|name| cluster.volume(name))
@@ -40,12 +47,17 @@ fn companions<'a>(cluster: &'a Snapshot, names: &[&str]) -> Vec<&'a VolumeView> 
 pub struct SnapshotPicker<'a> {
     /// The snapshots, oldest first.
     pub stored: &'a [StoredSnapshot],
+    /// The id of this cluster. Others may share the repository, and the names of its volumes.
+    pub cluster: String,
+    /// The scope of each volume whose service has a dump.
+    pub scopes: BTreeMap<String, DumpScope>,
     pub now: WallTime,
     /// The reasons why the selection may not be what the operator wants.
     pub warnings: Vec<String>,
 }
 
 impl<'a> SnapshotPicker<'a> {
+    /// Returns the snapshots of a volume, from all clusters.
     fn of_volume(&self, name: &str) -> Vec<&'a StoredSnapshot> {
         self.stored
             .iter()
@@ -53,8 +65,34 @@ impl<'a> SnapshotPicker<'a> {
             .collect()
     }
 
-    /// Adds the lost volumes without which the tasks of the volumes `names` cannot start.
-    pub fn add_lost_companions<'n>(&mut self, cluster: &'n Snapshot, names: &mut Vec<&'n str>) {
+    /// Returns the snapshots of `cluster` that have the data of a volume, oldest first. If one
+    /// backup has stored both a dump and a live copy, only the dump is consistent.
+    fn candidates(&self, name: &str, cluster: &str) -> Vec<&'a StoredSnapshot> {
+        let mut all = self.of_volume(name);
+        all.retain(|snapshot| snapshot.labels.cluster == cluster);
+
+        let scope = self.scopes.get(name);
+        if scope.is_some_and(|scope| scope.excludes(name)) {
+            all.retain(|snapshot| !is_dump(snapshot));
+            return all;
+        }
+
+        let dumps = all.iter().filter(|snapshot| is_dump(snapshot));
+        let dump_times = Vec::from_iter(dumps.map(|dump| dump.labels.started));
+        all.retain(|snapshot| is_dump(snapshot) || !dump_times.contains(&snapshot.labels.started));
+        all
+    }
+
+    /// Adds the lost volumes without which the tasks of the volumes `names` cannot start. `id` is as
+    /// in [`Self::pick`].
+    pub fn add_lost_companions<'n>(
+        &mut self,
+        cluster: &'n Snapshot,
+        names: &mut Vec<&'n str>,
+        id: Option<&str>,
+    ) -> Result<(), ApiError> {
+        let origin = &self.first(names, id)?.labels.cluster;
+
         for view in companions(cluster, names) {
             let name = view.binding.name.as_str();
 
@@ -63,7 +101,7 @@ impl<'a> SnapshotPicker<'a> {
                     "volume {name} of the same task keeps its current data; to restore it too, \
                      name both volumes"
                 ));
-            } else if self.of_volume(name).is_empty() {
+            } else if self.candidates(name, origin).is_empty() {
                 self.warnings.push(format!(
                     "the task also needs volume {name}, which has no snapshot here, so it does not \
                      start yet: see `peer status`"
@@ -72,28 +110,32 @@ impl<'a> SnapshotPicker<'a> {
                 names.push(name);
             }
         }
+        Ok(())
+    }
+
+    fn first(&self, names: &[&str], id: Option<&str>) -> Result<&'a StoredSnapshot, ApiError> {
+        match (names.first(), id) {
+            (None, _) => Err(ApiError::invalid("volumes: expected at least one name")),
+            (Some(name), Some(id)) => self.find(name, id),
+            (Some(name), None) => self.newest(name),
+        }
     }
 
     /// Returns a snapshot for each of `names`, if possible from one backup. `id` is the start of
-    /// the id of the first volume's snapshot. By default, that is the newest one.
+    /// the id of the first volume's snapshot. By default, that is this cluster's newest one.
     pub fn pick(
         &mut self,
         names: &[&str],
         id: Option<&str>,
     ) -> Result<Vec<&'a StoredSnapshot>, ApiError> {
-        let Some((first, others)) = names.split_first() else {
-            return Err(ApiError::invalid("volumes: expected at least one name"));
-        };
-        let first = match id {
-            Some(id) => self.find(first, id)?,
-            None => self.newest(first)?,
-        };
+        let first = self.first(names, id)?;
 
         let mut picked = vec![first];
-        for name in others {
+        for name in &names[1..] {
             let distance =
                 |other: &&StoredSnapshot| other.labels.started.0.abs_diff(first.labels.started.0);
-            let nearest = self.of_volume(name).into_iter().min_by_key(distance);
+            let candidates = self.candidates(name, &first.labels.cluster);
+            let nearest = candidates.into_iter().min_by_key(distance);
             let nearest = nearest.ok_or_else(|| no_snapshot(name))?;
 
             if distance(&nearest) > 0 {
@@ -125,9 +167,9 @@ impl<'a> SnapshotPicker<'a> {
         )))
     }
 
-    fn newest(&mut self, name: &str) -> Result<&'a StoredSnapshot, ApiError> {
-        let all = self.of_volume(name);
-        let newest = *all.last().ok_or_else(|| no_snapshot(name))?;
+    fn newest(&self, name: &str) -> Result<&'a StoredSnapshot, ApiError> {
+        let all = self.candidates(name, &self.cluster);
+        let newest = *all.last().ok_or_else(|| self.no_own_snapshot(name))?;
 
         // Either this clock or that of the backup is wrong, so the order is unknown.
         if newest.labels.started.since(self.now) > SCHEDULE_CLOCK_TOLERANCE {
@@ -142,37 +184,54 @@ impl<'a> SnapshotPicker<'a> {
             .iter()
             .rfind(|other| other.labels.series != newest.labels.series);
         if let Some(earlier) = other_series {
-            self.check_not_emptied(newest, earlier)?;
+            check_not_emptied(newest, earlier)?;
         }
         Ok(newest)
     }
 
-    /// Detects a schedule that has stored an empty volume since the loss of the data in `earlier`.
-    fn check_not_emptied(
-        &mut self,
-        newest: &StoredSnapshot,
-        earlier: &StoredSnapshot,
-    ) -> Result<(), ApiError> {
-        let age = newest.labels.started.since(earlier.labels.started);
-        if age >= OTHER_SERIES_AGE || newest.bytes >= earlier.bytes {
-            return Ok(());
+    fn no_own_snapshot(&self, name: &str) -> ApiError {
+        let mut newest_by_cluster = BTreeMap::new();
+        for snapshot in self.of_volume(name) {
+            if snapshot.labels.cluster != self.cluster {
+                newest_by_cluster.insert(&snapshot.labels.cluster, snapshot.describe());
+            }
+        }
+        if newest_by_cluster.is_empty() {
+            return no_snapshot(name);
         }
 
-        let message = format!(
-            "the newest snapshot, {} ({}), may be of an empty volume: the data was replaced after \
-             the snapshot {} ({}); select one with --snapshot",
-            newest.describe(),
-            format_size(newest.bytes),
-            earlier.describe(),
-            format_size(earlier.bytes)
-        );
-        if newest.bytes < earlier.bytes / 2 {
-            return Err(ApiError::invalid(message));
-        }
-
-        self.warnings.push(message);
-        Ok(())
+        let choices = newest_by_cluster
+            .iter()
+            .map(|(cluster, newest)| format!("{newest} (cluster {cluster})"));
+        ApiError::invalid(format!(
+            "only other clusters have stored a volume {name}: to restore their data, select a \
+             snapshot with --snapshot; the newest: {}",
+            Vec::from_iter(choices).join(", ")
+        ))
     }
+}
+
+/// Returns true if a snapshot has the output of a dump command.
+pub fn is_dump(snapshot: &StoredSnapshot) -> bool {
+    snapshot.labels.consistency == Consistency::Dump
+}
+
+/// Detects a schedule that has stored an empty volume since the loss of the data in `earlier`. An
+/// empty database can be nearly as large as a small one.
+fn check_not_emptied(newest: &StoredSnapshot, earlier: &StoredSnapshot) -> Result<(), ApiError> {
+    let age = newest.labels.started.since(earlier.labels.started);
+    if age >= OTHER_SERIES_AGE || newest.bytes >= earlier.bytes {
+        return Ok(());
+    }
+
+    Err(ApiError::invalid(format!(
+        "the newest snapshot, {} ({}), may be of an empty volume: the data was replaced after the \
+         snapshot {} ({}); select one with --snapshot",
+        newest.describe(),
+        format_size(newest.bytes),
+        earlier.describe(),
+        format_size(earlier.bytes)
+    )))
 }
 
 fn no_snapshot(name: &str) -> ApiError {
@@ -182,49 +241,21 @@ fn no_snapshot(name: &str) -> ApiError {
     ))
 }
 
-/// Fails for a dump, with the commands that load it. `destination` is the volume to restore, and
-/// `stored` has all snapshots, oldest first.
-pub fn check_is_archive(
-    snapshot: &StoredSnapshot,
-    destination: &str,
-    stored: &[StoredSnapshot],
-    cluster: &Snapshot,
-) -> Result<(), ApiError> {
-    let is_dump = |snapshot: &StoredSnapshot| snapshot.labels.consistency == Consistency::Dump;
-    if !is_dump(snapshot) {
-        return Ok(());
-    }
+/// Returns the file of a snapshot as a stream.
+pub fn parts(download: Download) -> impl Stream<Item = Result<Bytes, peer_restic::Error>> {
+    let parts = stream::try_unfold(download, |mut download| async move {
+        let part = download.next().await;
+        if let Err(error) = &part {
+            tracing::warn!(%error, "cannot read a snapshot");
+        }
+        Ok(part?.map(|part| (part, download)))
+    });
+    parts.fuse()
+}
 
-    let id = snapshot.short_id();
-    let name = snapshot.volume().unwrap_or_default();
-    let load = format!("peer volume restore --snapshot {id} -o - {name} | peer service exec -i");
-
-    // A dump that is loaded over live data damages it, so only a service without data is named.
-    let steps = match cluster.volume(destination).filter(|view| is_lost(view)) {
-        Some(view) => format!(
-            "stop its clients, start it on an empty volume with `peer volume release \
-             {destination}`, wait until it accepts connections, and run `{load} {} COMMAND`",
-            view.services.first().map_or("SERVICE", String::as_str)
-        ),
-        None => format!(
-            "load it into an empty database, never over existing data, with `{load} SERVICE \
-             COMMAND`"
-        ),
-    };
-    let mut message = format!(
-        "the snapshot {id} of {name} is a dump, which only its application can load: {steps}"
-    );
-
-    let archive = stored
-        .iter()
-        .rfind(|other| other.volume() == Some(name) && !is_dump(other));
-    if let Some(archive) = archive {
-        message.push_str(&format!(
-            "; the latest copy of the files is --snapshot {}",
-            archive.describe()
-        ));
-    }
-    Err(ApiError::invalid(message))
+/// Returns the archive of a snapshot in the form that a [`Transfer`] takes.
+pub fn into_upload(download: Download) -> BodyDataStream {
+    Body::from_stream(parts(download)).into_data_stream()
 }
 
 /// Checks the restore of `archives`, which has the name of each volume and the size of its archive.
@@ -293,4 +324,77 @@ fn destinations(cluster: &Snapshot, names: &[&str], bound: &[&VolumeView]) -> Ve
         .take(MAX_CANDIDATES)
         .map(|endpoint| endpoint.node)
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use peer_restic::{Content, SnapshotLabels};
+
+    /// Returns a snapshot of `volume`, whose id is `id`. It was started at the second `time`.
+    fn snapshot(id: &str, volume: &str, cluster: &str, time: u64) -> StoredSnapshot {
+        StoredSnapshot {
+            id: id.to_owned(),
+            bytes: 100,
+            labels: SnapshotLabels {
+                content: Content::Volume(volume.to_owned()),
+                consistency: Consistency::Stop,
+                cluster: cluster.to_owned(),
+                series: WallTime(0),
+                is_scheduled: true,
+                started: WallTime(time * 1_000),
+            },
+        }
+    }
+
+    /// Returns the picked ids for the cluster `prod`, or the error.
+    fn pick(stored: &[StoredSnapshot], names: &[&str], id: Option<&str>) -> String {
+        let mut picker = SnapshotPicker {
+            stored,
+            cluster: "prod".to_owned(),
+            scopes: BTreeMap::new(),
+            now: WallTime(60_000),
+            warnings: Vec::new(),
+        };
+        match picker.pick(names, id) {
+            Ok(picked) => Vec::from_iter(picked.iter().map(|one| one.id.as_str())).join(" "),
+            Err(error) => error.body.message,
+        }
+    }
+
+    #[test]
+    fn snapshot_of_another_cluster_is_used_only_if_selected() {
+        let stored = [
+            snapshot("a1", "db", "prod", 1),
+            snapshot("a2", "wal", "prod", 1),
+            snapshot("b1", "db", "staging", 2),
+            snapshot("b2", "wal", "staging", 5),
+        ];
+
+        assert_eq!(pick(&stored, &["db", "wal"], None), "a1 a2");
+        assert_eq!(pick(&stored, &["db", "wal"], Some("b1")), "b1 b2");
+
+        let error = pick(&stored[2..], &["db"], None);
+        assert!(error.contains("--snapshot; the newest: b1 of"), "{error}");
+    }
+
+    #[test]
+    fn dump_is_preferred_to_live_copy_of_same_backup() {
+        let mut stored = ["dump", "copy"].map(|id| snapshot(id, "db", "prod", 1));
+        stored[0].labels.consistency = Consistency::Dump;
+        stored[1].labels.consistency = Consistency::Live;
+
+        assert_eq!(pick(&stored, &["db"], None), "dump");
+    }
+
+    #[test]
+    fn slightly_smaller_snapshot_of_replaced_volume_is_refused() {
+        let mut stored = [1, 2].map(|time| snapshot("id", "db", "prod", time));
+        stored[1].labels.series = WallTime(1_500);
+        stored[1].bytes = 90;
+
+        let error = pick(&stored, &["db"], None);
+
+        assert!(error.contains("may be of an empty volume"), "{error}");
+    }
 }

@@ -3,6 +3,7 @@
 //! A request is not aborted when its client disappears. It detects that through a closed channel,
 //! and cleans up before it releases the volume's lock.
 
+use super::backup::location::open_repository;
 use super::hold::MAX_STOP_TIMEOUT;
 use super::locks::NameGuard;
 use super::protocol::{
@@ -163,6 +164,7 @@ impl Session<'_> {
                 Ok(Message::Volumes(Vec::new()))
             }
             Request::Losses => Ok(Message::Losses(self.service.check_bound_volumes().await?)),
+            Request::OpenRepository { access, id } => open_repository(access, &id).await,
             Request::Measure(name) => {
                 let survey = volumes.survey(&name, MEASURE_TIME).await?;
                 Ok(Message::Usage(Usage {

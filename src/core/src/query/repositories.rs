@@ -4,7 +4,7 @@ use super::{Query, list_names};
 use crate::cluster::StoreExt;
 use crate::cluster::sealing::open_encoded;
 use crate::io::{RepositoryError, RequestError, ResourceKind};
-use crate::repositories::policies;
+use crate::repositories::policies::{self, DumpScope, Snapshots};
 use peer_api_types::{ClusterBackupPolicy, OperationState, Repo, RepoOperation};
 use peer_model::repository::{
     Assignment, BackupSuccess, Job, Operation, Repository, RepositoryAccess, RepositoryWork, Target,
@@ -32,6 +32,8 @@ pub struct AssignedOperation {
     pub started: WallTime,
     /// The [series](peer_model::repository::BackupStatus::series) of each target.
     pub series: BTreeMap<Target, WallTime>,
+    /// What a backup stores for each target, in their order.
+    pub snapshots: Vec<Snapshots>,
 }
 
 impl Query<'_> {
@@ -94,6 +96,11 @@ impl Query<'_> {
         }
     }
 
+    /// Returns how the slot that has `volume` relates to its dump, if its service has one.
+    pub fn dump_scope(&self, volume: &str) -> Option<DumpScope> {
+        policies::dump_scope(volume, self.cluster)
+    }
+
     /// Returns the running operations that are assigned to this run of the agent.
     pub fn assigned_operations(&self) -> Vec<AssignedOperation> {
         let store = &self.cluster.store;
@@ -108,7 +115,15 @@ impl Query<'_> {
 
             let targets = operation.job.targets().iter();
             let statuses = targets.filter_map(|target| store.backup_status(target));
+            let mut snapshots = Vec::new();
+            if let Job::Backup(job) = &operation.job {
+                for target in &job.targets {
+                    snapshots.push(Snapshots::of(job, target, self.cluster));
+                }
+            }
+
             assigned.push(AssignedOperation {
+                snapshots,
                 repository: work.name.clone(),
                 operation: operation.clone(),
                 started: assignment.started,
@@ -211,7 +226,7 @@ impl Query<'_> {
                     time: assignment.started,
                     repository: repository.to_owned(),
                     snapshot,
-                    consistency: job.method.consistency,
+                    consistency: Snapshots::of(job, target, self.cluster).recorded_mode(),
                 };
                 view.snapshots.push(success.to_api(target));
             }

@@ -15,6 +15,7 @@ pub use super::certificate_view::{
 };
 pub use super::repositories::{AssignedOperation, OpenRepository};
 pub use super::run_summary::{RecentRun, RunSummary};
+pub use crate::repositories::policies::{DumpScope, Snapshots};
 use peer_api_types::ServiceProgress;
 use peer_api_types::canary::CanaryStatus;
 use peer_model::ids::{ClusterId, NodeId, ObjectId, PublicId, TaskId};

@@ -1,5 +1,6 @@
 //! The changes that one log entry makes to the operations of a repository and to their targets.
 
+use super::policies::Snapshots;
 use crate::cluster::ClusterState;
 use crate::entries::Changes;
 use peer_model::limits::MAX_OPERATIONS;
@@ -159,13 +160,13 @@ impl<'a> WorkEditor<'a> {
         };
         let now = self.now;
         let repository = self.work.name.clone();
-        let consistency = job.method.consistency;
 
-        let was_long_outage =
-            consistency == Consistency::Stop && now.since(started) > MAX_REPEATED_DOWNTIME;
+        let was_long_outage = job.method.consistency == Consistency::Stop
+            && now.since(started) > MAX_REPEATED_DOWNTIME;
         let may_retry = !was_long_outage && !operation.is_cancelled;
 
         for (index, target) in job.targets.iter().enumerate() {
+            let consistency = Snapshots::of(job, target, self.cluster).recorded_mode();
             let Some(status) = self.status(target) else {
                 continue;
             };

@@ -1,11 +1,15 @@
 //! The backups that the labels of the services and the settings of the repositories define.
 
 use crate::cluster::{ClusterState, StoreExt};
+use peer_model::ids::ServiceId;
 use peer_model::repository::{BackupJob, Repository, Retention, Target};
 use peer_model::service::Service;
-use peer_model::spec::{BackupMethod, BackupPolicy, Consistency, Mode, Schedule, ServiceSpec};
+use peer_model::spec::{
+    BackupMethod, BackupPolicy, Consistency, DUMP_VOLUME_LABEL, DumpedVolume, Mode,
+    RESTORE_COMMAND_LABEL, Schedule, ServiceSpec,
+};
 use peer_model::task::Slot;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The bound volumes of one slot. They are backed up together.
 pub struct VolumeGroup<'a> {
@@ -59,6 +63,33 @@ pub fn services(cluster: &ClusterState) -> impl Iterator<Item = (&Service, &Serv
     })
 }
 
+/// Returns the names of the volumes of each slot of a service, whether or not they are bound.
+fn volumes_by_slot(
+    service: &Service,
+    spec: &ServiceSpec,
+    cluster: &ClusterState,
+) -> BTreeMap<Slot, BTreeSet<String>> {
+    let store = &cluster.store;
+
+    // The first slot stands for a service that is scaled to zero.
+    let mut slots: BTreeSet<Slot> = store.tasks_of(service.id).map(|task| task.slot).collect();
+    slots.insert(Slot::Replica(1));
+
+    let mut by_slot = BTreeMap::new();
+    for slot in slots {
+        let mut claims = spec.volume_claims(spec, service.public_id(), slot);
+
+        // Only a task shows the volumes of its image.
+        for task in store.tasks_in(service.id, slot) {
+            if task.desired.is_live() {
+                claims.extend(cluster.specs.claims(task, store));
+            }
+        }
+        by_slot.insert(slot, claims.into_iter().map(|claim| claim.name).collect());
+    }
+    by_slot
+}
+
 /// Returns the groups of one service.
 pub fn groups_of<'a>(
     service: &'a Service,
@@ -67,19 +98,12 @@ pub fn groups_of<'a>(
 ) -> Vec<VolumeGroup<'a>> {
     let store = &cluster.store;
 
-    // The first slot stands for a service that is scaled to zero.
-    let mut slots: BTreeSet<Slot> = store.tasks_of(service.id).map(|task| task.slot).collect();
-    slots.insert(Slot::Replica(1));
-
     let mut groups = Vec::new();
-    for slot in slots {
-        let mut volumes = BTreeSet::new();
-        for claim in spec.volume_claims(spec, service.public_id(), slot) {
-            let binding = store.volume(&claim.name);
-            if binding.is_some_and(|binding| binding.applies_to(service.id)) {
-                volumes.insert(claim.name);
-            }
-        }
+    for (slot, mut volumes) in volumes_by_slot(service, spec, cluster) {
+        volumes.retain(|name| {
+            let binding = store.volume(name);
+            binding.is_some_and(|binding| binding.applies_to(service.id))
+        });
 
         if !volumes.is_empty() {
             let has_task = store
@@ -129,6 +153,101 @@ pub fn group_of<'a>(volume: &str, cluster: &'a ClusterState) -> Option<VolumeGro
         .into_iter()
         .chain(others)
         .find(|group| group.volumes.contains(volume))
+}
+
+/// How one slot of a service relates to its dump.
+#[derive(Debug, Clone)]
+pub struct DumpScope {
+    /// The service.
+    pub service: ServiceId,
+    /// The service's name.
+    pub service_name: String,
+    /// The service's policy.
+    pub policy: BackupPolicy,
+    /// The volumes whose data is in the dump. `None` if the labels do not settle that.
+    pub dumped: Option<Vec<DumpedVolume>>,
+}
+
+impl DumpScope {
+    /// Returns true if the dump is known to lack the data of `volume`.
+    pub fn excludes(&self, volume: &str) -> bool {
+        let dumped = self.dumped.as_ref();
+        dumped.is_some_and(|dumped| dumped.iter().all(|other| other.name != volume))
+    }
+
+    /// Returns the command that adds the labels which the restore of a dump still needs, if any.
+    pub fn missing_labels_command(&self) -> Option<String> {
+        let mut flags = String::new();
+        if self.policy.restore_command.is_none() {
+            flags.push_str(&format!(" --label-add {RESTORE_COMMAND_LABEL}=COMMAND"));
+        }
+        if self.dumped.is_none() {
+            flags.push_str(&format!(" --label-add {DUMP_VOLUME_LABEL}=PATH"));
+        }
+
+        (!flags.is_empty()).then(|| format!("peer service update -d{flags} {}", self.service_name))
+    }
+}
+
+/// Returns the scope of the dumps of the slot that has `volume`, if its service dumps or loads any.
+pub fn dump_scope(volume: &str, cluster: &ClusterState) -> Option<DumpScope> {
+    let mut candidates = services(cluster);
+    candidates.find_map(|(service, spec)| dump_scope_in(service, spec, volume, cluster))
+}
+
+fn dump_scope_in(
+    service: &Service,
+    spec: &ServiceSpec,
+    volume: &str,
+    cluster: &ClusterState,
+) -> Option<DumpScope> {
+    let policy = spec.backup.as_ref()?;
+    if policy.method.dump_command.is_none() && policy.restore_command.is_none() {
+        return None;
+    }
+
+    let mut slots = volumes_by_slot(service, spec, cluster).into_iter();
+    let (slot, volumes) = slots.find(|(_, volumes)| volumes.contains(volume))?;
+    Some(DumpScope {
+        service: service.id,
+        service_name: service.name.clone(),
+        policy: policy.clone(),
+        dumped: spec.dumped_volumes(service.public_id(), slot, &volumes),
+    })
+}
+
+/// What a backup stores for one target.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Snapshots {
+    /// One snapshot in this mode.
+    One(Consistency),
+    /// The dump and a live copy, because it is unknown whether the dump has the volume's data.
+    DumpAndCopy,
+}
+
+impl Snapshots {
+    /// Returns what `job` stores for `target`. A volume whose data is not in the dump is copied.
+    pub fn of(job: &BackupJob, target: &Target, cluster: &ClusterState) -> Self {
+        let mode = job.method.consistency;
+        let (Consistency::Dump, Target::Volume(name)) = (mode, target) else {
+            return Self::One(mode);
+        };
+
+        let owner = services(cluster).find(|(service, _)| Some(service.id) == job.service);
+        match owner.and_then(|(service, spec)| dump_scope_in(service, spec, name, cluster)) {
+            Some(scope) if scope.excludes(name) => Self::One(Consistency::Live),
+            Some(DumpScope { dumped: None, .. }) => Self::DumpAndCopy,
+            Some(_) | None => Self::One(Consistency::Dump),
+        }
+    }
+
+    /// Returns the mode of the snapshot that is recorded as the target's backup.
+    pub fn recorded_mode(self) -> Consistency {
+        match self {
+            Self::One(mode) => mode,
+            Self::DumpAndCopy => Consistency::Dump,
+        }
+    }
 }
 
 /// Returns the backup of the cluster itself into `repository`.

@@ -156,6 +156,7 @@ pub fn action(request: &Request, cluster: &ClusterState) -> Option<String> {
             RepositoryRequest::BackUpCluster(_) => "cluster.backup",
             RepositoryRequest::ScheduleCluster { .. } => "cluster.schedule-backup",
             RepositoryRequest::Cancel(_) => "repo.cancel",
+            RepositoryRequest::StartLoad(_) => "volume.load-dump",
             RepositoryRequest::Finish { .. } => return None,
         },
         Request::RecordSnapshotRead(_) => "volume.read-backup",

@@ -278,7 +278,7 @@ fn to_write(
         Request::ReportAcme(report) => acme_reports::validate(*report, cluster, now.wall)?,
 
         // Backups and alerts.
-        Request::Repository(request) => repositories::validate(*request, cluster, now.wall)?,
+        Request::Repository(request) => repositories::validate(*request, cluster, now)?,
         Request::Alert(request) => alerts::validate(*request, cluster)?,
 
         // A record of a later release, for tests.

@@ -17,11 +17,11 @@ use crate::cluster::sealing::{auth_context, into_text, open_spec};
 use crate::entries::Changes;
 use crate::io::{RequestError, ResourceKind, RunError, Warning, WarningCode};
 use peer_model::ids::ServiceId;
-use peer_model::limits::{COMMAND_HISTORY, MAX_RUNNING_COMMANDS};
+use peer_model::limits::{COMMAND_HISTORY, MAX_RUN_TIMEOUT, MAX_RUNNING_COMMANDS};
 use peer_model::record::{Key, RevisionId, Value};
 use peer_model::run::{JobRuns, PreStartRun, PreStartState, Run, RunCause, RunClient};
 use peer_model::service::{Revision, Service};
-use peer_model::spec::{self, ONE_OFF_SLOT, OneOff, PreStart, ServiceSpec};
+use peer_model::spec::{self, DumpLoad, ONE_OFF_SLOT, OneOff, PreStart, ServiceSpec};
 use peer_model::time::{Now, WallTime};
 use std::time::Duration;
 
@@ -34,6 +34,13 @@ pub(super) enum HookAction {
     Keep,
     /// The new revision waits for nothing.
     Drop,
+}
+
+/// How the task of an owned job differs from those of its owner.
+#[derive(Clone, Copy)]
+enum OwnedTask<'a> {
+    OneOff(&'a OneOff),
+    Load(&'a DumpLoad),
 }
 
 /// An owned job with new revisions and runs that have not been written yet.
@@ -142,7 +149,7 @@ impl ServiceValidator<'_> {
 
         let steps = u8::try_from(hook.steps.len()).unwrap_or(u8::MAX);
         for (step, one_off) in (1..).zip(&hook.steps) {
-            let id = self.add_revision(&mut draft, revision, one_off, now)?;
+            let id = self.add_revision(&mut draft, revision, OwnedTask::OneOff(one_off), now)?;
             let cause = RunCause::PreStart { step, steps };
             let run = Run::new(id, cause, now.wall, hook.timeout);
 
@@ -201,12 +208,46 @@ impl ServiceValidator<'_> {
         if !command.without_volumes {
             self.check_volumes_are_free(&owner, serving)?;
         }
-        let deletions = self.prune_commands(&owner)?;
 
-        let mut draft = self.draft_job(&owner, self.command_job_name(&owner), now.wall)?;
-        let revision = self.add_revision(&mut draft, &revision, command, now)?;
+        let client = (!is_detached).then(RunClient::default);
+        let task = OwnedTask::OneOff(command);
+        self.write_command(&owner, &revision, task, timeout, client, now)
+    }
+
+    /// Validates the job in which a dump is loaded. It uses the revision that will serve the data.
+    pub(super) fn start_load(
+        &mut self,
+        id: ServiceId,
+        load: &DumpLoad,
+        now: Now,
+    ) -> Result<ValidatedWrite, RequestError> {
+        let owner = self.find_unowned(id, None)?;
+        let effective = self.store.effective_revision(&owner);
+        let Some(revision) = self.store.revision(id, effective).cloned() else {
+            return Err(RequestError::not_found(ResourceKind::Service, &owner.name));
+        };
+
+        let client = Some(RunClient::default());
+        let task = OwnedTask::Load(load);
+        self.write_command(&owner, &revision, task, MAX_RUN_TIMEOUT, client, now)
+    }
+
+    /// Returns the write of a new job with one run, whose task is derived from `source`.
+    fn write_command(
+        &mut self,
+        owner: &Service,
+        source: &Revision,
+        task: OwnedTask<'_>,
+        timeout: Duration,
+        client: Option<RunClient>,
+        now: Now,
+    ) -> Result<ValidatedWrite, RequestError> {
+        let deletions = self.prune_commands(owner)?;
+
+        let mut draft = self.draft_job(owner, self.command_job_name(owner), now.wall)?;
+        let revision = self.add_revision(&mut draft, source, task, now)?;
         let run = Run {
-            client: (!is_detached).then(RunClient::default),
+            client,
             ..Run::new(revision, RunCause::Command, now.wall, timeout)
         };
         draft.runs.push(run, now.wall);
@@ -336,16 +377,22 @@ impl ServiceValidator<'_> {
         &mut self,
         draft: &mut JobDraft,
         source: &Revision,
-        one_off: &OneOff,
+        task: OwnedTask<'_>,
         now: Now,
     ) -> Result<RevisionId, RequestError> {
         let owner_json = open_spec(source, self.keyring)?;
         let owner_spec = spec::parse(&owner_json)?;
-        let json = one_off.job_spec(&owner_json, &owner_spec, source.service_public_id);
+        let (json, uses_registry) = match task {
+            OwnedTask::OneOff(one_off) => (
+                one_off.job_spec(&owner_json, &owner_spec, source.service_public_id),
+                one_off.uses_registry_of(&owner_spec),
+            ),
+            OwnedTask::Load(load) => (load.job_spec(&owner_json, &owner_spec), true),
+        };
 
         let mut auth = None;
         if let Some(sealed) = &source.registry_auth
-            && one_off.uses_registry_of(&owner_spec)
+            && uses_registry
         {
             let context = auth_context(source.service);
             auth = Some(into_text(self.keyring.open(&context, sealed)?)?);

@@ -1,5 +1,6 @@
 //! Validation of the requests about restic repositories and their operations.
 
+use super::services::ServiceValidator;
 use super::write::ValidatedWrite;
 use crate::cluster::ClusterState;
 use crate::io::{RepositoryError, RequestError, ResourceKind, Warning, WarningCode};
@@ -12,25 +13,26 @@ use peer_model::repository::{
     BackupJob, BackupStatus, ClusterPolicy, Job, Repository, RepositoryAccess, RepositoryRequest,
     Retention, Target,
 };
-use peer_model::spec::{BackupMethod, Consistency, Schedule, check_setting_name};
-use peer_model::time::WallTime;
+use peer_model::spec::{BackupMethod, Consistency, DumpLoad, Schedule, check_setting_name};
+use peer_model::time::{Now, WallTime};
 use peer_model::wire::codec;
 
-const LOCAL_PATH_WARNING: &str = "a directory on a node is lost with that node, and any full node \
-    may run a backup: use it only if all full nodes mount the same network storage there";
+/// When the first repository stores the cluster's own backup. Without it, the data in the volumes
+/// may be useless, because the secrets that open it are lost.
+const FIRST_CLUSTER_SCHEDULE: &str = "@hourly";
 const DAMAGE_WARNING: &str = "the last check of the repository has failed, so this backup may not \
     be readable: see `peer status`";
-/// The warning for a dump of a task that has several volumes.
-pub const SHARED_DUMP_WARNING: &str = "the dump stands for all volumes of the task: files that the \
-    dump command does not print are in no backup";
 
 /// Returns the write that carries out a request.
 pub fn validate(
     request: RepositoryRequest,
     cluster: &mut ClusterState,
-    now: WallTime,
+    time: Now,
 ) -> Result<ValidatedWrite, RequestError> {
+    let now = time.wall;
+
     match request {
+        RepositoryRequest::StartLoad(volume) => start_load(&volume, cluster, time),
         RepositoryRequest::Add {
             name,
             access,
@@ -115,11 +117,20 @@ fn add(
         return Err(RequestError::invalid_field("Name", reason));
     }
 
+    let cluster_policy = match old {
+        Some(old) => old.cluster_policy.clone(),
+        None if cluster.store.repositories().next().is_some() => None,
+        None => Some(ClusterPolicy {
+            schedule: FIRST_CLUSTER_SCHEDULE.to_owned(),
+            keep: Retention::default(),
+        }),
+    };
+
     let has_moved = old.is_some_and(|old| old.location != access.location());
     let context = Repository::seal_context(&name);
     let mut write = put(Repository {
         location: access.location(),
-        cluster_policy: old.and_then(|old| old.cluster_policy.clone()),
+        cluster_policy,
         access: cluster.keys.seal(&context, &codec::encode_nested(access))?,
         name,
     });
@@ -135,11 +146,6 @@ fn add(
         }
     }
 
-    if access.is_local() {
-        write
-            .warnings
-            .push(Warning::new(WarningCode::General, LOCAL_PATH_WARNING));
-    }
     Ok(write)
 }
 
@@ -167,13 +173,48 @@ fn remove(name: &str, cluster: &ClusterState) -> Result<ValidatedWrite, RequestE
             .push((Key::RepositoryWork(name.to_owned()), None));
     }
 
-    if repository.cluster_policy.is_some() {
-        let text = "this also ends the scheduled backups of the cluster into that repository";
-        write
-            .warnings
-            .push(Warning::new(WarningCode::General, text));
-    }
+    check_keeps_cluster_schedule(repository, cluster)?;
     Ok(write)
+}
+
+/// Fails if the volumes could still be backed up without `removed`, but the cluster would not be.
+fn check_keeps_cluster_schedule(
+    removed: &Repository,
+    cluster: &ClusterState,
+) -> Result<(), RequestError> {
+    let repositories = cluster.store.repositories();
+    let others = Vec::from_iter(repositories.filter(|other| other.name != removed.name));
+
+    let (Some(policy), Some(next)) = (&removed.cluster_policy, others.first()) else {
+        return Ok(());
+    };
+    if others.iter().any(|other| other.cluster_policy.is_some()) {
+        return Ok(());
+    }
+
+    let reason = format!(
+        "only this repository has a schedule for the cluster's own backup: first run `peer cluster \
+         backup --repo {} --schedule '{}'`",
+        next.name, policy.schedule
+    );
+    Err(RequestError::invalid_field("Name", reason))
+}
+
+/// Returns the write of the job in which a dump of `volume` is loaded.
+fn start_load(
+    volume: &str,
+    cluster: &mut ClusterState,
+    now: Now,
+) -> Result<ValidatedWrite, RequestError> {
+    let Some(scope) = policies::dump_scope(volume, cluster) else {
+        return Err(RepositoryError::NoDumpCommand(volume.to_owned()).into());
+    };
+
+    let dumped = scope.dumped.into_iter().flatten();
+    let load = DumpLoad {
+        paths: dumped.filter_map(|volume| volume.path).collect(),
+    };
+    ServiceValidator::new(cluster).start_load(scope.service, &load, now)
 }
 
 fn schedule_cluster(
@@ -241,13 +282,8 @@ fn enqueue(
     }
 
     let mut warnings = Vec::new();
-    if let Job::Backup(backup) = &job {
-        if editor.work.check_error.is_some() {
-            warnings.push(Warning::new(WarningCode::General, DAMAGE_WARNING));
-        }
-        if backup.method.consistency == Consistency::Dump && backup.targets.len() > 1 {
-            warnings.push(Warning::new(WarningCode::General, SHARED_DUMP_WARNING));
-        }
+    if matches!(job, Job::Backup(_)) && editor.work.check_error.is_some() {
+        warnings.push(Warning::new(WarningCode::General, DAMAGE_WARNING));
     }
 
     let is_scheduled = false;

@@ -37,6 +37,7 @@ use crate::cluster::{
 use crate::entries::Changes;
 use crate::io::{RequestError, ResourceKind, RunError, Warning, WarningCode};
 use crate::planning::node_infos;
+use crate::query::ineffective_backup_labels;
 use peer_crypto::Keyring;
 use peer_model::ids::{ClusterId, NodeId, ObjectId, PublicId, ServiceId};
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -1009,42 +1010,23 @@ fn check_immutable_fields(
     Ok(())
 }
 
-/// Returns the warnings about labels that have no effect. Fails for a new misspelled key.
+/// Returns the warnings about labels that have no effect. Fails if the change introduces a label
+/// that is misspelled or misplaced, or that promises a backup which cannot be made.
 fn label_warnings(
     spec: &ServiceSpec,
     old: Option<&ServiceSpec>,
     store: &Store,
 ) -> Result<Vec<Warning>, SpecError> {
-    let mut warnings = spec.check_label_keys(old)?;
-    warnings.extend(misplaced_labels_warning(spec));
+    let warnings = spec.check_label_keys(old)?;
 
-    if let Some(condition) = crate::query::ineffective_backup_labels(spec, store) {
-        let reason = format!("{}: {}", condition.cause, condition.fix);
-        warnings.push(Warning::for_field(WarningCode::NoEffect, "Labels", &reason));
-    }
-    if has_shared_dump(spec) && !old.is_some_and(has_shared_dump) {
-        warnings.push(Warning::new(
-            WarningCode::General,
-            super::repositories::SHARED_DUMP_WARNING,
-        ));
+    let known = old.and_then(|old| ineffective_backup_labels(old, store));
+    if let Some(fault) = ineffective_backup_labels(spec, store)
+        && known.as_ref() != Some(&fault)
+    {
+        let reason = format!("{}: {}", fault.cause, fault.fix);
+        return Err(SpecError::new("Labels", reason));
     }
     Ok(warnings)
-}
-
-/// Returns true if one dump is the backup of several volumes.
-fn has_shared_dump(spec: &ServiceSpec) -> bool {
-    let mode = spec.backup.as_ref().map(|policy| policy.method.consistency);
-    mode == Some(spec::Consistency::Dump) && spec.claim_count() > 1
-}
-
-/// Returns a warning if the spec has service labels among its container's labels.
-fn misplaced_labels_warning(spec: &ServiceSpec) -> Option<Warning> {
-    let cause = spec.misplaced_labels()?;
-    Some(Warning::for_field(
-        WarningCode::NoEffect,
-        "TaskTemplate.ContainerSpec.Labels",
-        &format!("{cause}: use a service label, with --label or in deploy.labels"),
-    ))
 }
 
 /// Returns true for `node.role == worker`, and for `node.role != ` any other role.

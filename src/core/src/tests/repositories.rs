@@ -5,10 +5,12 @@ use super::conditions::texts;
 use super::*;
 use crate::io::VolumeChange;
 use crate::repositories::planner;
+use crate::repositories::policies::Snapshots;
 use peer_api_types::ConditionKind;
 use peer_model::repository::{
-    Job, Operation, OperationOutcome, RepositoryAccess, RepositoryRequest, Stored,
+    Job, Operation, OperationOutcome, RepositoryAccess, RepositoryRequest, Stored, Target,
 };
+use peer_model::spec::Consistency;
 use peer_model::trust::Role::{self, Full, Worker};
 use serde_json::json;
 
@@ -29,22 +31,41 @@ fn database(schedule: &str) -> serde_json::Value {
     })
 }
 
+fn add_repository(name: &str) -> Request {
+    let access = RepositoryAccess {
+        url: "s3:host/bucket".to_owned(),
+        password: PASSWORD.to_owned(),
+        env: BTreeMap::new(),
+    };
+    let request = RepositoryRequest::Add {
+        name: name.to_owned(),
+        access,
+        replace: false,
+    };
+    request.into()
+}
+
 impl Cluster {
+    fn update_database(&mut self, spec: &serde_json::Value) -> Result<(), RequestError> {
+        let update = Request::UpdateService {
+            id: ServiceId::from_name(self.cores[0].cluster.id, "db"),
+            version: None,
+            spec_json: spec.to_string(),
+            auth: None,
+        };
+        self.submit(update).map(drop)
+    }
+
     /// Starts a cluster whose last node has the volume `data`, with this backup schedule.
     fn with_backups(roles: &[Role], schedule: &str) -> Self {
         let mut cluster = Self::new(roles);
-        let access = RepositoryAccess {
-            url: "s3:host/bucket".to_owned(),
-            password: PASSWORD.to_owned(),
-            env: BTreeMap::new(),
-        };
         let spec = database(schedule);
 
         for request in [
-            RepositoryRequest::Add {
-                name: "offsite".to_owned(),
-                access,
-                replace: false,
+            add_repository("offsite"),
+            RepositoryRequest::ScheduleCluster {
+                repository: "offsite".to_owned(),
+                policy: None,
             }
             .into(),
             Request::UpdateVolumes {
@@ -189,14 +210,116 @@ fn dump_of_service_without_replicas_is_not_scheduled() {
     let mut spec = database("* * * * * *");
     spec["Labels"]["peer.backup.dump-command"] = json!("pg_dumpall");
 
-    let update = Request::UpdateService {
-        id: ServiceId::from_name(cluster.cores[0].cluster.id, "db"),
-        version: None,
-        spec_json: spec.to_string(),
-        auth: None,
-    };
-    cluster.submit(update).unwrap();
+    cluster.update_database(&spec).unwrap();
     cluster.run(5 * SEC);
 
     assert_eq!(cluster.operation_on(0), None);
+}
+
+#[test]
+fn first_repository_backs_up_cluster_and_stays_until_another_does() {
+    let mut cluster = Cluster::new(&[Full]);
+    for name in ["offsite", "second"] {
+        cluster.submit(add_repository(name)).unwrap();
+    }
+    cluster.run(2 * SEC);
+    cluster.skip(61 * MINUTE);
+
+    let job = cluster.operation_on(0).unwrap().job;
+    assert_eq!(job.targets(), [Target::Cluster("offsite".to_owned())]);
+    cluster.finish_operation(0, None);
+    assert_eq!(cluster.operation_on(0), None);
+
+    let removal = cluster.submit(RepositoryRequest::Remove("offsite".to_owned()).into());
+    let error = removal.unwrap_err().to_string();
+    assert!(error.contains("--repo second --schedule"), "{error}");
+}
+
+#[test]
+fn label_with_unknown_repository_is_refused() {
+    let mut cluster = Cluster::with_backups(&[Full], "@daily");
+    let mut spec = database("@daily");
+    spec["Labels"]["peer.backup.repo"] = json!("typo");
+
+    let error = cluster.update_database(&spec).unwrap_err().to_string();
+
+    assert!(error.contains("typo does not exist"), "{error}");
+}
+
+#[test]
+fn volume_that_is_not_in_dump_is_copied() {
+    let mut cluster = Cluster::with_backups(&[Full], "@daily");
+    let binding = Request::UpdateVolumes {
+        volumes: vec![("media".to_owned(), None)],
+        change: VolumeChange::Bind(id(0)),
+    };
+    cluster.submit(binding).unwrap();
+
+    let mut spec = database("@daily");
+    spec["Labels"]["peer.backup.dump-command"] = json!("pg_dump");
+    spec["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!([
+        {"Type": "volume", "Source": "data", "Target": "/d"},
+        {"Type": "volume", "Source": "media", "Target": "/m"},
+    ]);
+
+    let dump = Snapshots::One(Consistency::Dump);
+    let copy = Snapshots::One(Consistency::Live);
+    for (path, expected, warnings) in [
+        ("/d", [dump, copy], 0),
+        ("/typo", [Snapshots::DumpAndCopy; 2], 1),
+    ] {
+        spec["Labels"]["peer.backup.dump-volume"] = json!(path);
+        cluster.update_database(&spec).unwrap();
+        let backup = RepositoryRequest::BackUpVolume {
+            repository: "offsite".to_owned(),
+            volume: "data".to_owned(),
+            consistency: None,
+        };
+        cluster.submit(backup.into()).unwrap();
+        cluster.run_until(|cluster| cluster.operation_on(0).is_some());
+
+        let core = &cluster.cores[0];
+        assert_eq!(core.query().assigned_operations()[0].snapshots, expected);
+        let conditions = texts(core, ConditionKind::BackupMisconfigured);
+        assert_eq!(conditions.len(), warnings, "{conditions:?}");
+        cluster.finish_operation(0, None);
+    }
+}
+
+#[test]
+fn alert_for_lost_dump_names_missing_label_first() {
+    let mut cluster = Cluster::with_backups(&[Full, Full, Full], "@daily");
+    let mut spec = database("@daily");
+    spec["Mode"]["Replicated"]["Replicas"] = json!(1);
+    spec["Labels"]["peer.backup.dump-command"] = json!("pg_dump");
+    cluster.update_database(&spec).unwrap();
+    cluster.run(2 * SEC);
+
+    cluster.stopped.insert(2);
+    let alerts = |cluster: &Cluster| texts(&cluster.cores[0], ConditionKind::VolumeUnavailable);
+    cluster.run_until(|cluster| !alerts(cluster).is_empty());
+    let alert = alerts(&cluster).remove(0);
+    assert!(alert.contains("restore-command=COMMAND db`"), "{alert}");
+
+    spec["Labels"]["peer.backup.restore-command"] = json!("psql");
+    cluster.update_database(&spec).unwrap();
+    let alert = alerts(&cluster).remove(0);
+    assert!(!alert.contains("restore-command"), "{alert}");
+    assert!(alert.contains("`peer volume restore data`"), "{alert}");
+}
+
+#[test]
+fn revision_with_restore_label_needs_second_protocol_version() {
+    let mut cluster = Cluster::with_backups(&[Full], "@daily");
+    let mut spec = database("@daily");
+    spec["Labels"]["peer.backup.restore-command"] = json!("psql");
+    cluster.update_database(&spec).unwrap();
+
+    let store = &cluster.cores[0].cluster.store;
+    let id = ServiceId::from_name(cluster.cores[0].cluster.id, "db");
+    let versions = store
+        .revisions(id)
+        .map(|revision| Value::Revision(revision.clone()).feature().since);
+
+    assert_eq!(Vec::from_iter(versions), [1, 2]);
 }

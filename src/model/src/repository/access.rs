@@ -1,16 +1,14 @@
 //! The URL and the credentials of a repository.
 
 use crate::limits::MAX_REPOSITORY_ACCESS_BYTES;
+use crate::masking::{Masker, mask_url_password, url_password};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::IpAddr;
 
 /// The variables that would override the URL or the password start with these.
 const RESERVED_PREFIXES: [&str; 2] = ["RESTIC_REPOSITORY", "RESTIC_PASSWORD"];
-/// A variable is a credential if its name contains one of these.
-const CREDENTIAL_WORDS: [&str; 6] = ["KEY", "SECRET", "PASS", "TOKEN", "SAS", "PROXY"];
-/// A shorter credential is not masked, because it would match inside of ordinary words.
-const MIN_MASKED_BYTES: usize = 4;
 
 /// Everything that restic needs to open a repository. `Debug` prints only the location.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,11 +77,11 @@ impl RepositoryAccess {
         if self.url.contains(char::is_control) {
             return Err(AccessError::InvalidUrl);
         }
-        if self.is_local() {
+        if self.local_path().is_some() {
             return Ok(());
         }
 
-        if password_in(&self.url).is_some_and(|password| password.contains(['/', '?', '#', ' '])) {
+        if url_password(&self.url).is_some_and(|password| password.contains(['/', '?', '#', ' '])) {
             return Err(AccessError::UnencodedPassword);
         }
 
@@ -94,9 +92,37 @@ impl RepositoryAccess {
         }
     }
 
-    /// Returns true if the repository is a directory of the machine that runs restic.
-    pub fn is_local(&self) -> bool {
-        self.url.starts_with('/') || self.url.starts_with("local:/")
+    /// Returns the path if the repository is a directory of the machine that runs restic.
+    pub fn local_path(&self) -> Option<&str> {
+        ["", "local:", "rclone:", "rclone::local:"]
+            .into_iter()
+            .filter_map(|backend| self.url.strip_prefix(backend))
+            .find(|path| path.starts_with('/'))
+    }
+
+    /// Returns true if the URL can mean another place on each machine: a path, or a server on the
+    /// loopback address.
+    pub fn depends_on_machine(&self) -> bool {
+        let is_loopback = |host: &str| {
+            host.eq_ignore_ascii_case("localhost")
+                || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+        };
+        self.local_path().is_some() || self.server_host().is_some_and(is_loopback)
+    }
+
+    /// Returns the host of the backends whose URL has one.
+    fn server_host(&self) -> Option<&str> {
+        let ("rest" | "s3" | "sftp", address) = self.url.split_once(':')? else {
+            return None;
+        };
+
+        let address = address.split_once("//").map_or(address, |(_, rest)| rest);
+        let authority = address.split('/').next()?;
+        let host_and_port = authority.rsplit('@').next()?;
+        match host_and_port.strip_prefix('[') {
+            Some(ipv6) => ipv6.split(']').next(),
+            None => host_and_port.split(':').next(),
+        }
     }
 
     /// Returns the URL with `***` in place of a password.
@@ -106,42 +132,20 @@ impl RepositoryAccess {
 
     /// Like [`Self::location`], for any `url`.
     pub fn location_of(url: &str) -> String {
-        match password_in(url) {
-            Some(password) => url.replacen(&format!(":{password}@"), ":***@", 1),
-            None => url.to_owned(),
-        }
+        mask_url_password(url)
     }
 
     /// Replaces every credential in a message of restic with `***`.
     pub fn mask(&self, message: &str) -> String {
-        let mut credentials = vec![self.password.as_str()];
-        credentials.extend(password_in(&self.url));
+        let mut masker = Masker::default();
+        masker.add_credential(&self.password);
+        masker.add_credential(url_password(&self.url).unwrap_or_default());
         for (name, value) in &self.env {
-            let name = name.to_ascii_uppercase();
-            if CREDENTIAL_WORDS.iter().any(|word| name.contains(word)) {
-                credentials.push(value);
-            }
+            masker.add_credentials_of_variable(name, value);
         }
 
-        // One credential may contain another.
-        credentials.sort_by_key(|credential| std::cmp::Reverse(credential.len()));
-
-        let mut masked = message.replace(&self.url, &self.location());
-        for credential in credentials {
-            if credential.len() >= MIN_MASKED_BYTES {
-                masked = masked.replace(credential, "***");
-            }
-        }
-        masked
+        masker.mask(message)
     }
-}
-
-/// Returns the password in `SCHEME://USER:PASSWORD@HOST`, even if it lacks its percent-encoding.
-fn password_in(url: &str) -> Option<&str> {
-    let (_, rest) = url.split_once("://")?;
-    let (user_info, _) = rest.rsplit_once('@')?;
-    let (_, password) = user_info.split_once(':')?;
-    Some(password)
 }
 
 fn validate_variable(name: &str, value: &str) -> Result<(), AccessError> {
@@ -201,6 +205,35 @@ mod tests {
         for url in ["/srv/restic", "sftp:ann@host:/srv", "rclone:drive:peer"] {
             assert_eq!(access(url).validate(), Ok(()));
             assert_eq!(access(url).location(), url);
+        }
+    }
+
+    #[test]
+    fn password_in_url_of_variable_or_proxy_is_masked() {
+        let mut access = access("rclone:dav:peer");
+        let url = "https://ann:swordfish@dav.test/".to_owned();
+        access.env.insert("RCLONE_CONFIG_DAV_URL".to_owned(), url);
+
+        let masked = access.mask("swordfish refused by http://bob:opensesame@proxy:3128");
+
+        assert_eq!(masked, "*** refused by http://bob:***@proxy:3128");
+    }
+
+    #[test]
+    fn path_and_loopback_server_depend_on_machine() {
+        for (url, expected) in [
+            ("/backups", true),
+            ("local:/backups", true),
+            ("rclone:/backups", true),
+            ("sftp:root@localhost:/backups", true),
+            ("sftp://root@[::1]:22//backups", true),
+            ("rest:http://ann:pw@127.0.0.1:8000/", true),
+            ("s3:localhost:9000/peer", true),
+            ("s3:https://s3.example.com/localhost", false),
+            ("sftp:localhost@nas:/peer", false),
+            ("rclone:drive:peer", false),
+        ] {
+            assert_eq!(access(url).depends_on_machine(), expected, "{url}");
         }
     }
 }

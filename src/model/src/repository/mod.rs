@@ -102,4 +102,7 @@ pub enum RepositoryRequest {
         /// The result.
         outcome: OperationOutcome,
     },
+    /// Starts the job in which a dump of the volume with this name is loaded. The job behaves like
+    /// that of an attached command, and the receipt is the job's.
+    StartLoad(String),
 }

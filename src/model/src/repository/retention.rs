@@ -45,10 +45,10 @@ impl Retention {
 }
 
 impl Default for Retention {
-    /// Returns `daily=7,weekly=4,monthly=6`.
+    /// Returns `hourly=48,daily=7,weekly=4,monthly=6`.
     fn default() -> Self {
         Self {
-            counts: [0, 0, 7, 4, 6, 0],
+            counts: [0, 48, 7, 4, 6, 0],
         }
     }
 }
@@ -98,8 +98,8 @@ mod tests {
     fn default_retention_has_documented_rules() {
         let keep = Retention::default();
 
-        assert_eq!("monthly=6, daily=7,weekly=4".parse(), Ok(keep));
-        assert_eq!(keep.for_manual_backups().to_string(), "last=17");
+        assert_eq!("monthly=6, daily=7,hourly=48,weekly=4".parse(), Ok(keep));
+        assert_eq!(keep.for_manual_backups().to_string(), "last=65");
         assert_eq!(Retention::ALL.for_manual_backups(), Retention::ALL);
     }
 

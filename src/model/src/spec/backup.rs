@@ -24,13 +24,19 @@ const DUMP_COMMAND: &str = "peer.backup.dump-command";
 const PRE_COMMAND: &str = "peer.backup.pre-command";
 const POST_COMMAND: &str = "peer.backup.post-command";
 const TIMEOUT: &str = "peer.backup.timeout";
+/// Service label with the command that loads a dump from its standard input.
+pub const RESTORE_COMMAND_LABEL: &str = "peer.backup.restore-command";
+/// Service label with the paths in the container of the volumes whose data is in the dump.
+pub const DUMP_VOLUME_LABEL: &str = "peer.backup.dump-volume";
 
-const LABELS: [&str; 8] = [
+const LABELS: [&str; 10] = [
     REPO,
     SCHEDULE,
     KEEP,
     CONSISTENCY,
     DUMP_COMMAND,
+    DUMP_VOLUME_LABEL,
+    RESTORE_COMMAND_LABEL,
     PRE_COMMAND,
     POST_COMMAND,
     TIMEOUT,
@@ -49,6 +55,10 @@ pub struct BackupPolicy {
     pub keep: Retention,
     /// How the data is read.
     pub method: BackupMethod,
+    /// The paths in [`DUMP_VOLUME_LABEL`]. Empty without that label.
+    pub dump_paths: Vec<String>,
+    /// The script in [`RESTORE_COMMAND_LABEL`].
+    pub restore_command: Option<String>,
 }
 
 /// How a backup reads its data. Each command is a script for the shell of the task's container.
@@ -165,7 +175,26 @@ pub(super) fn parse_backup(spec: &ServiceSpec) -> Result<Option<BackupPolicy>, S
         schedule,
         keep: parse_label(spec, KEEP)?.unwrap_or_default(),
         method: parse_method(spec)?,
+        dump_paths: parse_dump_paths(spec)?,
+        restore_command: parse_command(spec, RESTORE_COMMAND_LABEL)?,
     }))
+}
+
+fn parse_dump_paths(spec: &ServiceSpec) -> Result<Vec<String>, SpecError> {
+    let Some(text) = spec.labels.get(DUMP_VOLUME_LABEL) else {
+        return Ok(Vec::new());
+    };
+
+    let paths = Vec::from_iter(text.split(',').map(|path| path.trim().to_owned()));
+    if !paths.iter().all(|path| path.starts_with('/')) {
+        let reason = format!(
+            "{}: expected a volume's path in the container, such as /var/lib/mysql, or several \
+             with commas",
+            quoted(text)
+        );
+        return Err(SpecError::in_label(DUMP_VOLUME_LABEL, reason));
+    }
+    Ok(paths)
 }
 
 fn parse_repository(spec: &ServiceSpec) -> Result<Option<String>, SpecError> {
@@ -274,6 +303,7 @@ mod tests {
             (json!({CONSISTENCY: "dump"}), "needs a command"),
             (json!({CONSISTENCY: "snapshot"}), "stop, dump or live"),
             (json!({PRE_COMMAND: "sync"}), "runs only with"),
+            (json!({DUMP_VOLUME_LABEL: "data"}), "path in the container"),
         ] {
             let error = parse(labels).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");

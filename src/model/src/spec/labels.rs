@@ -7,9 +7,10 @@ use super::devices::{DEVICES_LABEL, GPUS_LABEL, PRIVILEGED_LABEL, SHM_SIZE_LABEL
 use super::error::MAX_WARNINGS;
 use super::json_cursor::quoted;
 use super::{
-    CANARY_LABEL, DISPOSABLE_LABEL, DOCKER_SOCKET_LABEL, PRE_START_LABEL, PRE_START_TIMEOUT_LABEL,
-    PortLabel, ROUTE_LABEL_PREFIX, SCHEDULE_LABEL, SHARED_LABEL, STATELESS_LABEL,
-    STOP_AFTER_DISCONNECT_LABEL, ServiceSpec, SpecError, backup, port_options, schedule,
+    CANARY_LABEL, DISPOSABLE_LABEL, DOCKER_SOCKET_LABEL, Mount, PRE_START_LABEL,
+    PRE_START_TIMEOUT_LABEL, PortLabel, ROUTE_LABEL_PREFIX, SCHEDULE_LABEL, SHARED_LABEL,
+    STATELESS_LABEL, STOP_AFTER_DISCONNECT_LABEL, ServiceSpec, SpecError, backup, port_options,
+    schedule,
 };
 use crate::node::SSH_LABEL;
 use crate::tls::TLS_LABEL;
@@ -48,6 +49,8 @@ const SERVICE_LABELS: [&str; 18] = [
 ];
 /// Those that peer also reads from a service's container.
 const CONTAINER_LABELS: [&str; 1] = [DOCKER_SOCKET_LABEL];
+/// Those that peer also reads from a volume.
+const VOLUME_LABELS: [&str; 2] = [DISPOSABLE_LABEL, STATELESS_LABEL];
 /// The labels that peer reads from a node.
 const NODE_LABELS: [&str; 2] = [SSH_LABEL, TLS_LABEL];
 
@@ -140,10 +143,13 @@ impl ServiceSpec {
     ///
     /// # Errors
     /// Fails for a key that was probably meant to be one of peer's labels, because it may have been
-    /// meant to restrict something, and not every client prints warnings. A key that the `old` spec
-    /// has too is accepted, so that the service remains updatable.
+    /// meant to restrict something, and not every client prints warnings. Also fails for a misplaced
+    /// label, and for backup labels that would leave out data. A fault that the `old` spec has too is
+    /// accepted, so that the service remains updatable.
     pub fn check_label_keys(&self, old: Option<&Self>) -> Result<Vec<Warning>, SpecError> {
         self.check_container_label_keys(old)?;
+        self.check_label_places(old)?;
+        self.check_backup_scope(old)?;
 
         let mut warnings = Vec::new();
         for (key, value) in &self.labels {
@@ -185,25 +191,103 @@ impl ServiceSpec {
         Ok(())
     }
 
-    /// Describes the container labels that have an effect only as service labels, if there are any.
-    /// A label that the service has too is not misplaced.
-    pub fn misplaced_labels(&self) -> Option<String> {
-        let container_keys = self.task.container.labels.keys();
-        let mut misplaced =
-            container_keys.filter(|key| is_service_label(key) && !self.labels.contains_key(*key));
+    fn check_label_places(&self, old: Option<&Self>) -> Result<(), SpecError> {
+        let known = old.map(Self::misplaced).unwrap_or_default();
+        let mut misplaced = self.misplaced().into_iter();
+        let Some(new) = misplaced.find(|label| !known.contains(label)) else {
+            return Ok(());
+        };
 
-        let first = quoted(misplaced.next()?);
-        Some(match misplaced.count() {
-            0 => format!("{first} has no effect as a container label"),
-            others => format!("{first} and {others} more have no effect as container labels"),
+        let reason = format!(
+            "{} has no effect as a {} label: move it to deploy.labels, or set it with --label",
+            quoted(new.key),
+            new.place.noun()
+        );
+        Err(SpecError::new(new.place.field(), reason))
+    }
+
+    /// Returns the labels that have an effect only as service labels. A label that the service has
+    /// too is not misplaced.
+    fn misplaced(&self) -> Vec<MisplacedLabel<'_>> {
+        let container = &self.task.container;
+        let mut labels = Vec::new();
+
+        for key in container.labels.keys() {
+            if is_service_label(key, &CONTAINER_LABELS) {
+                let place = Place::Container;
+                labels.push(MisplacedLabel { key, place });
+            }
+        }
+
+        for key in container.mounts.iter().flat_map(volume_label_keys) {
+            if is_service_label(key, &VOLUME_LABELS) {
+                let place = Place::Volume;
+                labels.push(MisplacedLabel { key, place });
+            }
+        }
+
+        labels.retain(|label| !self.labels.contains_key(label.key));
+        labels
+    }
+
+    /// Returns true if the service has no backup policy, because all of its labels are misplaced.
+    pub fn has_misplaced_backup_policy(&self) -> bool {
+        let is_of_policy = |label: &MisplacedLabel<'_>| label.key.starts_with(backup::LABEL_PREFIX);
+        self.backup.is_none() && self.misplaced().iter().any(is_of_policy)
+    }
+
+    /// Describes the labels that have an effect only as service labels, if there are any.
+    pub fn misplaced_labels(&self) -> Option<String> {
+        let misplaced = self.misplaced();
+        let (first, others) = misplaced.split_first()?;
+
+        let key = quoted(first.key);
+        Some(match others.len() {
+            0 => format!("{key} has no effect as a {} label", first.place.noun()),
+            count => format!("{key} and {count} more have an effect only as service labels"),
         })
     }
 }
 
-/// Returns true if `key` is, or was meant to be, a label that peer reads only from a service.
-fn is_service_label(key: &str) -> bool {
+/// A service label in another list of labels.
+#[derive(PartialEq, Eq)]
+struct MisplacedLabel<'a> {
+    key: &'a str,
+    place: Place,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Place {
+    Container,
+    Volume,
+}
+
+impl Place {
+    fn noun(self) -> &'static str {
+        match self {
+            Self::Container => "container",
+            Self::Volume => "volume",
+        }
+    }
+
+    fn field(self) -> &'static str {
+        match self {
+            Self::Container => "TaskTemplate.ContainerSpec.Labels",
+            Self::Volume => "TaskTemplate.ContainerSpec.Mounts",
+        }
+    }
+}
+
+fn volume_label_keys(mount: &Mount) -> impl Iterator<Item = &String> {
+    let options = mount.options.get("VolumeOptions");
+    let labels = options.and_then(|options| options.get("Labels")?.as_object());
+    labels.into_iter().flat_map(|labels| labels.keys())
+}
+
+/// Returns true if `key` is, or was meant to be, one of a service's labels other than `exceptions`.
+fn is_service_label(key: &str, exceptions: &[&str]) -> bool {
     Resemblance::nearest(key, &SERVICE_LABELS)
-        .is_some_and(|nearest| nearest.is_close() && !CONTAINER_LABELS.contains(&nearest.label))
+        .is_some_and(|nearest| nearest.is_close() && !exceptions.contains(&nearest.label))
 }
 
 #[cfg(test)]
@@ -296,6 +380,35 @@ mod tests {
         let several = json!({"peer.canary": "10", "peer.gpus": "all"});
         let text = misplaced(several, json!({})).unwrap();
         assert!(text.starts_with("\"peer.canary\" and 1 more"), "{text}");
+    }
+
+    #[test]
+    fn misplaced_label_is_refused_unless_it_was_misplaced_before() {
+        let labels = json!({"peer.backup.repo": "offsite"});
+        let on_container = spec(labels.clone(), json!({}));
+
+        for old in [None, Some(&spec(labels.clone(), labels.clone()))] {
+            let error = on_container.check_label_keys(old).unwrap_err().to_string();
+            assert!(error.contains("move it to deploy.labels"), "{error}");
+        }
+        on_container.check_label_keys(Some(&on_container)).unwrap();
+        assert!(on_container.has_misplaced_backup_policy());
+    }
+
+    #[test]
+    fn service_label_on_volume_is_refused() {
+        let check = |key: &str| {
+            let options = json!({"Labels": {key: "true"}});
+            let mount =
+                json!({"Type": "volume", "Source": "a", "Target": "/a", "VolumeOptions": options});
+            let task = json!({"ContainerSpec": {"Image": "nginx", "Mounts": [mount]}});
+            let spec = parse(&json!({"Name": "web", "TaskTemplate": task}).to_string());
+            spec.unwrap().check_label_keys(None)
+        };
+
+        let error = check("peer.backup.repo").unwrap_err().to_string();
+        assert!(error.contains("no effect as a volume label"), "{error}");
+        check(STATELESS_LABEL).unwrap();
     }
 
     #[test]

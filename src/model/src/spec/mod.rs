@@ -9,6 +9,7 @@
 
 mod at_most_once;
 mod backup;
+mod backup_scope;
 mod canary;
 mod canonical;
 mod container;
@@ -39,7 +40,11 @@ pub mod template;
 pub use at_most_once::{
     STOP_AFTER_DISCONNECT_LABEL, StopAfterDisconnectError, parse_stop_after_disconnect,
 };
-pub use backup::{BackupMethod, BackupPolicy, Consistency, InvalidConsistency, check_setting_name};
+pub use backup::{
+    BackupMethod, BackupPolicy, Consistency, DUMP_VOLUME_LABEL, InvalidConsistency,
+    RESTORE_COMMAND_LABEL, check_setting_name,
+};
+pub use backup_scope::DumpedVolume;
 pub use canary::{
     BLUE_GREEN_STEPS, CANARY_LABEL, CanaryPolicy, CanaryStep, CanaryStepsError, Thresholds,
     parse_canary_steps,
@@ -54,7 +59,7 @@ pub use docker_socket::{DOCKER_SOCKET_LABEL, DockerSocket};
 pub use edit::{with_image, with_replaced_file_refs, with_replicas};
 pub use error::{SpecError, SwarmError};
 pub use labels::node_label_warnings;
-pub use one_off::{ONE_OFF_SLOT, OneOff, is_valid_run_timeout};
+pub use one_off::{DumpLoad, ONE_OFF_SLOT, OneOff, is_valid_run_timeout};
 pub use parse::{parse, parse_with_warnings};
 pub use placement::{PlacementError, is_in_network};
 pub use port_access::{PortAccess, PortAccessError, PortLabel};

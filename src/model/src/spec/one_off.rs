@@ -4,6 +4,10 @@
 //! Such a task belongs to a job of its own, which the service *owns*. This module derives that job's
 //! spec. It keeps the owner's name, so that templates expand as they do in the owner's tasks.
 
+mod dump_load;
+
+pub use dump_load::DumpLoad;
+
 use super::canonical::items_mut;
 use super::devices::{DEVICES_LABEL, GPUS_LABEL, PRIVILEGED_LABEL, SHM_SIZE_LABEL};
 use super::edit::edit;

@@ -22,6 +22,8 @@ use super::version::Feature;
 use crate::ids::NodeId;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::record::{Key, Record, Stamp, Value};
+use crate::service::Revision;
+use crate::spec::{DUMP_VOLUME_LABEL, RESTORE_COMMAND_LABEL};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// An encoded key.
@@ -201,7 +203,7 @@ record_kinds! {
     35 => PushedImage(name), version 1, Feature::BASE;
     36 => CanaryCommand(service), version 1, Feature::BASE;
     40 => VoterSet, version 1, Feature::BASE;
-    41 => Revision(service, revision), version 1, Feature::BASE;
+    41 => Revision(service, revision), version 1, revision_feature;
     42 => RemovedNodes(id), version 1, Feature::BASE;
     43 => CurrentKey, version 1, Feature::BASE;
     44 => ClusterKey(id), version 1, Feature::BASE;
@@ -233,6 +235,16 @@ record_kinds! {
     152 => Attachments(node), version 1, Feature::BASE;
     153 => DiskPressure(node), version 1, Feature::BASE;
     200 => AccessAudit(id), version 1, Feature::BASE;
+}
+
+/// An agent of version 1 cannot parse a spec that has a later label of the backup policy.
+fn revision_feature(revision: &Revision) -> Feature {
+    for name in [RESTORE_COMMAND_LABEL, DUMP_VOLUME_LABEL] {
+        if revision.spec_json.contains(&format!("\"{name}\"")) {
+            return Feature { name, since: 2 };
+        }
+    }
+    Feature::BASE
 }
 
 impl Writer {

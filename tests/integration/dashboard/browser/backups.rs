@@ -7,7 +7,7 @@ use crate::support::http;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dashboard_and_metrics_show_last_backup_and_active_alert() {
-    let cli = CliHarness::start(PEER, 1).await;
+    let cli = CliHarness::start(PEER, 2).await;
     let repository = tempfile::tempdir().unwrap();
     let url = repository.path().display();
     cli.write_file("password", "hunter2");
@@ -17,7 +17,7 @@ async fn dashboard_and_metrics_show_last_backup_and_active_alert() {
         "service create --name db --mount src=data,dst=/data demo/greeter:1",
         "volume backup data",
         "cluster backup --repo nas",
-        "service update -d --label-add peer.backup.repo=typo db",
+        "service create --name web --label peer.backup.repo=nas demo/greeter:1",
     ] {
         cli.run(0, command).await;
     }
@@ -28,7 +28,7 @@ async fn dashboard_and_metrics_show_last_backup_and_active_alert() {
     browser
         .wait_for_text(
             "[data-part=alerts]",
-            r"PeerBackupMisconfigured\s+service db",
+            r"PeerBackupMisconfigured\s+service web",
         )
         .await;
     assert_accessible(&browser, "the active alerts").await;

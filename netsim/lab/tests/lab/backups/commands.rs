@@ -1,6 +1,6 @@
 //! Tests of the dump command, the pre-command and the post-command.
 
-use super::Site;
+use super::{CREDENTIAL_MARKER, Site};
 
 #[test]
 fn failed_empty_or_endless_dump_makes_no_snapshot() {
@@ -28,12 +28,32 @@ fn failed_empty_or_endless_dump_makes_no_snapshot() {
 
     site.set_labels(&["dump-command=seq 2000000", "timeout=1h"]);
     site.run("peer volume backup data; peer volume restore -o - data | cmp - <(seq 2000000)");
-    site.expect_error("volume restore --replace data", "is a dump");
-    site.expect_error("volume restore --to trial data", "exec -i SERVICE COMMAND");
     assert_eq!(
         site.run("peer volume inspect -f '{{.LastBackupError}}' data"),
         ""
     );
+    site.tear_down();
+}
+
+#[test]
+fn failed_command_reveals_neither_environment_nor_secret() {
+    let site = Site::up(1);
+    site.create_service(1, &["data"]);
+    site.run(&format!(
+        "echo file-{CREDENTIAL_MARKER} | peer secret create token -
+         peer service update --secret-add token --env-add PW=env-{CREDENTIAL_MARKER} db"
+    ));
+
+    let leak = "echo denied $PW $(cat /run/secrets/token) >&2; exit 1";
+    for labels in [
+        [&format!("dump-command={leak}"), "consistency=dump"],
+        [&format!("pre-command={leak}"), "consistency=live"],
+    ] {
+        site.set_labels(&labels);
+
+        site.expect_error("volume backup data", "denied *** ***");
+        assert!(site.run("peer status 2>&1").contains("denied *** ***"));
+    }
     site.tear_down();
 }
 

@@ -1,8 +1,10 @@
 //! Tests of backups and restores, with the real restic and `rclone serve restic`.
 
 mod commands;
+mod dumps;
 mod faults;
 mod postgres;
+mod repositories;
 mod restores;
 
 use crate::support::{Cluster, KillOnDrop, output_text};
@@ -38,6 +40,9 @@ impl Site {
             url(),
             password.display()
         ));
+
+        // The tests count the snapshots.
+        site.run("peer cluster backup --repo offsite --schedule off");
         site
     }
 

@@ -18,7 +18,7 @@ const DISTINCT_SUMS: &str = "select count(*) from (
 
 impl Site {
     /// Runs a client program in the task of `service`.
-    fn client(&self, service: &str, command: &[&str]) -> anyhow::Result<String> {
+    pub(super) fn client(&self, service: &str, command: &[&str]) -> anyhow::Result<String> {
         let arguments = [&["service", "exec", service], command, &["-U", "postgres"]].concat();
         let output = self.cluster.lab.peer_ok(1, &arguments)?;
         Ok(output.trim().to_owned())
@@ -92,7 +92,8 @@ fn new_machines_restore_databases_secrets_and_certificates_from_repository() {
              -e POSTGRES_PASSWORD_FILE=/run/secrets/password -e PGDATABASE=postgres \
              --mount src={name},dst=/var/lib/postgresql/data \
              -l peer.backup.repo=offsite -l peer.backup.consistency={name} \
-             -l 'peer.backup.dump-command=pg_dump -U postgres' {}",
+             -l 'peer.backup.dump-command=pg_dump -U postgres' \
+             -l 'peer.backup.restore-command=psql -U postgres' {}",
             example_images::name("postgres")
         ));
         site.wait_for_database(name);
@@ -110,10 +111,7 @@ fn new_machines_restore_databases_secrets_and_certificates_from_repository() {
         .unwrap();
     lab.start_agent(2, Some(&site.run("peer token -q")))
         .unwrap();
-    site.expect_error("volume restore --all", "`peer volume release dump`");
-    site.run("peer volume release dump");
-    site.wait_for_database("dump");
-    site.run("peer volume restore -o - dump | peer service exec -i dump psql -U postgres -v ON_ERROR_STOP=1");
+    site.run("peer volume restore --all");
 
     for (name, committed) in DATABASES.into_iter().zip(committed) {
         site.wait_for_database(name);

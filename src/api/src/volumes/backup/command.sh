@@ -1,6 +1,7 @@
 # shellcheck shell=sh
 # Runs the script $1 in a task's container, and then prints $2 and its exit status in three digits.
 # Standard input then has the line "done". If it ends without that line, the script is stopped.
+# If $3 is "input", standard input belongs to the script instead, which must read all of it.
 
 # Each shell waits for its children. PostgreSQL as PID 1 takes a killed orphan for a crash.
 script="trap 'exit 143' TERM; $1"
@@ -22,6 +23,19 @@ run() {
     esac
     sh -e -c "$script"
 }
+
+if [ "$3" = "input" ]; then
+    run >/dev/null
+    status=$?
+    if [ "$status" = 0 ] && { IFS= read -r rest || [ -n "$rest" ]; }; then
+        echo "it did not read the whole dump from its standard input" >&2
+        status=1
+    fi
+
+    printf '%s%03d' "$2" "$status"
+    cat >/dev/null
+    exit
+fi
 
 {
     trap : TERM

@@ -2,9 +2,15 @@
 //!
 //! `operation` runs one of them, and `command` runs a command in a task. Manual and scheduled
 //! backups take the same path. No timer runs while the cluster has no repository.
+//!
+//! `load` turns a dump into files for a restore, and `location` checks a new repository.
 
 mod command;
+mod container;
+pub mod load;
+pub mod location;
 mod operation;
+mod stderr;
 
 use crate::Api;
 use crate::agent_handle::AgentHandle;

@@ -3,10 +3,12 @@
 //! # Invariants
 //!
 //! - No task is stopped, and no command runs, before restic has locked the repository.
-//! - No snapshot is confirmed before the data of all targets is complete.
+//! - No archive is confirmed before the data of all targets is complete. A dump is confirmed at
+//!   once, so that it survives a failed copy of the task's other volumes.
 //! - A failure, a timeout or a cancellation skips neither the end of the holds nor the post-command.
 
-use super::command::{CommandError, TaskCommand, TaskContainer};
+use super::command::{CommandError, TaskCommand};
+use super::container::TaskContainer;
 use super::try_unlock;
 use crate::volumes::hold::Holds;
 use crate::volumes::protocol::{ArchiveItem, ArchiveReceiver, Request, unexpected_message};
@@ -15,10 +17,10 @@ use crate::volumes::{Endpoint, VolumeError};
 use crate::{Api, SnapshotScope};
 use futures_util::future::select_all;
 use peer_core::io::{RequestError, VolumeChange};
-use peer_core::view::AssignedOperation;
+use peer_core::view::{AssignedOperation, Snapshots};
 use peer_model::limits::{MAX_BACKUP_BYTES, POST_COMMAND_TIMEOUT};
 use peer_model::record::Hlc;
-use peer_model::repository::{BackupJob, Job, OperationOutcome, Target};
+use peer_model::repository::{BackupJob, Job, OperationOutcome, Stored, Target};
 use peer_model::spec::Consistency;
 use peer_model::units::format_duration;
 use peer_model::volume::HoldPurpose;
@@ -72,6 +74,19 @@ impl OperationError {
 struct Source<'a> {
     name: &'a str,
     node: Endpoint,
+}
+
+/// The snapshots of a backup that are made in one way, in the order of their targets.
+#[derive(Default)]
+struct Batch {
+    labels: Vec<SnapshotLabels>,
+    uploads: Vec<Upload>,
+}
+
+/// A snapshot that restic has confirmed.
+struct Confirmed {
+    labels: SnapshotLabels,
+    stored: Stored,
 }
 
 /// The state of one operation.
@@ -157,54 +172,103 @@ impl<'a> OperationRun<'a> {
 
     async fn back_up(&mut self, job: &BackupJob) -> Result<(), OperationError> {
         let restic = self.restic().await?;
-        let sources = self.limit(self.find_sources(job)).await?;
-        let labels = self.labels(job).await?;
+        let mut sources = self.limit(self.find_sources(job)).await?;
 
-        let mut uploads = Vec::new();
-        for labels in &labels {
-            uploads.push(self.limit(restic.upload(labels)).await?);
+        let mut dumps = Batch::default();
+        let mut archives = Batch::default();
+        for labels in self.labels(job).await? {
+            let batch = match labels.consistency {
+                Consistency::Dump => &mut dumps,
+                Consistency::Stop | Consistency::Live => &mut archives,
+            };
+            batch
+                .uploads
+                .push(self.limit(restic.upload(&labels)).await?);
+            batch.labels.push(labels);
+        }
+        sources.retain(|source| {
+            let content = Content::Volume(source.name.to_owned());
+            archives.labels.iter().any(|other| other.content == content)
+        });
+
+        // The dump comes first, so that every file that it refers to is in the later copies.
+        if matches!(job.targets[..], [Target::Cluster(_)]) {
+            self.limit(self.write_cluster(&mut dumps.uploads)).await?;
+        } else if !dumps.uploads.is_empty() {
+            self.limit(self.write_dump(job, &mut dumps.uploads)).await?;
+        }
+        let mut confirmed = self.confirm(dumps).await?;
+
+        self.write_archives(job, &sources, &mut archives.uploads)
+            .await?;
+        confirmed.extend(self.confirm(archives).await?);
+
+        // A target with both snapshots is recorded with its dump.
+        for target in &job.targets {
+            let mut snapshots = confirmed.iter();
+            let first = snapshots.find(|snapshot| snapshot.labels.content == content_of(target));
+            let stored = first.map(|snapshot| snapshot.stored.clone());
+            self.outcome.snapshots.extend(stored);
         }
 
-        let is_cluster = matches!(job.targets[..], [Target::Cluster(_)]);
-        match job.method.consistency {
-            _ if is_cluster => self.limit(self.write_cluster(&mut uploads)).await?,
-            Consistency::Dump => self.limit(self.write_dump(job, &mut uploads)).await?,
-            Consistency::Stop => {
-                let mut holds = Holds::new(self.api.clone());
-                let written = self.write_stopped(&sources, &mut uploads, &mut holds).await;
-                holds.resume().await;
-                written?;
-            }
-            Consistency::Live => {
-                let written = self
-                    .limit(self.write_live(job, &sources, &mut uploads))
-                    .await;
-                match self.run_post_command(job).await {
-                    Ok(()) => {}
-                    Err(error) if error.lacks_task() => self.outcome.needs_post_command = true,
-                    Err(error) => self.outcome.cleanup_error = Some(error.to_string()),
-                }
-                written?;
-            }
+        self.clean_up(job, &restic, &confirmed).await;
+        Ok(())
+    }
+
+    async fn confirm(&self, batch: Batch) -> Result<Vec<Confirmed>, OperationError> {
+        let mut confirmed = Vec::new();
+        for (labels, upload) in batch.labels.into_iter().zip(batch.uploads) {
+            let stored = self.limit(upload.finish()).await?;
+            confirmed.push(Confirmed { labels, stored });
+        }
+        Ok(confirmed)
+    }
+
+    /// Copies the files of `sources`. Beside a dump, they are copied while the task runs.
+    async fn write_archives(
+        &mut self,
+        job: &BackupJob,
+        sources: &[Source<'_>],
+        uploads: &mut [Upload],
+    ) -> Result<(), OperationError> {
+        if job.method.consistency == Consistency::Stop {
+            let mut holds = Holds::new(self.api.clone());
+            let written = self.write_stopped(sources, uploads, &mut holds).await;
+            holds.resume().await;
+            return written;
         }
 
-        let mut snapshots = Vec::new();
-        for upload in uploads {
-            snapshots.push(self.limit(upload.finish()).await?);
+        let written = self.limit(self.write_live(job, sources, uploads)).await;
+        match self.run_post_command(job).await {
+            Ok(()) => {}
+            Err(error) if error.lacks_task() => self.outcome.needs_post_command = true,
+            Err(error) => self.outcome.cleanup_error = Some(error.to_string()),
         }
-        self.outcome.snapshots = snapshots;
+        written
+    }
 
-        if let Err(error) = self
-            .limit(self.apply_retention(job, &restic, &labels))
+    /// Applies the retention. A failure does not affect the new snapshots.
+    async fn clean_up(&mut self, job: &BackupJob, restic: &Restic, confirmed: &[Confirmed]) {
+        match self
+            .limit(self.apply_retention(job, restic, confirmed))
             .await
         {
-            let message = format!(
-                "old snapshots were not removed (append-only storage needs keep=all): {error}"
-            );
-            self.outcome.cleanup_error.get_or_insert(message);
-            try_unlock(&restic).await;
+            Ok(()) => {}
+            // Another client is using the repository. An alert would only cause another backup, and
+            // with it another stop of the task. The weekly check reports a lock that stays.
+            Err(OperationError::Restic(peer_restic::Error::Locked(_))) => {
+                tracing::info!(
+                    "the repository is locked, so the next backup removes old snapshots"
+                );
+            }
+            Err(error) => {
+                let message = format!(
+                    "old snapshots were not removed (append-only storage needs keep=all): {error}"
+                );
+                self.outcome.cleanup_error.get_or_insert(message);
+                try_unlock(restic).await;
+            }
         }
-        Ok(())
     }
 
     /// Checks that the volumes among the targets have their data, without stopping anything.
@@ -229,28 +293,34 @@ impl<'a> OperationRun<'a> {
         Ok(sources)
     }
 
-    /// Returns the labels of each target's snapshot.
+    /// Returns the labels of each snapshot, in the order of the targets.
     async fn labels(&self, job: &BackupJob) -> Result<Vec<SnapshotLabels>, RequestError> {
         let snapshot = self.api.backend.snapshot(SnapshotScope::CLUSTER).await?;
         let AssignedOperation {
             operation,
             started,
             series,
+            snapshots,
             ..
         } = self.assigned;
 
-        let labels = job.targets.iter().map(|target| SnapshotLabels {
-            content: match target {
-                Target::Volume(name) => Content::Volume(name.clone()),
-                Target::Cluster(_) => Content::Cluster,
-            },
-            consistency: job.method.consistency,
-            cluster: snapshot.cluster.id.to_string(),
-            series: *series.get(target).unwrap_or(started),
-            is_scheduled: operation.is_scheduled,
-            started: *started,
-        });
-        Ok(labels.collect())
+        let mut labels = Vec::new();
+        for (target, snapshots) in job.targets.iter().zip(snapshots) {
+            let modes = match *snapshots {
+                Snapshots::One(mode) => vec![mode],
+                Snapshots::DumpAndCopy => vec![Consistency::Dump, Consistency::Live],
+            };
+
+            labels.extend(modes.into_iter().map(|consistency| SnapshotLabels {
+                content: content_of(target),
+                consistency,
+                cluster: snapshot.cluster.id.to_string(),
+                series: *series.get(target).unwrap_or(started),
+                is_scheduled: operation.is_scheduled,
+                started: *started,
+            }));
+        }
+        Ok(labels)
     }
 
     async fn write_cluster(&self, uploads: &mut [Upload]) -> Result<(), OperationError> {
@@ -265,7 +335,7 @@ impl<'a> OperationRun<'a> {
         Ok(())
     }
 
-    /// Stores one dump for each volume of the task.
+    /// Runs the dump command once, and stores its output for each volume that it stands for.
     async fn write_dump(
         &self,
         job: &BackupJob,
@@ -273,7 +343,7 @@ impl<'a> OperationRun<'a> {
     ) -> Result<(), OperationError> {
         let failed = |error| OperationError::Command("dump command", error);
         let script = job.method.dump_command.as_deref().unwrap_or_default();
-        let container = TaskContainer::of(job, self.api).await.map_err(failed)?;
+        let container = TaskContainer::of_job(job, self.api).await.map_err(failed)?;
         let mut command = TaskCommand::start(&container, script)
             .await
             .map_err(failed)?;
@@ -407,7 +477,7 @@ impl<'a> OperationRun<'a> {
         &self,
         job: &BackupJob,
         restic: &Restic,
-        labels: &[SnapshotLabels],
+        confirmed: &[Confirmed],
     ) -> Result<(), peer_restic::Error> {
         let keep = if self.assigned.operation.is_scheduled {
             job.keep
@@ -415,9 +485,16 @@ impl<'a> OperationRun<'a> {
             job.keep.for_manual_backups()
         };
 
-        for (labels, newest) in labels.iter().zip(&self.outcome.snapshots) {
-            restic.forget(labels, keep, &newest.id).await?;
+        for Confirmed { labels, stored } in confirmed {
+            restic.forget(labels, keep, &stored.id).await?;
         }
         Ok(())
+    }
+}
+
+fn content_of(target: &Target) -> Content {
+    match target {
+        Target::Volume(name) => Content::Volume(name.clone()),
+        Target::Cluster(_) => Content::Cluster,
     }
 }

@@ -801,7 +801,7 @@ impl PlannedCopy {
 }
 
 /// Runs `task` in the background, with the current request's actor and span, until the API stops.
-fn spawn(api: &Api, task: impl Future<Output = ()> + Send + 'static) {
+pub(super) fn spawn(api: &Api, task: impl Future<Output = ()> + Send + 'static) {
     let task = ACTOR.scope(current_actor(), task);
     tokio::spawn(
         api.stop

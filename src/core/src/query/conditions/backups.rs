@@ -6,7 +6,9 @@ use crate::repositories::planner::due_at;
 use crate::repositories::policies::{self, ScheduledBackup};
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::repository::{BackupStatus, RepositoryWork, Target};
-use peer_model::spec::ServiceSpec;
+use peer_model::service::Service;
+use peer_model::spec::{Consistency, DUMP_VOLUME_LABEL, ServiceSpec};
+use peer_model::task::TaskPhase;
 use peer_store::Store;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,12 +18,17 @@ const START_GRACE: Duration = Duration::from_secs(10 * 60);
 /// How long the problems of a manual backup are reported. No later backup may ever clear them.
 const MANUAL_REPORT_TIME: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Adds the conditions of all policies, backups and repositories.
+/// Adds the conditions of all policies, backups and repositories. Those of the nodes and the volumes
+/// must already be in the list.
 pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     let store = &query.cluster.store;
 
-    for (_, spec) in policies::services(query.cluster) {
-        conditions.extend(ineffective_backup_labels(spec, store));
+    for condition in conditions.iter_mut() {
+        complete_restore_advice(query, condition);
+    }
+
+    for (service, spec) in policies::services(query.cluster) {
+        conditions.extend(misconfiguration(query, service, spec));
     }
     competing_policies(query, conditions);
 
@@ -41,32 +48,108 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     }
 }
 
-/// Reports a policy that names no existing repository, or that covers no volume.
+/// Adds the first step to the advice for a lost volume, if its dump cannot be loaded yet.
+fn complete_restore_advice(query: &Query<'_>, condition: &mut Condition) {
+    let is_loss = matches!(
+        condition.kind,
+        ConditionKind::VolumeUnavailable | ConditionKind::VolumeMissing
+    );
+    if !is_loss || !condition.fix.contains("peer volume restore") {
+        return;
+    }
+
+    let volume = &condition.subject.name;
+    let Some(scope) = policies::dump_scope(volume, query.cluster) else {
+        return;
+    };
+    if scope.policy.method.consistency != Consistency::Dump || scope.excludes(volume) {
+        return;
+    }
+
+    if let Some(command) = scope.missing_labels_command() {
+        condition.fix = format!(
+            "its backup is a dump, so first set how to load it with `{command}`; then {}",
+            condition.fix
+        );
+    }
+}
+
+/// Reports a policy that names no existing repository.
 pub fn ineffective_backup_labels(spec: &ServiceSpec, store: &Store) -> Option<Condition> {
-    let policy = spec.backup.as_ref()?;
+    let name = spec.backup.as_ref()?.repository.as_ref()?;
+    if store.repository(name).is_some() {
+        return None;
+    }
+
+    Some(Condition::error(
+        ConditionKind::BackupMisconfigured,
+        Subject::service(&spec.name),
+        format!("nothing is backed up, because the repository {name} does not exist"),
+        format!("add it with `peer volume repo add {name}`, or correct the label peer.backup.repo"),
+    ))
+}
+
+/// Reports a policy that is misplaced, names no existing repository or covers no volume, or whose
+/// dump stands for no known volume.
+fn misconfiguration(query: &Query<'_>, service: &Service, spec: &ServiceSpec) -> Option<Condition> {
+    let store = &query.cluster.store;
     let kind = ConditionKind::BackupMisconfigured;
     let subject = Subject::service(&spec.name);
 
-    if spec.claim_count() == 0 {
+    if spec.has_misplaced_backup_policy() {
+        return Some(Condition::error(
+            kind,
+            subject,
+            "nothing is backed up, because the peer.backup labels are not those of the service",
+            "move them to `deploy.labels` in the Compose file",
+        ));
+    }
+
+    let policy = spec.backup.as_ref()?;
+    if let Some(condition) = ineffective_backup_labels(spec, store) {
+        return Some(condition);
+    }
+
+    // The volumes of the image are known only once a task runs.
+    let groups = policies::groups_of(service, spec, query.cluster);
+    let has_running_task = store
+        .tasks_of(service.id)
+        .filter_map(|task| store.status_of(task))
+        .any(|status| status.phase == TaskPhase::Running);
+    if groups.is_empty()
+        && spec.claim_count() == 0
+        && (has_running_task || !spec.can_bind_volumes())
+    {
         return Some(Condition::error(
             kind,
             subject,
             "nothing is backed up, because backups cover only bound volumes, and the service has \
              none",
-            "use a named volume with one replica, or with `{{.Task.Slot}}` in its name, or remove \
-             the peer.backup labels",
+            "use a volume with one replica, or with `{{.Task.Slot}}` in its name, or remove the \
+             peer.backup labels",
         ));
     }
 
-    let name = policy.repository.as_ref()?;
-    if store.repository(name).is_some() {
+    if policy.method.consistency != Consistency::Dump {
         return None;
     }
-    Some(Condition::error(
+    let volume = groups.first()?.volumes.first()?;
+    if policies::dump_scope(volume, query.cluster)?
+        .dumped
+        .is_some()
+    {
+        return None;
+    }
+    Some(Condition::warning(
         kind,
         subject,
-        format!("nothing is backed up, because the repository {name} does not exist"),
-        format!("add it with `peer volume repo add {name}`, or correct the label peer.backup.repo"),
+        "the labels do not show which volume's data is in the dump, so each backup also copies all \
+         volumes",
+        format!(
+            "name that volume's path in the container: `peer service update --label-add \
+             {DUMP_VOLUME_LABEL}=PATH {}`",
+            spec.name
+        ),
     ))
 }
 
