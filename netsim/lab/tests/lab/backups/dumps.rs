@@ -11,7 +11,7 @@ impl Site {
         self.run(&format!(
             "peer service create -d --name db --constraint node.hostname==node{node} \
              --stop-signal KILL --mount src=data,dst=/data --mount src=media,dst=/media {} \
-             nc -lk -p 7000 -e true",
+             httpd -f -p 7000",
             busybox_image()
         ));
         self.wait_for_task(node);
