@@ -1,5 +1,6 @@
 //! `peer volume backup`, `peer volume snapshots` and `peer volume restore`.
 
+use crate::volume::parse_volume;
 use crate::client::{Client, with_optional_query};
 use crate::console::Console;
 use crate::error::{CliError, combine_errors};
@@ -35,8 +36,8 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = BACKUP_EXAMPLES)]
 pub struct Backup {
-    /// Name of the volume
-    #[arg(value_name = "VOLUME", value_parser = NonEmptyStringValueParser::new())]
+    /// Name of the volume, or path of the host directory
+    #[arg(value_name = "VOLUME", value_parser = parse_volume)]
     volume: String,
     #[command(flatten)]
     repo: RepoFlag,
@@ -56,7 +57,7 @@ Examples:
 #[command(after_help = SNAPSHOTS_EXAMPLES)]
 pub struct Snapshots {
     /// Name of the volume (default: all)
-    #[arg(value_name = "VOLUME", value_parser = NonEmptyStringValueParser::new())]
+    #[arg(value_name = "VOLUME", value_parser = parse_volume)]
     volume: Option<String>,
     #[command(flatten)]
     repo: RepoFlag,
@@ -69,14 +70,14 @@ Examples:
   peer volume restore data                                its node is lost
   peer volume restore --all                               every lost volume
   peer volume restore --replace --snapshot 4f1c09ab data  return to an earlier state
-  peer volume restore --to data-copy data                 try a backup beside the volume
-  peer volume restore --snapshot 4f1c09ab -o - data | peer service exec -i db psql -U postgres";
+  peer volume restore --to data-copy data                 try a backup beside the volume";
 
 /// Bring a volume back from a backup
 ///
 /// If the volume's node is lost, the volume and the other volumes of its task are restored on
 /// another node, and the task starts there. Existing data is replaced only after the whole backup
-/// has arrived.
+/// has arrived. A dump is first loaded into a new instance of its service, with the command in the
+/// label peer.backup.restore-command.
 #[derive(Debug, Args)]
 #[command(after_help = RESTORE_EXAMPLES)]
 pub struct Restore {
@@ -88,7 +89,7 @@ pub struct Restore {
     all: bool,
     #[command(flatten)]
     repo: RepoFlag,
-    /// ID of a snapshot of the first volume (default: the newest)
+    /// ID of a snapshot of the first volume (default: this cluster's newest)
     #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
     snapshot: Option<String>,
     /// Hostname or ID of the destination (default: the volume's node, or else a suitable one)
@@ -98,7 +99,7 @@ pub struct Restore {
     #[arg(long)]
     replace: bool,
     /// Restore into a volume with another name
-    #[arg(long, value_name = "NEW_VOLUME", value_parser = NonEmptyStringValueParser::new())]
+    #[arg(long, value_name = "NEW_VOLUME", value_parser = parse_volume)]
     to: Option<String>,
     /// Write the tar archive or the dump to a file, or to standard output, and change no volume
     #[arg(short, long, value_name = "FILE|-", conflicts_with_all = ["node", "replace", "to"])]
@@ -149,7 +150,7 @@ fn describe(snapshot: &BackupSnapshot) -> String {
     )
 }
 
-const HEADER: [&str; 7] = [
+const HEADER: [&str; 8] = [
     "ID",
     "VOLUME",
     "TIME",
@@ -157,8 +158,9 @@ const HEADER: [&str; 7] = [
     "CONSISTENCY",
     "TRIGGER",
     "SERIES",
+    "CLUSTER",
 ];
-const FIELDS: [&str; 7] = [
+const FIELDS: [&str; 8] = [
     "ID",
     "Volume",
     "Time",
@@ -166,6 +168,7 @@ const FIELDS: [&str; 7] = [
     "Consistency",
     "Trigger",
     "Series",
+    "Cluster",
 ];
 
 /// Runs `peer volume snapshots`.
@@ -196,6 +199,11 @@ pub async fn snapshots(
         } else {
             snapshot.volume
         };
+        let cluster = if snapshot.other_cluster.is_empty() {
+            "(this)".to_owned()
+        } else {
+            snapshot.other_cluster
+        };
 
         let cells = vec![
             id.clone(),
@@ -205,6 +213,7 @@ pub async fn snapshots(
             snapshot.consistency,
             snapshot.trigger,
             format_time(&snapshot.series),
+            cluster,
         ];
         rows.push(Row::new(id, &FIELDS, cells));
     }
@@ -343,6 +352,7 @@ async fn report_unknown_volumes(
 
         let unknown: BTreeSet<String> = snapshots
             .into_iter()
+            .filter(|snapshot| snapshot.other_cluster.is_empty())
             .map(|snapshot| snapshot.volume)
             .filter(|volume| !volume.is_empty() && !known.contains(volume))
             .collect();

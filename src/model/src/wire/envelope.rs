@@ -23,6 +23,8 @@ use crate::ids::NodeId;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::record::{Key, Record, Stamp, Value};
 use crate::volume::DERIVED_VOLUMES_SINCE;
+use crate::service::Revision;
+use crate::spec::{DUMP_VOLUME_LABEL, RESTORE_COMMAND_LABEL};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// An encoded key.
@@ -213,7 +215,7 @@ record_kinds! {
     35 => PushedImage(name), version 1, Feature::BASE;
     36 => CanaryCommand(service), version 1, Feature::BASE;
     40 => VoterSet, version 1, Feature::BASE;
-    41 => Revision(service, revision), version 1, Feature::BASE;
+    41 => Revision(service, revision), version 1, revision_feature;
     42 => RemovedNodes(id), version 1, Feature::BASE;
     43 => CurrentKey, version 1, Feature::BASE;
     44 => ClusterKey(id), version 1, Feature::BASE;
@@ -291,6 +293,16 @@ impl RawValue {
         self.version = later.version;
         self.bytes.extend(&later.bytes);
     }
+}
+
+/// An agent of version 1 cannot parse a spec that has a later label of the backup policy.
+fn revision_feature(revision: &Revision) -> Feature {
+    for name in [RESTORE_COMMAND_LABEL, DUMP_VOLUME_LABEL] {
+        if revision.spec_json.contains(&format!("\"{name}\"")) {
+            return Feature { name, since: 2 };
+        }
+    }
+    Feature::BASE
 }
 
 impl Writer {
