@@ -4,6 +4,8 @@
 //!
 //! A *revision* of a service is *pinned* to a push if its image reference has that push's digest.
 
+pub mod content;
+
 use crate::ids::NodeId;
 use crate::image::ImageRef;
 use crate::time::WallTime;

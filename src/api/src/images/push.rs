@@ -24,6 +24,7 @@ use peer_engine::images::{BaseImage, ImageArchive, ImageDetails, ImageError, dec
 use peer_model::engine::OpError;
 use peer_model::node::Availability;
 use peer_model::pushed_image::ImageVersion;
+use peer_model::pushed_image::content::is_content_image;
 use peer_model::trust::Role;
 use peer_transport::stream::Client;
 use std::collections::BTreeMap;
@@ -281,7 +282,13 @@ impl Copying<'_> {
             .agent
             .query(|core| available_peers(core.query(), destination_rank))
             .await?;
+
+        // Content can include keys, so a worker gets it only for a task of its own.
+        if is_content_image(self.reference) {
+            peers.retain(|peer| peer.is_full);
+        }
         peers.truncate(MAX_COPIES);
+
         let layers = self.engine.image_layers(self.engine_id).await;
         let layers = layers.map_err(ImageError::from)?;
 

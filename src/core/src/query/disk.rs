@@ -8,9 +8,15 @@ use super::Query;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::requests::images::images_of;
 use peer_model::disk::DiskSpace;
+use peer_model::pushed_image::PushedImage;
+use peer_model::pushed_image::content::is_content_image;
 use peer_model::record::RevisionId;
 use peer_model::service::Service;
 use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How long pushed content is kept for the deploy that has not yet written its services.
+const CONTENT_GRACE: Duration = Duration::from_secs(6 * 60 * 60);
 
 impl Query<'_> {
     /// Returns the latest measurement of this node's engine's file system, if it succeeded.
@@ -47,6 +53,7 @@ impl Query<'_> {
         let ClusterState { store, specs, .. } = self.cluster;
         let mut images: BTreeSet<String> = store
             .pushed_images()
+            .filter(|image| self.keeps_latest_push(image))
             .map(|image| image.current_reference())
             .collect();
 
@@ -66,6 +73,12 @@ impl Query<'_> {
         }
 
         images
+    }
+
+    /// Returns whether the latest push of a name stays even if no service uses it. Content needs
+    /// that only during its deploy, because every deploy pushes it again.
+    fn keeps_latest_push(&self, image: &PushedImage) -> bool {
+        !is_content_image(&image.name) || self.now.wall.since(image.current.pushed) < CONTENT_GRACE
     }
 
     /// Returns whether a revision runs, should run, or is the target of a plain rollback.

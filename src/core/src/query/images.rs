@@ -147,10 +147,12 @@ impl Query<'_> {
 
         for service in store.listed_services() {
             let revision = store.effective_revision(service);
-            if specs
-                .get(revision)
-                .is_some_and(|spec| self.needs_image_later(spec))
-            {
+            let Some(spec) = specs.get(revision) else {
+                continue;
+            };
+
+            let mut images = spec.task.container.images();
+            if images.any(|image| self.needs_image_later(spec, image)) {
                 by_revision.entry((service.id, revision)).or_default();
             }
         }
@@ -161,31 +163,39 @@ impl Query<'_> {
                 continue;
             };
 
-            let image = spec.task.container.image.as_str();
-            let users = by_image.entry(image).or_insert_with(|| ImageUsers {
-                spec: spec.as_ref(),
-                authorized: None,
-                nodes: BTreeSet::new(),
-            });
-            users.nodes.extend(nodes);
-
             let record = store.revision(service, revision);
-            if record.is_some_and(|record| record.registry_auth.is_some()) {
-                users.authorized = Some((service, revision));
+            let has_auth = record.is_some_and(|record| record.registry_auth.is_some());
+
+            for image in spec.task.container.images() {
+                if nodes.is_empty() && !self.needs_image_later(spec, image) {
+                    continue;
+                }
+
+                let users = by_image.entry(image).or_insert_with(|| ImageUsers {
+                    spec: spec.as_ref(),
+                    authorized: None,
+                    nodes: BTreeSet::new(),
+                });
+                users.nodes.extend(&nodes);
+
+                // The credentials are for the registry of the container's own image.
+                if has_auth && image == spec.task.container.image {
+                    users.authorized = Some((service, revision));
+                }
             }
         }
         by_image
     }
 
     /// Returns whether a service's image needs copies while no task runs it.
-    fn needs_image_later(&self, spec: &ServiceSpec) -> bool {
+    fn needs_image_later(&self, spec: &ServiceSpec, image: &str) -> bool {
         // No operator is present when a scheduled run finds that its image is gone.
         if spec.schedule.is_some() {
             return true;
         }
 
         // No registry has a pushed image.
-        let image = ImageRef::parse(&spec.task.container.image);
+        let image = ImageRef::parse(image);
         spec.mode == Mode::Replicated(0) && self.find_pushed_version(image).is_some()
     }
 
@@ -269,13 +279,18 @@ impl Query<'_> {
         status.phase > TaskPhase::Preparing && status.phase != TaskPhase::Rejected
     }
 
-    /// Returns true if the task's image has the name and the digest of `image`.
+    /// Returns true if one of the task's images has the name and the digest of `image`.
     fn task_uses_image(&self, task: &Task, image: &str) -> bool {
         let Some(spec) = self.cluster.specs.get(task.revision) else {
             return false;
         };
-        let used = ImageRef::parse(&spec.task.container.image);
-        let pinned = ImageRef::parse(image);
+
+        let mut images = spec.task.container.images();
+        images.any(|used| self.is_same_image(ImageRef::parse(used), ImageRef::parse(image)))
+    }
+
+    /// Returns true if the reference `used` in a spec has the name and the digest of `pinned`.
+    fn is_same_image(&self, used: ImageRef<'_>, pinned: ImageRef<'_>) -> bool {
         if used.digest.is_none() {
             let alias = used.tag_alias();
             if ImageRef::parse(&alias).without_tag() == pinned.without_tag() {

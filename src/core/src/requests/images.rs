@@ -11,11 +11,11 @@ use peer_model::service::Service;
 use peer_model::spec::ServiceSpec;
 use std::collections::BTreeSet;
 
-/// Returns the images that a spec names: that of its tasks, and those of its pre-start steps.
+/// Returns the images that a spec names: those of its tasks, and those of its pre-start steps.
 pub fn images_of(spec: &ServiceSpec) -> Vec<&str> {
     let steps = spec.pre_start.iter().flat_map(|hook| &hook.steps);
 
-    let mut images = vec![spec.task.container.image.as_str()];
+    let mut images = Vec::from_iter(spec.task.container.images());
     images.extend(steps.filter_map(|step| step.image.as_deref()));
     images
 }

@@ -119,6 +119,50 @@ fn node_needs_only_the_images_of_its_tasks() {
     }
 }
 
+#[test]
+fn content_is_kept_and_served_only_while_a_service_mounts_it() {
+    let mut node = SingleNode::new_leader();
+    node.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
+    for name in ["peer-content/mounted:1", "peer-content/dropped:1"] {
+        let version = ImageVersion {
+            id: id('a'),
+            size: 1,
+            os: "linux".to_owned(),
+            arch: "amd64".to_owned(),
+            pushed: node.now().wall,
+            nodes: [ME].into(),
+        };
+        let name = name.to_owned();
+        node.request(Request::PushImage { name, version }).unwrap();
+    }
+
+    let mounted = format!("peer-content/mounted:1@{}", id('a'));
+    let driver = serde_json::json!({"Name": "peer-content", "Options": {"image": mounted}});
+    let spec = serde_json::json!({
+        "Name": "web",
+        "TaskTemplate": {"ContainerSpec": {"Image": "nginx", "Mounts": [{
+            "Type": "volume", "Source": "site", "Target": "/site", "ReadOnly": true,
+            "VolumeOptions": {"DriverConfig": driver},
+        }]}},
+    });
+    let create = Request::CreateService {
+        spec_json: spec.to_string(),
+        auth: None,
+        existing_volumes: Vec::new(),
+    };
+    node.request(create).unwrap();
+    for _ in 0..20 {
+        node.advance(Duration::from_millis(100));
+    }
+
+    let mut query = node.core.query();
+    assert!(query.node_needs_image(ME, &mounted));
+    assert_eq!(query.images_in_use().len(), 3);
+
+    query.now.wall.0 += 24 * 3_600_000;
+    assert_eq!(query.images_in_use(), ["nginx".to_owned(), mounted].into());
+}
+
 /// Returns a spec of `web` with one constraint.
 fn constrained(constraint: &str) -> String {
     let placement =

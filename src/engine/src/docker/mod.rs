@@ -13,6 +13,7 @@ mod bridge_spec;
 mod check_output;
 mod cleanup;
 mod container_rules;
+mod content;
 mod create;
 pub mod dns;
 mod drift;
@@ -103,6 +104,7 @@ struct Inner {
     /// Locked while a helper container is created. Concurrent imports of its image can fail.
     helper_creation: tokio::sync::Mutex<()>,
     files: files::MountedFiles,
+    content: content::ContentVolumes,
     networks: networks::NetworkState,
     requests: attachments::Requests,
     /// Receives the problems that container lists show.
@@ -137,6 +139,7 @@ impl DockerEngine {
             shortage: Mutex::default(),
             helper_creation: tokio::sync::Mutex::default(),
             files: files::MountedFiles::default(),
+            content: content::ContentVolumes::default(),
             networks: networks::NetworkState::default(),
             requests: attachments::Requests::default(),
             claims: attachments::Requests::default(),
@@ -225,6 +228,8 @@ impl DockerEngine {
 
     async fn create(&self, owner: ContainerOwner, plan: &ContainerPlan) -> Result<(), OpError> {
         let created = self.create_with_networks(owner, plan).await;
+        self.release_content(owner, plan).await;
+
         if created.is_err() {
             // When these requests end, the bridges are removed unless a retry has used them.
             for network in &plan.networks {
@@ -244,9 +249,10 @@ impl DockerEngine {
     ) -> Result<(), OpError> {
         self.prepare_volumes(owner, plan).await?;
 
-        // From here on, the plan names its networks as the engine does.
-        let network_guard = self.reserve_networks(owner, &plan.networks).await?;
+        // From here on, the plan names its content and its networks as the engine does.
         let mut plan = plan.clone();
+        self.prepare_content(owner, &mut plan).await?;
+        let network_guard = self.reserve_networks(owner, &plan.networks).await?;
         for network in &mut plan.networks {
             network.name = network_guard.engine_name(&network.name).to_owned();
         }
@@ -512,6 +518,7 @@ impl DockerEngine {
         self.inner.drift.forget(name);
         self.inner.api_sockets.close(name);
         self.inner.files.remove(owner, name);
+        self.remove_content(owner, name).await;
         self.remove_unused_networks(owner, networks).await;
         Ok(())
     }
@@ -632,6 +639,7 @@ impl Engine for DockerEngine {
         let containers = self.observe(owner).await?;
 
         self.inner.files.remove_orphans(owner, &containers);
+        self.remove_orphaned_content(owner, &containers).await;
         self.restore_api_sockets(owner, &containers);
         Ok(containers)
     }

@@ -8,12 +8,14 @@
 //! [local tag](peer_model::image::ImageRef::local_tag), which only this agent writes.
 
 pub(crate) mod archive;
+pub(crate) mod content;
 mod gzip;
 pub(crate) mod oci;
 mod pack;
 mod tar_stream;
 
 pub use archive::image_id;
+pub use content::{ContentFiles, ContentImage, PackError, has_files};
 pub use gzip::decompress;
 pub use pack::pack;
 

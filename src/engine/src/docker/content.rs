@@ -1,0 +1,356 @@
+//! The files of [content](peer_model::pushed_image::content) that a container mounts.
+//!
+//! Docker before version 28 cannot mount an image. Each mount therefore gets a volume of its own,
+//! which the engine fills when it creates a *helper container* of the image. The helper never runs.
+//!
+//! Invariant: a volume is filled just before its container is created, and is removed with that
+//! container. No container can therefore find a volume that an interrupted copy has left.
+
+use super::images::tag_of_copy;
+use super::{CALL_TIMEOUT, DockerEngine, ignore_already_done, status, to_op_error};
+use crate::images::content::new_header;
+use crate::refused;
+use bollard::models::{
+    ContainerCreateBody, HostConfig, Mount, MountType, MountVolumeOptions, Volume,
+};
+use bollard::query_parameters::{
+    ContainerArchiveInfoOptionsBuilder, CreateContainerOptionsBuilder, ListVolumesOptionsBuilder,
+    RemoveContainerOptions, RemoveVolumeOptions, UploadToContainerOptionsBuilder,
+};
+use peer_model::engine::{ContainerOwner, ContainerPlan, ObservedContainer, OpError};
+use peer_model::limits::CREATE_TIMEOUT;
+use peer_model::pushed_image::content::{CONTENT_DIR, FILE_NAME};
+use peer_model::spec::{self, MountKind};
+use ring::digest::{SHA256, digest};
+use std::collections::{BTreeMap, HashMap};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tar::EntryType;
+
+/// Volume label with the id of the node whose agent has filled the volume.
+const LABEL_NODE: &str = "peer.content.node";
+/// Volume label with the name of the container that mounts the volume.
+const LABEL_CONTAINER: &str = "peer.content.container";
+/// The time limit for removing orphans, which delays the agent's first list of containers.
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What the agent knows about its volumes of content.
+#[derive(Default)]
+pub(super) struct ContentVolumes {
+    /// Set once [`DockerEngine::remove_orphaned_content`] has run.
+    orphans_removed: AtomicBool,
+    /// While this is false, the removal of a container needs no search for its volumes.
+    may_exist: AtomicBool,
+}
+
+/// Returns the name of a mount's volume. It has the form of an anonymous volume's name, so lists of
+/// the cluster's volumes omit it.
+fn volume_name(container: &str, target: &str) -> String {
+    hex::encode(digest(&SHA256, format!("{container}:{target}").as_bytes()))
+}
+
+fn helper_name(volume: &str) -> String {
+    format!("peer-content.{volume}")
+}
+
+/// Returns the type of the file that the engine needs at the target of `mount`.
+fn mount_point_type(mount: &spec::Mount) -> EntryType {
+    let is_file = match (mount.content(), &mount.source) {
+        (Some(content), _) => content.is_file,
+        (None, Some(source)) if mount.kind == MountKind::Bind => {
+            std::fs::metadata(source).is_ok_and(|metadata| !metadata.is_dir())
+        }
+        (None, _) => false,
+    };
+
+    if is_file {
+        EntryType::Regular
+    } else {
+        EntryType::Directory
+    }
+}
+
+impl DockerEngine {
+    /// Fills a volume for each mount of content in `plan`, and replaces the mount with one of that
+    /// volume. [`Self::release_content`] must follow, also after a failure.
+    pub(super) async fn prepare_content(
+        &self,
+        owner: ContainerOwner,
+        plan: &mut ContainerPlan,
+    ) -> Result<(), OpError> {
+        let original = plan.spec.clone();
+        let mounts = &original.container.mounts;
+        if mounts.iter().all(|mount| mount.content().is_none()) {
+            return Ok(());
+        }
+
+        self.inner.content.may_exist.store(true, Ordering::Relaxed);
+        self.remove_content(owner, &plan.name).await;
+        let mount_points = self.mount_points(plan).await?;
+
+        for (index, mount) in mounts.iter().enumerate() {
+            let Some(content) = mount.content() else {
+                continue;
+            };
+
+            let volume = volume_name(&plan.name, &mount.target);
+            self.fill_volume(owner, &plan.name, &volume, content.image)
+                .await?;
+
+            let mut local = spec::Mount {
+                read_only: true,
+                options: BTreeMap::new(),
+                ..mount.clone()
+            };
+            if content.is_file {
+                let file = self.volume_directory(&volume).await?.join(FILE_NAME);
+                local.kind = MountKind::Bind;
+                local.source = Some(file.display().to_string());
+            } else {
+                self.add_mount_points(&volume, &mount.target, &mount_points)
+                    .await?;
+
+                // The engine would fill an empty folder from the container's image.
+                let no_copy = serde_json::json!({"NoCopy": true});
+                local.options.insert("VolumeOptions".to_owned(), no_copy);
+                local.source = Some(volume);
+            }
+            Arc::make_mut(&mut plan.spec).container.mounts[index] = local;
+        }
+
+        Ok(())
+    }
+
+    /// Gets `image`, and creates the helper container that copies its files into `volume`.
+    async fn fill_volume(
+        &self,
+        owner: ContainerOwner,
+        container: &str,
+        volume: &str,
+        image: &str,
+    ) -> Result<(), OpError> {
+        let pulled = self.pull(image, None).await;
+        self.record_download_result(&pulled);
+        pulled.map_err(|error| match error {
+            OpError::Refused(reason) => refused(format!(
+                "cannot get the project's files, which `peer deploy` sends again: {reason}"
+            )),
+            other => other,
+        })?;
+
+        let labels = HashMap::from([
+            (LABEL_NODE.to_owned(), owner.node.to_string()),
+            (LABEL_CONTAINER.to_owned(), container.to_owned()),
+        ]);
+        let mount = Mount {
+            typ: Some(MountType::VOLUME),
+            source: Some(volume.to_owned()),
+            target: Some(format!("/{CONTENT_DIR}")),
+            volume_options: Some(MountVolumeOptions {
+                labels: Some(labels),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let body = ContainerCreateBody {
+            image: tag_of_copy(image),
+            cmd: Some(vec!["/never-started".to_owned()]),
+            host_config: Some(HostConfig {
+                mounts: Some(vec![mount]),
+                network_mode: Some("none".to_owned()),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+
+        let options = CreateContainerOptionsBuilder::default()
+            .name(&helper_name(volume))
+            .build();
+        let client = self.client(CREATE_TIMEOUT)?;
+        let created = client.create_container(Some(options), body).await;
+        created.map(drop).map_err(|error| to_op_error(&error))
+    }
+
+    /// Returns the targets of everything that the container of `plan` mounts.
+    async fn mount_points(
+        &self,
+        plan: &ContainerPlan,
+    ) -> Result<BTreeMap<PathBuf, EntryType>, OpError> {
+        let container = &plan.spec.container;
+        let mut points = BTreeMap::new();
+
+        let image = self.resolve_image(&container.image).await;
+        let copy = tag_of_copy(&image);
+        for name in std::iter::once(image).chain(copy) {
+            let Ok(image) = self.client(CALL_TIMEOUT)?.inspect_image(&name).await else {
+                continue;
+            };
+
+            let volumes = image.config.and_then(|config| config.volumes);
+            for path in volumes.into_iter().flatten() {
+                points.insert(PathBuf::from(path), EntryType::Directory);
+            }
+            break;
+        }
+
+        for mount in &container.mounts {
+            points.insert(PathBuf::from(&mount.target), mount_point_type(mount));
+        }
+        for resolved in &plan.files {
+            points.insert(PathBuf::from(&resolved.file.target), EntryType::Regular);
+        }
+        Ok(points)
+    }
+
+    /// Adds the mount points below `target` that `volume` lacks. The engine cannot create them in a
+    /// read-only mount.
+    async fn add_mount_points(
+        &self,
+        volume: &str,
+        target: &str,
+        points: &BTreeMap<PathBuf, EntryType>,
+    ) -> Result<(), OpError> {
+        let client = self.client(CALL_TIMEOUT)?;
+        let helper = helper_name(volume);
+        let top = Path::new("/").join(CONTENT_DIR);
+
+        // A mount point inside another nested mount belongs to that mount.
+        let mut outer: Option<&Path> = None;
+        for (point, kind) in points {
+            let Ok(relative) = point.strip_prefix(target) else {
+                continue;
+            };
+            if relative == Path::new("") || outer.is_some_and(|outer| point.starts_with(outer)) {
+                continue;
+            }
+            outer = Some(point);
+
+            let options = ContainerArchiveInfoOptionsBuilder::default()
+                .path(&top.join(relative).to_string_lossy())
+                .build();
+            let existing = client.get_container_archive_info(&helper, Some(options));
+            if existing.await.is_ok() {
+                continue;
+            }
+
+            let mut builder = tar::Builder::new(Vec::new());
+            builder
+                .append_data(&mut new_header(*kind, 0o755, 0), relative, std::io::empty())
+                .map_err(refused)?;
+            let body = bollard::body_full(builder.into_inner().map_err(refused)?.into());
+
+            let options = UploadToContainerOptionsBuilder::default()
+                .path(&top.to_string_lossy())
+                .build();
+            let uploaded = client.upload_to_container(&helper, Some(options), body);
+            uploaded.await.map_err(|error| to_op_error(&error))?;
+        }
+
+        Ok(())
+    }
+
+    /// Removes the helper containers of `plan`, which keep `docker volume prune` from removing the
+    /// volumes until the container exists. Also removes the volumes if it was not created.
+    pub(super) async fn release_content(&self, owner: ContainerOwner, plan: &ContainerPlan) {
+        let mut mounts = Vec::from_iter(&plan.spec.container.mounts);
+        mounts.retain(|mount| mount.content().is_some());
+        if mounts.is_empty() {
+            return;
+        }
+
+        if let Ok(None) = self.inspect(&plan.name).await {
+            return self.remove_content(owner, &plan.name).await;
+        }
+
+        for mount in mounts {
+            // After a failure, the helper is removed together with its volume.
+            let volume = volume_name(&plan.name, &mount.target);
+            let _ = self.remove_content_helper(&volume).await;
+        }
+    }
+
+    /// Removes the volumes of a container that no longer exists. Failures are only logged.
+    pub(super) async fn remove_content(&self, owner: ContainerOwner, container: &str) {
+        if !self.inner.content.may_exist.load(Ordering::Relaxed) {
+            return;
+        }
+
+        let is_unused = |user: &str| user == container;
+        if let Err(error) = self.remove_content_volumes(owner, is_unused).await {
+            tracing::warn!(container, %error, "cannot remove a container's copy of project files");
+        }
+    }
+
+    /// Removes the volumes of containers that were deleted while the agent was down. Runs once, on
+    /// the first list, before the agent creates any container.
+    pub(super) async fn remove_orphaned_content(
+        &self,
+        owner: ContainerOwner,
+        containers: &[ObservedContainer],
+    ) {
+        let state = &self.inner.content;
+        let has_run = state.orphans_removed.swap(true, Ordering::Relaxed);
+        if has_run {
+            return;
+        }
+
+        state.may_exist.store(true, Ordering::Relaxed);
+        let is_unused = |user: &str| containers.iter().all(|container| container.name != user);
+        let removing = self.remove_content_volumes(owner, is_unused);
+
+        if let Ok(Ok(0)) = tokio::time::timeout(ORPHAN_TIMEOUT, removing).await {
+            state.may_exist.store(false, Ordering::Relaxed);
+        }
+    }
+
+    /// Removes each volume for whose container's name `is_unused` returns true. Returns the number
+    /// of all volumes of content that the node had.
+    async fn remove_content_volumes(
+        &self,
+        owner: ContainerOwner,
+        is_unused: impl Fn(&str) -> bool,
+    ) -> Result<usize, OpError> {
+        let volumes = self.content_volumes(owner).await?;
+
+        for volume in &volumes {
+            let user = volume.labels.get(LABEL_CONTAINER);
+            if !user.is_some_and(|user| is_unused(user)) {
+                continue;
+            }
+
+            self.remove_content_helper(&volume.name).await?;
+            let client = self.client(CALL_TIMEOUT)?;
+            match client
+                .remove_volume(&volume.name, None::<RemoveVolumeOptions>)
+                .await
+            {
+                // An earlier request to create the container has succeeded after all.
+                Err(error) if status(&error) == Some(409) => {}
+                other => ignore_already_done(other)?,
+            }
+        }
+
+        Ok(volumes.len())
+    }
+
+    async fn content_volumes(&self, owner: ContainerOwner) -> Result<Vec<Volume>, OpError> {
+        let label = format!("{LABEL_NODE}={}", owner.node);
+        let options = ListVolumesOptionsBuilder::default()
+            .filters(&HashMap::from([("label", vec![label])]))
+            .build();
+
+        let listed = self.client(CALL_TIMEOUT)?.list_volumes(Some(options)).await;
+        let listed = listed.map_err(|error| to_op_error(&error))?;
+        Ok(listed.volumes.unwrap_or_default())
+    }
+
+    async fn remove_content_helper(&self, volume: &str) -> Result<(), OpError> {
+        let client = self.client(CALL_TIMEOUT)?;
+        let removed = client
+            .remove_container(&helper_name(volume), None::<RemoveContainerOptions>)
+            .await;
+        ignore_already_done(removed)
+    }
+}
