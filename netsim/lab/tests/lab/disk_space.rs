@@ -237,3 +237,36 @@ fn image_that_does_not_fit_makes_room_for_the_next_push() {
     cluster.run(1, "peer image push app");
     cluster.tear_down();
 }
+
+#[test]
+fn cleanup_frees_the_space_of_old_builds_with_both_builders() {
+    for uses_buildkit in [0, 1] {
+        let cluster = Cluster::up(1);
+        cluster.lab.stop_engine(1).unwrap();
+        let root = cluster.lab.shrink_engine_disk(1, DISK_MIB).unwrap();
+        cluster.lab.start_engine(1).unwrap();
+
+        // The engine's own client has BuildKit without a plugin. The step after `RUN` makes the
+        // large layer belong to a parent image too.
+        let free_mib = format!("df -BM --output=avail {} | tr -dc 0-9", root.display());
+        let script = format!(
+            r"set -e
+            export PATH=/usr/bin:$PATH DOCKER_BUILDKIT={uses_buildkit}
+            for build in 1 2 3; do
+                printf 'FROM %s\nRUN head -c 25000000 /dev/urandom > /%s\nENV A=1' {base} $build |
+                    docker build -q --network none -t app -
+                peer image push app
+            done
+            head -c $(($({free_mib}) - 30))M /dev/zero > {root}/filler",
+            base = busybox_image(),
+            root = root.display(),
+        );
+        cluster.run(1, &script);
+
+        cluster.wait_until(1, "the space of one build is free", || {
+            cluster.run(1, &free_mib).parse::<u64>().unwrap() >= 50
+        });
+        cluster.docker(1, &["image", "inspect", "app"]);
+        cluster.tear_down();
+    }
+}

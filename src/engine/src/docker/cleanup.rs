@@ -3,12 +3,15 @@
 //! An image is removed only if all of its names are in the ledger. The agent removes those names
 //! one by one, without force, and the engine deletes the image with its last name. A tag that a
 //! user adds at the same moment therefore survives, and keeps the image.
+//!
+//! On a node that builds, the build cache also holds the layers of a pushed image. Removing the image
+//! frees nothing unless that part of the cache goes with it.
 
 use super::image_ledger::{DownloadedImage, is_tag_of_copy};
 use super::images::uses_containerd_store;
 use super::{CALL_TIMEOUT, DockerEngine, lock, status, to_op_error};
 use bollard::models::SystemInfo;
-use bollard::query_parameters::RemoveImageOptionsBuilder;
+use bollard::query_parameters::{PruneBuildOptions, RemoveImageOptionsBuilder};
 use peer_io_util::clock::wall;
 use peer_model::disk::DiskSpace;
 use peer_model::engine::OpError;
@@ -199,9 +202,12 @@ fn is_recent(image: &DownloadedImage, started: WallTime) -> bool {
 
 /// Returns whether an image has only the tags of copies, and no task has needed it for long.
 fn is_expired_copy(image: &DownloadedImage, now: WallTime) -> bool {
-    let is_copy = !image.names.is_empty() && image.names.iter().all(|name| is_tag_of_copy(name));
+    is_copy(&image.names) && now.since(image.last_used) >= MAX_COPY_IDLE
+}
 
-    is_copy && now.since(image.last_used) >= MAX_COPY_IDLE
+/// Returns whether an image with these names came from a push or from another node.
+fn is_copy(names: &BTreeSet<String>) -> bool {
+    !names.is_empty() && names.iter().all(|name| is_tag_of_copy(name))
 }
 
 impl DockerEngine {
@@ -291,18 +297,43 @@ impl DockerEngine {
 
         candidates.sort_by_key(|(_, image)| image.last_used);
         for (id, image) in candidates.iter().filter(|(id, _)| !in_use.contains(id)) {
-            let needs_space = match root {
-                Some(root) => root
-                    .measure()
-                    .await
-                    .is_ok_and(|space| self.needs_cleanup(space)),
-                None => false,
-            };
-            if needs_space || is_expired_copy(image, started) {
-                self.remove_if_unclaimed(id, started).await?;
+            if !self.lacks_space(root).await && !is_expired_copy(image, started) {
+                continue;
+            }
+
+            let is_gone = self.remove_if_unclaimed(id, started).await?;
+            if is_gone && is_copy(&image.names) && self.lacks_space(root).await {
+                self.prune_build_cache().await;
             }
         }
         Ok(())
+    }
+
+    /// Measures `root`, and returns whether it needs a cleanup.
+    async fn lacks_space(&self, root: Option<&EngineRoot>) -> bool {
+        let Some(root) = root else {
+            return false;
+        };
+
+        let space = root.measure().await;
+        space.is_ok_and(|space| self.needs_cleanup(space))
+    }
+
+    /// Removes the entries of BuildKit's cache that no image and no running build uses. A failure is
+    /// only logged, because not every engine has that cache.
+    async fn prune_build_cache(&self) {
+        let Ok(client) = self.client(CALL_TIMEOUT) else {
+            return;
+        };
+
+        match client.prune_build(None::<PruneBuildOptions>).await {
+            Ok(pruned) => {
+                if let Some(bytes @ 1..) = pruned.space_reclaimed {
+                    tracing::info!(bytes, "removed unused build cache");
+                }
+            }
+            Err(error) => tracing::debug!(%error, "cannot remove unused build cache"),
+        }
     }
 
     /// Returns the image ids of all containers, including stopped ones and those of users.
@@ -316,32 +347,32 @@ impl DockerEngine {
     }
 
     /// Removes an image, unless a task has needed it since the cleanup `started` or a user has
-    /// named it.
-    async fn remove_if_unclaimed(&self, id: &str, started: WallTime) -> Result<(), OpError> {
+    /// named it. Returns true if the image is gone.
+    async fn remove_if_unclaimed(&self, id: &str, started: WallTime) -> Result<bool, OpError> {
         // Pulls wait for this lock, so none of them finds an image that is about to be removed.
         let mut ledger = self.inner.ledger.lock().await;
         let Some(image) = ledger.images.get(id) else {
-            return Ok(());
+            return Ok(false);
         };
         if is_recent(image, started) {
-            return Ok(());
+            return Ok(false);
         }
 
         if let Some((_, names)) = self.image_names(id).await? {
             let has_name_from_user = !names.is_subset(&image.names);
             if has_name_from_user {
-                return Ok(());
+                return Ok(false);
             }
 
             let was_removed = self.remove_by_names(id, &names).await?;
             if !was_removed {
-                return Ok(());
+                return Ok(false);
             }
         }
 
         ledger.images.remove(id);
         ledger.is_dirty = true;
-        Ok(())
+        Ok(true)
     }
 
     /// Removes each name of an image, or its id if it has none. Returns false if it is in use.
@@ -353,10 +384,11 @@ impl DockerEngine {
         };
 
         for target in &targets {
-            // Without `noprune`, the engine would also delete untagged parents.
+            // The untagged parents of a pushed build are its steps in the classic builder's cache.
+            // The engine keeps those that another image shares.
             let options = RemoveImageOptionsBuilder::default()
                 .force(false)
-                .noprune(true)
+                .noprune(!is_copy(names))
                 .build();
             let client = self.client(CALL_TIMEOUT)?;
             match client.remove_image(target, Some(options), None).await {
@@ -369,10 +401,7 @@ impl DockerEngine {
             }
         }
 
-        tracing::info!(
-            image = targets.first(),
-            "removed an unused image to free disk space"
-        );
+        tracing::info!(image = targets.first(), "removed an unused image");
         Ok(true)
     }
 }
