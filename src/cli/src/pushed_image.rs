@@ -20,7 +20,7 @@ use peer_api_types::{
     ClusterImage, ImageLayers, KnownLayers, PushProgress, PushResult, UpdateResponse,
     percent_encode,
 };
-use peer_engine::images::{ImageArchive, ImageError, image_id, pack};
+use peer_engine::images::{ContentImage, ImageArchive, ImageError, image_id, pack};
 use peer_model::image::ImageRef;
 use peer_model::units::format_size;
 use serde::Deserialize;
@@ -97,9 +97,9 @@ pub async fn run(
         ImageCommand::Ls(args) => ls(args, client, console).await,
         ImageCommand::Push(args) => {
             for image in &args.images {
-                let reference = push(image, false, client, console).await?;
-
                 let name = tagged_name(image)?;
+                let reference = push(&name, &name, false, client, console).await?;
+
                 console.note(&format!(
                     "running services keep their image until: \
                      peer service update --image {name} SERVICE"
@@ -220,31 +220,80 @@ fn tagged_name(image: &str) -> Result<String, CliError> {
     Ok(reference.with_default_tag().to_string())
 }
 
-/// Pushes a local image. Returns its name, pinned to what was pushed. With `is_quiet`, it prints
-/// only warnings.
+/// Pushes the local image `source`, which is a name or an id, under `name`. Returns the name, pinned
+/// to what was pushed. With `is_quiet`, it prints only warnings.
 pub async fn push(
-    image: &str,
+    name: &str,
+    source: &str,
     is_quiet: bool,
     client: &Client,
     console: &mut Console,
 ) -> Result<String, CliError> {
-    let name = tagged_name(image)?;
+    let name = tagged_name(name)?;
     let started = Instant::now();
-    let local = inspect_local(&name).await?;
+    let local = inspect_local(source).await?;
 
-    // No upload is necessary if the agent's engine already has the image.
-    let path = with_query(
-        "/peer/images/push",
-        &[("name", name.as_str()), ("id", local.id.as_str())],
-    );
-    let result = match client.post_stream(&path, None, IDLE_TIMEOUT).await {
-        // The agent's engine does not have the image.
-        Err(error) if error.is_not_found() => {
-            upload(&name, &local, is_quiet, client, console).await
-        }
-        Err(error) => Err(error.for_single_attempt().into()),
-        Ok(response) => follow_progress(response, &name, is_quiet, console).await,
+    let result = match push_if_present(&name, &local.id, is_quiet, client, console).await? {
+        Some(result) => result,
+        None => upload(&name, &local, is_quiet, client, console).await?,
     };
+    Ok(report(&name, result, started, is_quiet, console))
+}
+
+/// Pushes the files of a project under `name`. It prints only warnings.
+pub async fn push_content(
+    name: &str,
+    image: ContentImage,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let started = Instant::now();
+    let is_quiet = true;
+
+    let result = match push_if_present(name, &image.id, is_quiet, client, console).await? {
+        Some(result) => result,
+        None => {
+            let path = with_query("/peer/images/upload", &[("name", name)]);
+            let archive = into_upload(image.into_archive())?;
+            let response = client
+                .post_stream(&path, Some(archive), IDLE_TIMEOUT)
+                .await
+                .map_err(ApiError::for_single_attempt)?;
+            follow_progress(response, name, is_quiet, console).await?
+        }
+    };
+
+    report(name, result, started, is_quiet, console);
+    Ok(())
+}
+
+/// Pushes the image `id` without an upload. Returns `None` if the agent's engine does not have it.
+async fn push_if_present(
+    name: &str,
+    id: &str,
+    is_quiet: bool,
+    client: &Client,
+    console: &mut Console,
+) -> Result<Option<PushResult>, CliError> {
+    let path = with_query("/peer/images/push", &[("name", name), ("id", id)]);
+
+    match client.post_stream(&path, None, IDLE_TIMEOUT).await {
+        Err(error) if error.is_not_found() => Ok(None),
+        Err(error) => Err(error.for_single_attempt().into()),
+        Ok(response) => Ok(Some(
+            follow_progress(response, name, is_quiet, console).await?,
+        )),
+    }
+}
+
+/// Prints the result of a push, and returns the pinned name.
+fn report(
+    name: &str,
+    result: PushResult,
+    started: Instant,
+    is_quiet: bool,
+    console: &mut Console,
+) -> String {
     let PushResult {
         reference,
         nodes,
@@ -252,7 +301,7 @@ pub async fn push(
         uploaded_bytes,
         copied_bytes,
         warnings,
-    } = result?;
+    } = result;
 
     for reason in failed_copies {
         console.warn(&format!(
@@ -276,7 +325,7 @@ pub async fn push(
     }
 
     console.print_warnings(&warnings);
-    Ok(reference)
+    reference
 }
 
 /// Uploads the layers that the agent's engine lacks, or all if it cannot load only those.
@@ -321,8 +370,12 @@ async fn upload(
 /// Returns the compressed archive of a local image, without its first `known_layers`.
 fn pack_local(id: &str, known_layers: usize) -> Result<Upload, CliError> {
     let id = id.to_owned();
-    let mut archive = pack(move || save_local(&id), known_layers)
-        .map_err(|error| CliError::new(error.to_string()))?;
+    into_upload(pack(move || save_local(&id), known_layers))
+}
+
+/// Returns an archive as the body of a request.
+fn into_upload(archive: Result<ImageArchive<'static>, ImageError>) -> Result<Upload, CliError> {
+    let mut archive = archive.map_err(|error| CliError::new(error.to_string()))?;
 
     let (sender, parts) = mpsc::channel(1);
     tokio::spawn(async move {

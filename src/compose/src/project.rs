@@ -1,18 +1,17 @@
-//! The parts of a Compose file that refer to the developer's folder: `name`, `build`, and bind
-//! mounts of local paths.
+//! The parts of a Compose file that refer to the developer's folder: `name` and `build`.
 //!
-//! [`extract_builds`] removes them from the merged files. What remains is an ordinary stack.
+//! [`extract_builds`] removes the builds from the merged files. What remains is an ordinary stack,
+//! except for bind mounts of relative paths, which the deploy replaces.
 
 use crate::context::{Context, LoadReport};
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use crate::load::is_enabled;
 use crate::service::normalize_image;
-use crate::volumes;
 use peer_model::image::ImageRef;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// The inputs of one `docker build`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,6 +24,10 @@ pub struct Build {
     pub args: BTreeMap<String, String>,
     /// The stage to build.
     pub target: Option<String>,
+    /// True if the build must have no network.
+    pub is_offline: bool,
+    /// The stack's `env_file`s and the files of its secrets, which the build must not get.
+    pub private_files: BTreeSet<PathBuf>,
 }
 
 const APPLIED_KEYS: [&str; 4] = ["context", "dockerfile", "args", "target"];
@@ -73,20 +76,20 @@ pub fn services_with_build(merged: &Value) -> BTreeSet<String> {
         .collect()
 }
 
-/// Replaces each enabled service's `build` with an `image`, and removes the bind mounts of its
-/// source code. Returns the builds by image name.
+/// Replaces each enabled service's `build` with an `image`. Returns the builds by image name.
 pub fn extract_builds(
     merged: &mut Value,
     profiles: &[String],
     context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<BTreeMap<String, Build>, ComposeError> {
+    let private_files = private_files(merged, context);
+
     let mut builds = BTreeMap::new();
     let Some(Value::Object(services)) = merged.get_mut("services") else {
         return Ok(builds);
     };
 
-    // The images come first, because a service can use the image that a later one builds.
     for (name, service) in services.iter_mut() {
         if let Some(build) = service.get_mut("build") {
             expand_build(build);
@@ -101,7 +104,10 @@ pub fn extract_builds(
         }
 
         let image = image_name(name, &field, context)?;
-        let build = parse_build(&build_field, context, report)?;
+        let build = Build {
+            private_files: private_files.clone(),
+            ..parse_build(&build_field, context, report)?
+        };
         if builds.get(&image).is_some_and(|other| *other != build) {
             return Err(build_field.error(KeyError::ConflictingBuilds(image)));
         }
@@ -111,18 +117,27 @@ pub fn extract_builds(
         builds.insert(image, build);
     }
 
-    for (name, service) in services.iter_mut() {
-        let field = Field::new(format!("services.{name}"), service);
-        if field.get("volumes").is_none() || !is_enabled(&field, profiles)? {
-            continue;
-        }
+    Ok(builds)
+}
 
-        let image = normalize_image(&field.non_empty("image")?.unwrap_or_default());
-        let kept = deployable_volumes(&field, builds.get(&image), context, report)?;
-        service["volumes"] = Value::Array(kept);
+/// Returns the paths in every `env_file` and in the `file` of every secret. The conversion of these
+/// keys reports their errors.
+fn private_files(merged: &Value, context: &Context<'_>) -> BTreeSet<PathBuf> {
+    let section = |key: &str| merged[key].as_object().into_iter().flatten();
+
+    let mut entries = Vec::from_iter(section("secrets").map(|(_, secret)| &secret["file"]));
+    for (_, service) in section("services") {
+        match &service["env_file"] {
+            Value::Array(files) => entries.extend(files),
+            file => entries.push(file),
+        }
     }
 
-    Ok(builds)
+    entries
+        .into_iter()
+        .filter_map(|entry| entry.get("path").unwrap_or(entry).as_str())
+        .map(|path| context.path(path))
+        .collect()
 }
 
 /// Returns the name and tag of the image that a service builds.
@@ -153,7 +168,12 @@ fn parse_build(
         return Err(inline.error(KeyError::InlineDockerfile));
     }
 
+    let is_offline = field.non_empty("network")?.as_deref() == Some("none");
+
     for (key, value) in field.entries()? {
+        if key == "network" && is_offline {
+            continue;
+        }
         if !APPLIED_KEYS.contains(&key) && !key.starts_with("x-") {
             report.warn(
                 &value.path,
@@ -177,6 +197,8 @@ fn parse_build(
         dockerfile: field.non_empty("dockerfile")?.map(PathBuf::from),
         args,
         target: field.non_empty("target")?,
+        is_offline,
+        private_files: BTreeSet::new(),
     };
 
     if !is_url(&source) {
@@ -184,77 +206,6 @@ fn parse_build(
         build.dockerfile = build.dockerfile.map(|file| build.context.join(file));
     }
     Ok(build)
-}
-
-/// Returns the service's `volumes` without the bind mounts of the source code of `build`.
-///
-/// Fails for any other bind mount of a local path. Such a path holds settings or data, so the
-/// service would be wrong without it, and a database would lose what it stores.
-fn deployable_volumes(
-    service: &Field<'_>,
-    build: Option<&Build>,
-    context: &Context<'_>,
-    report: &mut LoadReport,
-) -> Result<Vec<Value>, ComposeError> {
-    let mut kept = Vec::new();
-
-    for entry in service.optional_items("volumes")? {
-        let Some(source) = volumes::bind_source(&entry) else {
-            kept.push(entry.value.clone());
-            continue;
-        };
-
-        let is_relative = Path::new(&source).is_relative();
-        let path = context.path(&source);
-        let is_source_code = build.is_some_and(|build| {
-            path.starts_with(&build.context) || (is_relative && build.context.starts_with(&path))
-        });
-
-        if is_source_code {
-            let is_whole_context = build.is_some_and(|build| build.context.starts_with(&path));
-            let message = left_out_warning(&entry, &source, is_whole_context);
-            report.warn(&entry.path, message);
-        } else if is_relative {
-            return Err(entry.error(KeyError::LocalBindMount(source)));
-        } else {
-            // A path such as ${PWD}/data is absolute. It is correct if the folder is on the nodes.
-            if path.starts_with(context.dir) && context.dir.parent().is_some() {
-                let message = format!(
-                    "{source} is in this project's folder, which is not copied: the path must \
-                     exist on the nodes; use configs for a file, and a named volume for data"
-                );
-                report.warn(&entry.path, message);
-            }
-            kept.push(entry.value.clone());
-        }
-    }
-
-    Ok(kept)
-}
-
-/// Returns the warning for a bind mount from the build context. It may hold code or data.
-fn left_out_warning(entry: &Field<'_>, source: &str, is_whole_context: bool) -> String {
-    let left_out = format!(
-        "leaving out the bind mount of {source}, which the nodes do not have: the tasks use the \
-         files in the image"
-    );
-    if volumes::is_read_only(entry) {
-        return format!("{left_out}; use `configs` for a file that the image lacks");
-    }
-
-    // A volume in place of the whole context would hide the code of later images.
-    let target = volumes::target(entry).unwrap_or_default();
-    let data_folder = if is_whole_context {
-        format!("{target}/FOLDER")
-    } else {
-        target.clone()
-    };
-
-    format!(
-        "{left_out}, and data that a task writes to {target} is lost with that task; to keep data, \
-         mount a named volume instead (`NAME:{data_folder}`), and add NAME to the top-level \
-         `volumes`"
-    )
 }
 
 #[cfg(test)]
@@ -391,26 +342,11 @@ mod tests {
     }
 
     #[test]
-    fn bind_mount_of_source_code_is_left_out() {
-        let file = "{name: app, services: {web: {build: ., volumes: ['.:/app', '/var/log:/log']}}}";
-        let stack = load(&[file]).unwrap();
+    fn build_without_network_is_applied() {
+        let stack = load(&["{name: app, services: {web: {build: {network: none}}}}"]).unwrap();
 
-        let container = stack.services[0].spec.container().unwrap();
-        let mounts = container.mounts.as_ref().unwrap();
-        assert_eq!(stack.name, "app");
-        assert_eq!(mounts.len(), 1);
-        assert_eq!(mounts[0].source.as_deref(), Some("/var/log"));
-        assert!(stack.warnings[0].starts_with("services.web.volumes[0]: leaving out"));
-    }
-
-    #[test]
-    fn only_writable_bind_mount_warns_about_lost_data() {
-        let file = "services: {web: {build: ., volumes: ['./uploads:/up', './src:/src:ro']}}";
-        let warnings = load(&[file]).unwrap().warnings;
-
-        assert!(warnings[0].contains("writes to /up is lost"));
-        assert!(warnings[0].contains("`NAME:/up`"));
-        assert!(!warnings[1].contains("lost"));
+        assert!(stack.builds["app_web:latest"].is_offline);
+        assert_eq!(stack.warnings, [""; 0]);
     }
 
     #[test]
@@ -461,10 +397,6 @@ mod tests {
     #[test]
     fn service_that_cannot_be_deployed_is_refused() {
         for (services, expected) in [
-            (
-                "a: {image: db, volumes: ['./data:/data']}",
-                "./data is a path",
-            ),
             (
                 "a: {image: x, build: a}, b: {image: x, build: b}",
                 "another service builds",

@@ -1,6 +1,6 @@
 //! Conversion of top-level volumes and of a service's volume, bind and tmpfs mounts.
 
-use crate::context::{Context, LoadReport};
+use crate::context::{Context, LoadReport, Reading};
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use crate::resources::{ResolvedName, labels_with_namespace, resolve_name};
@@ -93,21 +93,6 @@ pub fn target(entry: &Field<'_>) -> Option<String> {
     parse(entry, &mut LoadReport::default()).ok()?.target
 }
 
-/// Returns true if an entry of a service's `volumes` is valid and read-only.
-pub fn is_read_only(entry: &Field<'_>) -> bool {
-    parse(entry, &mut LoadReport::default()).is_ok_and(|mount| mount.read_only == Some(true))
-}
-
-/// Returns the source of an entry of a service's `volumes` as written, if it is a bind mount.
-pub fn bind_source(entry: &Field<'_>) -> Option<String> {
-    let mount = parse(entry, &mut LoadReport::default()).ok()?;
-    if mount.kind != Some(MountType::Bind) {
-        return None;
-    }
-
-    mount.source.filter(|source| !is_windows_path(source))
-}
-
 /// Converts an entry of a service's `volumes`, and resolves its source.
 fn mount(
     field: &Field<'_>,
@@ -122,7 +107,15 @@ fn mount(
     match (kind.as_str(), source.as_deref()) {
         ("bind", None) => return Err(field.error(KeyError::BindWithoutSource)),
         ("bind", Some(path)) if is_windows_path(path) => {}
-        ("bind", Some(path)) => mount.source = Some(context.path(path).display().to_string()),
+        ("bind", Some(path)) => {
+            mount.source = Some(bind_source(path, context));
+
+            // As in Docker Compose, the short syntax implies `create_host_path`.
+            if context.reading == Reading::Project && !field.value.is_object() {
+                let options = mount.bind_options.get_or_insert_default();
+                options.create_mountpoint = Some(true);
+            }
+        }
         ("tmpfs", Some(_)) => return Err(field.error(KeyError::TmpfsWithSource)),
         ("tmpfs" | "npipe" | "image", _) => {}
         // Docker drops the options of an anonymous volume.
@@ -150,6 +143,16 @@ fn mount(
     }
 
     Ok(mount)
+}
+
+/// Resolves the source of a bind mount. In a project, a relative path stays relative and starts with
+/// a dot. No agent accepts it, so the deploy must replace that mount.
+fn bind_source(path: &str, context: &Context<'_>) -> String {
+    if context.reading == Reading::Stack || path.starts_with(['/', '~']) {
+        return context.path(path).display().to_string();
+    }
+
+    Path::new(".").join(path).display().to_string()
 }
 
 /// Returns the top-level volume `name`. An error refers to `entry`.

@@ -1,6 +1,7 @@
 //! `peer deploy`: from a folder with a Dockerfile to running tasks.
 
 use crate::support::{Cluster, get, output_text};
+use netsim_lab::busybox_image;
 use std::collections::BTreeSet;
 use std::process::Output;
 
@@ -54,7 +55,7 @@ fn folder_is_deployed_once_and_crashing_release_rolls_back() {
     let text = output_text(&first);
     assert!(first.status.success(), "{text}");
     assert!(text.contains("+ service shop_web"), "{text}");
-    assert!(text.contains("leaving out the bind mount of ."), "{text}");
+    assert!(text.contains("Path .: sources of web"), "{text}");
     wait_first_release(&cluster);
 
     let before = containers(&cluster);
@@ -76,6 +77,145 @@ fn folder_is_deployed_once_and_crashing_release_rolls_back() {
     assert!(text.contains("rolled back: shop_web"), "{text}");
     wait_first_release(&cluster);
 
+    cluster.tear_down();
+}
+
+/// A project with each kind of path. `IMAGE` stands for the lab's busybox.
+const PROJECT: &str = r#"
+git init -q .
+mkdir -p 'site/a b' uploads src
+echo one > site/index.html
+touch 'site/a b/é{{' empty.conf src/main
+printf '#!/bin/sh\necho ran\n' > init.sh
+chmod 755 init.sh
+ln -s index.html site/link
+echo local > uploads/local
+echo KEY=hunter2 > app.env
+chmod 600 app.env
+printf 'uploads\napp.env\n' | tee .gitignore > .dockerignore
+printf 'FROM IMAGE\nCOPY src /app/src\nCOPY src /app/modules\n' > Dockerfile
+
+cat > compose.yaml <<'END'
+x-service: &service
+  entrypoint: [sleep, '1000']
+  healthcheck: {disable: true}
+  stop_grace_period: 0s
+services:
+  web:
+    <<: *service
+    build: .
+    deploy: {update_config: {monitor: 1s}, rollback_config: {monitor: 1s}}
+    volumes:
+      - .:/app
+      - /app/modules
+      - /app/state
+      - ./site:/site
+      - ./uploads:/site/new/uploads
+      - ./empty.conf:/site/empty.conf
+      - ./init.sh:/init.sh
+      - ${PWD}/app.env:/app.env:ro
+  edge:
+    <<: *service
+    image: IMAGE
+    deploy: {mode: global, update_config: {monitor: 1s}, rollback_config: {monitor: 1s}}
+    volumes: ['./site:/site:ro']
+END
+git add .
+"#;
+
+/// Runs a script in the folder `shop` on node 1, and returns both of its outputs.
+fn in_project(cluster: &Cluster, script: &str) -> String {
+    let dir = cluster.lab.config.dir.join("shop");
+    std::fs::create_dir_all(&dir).unwrap();
+
+    let script = script.replace("IMAGE", &busybox_image());
+    let dir = dir.display();
+    cluster.run(1, &format!("set -e; exec 2>&1; cd {dir}\n{script}"))
+}
+
+/// Runs a script in the task of `shop_web`, on whichever node it is.
+fn in_web(cluster: &Cluster, script: &str) -> String {
+    for node in 1..=2 {
+        if let Some(container) = cluster.containers(node, "shop_web").first() {
+            return cluster.exec(node, container, script).trim().to_owned();
+        }
+    }
+    panic!("shop_web has no container");
+}
+
+#[test]
+fn content_travels_with_each_deploy_and_data_stays() {
+    let cluster = Cluster::up(2);
+    in_project(&cluster, PROJECT);
+    let deploy = || in_project(&cluster, "peer deploy --timeout 90s");
+
+    let plan = deploy();
+    assert!(plan.contains("Path ./uploads: data"), "{plan}");
+    assert!(plan.contains("Path /app/modules of web"), "{plan}");
+    assert!(!plan.contains("Path /app/state"), "{plan}");
+    assert!(!plan.contains("hunter2"), "{plan}");
+    for (script, expected) in [
+        ("cat /site/link /site/empty.conf '/site/a b/é{{'", "one"),
+        ("/init.sh", "ran"),
+        ("stat -c %a /app.env; cat /app.env", "600\nKEY=hunter2"),
+        ("touch /site/x || touch /init.sh || echo denied", "denied"),
+        ("cd /site/new/uploads; echo kept > photo; ls", "photo"),
+    ] {
+        assert_eq!(in_web(&cluster, script), expected, "{script}");
+    }
+
+    let before = containers(&cluster);
+    in_project(&cluster, "touch site/index.html");
+    let plan = deploy();
+    assert!(plan.contains("Stack shop has no changes"), "{plan}");
+    assert_eq!(containers(&cluster), before);
+
+    let read = "cat /site/index.html /site/new/uploads/photo";
+    in_project(&cluster, "echo two > site/index.html");
+    deploy();
+    assert_eq!(in_web(&cluster, read), "two\nkept");
+
+    // A node that lacks the earlier files gets them from another node.
+    let images = "docker images -q 'peer.internal/peer-content/*'";
+    cluster.run(2, &format!("docker rmi $({images})"));
+    cluster.peer(1, &["stack", "rollback", "shop"]);
+    assert_eq!(in_web(&cluster, read), "one\nkept");
+    let edge = cluster.wait_container(2, "shop_edge");
+    assert_eq!(cluster.exec(2, &edge, "cat /site/link").trim(), "one");
+
+    cluster.peer(1, &["stack", "rm", "shop"]);
+    let copies = ["volume", "ls", "-q", "--filter", "label=peer.content.node"];
+    cluster.wait_until(1, "the tasks' copies are removed", || {
+        (1..=2).all(|node| cluster.docker(node, &copies).trim().is_empty())
+    });
+
+    cluster.tear_down();
+}
+
+#[test]
+fn deploy_ships_its_own_build_although_the_name_has_moved() {
+    let cluster = Cluster::up(2);
+
+    // This docker gives the name to another image after the second build, as a parallel deploy can.
+    in_project(
+        &cluster,
+        r#"
+        mkdir bin
+        cat > bin/docker <<END
+#!/bin/sh
+$(command -v docker) "\$@" || exit
+case "\$*" in build*shop_worker*) $(command -v docker) tag IMAGE app:latest;; esac
+END
+        chmod +x bin/docker
+        printf 'FROM IMAGE\nARG V\nENV V=$V\n' > Dockerfile
+        echo 'services:
+          web: {image: app, build: {args: [V=own]}}
+          worker: {build: {args: [V=other]}, depends_on: [web]}' > compose.yaml
+        PATH=$PWD/bin:$PATH peer deploy --timeout 90s
+        "#,
+    );
+
+    assert_eq!(in_web(&cluster, "echo $V"), "own");
     cluster.tear_down();
 }
 

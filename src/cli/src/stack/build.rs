@@ -1,5 +1,9 @@
 //! Builds and pushes the images of `peer deploy`, and pins the services to them.
+//!
+//! Invariant: after its build, an image is used only by its id. Another deploy on the same machine
+//! can give its name to another image at any time.
 
+use super::folder::Project;
 use super::platform::{check_platform_exists, parse_platform, platform_for};
 use crate::client::Client;
 use crate::console::Console;
@@ -11,6 +15,7 @@ use peer_api_types::{Node, Platform};
 use peer_compose::{Build, Stack};
 use peer_model::image::ImageRef;
 use serde::Deserialize;
+use std::collections::BTreeMap;
 use std::process::Stdio;
 
 /// The flags of `peer deploy` that concern the images.
@@ -24,7 +29,7 @@ pub struct BuildArgs {
     platform: Option<String>,
     /// Push the images that the local engine already has, without building them
     #[arg(long, conflicts_with_all = ["build_arg", "no_cache"])]
-    no_build: bool,
+    pub no_build: bool,
     /// Do not use the build cache
     #[arg(long)]
     no_cache: bool,
@@ -51,15 +56,17 @@ struct BuiltImage {
 }
 
 /// Builds all images, then pushes them, and makes the services of `stack` use exactly these.
+/// Returns the local id of each image, by its name.
 pub async fn provide_images(
     stack: &mut Stack,
+    project: &Project,
     args: &BuildArgs,
     is_quiet: bool,
     client: &Client,
     console: &mut Console,
-) -> Result<(), CliError> {
+) -> Result<BTreeMap<String, String>, CliError> {
     if stack.builds.is_empty() {
-        return Ok(());
+        return Ok(BTreeMap::new());
     }
 
     let nodes: Vec<Node> = client.get("/nodes").await?;
@@ -70,16 +77,21 @@ pub async fn provide_images(
     let jobs = build_jobs(stack, args, &nodes)?;
     let local_platform = local_engine::select(console).await?;
 
-    let mut built = Vec::new();
+    let mut built = BTreeMap::new();
     for job in &jobs {
+        let mut id = None;
         if !args.no_build {
-            build(job, args, &local_platform, is_quiet, console).await?;
+            id = Some(build(job, args, &local_platform, is_quiet, console).await?);
+            check_bases(job, project, &built).await?;
         }
+
         for name in &job.images {
-            built.push((name, inspect(name, &job.platform).await?));
+            let source = id.as_ref().unwrap_or(name);
+            built.insert(name.clone(), inspect(name, source, &job.platform).await?);
         }
     }
 
+    let mut ids = BTreeMap::new();
     for (name, image) in built {
         let digest = if args.dry_run {
             let id = pushed_image::id_in_cluster(&image.id).await;
@@ -87,9 +99,36 @@ pub async fn provide_images(
                 CliError::new(format!("cannot read the local image {name}: {error}"))
             })?
         } else {
-            push(name, is_quiet, client, console).await?
+            push(&name, &image.id, is_quiet, client, console).await?
         };
-        pin(stack, name, &digest, &image);
+        pin(stack, &name, &digest, &image);
+        ids.insert(name, image.id);
+    }
+
+    Ok(ids)
+}
+
+/// Fails if `job` starts `FROM` an image that this deploy has `built`, and that name has moved.
+async fn check_bases(
+    job: &BuildJob,
+    project: &Project,
+    built: &BTreeMap<String, BuiltImage>,
+) -> Result<(), CliError> {
+    let contexts = job
+        .images
+        .iter()
+        .filter_map(|name| project.contexts.get(name));
+
+    for base in contexts.flat_map(|context| &context.dockerfile.bases) {
+        let name = ImageRef::parse(base).with_default_tag().to_string();
+        let Some(own) = built.get(&name) else {
+            continue;
+        };
+
+        if inspect(&name, &name, &job.platform).await?.id != own.id {
+            let message = format!("another build has replaced the base image {name}");
+            return Err(CliError::new(message).hint("deploy again; no service was changed"));
+        }
     }
 
     Ok(())
@@ -121,18 +160,24 @@ fn build_jobs(stack: &Stack, args: &BuildArgs, nodes: &[Node]) -> Result<Vec<Bui
     Ok(jobs)
 }
 
+/// Runs a build, and returns the id of its image.
 async fn build(
     job: &BuildJob,
     args: &BuildArgs,
     local_platform: &str,
     is_quiet: bool,
     console: &mut Console,
-) -> Result<(), CliError> {
+) -> Result<String, CliError> {
     let names = job.images.join(", ");
     console.note(&format!("Building {names} for {}", job.platform));
 
+    let id_error = |error| CliError::new(format!("cannot get the id of {names}: {error}"));
+    let dir = tempfile::tempdir().map_err(id_error)?;
+    let id_file = dir.path().join("id");
+
     let mut command = local_engine::docker();
     command.arg("build").stdin(Stdio::null()).kill_on_drop(true);
+    command.arg("--iidfile").arg(&id_file);
 
     // An attestation has a timestamp, so it would give an unchanged image a new ID.
     command.env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1");
@@ -151,6 +196,9 @@ async fn build(
     }
     if args.no_cache {
         command.arg("--no-cache");
+    }
+    if job.build.is_offline {
+        command.arg("--network=none");
     }
     if let Some(dockerfile) = &job.build.dockerfile {
         command.arg("--file").arg(dockerfile);
@@ -180,13 +228,16 @@ async fn build(
         let message = format!("cannot build {names}: docker build ended with {status}");
         return Err(CliError::new(message).hint("see its output above; no service was changed"));
     }
-    Ok(())
+
+    let id = std::fs::read_to_string(&id_file).map_err(id_error)?;
+    Ok(id.trim().to_owned())
 }
 
-/// Reads a local image. Fails if it cannot run on `platform`.
-async fn inspect(name: &str, platform: &str) -> Result<BuiltImage, CliError> {
+/// Reads the local image `name` by `source`, which is that name or an id. Fails if it cannot run on
+/// `platform`.
+async fn inspect(name: &str, source: &str, platform: &str) -> Result<BuiltImage, CliError> {
     let image: BuiltImage =
-        local_engine::query(&["image", "inspect", "--format", "{{json .}}", name])
+        local_engine::query(&["image", "inspect", "--format", "{{json .}}", source])
             .await
             .map_err(|error| error.hint("list the local images with: docker image ls"))?;
 
@@ -205,11 +256,12 @@ async fn inspect(name: &str, platform: &str) -> Result<BuiltImage, CliError> {
 /// Pushes an image, and returns the digest by which the cluster identifies it.
 async fn push(
     name: &str,
+    id: &str,
     is_quiet: bool,
     client: &Client,
     console: &mut Console,
 ) -> Result<String, CliError> {
-    let reference = pushed_image::push(name, is_quiet, client, console).await?;
+    let reference = pushed_image::push(name, id, is_quiet, client, console).await?;
 
     match ImageRef::parse(&reference).digest {
         Some(digest) => Ok(digest.to_owned()),

@@ -1,12 +1,34 @@
 //! `peer deploy`: builds the images of a folder's Compose file, and deploys it as a stack.
+//!
+//! - `project` has the local folder, which `git` and `files` examine.
+//! - `paths` replaces the bind mounts of local paths, by the rules in `classify`. `content` sends
+//!   their files, and `masks` removes the volumes that only served a mount of sources.
+//! - `leaks` keeps private files out of the builds. `build_context`, `dockerfile` and `dockerignore`
+//!   show which files a build gets.
+
+mod build_context;
+mod classify;
+mod content;
+mod dockerfile;
+mod dockerignore;
+mod files;
+mod git;
+mod leaks;
+mod masks;
+mod paths;
+mod project;
+#[cfg(test)]
+mod tests;
+
+pub(super) use project::Project;
 
 use super::applied::AppliedChanges;
 use super::build::{BuildArgs, provide_images};
 use super::report::Format;
 use super::validate::check_project;
 use super::{
-    COMPOSE_FILE_NAMES, ComposeArgs, DeployArgs, ResolveImage, apply_or_roll_back, diff,
-    parse_stack_name, print_report, reserve_stdout,
+    COMPOSE_FILE_NAMES, ComposeArgs, DeployArgs, ResolveImage, apply_or_roll_back,
+    deployed_services, diff, parse_stack_name, print_report, reserve_stdout,
 };
 use crate::client::Client;
 use crate::console::Console;
@@ -157,7 +179,7 @@ pub async fn deploy_folder(
     }
 }
 
-/// Loads the stack, and provides its images. Completes `compose` with the files and the name.
+/// Loads the stack, and provides its images and its content. Completes `compose` with the files and the name.
 async fn prepare(
     folder: &FolderArgs,
     compose: &mut ComposeArgs,
@@ -179,9 +201,39 @@ async fn prepare(
             .hint("name the stack: peer deploy STACK")
     })?;
 
-    check_project(&stack)?;
-    provide_images(&mut stack, &folder.build, folder.quiet, client, console).await?;
+    provide_local_parts(&mut stack, folder, &compose.files, client, console).await?;
     Ok(stack)
+}
+
+/// Replaces everything in `stack` that refers to this machine, and prints what each path became.
+async fn provide_local_parts(
+    stack: &mut Stack,
+    folder: &FolderArgs,
+    files: &[PathBuf],
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let project = Project::open(files, stack).await?;
+    let mut deployed = paths::DeployedMounts::new();
+    for (name, service) in deployed_services(&stack.name, client).await? {
+        deployed.insert(name, paths::mounts_of(&service.spec).to_vec());
+    }
+
+    let paths = paths::replace_paths(stack, &project, &deployed)?;
+    check_project(stack)?;
+    if !folder.build.no_build {
+        leaks::check_builds(stack, &project, &folder.env_file, &paths.private)?;
+    }
+
+    let build = &folder.build;
+    let image_ids = provide_images(stack, &project, build, folder.quiet, client, console).await?;
+    let masks = masks::remove_masks(stack, &paths.left_out, &image_ids).await?;
+    content::provide_content(&paths.contents, stack, build.dry_run, client, console).await?;
+
+    for line in paths.lines.iter().chain(&masks) {
+        console.line(&format!("Path {line}"))?;
+    }
+    Ok(())
 }
 
 /// Returns the Compose file in `dir`, or in the closest folder above it, as Docker Compose does.

@@ -1,0 +1,89 @@
+//! Queries to Git about the files of a project.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+/// The files of a path that [`Git::files`] lists.
+#[derive(Clone, Copy)]
+pub enum Selection {
+    Tracked,
+    /// Neither tracked nor ignored.
+    Untracked,
+    /// A directory that has only ignored files is listed in their place.
+    Ignored,
+}
+
+/// The repository of a project.
+pub struct Git {
+    /// The top of the work tree, without symbolic links.
+    pub root: PathBuf,
+}
+
+impl Git {
+    /// Returns the repository that contains `dir`, if there is one and Git is installed.
+    pub fn open(dir: &Path) -> Option<Self> {
+        let output = run(dir, &["rev-parse", "--show-toplevel"], None)?;
+        let root = Path::new(OsStr::from_bytes(output.strip_suffix(b"\n")?));
+        let git = Self {
+            root: root.canonicalize().ok()?,
+        };
+
+        // A repository that ignores the whole project, such as one for a home directory, would make
+        // every folder look like data.
+        let is_ignored = git.files(dir, Selection::Tracked)?.is_empty()
+            && git.files(dir, Selection::Untracked)?.is_empty();
+        (!is_ignored).then_some(git)
+    }
+
+    /// Returns files at or below `path`, which has no symbolic links. Returns `None` if `path` is in
+    /// no repository.
+    pub fn files(&self, path: &Path, selection: Selection) -> Option<Vec<PathBuf>> {
+        let mut args = vec!["ls-files", "-z"];
+        args.extend_from_slice(match selection {
+            Selection::Tracked => &["--cached"],
+            Selection::Untracked => &["--others", "--exclude-standard"],
+            Selection::Ignored => &["--others", "--exclude-standard", "--ignored", "--directory"],
+        });
+
+        // Git runs in the parent, because a database's folder is often closed to the user.
+        if path != self.root
+            && let (Some(parent), Some(name)) = (path.parent(), path.file_name())
+            && let Some(output) = run(parent, &args, Some(name))
+        {
+            return Some(parse_paths(parent, &output));
+        }
+
+        Some(parse_paths(path, &run(path, &args, None)?))
+    }
+}
+
+fn parse_paths(dir: &Path, output: &[u8]) -> Vec<PathBuf> {
+    output
+        .split(|byte| *byte == 0)
+        .filter(|name| !name.is_empty())
+        .map(|name| dir.join(OsStr::from_bytes(name)))
+        .collect()
+}
+
+/// Runs Git in `dir`, for the file `name` or for all. Returns its output if it succeeds.
+fn run(dir: &Path, args: &[&str], name: Option<&OsStr>) -> Option<Vec<u8>> {
+    let mut command = Command::new("git");
+    command.arg("--literal-pathspecs").args(args);
+    if let Some(name) = name {
+        command.arg("--").arg(name);
+    }
+
+    // In a hook, these variables have paths that are relative to another directory.
+    for variable in ["GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE"] {
+        command.env_remove(variable);
+    }
+
+    let output = command
+        .current_dir(dir)
+        .stdin(Stdio::null())
+        .output()
+        .ok()?;
+    output.status.success().then_some(output.stdout)
+}

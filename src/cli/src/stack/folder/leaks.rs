@@ -1,0 +1,102 @@
+//! The check that no build puts secrets or local data into an image.
+
+use super::build_context::BuildContext;
+use super::classify::{Kind, Local};
+use super::files::{find_file, is_named_like_key, resolve};
+use super::git::Selection;
+use super::project::Project;
+use crate::error::CliError;
+use peer_compose::Stack;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+/// The mounted paths that can have private files. They have no symbolic links.
+#[derive(Default)]
+pub struct PrivatePaths {
+    data: Vec<PathBuf>,
+    files: Vec<PathBuf>,
+    folders: Vec<PathBuf>,
+}
+
+impl PrivatePaths {
+    /// Records a mounted path.
+    pub fn add(&mut self, path: &Path, local: Local, kind: &Kind) {
+        let list = match (kind, local) {
+            (_, Local::File) => &mut self.files,
+            (Kind::Data, _) | (Kind::HostPath(_), Local::Ignored) => &mut self.data,
+            _ => &mut self.folders,
+        };
+        list.push(path.to_owned());
+    }
+
+    /// Returns the private paths that the Dockerfile of `context` copies.
+    fn copied_by(&self, context: &BuildContext, project: &Project) -> Vec<PathBuf> {
+        let in_git = |path: &Path, selection| {
+            let files = project
+                .git
+                .as_ref()
+                .and_then(|git| git.files(path, selection));
+            files.unwrap_or_default()
+        };
+        let mut copied = Vec::new();
+
+        for folder in &self.data {
+            if folder.starts_with(&context.dir)
+                && find_file(folder, &|file| context.copies(file)).is_some()
+            {
+                copied.push(folder.clone());
+            }
+        }
+
+        for file in self.files.iter().filter(|file| context.copies(file)) {
+            if is_named_like_key(file) || !in_git(file, Selection::Ignored).is_empty() {
+                copied.push(file.clone());
+            }
+        }
+
+        // A key that Git tracks in a folder belongs to the sources, such as one for tests.
+        for folder in &self.folders {
+            let tracked = BTreeSet::from_iter(in_git(folder, Selection::Tracked));
+            copied.extend(find_file(folder, &|file| {
+                is_named_like_key(file) && !tracked.contains(file) && context.copies(file)
+            }));
+        }
+
+        copied
+    }
+}
+
+/// Fails if a build would get a file with secrets that the deploy reads, or would copy a `mounted`
+/// key or local data. `env_files` are those of the command line.
+pub fn check_builds(
+    stack: &Stack,
+    project: &Project,
+    env_files: &[PathBuf],
+    mounted: &PrivatePaths,
+) -> Result<(), CliError> {
+    let mut variable_files = Vec::from_iter(env_files.iter().flat_map(std::path::absolute));
+    if env_files.is_empty() {
+        variable_files.push(project.dir.join(".env"));
+    }
+
+    for (image, context) in &project.contexts {
+        let mut leaked = BTreeSet::from_iter(mounted.copied_by(context, project));
+
+        // A base image can copy files too, so the context must not even include these.
+        for file in variable_files
+            .iter()
+            .chain(&stack.builds[image].private_files)
+        {
+            let file = resolve(file);
+            if file.is_file() && context.includes(&file) {
+                leaked.insert(file);
+            }
+        }
+
+        if !leaked.is_empty() {
+            return Err(context.leak_error(image, &Vec::from_iter(leaked)));
+        }
+    }
+
+    Ok(())
+}

@@ -1,0 +1,102 @@
+//! Anonymous volumes that mask a part of a mount of sources, such as `/app/node_modules`.
+//!
+//! In development, such a volume lets the image's files show through the mount. A deploy leaves that
+//! mount out. The volume would outlive the task, and hide the files of every later image.
+
+use super::files::is_named_like_data;
+use super::paths::{LeftOut, escape};
+use crate::error::CliError;
+use crate::local_engine::docker;
+use peer_api_types::{Mount, MountType};
+use peer_compose::Stack;
+use peer_engine::images::has_files;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::Stdio;
+use tokio::io::AsyncReadExt;
+
+/// How much of a directory's archive is searched for a file.
+const MAX_ARCHIVE_BYTES: u64 = 1024 * 1024;
+
+/// Removes the masks from `stack`, and returns a line of the plan for each. `image_ids` has the local
+/// id of each built image.
+pub async fn remove_masks(
+    stack: &mut Stack,
+    left_out: &[LeftOut],
+    image_ids: &BTreeMap<String, String>,
+) -> Result<Vec<String>, CliError> {
+    let mut lines = Vec::new();
+
+    for sources in left_out {
+        let Some(image) = image_ids.get(&sources.image) else {
+            continue;
+        };
+        let service = &mut stack.services[sources.service];
+        let mounts = service.spec.container_mut().mounts.get_or_insert_default();
+
+        let mut kept = Vec::new();
+        for mount in std::mem::take(mounts) {
+            let target = mount.target.as_deref().unwrap_or_default();
+
+            // A volume on a directory without files masks nothing, so it is there for data.
+            if may_be_mask(&mount, &sources.target) && image_has_files(image, target).await? {
+                lines.push(format!(
+                    "{} of {}: volume left out, the image has these files",
+                    escape(target),
+                    service.short_name
+                ));
+            } else {
+                kept.push(mount);
+            }
+        }
+        *mounts = kept;
+    }
+
+    Ok(lines)
+}
+
+/// Returns true for an anonymous volume below `sources`, unless its name stands for data.
+fn may_be_mask(mount: &Mount, sources: &str) -> bool {
+    let target = Path::new(mount.target.as_deref().unwrap_or_default());
+    let is_anonymous = mount.kind == Some(MountType::Volume) && mount.source.is_none();
+
+    is_anonymous && target.starts_with(sources) && !is_named_like_data(target)
+}
+
+/// Returns true if a local image has a file below `path`.
+async fn image_has_files(image: &str, path: &str) -> Result<bool, CliError> {
+    let failure =
+        |reason: &str| CliError::new(format!("cannot read {path} in the built image: {reason}"));
+
+    let mut create = docker();
+    create.args(["create", "--network=none", image, "/never-started"]);
+    let created = create.output().await;
+    let created = created.map_err(|error| failure(&error.to_string()))?;
+    if !created.status.success() {
+        return Err(failure(String::from_utf8_lossy(&created.stderr).trim()));
+    }
+    let container = String::from_utf8_lossy(&created.stdout).trim().to_owned();
+
+    let archive = read_archive(&container, path).await;
+    let _ = docker().args(["rm", "-v", &container]).output().await;
+
+    let archive = archive.map_err(|error| failure(&error.to_string()))?;
+    Ok(has_files(&archive, super::files::is_placeholder))
+}
+
+/// Returns the start of the archive of `path`. It is empty if the container has no such path.
+async fn read_archive(container: &str, path: &str) -> std::io::Result<Vec<u8>> {
+    let mut child = docker()
+        .args(["cp", "--follow-link", &format!("{container}:{path}"), "-"])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .kill_on_drop(true)
+        .spawn()?;
+
+    let mut archive = Vec::new();
+    if let Some(output) = child.stdout.take() {
+        let mut start = output.take(MAX_ARCHIVE_BYTES);
+        start.read_to_end(&mut archive).await?;
+    }
+    Ok(archive)
+}

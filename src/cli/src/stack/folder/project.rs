@@ -1,0 +1,132 @@
+//! The folder of a project, and the names of its paths in a stack.
+
+use super::build_context::BuildContext;
+use super::files::{clean, resolve};
+use super::git::Git;
+use crate::error::CliError;
+use peer_compose::Stack;
+use ring::digest::{SHA256, digest};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+/// The length of the part of a name that repeats the path.
+const MAX_SLUG_CHARS: usize = 40;
+
+/// The local side of a deploy.
+pub struct Project {
+    /// The folder of the first Compose file, without symbolic links.
+    pub dir: PathBuf,
+    pub git: Option<Git>,
+    /// The contexts of the builds, by image name.
+    pub contexts: BTreeMap<String, BuildContext>,
+    /// The Compose files as they are written, before variables are expanded.
+    text: String,
+}
+
+impl Project {
+    /// Reads the project that has loaded `stack` from the Compose `files`.
+    pub async fn open(files: &[PathBuf], stack: &Stack) -> Result<Self, CliError> {
+        let first = files.first().map_or(Path::new("-"), PathBuf::as_path);
+        let first = std::path::absolute(first)
+            .map_err(|error| CliError::new(format!("cannot read the current folder: {error}")))?;
+        let dir = resolve(&clean(&first.join("..")));
+
+        let mut contexts = BTreeMap::new();
+        for (image, build) in &stack.builds {
+            if let Some(context) = BuildContext::read(build).await {
+                contexts.insert(image.clone(), context);
+            }
+        }
+
+        // A pipe cannot be read a second time.
+        let mut text = String::new();
+        for file in files.iter().filter(|file| file.is_file()) {
+            text.push_str(&std::fs::read_to_string(file).unwrap_or_default());
+        }
+
+        Ok(Self {
+            git: Git::open(&dir),
+            dir,
+            contexts,
+            text,
+        })
+    }
+
+    /// Returns the local path that the source of a bind mount stands for, or `None` if the source is
+    /// a path on the nodes.
+    pub fn local_path(&self, source: &str) -> Option<PathBuf> {
+        let path = clean(&self.dir.join(source));
+        if Path::new(source).is_relative() {
+            return Some(path);
+        }
+
+        // `${PWD}` and `extends` make a path of the project absolute. A path that is spelled out
+        // means the nodes, even if the project happens to be in /srv or in a home directory.
+        if self.spells_out(source) {
+            return None;
+        }
+
+        // `${PWD}` can lead to the project through a symbolic link.
+        let mut roots = vec![&self.dir];
+        roots.extend(self.git.as_ref().map(|git| &git.root));
+        roots.retain(|root| root.parent().is_some());
+
+        path.ancestors().find_map(|ancestor| {
+            let root = roots.iter().find(|root| ***root == resolve(ancestor))?;
+            Some(clean(&root.join(path.strip_prefix(ancestor).ok()?)))
+        })
+    }
+
+    /// Returns true if a value in the Compose files starts with the absolute path `source`.
+    fn spells_out(&self, source: &str) -> bool {
+        let mut spellings = vec![source.to_owned()];
+        if let Some(rest) =
+            std::env::home_dir().and_then(|home| source.strip_prefix(home.to_str()?))
+        {
+            spellings.extend(["~", "$HOME", "${HOME}"].map(|home| format!("{home}{rest}")));
+        }
+
+        let starts_value = |index: usize| {
+            self.text[..index].ends_with(|c: char| c.is_whitespace() || "'\"[,".contains(c))
+        };
+        spellings.iter().any(|spelling| {
+            let mut found = self.text.match_indices(spelling.as_str());
+            found.any(|(index, _)| starts_value(index))
+        })
+    }
+
+    /// Returns a local path as the Compose file could give it, such as `./data` or `../shared`.
+    pub fn relative(&self, path: &Path) -> String {
+        let mut relative = PathBuf::from(".");
+
+        for (depth, ancestor) in self.dir.ancestors().enumerate() {
+            if let Ok(rest) = path.strip_prefix(ancestor) {
+                if depth > 0 {
+                    relative = std::iter::repeat_n("..", depth).collect();
+                }
+                relative.extend(rest);
+                break;
+            }
+        }
+
+        relative.display().to_string()
+    }
+}
+
+/// Returns a name for `text` that is valid for a volume and an image. The hash at its end keeps it
+/// apart from similar paths and from the volumes that the files declare.
+///
+/// The volumes of deployed stacks have these names, so the result must never change.
+pub fn stable_name(text: &str) -> String {
+    let lowercase = text.to_ascii_lowercase();
+    let words = lowercase.split(|c: char| !c.is_ascii_alphanumeric());
+
+    let mut slug = Vec::from_iter(words.filter(|word| !word.is_empty())).join("-");
+    slug.truncate(MAX_SLUG_CHARS);
+    let hash = hex::encode(&digest(&SHA256, text.as_bytes()).as_ref()[..4]);
+
+    match slug.trim_end_matches('-') {
+        "" => format!("project-{hash}"),
+        slug => format!("{slug}-{hash}"),
+    }
+}
