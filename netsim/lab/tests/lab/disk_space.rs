@@ -246,6 +246,11 @@ fn cleanup_frees_the_space_of_old_builds_with_both_builders() {
         let root = cluster.lab.shrink_engine_disk(1, DISK_MIB).unwrap();
         cluster.lab.start_engine(1).unwrap();
 
+        // The agent sees the new file system only after a restart.
+        cluster.restart_agent(1);
+        cluster.wait_ready(1, 1);
+        cluster.docker(1, &["pull", "-q", &busybox_image()]);
+
         // The engine's own client has BuildKit without a plugin. The step after `RUN` makes the
         // large layer belong to a parent image too.
         let free_mib = format!("df -BM --output=avail {} | tr -dc 0-9", root.display());
