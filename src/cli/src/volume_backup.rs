@@ -82,7 +82,7 @@ Examples:
 #[command(after_help = RESTORE_EXAMPLES)]
 pub struct Restore {
     /// Name of a volume; several volumes are restored together, on one node
-    #[arg(value_name = "VOLUME", required_unless_present = "all")]
+    #[arg(value_name = "VOLUME", required_unless_present = "all", value_parser = parse_volume)]
     volumes: Vec<String>,
     /// Restore every volume whose node is unavailable or whose data is missing
     #[arg(long, conflicts_with_all = ["volumes", "snapshot", "to", "output"])]

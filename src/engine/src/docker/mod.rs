@@ -14,6 +14,7 @@ mod bridge_spec;
 mod check_output;
 mod cleanup;
 mod container_rules;
+mod content;
 mod create;
 mod directories;
 pub mod dns;
@@ -108,6 +109,7 @@ struct Inner {
     path_probe: tokio::sync::Mutex<()>,
     adopted_volumes: Mutex<anonymous_volumes::AdoptedVolumes>,
     files: files::MountedFiles,
+    content: content::ContentVolumes,
     networks: networks::NetworkState,
     requests: attachments::Requests,
     /// Receives the problems that container lists show.
@@ -144,6 +146,7 @@ impl DockerEngine {
             path_probe: tokio::sync::Mutex::default(),
             adopted_volumes: Mutex::default(),
             files: files::MountedFiles::default(),
+            content: content::ContentVolumes::default(),
             networks: networks::NetworkState::default(),
             requests: attachments::Requests::default(),
             claims: attachments::Requests::default(),
@@ -232,6 +235,8 @@ impl DockerEngine {
 
     async fn create(&self, owner: ContainerOwner, plan: &ContainerPlan) -> Result<(), OpError> {
         let created = self.create_with_networks(owner, plan).await;
+        self.release_content(owner, plan).await;
+
         if created.is_err() {
             // When these requests end, the bridges are removed unless a retry has used them.
             for network in &plan.networks {
@@ -253,8 +258,9 @@ impl DockerEngine {
         self.name_image_volumes(&mut plan).await?;
         self.prepare_volumes(owner, &plan).await?;
 
-        // From here on, the plan names its volumes and networks as the engine does.
+        // From here on, the plan names its volumes, content and networks as the engine does.
         self.use_engine_names(&mut plan);
+        self.prepare_content(owner, &mut plan).await?;
         let network_guard = self.reserve_networks(owner, &plan.networks).await?;
         for network in &mut plan.networks {
             network.name = network_guard.engine_name(&network.name).to_owned();
@@ -521,6 +527,7 @@ impl DockerEngine {
         self.inner.drift.forget(name);
         self.inner.api_sockets.close(name);
         self.inner.files.remove(owner, name);
+        self.remove_content(owner, name).await;
         self.remove_unused_networks(owner, networks).await;
         Ok(())
     }
@@ -641,6 +648,7 @@ impl Engine for DockerEngine {
         let containers = self.observe(owner).await?;
 
         self.inner.files.remove_orphans(owner, &containers);
+        self.remove_orphaned_content(owner, &containers).await;
         self.restore_api_sockets(owner, &containers);
         Ok(containers)
     }
