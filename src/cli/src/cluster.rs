@@ -169,7 +169,8 @@ pub async fn status(
 ) -> Result<(), CliError> {
     match args.format.as_deref() {
         None | Some("") => {
-            let status: ClusterStatus = client.get("/peer/status").await?;
+            let body = client.get_text("/peer/status").await?;
+            let status: ClusterStatus = crate::inspect::parse_for_display(&body)?;
             console.print(&format_status(&status, console.now()))?;
             for condition in &status.conditions {
                 if condition.severity == Severity::Error {

@@ -1,6 +1,10 @@
 //! Output of CLI commands.
 //!
 //! Results go to stdout and everything else goes to stderr. Tests replace both with buffers.
+//!
+//! All output is [escaped](escape), except for that of the methods whose name ends in `raw`.
+
+pub mod escape;
 
 use super::error::{CliError, colours_enabled};
 use peer_api_types::Warnings;
@@ -86,8 +90,13 @@ impl Console {
     /// Writes text to stdout. A closed pipe (`peer service ls | head -1`) returns an error without
     /// a message.
     pub fn print(&mut self, text: &str) -> Result<(), CliError> {
+        self.print_raw(&escape::lines(text))
+    }
+
+    /// Like [`Console::print`], for a container's output or the CLI's own terminal sequences.
+    pub fn print_raw(&mut self, text: &str) -> Result<(), CliError> {
         if self.is_stdout_reserved {
-            self.print_to_err(text);
+            self.print_to_err_raw(text);
             return Ok(());
         }
 
@@ -107,11 +116,11 @@ impl Console {
 
     /// Writes an informational line to stderr.
     pub fn note(&mut self, text: &str) {
-        let _ = writeln!(self.err, "{text}");
+        let _ = writeln!(self.err, "{}", escape::message(text));
     }
 
     /// Writes text to stderr unchanged, for example the stderr output of a container.
-    pub fn print_to_err(&mut self, text: &str) {
+    pub fn print_to_err_raw(&mut self, text: &str) {
         let _ = self.err.write_all(text.as_bytes());
     }
 
@@ -122,13 +131,13 @@ impl Console {
         } else {
             "warning:"
         };
-        let _ = writeln!(self.err, "{label} {text}");
+        let _ = writeln!(self.err, "{label} {}", escape::message(text));
     }
 
     /// Prints the warnings of a response.
     pub fn print_warnings(&mut self, warnings: &Warnings) {
         for warning in warnings.to_vec() {
-            self.warn(&warning.message);
+            self.warn(&escape::one_line(&warning.message));
         }
     }
 
@@ -155,7 +164,7 @@ impl Console {
             .hint("add --yes to skip the confirmation"));
         }
 
-        let _ = write!(self.err, "{question} [y/N] ");
+        let _ = write!(self.err, "{} [y/N] ", escape::message(question));
         let _ = self.err.flush();
 
         let mut input = String::new();
@@ -170,3 +179,6 @@ impl Console {
         ))
     }
 }
+
+#[cfg(test)]
+mod tests;

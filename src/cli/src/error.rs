@@ -1,5 +1,6 @@
 //! The CLI's error type and exit codes.
 
+use crate::console::escape;
 use std::io::{IsTerminal, Write};
 
 /// A command failure: a message, an optional hint on what to do next, and an exit code.
@@ -31,7 +32,7 @@ impl CliError {
     /// Creates a general failure (exit code 1).
     pub fn new(message: impl Into<String>) -> Self {
         Self {
-            message: message.into(),
+            message: escape::message(&message.into()),
             hint: None,
             code: EXIT_FAILURE,
             is_passed_on: false,
@@ -127,7 +128,7 @@ impl CliError {
     /// Sets the hint that is printed below the message.
     pub fn hint(self, hint: impl Into<String>) -> Self {
         Self {
-            hint: Some(hint.into()),
+            hint: Some(escape::message(&hint.into())),
             ..self
         }
     }
@@ -139,7 +140,7 @@ impl CliError {
         }
 
         Self {
-            message: format!("{subject}: {}", self.message),
+            message: format!("{}: {}", escape::one_line(subject), self.message),
             ..self
         }
     }
@@ -234,7 +235,10 @@ pub fn combine_errors(errors: Vec<CliError>) -> Result<(), CliError> {
         .map(CliError::message)
         .filter(|message| !message.is_empty())
         .collect();
-    let mut combined = CliError::new(messages.join("\nerror: "));
+    let mut combined = CliError {
+        message: messages.join("\nerror: "),
+        ..CliError::silent()
+    };
 
     combined.hint.clone_from(&first.hint);
     if rest.iter().all(|error| error.code == first.code) {

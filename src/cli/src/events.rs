@@ -1,10 +1,10 @@
 //! `peer events`: streams events from the cluster and the local Docker Engine in Docker's format.
 
 use super::client::{Client, ResponseStream, with_optional_query};
-use super::console::Console;
+use super::console::{Console, escape};
 use super::error::CliError;
 use super::list::{encode_filters, parse_filter};
-use super::template;
+use super::template::FormatTemplate;
 use super::units::{Since, parse_since};
 use clap::Args;
 use peer_api_types::Event;
@@ -65,11 +65,11 @@ pub async fn events(
             );
         }
 
-        // JSON and templates show the fields exactly as the agent or the engine sent them.
+        // JSON and templates also show the fields that `Event` lacks.
         let line = match args.format.as_deref() {
-            None | Some("") => format_event(&event),
+            None | Some("") => escape::one_line(&format_event(&event)),
             Some("json") => json.to_string(),
-            Some(format) => template::render(format, &template_fields(&json))?,
+            Some(format) => FormatTemplate::parse(format)?.render_entry(template_fields(&json))?,
         };
         console.line(&line)?;
     }

@@ -4,7 +4,7 @@
 //! version of the CLI has no type for.
 
 use crate::client::parse_response;
-use crate::console::Console;
+use crate::console::{Console, escape};
 use crate::error::CliError;
 use crate::template;
 use jiff::Timestamp;
@@ -72,13 +72,19 @@ pub fn print_objects<T: DeserializeOwned>(
         }
         InspectFormat::Pretty(pretty) => {
             for body in bodies {
-                let object = parse_response(body)?;
+                let object = parse_for_display(body)?;
                 console.print(&pretty(&object, console.now()))?;
             }
         }
     }
 
     Ok(())
+}
+
+/// Parses a response that is only shown as text. Each of its strings stays on one line.
+pub fn parse_for_display<T: DeserializeOwned>(body: &str) -> Result<T, CliError> {
+    let escaped = escape::strings(parse_response(body)?);
+    Ok(parse_response(&escaped.to_string())?)
 }
 
 /// Indents JSON text with four spaces, like the docker CLI. Key order and literals are preserved.

@@ -1,6 +1,6 @@
 //! Filters and output formats shared by the `ls` and `ps` commands: table, ids, JSON or template.
 
-use super::console::Console;
+use super::console::{Console, escape};
 use super::error::CliError;
 use super::table;
 use super::template::FormatTemplate;
@@ -95,7 +95,10 @@ pub fn print_rows(
     console: &mut Console,
 ) -> Result<(), CliError> {
     let text = match args.format.as_str() {
-        "table" | "" if args.quiet => rows.iter().map(|row| format!("{}\n", row.id)).collect(),
+        "table" | "" if args.quiet => rows
+            .iter()
+            .map(|row| format!("{}\n", escape::one_line(&row.id)))
+            .collect(),
         "table" | "" => {
             let cells: Vec<Vec<String>> = rows.into_iter().map(|row| row.cells).collect();
             table::format_table(header, &cells)
@@ -126,7 +129,7 @@ fn render_template(format: &str, rows: Vec<Row>) -> Result<String, CliError> {
         for name in &names {
             row.fields.entry(name.as_str()).or_insert_with(|| json!(""));
         }
-        lines.push(template.render(&Value::Object(row.fields))?);
+        lines.push(template.render_entry(Value::Object(row.fields))?);
     }
 
     if table_template.is_none() {

@@ -1,6 +1,7 @@
 //! Table layout of the docker CLI. Columns are at least three spaces apart, and at least ten
 //! characters wide including that gap. The last column is not padded.
 
+use crate::console::escape;
 use std::cmp::Ordering;
 
 const GAP: usize = 3;
@@ -8,6 +9,9 @@ const MIN_WIDTH: usize = 10;
 
 /// Formats a table. Every row must have as many cells as the header.
 pub fn format_table(header: &[&str], rows: &[Vec<String>]) -> String {
+    let escape_row = |row: &Vec<String>| row.iter().map(|cell| escape::one_line(cell)).collect();
+    let rows: &[Vec<String>] = &rows.iter().map(escape_row).collect::<Vec<_>>();
+
     let widths: Vec<usize> = header
         .iter()
         .enumerate()

@@ -4,6 +4,7 @@
 //! The escapes `\t` and `\n` are expanded. A feature that the `go-template` crate does not support
 //! causes an error that names it. Users can then use `--format json` with a JSON tool.
 
+use super::console::escape;
 use super::error::CliError;
 use go_template::{RenderContext, Template};
 use serde_json::Value;
@@ -37,6 +38,19 @@ impl FormatTemplate {
         self.template
             .render(&data)
             .map_err(|reason| template_error(&self.source, &reason))
+    }
+
+    /// Like [`Self::render`], for one entry of a list. No value can add a line or a column.
+    pub fn render_entry(&self, value: Value) -> Result<String, CliError> {
+        // The function `json` needs the real values, and escapes them itself.
+        let mut words = self
+            .source
+            .split(|c: char| !c.is_alphanumeric() && c != '.');
+        if words.any(|word| word == "json") {
+            return self.render(&value);
+        }
+
+        self.render(&escape::strings(value))
     }
 
     /// Returns the header line for a table whose rows use this template.

@@ -2,7 +2,7 @@
 //! lines of progress, and their display.
 
 use crate::client::ResponseStream;
-use crate::console::Console;
+use crate::console::{Console, escape};
 use crate::error::CliError;
 use hyper::body::{Body, Bytes, Frame};
 use peer_api_types::{ErrorBody, ErrorCode};
@@ -153,17 +153,18 @@ impl StatusLine {
         }
 
         self.printed_at = Some(Instant::now());
+        let text = escape::one_line(text);
         if self.is_terminal {
-            console.print_to_err(&format!("{ERASE_LINE}{text}"));
+            console.print_to_err_raw(&format!("{ERASE_LINE}{text}"));
         } else {
-            console.print_to_err(&format!("{text}\n"));
+            console.print_to_err_raw(&format!("{text}\n"));
         }
     }
 
     /// Erases the line from a terminal. The next update is shown at once.
     pub fn clear(&mut self, console: &mut Console) {
         if self.is_terminal && self.printed_at.is_some() {
-            console.print_to_err(ERASE_LINE);
+            console.print_to_err_raw(ERASE_LINE);
         }
         self.printed_at = None;
     }

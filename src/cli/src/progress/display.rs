@@ -1,7 +1,7 @@
 //! Progress display. On a terminal, the lines are redrawn in place. Otherwise each line is printed
 //! whenever it changes.
 
-use crate::console::Console;
+use crate::console::{Console, escape};
 use crate::error::CliError;
 
 /// ANSI sequences that turn a terminal's line wrapping off and on.
@@ -125,7 +125,7 @@ impl ProgressDisplay {
         for line in &mut self.lines {
             line.changed = false;
         }
-        console.print(&out)
+        console.print_raw(&out)
     }
 
     /// Returns the output that overwrites the previous drawing on a terminal with all lines.
@@ -140,7 +140,7 @@ impl ProgressDisplay {
         // the cursor up far enough.
         out.push_str(NO_WRAP);
         for line in &self.lines {
-            out.push_str(&format!("\r\x1b[2K{}\n", line.render()));
+            out.push_str(&format!("\r\x1b[2K{}\n", escape::one_line(&line.render())));
         }
         out.push_str(WRAP);
 
@@ -152,7 +152,7 @@ impl ProgressDisplay {
         self.lines
             .iter()
             .filter(|line| line.changed)
-            .map(|line| format!("{}: {}\n", line.id, line.text.trim_end()))
+            .map(|line| escape::one_line(&format!("{}: {}", line.id, line.text.trim_end())) + "\n")
             .collect()
     }
 }
@@ -174,6 +174,19 @@ impl Line {
 mod tests {
     use super::*;
     use crate::testing::console;
+
+    #[test]
+    fn control_characters_in_a_line_are_escaped() {
+        for is_terminal in [false, true] {
+            let (mut console, out, _) = crate::testing::console(is_terminal);
+            let mut display = ProgressDisplay::new(false);
+            display.set("1/1", "x\x1b[31m\nforged");
+            display.draw(&mut console).unwrap();
+
+            let text = out.text();
+            assert!(text.contains(r"x\u001b[31m\nforged"), "{text:?}");
+        }
+    }
 
     #[test]
     fn terminal_is_redrawn_and_file_gets_only_changes() {

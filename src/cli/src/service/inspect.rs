@@ -1,10 +1,10 @@
 //! `peer service inspect`: prints the agent's JSON unchanged, or in Docker's `--pretty` layout.
 
 use crate::canary;
-use crate::client::{Client, no_such, parse_response, service_path, with_query};
+use crate::client::{Client, no_such, service_path, with_query};
 use crate::console::Console;
 use crate::error::{CliError, combine_errors};
-use crate::inspect::{InspectFormat, print_objects};
+use crate::inspect::{InspectFormat, parse_for_display, print_objects};
 use crate::network::network_names;
 use crate::route::routes_of;
 use crate::units::format_ago;
@@ -80,7 +80,7 @@ async fn print_pretty(
 ) -> Result<(), CliError> {
     let services = bodies
         .iter()
-        .map(|text| parse_response(text))
+        .map(|text| parse_for_display(text))
         .collect::<Result<Vec<Service>, _>>()?;
 
     let mut networks = StringMap::new();

@@ -158,7 +158,7 @@ async fn print_logs(
     while let Some(bytes) = stream.next().await? {
         if !stream.is_multiplexed() {
             // The output of a container with a TTY is not framed, so the lines cannot be prefixed.
-            console.print(&String::from_utf8_lossy(&bytes))?;
+            console.print_raw(&String::from_utf8_lossy(&bytes))?;
             continue;
         }
 
@@ -170,9 +170,9 @@ async fn print_logs(
             }
 
             if frame.is_stderr {
-                console.print_to_err(&line);
+                console.print_to_err_raw(&line);
             } else {
-                console.print(&line)?;
+                console.print_raw(&line)?;
             }
         }
     }

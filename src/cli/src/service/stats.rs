@@ -225,7 +225,7 @@ pub async fn stats(args: &Stats, client: &Client, console: &mut Console) -> Resu
 
         let redraws = console.is_terminal && !args.no_stream;
         if redraws {
-            console.print(CLEAR_SCREEN)?;
+            console.print_raw(CLEAR_SCREEN)?;
         }
         list::print_rows(&output, &HEADER, rows, console)?;
 

@@ -9,6 +9,7 @@ pub mod dial_stdio;
 
 pub use destination::Destination;
 
+use crate::console::escape;
 use crate::error::CliError;
 use std::fs::{File, Permissions};
 use std::io::{self, IsTerminal, Read, Write};
@@ -331,17 +332,9 @@ pub fn printable_line(text: &str) -> String {
     printable(text.as_bytes()).replace('\n', " ")
 }
 
-/// Returns true for the control characters other than the newline, and for the Unicode characters
-/// that separate lines or change the direction of text.
+/// Like [`escape::is_unprintable`], but a newline is printable.
 fn is_unprintable(c: char) -> bool {
-    if c.is_control() {
-        return c != '\n';
-    }
-
-    matches!(
-        c,
-        '\u{061c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}'
-    )
+    c != '\n' && escape::is_unprintable(c)
 }
 
 /// Returns the last line of a host's output, unless there is none.
