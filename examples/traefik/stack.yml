@@ -14,8 +14,6 @@ services:
     volumes:
       - /var/run/docker.sock:/var/run/docker.sock:ro
     deploy:
-      labels:
-        - peer.docker-socket=read-only
       placement:
         constraints: [node.role == manager]
 

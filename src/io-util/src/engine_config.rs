@@ -5,6 +5,7 @@
 //! the default configuration file is read.
 
 use serde::Deserialize;
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -78,6 +79,48 @@ impl EngineFirewall {
             iptables: from_file.iptables && !is_flag_false(arguments, "--iptables"),
             ip_masq: from_file.ip_masq && !is_flag_false(arguments, "--ip-masq"),
         }
+    }
+}
+
+/// The engine's defaults for the logs of containers.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct EngineLogs {
+    /// The driver of a container that names none.
+    #[serde(rename = "log-driver")]
+    pub driver: String,
+    /// The default options of that driver.
+    #[serde(rename = "log-opts")]
+    pub options: BTreeMap<String, String>,
+}
+
+impl Default for EngineLogs {
+    fn default() -> Self {
+        Self {
+            driver: "json-file".to_owned(),
+            options: BTreeMap::new(),
+        }
+    }
+}
+
+impl EngineLogs {
+    /// Reads the current settings. Those that cannot be read have the engine's defaults.
+    pub fn read() -> Self {
+        read_settings(Self::parse)
+    }
+
+    fn parse(arguments: &[&str], file: &[u8]) -> Self {
+        let mut logs: Self = serde_json::from_slice(file).unwrap_or_default();
+        if let Some(driver) = flag_values(arguments, "--log-driver").pop() {
+            logs.driver = driver;
+        }
+
+        for option in flag_values(arguments, "--log-opt") {
+            if let Some((key, value)) = option.split_once('=') {
+                logs.options.insert(key.to_owned(), value.to_owned());
+            }
+        }
+        logs
     }
 }
 
@@ -189,6 +232,20 @@ mod tests {
         );
         assert_eq!(parse(&["--iptables=false"], b"{}"), settings(false, true));
         assert_eq!(parse(&[], br#"{"ip-masq": false}"#), settings(true, false));
+    }
+
+    #[test]
+    fn log_settings_come_from_flags_and_file() {
+        let expected = EngineLogs {
+            driver: "local".to_owned(),
+            options: [("max-size".to_owned(), "1g".to_owned())].into(),
+        };
+
+        let flags = ["--log-driver", "local", "--log-opt=max-size=1g"];
+        assert_eq!(EngineLogs::parse(&flags, b""), expected);
+        let file = br#"{"log-driver": "local", "log-opts": {"max-size": "1g"}}"#;
+        assert_eq!(EngineLogs::parse(&[], file), expected);
+        assert_eq!(EngineLogs::parse(&[], b"{}").driver, "json-file");
     }
 
     #[test]

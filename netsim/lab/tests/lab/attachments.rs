@@ -342,7 +342,7 @@ fn containers_keep_their_dns_settings_and_outside_access() {
             &cluster,
             2,
             name,
-            &format!("--network back --network front {options}"),
+            &format!("--network back --network front --cap-add NET_RAW {options}"),
         );
         run_container(
             &cluster,

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 const LIST_SERVICES: &str = "/docker service ls --format '{{.Name}}' | sort | xargs";
-const SERVICES: &str = "agent default engine linked reader\n";
+const SERVICES: &str = "agent default engine linked reader ro\n";
 
 #[test]
 fn mounted_docker_socket_provides_the_cluster_api_across_agent_restarts() {
@@ -44,7 +44,7 @@ fn mounted_docker_socket_provides_the_cluster_api_across_agent_restarts() {
         cluster.wait_container(1, name)
     };
 
-    let default = create("default", "/var/run//docker.sock,readonly", "--read-only");
+    let default = create("default", "/var/run//docker.sock", "--read-only");
     let linked = create(
         "linked",
         &link.display().to_string(),
@@ -58,9 +58,10 @@ fn mounted_docker_socket_provides_the_cluster_api_across_agent_restarts() {
     );
     let options = "--label peer.docker-socket=read-only --env PASSWORD=hunter2";
     let reader = create("reader", "/var/run/docker.sock", options);
+    let ro = create("ro", "/var/run/docker.sock,readonly", "");
 
     let check = || {
-        for container in [&default, &linked, &agent, &reader] {
+        for container in [&default, &linked, &agent, &reader, &ro] {
             cluster.wait_until(1, "the container lists the services", || {
                 cluster.try_exec(1, container, LIST_SERVICES).stdout == SERVICES.as_bytes()
             });
@@ -71,9 +72,13 @@ fn mounted_docker_socket_provides_the_cluster_api_across_agent_restarts() {
             &format!("exec {agent} true"),
             &format!("logs {agent}"),
         ] {
-            let refused = cluster.exec(1, &reader, &format!("/docker {command} 2>&1 || true"));
-            assert!(refused.contains("read-only access"), "{command}: {refused}");
+            for container in [&reader, &ro] {
+                let refused =
+                    cluster.exec(1, container, &format!("/docker {command} 2>&1 || true"));
+                assert!(refused.contains("read-only access"), "{command}: {refused}");
+            }
         }
+        cluster.exec(1, &default, "/docker node update --label-add a=b node1");
 
         for command in ["service inspect reader", &format!("inspect {reader}")] {
             let shown = cluster.exec(1, &reader, &format!("/docker {command}"));
@@ -83,7 +88,7 @@ fn mounted_docker_socket_provides_the_cluster_api_across_agent_restarts() {
             );
         }
 
-        let mounts = cluster.exec(1, &default, "grep docker.sock /proc/mounts");
+        let mounts = cluster.exec(1, &ro, "grep docker.sock /proc/mounts");
         assert!(
             mounts.lines().count() == 1 && mounts.contains(" ro,"),
             "{mounts}"
@@ -136,7 +141,7 @@ fn mounted_docker_socket_provides_the_cluster_api_across_agent_restarts() {
     cluster.peer(
         1,
         &[
-            "service", "rm", "default", "linked", "agent", "engine", "reader",
+            "service", "rm", "default", "linked", "agent", "engine", "reader", "ro",
         ],
     );
     cluster.wait_until(1, "the sockets are removed", || {

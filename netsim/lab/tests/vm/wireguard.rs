@@ -75,6 +75,7 @@ fn benchmark_tasks_against_bare_wireguard() {
             1,
             &format!(
                 "peer service create --name task{node} --network bench --no-resolve-image \
+                 --cap-add NET_RAW \
                  --constraint node.hostname==node{node} iperf3:1"
             ),
         );

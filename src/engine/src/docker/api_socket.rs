@@ -9,8 +9,9 @@
 //! enter it. The socket has the owner and the mode of the engine's, so the same container users can
 //! connect.
 //!
-//! The connections of a read-only socket go to the API as [`TaskConnection`]s instead. Its file has
-//! another name, so a restarted agent restores it with the same permissions.
+//! A socket is read-only if it is mounted with `ro`, or if the service's label says so. Its
+//! connections go to the API as [`TaskConnection`]s instead. Its file has another name, so a
+//! restarted agent restores it with the same permissions.
 //!
 //! A socket file cannot be bound twice. A restarted agent therefore creates new files, and mounts
 //! them in the running containers (see [`super::remount`]).
@@ -135,13 +136,16 @@ impl DockerEngine {
             return Ok(());
         };
 
-        let access = plan.spec.container.docker_socket;
-        let is_read_only = access == DockerSocket::ReadOnly;
-        let sockets = self.redirected_sockets(access, agent_socket);
-        if is_read_only {
-            check_no_mount_contains(mounts, &sockets).await?;
+        let mut access = plan.spec.container.docker_socket;
+        let all_sockets = self.redirected_sockets(DockerSocket::ReadOnly, agent_socket);
+        if access == DockerSocket::ReadOnly {
+            check_no_mount_contains(mounts, &all_sockets).await?;
+        } else if is_mounted_read_only(mounts, &all_sockets).await {
+            access = DockerSocket::ReadOnly;
         }
 
+        let is_read_only = access == DockerSocket::ReadOnly;
+        let sockets = self.redirected_sockets(access, agent_socket);
         let sources = sources_naming(mounts, &sockets).await;
         if sources.is_empty() {
             return Ok(());
@@ -152,7 +156,8 @@ impl DockerEngine {
             // The unchanged mount would give the task full control of the engine.
             Err(error) if is_read_only => {
                 return Err(refused(format!(
-                    "cannot create a read-only socket: {error}"
+                    "cannot create a read-only Docker socket ({error}): to give the task full \
+                     access, mount the socket without `ro`"
                 )));
             }
             // This is the case on macOS, where the engine runs in a virtual machine.
@@ -284,6 +289,24 @@ async fn check_no_mount_contains(mounts: &[Mount], sockets: &[&Path]) -> Result<
     Ok(())
 }
 
+/// Returns true if `mounts` include one of `sockets`, and every such mount is read-only. The kernel
+/// ignores that option for a socket.
+async fn is_mounted_read_only(mounts: &[Mount], sockets: &[&Path]) -> bool {
+    let mut is_mounted = false;
+    for mount in mounts {
+        if mount.typ == Some(MountType::BIND)
+            && let Some(source) = &mount.source
+            && is_one_of(Path::new(source), sockets).await
+        {
+            if mount.read_only != Some(true) {
+                return false;
+            }
+            is_mounted = true;
+        }
+    }
+    is_mounted
+}
+
 /// Returns the sources of the bind mounts that name one of `sockets`.
 async fn sources_naming<'a>(mounts: &'a mut [Mount], sockets: &[&Path]) -> Vec<&'a mut String> {
     let mut sources = Vec::new();
@@ -307,7 +330,7 @@ pub(super) fn explain_missing_socket(error: OpError) -> OpError {
             refused(format!(
                 "the engine cannot see the agent's files, so a mounted Docker socket cannot \
                  provide the cluster's API: run the agent on the engine's host, or set the label \
-                 {DOCKER_SOCKET_LABEL}=engine ({message})"
+                 {DOCKER_SOCKET_LABEL}=engine and mount the socket without `ro` ({message})"
             ))
         }
         other => other,

@@ -1,11 +1,14 @@
 //! Conversion of a container plan to the body of Docker's `POST /containers/create`.
 
+mod defaults;
+
 use super::{drift, refused};
 use bollard::models::{
     ContainerCreateBody, DeviceMapping, DeviceRequest, EndpointIpamConfig, EndpointSettings,
     HealthConfig, HostConfig, HostConfigLogConfig, NetworkingConfig, PortBinding, PortMap,
     ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum,
 };
+use peer_io_util::engine_config::EngineLogs;
 use peer_model::engine::{
     ContainerOwner, ContainerPlan, LABEL_ATTEMPT, LABEL_CLUSTER, LABEL_NODE, LABEL_SERVICE,
     LABEL_TASK, OpError,
@@ -124,14 +127,14 @@ fn host_config(
         limit_pids,
         ..
     } = plan.spec.resources;
-    let log = plan.spec.log_driver.as_ref();
+    let log = defaults::log_driver(plan.spec.log_driver.as_ref(), &EngineLogs::read());
 
     Ok(HostConfig {
         nano_cpus: non_zero(limit_nano_cpus),
         memory: non_zero(limit_memory),
         pids_limit: non_zero(limit_pids),
         log_config: log.map(|log| HostConfigLogConfig {
-            typ: Some(log.name.clone()),
+            typ: Some(log.name),
             config: non_empty_map(&log.options),
         }),
         port_bindings: bindings(plan),
@@ -154,7 +157,7 @@ fn host_config(
         privileged: spec.hardware.privileged.then_some(true),
         shm_size: spec.hardware.shm_bytes.and_then(non_zero),
         cap_add: non_empty(spec.cap_add.clone()),
-        cap_drop: non_empty(spec.cap_drop.clone()),
+        cap_drop: non_empty(defaults::dropped_capabilities(spec)),
         security_opt: non_empty(security_options(&spec.security)),
         dns: non_empty(super::dns::servers(&plan.networks, &spec.dns.servers)),
         dns_search: non_empty(spec.dns.search.clone()),
@@ -471,7 +474,7 @@ mod tests {
             placement: Placement::default(),
             log_driver: Some(LogDriver {
                 name: "json-file".into(),
-                options: BTreeMap::new(),
+                options: BTreeMap::from([("max-size".to_owned(), "1m".to_owned())]),
             }),
             force_update: 0,
         };
@@ -560,7 +563,8 @@ mod tests {
             "Dns": ["9.9.9.9"], "ExtraHosts": ["db:10.0.0.9", "database:10.0.0.9"], "CapAdd": ["NET_ADMIN"],
             "Sysctls": {"net.core.somaxconn": "1024"}, "Ulimits": [{"Name": "nofile", "Soft": 10, "Hard": 20}],
             "RestartPolicy": {"Name": "no"},
-            "LogConfig": {"Type": "json-file"},
+            "CapDrop": ["CAP_NET_RAW"],
+            "LogConfig": {"Type": "json-file", "Config": {"max-size": "1m"}},
             "PortBindings": {"5000/tcp": [{"HostPort": "8080"}, {"HostPort": ""}]},
             "Mounts": [{"Type": "volume", "Source": "data", "Target": "/data", "ReadOnly": true,
                         "VolumeOptions": {"NoCopy": true, "Labels": {"a": "b"}}},

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 pub const DOCKER_SOCKET_LABEL: &str = "peer.docker-socket";
 
 /// What a bind mount of the engine's socket gives to a task. If the service label and the container
-/// label differ, the later variant applies.
+/// label differ, the later variant applies. A mount with `ro` is read-only with any label.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DockerSocket {
     /// The agent's API.

@@ -79,10 +79,11 @@ impl Fixture {
             &format!("peer network create --subnet {BACK}.0/24 --internal back"),
         );
 
-        let hostname = "--hostname 'host-{{.Node.Hostname}}'";
+        // One test sends forged frames from these tasks.
+        let flags = "--hostname 'host-{{.Node.Hostname}}' --cap-add NET_RAW";
         fixture.create_service(
             "web",
-            &format!("--mode global --network name=front,alias=www {hostname} -p 9000:5000"),
+            &format!("--mode global --network name=front,alias=www {flags} -p 9000:5000"),
         );
         fixture.create_service(
             "db",

@@ -140,7 +140,9 @@ pub fn stack_services_resolve_by_short_name(fixture: &Fixture) {
     assert_eq!(app.resolve("tasks.st_agent"), [agent].into());
     assert_eq!(app.resolve("agent"), app.resolve("st_agent"));
     app.wait_reaches(agent);
-    app.run("ping -c1 -W5 tasks.agent && timeout 5 wget -qO- http://agent:5000/");
+    app.run(
+        "timeout 5 wget -qO- http://tasks.agent:5000/ && timeout 5 wget -qO- http://agent:5000/",
+    );
     fixture.peer(1, &["stack", "rm", "st"]);
 }
 
