@@ -35,7 +35,7 @@ async fn changes_through_socket_and_certificate_are_attributed_on_every_node() {
     for args in [
         "secret create password password",
         "service create -d --name web --env KEY=value-of-the-variable demo/greeter:1",
-        "cert issue --client ann --out ann",
+        "cert issue --client ann --role admin --out ann",
     ] {
         first.peer(args).run().await.expect_success();
     }

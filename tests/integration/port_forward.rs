@@ -46,7 +46,7 @@ async fn forward_reaches_only_ports_of_task_and_only_for_admin() {
     for args in [
         "service create -q --name web --constraint node.hostname==node2 --update-monitor 100ms \
          demo/greeter:1",
-        "cert issue --client ann --out ann",
+        "cert issue --client ann --role admin --out ann",
     ] {
         full.peer(args).run().await.expect_success();
     }

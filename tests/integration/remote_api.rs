@@ -56,7 +56,7 @@ async fn tcp_api_accepts_client_certificate_until_it_is_revoked() {
                 .await
         };
 
-    let issued = local(&config1, "cert issue --client ann --out ann").await;
+    let issued = local(&config1, "cert issue --client ann --role admin --out ann").await;
     assert!(
         issued.success() && issued.text().contains("ann/key.pem"),
         "{issued:?}"
@@ -68,13 +68,13 @@ async fn tcp_api_accepts_client_certificate_until_it_is_revoked() {
     );
 
     assert!(
-        !local(&config1, "cert issue --client ann --out ann")
+        !local(&config1, "cert issue --client ann --role admin --out ann")
             .await
             .success(),
         "existing files must not be overwritten"
     );
     assert!(
-        local(&config1, "cert issue --client Ann_1 --out x")
+        local(&config1, "cert issue --client Ann_1 --role admin --out x")
             .await
             .text()
             .contains("not a valid client name")
@@ -146,9 +146,12 @@ async fn tcp_api_accepts_client_certificate_until_it_is_revoked() {
 
     let foreign_dir = tempfile::tempdir().unwrap();
     let (foreign_config, foreign_agent) = start(foreign_dir.path(), 3, None).await;
-    local(&foreign_config, "cert issue --client ann --out foreign")
-        .await
-        .expect_success();
+    local(
+        &foreign_config,
+        "cert issue --client ann --role admin --out foreign",
+    )
+    .await
+    .expect_success();
     let foreign_certs = dir.path().join("foreign");
     make_cert_dir(
         "mixed",
@@ -231,7 +234,7 @@ async fn tcp_api_accepts_client_certificate_until_it_is_revoked() {
             .expect_error("was revoked");
     }
 
-    local(&config2, "cert issue --client ann --out again")
+    local(&config2, "cert issue --client ann --role admin --out again")
         .await
         .expect_success();
     remote("docker", &config2, Some("again"), "node ls")

@@ -633,7 +633,12 @@ async fn retry_never_returns_a_credential_that_was_not_stored() {
     let cluster = Cluster::start(1).await;
 
     for path in ["/peer/tokens", "/peer/tokens/rotate", "/peer/certs"] {
-        let request = || http::post(path, &json!({ "Name": "ann" }));
+        let role = if path == "/peer/certs" {
+            "read"
+        } else {
+            "full"
+        };
+        let request = || http::post(path, &json!({ "Name": "ann", "Role": role }));
         let ticket = new_ticket();
         cluster
             .attempt(0, request(), &ticket)

@@ -42,7 +42,8 @@ pub struct Swarm {
     pub extra: Map<String, Value>,
 }
 
-/// The standing tokens for joining a cluster. They do not expire.
+/// The standing tokens for joining a cluster. They do not expire. A role without one has a
+/// placeholder, which is not a token.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct JoinTokens {

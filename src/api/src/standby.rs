@@ -20,9 +20,9 @@ use peer_api_types::{
 };
 use peer_crypto::{UnlockError, UnlockKey};
 use peer_model::ids::NodeId;
-use peer_model::limits::DEFAULT_TASK_HISTORY;
 use peer_model::network::NetworkSettingsChange;
 use peer_model::node::Availability;
+use peer_model::trust::Role;
 use peer_transport::interface::parse_ip_and_port;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use tokio::sync::oneshot;
@@ -247,19 +247,18 @@ async fn init(switch: &ModeSwitch, call: &ParsedRequest) -> ApiResult {
     let (params, spec) = parse_init(body)?;
     let node = init_or_join(switch, params).await?;
 
-    if port != 0 || spec != swarm_settings::defaults(DEFAULT_TASK_HISTORY) {
-        let api = switch.member().ok_or_else(|| standby_error(NOT_IN_SWARM))?;
-        let write = swarm_settings::write(&spec, port, None, [].into());
-        api.backend.request(write).await.map_err(|error| {
-            ApiError::unavailable(format!(
-                "the cluster was created with the default settings: {error}; set yours with \
-                 `docker swarm update`"
-            ))
-        })?;
+    // Docker's clients expect both standing tokens.
+    let api = switch.member().ok_or_else(|| standby_error(NOT_IN_SWARM))?;
+    let write = swarm_settings::write(&spec, port, None, [Role::Full, Role::Worker].into());
+    api.backend.request(write).await.map_err(|error| {
+        ApiError::unavailable(format!(
+            "the cluster was created with the default settings and without join tokens: {error}; \
+             run `docker swarm update` and `docker swarm join-token --rotate`"
+        ))
+    })?;
 
-        for warning in swarm_settings::warnings(&spec, port) {
-            tracing::warn!("{}", warning.message);
-        }
+    for warning in swarm_settings::warnings(&spec, port) {
+        tracing::warn!("{}", warning.message);
     }
 
     response::ok(&node.to_string())

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 const ISSUE_EXAMPLES: &str = "\
 Examples:
-  peer cert issue --client ann --out ann-certs
+  peer cert issue --client ann --role admin --out ann-certs
   peer cert issue --client monitoring --role read --out monitoring-certs
   docker --tlsverify --tlscacert ann-certs/ca.pem --tlscert ann-certs/cert.pem \
 --tlskey ann-certs/key.pem -H tcp://10.0.0.1:2376 node ls
@@ -25,7 +25,7 @@ cert=ann-certs/cert.pem,key=ann-certs/key.pem";
 const REVOKE_EXAMPLES: &str = "\
 Examples:
   peer cert revoke ann
-  peer cert revoke ann && peer cert issue --client ann";
+  peer cert revoke ann && peer cert issue --client ann --role admin";
 
 /// Manage client certificates for the TCP API (peer start --api)
 #[derive(Debug, Subcommand)]
@@ -56,11 +56,11 @@ pub struct IssueArgs {
     /// Client name, also used to revoke the certificate
     #[arg(long, value_name = "NAME")]
     client: String,
-    /// What the client may do: everything (admin, the default), or list and inspect objects and
+    /// What the client may do: everything (admin), or list and inspect objects and
     /// follow events, without tokens, environment values, config data or logs (read)
     #[arg(long, value_name = "read|admin")]
     #[arg(value_parser = ["read", "admin"], hide_possible_values = true)]
-    role: Option<String>,
+    role: String,
     /// Output directory (default: the current directory)
     #[arg(
         long,
@@ -175,7 +175,7 @@ async fn issue(args: &IssueArgs, client: &Client, console: &mut Console) -> Resu
 
     let request = IssueCertRequest {
         name: args.client.clone(),
-        role: args.role.clone(),
+        role: Some(args.role.clone()),
     };
     let response: IssueCertResponse = client
         .post("/peer/certs", &request)

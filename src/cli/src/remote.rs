@@ -107,7 +107,7 @@ fn missing_file(source: &str, address: &str, flag: &str) -> CliError {
         "{source} tcp://{address}: {flag} is missing: the TCP API requires a client certificate"
     ))
     .hint(format!(
-        "on a cluster node, run: peer cert issue --client NAME --out DIR; then pass \
+        "on a cluster node, run: peer cert issue --client NAME --role read|admin --out DIR; then pass \
          --tlscacert DIR/ca.pem --tlscert DIR/cert.pem --tlskey DIR/key.pem, or set \
          {CERT_PATH_ENV}=DIR"
     ))

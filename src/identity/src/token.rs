@@ -26,6 +26,9 @@ pub enum TokenError {
     /// The text is empty.
     #[error("the token is empty")]
     Empty,
+    /// The text is [`Token::PLACEHOLDER`].
+    #[error("this cluster has no token that never expires: run `peer token` on a full node")]
+    Placeholder,
     /// The text is a Docker Swarm token.
     #[error("this is a Docker Swarm token, not a peer token (expected {PREFIX}-{VERSION}-…)")]
     Swarm,
@@ -65,6 +68,9 @@ pub fn same_secret(a: &str, b: &str) -> bool {
 }
 
 impl Token {
+    /// The text that Docker's API shows for a role without a standing token.
+    pub const PLACEHOLDER: &str = "RUN-peer-token-TO-GET-ONE";
+
     /// Derives the token of `cluster` from the issuer's secret.
     pub fn new(cluster: ClusterId, secret: TokenSecret) -> Self {
         Self {
@@ -85,6 +91,10 @@ impl Token {
         let text = text.trim();
         if text.is_empty() {
             return Err(TokenError::Empty);
+        }
+
+        if text == Self::PLACEHOLDER {
+            return Err(TokenError::Placeholder);
         }
 
         let mut parts = text.split('-');

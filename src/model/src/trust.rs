@@ -210,6 +210,26 @@ pub struct TokenGenerations {
 }
 
 impl TokenGenerations {
+    /// The bit of a generation that marks the role as having a standing token. The other bits count
+    /// the rotations.
+    const HAS_STANDING_TOKEN: u64 = 1 << 63;
+
+    /// Returns true if a Docker client has requested a standing token for `role`.
+    pub fn has_standing_token(self, role: Role) -> bool {
+        self.of(role) & Self::HAS_STANDING_TOKEN != 0
+    }
+
+    /// Returns the generations in which `roles` have a standing token.
+    pub fn with_standing_tokens(mut self, roles: &BTreeSet<Role>) -> Self {
+        for role in roles {
+            match role {
+                Role::Full => self.full |= Self::HAS_STANDING_TOKEN,
+                Role::Worker => self.worker |= Self::HAS_STANDING_TOKEN,
+            }
+        }
+        self
+    }
+
     /// Returns the current generation of a role's tokens.
     pub fn of(self, role: Role) -> u64 {
         match role {

@@ -402,7 +402,14 @@ async fn every_full_node_follows_the_unlock_key() {
     })
     .await;
 
-    // The removal replaces the cluster key, which seals the unlock key.
+    // The removal replaces the cluster key, which seals the unlock key. The standing token shows
+    // when that has happened.
+    let swarm = founder.get("/swarm").await;
+    let version = &swarm["Version"]["Index"];
+    let path = format!("/swarm/update?version={version}&rotateManagerToken=true");
+    let rotation = http::post(&path, &swarm["Spec"]);
+    rotation.send(&founder.socket).await.expect_json(200);
+
     let tokens = async || {
         founder.get("/swarm").await["JoinTokens"]["Manager"]
             .as_str()
@@ -412,7 +419,7 @@ async fn every_full_node_follows_the_unlock_key() {
     let old_token = tokens().await;
     full.peer("leave").run().await.expect_success();
     wait_until("the cluster key is replaced", async || {
-        ![old_token.as_str(), ""].contains(&tokens().await.as_str())
+        ![old_token.as_str(), peer_identity::Token::PLACEHOLDER].contains(&tokens().await.as_str())
     })
     .await;
     assert_eq!(unlock_key(&founder).await, new_key);

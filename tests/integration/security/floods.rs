@@ -266,7 +266,7 @@ async fn silent_connection_flood_does_not_block_api_or_dashboard() {
 
     let certs = dir.path().join("ann");
     agent
-        .peer("cert issue --client ann --out")
+        .peer("cert issue --client ann --role admin --out")
         .arg(&certs)
         .run()
         .await

@@ -43,6 +43,7 @@ pub async fn start_with_config(config: AgentConfig) -> RunningAgent {
 /// Starts a two-node cluster. Returns when each node sees both nodes alive and a leader is elected.
 pub async fn start_pair(dir: &Path) -> (RunningAgent, RunningAgent) {
     let node1 = start(dir, 1, None).await;
+    node1.request_standing_tokens().await;
     let node2 = start(dir, 2, Some(node1.join_target().await)).await;
 
     for agent in [&node1, &node2] {
@@ -123,6 +124,21 @@ impl RunningAgent {
         })
         .await;
         token
+    }
+
+    /// Gives both roles a standing token, as `docker swarm init` does.
+    async fn request_standing_tokens(&self) {
+        let settings = peer_model::record::SwarmSettings {
+            spec_json: "{}".to_owned(),
+            data_path_port: 0,
+        };
+        self.commit(Request::UpdateSwarm {
+            version: None,
+            settings,
+            task_history: peer_model::limits::DEFAULT_TASK_HISTORY,
+            rotate_tokens: [Role::Full, Role::Worker].into(),
+        })
+        .await;
     }
 
     /// Returns the token that Docker's API shows for `role`.

@@ -118,7 +118,7 @@ async fn names_with_path_traversal_are_rejected() {
 
     for client in ["../x", "a/b", "a.b"] {
         agent
-            .peer("cert issue --out certs --client")
+            .peer("cert issue --role admin --out certs --client")
             .arg(client)
             .run()
             .await

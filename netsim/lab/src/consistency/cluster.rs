@@ -67,10 +67,14 @@ impl Cluster {
     /// Starts all agents as full nodes, and waits until the cluster can lose one.
     pub fn form(&self) -> Result<()> {
         self.start(0)?;
-        let swarm = self.get(0, "/swarm")?;
+        let mut token = Value::Null;
+        wait_until("the first node issues a token", TIMEOUT, || {
+            token = self.issue_token(0, "full").unwrap_or_default();
+            token.is_string()
+        })?;
 
         for node in self.nodes().skip(1) {
-            self.join(node, 0, &swarm["JoinTokens"]["Manager"])?;
+            self.join(node, 0, &token)?;
         }
         wait_until("there are three voters", TIMEOUT, || self.voters(0) >= 3)
     }
@@ -215,6 +219,15 @@ impl Cluster {
         let error = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "nft: {}", error.trim());
         Ok(())
+    }
+
+    /// Issues a join token for `role` through `node`.
+    pub fn issue_token(&self, node: usize, role: &str) -> Result<Value> {
+        let body = serde_json::json!({ "Role": role });
+        let socket = self.socket(node);
+        let mut issued =
+            request_json_with_timeout(QUERY_TIMEOUT, &socket, "POST", "/peer/tokens", Some(&body))?;
+        Ok(issued["Token"].take())
     }
 
     /// Sends a `GET` request with a short timeout.

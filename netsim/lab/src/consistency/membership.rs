@@ -72,20 +72,20 @@ impl Change<'_> {
     /// Removes the node unless it has left. A new node then joins under the same name.
     fn remove_and_join(&mut self) -> Result<()> {
         let cluster = &self.round.cluster;
-        let role = ["Manager", "Worker"][self.rng.index(2)];
+        let role = ["manager", "worker"][self.rng.index(2)];
 
         // A failed join may also leave a member behind.
         self.repeat("joins again", |change, via| {
             if !change.remove(via) {
                 return Ok(false);
             }
-            let Some(swarm) = change.read_current(via, "/swarm") else {
+            let Ok(token) = cluster.issue_token(via, role) else {
                 return Ok(false);
             };
 
             let node = change.node;
             cluster.kill(node)?;
-            let joined = cluster.join(node, via, &swarm["JoinTokens"][role]);
+            let joined = cluster.join(node, via, &token);
 
             let event = format!("join n{node} as {role} via n{via}: {joined:?}");
             change.round.history.log(event.lines().next().unwrap_or(""));

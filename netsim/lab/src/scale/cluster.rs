@@ -14,6 +14,9 @@ use std::path::PathBuf;
 use std::process::{Child, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+/// The lifetime of the join token, which is one day.
+const TOKEN_LIFETIME_NS: u64 = 24 * 3_600 * 1_000_000_000;
+
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// One agent process.
@@ -115,8 +118,9 @@ impl Cluster {
             Ok(cluster.is_formed() && cluster.leader().is_some())
         })?;
 
-        let swarm = cluster.client(0).get("/swarm")?;
-        cluster.token = swarm["JoinTokens"]["Manager"]
+        let request = serde_json::json!({ "ExpiresIn": TOKEN_LIFETIME_NS });
+        let issued = cluster.client(0).post("/peer/tokens", &request)?;
+        cluster.token = issued["Token"]
             .as_str()
             .context("no join token")?
             .to_owned();

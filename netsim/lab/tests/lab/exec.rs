@@ -20,7 +20,11 @@ fn task_containers_are_reachable_from_other_nodes() {
 
     cluster.wait_voters(1, 3);
     wait_for(&cluster, 1, "peer node demote node3");
-    run(&cluster, 1, "peer cert issue --client ann --out admin");
+    run(
+        &cluster,
+        1,
+        "peer cert issue --client ann --role admin --out admin",
+    );
     run(
         &cluster,
         1,

@@ -325,7 +325,7 @@ fn contexts_select_the_agent(machines: &Fixture) {
 
     machines.wait_until("the API listens", || {
         machines
-            .try_run(1, "peer cert issue --client ann --out ann")
+            .try_run(1, "peer cert issue --client ann --role admin --out ann")
             .status
             .success()
     });

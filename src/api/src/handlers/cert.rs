@@ -63,7 +63,12 @@ pub async fn issue(api: &Api, call: &ParsedRequest) -> ApiResult {
     let IssueCertRequest { name, role } = request::json(&call.body)?;
     validate_name(&name)?;
     let role = match role {
-        None => ClientRole::Admin,
+        None => {
+            return Err(ApiError::invalid_field(
+                "Role",
+                "required: use read or admin",
+            ));
+        }
         Some(role) => ClientRole::parse(&role).ok_or_else(|| {
             ApiError::invalid_field("Role", format!("{role:?} is not a role: use read or admin"))
         })?,

@@ -21,7 +21,7 @@ const STILL_LISTED: &str = "no quorum confirmed that this node left, so the clus
 /// Handles `GET /swarm`.
 pub async fn inspect(api: &Api) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
-    let tokens = super::token::standing(api, snapshot.cluster.id).await?;
+    let tokens = super::token::standing(api, &snapshot).await?;
     response::ok(&render::cluster::cluster(
         &snapshot,
         Some(tokens),

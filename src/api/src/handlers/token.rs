@@ -2,10 +2,11 @@
 //!
 //! An *issued* token is a stored record with an expiry. A *standing* token is the one that `docker
 //! swarm join-token` prints for a role. It does not expire, and is derived from the *cluster key*,
-//! the secret that the full nodes share.
+//! the secret that the full nodes share. A role has one only after `docker swarm init` or `docker
+//! swarm join-token --rotate`.
 
 use crate::Api;
-use crate::backend::SnapshotScope;
+use crate::backend::{Snapshot, SnapshotScope};
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
 use peer_api_types::{
@@ -15,6 +16,7 @@ use peer_api_types::{
 use peer_core::io::{AdmissionError, Request as CoreRequest, RequestError};
 use peer_core::view::NodeView;
 use peer_identity::Token;
+use peer_io_util::clock::wall;
 use peer_model::ids::ClusterId;
 use peer_model::trust::{
     DEFAULT_TOKEN_LIFETIME, JoinToken, MAX_TOKEN_LIFETIME, MAX_TOKEN_USES, Role, TokenState,
@@ -25,6 +27,8 @@ use tokio::time::Instant;
 /// How long `GET /swarm` waits for the cluster key. The key is unavailable for a moment after a
 /// join.
 const KEY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long after its admission a node counts as having just joined.
+const JOIN_PERIOD_MS: u64 = 60_000;
 const KEY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The validated body of a request for a token.
@@ -180,25 +184,43 @@ pub async fn revoke(api: &Api, prefix: &str) -> ApiResult {
     response::updated(api.backend.request(CoreRequest::RevokeToken { id }).await?)
 }
 
-/// Returns the tokens of `GET /swarm`. They are empty if the cluster key stays unavailable, so that
+/// Returns the tokens of `GET /swarm`. A role whose token is unavailable gets a placeholder, so that
 /// the other fields can still be read.
-pub async fn standing(api: &Api, cluster: ClusterId) -> Result<JoinTokens, RequestError> {
-    let deadline = Instant::now() + KEY_TIMEOUT;
+pub async fn standing(api: &Api, snapshot: &Snapshot) -> Result<JoinTokens, RequestError> {
+    let mut deadline = Instant::now();
+    if may_get_standing_tokens(snapshot) {
+        deadline += KEY_TIMEOUT;
+    }
+
+    let render = |secret| match secret {
+        Some(secret) => Token::new(snapshot.cluster.id, secret).to_string(),
+        None => Token::PLACEHOLDER.to_owned(),
+    };
+
     loop {
         let full = api.backend.standing_token(Role::Full).await?;
         let worker = api.backend.standing_token(Role::Worker).await?;
-        if let (Some(full), Some(worker)) = (full, worker) {
+        if full.is_some() || worker.is_some() || Instant::now() >= deadline {
             return Ok(JoinTokens {
-                worker: Token::new(cluster, worker).to_string(),
-                manager: Token::new(cluster, full).to_string(),
+                worker: render(worker),
+                manager: render(full),
             });
         }
 
-        if Instant::now() >= deadline {
-            return Ok(JoinTokens::default());
-        }
         tokio::time::sleep(KEY_POLL_INTERVAL).await;
     }
+}
+
+/// Returns true if this node has just joined a cluster that may have standing tokens, and may still
+/// lack the cluster key. Only a change of Docker's settings creates such a token.
+fn may_get_standing_tokens(snapshot: &Snapshot) -> bool {
+    if snapshot.cluster.swarm_settings.is_none() {
+        return false;
+    }
+
+    let this_node = snapshot.nodes.iter().find(|node| node.is_self);
+    let admission = this_node.and_then(|node| node.admission.as_ref());
+    admission.is_none_or(|admission| wall().0.abs_diff(admission.admitted.0) < JOIN_PERIOD_MS)
 }
 
 /// Returns warnings about what `node` still knows once it is removed.

@@ -63,7 +63,7 @@ impl Query<'_> {
     ///
     /// # Errors
     ///
-    /// Fails on a worker, and on a node that has just joined.
+    /// Fails if the role has none, on a worker, and on a node that has just joined.
     pub fn standing_token(&self, role: Role) -> Result<TokenSecret, RequestError> {
         admission::standing_token(role, self.cluster)
     }

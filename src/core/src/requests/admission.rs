@@ -1,7 +1,8 @@
 //! Validation of join tokens, and of the requests that admit nodes.
 //!
 //! There are two kinds of token. An *issued* token has a record. A *standing* token, which Docker's
-//! API shows, is derived from the current cluster key.
+//! API shows, is derived from the current cluster key. It does not expire, so a role has one only
+//! after `docker swarm init` or `docker swarm join-token --rotate` has requested it.
 //!
 //! To *admit* a node is to write its *admission*, the record that makes it a member. The cluster's
 //! settings have a token *generation* for each role, and raising it invalidates all tokens of that
@@ -87,7 +88,8 @@ pub fn revoke_token(id: TokenId, cluster: &ClusterState) -> Result<ValidatedWrit
     }))
 }
 
-/// Returns the write that invalidates all tokens of `roles`.
+/// Returns the write that invalidates all tokens of `roles`. Only a role that had a standing token
+/// gets a new one.
 pub fn rotate_tokens(
     roles: &BTreeSet<Role>,
     earlier: &Changes,
@@ -96,6 +98,21 @@ pub fn rotate_tokens(
     let old = settings_after(earlier, cluster)?;
     let new = ClusterSettings {
         token_generations: old.token_generations.rotated(roles),
+        ..old.clone()
+    };
+    Ok(write_settings(new, cluster))
+}
+
+/// Like [`rotate_tokens`], but gives each of `roles` a standing token.
+pub fn renew_standing_tokens(
+    roles: &BTreeSet<Role>,
+    earlier: &Changes,
+    cluster: &ClusterState,
+) -> Result<ValidatedWrite, RequestError> {
+    let old = settings_after(earlier, cluster)?;
+    let rotated = old.token_generations.rotated(roles);
+    let new = ClusterSettings {
+        token_generations: rotated.with_standing_tokens(roles),
         ..old.clone()
     };
     Ok(write_settings(new, cluster))
@@ -235,7 +252,12 @@ fn check_standing_token(
     public_key: &PublicKey,
     cluster: &ClusterState,
 ) -> Result<ValidToken, RequestError> {
+    let generations = settings(cluster)?.token_generations;
     for role in [Role::Full, Role::Worker] {
+        if !generations.has_standing_token(role) {
+            continue;
+        }
+
         let secret = standing_token(role, cluster)?;
         if secret.public_key(cluster.id) == *public_key {
             return Ok(ValidToken {
@@ -248,10 +270,22 @@ fn check_standing_token(
     Err(AdmissionError::UnknownToken.into())
 }
 
-/// Returns the secret of a role's standing token.
+/// Returns the secret of a role's standing token. Fails if the role has none.
 pub fn standing_token(role: Role, cluster: &ClusterState) -> Result<TokenSecret, RequestError> {
-    let generation = settings(cluster)?.token_generations.of(role);
+    let generations = settings(cluster)?.token_generations;
+    if !generations.has_standing_token(role) {
+        return Err(AdmissionError::UnknownToken.into());
+    }
 
+    derive_standing_token(role, generations.of(role), cluster)
+}
+
+/// Derives the secret that a role's standing token has in `generation`.
+pub fn derive_standing_token(
+    role: Role,
+    generation: u64,
+    cluster: &ClusterState,
+) -> Result<TokenSecret, RequestError> {
     // The generation is part of the input, so raising it invalidates the token.
     let purpose = format!("standing token: {} {generation}", role.as_str());
     let derived = cluster.keys.keyring().derive(purpose.as_bytes());

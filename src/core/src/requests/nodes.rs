@@ -315,7 +315,8 @@ pub fn update_swarm(
         changes.push((Key::TaskHistoryLimit, Some(limit)));
     }
     if !rotate_tokens.is_empty() {
-        changes.extend(super::admission::rotate_tokens(&rotate_tokens, earlier, cluster)?.changes);
+        let write = super::admission::renew_standing_tokens(&rotate_tokens, earlier, cluster)?;
+        changes.extend(write.changes);
     }
 
     Ok(ValidatedWrite::new(cluster.id, Key::SwarmSettings, changes))

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::io::{AdmissionError, Candidate};
+use crate::requests::admission::derive_standing_token;
 use peer_crypto::TokenSecret;
 use peer_model::trust::{NodeKeys, PublicKey, Role, TokenState};
 
@@ -64,12 +65,43 @@ fn limited_token_counts_each_node_once() {
     assert_eq!(join(&mut node, secret, 4), invalid(TokenState::UsedUp));
 }
 
+/// Does what `docker swarm join-token --rotate` does.
+fn request_standing_token(node: &mut SingleNode, role: Role) -> TokenSecret {
+    let settings = peer_model::record::SwarmSettings {
+        spec_json: "{}".to_owned(),
+        data_path_port: 0,
+    };
+    node.request(Request::UpdateSwarm {
+        version: None,
+        settings,
+        task_history: 1,
+        rotate_tokens: [role].into(),
+    })
+    .unwrap();
+    node.core.query().standing_token(role).unwrap()
+}
+
+#[test]
+fn role_has_no_standing_token_until_a_docker_client_requests_one() {
+    let mut node = SingleNode::new_leader();
+
+    // Every cluster of an earlier release has shown this token.
+    let leaked = derive_standing_token(Role::Full, 0, &node.core.cluster).unwrap();
+    let refused = Err(AdmissionError::UnknownToken.into());
+    assert_eq!(join(&mut node, leaked, 2), refused);
+
+    node.request(Request::RotateTokens).unwrap();
+    let worker = request_standing_token(&mut node, Role::Worker);
+    assert_eq!(join(&mut node, worker, 2), Ok(Role::Worker));
+    assert!(node.core.query().standing_token(Role::Full).is_err());
+}
+
 #[test]
 fn revoked_and_rotated_tokens_admit_no_node() {
     let mut node = SingleNode::new_leader();
+    let standing = request_standing_token(&mut node, Role::Worker);
     let revoked = issue(&mut node, 1, Role::Full, None);
     let rotated = issue(&mut node, 2, Role::Full, None);
-    let standing = node.core.query().standing_token(Role::Worker).unwrap();
     node.request(Request::RevokeToken {
         id: revoked.id(node.core.cluster.id),
     })
@@ -90,9 +122,9 @@ fn token_of_removed_node_is_reported_until_it_is_revoked() {
     let mut node = SingleNode::new_leader();
     let reported =
         |node: &SingleNode| conditions::texts(&node.core, ConditionKind::TokenStillValid);
+    let standing = request_standing_token(&mut node, Role::Worker);
     let unlimited = issue(&mut node, 1, Role::Worker, None);
     let single_use = issue(&mut node, 2, Role::Worker, Some(1));
-    let standing = node.core.query().standing_token(Role::Worker).unwrap();
     for (secret, number) in [(unlimited, 2), (single_use, 3), (standing, 4)] {
         join(&mut node, secret, number).unwrap();
     }
@@ -143,7 +175,7 @@ fn admission_cannot_replace_another_node() {
 #[test]
 fn node_that_never_starts_is_removed_and_standing_tokens_change() {
     let mut node = SingleNode::new_leader();
-    let standing = node.core.query().standing_token(Role::Full).unwrap();
+    let standing = request_standing_token(&mut node, Role::Full);
     assert_eq!(join(&mut node, standing, 2), Ok(Role::Full));
     run_for(&mut node, Duration::from_secs(9 * 60));
     assert!(!node.core.query().is_removed(id(2)));

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::io::Candidate;
-use crate::requests::admission::standing_token;
 use peer_model::trust::{NodeKeys, PublicKey, Role};
 use peer_model::wire::envelope::{RawKey, RawValue};
 
@@ -39,6 +38,15 @@ fn use_next_feature(node: &mut SingleNode) -> Reply {
 }
 
 fn admit(node: &mut SingleNode, protocol: VersionRange) -> Reply {
+    let secret = peer_crypto::TokenSecret([1; 16]);
+    node.request(Request::CreateToken {
+        secret,
+        role: Role::Worker,
+        lifetime: Duration::from_secs(60),
+        max_uses: None,
+    })
+    .unwrap();
+
     let cluster = &node.core.cluster;
     let candidate = Candidate {
         node: NodeId::from_u128(2),
@@ -46,9 +54,7 @@ fn admit(node: &mut SingleNode, protocol: VersionRange) -> Reply {
             signing: PublicKey([1; 32]),
             encryption: PublicKey([2; 32]),
         },
-        token: standing_token(Role::Worker, cluster)
-            .unwrap()
-            .public_key(cluster.id),
+        token: secret.public_key(cluster.id),
         hostname: "two".into(),
         source: [10, 0, 0, 2].into(),
         protocol,
