@@ -168,17 +168,22 @@ async fn changed_settings_apply_to_new_networks_on_every_node() {
         .await
         .expect_error("--default-addr-pool: ");
 
+    cli.run(0, "network create --opt encrypted vault").await;
+    cli.try_run(0, "network settings --encryption off")
+        .await
+        .expect_error("network vault has the option encrypted");
+    cli.run(0, "network rm vault").await;
+
     cli.run(0, "network settings --encryption off").await;
     let expected = "Encryption:     off (VXLAN)\nDirect ports:   off\n\
                     Address pools:  10.64.0.0/16\nMask length:    26\n";
     cli.wait_for_output(1, "network settings", |text| text == expected)
         .await;
 
-    let created = cli.try_run(1, "network create --opt encrypted front").await;
-    assert!(
-        created.success() && created.stderr.contains("--encryption on"),
-        "{created:?}"
-    );
+    cli.try_run(1, "network create --opt encrypted front")
+        .await
+        .expect_error("--encryption on");
+    cli.run(1, "network create front").await;
     let subnet = cli
         .run(1, "network ls --filter name=front --format {{.Subnet}}")
         .await;

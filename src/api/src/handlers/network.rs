@@ -42,8 +42,8 @@ const SUBNET_TIMEOUT: Duration = Duration::from_secs(2);
 const SUBNET_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The smallest MTU that IPv4 allows.
 const MIN_MTU: u16 = 68;
-const ENCRYPTION_IS_OFF: &str = "option encrypted has no effect: this cluster does not encrypt \
-    traffic between nodes; to encrypt all networks, run `peer network settings --encryption on`";
+const ENCRYPTION_IS_OFF: &str = "this cluster does not encrypt traffic between nodes: run `peer \
+    network settings --encryption on`, or remove the option";
 const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope", "type"];
 /// Docker's predefined network names. A cluster network cannot use them.
 pub const PREDEFINED: &[&str] = &[
@@ -622,7 +622,12 @@ fn validate_overlay(
                  {NETWORK_MTU}"
             ),
             "encrypted" if is_encrypted => continue,
-            "encrypted" => ENCRYPTION_IS_OFF.to_owned(),
+            "encrypted" => {
+                return Err(ApiError::invalid_field(
+                    "Options.encrypted",
+                    ENCRYPTION_IS_OFF,
+                ));
+            }
             _ => format!("option {key} has no effect"),
         };
         messages.push(message);

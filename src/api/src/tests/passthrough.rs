@@ -351,13 +351,9 @@ async fn standalone_container_requires_attachable_network() {
         (&ipam["Driver"], &ipam["Config"][1]),
         (&json!("foo"), &json!({ "Subnet": "10.9.0.0/24" }))
     );
-    post("/peer/network/settings", r#"{"Encrypted":false}"#).await;
-    let body = r#"{"Name":"c","Driver":"overlay","EnableIPv6":true,"Options":{"encrypted":""}}"#;
+    let body = r#"{"Name":"c","Driver":"overlay","EnableIPv6":true}"#;
     let warning = post("/v1.41/networks/create", body).await.json()["Warning"].to_string();
-    assert!(
-        warning.contains("--encryption on") && warning.contains("IPv6 works only"),
-        "{warning}"
-    );
+    assert!(warning.contains("IPv6 works only"), "{warning}");
     server.stop().await;
 }
 
