@@ -221,6 +221,8 @@ string_enum! {
         PortBlocked = "port-blocked",
         /// A node cannot open the HTTP port or the HTTPS port of the routes.
         EdgePortBlocked = "edge-port-blocked",
+        /// A route receives requests only from a proxy that ends TLS and is not trusted.
+        RedirectLoop = "redirect-loop",
         /// The option `listen` of a published port matches no address of any live node.
         ListenUnmatched = "listen-unmatched",
         /// A node has not yet applied a change that restricts or removes a published port.

@@ -15,6 +15,8 @@ string_enum! {
         Conflict = "conflict",
         /// At least one node cannot open the HTTP or the HTTPS port.
         PortBlocked = "port-blocked",
+        /// The requests come from a proxy that ends TLS and is not trusted.
+        RedirectLoop = "redirect-loop",
         /// The host has no certificate, or only one whose validity has not started.
         NoCertificate = "no-certificate",
         /// The host's certificate has expired.

@@ -14,7 +14,7 @@
 //!
 //! There are two implementations of [`DataPlane`]:
 //!
-//! - [`kernel`] forwards with nftables rules.
+//! - [`kernel`] forwards with nftables rules, for the clients that the machine's `firewall` admits.
 //! - `userspace` proxies TCP (`tcp`, `copy`, `proxy_protocol`), HTTP (`http`) and UDP (`udp`,
 //!   `udp_framing`) on the sockets that `listeners` opens. `routing`, `load_balancer` and `retry`
 //!   select a replica, and `connector` reaches it, through a `tunnel` (`tunnel_stream`) if it is on
@@ -55,6 +55,8 @@
 mod connector;
 mod copy;
 mod edge;
+#[cfg(target_os = "linux")]
+pub mod firewall;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 mod http;
@@ -91,6 +93,7 @@ pub use view::{MeshView, PortTotals, PortView, ReplicaState, ReplicaView, RouteS
 
 use futures_util::future::BoxFuture;
 use peer_model::ids::{NodeId, TaskId};
+use peer_model::problem::NodeProblem;
 use peer_model::tls::CertificateTable;
 use peer_routing::MeshEvent;
 use peer_routing::RouteTable;
@@ -131,6 +134,11 @@ pub trait DataPlane: Send + Sync {
     /// Returns the current ports, replicas and counters of this node's data plane.
     fn view(&self) -> MeshView {
         MeshView::default()
+    }
+
+    /// Returns the routes that are not served, because a proxy ends TLS and is not trusted.
+    fn redirect_loops(&self) -> Vec<NodeProblem> {
+        Vec::new()
     }
 
     /// Closes all sockets permanently, also the network daemon's copies, so that clients try another

@@ -463,6 +463,7 @@ impl RoutingState {
             ports: ports
                 .map(|(port, backends)| inner.port_view(*port, backends))
                 .collect(),
+            host_mode_ports: inner.table.host_mode_ports.iter().copied().collect(),
             routes,
         }
     }

@@ -18,6 +18,7 @@ use super::{DataPlane, MeshEventSender, traffic, udp};
 use futures_util::future::BoxFuture;
 use peer_io_util::held_sockets::SocketHolder;
 use peer_model::ids::{NodeId, TaskId};
+use peer_model::problem::NodeProblem;
 use peer_model::tls::CertificateTable;
 use peer_routing::{MeshEvent, RouteTable};
 use std::collections::BTreeSet;
@@ -196,6 +197,10 @@ impl DataPlane for UserspaceDataPlane {
 
     fn view(&self) -> MeshView {
         self.routing.view()
+    }
+
+    fn redirect_loops(&self) -> Vec<NodeProblem> {
+        self.routing.routes().redirect_loops()
     }
 
     fn stop_listening(&self) {

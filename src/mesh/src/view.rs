@@ -16,6 +16,8 @@ pub struct MeshView {
     pub plane: &'static str,
     /// The published ports.
     pub ports: Vec<PortView>,
+    /// See [`peer_routing::RouteTable::host_mode_ports`].
+    pub host_mode_ports: Vec<peer_routing::Port>,
     /// The routes that are in effect.
     pub routes: Vec<RouteStats>,
 }

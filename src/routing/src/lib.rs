@@ -85,6 +85,9 @@ pub struct RouteTable {
     /// The last port of each key of `ports` that starts a range. All other fields represent a range
     /// by its first port. See [`peer_model::spec::PortGroup`].
     pub ranges: BTreeMap<Port, u16>,
+    /// The host-mode ports of the local tasks. The engine forwards them, and the data plane only
+    /// subjects them to the machine's firewall.
+    pub host_mode_ports: Arc<BTreeSet<Port>>,
     /// The routes that are in effect.
     pub hosts: Hosts,
     /// The settings of the edge. See [`RouteTable::http_port`] for the ports to open.

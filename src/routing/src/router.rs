@@ -911,6 +911,16 @@ impl Router {
         Arc::make_mut(&mut self.table).direct_peers = Arc::new(peers);
         changed
     }
+
+    /// Sets [`RouteTable::host_mode_ports`]. Returns true if the table has changed.
+    pub fn set_host_mode_ports(&mut self, ports: BTreeSet<Port>) -> bool {
+        if *self.table.host_mode_ports == ports {
+            return false;
+        }
+
+        Arc::make_mut(&mut self.table).host_mode_ports = Arc::new(ports);
+        true
+    }
 }
 
 /// Returns true if `frontend` is a port that `service` has lost to another service. The destination

@@ -30,6 +30,7 @@ mod doctor;
 mod examples;
 mod exec;
 mod faults;
+mod firewall;
 mod held_ports;
 mod https;
 mod images;

@@ -1,4 +1,5 @@
-//! The checks of the routes' hosts: their DNS records, their HTTP port, and the DNS hook.
+//! The checks of the routes' hosts: their DNS records, their HTTP port, redirect loops, and the DNS
+//! hook.
 //!
 //! The checks run on a node, which may see other DNS records and firewalls than clients and the CA
 //! do. All findings are therefore warnings.
@@ -7,6 +8,7 @@
 //! finding. Neither the duration nor the size of the report grows with the number of hosts.
 
 mod probe;
+mod redirect_loop;
 #[cfg(test)]
 mod tests;
 
@@ -34,6 +36,8 @@ const MAX_ADDRESSES: usize = 16;
 const MAX_FINDINGS: usize = 16;
 /// The port to which a CA sends its challenges.
 const PUBLIC_HTTP_PORT: u16 = 80;
+/// The port on which a load balancer is expected to end TLS.
+const PUBLIC_HTTPS_PORT: u16 = 443;
 
 /// Limits the lookups of all requests together. A lookup occupies a thread even after its timeout.
 static LOOKUPS: Semaphore = Semaphore::const_new(MAX_CONCURRENT);
@@ -95,6 +99,8 @@ pub fn node_addresses(nodes: &[NodeView]) -> BTreeSet<IpAddr> {
 /// What is wrong with a host.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Problem {
+    /// Its HTTPS URL, at an address of another machine, redirects to itself.
+    RedirectLoop(IpAddr),
     /// The name has no address.
     Unresolved,
     /// One of its addresses is no node's, and no challenge has shown that it leads to one.
@@ -109,6 +115,9 @@ impl Problem {
     /// Describes the problem as a clause whose subject is the host.
     fn describe(&self) -> String {
         match self {
+            Self::RedirectLoop(ip) => {
+                format!("is in a redirect loop behind {ip}, which ends TLS and forwards plain HTTP")
+            }
             Self::Unresolved => "does not resolve".to_owned(),
             Self::Elsewhere(ip) => format!("points to {ip}, which is no node's address"),
             Self::Http(endpoint, fault) => {
@@ -122,6 +131,10 @@ impl Problem {
 
     fn fix(&self) -> String {
         let fix = match self {
+            Self::RedirectLoop(_) => {
+                "name the load balancer's addresses with `peer tls settings --trusted-proxies`, \
+                 and make it send X-Forwarded-Proto; if it cannot, give the route tls=off"
+            }
             Self::Unresolved => "add A or AAAA records with the public addresses of your nodes",
             Self::Elsewhere(_) => {
                 "correct the DNS record, unless NAT, a load balancer or a CDN forwards that \
@@ -151,7 +164,7 @@ impl Problem {
         match self {
             Self::Elsewhere(ip) => Some(*ip),
             Self::Http(endpoint, _) => Some(endpoint.ip()),
-            Self::Unresolved | Self::Unchecked => None,
+            Self::RedirectLoop(_) | Self::Unresolved | Self::Unchecked => None,
         }
     }
 }
@@ -186,7 +199,41 @@ pub async fn check_dns(
 /// Checks that the hosts resolve, and that their addresses lead to the edge.
 pub(super) async fn check(edge: Edge) -> Vec<Finding> {
     let lookups = resolve_all(edge.hosts.clone()).await;
-    findings(find_problems(&edge, lookups).await)
+    let (loops, mut problems) = tokio::join!(
+        find_redirect_loops(&edge, &lookups),
+        find_problems(&edge, lookups.clone())
+    );
+
+    problems.extend(loops);
+    findings(problems)
+}
+
+/// Requests each host through those of its addresses that belong to no node.
+async fn find_redirect_loops(edge: &Edge, lookups: &Lookups) -> Problems {
+    let mut jobs = Vec::new();
+    for (host, lookup) in lookups {
+        let Ok(addresses) = lookup else {
+            continue;
+        };
+
+        for &ip in addresses.difference(&edge.node_addresses) {
+            let host = host.clone();
+            let endpoint = SocketAddr::new(ip, PUBLIC_HTTPS_PORT);
+            jobs.push(async move {
+                let loops = redirect_loop::exists(endpoint, &host).await;
+                loops.then_some((ip, host))
+            });
+        }
+    }
+
+    let mut problems = Problems::new();
+    for (ip, host) in run_bounded(jobs).await.into_iter().flatten() {
+        problems
+            .entry(Problem::RedirectLoop(ip))
+            .or_default()
+            .insert(host);
+    }
+    problems
 }
 
 /// Resolves the hosts except for wildcards, which need no DNS record of their own.

@@ -89,10 +89,10 @@ impl Machine {
 
         let (features, firewall) = tokio::join!(
             kernel::check_features(self),
-            super::firewall::Firewall::read(self.addr.ip())
+            super::firewall::read(self.addr.ip())
         );
         let strict_forwarding = if self.wants_kernel_mesh {
-            firewall.check_strict_forwarding()
+            super::firewall::check_strict_forwarding(&firewall)
         } else {
             None
         };
@@ -101,7 +101,7 @@ impl Machine {
             features,
             kernel::check_tunnel(),
             kernel::check_conntrack(),
-            firewall.check_agent_port(self.addr.port()),
+            super::firewall::check_agent_port(&firewall, self.addr.port()),
             strict_forwarding,
         ]
         .into_iter()
@@ -114,10 +114,10 @@ impl Machine {
         Vec::new()
     }
 
-    /// Checks the firewall for `edge_ports` and the ports that `mesh` proxies. They listen on the
+    /// Checks the firewall for `edge_ports` and the ports that `mesh` publishes. They listen on the
     /// address `publish_on`.
     #[cfg(target_os = "linux")]
-    pub(super) async fn check_proxied_ports(
+    pub(super) async fn check_published_ports(
         &self,
         mesh: &dyn DataPlane,
         edge_ports: &[u16],
@@ -129,11 +129,11 @@ impl Machine {
         }
 
         let view = mesh.view();
-        super::proxied_ports::check(&view, edge_ports, publish_on).await
+        super::published_ports::check(&view, edge_ports, publish_on).await
     }
 
     #[cfg(not(target_os = "linux"))]
-    pub(super) async fn check_proxied_ports(
+    pub(super) async fn check_published_ports(
         &self,
         _: &dyn DataPlane,
         _: &[u16],

@@ -2,8 +2,8 @@
 //!
 //! The diagnosis is the core's list of conditions, and the results of these active checks:
 //!
-//! - `machine` checks one machine, with or without an agent. `firewall` evaluates its packet
-//!   filter. `proxied_ports` applies that to the published ports of a running agent.
+//! - `machine` checks one machine, with or without an agent. `firewall` checks its packet
+//!   filter for peer's own ports, and `published_ports` for the ports of a running agent.
 //! - `units` checks the systemd units of a machine.
 //! - `systems` adds a note, which is not a problem, if a machine has an untested part.
 //! - `backups` adds notes about the data that has no backup, and `moves` about slow moves.
@@ -20,7 +20,7 @@ pub mod hosts;
 mod machine;
 mod moves;
 #[cfg(target_os = "linux")]
-mod proxied_ports;
+mod published_ports;
 mod stream;
 mod systems;
 mod targets;

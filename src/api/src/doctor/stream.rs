@@ -153,7 +153,7 @@ impl DoctorService {
         let (mut findings, closed_ports, wrong_targets) = tokio::join!(
             self.machine.check(),
             self.machine
-                .check_proxied_ports(self.mesh.as_ref(), &edge_ports, self.publish_on),
+                .check_published_ports(self.mesh.as_ref(), &edge_ports, self.publish_on),
             targets::check(route_targets)
         );
         findings.extend(closed_ports);

@@ -22,8 +22,10 @@ pub async fn routes(api: &Api, call: &ParsedRequest) -> ApiResult {
     let https = api.backend.https().await?;
     let mut routes = render::routes::routes(&https.routes, &https.host_certificates);
 
+    let snapshot = api.backend.snapshot(SnapshotScope::NODE_CONDITIONS).await?;
+    render::routes::add_redirect_loops(&mut routes, &https.routes, &snapshot.conditions);
+
     if call.query.flag("check") {
-        let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
         let hosts = https
             .routes
             .into_iter()
@@ -93,7 +95,7 @@ pub async fn update_settings(api: &Api, call: &ParsedRequest) -> ApiResult {
     let body: TlsSettingsUpdate = request::json(&call.json_object()?)?;
     let edge = edge_change(&body)?;
     let acme = acme_change(body)?;
-    let warnings = Vec::from_iter(unlimited_trust_warning(&edge));
+    check_trusted_proxies(&edge)?;
 
     let mut parts = Vec::new();
     if edge != EdgeSettingsChange::default() {
@@ -109,7 +111,7 @@ pub async fn update_settings(api: &Api, call: &ParsedRequest) -> ApiResult {
             "the request changes no setting: expected a field such as AcmeEmail or HttpsPort",
         ));
     }
-    write(api, Request::batch(parts), warnings).await
+    write(api, Request::batch(parts), Vec::new()).await
 }
 
 /// Submits a request, and responds with the handler's `warnings` and those of the core.
@@ -165,19 +167,18 @@ fn parse_proxy(text: &str) -> Result<IpNet, ApiError> {
     Ok(subnet)
 }
 
-fn unlimited_trust_warning(change: &EdgeSettingsChange) -> Option<Warning> {
-    let proxies = change.trusted_proxies.as_ref()?;
-    let everyone = proxies.iter().find(|subnet| subnet.prefix_len() == 0)?;
+/// Refuses to trust all addresses.
+fn check_trusted_proxies(change: &EdgeSettingsChange) -> Result<(), ApiError> {
+    let mut proxies = change.trusted_proxies.iter().flatten();
+    let Some(everyone) = proxies.find(|subnet| subnet.prefix_len() == 0) else {
+        return Ok(());
+    };
 
     let reason = format!(
-        "{everyone} lets every client that reaches a node forge its address: list only the \
+        "{everyone} would let every client that reaches a node forge its address: list only the \
          subnets of your proxies"
     );
-    Some(Warning::for_field(
-        WarningCode::General,
-        "TrustedProxies",
-        &reason,
-    ))
+    Err(ApiError::invalid_field("TrustedProxies", reason))
 }
 
 /// Parses what the core cannot check: X.509, and the encoding of the key.

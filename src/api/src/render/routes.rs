@@ -1,5 +1,6 @@
 //! Routes, their certificates, and the settings of HTTPS.
 
+use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_api_types::{HttpRoute, RouteState, TlsCertificate, TlsSettings};
 use peer_core::list_names;
 use peer_core::view::{
@@ -8,6 +9,7 @@ use peer_core::view::{
 };
 use peer_model::edge::EdgeSettings;
 use peer_model::host::HostName;
+use peer_model::spec::PlainHttp;
 use peer_model::spec::{RouteAction, TlsMode};
 use peer_model::time::WallTime;
 use peer_model::tls::CertificateId;
@@ -28,6 +30,28 @@ pub fn routes(
     certificates: &BTreeMap<HostName, HostCertificateView>,
 ) -> Vec<HttpRoute> {
     views.iter().map(|view| route(view, certificates)).collect()
+}
+
+/// Marks the routes that redirect to HTTPS, if their service has a redirect loop. `routes` are the
+/// rendered `views`.
+pub fn add_redirect_loops(routes: &mut [HttpRoute], views: &[RouteView], conditions: &[Condition]) {
+    for (route, view) in routes.iter_mut().zip(views) {
+        if view.route.http != PlainHttp::Redirect || view.conflict.is_some() {
+            continue;
+        }
+
+        let subject = Subject::service(&view.service_name);
+        let found = conditions.iter().find(|condition| {
+            condition.kind == ConditionKind::RedirectLoop && condition.subject == subject
+        });
+        let Some(Condition { cause, fix, .. }) = found else {
+            continue;
+        };
+
+        // A proxy that ends TLS needs no certificate here, so the loop is the first problem.
+        route.state = RouteState::RedirectLoop;
+        route.error = format!("{cause}: {fix}");
+    }
 }
 
 fn route(view: &RouteView, certificates: &BTreeMap<HostName, HostCertificateView>) -> HttpRoute {

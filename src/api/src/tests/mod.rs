@@ -130,7 +130,7 @@ impl DataPlane for FakeDataPlane {
         MeshView {
             plane: "userspace",
             ports: vec![port],
-            routes: Vec::new(),
+            ..MeshView::default()
         }
     }
 }

@@ -19,14 +19,13 @@ async fn settings_of_edge_and_acme_change_in_one_batch() {
     let server = Server::start(None).await;
     let body = json!({
         "HttpsPort": 8443,
-        "TrustedProxies": ["10.0.0.1", "::/0"],
+        "TrustedProxies": ["10.0.0.1", "fd00::/8"],
         "AcmeEabKeyId": "kid",
         "AcmeEabHmacKey": "a2V5cw==",
     });
 
-    let response = change_settings(&server, &body).await.json();
+    change_settings(&server, &body).await;
 
-    assert_eq!(response["PeerWarnings"][0]["Field"], "TrustedProxies");
     let Request::Batch(batch) = server.agent.last_request() else {
         panic!("the request is not a batch");
     };
@@ -39,7 +38,7 @@ async fn settings_of_edge_and_acme_change_in_one_batch() {
         panic!("{parts:?}");
     };
 
-    let proxies = ["10.0.0.1/32", "::/0"].map(|text| text.parse().unwrap());
+    let proxies = ["10.0.0.1/32", "fd00::/8"].map(|text| text.parse().unwrap());
     let expected = EdgeSettingsChange {
         https_port: Some(8443),
         trusted_proxies: Some(proxies.to_vec()),
@@ -56,6 +55,18 @@ async fn settings_of_edge_and_acme_change_in_one_batch() {
         ..AcmeSettingsChange::default()
     };
     assert_eq!(*acme, expected);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn trusting_all_addresses_is_refused() {
+    let server = Server::start(None).await;
+
+    for everyone in ["0.0.0.0/0", "::/0"] {
+        let body = json!({ "TrustedProxies": ["10.0.0.1", everyone] });
+        let message = change_settings(&server, &body).await.message();
+        assert!(message.contains("forge its address"), "{message}");
+    }
     server.stop().await;
 }
 

@@ -20,6 +20,7 @@
 //!   to that version.
 
 mod deregister;
+mod host_mode;
 mod network;
 mod previous_targets;
 mod restrictions;
@@ -31,6 +32,7 @@ pub use previous_targets::{moves_between, previous_targets, target_moves};
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::Effect;
 use crate::outbox::Outbox;
+use host_mode::HostModePorts;
 use network::{NetworkRoutes, NetworkUpdate};
 use peer_executor::Executor;
 use peer_model::canary::Canary;
@@ -89,6 +91,7 @@ pub struct Routes {
     network: Option<NetworkRoutes>,
     /// Computes the route table. It is unrelated to the router that applies the network table.
     router: Router,
+    host_mode_ports: HostModePorts,
     /// The service of each task. A deleted task's record no longer names it.
     service_of: BTreeMap<TaskId, ServiceId>,
     /// The services whose routes are those of an automatic rollback's target.
@@ -138,6 +141,7 @@ impl Routes {
                 .available()
                 .map(|_| NetworkRoutes::new(me, ObjectId::ingress(cluster))),
             router: Router::new(me),
+            host_mode_ports: HostModePorts::new(me),
             service_of: BTreeMap::new(),
             rolled_back: BTreeSet::new(),
             converged_revisions: BTreeMap::new(),
@@ -224,6 +228,8 @@ impl Routes {
     }
 
     fn mark_task(&mut self, id: TaskId, store: &Store) {
+        self.host_mode_ports.mark_task(id, store);
+
         let service = store.task(id).map(|task| task.service);
         let old_service = match service {
             Some(service) => self.service_of.insert(id, service),
@@ -507,6 +513,10 @@ impl Routes {
         for task in std::mem::take(&mut self.changed_addresses) {
             let address = executor.address(task);
             changed |= self.router.prune_draining_targets(task, address);
+        }
+
+        if let Some(ports) = self.host_mode_ports.update(cluster) {
+            changed |= self.router.set_host_mode_ports(ports);
         }
 
         if std::mem::take(&mut self.edge_dirty) {

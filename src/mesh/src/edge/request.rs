@@ -10,7 +10,8 @@
 //! 3. The request is an ACME challenge for a host that peer orders for: the answer, or 404.
 //! 4. No route matches, or the route has `tls=off` and the connection has TLS: 404. But
 //!    [`HEALTH_PATH`] gets 200 if no route matches.
-//! 5. The route redirects to another host or to HTTPS: 308.
+//! 5. The route redirects to another host or to HTTPS: 308. But a proxy that is not trusted, and
+//!    reports that its client already uses HTTPS, gets 508 instead of an endless redirect.
 //! 6. The declared length of the body exceeds `max-body`: 413.
 //! 7. The request is forwarded.
 //!
@@ -117,6 +118,11 @@ pub enum Refusal {
     InvalidToken,
     #[error("the request body is larger than the route allows")]
     BodyTooLarge,
+    #[error(
+        "the request came through a proxy that ends TLS and is not trusted, so a redirect to HTTPS \
+         would loop: name the proxy's addresses with `peer tls settings --trusted-proxies`"
+    )]
+    RedirectLoop,
 }
 
 impl Refusal {
@@ -128,6 +134,7 @@ impl Refusal {
             Self::Misdirected => StatusCode::MISDIRECTED_REQUEST,
             Self::NoRoute | Self::InvalidToken => StatusCode::NOT_FOUND,
             Self::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::RedirectLoop => StatusCode::LOOP_DETECTED,
         }
     }
 }
@@ -167,6 +174,14 @@ impl EdgeRequest {
             route: None,
         };
         let action = lookup.decide(routing).unwrap_or_else(Action::Refuse);
+
+        if let Some(route) = lookup.route {
+            match action {
+                Action::Refuse(Refusal::RedirectLoop) => route.loops().record_loop(sender, started),
+                Action::Forward(_) if lookup.is_secure() => route.loops().record_success(started),
+                _ => {}
+            }
+        }
 
         Self {
             action,
@@ -333,9 +348,18 @@ impl<'a, B: Body> Lookup<'a, B> {
         match &route.action {
             RouteAction::Redirect(host) => self.redirect(host.as_str(), needs_tls),
             // An application's own ACME client may have no certificate yet.
-            RouteAction::Proxy(_) if needs_tls && token.is_none() => self.redirect(self.host, true),
+            RouteAction::Proxy(_) if needs_tls && token.is_none() => self.redirect_to_https(),
             RouteAction::Proxy(proxy) => self.forward(&active.served, *proxy, &path),
         }
+    }
+
+    /// Redirects to the same URL with HTTPS, unless the client has already requested that URL.
+    fn redirect_to_https(&self) -> Result<Action, Refusal> {
+        if forwarded::reports_tls(self.request.headers()) == Some(true) {
+            return Err(Refusal::RedirectLoop);
+        }
+
+        self.redirect(self.host, true)
     }
 
     /// Redirects to the same path and query on `host`, and to HTTPS if `needs_tls` is set.

@@ -3,17 +3,21 @@
 //! A request reads one [`ActiveRoutes`] and updates atomic counters, so it takes no lock. A route
 //! keeps its counters for as long as its service, its host and its path stay the same.
 
+use super::redirect_loop::{self, LoopDetector};
 use crate::view::RouteStats;
 use hyper::StatusCode;
 use hyper::header::HeaderValue;
 use peer_model::edge::EdgeSettings;
 use peer_model::host::HostName;
+use peer_model::problem::{MAX_PROBLEMS_PER_KIND, NodeProblem};
+use peer_model::spec::PlainHttp;
 use peer_model::traffic::{LATENCY_BUCKETS, LatencyHistogram};
 use peer_routing::{Hosts, RouteTable, ServedRoute};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// The routes and the settings of one route table.
 #[derive(Default)]
@@ -40,6 +44,7 @@ struct RouteCounters {
     responses: [AtomicU64; 5],
     latency: [AtomicU64; LATENCY_BUCKETS],
     latency_sum_us: AtomicU64,
+    loops: LoopDetector,
 }
 
 impl ActiveRoutes {
@@ -87,6 +92,25 @@ impl ActiveRoutes {
             .find(|active| active.served.route.path == served.route.path)
     }
 
+    /// Returns a problem for each of the first routes whose requests loop.
+    pub fn redirect_loops(&self) -> Vec<NodeProblem> {
+        let now = Instant::now();
+
+        let mut problems = Vec::new();
+        for active in self.by_host.values().flatten() {
+            if let Some(proxy) = active.loops().looping_proxy(now)
+                && !self.settings.is_trusted_proxy(proxy)
+                && active.served.route.http == PlainHttp::Redirect
+            {
+                problems.push(redirect_loop::problem(&active.served, proxy));
+            }
+        }
+
+        problems.sort();
+        problems.truncate(MAX_PROBLEMS_PER_KIND);
+        problems
+    }
+
     /// Returns the counters of all routes, in the order of [`Hosts::iter`].
     pub fn stats(&self) -> Vec<RouteStats> {
         self.hosts
@@ -109,6 +133,11 @@ impl ActiveRoute {
             hsts,
             counters,
         }
+    }
+
+    /// Returns the detector of redirect loops.
+    pub fn loops(&self) -> &LoopDetector {
+        &self.counters.loops
     }
 
     /// Counts a response whose head was ready after `latency`.

@@ -54,6 +54,8 @@ pub enum SyncError {
     /// be read.
     #[error("iptables: {0}")]
     Iptables(ToolError),
+    #[error("cannot read the firewall's rules: {0}")]
+    Firewall(ToolError),
     #[error("nftables counters: {0}")]
     Counters(io::Error),
     #[error("connection tracking: {0}")]

@@ -27,6 +27,7 @@ mod canary;
 mod direct_probe;
 mod error;
 mod forward_rule;
+mod gate;
 mod handover;
 mod host;
 mod listing;
@@ -52,6 +53,7 @@ use peer_io_util::held_sockets::SocketHolder;
 use peer_linux::conntrack::{self, EntryFilter};
 use peer_linux::netlink::Netlink;
 use peer_model::ids::{NodeId, TaskId};
+use peer_model::problem::NodeProblem;
 use peer_model::tls::CertificateTable;
 use peer_routing::{Backend, Port, RouteTable};
 use ranges::TargetIndex;
@@ -219,6 +221,10 @@ impl DataPlane for KernelDataPlane {
             &blocked_ranges,
             &entries,
         )
+    }
+
+    fn redirect_loops(&self) -> Vec<NodeProblem> {
+        self.userspace.redirect_loops()
     }
 
     fn stop_listening(&self) {

@@ -21,6 +21,7 @@
 use super::canary::{TrafficCounter, WithdrawnCanaries};
 use super::direct_probe::DirectProbe;
 use super::error::SyncError;
+use super::gate::FirewallWatch;
 use super::handover::SwarmPorts;
 use super::listing::Listing;
 use super::netfilter::Netfilter;
@@ -120,6 +121,8 @@ pub struct Reconciler {
     /// The content of the last [`MeshEvent::PortsBlocked`].
     reported_blocked: BTreeMap<u16, String>,
 
+    firewall: FirewallWatch,
+
     /// The rules that this process wrote last.
     installed: Rules,
     adopted: Option<AdoptedRules>,
@@ -194,6 +197,7 @@ impl Reconciler {
             ports_with_swarm_flows: BTreeMap::new(),
             userspace_blocked: BTreeMap::new(),
             reported_blocked: BTreeMap::new(),
+            firewall: FirewallWatch::default(),
             installed: Rules::default(),
             adopted,
             generation: None,
@@ -394,7 +398,12 @@ impl Reconciler {
             // The routes give the subnets of the local replicas, which need hairpin NAT.
             routes: std::fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default(),
         };
-        let rules = Rules::from_table(&self.table, &self.writer.config, host);
+        let mut rules = Rules::from_table(&self.table, &self.writer.config, host);
+
+        if !self.firewall.has_reading() {
+            self.refresh_firewall(true).await;
+        }
+        rules.gate = self.firewall.gate(rules.forwarded_ports(&self.table));
 
         if self.needs_rewrite || rules != self.installed {
             if let Err(error) = self.write_rules(&rules).await {
@@ -415,6 +424,19 @@ impl Reconciler {
 
         // The rules decide whether a port in a handover is blocked.
         self.report_blocked_ports().await;
+    }
+
+    /// Calls [`FirewallWatch::refresh`] if any port is published.
+    async fn refresh_firewall(&mut self, checks_legacy: bool) {
+        if self.table.ports.is_empty() && self.table.host_mode_ports.is_empty() {
+            self.firewall.reset();
+            return;
+        }
+
+        let generation = self.netfilter.generation();
+        if let Err(error) = self.firewall.refresh(generation, checks_legacy).await {
+            self.netfilter.log_error_once(SyncError::Firewall(error));
+        }
     }
 
     /// Ends the connections that earlier rules have forwarded from ports that are now private.
@@ -588,12 +610,17 @@ impl Reconciler {
 
         // The engine recreates its chains when it starts. With iptables-legacy, that does not
         // change the nftables generation, so also check periodically.
-        if ruleset_changed || tick.is_multiple_of(FORWARD_RULE_CHECK_TICKS) {
+        let checks_legacy = tick.is_multiple_of(FORWARD_RULE_CHECK_TICKS);
+        if ruleset_changed || checks_legacy {
             self.has_forward_rule = false;
             if !self.installed.is_empty() {
                 self.install_forward_rule().await;
             }
         }
+
+        self.refresh_firewall(checks_legacy).await;
+        let forwarded_ports = self.installed.forwarded_ports(&self.table);
+        let gate_changed = self.firewall.gate(forwarded_ports) != self.installed.gate;
 
         self.swarm_ports.mark_outdated();
         if must_rewrite {
@@ -602,8 +629,8 @@ impl Reconciler {
         } else if self.swarm_ports.is_watching() || !self.ports_with_swarm_flows.is_empty() {
             // Swarm may have started or stopped forwarding a port, or its flows remain.
             self.install_rules().await;
-        } else if self.host_ports() != self.installed.host_ports {
-            // Another program has opened or closed a port inside a range.
+        } else if gate_changed || self.host_ports() != self.installed.host_ports {
+            // The firewall has changed, or another program has opened or closed a port in a range.
             self.install_rules().await;
         }
 

@@ -20,6 +20,7 @@
 //! The [crate's documentation](crate#terms) defines *route table*, *backend*, *ingress network*,
 //! *direct peer*, *range* and *split*.
 
+use super::gate::{Gate, PortSet};
 use super::ranges::{self, HostPort};
 use super::split::{CounterNames, Group};
 use peer_linux::conntrack::ConntrackEntry;
@@ -82,6 +83,8 @@ pub struct Rules {
     /// The subnets of local replicas. Traffic that is forwarded back into its own subnet is
     /// masqueraded, so that the replies also pass through this host (hairpin NAT).
     pub hairpin_subnets: BTreeSet<Ipv4Net>,
+    /// The restriction of [`Self::forwarded_ports`], if ufw or firewalld is active.
+    pub gate: Option<Gate>,
 }
 
 /// Returns the DNAT targets for `port`, or `None` if the userspace listener must handle it. That is
@@ -308,7 +311,20 @@ impl Rules {
             direct_peers: BTreeSet::clone(&table.direct_peers),
             subnets: table.subnets.clone(),
             hairpin_subnets,
+            gate: None,
         }
+    }
+
+    /// Returns the ports that these rules or the engine forward past the input filter.
+    pub fn forwarded_ports(&self, table: &RouteTable) -> PortSet {
+        let mut ports = PortSet::default();
+        for port @ (_, number) in self.ports.keys() {
+            ports.insert(*port, *self.ranges.get(port).unwrap_or(number));
+        }
+        for port @ (_, number) in table.host_mode_ports.iter() {
+            ports.insert(*port, *number);
+        }
+        ports
     }
 
     /// Returns true if the rules forward any connection.
@@ -319,7 +335,8 @@ impl Rules {
     /// Returns true if no table is needed. The ingress interface needs its filter even if nothing
     /// is forwarded.
     pub fn is_empty(&self) -> bool {
-        !self.has_targets() && self.ranges.is_empty() && self.subnets.ingress.is_none()
+        let has_ports = self.has_targets() || !self.ranges.is_empty() || self.gate.is_some();
+        !has_ports && self.subnets.ingress.is_none()
     }
 
     /// Returns all DNAT targets of published ports and ingress addresses.
@@ -562,6 +579,12 @@ impl Rules {
             rules.push(format!(
                 "{from_direct_peer} meta l4proto . th dport vmap @direct_ports"
             ));
+        }
+
+        // The engine binds host-mode ports on all addresses, so this precedes `publish_on`.
+        if let Some(gate) = &self.gate {
+            write_chain(out, "firewall", gate.statements(&from_container_bridges()))?;
+            rules.push("fib daddr type local jump firewall".to_owned());
         }
 
         if let Some(address) = config.publish_on {
@@ -932,6 +955,7 @@ pub fn sample() -> Rules {
             internal: BTreeSet::from([subnet]),
         },
         hairpin_subnets: BTreeSet::from([subnet]),
+        gate: None,
     }
 }
 

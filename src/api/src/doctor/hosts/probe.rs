@@ -13,7 +13,7 @@ use tokio::time::timeout;
 /// The token of the challenge. The edge answers every token of 22 to 128 base64url characters.
 pub(super) const TOKEN: &str = "peer-doctor-checks-this-host";
 /// Timeout for a connection, and for a response.
-const TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum size of a response's body that is read.
 const MAX_BODY_BYTES: usize = 1_024;
 

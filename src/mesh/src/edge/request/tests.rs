@@ -200,7 +200,37 @@ fn forwarded_scheme_counts_only_from_a_trusted_proxy() {
 
     assert_eq!(outcome(&PROXY, request("https")), "port 1 /");
     assert_eq!(outcome(&PROXY, request("http")), "https://a.test/");
-    assert_eq!(outcome(&PLAIN, request("https")), "https://a.test:8443/");
+    assert_eq!(outcome(&PLAIN, request("http")), "https://a.test:8443/");
+    assert_eq!(outcome(&PLAIN, request("https")), "508");
+}
+
+#[test]
+fn route_behind_untrusted_proxy_that_ends_tls_is_reported() {
+    let routing = start_routing();
+    let request = get("a.test", "/docs", &[("x-forwarded-proto", "https")]);
+    assert_eq!(routing.routes().redirect_loops(), []);
+
+    drop(EdgeRequest::new(
+        &routing,
+        &PLAIN,
+        [192, 0, 2, 1].into(),
+        &request,
+    ));
+    let problems = routing.routes().redirect_loops();
+    assert_eq!(problems.len(), 1);
+    assert!(
+        problems[0].cause.starts_with("a.test/docs "),
+        "{problems:?}"
+    );
+    assert!(problems[0].fix.contains("192.0.2.1"), "{problems:?}");
+
+    drop(EdgeRequest::new(
+        &routing,
+        &tls("a.test"),
+        SENDER.into(),
+        &request,
+    ));
+    assert_eq!(routing.routes().redirect_loops(), []);
 }
 
 #[test]

@@ -7,6 +7,7 @@
 mod canary;
 mod connections;
 mod direct_ports;
+mod gate;
 mod ingress;
 mod ranges;
 

@@ -1,21 +1,23 @@
 //! Check that the machine's firewall admits clients to the ports of the edge, and to the published
-//! ports that the agent proxies.
+//! ports.
 //!
-//! Connections that the kernel forwards never pass the input filter. Their ports are checked only
-//! for the port's local replicas, whose connections the agent proxies.
+//! A port that the kernel forwards obeys only ufw and firewalld. With another firewall, it is
+//! checked only for its local replicas, whose connections the agent proxies.
 
-use super::firewall::{Firewall, Port, Sender};
+use super::firewall;
 use peer_api_types::{Check, Finding, ForwardingPath};
+use peer_mesh::firewall::{Firewall, Port, Sender};
 use peer_mesh::{MeshView, PortView, ReplicaState};
 use std::net::{IpAddr, Ipv4Addr};
 
 /// Maximum number of closed ports that are reported. A node's report has a limited size.
 const MAX_REPORTED_PORTS: usize = 8;
 
-/// Returns a finding for each port of the edge and each proxied port that the firewall certainly
+/// Returns a finding for each port of the edge and each published port that the firewall certainly
 /// blocks. The ports listen on `publish_on`.
 pub async fn check(mesh: &MeshView, edge_ports: &[u16], publish_on: IpAddr) -> Vec<Finding> {
-    let has_ports = !edge_ports.is_empty() || !mesh.ports.is_empty();
+    let has_ports =
+        !edge_ports.is_empty() || !mesh.ports.is_empty() || !mesh.host_mode_ports.is_empty();
     if publish_on.is_loopback() || !has_ports {
         return Vec::new();
     }
@@ -26,22 +28,44 @@ pub async fn check(mesh: &MeshView, edge_ports: &[u16], publish_on: IpAddr) -> V
     } else {
         publish_on
     };
-    let firewall = Firewall::read(ip).await;
+    let firewall = firewall::read(ip).await;
 
-    let closed_edge = edge_ports
-        .iter()
-        .filter_map(|number| firewall.check_edge_port(*number));
-    let closed = mesh
-        .ports
-        .iter()
-        .filter(|view| is_proxied(view))
-        .filter_map(|view| check_port(&firewall, view));
-    let closed_to_replicas = mesh
-        .ports
-        .iter()
-        .filter(|view| is_proxied_for_own_replica(view))
-        .filter_map(|view| check_port_for_replicas(&firewall, view));
-    limit(closed_edge.chain(closed).chain(closed_to_replicas))
+    limit(closed_ports(&firewall, mesh, edge_ports).into_iter())
+}
+
+fn closed_ports(firewall: &Firewall, mesh: &MeshView, edge_ports: &[u16]) -> Vec<Finding> {
+    let is_managed = firewall.is_managed();
+    let mut findings = Vec::new();
+
+    for number in edge_ports {
+        findings.extend(firewall::check_edge_port(firewall, *number));
+    }
+
+    for view in &mesh.ports {
+        let mut finding = None;
+        if is_proxied(view) || (is_managed && is_forwarded(view)) {
+            finding = check_port(firewall, port_of(view), view.last_port);
+        }
+        if finding.is_none() && is_proxied_for_own_replica(view) {
+            finding = check_port_for_replicas(firewall, view);
+        }
+        findings.extend(finding);
+
+        // The evaluation of thousands of ports would exceed the time limit of the checks.
+        if findings.len() > MAX_REPORTED_PORTS {
+            break;
+        }
+    }
+
+    if is_managed {
+        for &(protocol, number) in &mesh.host_mode_ports {
+            let protocol = protocol.as_str();
+            let port = Port { protocol, number };
+            findings.extend(check_host_mode_port(firewall, port, mesh));
+        }
+    }
+
+    findings
 }
 
 /// Returns the first findings for closed ports, and one more finding if some are omitted.
@@ -84,6 +108,11 @@ fn is_proxied(view: &PortView) -> bool {
         .any(|replica| replica.state == ReplicaState::Routable)
 }
 
+/// Returns true if the kernel forwards a port or a range.
+fn is_forwarded(view: &PortView) -> bool {
+    ForwardingPath::from(view.path) == ForwardingPath::Kernel && view.blocked.is_none()
+}
+
 /// Returns true if the kernel forwards a port, except for the connections of a local replica.
 fn is_proxied_for_own_replica(view: &PortView) -> bool {
     if ForwardingPath::from(view.path) != ForwardingPath::Kernel || !has_socket(view) {
@@ -118,15 +147,34 @@ fn check_port_for_replicas(firewall: &Firewall, view: &PortView) -> Option<Findi
     Some(Finding::warning(Check::Firewall, problem, fix))
 }
 
-fn check_port(firewall: &Firewall, view: &PortView) -> Option<Finding> {
-    let port = port_of(view);
-    let fix = firewall.fix(port, Sender::Client)?;
+/// Checks a port, or the first port of a range that ends at `last`.
+fn check_port(firewall: &Firewall, port: Port, last: Option<u16>) -> Option<Finding> {
+    let mut fix = firewall.fix(port, Sender::Client)?;
+    if let Some(last) = last {
+        fix.push_str(&format!(", likewise for the range's ports up to {last}"));
+    }
 
-    let problem = format!(
-        "this machine's firewall drops incoming packets to the published port {port}, which the \
-         agent proxies"
-    );
-    Some(Finding::warning(Check::Firewall, problem, fix))
+    Some(Finding::warning(
+        Check::Firewall,
+        format!("this machine's firewall drops incoming packets to the published port {port}"),
+        format!("if other machines should reach it, {fix}; otherwise make it private"),
+    ))
+}
+
+fn check_host_mode_port(firewall: &Firewall, port: Port, mesh: &MeshView) -> Option<Finding> {
+    let closed = check_port(firewall, port, None)?;
+    if ForwardingPath::from(mesh.plane) == ForwardingPath::Kernel {
+        return Some(closed);
+    }
+
+    Some(Finding::warning(
+        Check::Firewall,
+        format!(
+            "the host-mode port {port} is open although this machine's firewall does not allow it, \
+             because only the kernel data plane can keep the engine from forwarding it"
+        ),
+        "publish it without mode=host, or give it an address with the option listen",
+    ))
 }
 
 #[cfg(test)]

@@ -3,10 +3,10 @@
 //! firewalld applies the rules of one zone, which it selects by the packet's source or interface.
 //! A port that is open in another zone is still closed, so the interface must be known there.
 
-use super::{Match, Port};
+use super::{Match, Port, Sources};
 use peer_linux::tool::{ToolError, run};
 use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 /// The first packet of a connection or a flow.
 #[derive(Debug, Clone, Copy)]
@@ -14,23 +14,52 @@ pub struct Packet<'a> {
     /// Its destination.
     pub port: Port,
     /// Its origin.
-    pub sender: Sender,
+    pub sender: Sender<'a>,
     /// The interface on which packets from other machines arrive, if it is known.
     pub uplink: Option<&'a Uplink>,
 }
 
 /// The origin of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sender {
+pub enum Sender<'a> {
     /// Another node. The firewall may list its address.
     Node,
     /// Any other machine. No zone of firewalld lists its address.
     Client,
     /// A container of this machine.
     Container,
+    /// Any machine whose packets arrive at this entrance.
+    At(&'a Entrance),
 }
 
-impl Packet<'_> {
+/// A way on which packets from other machines reach this machine.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Entrance {
+    /// The interface on which they arrive.
+    pub interface: String,
+    /// Their destination, which may be an address of another interface.
+    pub address: Ipv4Addr,
+}
+
+impl<'a> Packet<'a> {
+    /// Returns the packet's entrance, if it is known.
+    pub(super) fn entrance(self) -> Option<&'a Entrance> {
+        match self.sender {
+            Sender::At(entrance) => Some(entrance),
+            Sender::Node | Sender::Client | Sender::Container => None,
+        }
+    }
+
+    /// Returns whether the packet's destination is among `addresses`, which may be unknown.
+    pub(super) fn is_addressed_to(self, addresses: Option<Sources>) -> Match {
+        match (self.entrance(), addresses) {
+            (Some(entrance), Some(addresses)) => {
+                Match::of(addresses.contains(&entrance.address.to_bits()))
+            }
+            _ => Match::Maybe,
+        }
+    }
+
     /// Returns whether the packet arrives on the interface `pattern`, which can end in a wildcard.
     pub(super) fn arrives_on(self, pattern: &str) -> Match {
         let prefix = pattern.strip_suffix(['+', '*']);
@@ -41,14 +70,16 @@ impl Packet<'_> {
             return Match::No;
         }
 
-        let Some(uplink) = self.uplink else {
-            return Match::unless(is_local_interface(pattern));
+        let interface = match (self.entrance(), self.uplink) {
+            (Some(entrance), _) => &entrance.interface,
+            (None, Some(uplink)) => &uplink.name,
+            (None, None) => return Match::unless(is_local_interface(pattern)),
         };
         match prefix {
-            Some(prefix) => Match::of(uplink.name.starts_with(prefix)),
+            Some(prefix) => Match::of(interface.starts_with(prefix)),
             // A name that starts with `@` refers to a set, whose elements are not read.
             None if pattern.starts_with('@') => Match::Maybe,
-            None => Match::of(uplink.name == pattern),
+            None => Match::of(interface == pattern),
         }
     }
 
@@ -101,7 +132,7 @@ pub(super) fn selects_zone(chain: &str) -> bool {
 }
 
 /// The interface that leads to other machines.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub struct Uplink {
     /// The name of the device.
     pub name: String,
@@ -137,8 +168,8 @@ impl Zone {
 
 impl Uplink {
     /// Finds the interface that receives the packets for `ip`, and its zone.
-    pub async fn find(ip: IpAddr) -> Option<Self> {
-        let name = receiving_interface(ip)?;
+    pub async fn find(ip: IpAddr, default_interface: Option<&str>) -> Option<Self> {
+        let name = receiving_interface(ip, default_interface)?;
 
         let query = format!("--get-zone-of-interface={name}");
         let output = run("firewall-cmd", &[query.as_str()], "").await;
@@ -148,13 +179,12 @@ impl Uplink {
 }
 
 /// Returns the interface that has `ip`, or else that of the default route, or else the first one.
-fn receiving_interface(ip: IpAddr) -> Option<String> {
+fn receiving_interface(ip: IpAddr, default_interface: Option<&str>) -> Option<String> {
     let mut interfaces = if_addrs::get_if_addrs().ok()?;
     interfaces.retain(|interface| !is_local_interface(&interface.name));
-    let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
 
     let with_ip = interfaces.iter().find(|interface| interface.ip() == ip);
-    let name = match (with_ip, peer_netd::uplink(&routes)) {
+    let name = match (with_ip, default_interface) {
         (Some(interface), _) => interface.name.as_str(),
         (None, Some(name)) => name,
         (None, None) => interfaces.first()?.name.as_str(),
@@ -165,11 +195,12 @@ fn receiving_interface(ip: IpAddr) -> Option<String> {
 }
 
 /// Returns true for the interfaces on which no packet from another machine arrives.
-fn is_local_interface(name: &str) -> bool {
+pub fn is_local_interface(name: &str) -> bool {
     is_container_bridge(name) || ["lo", INGRESS_INTERFACE].contains(&name)
 }
 
-fn is_container_bridge(name: &str) -> bool {
+/// Returns true for the bridges to which the engine attaches containers.
+pub fn is_container_bridge(name: &str) -> bool {
     // Docker appends a network's short id. Another bridge, such as `br-lan`, can be the uplink.
     if let Some(id) = name.strip_prefix("br-") {
         return id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
