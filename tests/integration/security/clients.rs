@@ -266,6 +266,14 @@ async fn read_only_client_changes_nothing_and_reads_no_secret() {
     })
     .await;
 
+    let swarm = http::get("/swarm").send(socket).await.json();
+    let version = &swarm["Version"]["Index"];
+    let create_token = format!("/swarm/update?version={version}&rotateManagerToken=true");
+    http::post(&create_token, &swarm["Spec"])
+        .send(socket)
+        .await
+        .expect_json(200);
+
     for (path, secret) in [
         ("/services/x", PASSWORD),
         ("/configs/x", &encoded),
