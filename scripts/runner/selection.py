@@ -76,6 +76,10 @@ RULES = [
         tests=["long/alerts::lost_quorum_*"],
     ),
     Rule(
+        paths=["src/mesh/src/firewall", "src/mesh/src/kernel"],
+        tests=["lab/firewall::*"],
+    ),
+    Rule(
         paths=["src/acme", "src/mesh/src/edge"],
         tests=["lab/https::*"],
     ),
