@@ -544,3 +544,31 @@ async fn plan_says_that_database_port_is_private() {
     );
     cli.demo.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn service_with_volume_follows_moved_tag_only_on_request() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let first = push(&cli, "1").await;
+    deploy(
+        &cli,
+        "st",
+        "--timeout 30s",
+        &[greeter("db", "volumes: ['data:/data']")],
+    )
+    .await
+    .expect_success();
+    let second = push(&cli, "2").await;
+
+    for (command, expected) in [
+        ("stack deploy", &first),
+        ("deploy", &first),
+        ("deploy --resolve-image always", &second),
+    ] {
+        cli.run(0, &format!("{command} -d -c c.yml st")).await;
+        assert!(
+            image_of(&cli, "st_db").await.ends_with(expected),
+            "{command}"
+        );
+    }
+    cli.demo.shutdown().await;
+}

@@ -130,7 +130,9 @@ impl Cluster {
             }
 
             if n == 0 {
-                self.nodes[n].first_boot = Some(first_boot(None, self.founding_admissions()));
+                let mut values = self.founding_admissions();
+                values.push(settings_with_standing_tokens());
+                self.nodes[n].first_boot = Some(first_boot(None, values));
             } else if let Some(contact) = self.find_contact(n) {
                 self.enroll(n, contact, self.nodes[n].planned_role);
             } else {
@@ -827,6 +829,17 @@ impl Cluster {
 
         ctx.schedule_in(duration_us, SimEvent::EngineRecovered { node: n });
     }
+}
+
+/// Returns the settings of a cluster from `docker swarm init`, whose standing tokens the simulated
+/// operators use.
+fn settings_with_standing_tokens() -> (Key, Value) {
+    use peer_model::trust::Role;
+
+    let mut settings = peer_model::record::ClusterSettings::new(super::clock::true_wall_time(0));
+    let roles = [Role::Full, Role::Worker].into();
+    settings.token_generations = settings.token_generations.with_standing_tokens(&roles);
+    (Key::Cluster, Value::Cluster(settings))
 }
 
 fn first_boot(members: Option<Vec<MemberEntry>>, initial_values: Vec<(Key, Value)>) -> FirstBoot {

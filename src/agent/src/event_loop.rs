@@ -427,6 +427,10 @@ impl EventLoop {
         reporter.set(ConditionKind::DuplicateNode, duplicates);
         reporter.set(ConditionKind::AddressLost, self.drivers.address.problem());
         reporter.set(ConditionKind::KeyNotSaved, self.save_keys());
+        reporter.set(
+            ConditionKind::RedirectLoop,
+            self.drivers.mesh.redirect_loops(),
+        );
 
         // Most reports repeat the previous one, and need not wake the core.
         for (kind, problems) in reporter.take() {

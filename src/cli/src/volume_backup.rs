@@ -1,6 +1,5 @@
 //! `peer volume backup`, `peer volume snapshots` and `peer volume restore`.
 
-use crate::volume::parse_volume;
 use crate::client::{Client, with_optional_query};
 use crate::console::Console;
 use crate::error::{CliError, combine_errors};
@@ -8,6 +7,7 @@ use crate::list::{self, ListArgs, Row};
 use crate::repo;
 use crate::runs::format_time;
 use crate::transfer::IDLE_TIMEOUT;
+use crate::volume::parse_volume;
 use crate::volume::{ExportSource, action_path, flag, save, transfer};
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;

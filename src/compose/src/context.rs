@@ -129,7 +129,7 @@ impl LoadReport {
 
     /// Records the conversion of a value that `docker stack deploy` ignores. Returns the value if
     /// it is valid. Otherwise the conversion continues without it, and the load fails at its end.
-    pub fn apply_or_skip<T>(
+    pub fn apply_or_refuse<T>(
         &mut self,
         path: &str,
         converted: Result<T, ComposeError>,

@@ -48,7 +48,7 @@ fn devices(service: &Field<'_>, report: &mut LoadReport) -> Result<Vec<Device>, 
     let mut devices = Vec::new();
     for entry in service.optional_items("devices")? {
         let converted = device(&entry, report);
-        if let Some(device) = report.apply_or_skip(&path, converted) {
+        if let Some(device) = report.apply_or_refuse(&path, converted) {
             devices.push(device);
         }
     }
@@ -60,7 +60,7 @@ fn shm_size(service: &Field<'_>, report: &mut LoadReport) -> Option<u64> {
     let size = service.get("shm_size")?;
     match size.bytes() {
         Ok(0) => None,
-        bytes => report.apply_or_skip(&size.path, bytes),
+        bytes => report.apply_or_refuse(&size.path, bytes),
     }
 }
 

@@ -245,9 +245,6 @@ pub enum KeyError {
     /// A build has `dockerfile_inline`.
     #[error("not supported: put the text into a file, and name that in dockerfile")]
     InlineDockerfile,
-    /// A bind mount has this relative source, which is not the service's source code.
-    #[error("{0} is a path on this machine, which the nodes cannot mount")]
-    LocalBindMount(String),
     /// A pre-start step has `per_replica: true`.
     #[error("not supported: a step runs once for the service")]
     PerReplica,
@@ -408,10 +405,6 @@ impl KeyError {
             }
             Self::BuildWithoutImage => {
                 "to build the image and deploy it, run: peer deploy".to_owned()
-            }
-            Self::LocalBindMount(_) => {
-                "use configs for a file, a named volume for data, or an absolute path on the nodes"
-                    .to_owned()
             }
             Self::UnappliedRestriction(_) | Self::SecurityOption(_) => {
                 "correct the value, or delete it to run the tasks without it".to_owned()

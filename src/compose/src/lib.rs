@@ -3,8 +3,9 @@
 //! [`load()`] reads, interpolates and merges the files, and returns a [`Stack`]. It reads only
 //! local files and never contacts a cluster.
 //!
-//! A file that `docker stack deploy` accepts is never an error and gives the same specs, down to
-//! the order of lists and the presence of empty objects. Changing tools therefore replaces no task.
+//! A file that `docker stack deploy` accepts is refused if that would ignore a restriction or an
+//! unset variable. Otherwise it gives the same specs, down to the order of lists and the presence
+//! of empty objects. Changing tools therefore replaces no task.
 //! The exception is a few keys that Docker ignores and peer applies, which a warning names. The
 //! reference is version 28 of the docker CLI, and `tests/integration/compose` compares with it.
 //!

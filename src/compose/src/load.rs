@@ -77,8 +77,8 @@ pub fn load(options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
     load_as(Reading::Stack, options)
 }
 
-/// Like [`load`], but reads `name` and `build`, and leaves out bind mounts of source code. Also
-/// fails for any other bind mount of a relative path.
+/// Like [`load`], but reads `name` and `build`. A bind mount of a relative path keeps that path,
+/// which the caller must replace.
 pub fn load_project(options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
     load_as(Reading::Project, options)
 }

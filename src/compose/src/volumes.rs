@@ -80,7 +80,7 @@ pub fn mounts(
     let tmpfs_path = format!("{}.tmpfs", service.path);
     for entry in service.one_or_many("tmpfs")? {
         let converted = tmpfs(&entry, &mounts, report);
-        if let Some(mount) = report.apply_or_skip(&tmpfs_path, converted) {
+        if let Some(mount) = report.apply_or_refuse(&tmpfs_path, converted) {
             mounts.push(mount);
         }
     }
@@ -298,7 +298,7 @@ fn bind_options(field: &Field<'_>, report: &mut LoadReport) -> Result<BindOption
         create_mountpoint = match create.boolean() {
             // This is the default, so the spec stays the same as Docker's.
             Ok(false) => None,
-            converted => report.apply_or_skip(&create.path, converted),
+            converted => report.apply_or_refuse(&create.path, converted),
         };
     }
 
@@ -331,7 +331,7 @@ fn tmpfs_options(field: &Field<'_>, report: &mut LoadReport) -> Result<TmpfsOpti
 
     let size_bytes = field.optional("size", Field::bytes)?.and_then(omit_empty);
     let mode = match field.get("mode") {
-        Some(mode) => report.apply_or_skip(&mode.path, mode.mode()),
+        Some(mode) => report.apply_or_refuse(&mode.path, mode.mode()),
         None => None,
     };
 

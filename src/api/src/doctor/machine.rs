@@ -199,7 +199,7 @@ async fn check_engine(socket: &Path) -> Result<Vec<Finding>, Finding> {
             Check::Disk,
             format!("the node is {}", space.describe_pressure()),
             "see what uses the space with `docker system df`, and free it, for example with \
-             `docker image prune -a`",
+             `docker image prune -a` and `docker builder prune -a`",
         ));
     }
 

@@ -8,6 +8,7 @@ use crate::error::CliError;
 use crate::service::FrameDecoder;
 use crate::task_error;
 use peer_api_types::{Task, TaskState, percent_encode};
+use peer_model::masking::Masker;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -115,9 +116,16 @@ pub async fn print_task_log(service: &str, task: &Task, client: &Client, console
     }
 
     console.note(&format!("Last log lines of {service}, task {}:", task.id));
-    for line in log.lines() {
+    for line in mask_environment(&log, task).lines() {
         console.note(&format!("  {line}"));
     }
+}
+
+/// Removes the values of the task's variables from its output, which a pipeline may log.
+pub fn mask_environment(output: &str, task: &Task) -> String {
+    let container = task.spec.container_spec.as_ref();
+    let entries = container.and_then(|container| container.env.as_ref());
+    Masker::of_environment(entries.into_iter().flatten()).mask(output)
 }
 
 async fn read_log(task: &Task, client: &Client) -> Result<String, CliError> {
@@ -158,6 +166,13 @@ mod tests {
         [from_json(
             json!({"Slot": 1, "Status": {"State": "failed", "Timestamp": time}}),
         )]
+    }
+
+    #[test]
+    fn output_of_a_task_omits_its_variables() {
+        let task = from_json(json!({"Spec": {"ContainerSpec": {"Env": ["KEY=hunter22"]}}}));
+
+        assert_eq!(mask_environment("bad key hunter22", &task), "bad key ***");
     }
 
     #[test]

@@ -2,13 +2,14 @@
 
 use super::WaitTarget;
 use super::counts::MAX_ERROR_CHARS;
+use super::crashes::mask_environment;
 use super::display::{HOOK_LINE, ProgressDisplay};
 use super::verdict::ServicePoll;
 use crate::client::{ApiResult, Client};
 use crate::error::CliError;
 use crate::service::FrameDecoder;
 use crate::{runs, task_error};
-use peer_api_types::{RunState, Service, UpdateState, VerdictState, percent_encode};
+use peer_api_types::{RunState, Service, Task, UpdateState, VerdictState, percent_encode};
 use peer_model::spec::{DEFAULT_PRE_START_TIMEOUT, PRE_START_TIMEOUT_LABEL};
 use peer_model::units::Nanos;
 use std::collections::BTreeMap;
@@ -189,5 +190,6 @@ async fn last_output(task: &str, client: &Client) -> ApiResult<String> {
         output.extend(frame.payload);
     }
 
-    Ok(String::from_utf8_lossy(&output).into_owned())
+    let task: Task = client.get(&format!("/tasks/{task}")).await?;
+    Ok(mask_environment(&String::from_utf8_lossy(&output), &task))
 }

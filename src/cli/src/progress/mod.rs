@@ -129,8 +129,6 @@ pub enum Operation {
     Abort,
     /// The user requested a rollback, so a rollback is not a failure.
     Rollback,
-    /// Like `Rollback`, but the wait continues until the tasks have completed.
-    RollbackToCompletion,
     /// Like `Rollback`, but the command reverts its own failed deploy.
     Revert,
     /// The service already had the desired spec. A rollback of an earlier update is not a failure.
@@ -139,10 +137,7 @@ pub enum Operation {
 
 impl Operation {
     fn is_rollback(self) -> bool {
-        matches!(
-            self,
-            Self::Rollback | Self::RollbackToCompletion | Self::Revert
-        )
+        matches!(self, Self::Rollback | Self::Revert)
     }
 }
 
@@ -543,10 +538,7 @@ impl<'a> ServiceWatcher<'a> {
             Operation::Scale | Operation::ScaleWhilePaused => {
                 poll.progress.tasks.state == VerdictState::Converged
             }
-            Operation::Abort
-            | Operation::Rollback
-            | Operation::RollbackToCompletion
-            | Operation::Revert => false,
+            Operation::Abort | Operation::Rollback | Operation::Revert => false,
             Operation::Deploy | Operation::Unchanged => poll.waits_for_promotion(),
         }
     }

@@ -253,22 +253,6 @@ async fn wait_fails_when_later_update_has_superseded_its_revision() {
 }
 
 #[tokio::test]
-async fn rollback_of_migration_fails_if_task_fails_after_monitor_period() {
-    let with_verdict = |verdict| PollState {
-        verdict,
-        ..poll_state(&["running", "running"])
-    };
-    let states = vec![
-        with_verdict(("converged", "")),
-        with_verdict(("failed", "non-zero exit (2)")),
-    ];
-
-    let (result, _) = wait_on_states(states, Operation::RollbackToCompletion).await;
-
-    assert!(result.unwrap_err().message().contains("non-zero exit (2)"));
-}
-
-#[tokio::test]
 async fn timeout_between_two_failures_reports_earlier_error() {
     let agent = scripted_agent(vec![
         poll_state(&["running", "failed"]).with_error("task: non-zero exit (1)"),

@@ -99,12 +99,6 @@ impl ServicePoll {
             verdict = progress.tasks.clone();
         }
 
-        // A task that is still running after its monitor period has converged, but may yet fail.
-        let must_complete = target.operation == Operation::RollbackToCompletion;
-        if must_complete && verdict.state == VerdictState::Converged && !progress.is_complete {
-            verdict.state = VerdictState::InProgress;
-        }
-
         Ok(Self {
             service,
             progress,

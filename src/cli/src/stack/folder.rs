@@ -76,8 +76,9 @@ pub struct FolderArgs {
     env_file: Vec<PathBuf>,
     #[command(flatten)]
     build: BuildArgs,
-    /// Query the registry to resolve the digests of images that are not built
-    #[arg(long, value_enum, default_value_t = ResolveImage::Always, value_name = "WHEN")]
+    /// Query the registry to resolve the digests of images that are not built; with auto, a service
+    /// with a volume does not follow a tag that has moved
+    #[arg(long, value_enum, default_value_t = ResolveImage::Auto, value_name = "WHEN")]
     resolve_image: ResolveImage,
     /// Send registry authentication details to the agents
     #[arg(long)]

@@ -110,7 +110,15 @@ impl Cluster {
     /// Admits a new node through the first one, and starts it.
     pub fn join(&mut self, role: Role) {
         let new = self.cores.len();
-        let token = self.cores[0].query().standing_token(role).unwrap();
+        let token = peer_crypto::TokenSecret([new as u8; 16]);
+        let issue = Request::CreateToken {
+            secret: token,
+            role,
+            lifetime: 60 * SEC,
+            max_uses: None,
+        };
+        self.request(0, issue).unwrap();
+
         let candidate = Candidate {
             node: id(new),
             keys: NodeKeys {

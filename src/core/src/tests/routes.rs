@@ -773,21 +773,17 @@ fn release_that_opens_its_target_late_converges() {
 }
 
 #[test]
-fn route_in_container_label_is_reported_by_every_write_and_as_condition() {
+fn route_in_container_label_is_refused_by_create_and_update() {
     let mut edge = Edge::new();
     let container = format!(r#""Image": "nginx", "Labels": {{"peer.route.web": "{SHOP}"}}"#);
     let misplaced = SPEC.replace(r#""Image": "nginx""#, &container);
     let expected = r#""peer.route.web" has no effect as a container label"#;
 
     for write in ["create", "update"] {
-        let warnings = edge.apply("web", misplaced.clone()).unwrap().warnings;
-        assert!(warnings[0].message.contains(expected), "{write}");
+        let error = edge.apply("web", misplaced.clone()).unwrap_err();
+        assert!(error.to_string().contains(expected), "{write}: {error}");
+        edge.deploy("web", &[SHOP], &[]).unwrap();
     }
-    let condition = edge.conditions(ConditionKind::LabelMisplaced);
-    assert!(condition.contains(expected), "{condition}");
-
-    edge.deploy("web", &[SHOP], &[]).unwrap();
-    assert_eq!(edge.conditions(ConditionKind::LabelMisplaced), "");
 }
 
 #[test]

@@ -72,7 +72,9 @@ impl ServiceSpec {
     /// Returns true if the service's slots can have bound volumes, now or once a task runs.
     pub fn can_bind_volumes(&self) -> bool {
         let claims = self.plain_claims();
-        let reads_volume = claims.iter().any(|claim| directory_of(&claim.name).is_none());
+        let reads_volume = claims
+            .iter()
+            .any(|claim| directory_of(&claim.name).is_none());
 
         !self.is_labelled_stateless()
             && (self.binds_volumes() || self.keeps_anonymous_volumes() || reads_volume)
@@ -221,7 +223,10 @@ mod tests {
 
         assert_eq!(dumped(&two(None), &all), "?");
         assert_eq!(dumped(&two(Some("/media/")), &all), "media");
-        assert_eq!(dumped(&two(Some("/data, /var/db")), &all), "data db.anonymous.var-db");
+        assert_eq!(
+            dumped(&two(Some("/data, /var/db")), &all),
+            "data db.anonymous.var-db"
+        );
         assert_eq!(dumped(&two(Some("/typo")), &all[..2]), "?");
 
         let one = database(&["data"], None, 1);

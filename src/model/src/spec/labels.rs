@@ -7,10 +7,9 @@ use super::devices::{DEVICES_LABEL, GPUS_LABEL, PRIVILEGED_LABEL, SHM_SIZE_LABEL
 use super::error::MAX_WARNINGS;
 use super::json_cursor::quoted;
 use super::{
-    CANARY_LABEL, DOCKER_SOCKET_LABEL, Mount, PRE_START_LABEL,
-    PRE_START_TIMEOUT_LABEL, PortLabel, ROUTE_LABEL_PREFIX, SCHEDULE_LABEL, SHARED_LABEL,
-    STATELESS_LABEL, STOP_AFTER_DISCONNECT_LABEL, ServiceSpec, SpecError, backup, port_options,
-    schedule,
+    CANARY_LABEL, DOCKER_SOCKET_LABEL, Mount, PRE_START_LABEL, PRE_START_TIMEOUT_LABEL, PortLabel,
+    ROUTE_LABEL_PREFIX, SCHEDULE_LABEL, SHARED_LABEL, STATELESS_LABEL, STOP_AFTER_DISCONNECT_LABEL,
+    ServiceSpec, SpecError, backup, port_options, schedule,
 };
 use crate::node::SSH_LABEL;
 use crate::tls::TLS_LABEL;

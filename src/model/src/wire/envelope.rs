@@ -22,9 +22,9 @@ use super::version::Feature;
 use crate::ids::NodeId;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::record::{Key, Record, Stamp, Value};
-use crate::volume::DERIVED_VOLUMES_SINCE;
 use crate::service::Revision;
 use crate::spec::{DUMP_VOLUME_LABEL, RESTORE_COMMAND_LABEL};
+use crate::volume::DERIVED_VOLUMES_SINCE;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// An encoded key.

@@ -202,6 +202,14 @@ fn host_file_keeps_its_data() {
 }
 
 #[test]
+fn data_folder_of_project_keeps_its_data() {
+    let cluster = Cluster::up(3);
+    let mut notes = Notes::with_mount(&cluster, "shop", "./uploads:/data");
+    assert_data_stays(&mut notes, "shop_uploads-1e7611c8");
+    cluster.tear_down();
+}
+
+#[test]
 fn anonymous_volume_keeps_its_data() {
     let cluster = Cluster::up(3);
     let mut notes = Notes::with_mount(&cluster, "shop", "/data");

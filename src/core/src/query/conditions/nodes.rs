@@ -181,7 +181,7 @@ fn disk_pressure(node: &NodeView, hostname: &str) -> Option<Condition> {
         Subject::node(hostname),
         format!("the node is {}", space.describe_pressure()),
         "see what uses the space with `docker system df`, or the inodes with `df -i`, and free \
-         them, for example with `docker image prune -a`",
+         them, for example with `docker image prune -a` and `docker builder prune -a`",
     ))
 }
 
