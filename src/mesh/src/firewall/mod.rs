@@ -56,7 +56,7 @@ pub struct Firewall {
     /// The output of `iptables -S`.
     iptables: String,
     nftables: Vec<NftObject>,
-    /// Known only with firewalld. Other firewalls have no zone that the interface would select.
+    /// Known only with ufw and firewalld, whose rules for other interfaces must not count.
     uplink: Option<Uplink>,
 }
 
@@ -82,7 +82,7 @@ impl Firewall {
             uplink: None,
         };
 
-        if firewall.has_firewalld() {
+        if firewall.is_managed() {
             firewall.uplink = Uplink::find(ip, default_interface).await;
         }
         firewall
