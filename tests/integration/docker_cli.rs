@@ -19,7 +19,7 @@ services:
     secrets: [token, {source: token, target: /etc/token, uid: '5', mode: 0400}]
     configs: [{source: motd, target: /etc/motd}]
     volumes: ['data:/data']
-    deploy: {replicas: 3, update_config: {monitor: 100ms, order: start-first}}
+    deploy: {replicas: 3, labels: {peer.stateless: 'true'}, update_config: {monitor: 100ms, order: start-first}}
   worker:
     image: demo/greeter:1
     networks: [front, back]

@@ -264,7 +264,7 @@ services:
     secrets: [token]
     configs: [{source: motd, target: /etc/motd}]
     volumes: ['data:/data']
-    deploy: {replicas: 2, update_config: {monitor: 100ms, order: start-first}}
+    deploy: {replicas: 2, labels: {peer.stateless: 'true'}, update_config: {monitor: 100ms, order: start-first}}
   worker:
     image: demo/greeter:1
     build: ./worker

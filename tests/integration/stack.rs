@@ -178,6 +178,40 @@ async fn renamed_service_is_pruned_before_its_successor_takes_the_volume() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn deploy_that_would_start_without_its_data_is_refused_before_any_change() {
+    let cli = CliHarness::start(PEER, 1).await;
+    deploy(&cli, "st", "--timeout 20s", &[greeter("db", "")])
+        .await
+        .expect_success();
+    std::fs::write(cli.dir.path().join("empty.tar"), [0; 1024]).unwrap();
+    cli.run(0, "volume import st_db.anonymous.data empty.tar")
+        .await;
+
+    for (service, expected) in [
+        (
+            greeter("postgres", ""),
+            "--node node1 st_postgres.anonymous.data -",
+        ),
+        (
+            greeter("db", "volumes: ['data:/data']"),
+            "--node node1 st_data -",
+        ),
+    ] {
+        let output = deploy(&cli, "st", "--prune", &[service]).await;
+        assert_eq!(output.stdout, "");
+        output.expect_error(expected);
+    }
+
+    let external = "services: {db: {image: 'demo/greeter:1', volumes: ['typo:/d']}}\n\
+                    volumes: {typo: {external: true}}";
+    std::fs::write(cli.dir.path().join("compose.yaml"), external).unwrap();
+    cli.try_run(0, "deploy --dry-run other")
+        .await
+        .expect_error("no reachable node has it");
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn rollback_of_a_stack_does_not_repeat_completed_migration() {
     let cli = CliHarness::start(PEER, 1).await;
     let policy = "update_config: {monitor: 30s}, rollback_config: {monitor: 100ms}";

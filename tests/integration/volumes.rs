@@ -180,17 +180,17 @@ async fn move_copies_all_volumes_of_task_and_overwrites_only_on_request() {
         .await
         .expect_error("no such volume: other");
 
-    for args in [
-        "volume move --replace data",
-        "volume release",
-        "volume export",
-        "volume import data - --node",
+    for (args, expected) in [
+        ("volume move --replace data", "a value is required"),
+        ("volume release", "expected the name of a volume"),
+        ("volume export", "expected the name of a volume"),
+        ("volume import data - --node", "a value is required"),
     ] {
         cli.command(0, args)
             .arg("")
             .run()
             .await
-            .expect_error("a value is required");
+            .expect_error(expected);
     }
 
     cli.try_run(0, "volume release data")
@@ -286,7 +286,7 @@ async fn task_does_not_start_on_incomplete_copy_even_after_prune() {
     engine(&cli, 2).prune_copy_states();
     cli.run(
         0,
-        "service create -d --name all --mode global --mount src=data,dst=/data demo/greeter:1",
+        "service create -d --name all --mode global --mount src=data,dst=/data,ro demo/greeter:1",
     )
     .await;
     cli.wait_for_output(0, "service ps --no-trunc all", |text| {

@@ -66,7 +66,8 @@ pub(crate) fn parse_volume(text: &str) -> Result<String, &'static str> {
         return Ok(text.to_owned());
     }
 
-    directory_volume(text).ok_or("this path belongs to the machine, so it is no volume")
+    directory_volume(text)
+        .ok_or("this path is no volume: it belongs to the machine, or is too long")
 }
 
 /// Arguments of `peer volume ls`.
@@ -209,7 +210,7 @@ pub async fn run(
     }
 }
 
-fn volume_path(volume: &str) -> String {
+pub(crate) fn volume_path(volume: &str) -> String {
     format!("/peer/volumes/{}", percent_encode(volume))
 }
 

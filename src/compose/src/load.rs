@@ -24,6 +24,8 @@ pub struct Stack {
     pub services_with_build: BTreeSet<String>,
     /// Networks that at least one service uses.
     pub networks: Vec<Network>,
+    /// The names of the external volumes that a service mounts.
+    pub external_volumes: BTreeSet<String>,
     /// Secrets that the files define, and external ones that a service uses.
     pub secrets: Vec<FileObject>,
     /// Configs that the files define, and external ones that a service uses.
@@ -392,14 +394,16 @@ fn convert(
     secrets.retain(|file| file.content.is_some() || used.secrets.contains(&file.short_name));
     configs.retain(|file| file.content.is_some() || used.configs.contains(&file.short_name));
 
+    let services = dependencies::resolve(services, report)?;
     Ok(Stack {
         name: context.stack.to_owned(),
         builds: BTreeMap::new(),
         services_with_build: BTreeSet::new(),
         networks,
+        external_volumes: volumes::external_names(&volumes, &services),
         secrets,
         configs,
-        services: dependencies::resolve(services, report)?,
+        services,
         notes: Vec::new(),
         warnings: Vec::new(),
     })

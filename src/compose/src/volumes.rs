@@ -9,7 +9,7 @@ use peer_api_types::{
 };
 use peer_model::units::Bytes;
 use serde_json::json;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 /// A named volume: its name in the cluster, and the options with which a node creates it if it is
@@ -63,6 +63,25 @@ fn volume(
         labels: Some(labels),
         driver: omit_empty(driver),
     })
+}
+
+/// Returns the names of the external `volumes` that one of the `services` mounts.
+pub fn external_names(
+    volumes: &BTreeMap<String, Volume>,
+    services: &[crate::Service],
+) -> BTreeSet<String> {
+    let containers = services
+        .iter()
+        .filter_map(|service| service.spec.container());
+    let mounts = containers.flat_map(|container| container.mounts.iter().flatten());
+    let sources = BTreeSet::from_iter(mounts.filter_map(|mount| mount.source.as_ref()));
+
+    // Every other volume has the label of its stack.
+    volumes
+        .values()
+        .filter(|volume| volume.labels.is_none() && sources.contains(&volume.name))
+        .map(|volume| volume.name.clone())
+        .collect()
 }
 
 /// Converts a service's `volumes` and `tmpfs` to mounts.

@@ -55,7 +55,6 @@ const MACHINE_TREES: &[&str] = &[
     "/usr/share/ca-certificates",
     "/usr/share/fonts",
     "/usr/share/zoneinfo",
-    "/usr/src",
     "/var/lib/containerd",
     "/var/lib/dbus",
     "/var/lib/docker",
@@ -76,6 +75,7 @@ const MACHINE_PARENTS: &[&str] = &[
     "/usr",
     "/usr/local",
     "/usr/share",
+    "/usr/src",
     "/var",
     "/var/lib",
 ];
@@ -123,8 +123,15 @@ pub fn is_socket(path: &str) -> bool {
 
 /// Returns true if a path of the host is a socket, a device, or one of the machine's own files.
 pub fn belongs_to_machine(path: &str) -> bool {
+    let is_in_volume = matches!(
+        clean_parts(path)[..],
+        ["var", "lib", "docker", "volumes", _, "_data", ..]
+    );
     let path = clean_path(path);
-    is_socket(&path) || MACHINE_PARENTS.contains(&path.as_str()) || is_in_any(&path, MACHINE_TREES)
+
+    is_socket(&path)
+        || MACHINE_PARENTS.contains(&path.as_str())
+        || (is_in_any(&path, MACHINE_TREES) && !is_in_volume)
 }
 
 /// Returns true if a path in a container is meant for temporary files, caches or logs.
@@ -183,6 +190,21 @@ pub fn directory_of(volume: &str) -> Option<String> {
     // Each path has one name. This also rejects the names of the machine's own directories.
     let path = String::from_utf8(path).ok()?;
     (directory_volume(&path)? == volume).then_some(path)
+}
+
+/// Returns true if both volumes are host directories, and `inner` is below `outer`.
+pub fn is_inside(inner: &str, outer: &str) -> bool {
+    if inner == outer || !inner.starts_with(outer) {
+        return false;
+    }
+
+    let paths = directory_of(inner).zip(directory_of(outer));
+    paths.is_some_and(|(inner, outer)| Path::new(&inner).starts_with(outer))
+}
+
+/// Returns true if one of the volumes [is inside](is_inside) the other.
+pub fn are_nested(first: &str, second: &str) -> bool {
+    is_inside(first, second) || is_inside(second, first)
 }
 
 /// Returns the start of the names of a service's anonymous volumes.

@@ -78,6 +78,7 @@ mod failing_disk;
 mod fencing;
 mod input;
 mod job;
+mod nested_directories;
 mod one_shot;
 mod orchestrator;
 mod placement;

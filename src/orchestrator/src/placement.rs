@@ -123,7 +123,8 @@ impl ServiceReconciler<'_> {
         if let Some(data) = self.unbound_data_of(task) {
             return self.check_node_of_unbound_data(&data, &request);
         }
-        if let Some(node) = self.preferred_node(task)
+        let nested_writer = self.node_of_nested_writer(task);
+        if let Some(node) = nested_writer.or_else(|| self.preferred_node(task))
             && !recent_failures.contains_key(&node)
             && self.scheduler().check_new_task(node, &request).is_ok()
         {

@@ -14,6 +14,7 @@ use peer_model::ids::{NodeId, ServiceId};
 use peer_model::spec::{Mode, ServiceSpec, VolumeClaim};
 use peer_model::task::{Slot, Task};
 use peer_model::volume::VolumeBinding;
+use peer_model::volume_names::are_nested;
 use peer_scheduler::are_kept_apart;
 use std::collections::BTreeSet;
 
@@ -116,29 +117,17 @@ impl ServiceReconciler<'_> {
         volume: &str,
         node: NodeId,
     ) -> BTreeSet<ServiceId> {
-        let records = self.input.records;
         let mut services = BTreeSet::new();
+        for (task, claims) in self.placed_tasks_with_mounts() {
+            let is_elsewhere = task.node.is_some_and(|other| {
+                other != node && !self.is_down(other) && !self.is_drained(other)
+            });
+            let uses_volume = claims
+                .iter()
+                .any(|claim| claim.name == volume || are_nested(&claim.name, volume));
 
-        for service in records.services() {
-            let Some(spec) = self.specs.get(&service.current) else {
-                continue;
-            };
-            if spec.task.container.mounts.is_empty() {
-                continue;
-            }
-
-            for task in records.tasks(TaskFilter::Service(service.id)) {
-                let is_elsewhere = task.node.is_some_and(|other| {
-                    other != node && !self.is_down(other) && !self.is_drained(other)
-                });
-                if !is_elsewhere || !task.desired.is_live() || !self.has_run(task) {
-                    continue;
-                }
-
-                let claims = spec.volume_claims(spec, service.public_id(), task.slot);
-                if claims.iter().any(|claim| claim.name == volume) {
-                    services.insert(service.id);
-                }
+            if is_elsewhere && uses_volume && self.has_run(task) {
+                services.insert(task.service);
             }
         }
 

@@ -130,9 +130,17 @@ impl ServiceReconciler<'_> {
     ///
     /// A hold that this plan ends lasts until that change is committed. A task that was placed
     /// earlier would be stopped by the next plan, which still reads the hold.
-    fn binding(&self, name: &str) -> Option<&VolumeBinding> {
+    pub(super) fn binding(&self, name: &str) -> Option<&VolumeBinding> {
         let stored = self.input.records.volume(name);
         stored.or_else(|| self.volumes.changed.get(name))
+    }
+
+    /// Returns the [`Self::binding`] of every bound volume.
+    pub(super) fn all_bindings(&self) -> impl Iterator<Item = &VolumeBinding> {
+        let records = self.input.records;
+        let changed = self.volumes.changed.values();
+        let created = changed.filter(|binding| records.volume(&binding.name).is_none());
+        records.volumes().chain(created)
     }
 
     /// Records which volumes the loaded slots depend on.
@@ -166,13 +174,15 @@ impl ServiceReconciler<'_> {
         let target_spec = self.specs.get(&self.target_revision()).unwrap_or(task_spec);
         let status = self.tasks.status(task.id);
 
-        task_spec.all_claims(
+        let mut claims = task_spec.all_claims(
             target_spec,
             self.service.public_id(),
             task.slot,
             self.input.records.bindings(),
             status.map_or(&[], |status| &status.anonymous_volumes),
-        )
+        );
+        self.add_nested_directories(&mut claims);
+        claims
     }
 
     /// Returns true if the task's volumes decide where it runs.

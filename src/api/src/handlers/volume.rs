@@ -35,7 +35,9 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
     let Some(node) = node_parameter(&snapshot, &call.query, "node")? else {
-        return response::ok(&collect(api, &snapshot).await);
+        let mut list = collect(api, &snapshot).await;
+        list.volumes.retain(concerns_cluster);
+        return response::ok(&list);
     };
 
     let bound = snapshot
@@ -92,7 +94,7 @@ fn render(view: &VolumeView) -> Volume {
     }
 }
 
-/// Combines the bindings with the volumes on all engines. Omits volumes that no service uses.
+/// Combines the bindings with the volumes on all engines.
 async fn collect(api: &Api, snapshot: &Snapshot) -> VolumeList {
     let mut volumes: BTreeMap<String, Volume> = snapshot
         .volumes
@@ -142,7 +144,7 @@ async fn collect(api: &Api, snapshot: &Snapshot) -> VolumeList {
         }
     }
 
-    let mut volumes: Vec<Volume> = volumes.into_values().filter(concerns_cluster).collect();
+    let mut volumes: Vec<Volume> = volumes.into_values().collect();
     for volume in &mut volumes {
         volume.services.sort();
         volume.services.dedup();

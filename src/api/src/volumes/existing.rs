@@ -14,7 +14,7 @@ use peer_engine::volumes::CopyState;
 use peer_model::ids::NodeId;
 use peer_model::spec::{self, ServiceSpec, VolumeClaim};
 use peer_model::volume::UNSELECTED_NODE;
-use peer_model::volume_names::directory_of;
+use peer_model::volume_names::{directory_of, is_inside};
 use std::collections::BTreeSet;
 
 /// The number of nodes that are queried at the same time.
@@ -87,9 +87,11 @@ fn may_read_existing_volume(spec: &ServiceSpec, claim: &VolumeClaim) -> bool {
     !spec.is_labelled_stateless() && directory_of(&claim.name).is_none()
 }
 
-/// Returns true if the volume is bound, or a service that exists decides where its data is.
+/// Returns true if the volume or a directory above it is bound, or a service that exists decides
+/// where its data is.
 fn is_known(snapshot: &Snapshot, spec: &ServiceSpec, name: &str) -> bool {
-    if snapshot.volume(name).is_some() {
+    let mut bound = snapshot.volumes.iter().map(|view| &view.binding.name);
+    if bound.any(|bound| bound == name || is_inside(name, bound)) {
         return true;
     }
 

@@ -10,7 +10,7 @@ use peer_model::spec::Mount;
 use peer_model::task::Slot;
 use peer_model::trust::Role;
 use peer_model::volume::{DERIVED_VOLUMES_SINCE, UNSELECTED_NODE};
-use peer_model::volume_names::is_derived;
+use peer_model::volume_names::{are_nested, is_derived};
 use peer_scheduler::{NodeInfo, PlacementRequest, Scheduler};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,7 +66,7 @@ pub fn services_of<'a>(
 }
 
 /// Returns `volume` and the bound volumes that must be on the same node, because a task mounts
-/// both.
+/// both, or because one directory is inside the other.
 pub fn group<'a>(snapshot: &'a Snapshot, volume: &'a VolumeView) -> Vec<&'a VolumeView> {
     let mount_sets = volumes_by_slot(snapshot);
 
@@ -79,7 +79,14 @@ pub fn group<'a>(snapshot: &'a Snapshot, volume: &'a VolumeView) -> Vec<&'a Volu
         let shared = mount_sets
             .iter()
             .filter(|names| names.contains(&member.binding.name));
-        for name in shared.flatten() {
+        let nested = snapshot
+            .volumes
+            .iter()
+            .map(|view| &view.binding)
+            .filter(|other| {
+                other.node == member.binding.node && are_nested(&other.name, &member.binding.name)
+            });
+        for name in shared.flatten().chain(nested.map(|other| &other.name)) {
             let is_new = group.iter().all(|known| known.binding.name != *name);
             if is_new && let Some(other) = snapshot.volume(name) {
                 group.push(other);

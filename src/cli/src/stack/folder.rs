@@ -26,6 +26,7 @@ use super::applied::AppliedChanges;
 use super::build::{BuildArgs, provide_images};
 use super::report::Format;
 use super::validate::check_project;
+use super::volumes::check_external_volumes;
 use super::{
     COMPOSE_FILE_NAMES, ComposeArgs, DeployArgs, ResolveImage, apply_or_roll_back,
     deployed_services, diff, parse_stack_name, print_report, reserve_stdout,
@@ -222,6 +223,7 @@ async fn provide_local_parts(
 
     let paths = paths::replace_paths(stack, &project, &deployed)?;
     check_project(stack)?;
+    check_external_volumes(stack, client).await?;
     if !folder.build.no_build {
         leaks::check_builds(stack, &project, &folder.env_file, &paths.private)?;
     }

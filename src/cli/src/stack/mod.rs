@@ -23,6 +23,7 @@ mod route_moves;
 mod sequence;
 mod supersession;
 mod validate;
+mod volumes;
 
 pub use folder::{FolderArgs, deploy_folder};
 pub use images::BUILT_LABEL;

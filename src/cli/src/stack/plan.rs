@@ -4,6 +4,7 @@
 use super::dependency::{has_failed, up_to_date_tasks};
 use super::images::{self, BoundServices};
 use super::validate::{check_changes, check_services};
+use super::volumes::check_data;
 use super::{ComposeArgs, deployed_services, with_filter};
 use crate::client::{Client, no_such, with_query};
 use crate::console::Console;
@@ -145,6 +146,8 @@ pub async fn plan<'a>(
 
     let deployed = deployed_services(&args.stack, client).await?;
     check_changes(stack, &deployed)?;
+    let obsolete = obsolete_services(stack, &deployed);
+    check_data(stack, &deployed, &obsolete, client).await?;
     check_encryption(stack, client).await?;
     let networks = missing_networks(stack, client, console).await?;
 
@@ -208,7 +211,7 @@ pub async fn plan<'a>(
         networks,
         objects,
         services,
-        obsolete: obsolete_services(stack, &deployed),
+        obsolete,
         notes,
     })
 }

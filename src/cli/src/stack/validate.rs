@@ -101,7 +101,7 @@ fn check_spec(spec: ServiceSpec, is_built: bool) -> Result<Option<String>, SpecE
 }
 
 /// Parses a spec as the agent does, without the parts that a deploy completes later.
-fn parse(
+pub fn parse(
     mut spec: ServiceSpec,
     is_built: bool,
 ) -> Result<peer_model::spec::ServiceSpec, SpecError> {

@@ -4,14 +4,12 @@
 //! already had.
 
 use super::placement::release;
-use crate::cluster::SpecCache;
+use crate::cluster::{SpecCache, StoreExt};
 use crate::entries::Changes;
 use crate::io::RequestError;
 use peer_model::service::Service;
-use peer_model::spec::{STATELESS_LABEL, ServiceSpec, canary_refusal};
+use peer_model::spec::{ServiceSpec, canary_refusal};
 use peer_model::task::Slot;
-use peer_model::volume::Bindings;
-use peer_model::volume_names::anonymous_volume;
 use peer_store::Store;
 use std::collections::BTreeSet;
 
@@ -29,10 +27,12 @@ pub fn check_data(
 
     new.check_replicas(&earlier_specs(service, store, specs))?;
     check_canary(new, old)?;
-    if let Some(old) = old {
-        check_anonymous_volumes(new, old, store)?;
-    }
-    Ok(())
+
+    let hostname_of = |volume: &str| {
+        let binding = store.volume(volume);
+        binding.map_or_else(String::new, |binding| store.hostname(binding.node))
+    };
+    Ok(new.check_hides_no_volume(old, store, &hostname_of)?)
 }
 
 /// Returns the stored specs of a service.
@@ -63,53 +63,6 @@ fn check_canary(new: &ServiceSpec, old: Option<&ServiceSpec>) -> Result<(), Requ
         }
         _ => Ok(()),
     }
-}
-
-/// Refuses a change after which the tasks would find an empty directory in the place of a bound
-/// anonymous volume.
-fn check_anonymous_volumes(
-    new: &ServiceSpec,
-    old: &ServiceSpec,
-    store: &Store,
-) -> Result<(), RequestError> {
-    if !old.keeps_anonymous_volumes() || new.is_labelled_stateless() {
-        return Ok(());
-    }
-    let bound = old.bound_anonymous_volumes(store);
-
-    for mount in &new.task.container.mounts {
-        let name = anonymous_volume(&new.name, &mount.target);
-        let Some(other) = mount.volume_name().filter(|other| *other != name) else {
-            continue;
-        };
-
-        // The operator has already filled the other volume, or another service has.
-        if !bound.contains(&name) || store.is_bound(&other) {
-            continue;
-        }
-
-        let reason = format!(
-            "the data at {} is in volume {name}, and this mount would hide it: first copy it with \
-             `peer volume export {name} | peer volume import {other} -`, or give it up with \
-             the service label {STATELESS_LABEL}=true for one deploy",
-            mount.target
-        );
-        return Err(RequestError::invalid_field(MOUNTS_FIELD, reason));
-    }
-
-    let still_used = &bound & &new.bound_anonymous_volumes(store);
-    if let Some(name) = still_used.first()
-        && !new.keeps_anonymous_volumes()
-    {
-        let reason = format!(
-            "the task keeps its data in volume {name}, and a second task would start without it: \
-             keep one replica and no canary release, or set the service label \
-             {STATELESS_LABEL}=true if the data does not matter"
-        );
-        return Err(RequestError::invalid_field("Mode", reason));
-    }
-
-    Ok(())
 }
 
 /// Returns the release of the volumes that only `service` binds, if `new` declares that its data

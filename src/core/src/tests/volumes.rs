@@ -141,10 +141,31 @@ fn mount_that_would_hide_an_anonymous_volume_is_refused_until_it_is_filled() {
     bind(&mut node, "db.anonymous.d");
 
     let error = update(&mut node, &named).unwrap_err();
-    assert!(error.contains("peer volume import data -"), "{error}");
+    assert!(error.contains("peer volume import --node"), "{error}");
 
+    // The running task would make a copy outdated.
     bind(&mut node, "data");
+    let error = update(&mut node, &named).unwrap_err();
+    assert!(error.contains("peer service scale db=0"), "{error}");
+
+    anonymous["Mode"] = json!({ "Replicated": { "Replicas": 0 } });
+    update(&mut node, &anonymous).unwrap();
     update(&mut node, &named).unwrap();
+}
+
+#[test]
+fn new_service_may_not_hide_the_anonymous_volume_of_a_removed_one() {
+    let mut node = SingleNode::new_leader();
+    bind(&mut node, "db.anonymous.d");
+
+    let mut spec = database("db", "a");
+    let error = create(&mut node, &spec).unwrap_err().to_string();
+    assert!(error.contains("would hide it"), "{error}");
+
+    spec["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!([]);
+    spec["Mode"] = json!({ "Replicated": { "Replicas": 2 } });
+    let error = create(&mut node, &spec).unwrap_err().to_string();
+    assert!(error.contains("keep one replica"), "{error}");
 }
 
 #[test]
@@ -254,6 +275,42 @@ fn volume_is_not_bound_to_a_drained_node() {
         "{error}"
     );
     cluster.request(0, bind(0)).unwrap();
+}
+
+#[test]
+fn services_with_nested_host_directories_run_on_one_node() {
+    let (outer, inner) = ("/srv/media", "/srv/media/films");
+
+    for (mounts, nodes) in [
+        ([(outer, false), (inner, false)], 1),
+        ([(inner, false), (outer, false)], 1),
+        ([(outer, false), (inner, true)], 1),
+        ([(inner, false), (outer, true)], 1),
+        ([(outer, false), ("/srv/media.old", false)], 2),
+    ] {
+        let mut cluster = Cluster::new(&[Full; 3]);
+        let mut engines = Engines::new(&cluster);
+
+        for (name, (path, read_only)) in ["a", "b"].into_iter().zip(mounts) {
+            let mount =
+                json!({ "Type": "bind", "Source": path, "Target": "/d", "ReadOnly": read_only });
+            let spec = json!({
+                "Name": name,
+                "TaskTemplate": { "ContainerSpec": { "Image": name, "Mounts": [mount] } },
+            });
+            let create = Request::CreateService {
+                spec_json: spec.to_string(),
+                auth: None,
+                existing_volumes: Vec::new(),
+            };
+            cluster.request(0, create).unwrap();
+        }
+        engines.run(&mut cluster, 3 * SEC);
+
+        let counts = engines.nodes.iter().map(|engine| engine.running_count());
+        let counts = Vec::from_iter(counts.filter(|count| *count > 0));
+        assert_eq!(counts, vec![2 / nodes; nodes], "{mounts:?}");
+    }
 }
 
 /// Returns a cluster whose last node has run a task on a bound volume. Only that node is up, and

@@ -18,6 +18,7 @@ pub mod devices;
 mod docker_socket;
 mod edit;
 mod error;
+mod hidden_volumes;
 mod json_cursor;
 mod labels;
 mod one_off;

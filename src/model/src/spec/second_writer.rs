@@ -105,7 +105,7 @@ impl ServiceSpec {
         targets
     }
 
-    fn runs_same_command(&self, other: &ServiceSpec) -> bool {
+    pub(super) fn runs_same_command(&self, other: &ServiceSpec) -> bool {
         let first = &self.task.container;
         let second = &other.task.container;
 

@@ -18,13 +18,12 @@ use crate::ids::{NodeId, PublicId, TaskId};
 use crate::task::Slot;
 use crate::volume::{Bindings, is_valid_volume_name};
 use crate::volume_names::{
-    anonymous_volume, belongs_to_machine, clean_path, directory_of, directory_volume, is_socket,
+    anonymous_volume, belongs_to_machine, clean_path, directory_volume, is_inside, is_socket,
     is_temporary_path,
 };
 use peer_api_types::{Warning, WarningCode};
 use serde_json::Value;
 use std::collections::BTreeSet;
-use std::path::Path;
 
 /// Service label. With `true`, several tasks or services may write to the service's volumes.
 pub const SHARED_LABEL: &str = "peer.volume.shared";
@@ -515,7 +514,7 @@ impl ServiceSpec {
                  replica, or set the service label {SHARED_LABEL}=true if they can share the files, \
                  or {STATELESS_LABEL}=true if the data does not matter"
             );
-            return Err(SpecError::new("Mode", reason));
+            return Err(SpecError::new("Mode.Replicated.Replicas", reason));
         }
 
         Ok(())
@@ -575,15 +574,9 @@ impl ServiceSpec {
 
 /// Returns true if `claim` is a host directory below one that another of the `claims` binds.
 fn is_inside_any(claim: &VolumeClaim, claims: &[VolumeClaim]) -> bool {
-    let Some(inner) = directory_of(&claim.name) else {
-        return false;
-    };
-
     claims
         .iter()
-        .filter(|other| other.binds() && other.name != claim.name)
-        .filter_map(|other| directory_of(&other.name))
-        .any(|outer| Path::new(&inner).starts_with(outer))
+        .any(|other| other.binds() && is_inside(&claim.name, &other.name))
 }
 
 /// Validates the labels of this module, and warns about settings that the data overrides.

@@ -251,6 +251,30 @@ fn directory_on_storage_of_both_nodes_survives_a_move_onto_itself() {
     cluster.tear_down();
 }
 
+#[test]
+fn directory_inside_that_of_another_service_stays_with_it() {
+    let cluster = Cluster::up(3);
+    let mut outer = Notes::with_mount(&cluster, "outer", "/srv/media:/media");
+    outer.file = "/media/films/notes";
+    let mut inner = Notes::with_mount(&cluster, "inner", "/srv/media/films:/data");
+
+    set_availability(&cluster, &[1, 3], "pause");
+    inner.deploy();
+    set_availability(&cluster, &[1, 3], "active");
+    inner.check_and_write(2, "inner");
+
+    // The other nodes have fewer tasks.
+    outer.deploy();
+    outer.written.clone_from(&inner.written);
+    outer.check_and_write(2, "outer");
+
+    cluster.peer(1, &["volume", "move", "/srv/media/films", "node3"]);
+    outer.check_and_write(3, "move");
+    inner.written.clone_from(&outer.written);
+    inner.check_and_write(3, "move");
+    cluster.tear_down();
+}
+
 /// `PEER_TEST_OLD_RELEASE` is the program of a release that binds only named volumes.
 #[test]
 fn upgrade_restarts_no_task_and_adopts_all_data() {
@@ -264,17 +288,20 @@ fn upgrade_restarts_no_task_and_adopts_all_data() {
     for node in 1..=3 {
         std::fs::create_dir(srv(&cluster, node).join("db")).unwrap();
         std::fs::create_dir(srv(&cluster, node).join("each")).unwrap();
+        std::fs::create_dir(srv(&cluster, node).join("db/inside")).unwrap();
     }
 
-    // Two services on different nodes use one path, and several replicas use one name.
+    // Two services on different nodes use one path or nested ones, and several replicas use one name.
     let image = busybox_image();
     let create = "peer service create -q --stop-grace-period 1s --name";
     let each = format!("--mount type=bind,src=/srv/each,dst=/data {image}");
+    let inside = format!("--mount type=bind,src=/srv/db/inside,dst=/data {image}");
     let remote = "--mount src=remote,dst=/data,volume-opt=type=tmpfs,volume-opt=device=tmpfs";
     let shared = "--label peer.volume.shared=true --mount src=shared,dst=/data";
     for arguments in [
         format!("each1 --constraint node.hostname==node1 {each}"),
         format!("each3 --constraint node.hostname==node3 {each}"),
+        format!("inside --constraint node.hostname==node1 {inside}"),
         format!("spread --replicas 3 --mount src=spread,dst=/data {image}"),
         format!("shared --replicas 3 {shared} {image}"),
         format!("tmpfs {remote} {image}"),

@@ -75,10 +75,17 @@ impl<'t> Copier<'t> {
         holds: &Holds,
         uploads: &mut [BodyDataStream],
     ) -> Result<(), VolumeError> {
+        for copy in &self.transfer.copies {
+            if matches!(copy.source, Source::Parent(_)) {
+                self.wait_stopped(holds, copy).await?;
+            }
+        }
+
         let mut uploads = uploads.iter_mut();
         for copy in &self.transfer.copies {
             let route = match &copy.source {
                 Source::Node(source) => self.route_from(source),
+                Source::Parent(_) => continue,
                 Source::Upload => DataRoute::Upload(uploads.next()),
                 Source::Destination => {
                     // Another transfer may have changed the copy before the hold began.
@@ -178,6 +185,7 @@ impl<'t> Copier<'t> {
         // An import does not wait for other nodes. They may be down, and their data is unused.
         let node = match &copy.source {
             Source::Node(source) => source.node,
+            Source::Parent(node) => *node,
             Source::Upload | Source::Destination => self.transfer.destination.node,
         };
 

@@ -28,7 +28,7 @@ use peer_engine::volumes::{
 use peer_model::ids::NodeId;
 use peer_model::trust::Role;
 use peer_model::volume::{DataLoss, HoldPurpose, UNSELECTED_NODE};
-use peer_model::volume_names::directory_of;
+use peer_model::volume_names::{directory_of, is_inside};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::io;
@@ -201,6 +201,8 @@ struct PlannedCopy {
 enum Source {
     /// The node that the volume is bound to.
     Node(Endpoint),
+    /// The copy of a directory above the volume, which is on this node too.
+    Parent(NodeId),
     /// The client's archive.
     Upload,
     /// The destination already has the data.
@@ -685,7 +687,7 @@ impl Transfer {
         for copy in &self.copies {
             let purpose = match copy.source {
                 Source::Node(_) if self.has_pre_copy() => HoldPurpose::PreCopy,
-                Source::Node(_) => HoldPurpose::Move,
+                Source::Node(_) | Source::Parent(_) => HoldPurpose::Move,
                 Source::Upload => HoldPurpose::Import,
                 Source::Destination => HoldPurpose::Rebind,
             };
@@ -770,8 +772,19 @@ impl PlannedCopy {
     ) -> Result<Vec<Self>, VolumeError> {
         let mut copies = Vec::new();
         for VolumeView { binding, .. } in volumes {
+            let has_parent = volumes.iter().any(|other| {
+                other.binding.node == binding.node && is_inside(&binding.name, &other.binding.name)
+            });
+
             if binding.node == destination.node {
                 check_not_lost(api, destination, &binding.name).await?;
+            } else if has_parent {
+                copies.push(Self {
+                    name: binding.name.clone(),
+                    settings: VolumeSettings::default(),
+                    bound_to: Some(binding.node),
+                    source: Source::Parent(binding.node),
+                });
             } else {
                 let copy = Self::for_move(api, snapshot, &binding.name, destination, replace);
                 copies.push(copy.await?);

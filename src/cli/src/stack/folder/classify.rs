@@ -3,7 +3,10 @@
 //! Invariant: a path that the deployed stack keeps in a volume or on a node changes its kind only
 //! if the user has added `:ro` to it. Any other change would hide the data.
 
-use super::files::{find_file, is_named_like_database, is_named_like_file, is_placeholder};
+use super::files::{
+    find_file, is_named_like_data, is_named_like_database, is_named_like_file, is_placeholder,
+    is_readme,
+};
 use super::git::{Git, Selection};
 use crate::error::CliError;
 use std::path::Path;
@@ -40,19 +43,20 @@ impl Local {
             return Self::Empty;
         }
 
-        let has_any = |selection, is_wanted: fn(&Path) -> bool| {
+        let has_any = |selection, is_wanted: &dyn Fn(&Path) -> bool| {
             let files = git?.files(path, selection)?;
             Some(files.iter().any(|file| is_wanted(file)))
         };
-        let is_real = |file: &Path| !is_placeholder(file);
+        let is_real =
+            |file: &Path| !(is_placeholder(file) || (is_named_like_data(path) && is_readme(file)));
 
-        if has_any(Selection::Tracked, is_real) == Some(true) {
-            return match has_any(Selection::Ignored, is_named_like_database) {
+        if has_any(Selection::Tracked, &is_real) == Some(true) {
+            return match has_any(Selection::Ignored, &is_named_like_database) {
                 Some(true) => Self::TrackedWithDatabase,
                 _ => Self::Tracked,
             };
         }
-        match has_any(Selection::Untracked, is_real) {
+        match has_any(Selection::Untracked, &is_real) {
             Some(false) => Self::Ignored,
             Some(true) | None => Self::Unknown,
         }

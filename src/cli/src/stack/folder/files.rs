@@ -14,7 +14,7 @@ pub const MAX_CONTENT_BYTES: u64 = 512 * 1024 * 1024;
 const MIN_FILE_BYTES: u64 = 4096;
 
 /// Files that only make Git keep a folder, or that a file manager leaves in it.
-const PLACEHOLDERS: [&str; 8] = [
+const PLACEHOLDERS: [&str; 9] = [
     ".DS_Store",
     ".dockerignore",
     ".empty",
@@ -23,11 +23,17 @@ const PLACEHOLDERS: [&str; 8] = [
     ".keep",
     ".keepme",
     ".placeholder",
+    "Thumbs.db",
 ];
 const DATABASE_EXTENSIONS: [&str; 4] = ["db", "duckdb", "sqlite", "sqlite3"];
 const KEY_EXTENSIONS: [&str; 6] = ["env", "jks", "key", "p12", "pem", "pfx"];
 const SETTINGS_EXTENSIONS: [&str; 13] = [
     "cfg", "cnf", "conf", "crt", "ini", "json", "sh", "sql", "toml", "txt", "xml", "yaml", "yml",
+];
+const PROGRAM_EXTENSIONS: [&str; 33] = [
+    "astro", "c", "clj", "cpp", "cs", "css", "dart", "erb", "ex", "exs", "go", "hs", "html",
+    "java", "jl", "js", "jsx", "kt", "lua", "mjs", "php", "pl", "py", "rb", "rs", "scala", "scss",
+    "sh", "svelte", "swift", "ts", "tsx", "vue",
 ];
 const DATA_FOLDERS: [&str; 7] = [
     "data", "database", "db", "media", "storage", "upload", "uploads",
@@ -48,7 +54,19 @@ pub fn is_placeholder(path: &Path) -> bool {
 }
 
 pub fn is_named_like_database(path: &Path) -> bool {
-    has_extension(path, &DATABASE_EXTENSIONS)
+    let is_certificate_store = has_name(path, &["acme.json"]);
+    is_certificate_store || (has_extension(path, &DATABASE_EXTENSIONS) && !is_placeholder(path))
+}
+
+/// Returns true if a folder has a file with the source code of a program or of a page.
+pub fn has_source_code(path: &Path) -> bool {
+    find_file(path, &|file| has_extension(file, &PROGRAM_EXTENSIONS)).is_some()
+}
+
+/// Returns true for a file that only describes its folder.
+pub fn is_readme(path: &Path) -> bool {
+    path.file_stem()
+        .is_some_and(|stem| stem.eq_ignore_ascii_case("readme"))
 }
 
 /// Returns true for the usual names of environment files and private keys.

@@ -2,7 +2,7 @@
 
 use super::build_context::BuildContext;
 use super::classify::{Kind, Local};
-use super::files::{find_file, is_named_like_key, resolve};
+use super::files::{find_file, is_named_like_database, is_named_like_key, resolve};
 use super::git::Selection;
 use super::project::Project;
 use crate::error::CliError;
@@ -66,8 +66,8 @@ impl PrivatePaths {
     }
 }
 
-/// Fails if a build would get a file with secrets that the deploy reads, or would copy a `mounted`
-/// key or local data. `env_files` are those of the command line.
+/// Fails if a build would get a file with secrets that the deploy reads, or would copy a key or
+/// local data that is `mounted` or that Git ignores. `env_files` are those of the command line.
 pub fn check_builds(
     stack: &Stack,
     project: &Project,
@@ -81,6 +81,14 @@ pub fn check_builds(
 
     for (image, context) in &project.contexts {
         let mut leaked = BTreeSet::from_iter(mounted.copied_by(context, project));
+
+        // Git ignores the secrets and the database that are only for this machine.
+        for file in project.ignored_files(&context.dir) {
+            let is_private = is_named_like_key(&file) || is_named_like_database(&file);
+            if is_private && file.is_file() && context.copies(&file) {
+                leaked.insert(file);
+            }
+        }
 
         // A base image can copy files too, so the context must not even include these.
         for file in variable_files

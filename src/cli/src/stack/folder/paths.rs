@@ -5,7 +5,10 @@
 
 use super::classify::{Deployed, Facts, Kind, Local};
 use super::content::{self, Content, Version};
-use super::files::{is_named_like_data, is_placeholder, list_content, resolve};
+use super::files::{
+    has_source_code, is_named_like_data, is_named_like_database, is_named_like_key, is_placeholder,
+    list_content, resolve,
+};
 use super::git::Selection;
 use super::leaks::PrivatePaths;
 use super::project::{Project, stable_name};
@@ -131,6 +134,7 @@ pub fn replace_paths(
         .map_err(|error| path.error(error))?;
     }
 
+    replacer.keep_deployed_homes();
     replacer.keep_deployed_host_mounts();
     Ok(replacer.result)
 }
@@ -192,6 +196,8 @@ impl Replacer<'_> {
         for mount in all {
             let context = self.project.contexts.get(self.image_of(&mount));
             if context.is_some_and(|context| context.dir.starts_with(&real)) {
+                self.check_no_database(&real, &mount)
+                    .map_err(|error| error.about(&escape(&relative)))?;
                 self.leave_out(&relative, &mount);
             } else {
                 uses.push(mount);
@@ -222,6 +228,46 @@ impl Replacer<'_> {
             kind,
             uses,
         }))
+    }
+
+    /// Fails if the `sources` that `mount` would leave out have a database that the service can write
+    /// to. Each task would lose its writes.
+    fn check_no_database(&self, sources: &Path, mount: &Use) -> Result<(), CliError> {
+        if !mount.is_writable {
+            return Ok(());
+        }
+
+        // Deeper down, a database that Git does not ignore is usually for tests.
+        let mut files = self.project.ignored_files(sources);
+        let entries = std::fs::read_dir(sources).into_iter().flatten().flatten();
+        files.extend(entries.map(|entry| entry.path()));
+
+        let others = mounts_of(&self.stack.services[mount.service].spec).iter();
+        let targets = others.filter_map(|other| other.target.as_ref());
+        let inner = Vec::from_iter(targets.filter(|target| {
+            Path::new(target).starts_with(&mount.target) && **target != mount.target
+        }));
+
+        for file in files {
+            let Ok(rest) = file.strip_prefix(sources) else {
+                continue;
+            };
+            let place = Path::new(&mount.target).join(rest);
+            let is_mounted = inner.iter().any(|target| place.starts_with(target));
+
+            if is_named_like_database(&file) && file.is_file() && !is_mounted {
+                let file = escape(&self.project.relative(&file));
+                return Err(CliError::new(format!(
+                    "a deploy leaves these sources out, so each update would reset the database {file}"
+                ))
+                .hint(
+                    "move it into a folder that Git ignores and mount that, or delete the file or \
+                     this mount if production does not use it",
+                ));
+            }
+        }
+
+        Ok(())
     }
 
     /// Returns what a path is in the deployed stack.
@@ -280,29 +326,34 @@ impl Replacer<'_> {
 
         // Local data is never sent. A folder without `:ro` may hold some beside its tracked files.
         let mut ignored = Vec::new();
-        if path.is_writable()
-            && path.local == Local::Tracked
-            && let Some(git) = &self.project.git
-        {
-            ignored = git
-                .files(&path.real, Selection::Ignored)
-                .unwrap_or_default();
+        if path.is_writable() && path.local == Local::Tracked {
+            ignored = self.project.ignored_files(&path.real);
         }
+
+        // The project's own folder has the secrets of all services.
+        let mut secrets = Vec::new();
+        if self.project.dir.starts_with(&path.real) {
+            secrets = self.project.ignored_files(&path.real);
+            secrets.push(self.project.dir.join(".env"));
+            secrets.retain(|file| is_named_like_key(file) && file.is_file());
+        }
+
         let data = all.iter().filter(|other| other.kind == Kind::Data);
         let mut skipped = BTreeSet::from_iter(data.map(|other| other.real.clone()));
-        skipped.extend(ignored.iter().cloned());
+        skipped.extend(ignored.iter().chain(&secrets).cloned());
 
         let files = list_content(&path.real, &skipped)?;
         if has_no_files(&files) {
             self.check_inner_data(path, all)?;
         }
 
-        let text = if ignored.is_empty() {
-            "content, sent with the deploy and read-only"
-        } else {
-            "content, sent with the deploy and read-only, without the files that Git ignores"
+        let omission = match (ignored.is_empty(), secrets.is_empty()) {
+            (false, _) => ", without the files that Git ignores",
+            (true, false) => ", without environment files and keys",
+            (true, true) => "",
         };
-        self.add_line(&path.relative, text);
+        let text = format!("content, sent with the deploy and read-only{omission}");
+        self.add_line(&path.relative, &text);
 
         let name = stable_name(&format!("{}/{}", self.stack.name, path.relative));
         self.result.contents.push(Content {
@@ -317,7 +368,12 @@ impl Replacer<'_> {
     /// Returns true if the service's image has the content of `path` at the target of `mount`.
     fn is_in_image(&self, path: &ProjectPath, mount: &Use) -> bool {
         // Without its mount, such a folder would accept writes and lose them with the task.
-        if mount.is_writable && (path.local == Local::File || is_named_like_data(&path.real)) {
+        let may_get_data = || {
+            path.local == Local::File
+                || is_named_like_data(&path.real)
+                || !has_source_code(&path.real)
+        };
+        if mount.is_writable && may_get_data() {
             return false;
         }
 
@@ -441,6 +497,45 @@ impl Replacer<'_> {
 
         let text = format!("stays the path {} on the node", escape(source));
         self.add_line(&path.relative, &text);
+    }
+
+    /// Keeps the deployed path of each mount such as `~/data`. `~` differs between the users and the
+    /// pipeline that deploy.
+    fn keep_deployed_homes(&mut self) {
+        let mut kept = BTreeMap::new();
+        for service in &self.stack.services {
+            let deployed = self.deployed.get(&service.name).into_iter().flatten();
+
+            for (old, old_source) in deployed.filter_map(|old| Some((old, bind_source(old)?))) {
+                let mut mounts = mounts_of(&service.spec).iter();
+                let mount = mounts.find(|mount| mount.target == old.target);
+
+                if let Some(source) = mount.and_then(bind_source)
+                    && let Some(rest) = self.project.path_in_home(source)
+                    && old_source != source
+                    && old_source.ends_with(rest)
+                {
+                    kept.insert(
+                        source.to_owned(),
+                        (format!("~{rest}"), old_source.to_owned()),
+                    );
+                }
+            }
+        }
+
+        for service in &mut self.stack.services {
+            for mount in service.spec.container_mut().mounts.iter_mut().flatten() {
+                if let Some((_, old)) = bind_source(mount).and_then(|source| kept.get(source)) {
+                    mount.source = Some(old.clone());
+                }
+            }
+        }
+        for (spelling, old) in kept.values() {
+            self.add_line(
+                spelling,
+                &format!("stays the path {} on the node", escape(old)),
+            );
+        }
     }
 
     /// Keeps each deployed bind mount that differs only in that it does not create its directory.

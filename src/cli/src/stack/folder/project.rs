@@ -2,7 +2,7 @@
 
 use super::build_context::BuildContext;
 use super::files::{clean, resolve};
-use super::git::Git;
+use super::git::{Git, Selection};
 use crate::error::CliError;
 use peer_compose::Stack;
 use ring::digest::{SHA256, digest};
@@ -62,7 +62,7 @@ impl Project {
 
         // `${PWD}` and `extends` make a path of the project absolute. A path that is spelled out
         // means the nodes, even if the project happens to be in /srv or in a home directory.
-        if self.spells_out(source) {
+        if self.spells_out(source) || self.path_in_home(source).is_some() {
             return None;
         }
 
@@ -77,22 +77,28 @@ impl Project {
         })
     }
 
-    /// Returns true if a value in the Compose files starts with the absolute path `source`.
-    fn spells_out(&self, source: &str) -> bool {
-        let mut spellings = vec![source.to_owned()];
-        if let Some(rest) =
-            std::env::home_dir().and_then(|home| source.strip_prefix(home.to_str()?))
-        {
-            spellings.extend(["~", "$HOME", "${HOME}"].map(|home| format!("{home}{rest}")));
-        }
+    /// Returns the part of `source` after this user's home, if the Compose files give it as `~/...`.
+    pub fn path_in_home<'a>(&self, source: &'a str) -> Option<&'a str> {
+        let rest = source.strip_prefix(std::env::home_dir()?.to_str()?)?;
+        let mut homes = ["~", "$HOME", "${HOME}"].into_iter();
+        homes
+            .any(|home| self.spells_out(&format!("{home}{rest}")))
+            .then_some(rest)
+    }
 
-        let starts_value = |index: usize| {
+    /// Returns true if a value in the Compose files starts with `path`.
+    fn spells_out(&self, path: &str) -> bool {
+        let mut found = self.text.match_indices(path);
+        found.any(|(index, _)| {
             self.text[..index].ends_with(|c: char| c.is_whitespace() || "'\"[,".contains(c))
-        };
-        spellings.iter().any(|spelling| {
-            let mut found = self.text.match_indices(spelling.as_str());
-            found.any(|(index, _)| starts_value(index))
         })
+    }
+
+    /// Returns what Git ignores at or below `path`. See [`Selection::Ignored`].
+    pub fn ignored_files(&self, path: &Path) -> Vec<PathBuf> {
+        let git = self.git.as_ref();
+        git.and_then(|git| git.files(path, Selection::Ignored))
+            .unwrap_or_default()
     }
 
     /// Returns a local path as the Compose file could give it, such as `./data` or `../shared`.

@@ -61,12 +61,13 @@ impl Folder {
     fn load(&self, text: &str) -> Stack {
         self.write(&[("compose.yaml", text)]);
         let pwd = self.dir.path().display().to_string();
+        let home = std::env::home_dir().unwrap().display().to_string();
 
         let options = LoadOptions {
             files: &[self.path("compose.yaml")],
             stack: "shop",
             profiles: &[],
-            environment: Variables::from([("PWD".to_owned(), pwd)]),
+            environment: Variables::from([("PWD".to_owned(), pwd), ("HOME".to_owned(), home)]),
             env_files: &[],
         };
         peer_compose::load_project(&options).unwrap()
@@ -133,6 +134,8 @@ async fn path_is_classified_by_its_files_and_by_git() {
         ("empty/sub/.keep", ""),
         ("mixed/seed.json", "a"),
         ("mixed/app.sqlite", "a"),
+        ("data/README.md", "a"),
+        ("acme.json", ""),
     ]);
     folder.write(&[("new/a", "a")]);
 
@@ -145,7 +148,9 @@ async fn path_is_classified_by_its_files_and_by_git() {
         ("./ignored:/a", "shop_ignored-"),
         ("./kept:/a", "shop_kept-"),
         ("./empty:/a", "shop_empty-"),
+        ("./data:/a", "shop_data-"),
         ("./missing:/a", "shop_missing-"),
+        ("./acme.json:/a", "a database cannot be one"),
         ("${PWD}/missing/:/a", "shop_missing-"),
         ("./new:/a", "./new: cannot tell"),
         ("./mixed:/a", "./mixed: it has both"),
@@ -176,7 +181,8 @@ async fn only_what_the_image_has_at_the_target_is_left_out() {
     let mut folder = Folder::new(&[
         DOCKERFILE,
         (".dockerignore", "docs"),
-        ("src/a", "a"),
+        ("src/a.py", "a"),
+        ("avatars/default.png", "a"),
         ("docs/a", "a"),
         ("uploads/sample", "a"),
     ]);
@@ -187,7 +193,9 @@ async fn only_what_the_image_has_at_the_target_is_left_out() {
         (".:/code", "left out"),
         (&absolute, "left out"),
         ("./src:/app/src", "left out"),
-        ("./src/a:/app/src/a:ro", "left out"),
+        ("./src/a.py:/app/src/a.py:ro", "left out"),
+        ("./avatars:/app/avatars:ro", "left out"),
+        ("./avatars:/app/avatars", "content"),
         ("./src:/etc/src", "content"),
         ("./docs:/app/docs", "content"),
         ("./uploads:/app/uploads", "content"),
@@ -196,6 +204,50 @@ async fn only_what_the_image_has_at_the_target_is_left_out() {
         let actual = folder.deploy("build: .", mount).await;
         assert!(actual.starts_with(expected), "{mount}: {actual}");
     }
+}
+
+#[tokio::test]
+async fn database_in_writable_sources_is_refused_unless_it_has_a_mount() {
+    let mut folder = Folder::new(&[
+        DOCKERFILE,
+        (".gitignore", "*.sqlite3"),
+        (".dockerignore", "var"),
+        ("var/.gitkeep", ""),
+        ("var/db.sqlite3", "a"),
+    ]);
+
+    let error = folder.deploy("build: .", ".:/app").await;
+    assert!(error.contains("the database ./var/db.sqlite3"), "{error}");
+
+    let mounted = folder.deploy("build: .", ".:/app', './var:/app/var").await;
+    assert!(mounted.starts_with("shop_var-"), "{mounted}");
+}
+
+#[tokio::test]
+async fn secrets_of_the_project_are_not_sent_with_its_folder() {
+    let mut folder = Folder::new(&[(".gitignore", ".env*\ndist"), ("dist", "")]);
+    folder.write(&[(".env", "A=1"), (".env.production", "A=2")]);
+
+    let text = "services: {web: {image: a, volumes: ['.:/site:ro']}}";
+    let paths = folder.deploy_file(text).await.unwrap();
+
+    let ContentFiles::Folder { entries, .. } = &paths.contents[0].files else {
+        panic!("the content is a file");
+    };
+    assert_eq!(
+        *entries,
+        [".gitignore", "compose.yaml", "dist"].map(PathBuf::from)
+    );
+}
+
+#[tokio::test]
+async fn path_in_a_home_stays_when_another_user_deploys() {
+    let mut folder = Folder::new(&[]);
+    let mount = json!({"Type": "bind", "Source": "/home/first/pg", "Target": "/a"});
+    let mount: Mount = serde_json::from_value(mount).unwrap();
+    folder.deployed = [("shop_web".to_owned(), vec![mount])].into();
+
+    assert_eq!(folder.deploy("image: a", "~/pg:/a").await, "/home/first/pg");
 }
 
 #[tokio::test]
@@ -320,6 +372,8 @@ async fn content_above_the_limit_is_refused() {
 async fn build_that_would_get_private_files_is_refused_until_they_are_excluded() {
     for (file, line, rest) in [
         (".env", ".env", "}}"),
+        (".env.production", ".env.production", "}}"),
+        ("db.sqlite3", "db.sqlite3", "}}"),
         (
             "db.vars",
             "db.vars",
@@ -338,7 +392,8 @@ async fn build_that_would_get_private_files_is_refused_until_they_are_excluded()
         ),
         ("up/photo", "up", ", volumes: ['./up:/app/up']}}"),
     ] {
-        let mut folder = Folder::new(&[DOCKERFILE, (".gitignore", "up\ntls"), (file, "A=1")]);
+        let ignored = (".gitignore", "up\ntls\n.env.*\n*.sqlite3");
+        let mut folder = Folder::new(&[DOCKERFILE, ignored, (file, "A=1")]);
         let text = format!("services: {{web: {{build: .{rest}");
 
         let error = describe(&folder.deploy_file(&text).await.err().unwrap());

@@ -1,0 +1,121 @@
+//! The checks of a stack's data, before a deploy changes anything.
+
+use super::error_paths::spec_error;
+use super::validate::parse;
+use crate::client::Client;
+use crate::error::{CliError, combine_errors};
+use crate::volume::volume_path;
+use peer_api_types::{Service, Volume, VolumeList, VolumeState};
+use peer_compose::Stack;
+use peer_model::spec::{ServiceSpec, SpecError};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The hostnames of the bound volumes, by volume name.
+type Hostnames = BTreeMap<String, String>;
+
+/// Fails with one error for each service that would split or hide data. `deployed` has the current
+/// services by name, and `obsolete` those that the files no longer define.
+pub async fn check_data(
+    stack: &Stack,
+    deployed: &BTreeMap<String, Service>,
+    obsolete: &[Service],
+    client: &Client,
+) -> Result<(), CliError> {
+    let parse_deployed = |service: &Service| parse(service.spec.clone(), false).ok();
+    let obsolete = Vec::from_iter(obsolete.iter().filter_map(parse_deployed));
+
+    let mut hostnames = None;
+    let mut errors = Vec::new();
+    for service in &stack.services {
+        // An invalid spec fails when it is written, or in `check_services`.
+        let is_built = stack.builds_image(service.spec.image());
+        let Ok(mut new) = parse(service.spec.clone(), is_built) else {
+            continue;
+        };
+        service
+            .spec
+            .image()
+            .clone_into(&mut new.task.container.image);
+
+        let old = deployed.get(&service.name).and_then(parse_deployed);
+        if old.as_ref().is_some_and(|old| has_same_data(&new, old)) {
+            continue;
+        }
+
+        let hostnames = match &hostnames {
+            Some(hostnames) => hostnames,
+            None => hostnames.insert(bound_volumes(client).await?),
+        };
+        if let Err(error) = check_service(&new, old.as_ref(), &obsolete, hostnames) {
+            errors.push(spec_error(&error, &service.short_name));
+        }
+    }
+
+    combine_errors(errors)
+}
+
+fn has_same_data(new: &ServiceSpec, old: &ServiceSpec) -> bool {
+    let mounts = |spec: &ServiceSpec| {
+        let mounts = spec.task.container.mounts.iter();
+        Vec::from_iter(mounts.map(|mount| (mount.source.clone(), mount.target.clone())))
+    };
+
+    new.mode == old.mode
+        && new.keeps_anonymous_volumes() == old.keeps_anonymous_volumes()
+        && mounts(new) == mounts(old)
+}
+
+/// Queries every node.
+async fn bound_volumes(client: &Client) -> Result<Hostnames, CliError> {
+    let list: VolumeList = client.get("/peer/volumes").await?;
+    let volumes = list.volumes.into_iter();
+    let bound = volumes.filter(|volume| volume.state != VolumeState::Unbound);
+    Ok(bound.map(|volume| (volume.name, volume.hostname)).collect())
+}
+
+fn check_service(
+    new: &ServiceSpec,
+    old: Option<&ServiceSpec>,
+    obsolete: &[ServiceSpec],
+    hostnames: &Hostnames,
+) -> Result<(), SpecError> {
+    let bound = BTreeSet::from_iter(hostnames.keys().cloned());
+    let hostname_of = |volume: &str| hostnames.get(volume).cloned().unwrap_or_default();
+
+    new.check_hides_no_volume(old, &bound, &hostname_of)?;
+
+    // Only the leader has the earlier specs, which may allow the replicas of an existing service.
+    if old.is_none() {
+        new.check_replicas(&[])?;
+        for removed in obsolete {
+            new.check_renaming(removed, &bound, &hostname_of)?;
+        }
+    }
+    Ok(())
+}
+
+/// Fails if no node has an external volume of the stack. The engine would create an empty one.
+pub async fn check_external_volumes(stack: &Stack, client: &Client) -> Result<(), CliError> {
+    for name in stack
+        .external_volumes
+        .iter()
+        .filter(|name| !name.contains("{{"))
+    {
+        match client.get::<Volume>(&volume_path(name)).await {
+            Ok(_) => {}
+            Err(error) if error.is_not_found() => {
+                let message = format!(
+                    "volume {name:?} is declared as external, but no reachable node has it"
+                );
+                let hint = format!(
+                    "correct its name, create it on a node with `docker volume create {name}`, or \
+                     delete `external`"
+                );
+                return Err(CliError::new(message).hint(hint));
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+
+    Ok(())
+}
