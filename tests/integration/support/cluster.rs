@@ -20,7 +20,10 @@ pub async fn start_cluster(nodes: usize) -> DemoCluster {
 /// Starts a single agent with an engine of its own.
 pub async fn start_agent(config: &AgentConfig) -> Agent {
     let engine = AnyEngine::Demo(DemoEngine::new().on_host(&config.hostname));
-    Agent::start(config.clone(), engine).await.unwrap()
+    // Several of these futures in one test would overflow its stack in a debug build.
+    Box::pin(Agent::start(config.clone(), engine))
+        .await
+        .unwrap()
 }
 
 /// Creates the `greeters` service through the first node and returns its id.

@@ -17,7 +17,7 @@ mod connection_tests;
 pub mod forwarded;
 pub mod proxy_header;
 pub mod redirect_loop;
-mod relay;
+pub mod relay;
 mod relayed_clients;
 pub mod request;
 pub mod stats;

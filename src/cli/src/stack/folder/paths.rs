@@ -9,7 +9,6 @@ use super::files::{
     has_source_code, is_named_like_data, is_named_like_database, is_named_like_key, is_placeholder,
     list_content, resolve,
 };
-use super::git::Selection;
 use super::leaks::PrivatePaths;
 use super::project::{Project, stable_name};
 use crate::error::CliError;
