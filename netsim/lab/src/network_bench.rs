@@ -145,7 +145,7 @@ pub fn deploy(lab: &Lab, cli: &str) -> Result<String> {
     let greeter = lab.config.dir.join("image/greeter");
     let create = format!(
         "{cli} service create -d --no-resolve-image --endpoint-mode dnsrr --stop-signal SIGKILL \
-         --cap-add NET_RAW --mount type=bind,source={},target=/greeter",
+         --cap-add NET_RAW --mount type=bind,source={},target=/greeter,readonly",
         greeter.display()
     );
     let on_node2 = "--constraint node.hostname==node2";

@@ -48,6 +48,7 @@ mod tests;
 mod volumes;
 mod yaml;
 
+pub use context::clean;
 pub use dependencies::{Condition, Dependency};
 pub use error::{ComposeError, ExtendsError, KeyError, LoadError, Obstacle, ReadError};
 pub use interpolate::{EnvFileError, InterpolationError, Variables};

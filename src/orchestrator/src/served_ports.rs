@@ -126,8 +126,8 @@ impl ServiceReconciler<'_> {
         self.is_overdue(Some(task.slot), since, PORT_WAIT)
     }
 
-    /// Returns whether a rollout has waited in vain for a lost port of the task, or for the target
-    /// of a route. [`Self::has_failed`] sets the timers.
+    /// Returns whether a rollout has timed out waiting for a lost port of the task, or for the
+    /// target of a route. [`Self::has_failed`] sets the timers.
     pub(super) fn has_overdue_port(&self, task: &Task, soft_state: &SoftState) -> bool {
         let since = if self.awaits_lost_port(task) {
             soft_state.ports_closed_since(task.id)

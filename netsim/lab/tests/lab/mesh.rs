@@ -488,7 +488,7 @@ fn requests_succeed_and_status_names_node_when_its_tunnel_is_blocked() {
 /// The replica listens on port 5000, which is inside the range. The service also has an anonymous
 /// volume and a named one, because only a real engine has volumes.
 #[test]
-fn large_range_keeps_the_leader_and_scaling_to_zero_deletes_only_anonymous_volumes() {
+fn large_range_keeps_the_leader_and_scaling_to_zero_deletes_only_stateless_volumes() {
     let cluster = Cluster::up_with_mesh(3, "kernel");
     cluster.wait_voters(1, 3);
     let term = || cluster.peer(1, &["status", "--format", "{{.Leader.Term}}"]);
@@ -496,8 +496,8 @@ fn large_range_keeps_the_leader_and_scaling_to_zero_deletes_only_anonymous_volum
 
     // Together, the two ranges have 10,001 ports. They leave out the agents' port.
     let ranges = "-p 1000-7000:1000-7000/udp -p 10000-13999:10000-13999/udp";
-    let mounts =
-        "--mount type=volume,target=/anonymous --mount type=volume,source=named,target=/named";
+    let mounts = "--mount type=volume,target=/cache,volume-label=peer.stateless=true \
+                  --mount type=volume,source=named,target=/named";
     let flags = format!("{ranges} {mounts} --constraint node.hostname==node2");
     cluster.create(1, "rtp", 9_064, &flags.split(' ').collect::<Vec<_>>());
 

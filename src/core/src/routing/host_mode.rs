@@ -8,7 +8,7 @@ use peer_routing::Port;
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Tracks the ports from a task's assignment until its container has stopped for good.
+/// Tracks the ports from a task's assignment until its container has ended.
 pub struct HostModePorts {
     me: NodeId,
     /// The local tasks that have such ports.

@@ -4,7 +4,7 @@
 //! relative, and stands for every path that ends with it.
 
 use super::dockerignore::Pattern;
-use super::files::clean;
+use peer_compose::clean;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 

@@ -3,7 +3,7 @@
 //! They differ from those of Git: a pattern starts at the top of the context, and `!` can include a
 //! file of an excluded directory. The reference is the behaviour of `moby/patternmatcher`.
 
-use super::files::clean;
+use peer_compose::clean;
 use std::path::Path;
 
 /// A part of a [`Pattern`].

@@ -4,7 +4,7 @@ use crate::error::CliError;
 use peer_engine::images::ContentFiles;
 use peer_model::units::format_size;
 use std::collections::BTreeSet;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 /// The size limit for the content of one path. The client holds it in memory, and each task gets a
@@ -87,19 +87,6 @@ pub fn is_named_like_file(path: &Path) -> bool {
 /// Returns true for the usual names of folders to which an application writes.
 pub fn is_named_like_data(path: &Path) -> bool {
     has_name(path, &DATA_FOLDERS)
-}
-
-/// Removes `.` and `..` from an absolute path without following symbolic links, as Docker does.
-pub fn clean(path: &Path) -> PathBuf {
-    let mut cleaned = PathBuf::new();
-    for component in path.components() {
-        if component == Component::ParentDir {
-            cleaned.pop();
-        } else {
-            cleaned.push(component);
-        }
-    }
-    cleaned
 }
 
 /// Follows the symbolic links in the part of an absolute path that exists.

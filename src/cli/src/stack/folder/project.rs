@@ -1,10 +1,10 @@
 //! The folder of a project, and the names of its paths in a stack.
 
 use super::build_context::BuildContext;
-use super::files::{clean, resolve};
+use super::files::resolve;
 use super::git::{Git, Selection};
 use crate::error::CliError;
-use peer_compose::Stack;
+use peer_compose::{Stack, clean};
 use ring::digest::{SHA256, digest};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -101,7 +101,7 @@ impl Project {
             .unwrap_or_default()
     }
 
-    /// Returns a local path as the Compose file could give it, such as `./data` or `../shared`.
+    /// Returns a local path as the Compose file could give it, such as `./data` or `../common`.
     pub fn relative(&self, path: &Path) -> String {
         let mut relative = PathBuf::from(".");
 
