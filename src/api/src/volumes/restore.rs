@@ -99,7 +99,7 @@ impl<'a> SnapshotPicker<'a> {
             if !is_lost(view) {
                 self.warnings.push(format!(
                     "volume {name} of the same task keeps its current data; to restore it too, \
-                     name both volumes"
+                     name all of its volumes"
                 ));
             } else if self.candidates(name, origin).is_empty() {
                 self.warnings.push(format!(

@@ -304,7 +304,7 @@ fn plan_lists_each_problem_and_skips_jobs() {
         "b: a runs the same program on the volume data",
         "by-id: the mount source",
         "crashed: not all of its tasks run",
-        "replicas: peer refuses its spec: Mode: 2 replicas would write to /data",
+        "replicas: peer refuses its spec: Mode.Replicated.Replicas: 2 replicas would write to /data",
         "taken: peer already has a service",
     ];
     assert_eq!(problems.len(), expected.len(), "{problems:#?}");
