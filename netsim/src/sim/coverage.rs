@@ -36,7 +36,7 @@ pub const ALL: &[&str] = &[
     "the outcome of a request was unknown",
     "a retried request succeeded",
     "a read passed its barrier",
-    "an operator recovered the cluster",
+    CLUSTER_RECOVERED,
     "a machine was paused with its clocks",
     "a paused machine received an outdated update",
     LEADER_RESIGNED,
@@ -117,6 +117,9 @@ pub const ALL: &[&str] = &[
 /// The probe for a detected disk rollback. Only the `rewind` profile can reach it.
 pub const DISK_ROLLBACK_DETECTED: &str = "a disk rollback was detected";
 
+/// The probe for a forced recovery. Only the `one` profile plans the loss of the quorum.
+pub const CLUSTER_RECOVERED: &str = "an operator recovered the cluster";
+
 /// The probe for a leader that gave up the lease.
 pub const LEADER_RESIGNED: &str = "a leader resigned because of its clock";
 
@@ -137,13 +140,13 @@ impl Coverage {
         }
     }
 
-    /// Returns the probes that were not hit. Includes [`DISK_ROLLBACK_DETECTED`] only if
-    /// `restores_disks` is true.
-    pub fn unreached(&self, restores_disks: bool) -> Vec<&'static str> {
-        let expected = ALL
-            .iter()
-            .copied()
-            .filter(|name| restores_disks || *name != DISK_ROLLBACK_DETECTED);
+    /// Returns the probes that were not hit, although the named `profiles` plan for them.
+    pub fn unreached(&self, profiles: &[&str]) -> Vec<&'static str> {
+        let expected = ALL.iter().copied().filter(|name| match *name {
+            DISK_ROLLBACK_DETECTED => profiles.contains(&"rewind"),
+            CLUSTER_RECOVERED => profiles.contains(&"one"),
+            _ => true,
+        });
         expected.filter(|name| !self.0.contains_key(name)).collect()
     }
 }

@@ -3,6 +3,7 @@
 use super::clock::SECOND;
 use super::cluster::Cluster;
 use super::context::Context;
+use super::coverage::CLUSTER_RECOVERED;
 use super::event::SimEvent;
 use super::exemptions::Exemption;
 use peer_core::io::{Request, RequestId};
@@ -135,7 +136,7 @@ impl Recovery {
                 return false;
             }
             if let Some(Ok(_)) = cluster.requests.reply(id) {
-                ctx.coverage.hit("an operator recovered the cluster");
+                ctx.coverage.hit(CLUSTER_RECOVERED);
                 return true;
             }
         }

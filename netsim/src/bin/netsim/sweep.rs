@@ -55,7 +55,7 @@ pub fn sweep(args: &SweepArgs) -> Result<()> {
         .totals
         .into_inner()
         .unwrap_or_else(PoisonError::into_inner);
-    let unreached = totals.probes.unreached(names.contains(&"rewind"));
+    let unreached = totals.probes.unreached(&names);
 
     totals.print_runs(&args.plan_args.profile, failures, cpu_secs);
     totals.print_convergence();

@@ -14,7 +14,7 @@ use peer_core::Core;
 use peer_model::canary::{Canary, CanaryOutcome, CanaryPhase, CanaryReport, Verdict};
 use peer_model::ids::ServiceId;
 use peer_model::record::{Record, RevisionId, Value};
-use peer_model::rollout::Rollout;
+use peer_model::rollout::{HELD_FOR_TRAFFIC, Rollout};
 use std::collections::BTreeMap;
 
 /// C7 applies once each group has had this many requests in one step.
@@ -184,7 +184,7 @@ impl AnalysisChecker {
                 }
             });
 
-        if rollout.message.contains("waiting for at least") {
+        if rollout.message.contains(HELD_FOR_TRAFFIC) {
             ctx.coverage.hit("a canary step waited for more requests");
         }
 
