@@ -84,6 +84,7 @@ fn respond(path: &[&str], body: Value, objects: &mut Objects) -> Option<Value> {
     let response = match *path {
         ["_ping"] => json!({}),
         ["info"] => json!({ "Swarm": { "ControlAvailable": true } }),
+        ["peer", "volumes"] => json!({ "Volumes": [] }),
         [kind, "create"] => {
             let name = body["Name"].as_str()?.to_owned();
             let id_field = if kind == "networks" { "Id" } else { "ID" };

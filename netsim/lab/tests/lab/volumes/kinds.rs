@@ -288,8 +288,8 @@ fn upgrade_restarts_no_task_and_adopts_all_data() {
     for node in 1..=3 {
         std::fs::create_dir(srv(&cluster, node).join("db")).unwrap();
         std::fs::create_dir(srv(&cluster, node).join("each")).unwrap();
-        std::fs::create_dir(srv(&cluster, node).join("db/inside")).unwrap();
     }
+    std::fs::create_dir(srv(&cluster, 1).join("db/inside")).unwrap();
 
     // Two services on different nodes use one path or nested ones, and several replicas use one name.
     let image = busybox_image();
