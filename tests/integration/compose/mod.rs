@@ -19,8 +19,12 @@ use std::path::Path;
 /// stack has four services and up to three files.
 const GENERATED_STACKS: usize = 80;
 
-/// The errors with which peer refuses a merge that Docker accepts.
-const REFUSED_MERGES: [&str; 2] = ["would drop internal", "does not override the earlier one"];
+/// Parts of the errors for generated files that peer refuses by design, because they are unsafe.
+const REFUSALS: [&str; 3] = [
+    "replicas would write to",
+    "would drop internal",
+    "does not override the earlier one",
+];
 
 const VARIABLES: [(&str, &str); 6] = [
     ("SET", "value"),
@@ -86,7 +90,7 @@ impl Project {
         command.words("--resolve-image never st").run().await
     }
 
-    /// Deploys with both programs. Fails if Docker rejects the files, or peer refuses their merge.
+    /// Deploys with both programs. Fails if Docker rejects the files, or peer refuses them.
     async fn compare(&self) -> Result<Comparison, Rejection> {
         let [of_docker, of_peer] =
             ["docker.sock", "peer.sock"].map(|name| Recorder::start(&self.root.path().join(name)));
@@ -96,10 +100,7 @@ impl Project {
         }
 
         let deploy = self.run(PEER, &of_peer.socket, "deploy -d").await;
-        if REFUSED_MERGES
-            .iter()
-            .any(|error| deploy.stderr.contains(error))
-        {
+        if REFUSALS.iter().any(|error| deploy.stderr.contains(error)) {
             assert!(is_intended("refused-files") && !deploy.success());
             return Err(Rejection::ByPeer);
         }
