@@ -1,11 +1,11 @@
 //! The `extends` key, with which a service inherits from another service in the same or another
 //! file.
 
+use crate::build::{expand_build, is_url};
 use crate::context::{Context, LoadReport};
 use crate::document::read_document;
 use crate::error::{ComposeError, ExtendsError};
 use crate::overrides::{apply_tags, merge};
-use crate::project::{expand_build, is_url};
 use crate::yaml::Document;
 use serde_json::Value;
 use std::path::Path;

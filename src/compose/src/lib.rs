@@ -14,7 +14,7 @@
 //! - `field` reads typed values from that tree, and keeps their paths for error messages.
 //! - `service`, `deploy`, `devices`, `environment`, `ports`, `volumes` and `resources` convert the
 //!   tree to API types.
-//! - `pre_start` converts hooks, and `project` reads `name` and `build` for [`load_project`].
+//! - `pre_start` converts hooks, and `project` and `build` read `name` and `build` for [`load_project`].
 //! - `dependencies` checks `depends_on`, and orders the services by it.
 //! - `error` defines the error types.
 //! - [`syntax`] parses the values that command-line flags also use.
@@ -24,6 +24,7 @@
     reason = "this crate reads files"
 )]
 
+mod build;
 mod context;
 mod dependencies;
 mod deploy;
@@ -48,12 +49,13 @@ mod tests;
 mod volumes;
 mod yaml;
 
+pub use build::Build;
 pub use context::clean;
 pub use dependencies::{Condition, Dependency};
 pub use error::{ComposeError, ExtendsError, KeyError, LoadError, Obstacle, ReadError};
 pub use interpolate::{EnvFileError, InterpolationError, Variables};
 pub use load::{LoadOptions, Stack, load, load_project};
-pub use project::Build;
+
 pub use resources::{Content, FileKind, FileObject, Network, is_predefined_network};
 pub use service::Service;
 pub use yaml::YamlError;

@@ -1,11 +1,12 @@
 //! The steps of loading a stack, from the files to the checked and ordered services.
 
+use crate::build::{self, Build};
 use crate::context::{Context, LoadReport, Reading, UnknownKey, UnsetVariable, clean};
 use crate::document::{read_document, read_text};
 use crate::error::{ComposeError, LoadError};
 use crate::field::{self, Field};
 use crate::interpolate::{self, Environment, Variables};
-use crate::project::{self, Build};
+use crate::project;
 use crate::resources::{self, FileKind, FileObject, Network};
 use crate::service::{self, DeclaredResources, Service, UsedResources};
 use crate::{dependencies, extends, merge, overrides, volumes};
@@ -123,11 +124,11 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
         ..context
     };
 
-    let services_with_build = project::services_with_build(&merged);
+    let services_with_build = build::services_with_build(&merged);
     let mut builds = BTreeMap::new();
     if reading == Reading::Project {
         check_compose_file_variable(options, &context)?;
-        builds = project::extract_builds(&mut merged, &profiles, &context, &mut report)?;
+        builds = build::extract_builds(&mut merged, &profiles, &context, &mut report)?;
     }
 
     let converted = convert(&merged, &profiles, &context, &mut report);

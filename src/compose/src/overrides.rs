@@ -1,10 +1,10 @@
 //! Merges definitions as Docker Compose does, for `extends` and for the files of a project.
 
+use crate::build::expand_build;
 use crate::context::{Context, LoadReport};
 use crate::document::{LIST_OR_MAP_KEYS, list_to_mapping, read_document};
 use crate::error::ComposeError;
 use crate::extends;
-use crate::project::expand_build;
 use crate::volumes::split_short_syntax;
 use crate::yaml::CustomTag;
 use serde_json::Value;
