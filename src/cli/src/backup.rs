@@ -380,10 +380,8 @@ fn select_snapshot<'a>(
 
 /// Reads a small text file that the flag `flag` names.
 pub fn read_text(flag: &str, path: &Path) -> Result<String, CliError> {
-    match String::from_utf8(read_file(flag, path, MAX_KEY_FILE_BYTES)?) {
-        Ok(text) => Ok(text.trim_start_matches('\u{feff}').to_owned()),
-        Err(_) => Err(file_error(flag, path, "expected text in UTF-8")),
-    }
+    peer_compose::decode_text(&read_file(flag, path, MAX_KEY_FILE_BYTES)?)
+        .map_err(|error| file_error(flag, path, error))
 }
 
 /// Reads a file that has one credential, without the white space around it.

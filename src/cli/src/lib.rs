@@ -269,6 +269,7 @@ fn run_client(
     match command {
         Command::Completions(args) => completions::completions(&args, &mut console),
         Command::Man(args) => completions::man(&args, command_tree(), &mut console),
+        Command::Deploy(args) if args.print => stack::print_project(&args, &mut console),
         Command::DialStdio(_) => {
             // The contexts of the remote user must not redirect the connection.
             let client = Client::for_host(agent.host.as_ref())?;

@@ -205,7 +205,10 @@ fn read_variables(flag: &str, file: &Path) -> Result<BTreeMap<String, String>, C
             continue;
         }
 
-        let assignment = line.strip_prefix("export ").unwrap_or(line);
+        let assignment = match line.split_once([' ', '\t']) {
+            Some(("export", assignment)) => assignment,
+            _ => line,
+        };
         let Some((name, value)) = assignment.split_once('=') else {
             return Err(file_error(
                 flag,

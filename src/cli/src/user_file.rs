@@ -7,7 +7,7 @@ use std::path::Path;
 /// Maximum size of a file that has no limit of its own.
 const MAX_BYTES: u64 = 4 * 1024 * 1024;
 
-/// Like [`std::fs::read_to_string`], but fails if the file is larger than 4 MiB.
+/// Reads a text file, without its byte order mark. Fails if the file is larger than 4 MiB.
 pub fn read_user_file(path: impl AsRef<Path>) -> io::Result<String> {
     // Reading one more byte detects a file that is too large.
     let mut bytes = Vec::new();
@@ -19,7 +19,8 @@ pub fn read_user_file(path: impl AsRef<Path>) -> io::Result<String> {
         let message = format!("the file exceeds the size limit of {MAX_BYTES} bytes");
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
     }
-    io::read_to_string(bytes.as_slice())
+    peer_compose::decode_text(&bytes)
+        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 #[cfg(test)]

@@ -1,19 +1,13 @@
 //! The state that all steps of loading a stack share.
 
+pub use crate::dialect::Reading;
 use crate::error::ComposeError;
-use crate::interpolate::Environment;
+use crate::interpolate::MAX_EXPANDED_BYTES;
+use crate::variables::Environment;
+use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::path::{Component, Path, PathBuf};
-
-/// The command whose rules apply to the files.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Reading {
-    /// `peer stack deploy`, which matches `docker stack deploy`.
-    Stack,
-    /// `peer deploy`.
-    Project,
-}
 
 /// Settings shared by all conversions of one stack.
 pub struct Context<'a> {
@@ -44,7 +38,7 @@ impl Context<'_> {
     }
 
     /// Replaces a leading `~` with `$HOME`, if that variable is set.
-    fn expand_home(&self, text: &str) -> PathBuf {
+    pub fn expand_home(&self, text: &str) -> PathBuf {
         if let Some(rest) = text.strip_prefix('~')
             && let Some(home) = self.variables.get("HOME")
         {
@@ -101,6 +95,12 @@ pub struct LoadReport {
     pub unset: Vec<UnsetVariable>,
     /// Names of the services that another service extends.
     pub extended: BTreeSet<String>,
+    /// The Compose files in the order in which they were read.
+    pub files: Vec<PathBuf>,
+    /// The files whose variables the Compose files can use.
+    pub variable_files: Vec<PathBuf>,
+    /// Total size of the definitions that `extends` and `include` have copied.
+    copied_bytes: usize,
     /// Total size of the values in which variables were expanded.
     pub expanded_bytes: usize,
     /// Lines for the plan, about decisions that the files do not show.
@@ -110,6 +110,15 @@ pub struct LoadReport {
 }
 
 impl LoadReport {
+    /// Counts a definition that was copied from another place. Fails if they are too large together.
+    pub fn count_copy(&mut self, definition: &Value) -> Result<(), ComposeError> {
+        self.copied_bytes += definition.to_string().len();
+        if self.copied_bytes > MAX_EXPANDED_BYTES {
+            return Err(ComposeError::CopiesTooLarge(MAX_EXPANDED_BYTES));
+        }
+        Ok(())
+    }
+
     /// Adds a warning about the value at `path`.
     pub fn warn(&mut self, path: &str, message: impl Display) {
         self.warnings.push(format!("{path}: {message}"));

@@ -65,6 +65,9 @@ pub fn convert(
         secrets,
         configs,
         services,
+        files: Vec::new(),
+        variable_files: Vec::new(),
+        resolved: Value::Null,
         notes: Vec::new(),
         warnings: Vec::new(),
     })

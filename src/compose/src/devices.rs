@@ -65,7 +65,7 @@ fn shm_size(service: &Field<'_>, report: &mut LoadReport) -> Option<u64> {
 }
 
 /// Parses `/dev/a:/dev/b:rwm` or `{source: /dev/a, target: /dev/b, permissions: rwm}`.
-fn device(entry: &Field<'_>, report: &mut LoadReport) -> Result<Device, ComposeError> {
+pub fn device(entry: &Field<'_>, report: &mut LoadReport) -> Result<Device, ComposeError> {
     let text = if entry.value.is_object() {
         device_in_short_syntax(entry, report)?
     } else {

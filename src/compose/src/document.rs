@@ -1,101 +1,116 @@
 //! Reading and interpolating Compose files as untyped trees.
 
-use crate::context::{Context, LoadReport, Reading, UnsetVariable};
+use crate::context::{Context, LoadReport, UnsetVariable};
+use crate::dialect::{Reading, Rule};
 use crate::error::{ComposeError, ReadError};
 use crate::interpolate::{
     InterpolationError, MAX_EXPANDED_BYTES, interpolate, interpolate_like_compose,
 };
-use crate::yaml;
+use crate::text::read_text;
+use crate::yaml::{self, Document};
 use serde_json::{Map, Value};
-use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-/// Maximum size of a Compose file or an environment file.
-const MAX_FILE_BYTES: usize = 4 * 1024 * 1024;
+/// Maximum number of Compose files that one stack reads. A file counts once for each `include` that
+/// leads to it.
+const MAX_FILES: usize = 1000;
 
-/// Reads a text file, or stdin for `-`. It must be UTF-8, or UTF-16 with a byte order mark, as
-/// PowerShell writes it. Fails if it is larger than [`MAX_FILE_BYTES`].
-pub fn read_text(file: &Path) -> Result<String, ReadError> {
-    let bytes = if file == Path::new("-") {
-        read_bounded(std::io::stdin().lock(), file, MAX_FILE_BYTES)?
-    } else {
-        read_bytes(file, MAX_FILE_BYTES)?
-    };
-
-    let text = match bytes.as_slice() {
-        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
-        _ => String::from_utf8(bytes).ok(),
-    };
-    text.ok_or_else(|| ReadError::Encoding(file.to_owned()))
+/// A Compose file whose variables are not expanded yet.
+pub struct ComposeFile {
+    /// The path as the user or another file gave it.
+    pub path: PathBuf,
+    /// The YAML documents. Each is a mapping, and overrides the earlier ones.
+    pub documents: Vec<Document>,
 }
 
-/// Reads a file. Fails if it has more than `max_bytes`.
-pub fn read_bytes(file: &Path, max_bytes: usize) -> Result<Vec<u8>, ReadError> {
-    let source =
-        std::fs::File::open(file).map_err(|error| ReadError::Io(file.to_owned(), error))?;
-    read_bounded(source, file, max_bytes)
-}
+impl ComposeFile {
+    /// Reads the file at `path`. `unreadable` makes the error, because only the caller can name the
+    /// flag or the key that has this path.
+    pub fn read(
+        path: &Path,
+        unreadable: impl FnOnce(ReadError) -> ComposeError,
+        dialect: Reading,
+        report: &mut LoadReport,
+    ) -> Result<Self, ComposeError> {
+        report.files.push(path.to_owned());
+        if report.files.len() > MAX_FILES {
+            return Err(ComposeError::TooManyFiles(MAX_FILES));
+        }
 
-fn read_bounded(source: impl Read, file: &Path, max_bytes: usize) -> Result<Vec<u8>, ReadError> {
-    // Reading one more byte detects a file that is too large.
-    let mut bytes = Vec::new();
-    source
-        .take(max_bytes as u64 + 1)
-        .read_to_end(&mut bytes)
-        .map_err(|error| ReadError::Io(file.to_owned(), error))?;
+        let text = read_text(path).map_err(unreadable)?;
+        let max_documents = match dialect.has(Rule::MergesLikeCompose) {
+            true => usize::MAX,
+            false => 1,
+        };
+        let mut documents = yaml::parse(&text, max_documents)
+            .map_err(|error| ComposeError::Yaml(path.to_owned(), error))?;
 
-    if bytes.len() > max_bytes {
-        return Err(ReadError::TooLarge(file.to_owned(), max_bytes as u64));
+        // An override file often has nothing but comments.
+        if dialect.has(Rule::MergesLikeCompose) {
+            documents.retain(|document| !document.value.is_null());
+        } else if documents.is_empty() {
+            return Err(ComposeError::NotAMapping(path.to_owned()));
+        }
+
+        for document in &mut documents {
+            if !document.value.is_object() {
+                return Err(ComposeError::NotAMapping(path.to_owned()));
+            }
+            check_tags(document, path, dialect, report)?;
+        }
+
+        Ok(Self {
+            path: path.to_owned(),
+            documents,
+        })
     }
-    Ok(bytes)
+
+    /// Returns the documents with their variables expanded.
+    pub fn interpolate(
+        mut self,
+        context: &Context<'_>,
+        report: &mut LoadReport,
+    ) -> Result<Vec<Document>, ComposeError> {
+        for document in &mut self.documents {
+            let mut path = String::new();
+            if let Err(error) = interpolate_all(&mut document.value, context, report, &mut path) {
+                return Err(ComposeError::Interpolation {
+                    file: self.path,
+                    path,
+                    error,
+                });
+            }
+        }
+        Ok(self.documents)
+    }
 }
 
-/// Decodes UTF-16. `code_unit` combines two bytes in the file's byte order.
-fn decode_utf16(bytes: &[u8], code_unit: fn([u8; 2]) -> u16) -> Option<String> {
-    let (pairs, _odd_byte) = bytes.as_chunks();
-    let units: Vec<u16> = pairs.iter().copied().map(code_unit).collect();
-    String::from_utf16(&units).ok()
-}
-
-/// Reads a Compose file and expands its variables. The caller must apply the tags of the result,
-/// which are `!reset` and `!override`. Only a project can have them.
-pub fn read_document(
+/// Keeps only the tags `!reset` and `!override`. Fails if one of them cannot be applied.
+fn check_tags(
+    document: &mut Document,
     file: &Path,
-    context: &Context<'_>,
+    dialect: Reading,
     report: &mut LoadReport,
-) -> Result<yaml::Document, ComposeError> {
-    let text = read_text(file).map_err(ComposeError::ReadComposeFile)?;
-    let mut document =
-        yaml::parse(&text).map_err(|error| ComposeError::Yaml(file.to_owned(), error))?;
-    if !document.value.is_object() {
-        return Err(ComposeError::NotAMapping(file.to_owned()));
-    }
-
+) -> Result<(), ComposeError> {
     for tag in std::mem::take(&mut document.tags) {
         if !tag.is_for_merging() {
             let place = format!("{}:{}", file.display(), tag.line);
             report.warn(&place, format!("the tag {} has no effect", tag.name));
-        } else if context.reading == Reading::Stack {
-            return Err(ComposeError::TagInStack(
-                file.to_owned(),
-                tag.line,
-                tag.name,
-            ));
-        } else {
-            document.tags.push(tag);
+            continue;
         }
-    }
 
-    let mut path = String::new();
-    match interpolate_all(&mut document.value, context, report, &mut path) {
-        Ok(()) => Ok(document),
-        Err(error) => Err(ComposeError::Interpolation {
-            file: file.to_owned(),
-            path,
-            error,
-        }),
+        let file = file.to_owned();
+        if !dialect.has(Rule::MergesLikeCompose) {
+            return Err(ComposeError::TagInStack(file, tag.line, tag.name));
+        }
+
+        // Docker Compose accepts such a tag, but keeps what it was meant to remove.
+        if tag.keys().is_none_or(|keys| keys.is_empty()) {
+            return Err(ComposeError::MisplacedTag(file, tag.line, tag.name));
+        }
+        document.tags.push(tag);
     }
+    Ok(())
 }
 
 /// Interpolates all strings in `value` recursively. On failure, `path` is the key path of the
@@ -143,9 +158,12 @@ fn interpolate_string(
     report: &mut LoadReport,
 ) -> Result<String, InterpolationError> {
     let mut unset = Vec::new();
-    let expanded = match context.reading {
-        Reading::Project => interpolate_like_compose(text, context.variables, &mut unset)?,
-        Reading::Stack => interpolate(text, context.variables, &mut unset)?,
+    let is_like_compose = context.reading.has(Rule::InterpolatesLikeCompose);
+    let expanded = if is_like_compose {
+        let mut lookup = |name: &str| context.variables.get(name).map(str::to_owned);
+        interpolate_like_compose(text, &mut lookup, &mut unset)?
+    } else {
+        interpolate(text, context.variables, &mut unset)?
     };
 
     report.expanded_bytes += expanded.len();
@@ -154,7 +172,7 @@ fn interpolate_string(
     }
 
     // Docker reads such a mode as decimal, so that 0400 lets the group write the file.
-    if context.reading == Reading::Stack && is_file_mode(path) && unset.is_empty() {
+    if !is_like_compose && is_file_mode(path) && unset.is_empty() {
         if !expanded.starts_with('0') {
             return Err(InterpolationError::AmbiguousMode);
         }

@@ -1,15 +1,41 @@
-//! A service's `environment` and `env_file`.
+//! A service's `environment`, `env_file` and `label_file`.
 //!
-//! As in `docker stack deploy`, a value in an `env_file` is the rest of its line. Quotes, `#` and
-//! `$` have no special meaning, so passwords arrive unchanged. `peer deploy` reads the file as
-//! Docker Compose does, like `.env`.
+//! `peer deploy` reads an `env_file` like `.env`. For `docker stack deploy`, a value is the rest of
+//! its line, so quotes, `#` and `$` have no special meaning.
 
-use crate::context::{Context, LoadReport, Reading};
-use crate::document::read_text;
-use crate::error::ComposeError;
+use crate::context::{Context, LoadReport};
+use crate::dialect::Rule;
+use crate::env_file::{self, Definition, Definitions, EnvFileError};
+use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
-use crate::interpolate::{EnvFileError, parse_env_file};
+use crate::text::read_text;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+/// Returns the `.env` in `dir`, if there is one. It may be a pipe from a password manager.
+pub fn dotenv_in(dir: &Path) -> Option<PathBuf> {
+    Some(dir.join(".env")).filter(|file| file.exists() && !file.is_dir())
+}
+
+/// Adds the content of the service's `env_file` to its `environment`, and that of its `label_file` to
+/// its `labels`. `path` is the service's key path.
+pub fn inline_files(
+    service: &mut Value,
+    path: &str,
+    context: &Context<'_>,
+) -> Result<(), ComposeError> {
+    let field = Field::new(path, service);
+    field.map()?;
+    let variables = resolve(&field, context)?;
+    let labels = field.optional("label_file", |_| labels(&field, context))?;
+
+    service["environment"] = json!(variables);
+    if let Some(labels) = labels {
+        service["labels"] = json!(labels);
+    }
+    Ok(())
+}
 
 /// Returns the container's variables. `environment` overrides `env_file`. A name without a value
 /// unsets the image's variable.
@@ -17,19 +43,27 @@ pub fn resolve(
     service: &Field<'_>,
     context: &Context<'_>,
 ) -> Result<BTreeMap<String, Option<String>>, ComposeError> {
-    let mut variables = BTreeMap::new();
+    let own = service.optional("environment", Field::pairs)?;
+    let own = own.unwrap_or_default();
+
+    let mut definitions = Definitions::new();
     for entry in service.one_or_many("env_file")? {
-        variables.extend(read_env_file(&entry, context)?);
-    }
-    if let Some(environment) = service.get("environment") {
-        variables.extend(environment.pairs()?);
+        read_env_file(&entry, &own, context, &mut definitions)?;
     }
 
+    let mut variables = own;
+    for (name, definition) in definitions {
+        if !variables.contains_key(&name) {
+            definition.check().map_err(|error| service.error(error))?;
+            variables.insert(name, Some(definition.value));
+        }
+    }
+
+    let keeps_empty = context.reading.has(Rule::ReadsEnvironmentLikeCompose);
     for (name, value) in &mut variables {
-        // `docker stack deploy` replaces an empty value too, not only a missing one.
         let inherited = match value.as_deref() {
             None => context.variables.get(name),
-            Some("") if context.reading == Reading::Stack => context.variables.of_process(name),
+            Some("") if !keeps_empty => context.variables.of_process(name),
             Some(_) => None,
         };
         if let Some(inherited) = inherited {
@@ -40,78 +74,124 @@ pub fn resolve(
     Ok(variables)
 }
 
-/// Returns the variables of the file that one entry of `env_file` names.
+/// Adds the variables of the file that one entry of `env_file` names. `own` is the service's
+/// `environment`.
 fn read_env_file(
     entry: &Field<'_>,
+    own: &BTreeMap<String, Option<String>>,
     context: &Context<'_>,
-) -> Result<BTreeMap<String, Option<String>>, ComposeError> {
-    // The entry is either `{path: FILE, required: BOOL}` or only the path.
-    let name = entry.get("path").as_ref().unwrap_or(entry).text()?;
+    definitions: &mut Definitions,
+) -> Result<(), ComposeError> {
+    // The entry is either `{path: FILE, required: BOOL, format: raw}` or only the path.
+    let path = context.path(&entry.get("path").as_ref().unwrap_or(entry).text()?);
     let is_required = entry.optional("required", Field::boolean)?.unwrap_or(true);
-
-    let path = context.path(&name);
     if !is_required && !path.exists() {
-        return Ok(BTreeMap::new());
+        return Ok(());
     }
+
+    let is_raw = match entry.non_empty("format")? {
+        None => !context.reading.has(Rule::ReadsEnvironmentLikeCompose),
+        Some(format) if format == "raw" => true,
+        Some(format) => return Err(entry.error(KeyError::EnvFileFormat(format))),
+    };
+    let outer = |name: &str| {
+        let in_service = || Some(Definition::complete(own.get(name)?.as_ref()?));
+        context.variables.peek(name).or_else(in_service)
+    };
 
     let text = read_text(&path).map_err(|error| entry.error(error))?;
-    let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
+    let parse = if is_raw { parse_raw } else { env_file::parse };
+    parse(&text, &path, &outer, definitions).map_err(|error| entry.error(error))
+}
 
-    let is_raw = entry.non_empty("format")?.as_deref() == Some("raw");
-    if context.reading == Reading::Project && !is_raw {
-        let entries = parse_env_file(text, &path, context.variables.all())
-            .map_err(|error| entry.error(error))?;
-        return Ok(entries
-            .into_iter()
-            .map(|(name, value)| (name, Some(value)))
-            .collect());
-    }
-
-    let mut variables = BTreeMap::new();
-    for (index, line) in text.split('\n').enumerate() {
+/// Like [`env_file::parse`], but a value is the rest of its line.
+fn parse_raw(
+    text: &str,
+    file: &Path,
+    outer: &dyn Fn(&str) -> Option<Definition>,
+    definitions: &mut Definitions,
+) -> Result<(), Box<EnvFileError>> {
+    for (line, number) in text.split('\n').zip(1..) {
         let line = line.strip_suffix('\r').unwrap_or(line).trim_start();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
 
-        let (name, value) = match line.split_once('=') {
-            Some((name, value)) => (name, Some(value)),
-            None => (line, None),
+        let (name, definition) = match line.split_once('=') {
+            Some((name, value)) => (name, Some(Definition::complete(value))),
+            None => (line, outer(line)),
         };
         if name.is_empty() || name.contains([' ', '\t']) {
-            return Err(entry.error(EnvFileError::invalid_name(&path, index + 1)));
+            return Err(EnvFileError::invalid_name(file, number));
         }
 
         // A name without a value is skipped unless the variable is set.
-        if let Some(value) = value.or_else(|| context.variables.get(name)) {
-            variables.insert(name.to_owned(), Some(value.to_owned()));
+        if let Some(definition) = definition {
+            definitions.insert(name.to_owned(), definition);
         }
     }
-    Ok(variables)
+    Ok(())
 }
 
-/// Returns the container's `Env`, in Docker's order.
+/// Returns the container's labels. `labels` overrides `label_file`, whose values can use only the
+/// earlier labels of those files as variables.
+fn labels(
+    service: &Field<'_>,
+    context: &Context<'_>,
+) -> Result<BTreeMap<String, String>, ComposeError> {
+    let mut definitions = Definitions::new();
+    for entry in service.one_or_many("label_file")? {
+        let path = context.path(&entry.text()?);
+        let text = read_text(&path).map_err(|error| entry.error(error))?;
+
+        let earlier = definitions.clone();
+        env_file::parse(
+            &text,
+            &path,
+            &|name| earlier.get(name).cloned(),
+            &mut definitions,
+        )
+        .map_err(|error| entry.error(error))?;
+    }
+
+    let mut labels = BTreeMap::new();
+    for (name, definition) in definitions {
+        definition.check().map_err(|error| service.error(error))?;
+        labels.insert(name, definition.value);
+    }
+
+    labels.extend(
+        service
+            .optional("labels", Field::labels)?
+            .unwrap_or_default(),
+    );
+    Ok(labels)
+}
+
+/// Returns the container's `Env`, in Docker's order. [`inline_files`] has completed `service`.
 pub fn lines(
     service: &Field<'_>,
     context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<Vec<String>, ComposeError> {
+    let variables = service.optional("environment", Field::pairs)?;
+
     let mut lines = Vec::new();
-    for (name, value) in resolve(service, context)? {
+    for (name, value) in variables.unwrap_or_default() {
         let Some(mut value) = value else {
             lines.push(name);
             continue;
         };
 
-        if is_quoted(&value) {
+        // Such a file was often written for Docker Compose, which removes the quotes.
+        if is_quoted(&value) && !context.reading.has(Rule::ReadsEnvironmentLikeCompose) {
             report.warn(
                 &service.path,
                 format!("the quotes around the value of {name} are part of that value"),
             );
         }
 
-        // Docker Compose has no templates, so such braces are meant for the application.
-        if context.reading == Reading::Project && !uses_task_fields(&value) {
+        if context.reading.has(Rule::KeepsBraces) && !uses_task_fields(&value) {
             value = value.replace("{{", r#"{{"{{"}}"#);
         }
         lines.push(format!("{name}={value}"));

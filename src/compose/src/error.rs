@@ -1,8 +1,10 @@
 //! The errors of [`crate::load()`], and the hints that go with them.
 
-use crate::interpolate::{EnvFileError, InterpolationError};
+use crate::env_file::EnvFileError;
+use crate::interpolate::InterpolationError;
 use crate::resources::FileKind;
 use crate::syntax::{PortError, SecurityOptionError, UnclosedQuote};
+use crate::text::EncodingError;
 use crate::yaml::YamlError;
 use peer_api_types::ModeKind;
 use peer_model::spec::devices::HardwareError;
@@ -131,6 +133,18 @@ pub enum ComposeError {
         /// The reason.
         error: ExtendsError,
     },
+    /// The entry of `include` at this place can't be resolved.
+    #[error("{0}: {1}")]
+    Include(String, IncludeError),
+    /// A stack's file has `include`.
+    #[error("{}: include: docker stack deploy has no such key: use peer deploy", .0.display())]
+    IncludeInStack(PathBuf),
+    /// The files refer to more files than this limit.
+    #[error("include and extends read more than {0} files")]
+    TooManyFiles(usize),
+    /// The definitions that other definitions copy are larger than this number of bytes.
+    #[error("the definitions that include and extends copy exceed the limit of {0} bytes")]
+    CopiesTooLarge(usize),
     /// The key at this path is unknown.
     #[error("{0}: unknown key")]
     UnknownKey(String),
@@ -158,8 +172,8 @@ pub enum ReadError {
     #[error("{}: {}", .0.display(), .1)]
     Io(PathBuf, std::io::Error),
     /// This file has an unknown encoding.
-    #[error("{}: not valid UTF-8 or UTF-16", .0.display())]
-    Encoding(PathBuf),
+    #[error("{}: {}", .0.display(), .1)]
+    Encoding(PathBuf, EncodingError),
     /// This file is larger than the given number of bytes.
     #[error("{}: exceeds the size limit of {} bytes", .0.display(), .1)]
     TooLarge(PathBuf, u64),
@@ -177,6 +191,29 @@ pub enum ExtendsError {
     /// The key does not name a service.
     #[error("expected the name of a service")]
     MissingService,
+    /// The file that the key names is unreadable.
+    #[error(transparent)]
+    Read(ReadError),
+}
+
+/// The reason why an entry of `include` can't be resolved.
+#[derive(Debug, thiserror::Error)]
+pub enum IncludeError {
+    /// The entry names no file.
+    #[error("path is missing")]
+    MissingPath,
+    /// The entry has this unknown key.
+    #[error("unknown key {0}: expected path, env_file or project_directory")]
+    UnknownKey(String),
+    /// The entry names a Git repository or an OCI artifact.
+    #[error("only local files can be included: add a copy to the project, and name its path")]
+    Remote,
+    /// The chain of includes is longer than this limit.
+    #[error("nested more than {0} deep; check for a cycle")]
+    TooDeep(usize),
+    /// A file that the entry names is unreadable.
+    #[error(transparent)]
+    Read(ReadError),
 }
 
 /// The reason why the value of a key is invalid.
@@ -230,6 +267,9 @@ pub enum KeyError {
     /// The environment file that the key names is invalid.
     #[error(transparent)]
     EnvFile(#[from] Box<EnvFileError>),
+    /// An `env_file` has this unknown `format`.
+    #[error("unknown format {0:?}: expected raw")]
+    EnvFileFormat(String),
     /// A service has no image.
     #[error("image is missing")]
     MissingImage,

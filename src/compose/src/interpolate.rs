@@ -1,62 +1,13 @@
-//! Variable interpolation (`${VAR}`) in Compose files, and the parser for `.env` files.
+//! Variable interpolation (`${VAR}`) in Compose files and environment files.
 
+use crate::variables::Environment;
 use peer_model::limits::MAX_SPEC_BYTES;
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
 
 /// Maximum total size of the expanded values of an environment file, or of a stack's Compose files.
 pub const MAX_EXPANDED_BYTES: usize = 64 * 1024 * 1024;
 
-/// Variable values by name.
-pub type Variables = BTreeMap<String, String>;
-
-/// The variables that Compose files can use. It records which of them came from a file.
-pub struct Environment {
-    process: Variables,
-    /// The variables of the files, overridden by those of the process.
-    all: Variables,
-    used_from_files: RefCell<BTreeSet<String>>,
-}
-
-impl Environment {
-    /// Combines the variables of the process with those of `.env` files. The process takes
-    /// precedence.
-    pub fn new(process: Variables, from_files: Variables) -> Self {
-        let mut all = from_files;
-        all.extend(process.clone());
-
-        Self {
-            process,
-            all,
-            used_from_files: RefCell::default(),
-        }
-    }
-
-    /// Returns the value of a variable, and records its use if it comes from a file.
-    pub fn get(&self, name: &str) -> Option<&str> {
-        let value = self.all.get(name)?;
-        if !self.process.contains_key(name) {
-            self.used_from_files.borrow_mut().insert(name.to_owned());
-        }
-        Some(value)
-    }
-
-    /// Returns all variables, without recording their use.
-    pub fn all(&self) -> &Variables {
-        &self.all
-    }
-
-    /// Returns the value of a variable of the process.
-    pub fn of_process(&self, name: &str) -> Option<&str> {
-        self.process.get(name).map(String::as_str)
-    }
-
-    /// Returns the names for which [`Self::get`] returned a value from a file.
-    pub fn used_from_files(&self) -> Vec<String> {
-        self.used_from_files.borrow().iter().cloned().collect()
-    }
-}
+/// Returns the value of a variable, or `None` if it is not set.
+pub type Lookup<'a> = dyn FnMut(&str) -> Option<String> + 'a;
 
 /// The reason why a value can't be expanded. The messages omit the value, which may be a password.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -99,44 +50,6 @@ pub enum InterpolationError {
     Required(String, String),
 }
 
-/// An invalid line in an environment file.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{}: line {line}: {reason}", .file.display())]
-pub struct EnvFileError {
-    file: PathBuf,
-    line: usize,
-    reason: LineError,
-}
-
-impl EnvFileError {
-    fn new(file: &Path, line: usize, reason: LineError) -> Box<Self> {
-        Box::new(Self {
-            file: file.to_owned(),
-            line,
-            reason,
-        })
-    }
-
-    pub(crate) fn invalid_name(file: &Path, line: usize) -> Box<Self> {
-        Self::new(file, line, LineError::InvalidName)
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-enum LineError {
-    #[error("expected NAME=VALUE, with a name that has no spaces")]
-    InvalidName,
-    #[error(
-        "the variable {0} is not set in the environment or on an earlier line: set it, write \
-         ${{{0}:-}} if it is optional, or put the value in single quotes"
-    )]
-    Unset(String),
-    #[error("a quote is not closed")]
-    UnclosedQuote,
-    #[error(transparent)]
-    Interpolation(#[from] InterpolationError),
-}
-
 /// Expands the variables in `text`, and appends the names of unset variables to `unset`.
 ///
 /// The result is that of Docker Compose. Fails if `docker stack deploy` accepts the text with
@@ -146,7 +59,8 @@ pub fn interpolate(
     variables: &Environment,
     unset: &mut Vec<String>,
 ) -> Result<String, InterpolationError> {
-    let expanded = expand(text, variables, unset, 0)?;
+    let mut lookup = |name: &str| variables.get(name).map(str::to_owned);
+    let expanded = expand(text, &mut lookup, unset, 0)?;
 
     match expand_like_docker_stack(text, variables) {
         Some(other) if other != expanded => Err(InterpolationError::Ambiguous),
@@ -157,7 +71,7 @@ pub fn interpolate(
 /// Like [`interpolate`], but does not compare with `docker stack deploy`, and keeps a stray `$`.
 pub fn interpolate_like_compose(
     text: &str,
-    variables: &Environment,
+    variables: &mut Lookup<'_>,
     unset: &mut Vec<String>,
 ) -> Result<String, InterpolationError> {
     expand(&escape_stray_dollars(text), variables, unset, 0)
@@ -271,7 +185,7 @@ const MAX_DEPTH: usize = 16;
 /// Expands the variables in `text` as Docker Compose does.
 fn expand(
     text: &str,
-    variables: &Environment,
+    variables: &mut Lookup<'_>,
     unset: &mut Vec<String>,
     depth: usize,
 ) -> Result<String, InterpolationError> {
@@ -309,7 +223,8 @@ fn expand(
     Ok(out)
 }
 
-/// Returns the offset of the `}` that matches a `{` just before `text`.
+/// Returns the offset of the `}` that matches a `{` just before `text`. A default can have a `{`
+/// without a match, and then ends at the last `}`.
 fn find_closing_brace(text: &str) -> Option<usize> {
     let mut open = 1;
     for (offset, c) in text.char_indices() {
@@ -322,13 +237,13 @@ fn find_closing_brace(text: &str) -> Option<usize> {
             return Some(offset);
         }
     }
-    None
+    text.rfind('}')
 }
 
 /// Expands the text between `${` and `}` as Docker Compose does.
 fn expand_braced(
     expression: &str,
-    variables: &Environment,
+    variables: &mut Lookup<'_>,
     unset: &mut Vec<String>,
     depth: usize,
 ) -> Result<String, InterpolationError> {
@@ -341,16 +256,14 @@ fn expand_braced(
     }
 
     let empty_counts_as_unset = rest.starts_with(':');
-    let value = variables
-        .get(name)
-        .filter(|value| !(empty_counts_as_unset && value.is_empty()));
+    let value = variables(name).filter(|value| !(empty_counts_as_unset && value.is_empty()));
 
     let mut chars = rest.strip_prefix(':').unwrap_or(rest).chars();
     let operator = chars.next();
     let operand = chars.as_str();
 
     match (operator, value) {
-        (Some('-' | '?'), Some(value)) => Ok(value.to_owned()),
+        (Some('-' | '?'), Some(value)) => Ok(value),
         (Some('-'), None) | (Some('+'), Some(_)) => expand(operand, variables, unset, depth + 1),
         (Some('+'), None) => Ok(String::new()),
         (Some('?'), None) => {
@@ -369,9 +282,9 @@ fn expand_braced(
 }
 
 /// Returns the value of a variable. An unset variable is empty, and is appended to `unset`.
-fn lookup(name: &str, variables: &Environment, unset: &mut Vec<String>) -> String {
-    match variables.get(name) {
-        Some(value) => value.to_owned(),
+fn lookup(name: &str, variables: &mut Lookup<'_>, unset: &mut Vec<String>) -> String {
+    match variables(name) {
+        Some(value) => value,
         None => {
             unset.push(name.to_owned());
             String::new()
@@ -392,134 +305,10 @@ fn is_name(name: &str) -> bool {
     !name.is_empty() && !name.starts_with(|c: char| c.is_ascii_digit())
 }
 
-/// Parses a `.env` file. `file` is used in error messages.
-///
-/// Each line is `NAME=VALUE`, with an optional `export` and shell-style quotes. A line with only
-/// `NAME` takes its value from `environment`.
-///
-/// Unquoted and double-quoted values are interpolated with `environment` and the earlier lines. A
-/// value with an unset `$NAME` or a stray `$` is kept unchanged, because passwords can contain
-/// dollar signs. An unset `${NAME}` is an error.
-pub fn parse_env_file(
-    text: &str,
-    file: &Path,
-    environment: &Variables,
-) -> Result<Vec<(String, String)>, Box<EnvFileError>> {
-    let mut entries: Vec<(String, String)> = Vec::new();
-    let mut variables = Environment::new(environment.clone(), Variables::new());
-    let mut expanded_bytes = 0;
-
-    let mut lines = text.trim_start_matches('\u{feff}').lines().enumerate();
-    while let Some((index, line)) = lines.next() {
-        let line = line.trim();
-        if line.is_empty() || line.starts_with('#') {
-            continue;
-        }
-
-        let line = line.strip_prefix("export ").unwrap_or(line).trim_start();
-        let Some((name, raw)) = line.split_once('=') else {
-            if let Some(value) = environment.get(line) {
-                entries.push((line.to_owned(), value.clone()));
-            }
-            continue;
-        };
-
-        let name = name.trim();
-        if name.is_empty() || name.contains(char::is_whitespace) {
-            return Err(EnvFileError::invalid_name(file, index + 1));
-        }
-
-        // A quoted value, such as a private key, may span several lines.
-        let mut raw = raw.trim().to_owned();
-        let mut parsed = parse_env_value(&raw, &variables);
-        while matches!(parsed, Err(LineError::UnclosedQuote))
-            && let Some((_, next)) = lines.next()
-        {
-            raw.push('\n');
-            raw.push_str(next);
-
-            // Parsing the whole value after each line would take quadratic time.
-            let ends_value = if raw.starts_with('"') {
-                unescape_until_quote(next).is_ok()
-            } else {
-                next.contains('\'')
-            };
-            if ends_value {
-                parsed = parse_env_value(&raw, &variables);
-            }
-        }
-
-        let value = parsed.map_err(|reason| EnvFileError::new(file, index + 1, reason))?;
-
-        expanded_bytes += value.len();
-        if expanded_bytes > MAX_EXPANDED_BYTES {
-            let reason = InterpolationError::TotalTooLarge.into();
-            return Err(EnvFileError::new(file, index + 1, reason));
-        }
-
-        variables.all.insert(name.to_owned(), value.clone());
-        entries.push((name.to_owned(), value));
-    }
-
-    Ok(entries)
-}
-
-/// Parses the text after the `=` of a line in a `.env` file.
-fn parse_env_value(raw: &str, variables: &Environment) -> Result<String, LineError> {
-    if let Some(rest) = raw.strip_prefix('\'') {
-        let end = rest.find('\'').ok_or(LineError::UnclosedQuote)?;
-        return Ok(rest[..end].to_owned());
-    }
-
-    if let Some(rest) = raw.strip_prefix('"') {
-        return expand_if_all_set(&unescape_until_quote(rest)?, variables);
-    }
-
-    // A `#` starts a trailing comment only after a space.
-    let end = raw.find(" #").unwrap_or(raw.len());
-    expand_if_all_set(raw[..end].trim_end(), variables)
-}
-
-/// Returns the text up to the closing double quote, with its backslash escapes resolved.
-fn unescape_until_quote(quoted: &str) -> Result<String, LineError> {
-    let mut text = String::new();
-    let mut chars = quoted.chars();
-    loop {
-        match chars.next().ok_or(LineError::UnclosedQuote)? {
-            '"' => return Ok(text),
-            '\\' => match chars.next().ok_or(LineError::UnclosedQuote)? {
-                'n' => text.push('\n'),
-                'r' => text.push('\r'),
-                't' => text.push('\t'),
-                escaped @ ('"' | '\\' | '$') => text.push(escaped),
-                other => text.extend(['\\', other]),
-            },
-            other => text.push(other),
-        }
-    }
-}
-
-/// Expands the variables in `text`. Returns `text` unchanged if it has an unset `$NAME` or a stray
-/// `$`.
-fn expand_if_all_set(text: &str, variables: &Environment) -> Result<String, LineError> {
-    let mut unset = Vec::new();
-    let expanded = expand(text, variables, &mut unset, 0);
-
-    let braced = BTreeSet::from_iter(text.split("${").skip(1).map(|rest| split_name(rest).0));
-    if let Some(name) = unset.iter().find(|name| braced.contains(name.as_str())) {
-        return Err(LineError::Unset(name.clone()));
-    }
-
-    match expanded {
-        Ok(expanded) if unset.is_empty() => Ok(expanded),
-        Ok(_) | Err(InterpolationError::StrayDollar) => Ok(text.to_owned()),
-        Err(error) => Err(error.into()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Variables;
 
     fn variables() -> Variables {
         [("A", "1"), ("E", ""), ("NAME", "web")]
@@ -530,7 +319,7 @@ mod tests {
     fn interpolated(text: &str) -> Result<String, InterpolationError> {
         expand(
             text,
-            &Environment::new(variables(), Variables::new()),
+            &mut |name| variables().remove(name),
             &mut Vec::new(),
             0,
         )
@@ -538,7 +327,7 @@ mod tests {
 
     #[test]
     fn value_that_docker_stack_expands_differently_is_refused() {
-        let environment = Environment::new(variables(), Variables::new());
+        let environment = Environment::new(variables());
         let result = |text| interpolate(text, &environment, &mut Vec::new());
 
         assert_eq!(result("${A}-${U:-d}$$").unwrap(), "1-d$");
@@ -572,12 +361,7 @@ mod tests {
         }
         let mut unset = Vec::new();
         assert_eq!(
-            interpolate(
-                "$U${V}",
-                &Environment::new(variables(), Variables::new()),
-                &mut unset
-            )
-            .unwrap(),
+            interpolate("$U${V}", &Environment::new(variables()), &mut unset).unwrap(),
             ""
         );
         assert_eq!(unset, ["U", "V"]);
@@ -604,40 +388,6 @@ mod tests {
                 .unwrap_err()
                 .to_string()
                 .contains("nested")
-        );
-    }
-
-    #[test]
-    fn env_file_supports_quotes_comments_and_export() {
-        let text = "# a comment\n\nexport B=2\nC = \"x ${B}\\n\" \nD='$B'\nE=a b # why\nA\nUNKNOWN\nF=\nG=abc$def\n";
-        let entries = parse_env_file(text, Path::new(".env"), &variables()).unwrap();
-        let entries: Vec<_> = entries
-            .iter()
-            .map(|(k, v)| (k.as_str(), v.as_str()))
-            .collect();
-        assert_eq!(
-            entries,
-            [
-                ("B", "2"),
-                ("C", "x 2\n"),
-                ("D", "$B"),
-                ("E", "a b"),
-                ("A", "1"),
-                ("F", ""),
-                ("G", "abc$def")
-            ]
-        );
-        assert_eq!(
-            parse_env_file("x\n=1", Path::new(".env"), &Variables::new())
-                .unwrap_err()
-                .to_string(),
-            ".env: line 2: expected NAME=VALUE, with a name that has no spaces"
-        );
-        assert!(
-            parse_env_file("A=\"x", Path::new(".env"), &Variables::new())
-                .unwrap_err()
-                .to_string()
-                .starts_with(".env: line 1")
         );
     }
 }

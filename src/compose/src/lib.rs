@@ -3,18 +3,23 @@
 //! [`load()`] reads, interpolates and merges the files, and returns a [`Stack`]. It reads only
 //! local files and never contacts a cluster.
 //!
-//! A file that `docker stack deploy` accepts is refused if that would ignore a restriction or an
-//! unset variable. Otherwise it gives the same specs, down to the order of lists and the presence
-//! of empty objects. Changing tools therefore replaces no task.
+//! [`load_project`] reads them as Docker Compose does, and `oracle` compares with that
+//! program. For [`load()`], a file that `docker stack deploy` accepts is refused if that would ignore
+//! a restriction or an unset variable. Otherwise it gives the same specs, down to the order of lists
+//! and the presence of empty objects. Changing tools therefore replaces no task.
 //! The exception is a few keys that Docker ignores and peer applies, which a warning names. The
 //! reference is version 28 of the docker CLI, and `tests/integration/compose` compares with it.
 //!
-//! - `load` runs the steps below, and `context` holds the state that they share.
-//! - `document`, `yaml`, `interpolate`, `extends` and `merge` turn the files into one untyped tree.
+//! - `load` runs the steps below, and `context` holds the state that they share. `dialect` lists
+//!   the differences between the two functions.
+//! - `text`, `yaml` and `document` read the files. `variables`, `env_file` and `interpolate` expand
+//!   their variables.
+//! - `include`, `extends`, `overrides` and `merge` turn them into one untyped tree. `shape` and
+//!   `paths` name the keys that need special treatment in that step.
 //! - `field` reads typed values from that tree, and keeps their paths for error messages.
-//! - `service`, `deploy`, `devices`, `environment`, `ports`, `volumes` and `resources` convert the
-//!   tree to API types.
-//! - `pre_start` converts hooks, and `project` and `build` read `name` and `build` for [`load_project`].
+//! - `convert` converts the tree to API types, with `service`, `deploy`, `devices`, `environment`,
+//!   `ports`, `volumes`, `resources` and `pre_start`.
+//! - `project` and `build` read the parts that only a project has, and `resolved` prints it.
 //! - `dependencies` checks `depends_on`, and orders the services by it.
 //! - `error` defines the error types.
 //! - [`syntax`] parses the values that command-line flags also use.
@@ -25,37 +30,53 @@
 )]
 
 mod build;
+mod command;
 mod context;
 mod convert;
 mod dependencies;
 mod deploy;
 mod devices;
+mod dialect;
 mod document;
+mod env_file;
 mod environment;
 mod error;
 mod extends;
 mod field;
+mod include;
 mod interpolate;
 mod load;
 mod merge;
 mod overrides;
+mod paths;
 mod ports;
 mod pre_start;
 mod project;
+mod resolved;
 mod resources;
 mod service;
+mod shape;
 pub mod syntax;
 #[cfg(test)]
 mod tests;
+mod text;
+mod variables;
 mod volumes;
 mod yaml;
 
 pub use build::Build;
 pub use context::clean;
 pub use dependencies::{Condition, Dependency};
-pub use error::{ComposeError, ExtendsError, KeyError, LoadError, Obstacle, ReadError};
-pub use interpolate::{EnvFileError, InterpolationError, Variables};
+pub use env_file::EnvFileError;
+pub use error::{
+    ComposeError, ExtendsError, IncludeError, KeyError, LoadError, Obstacle, ReadError,
+};
+pub use interpolate::InterpolationError;
 pub use load::{LoadOptions, Stack, load, load_project};
+pub use project::{DefaultFiles, FILE_NAMES, find_files};
+pub use resolved::mask_values;
+pub use text::{EncodingError, decode_text};
+pub use variables::Variables;
 
 pub use resources::{Content, FileKind, FileObject, Network, is_predefined_network};
 pub use service::Service;

@@ -1,17 +1,17 @@
 //! The steps of loading a stack, from the files to the checked and ordered services.
 
 use crate::build::{self, Build};
-use crate::context::{Context, LoadReport, Reading, UnsetVariable, clean};
+use crate::context::{Context, LoadReport, UnsetVariable, clean};
 use crate::convert::{convert, section, unknown_key_error, warnings};
-use crate::document::{read_document, read_text};
+use crate::dialect::{Reading, Rule};
+use crate::document::ComposeFile;
 use crate::error::{ComposeError, LoadError};
 use crate::field::Field;
-use crate::interpolate::{self, Environment, Variables};
-use crate::project;
 use crate::resources::{FileObject, Network};
 use crate::service::Service;
-use crate::{extends, merge, overrides};
-use serde_json::{Map, Value};
+use crate::variables::{Environment, Variables};
+use crate::{command, environment, extends, include, merge, project, resolved};
+use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
@@ -34,6 +34,13 @@ pub struct Stack {
     pub configs: Vec<FileObject>,
     /// Services, each after the services that it depends on.
     pub services: Vec<Service>,
+    /// The Compose files that were read, starting with those of the command.
+    pub files: Vec<PathBuf>,
+    /// The files whose variables the Compose files can use, such as `.env`.
+    pub variable_files: Vec<PathBuf>,
+    /// The project in the form that `docker compose config` prints, with all its values. It is null
+    /// unless [`load_project`] has loaded it.
+    pub resolved: Value,
     /// Lines for the plan, about decisions that the files do not show.
     pub notes: Vec<String>,
     /// Warnings to show to the user.
@@ -91,48 +98,47 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
     let mut report = LoadReport::default();
 
     let first = options.files.first().ok_or(ComposeError::NoFile)?;
-    let dir = clean(&current_dir(&options.environment).join(first).join(".."));
-    let from_files = read_env_files(options, &dir)?;
-    let variables = Environment::new(options.environment.clone(), from_files);
+    let current_dir = current_dir(&options.environment);
+    let dir = clean(&current_dir.join(first).join(".."));
+    let mut variables = read_variables(reading, options, &current_dir, &dir, &mut report)?;
+
+    let mut files = Vec::new();
+    for path in options.files {
+        let unreadable = ComposeError::ReadComposeFile;
+        files.push(ComposeFile::read(path, unreadable, reading, &mut report)?);
+    }
+
+    // The name comes before all other values, because they can use it.
+    let mut name = options.stack.to_owned();
+    let mut profiles = options.profiles.to_vec();
+    if reading.has(Rule::ReadsProjectSettings) {
+        project::check_file_variable(options.files, &variables)?;
+        if name.is_empty() {
+            name = project::stack_name(&files, &dir, &variables)?;
+        }
+        if profiles.is_empty() {
+            profiles = project::profiles(&variables);
+        }
+        variables.set(project::NAME_VARIABLE, &name);
+    }
+
     let context = Context {
         reading,
-        stack: options.stack,
+        stack: &name,
         dir: &dir,
         variables: &variables,
     };
-
-    let mut merged = Value::Object(Map::new());
-    for file in options.files {
-        if reading == Reading::Project {
-            overrides::merge_file(&mut merged, file, &context, &mut report)?;
-        } else {
-            let document = read_document(file, &context, &mut report)?;
-            let value = extends::resolve(&document, file, &context, &mut report)?;
-            merge::merge_file(&mut merged, value, &context, &mut report);
-        }
-    }
-
-    let profiles = enabled_profiles(options, &context);
-    check_variables(&merged, &profiles, &report)?;
-
-    let name = if reading == Reading::Project && options.stack.is_empty() {
-        project::stack_name(&merged, &context)?
+    let mut merged = if reading.has(Rule::MergesLikeCompose) {
+        include::merge_files(files, 0, &context, &mut report)?
     } else {
-        options.stack.to_owned()
-    };
-    let context = Context {
-        stack: &name,
-        ..context
+        merge_stack_files(files, &context, &mut report)?
     };
 
-    let services_with_build = build::services_with_build(&merged);
-    let mut builds = BTreeMap::new();
-    if reading == Reading::Project {
-        check_compose_file_variable(options, &context)?;
-        builds = build::extract_builds(&mut merged, &profiles, &context, &mut report)?;
-    }
+    check_variables(&merged, &profiles, &report)?;
+    complete_services(&mut merged, &profiles, &context, &mut report)?;
 
-    let converted = convert(&merged, &profiles, &context, &mut report);
+    let converted = convert_with_builds(merged, &profiles, &context, &mut report);
+    variables.check_used().map_err(ComposeError::from)?;
 
     // Report unknown keys first, because a misspelled key often causes the other errors.
     if !report.unknown.is_empty() {
@@ -142,20 +148,130 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
     if !report.refused.is_empty() {
         return Err(LoadError(report.refused));
     }
-
     let mut stack = converted?;
-    stack.builds = builds;
-    stack.services_with_build = services_with_build;
 
-    // A project cannot move to docker stack deploy, so the differences do not matter.
-    if reading == Reading::Project {
+    if !reading.has(Rule::WarnsAboutDockerStack) {
         report.applied.clear();
     }
     if options.env_files.is_empty() {
-        warn_about_dotenv_variables(reading, &variables, &mut report);
+        report_dotenv_variables(reading, &variables, &mut report);
     }
+    stack.files = std::mem::take(&mut report.files);
+    stack.variable_files = std::mem::take(&mut report.variable_files);
     stack.notes = std::mem::take(&mut report.notes);
     stack.warnings = warnings(report);
+    Ok(stack)
+}
+
+/// Returns the variables of the process and of the command's files, or else of the `.env` in `dir`.
+fn read_variables(
+    reading: Reading,
+    options: &LoadOptions<'_>,
+    current_dir: &Path,
+    dir: &Path,
+    report: &mut LoadReport,
+) -> Result<Environment, ComposeError> {
+    let mut variables = Environment::new(options.environment.clone());
+
+    let mut files = Some(options.env_files.to_vec()).filter(|files| !files.is_empty());
+    if reading.has(Rule::ReadsProjectSettings) {
+        files = files.or_else(|| project::selected_env_files(&variables));
+
+        // Some shells and most pipelines do not export this variable.
+        if variables.of_process("PWD").is_none() {
+            variables.set("PWD", &current_dir.display().to_string());
+        }
+    }
+
+    report.variable_files = files.unwrap_or_else(|| Vec::from_iter(environment::dotenv_in(dir)));
+    variables.read_files(&report.variable_files)?;
+    Ok(variables)
+}
+
+/// Merges the files as `docker stack deploy` does.
+fn merge_stack_files(
+    files: Vec<ComposeFile>,
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) -> Result<Value, ComposeError> {
+    let mut merged = json!({});
+    for file in files {
+        let path = file.path.clone();
+
+        for mut document in file.interpolate(context, report)? {
+            if document.value.get("include").is_some() {
+                return Err(ComposeError::IncludeInStack(path));
+            }
+
+            extends::resolve(&mut document, &path, context, report)?;
+            merge::merge_file(&mut merged, document.value, context, report);
+        }
+    }
+    Ok(merged)
+}
+
+/// Completes each enabled service. Fails with one error for each invalid one.
+fn complete_services(
+    merged: &mut Value,
+    profiles: &[String],
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) -> Result<(), LoadError> {
+    let services = merged.get_mut("services").and_then(Value::as_object_mut);
+
+    let mut errors = Vec::new();
+    for (name, service) in services.into_iter().flatten() {
+        let path = format!("services.{name}");
+        if is_enabled(&Field::new(&path, service), profiles)? {
+            errors.extend(complete_service(service, &path, context, report).err());
+        }
+    }
+
+    if errors.is_empty() {
+        return Ok(());
+    }
+    Err(LoadError(errors))
+}
+
+/// Writes out what the keys of a service imply, so that it is printed and converted in the same way.
+fn complete_service(
+    service: &mut Value,
+    path: &str,
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) -> Result<(), ComposeError> {
+    environment::inline_files(service, path, context)?;
+
+    if context.reading.has(Rule::SplitsCommandsLikeCompose) {
+        command::split_strings(service, path, report)?;
+    }
+    if context.reading.has(Rule::RequiresDependencies) {
+        project::add_implied_dependencies(service);
+    }
+    Ok(())
+}
+
+/// Converts the merged files to a stack. Its warnings are still in `report`.
+fn convert_with_builds(
+    mut merged: Value,
+    profiles: &[String],
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) -> Result<Stack, LoadError> {
+    let services_with_build = build::services_with_build(&merged);
+    if !context.reading.has(Rule::BuildsImages) {
+        let mut stack = convert(&merged, profiles, context, report)?;
+        stack.services_with_build = services_with_build;
+        return Ok(stack);
+    }
+
+    let with_builds = merged.clone();
+    let builds = build::extract_builds(&mut merged, profiles, context, report)?;
+
+    let mut stack = convert(&merged, profiles, context, report)?;
+    stack.builds = builds;
+    stack.services_with_build = services_with_build;
+    stack.resolved = resolved::project(with_builds, profiles, context);
     Ok(stack)
 }
 
@@ -203,69 +319,30 @@ fn is_deployed(path: &str, services: &BTreeSet<String>) -> bool {
     })
 }
 
-/// Returns the profiles of the command line, or else those that a project's variables name.
-fn enabled_profiles(options: &LoadOptions<'_>, context: &Context<'_>) -> Vec<String> {
-    if context.reading == Reading::Stack || !options.profiles.is_empty() {
-        return options.profiles.to_vec();
-    }
-
-    let names = context
-        .variables
-        .get("COMPOSE_PROFILES")
-        .unwrap_or_default();
-    names
-        .split_terminator(',')
-        .map(|name| name.trim().to_owned())
-        .collect()
-}
-
-/// Fails if a project has only the default file, while Docker Compose would read other files. They
-/// may hold the settings for production.
-fn check_compose_file_variable(
-    options: &LoadOptions<'_>,
-    context: &Context<'_>,
-) -> Result<(), ComposeError> {
-    let [file] = options.files else {
-        return Ok(());
-    };
-    let stem = file.file_stem().unwrap_or_default();
-    if stem != "compose" && stem != "docker-compose" {
-        return Ok(());
-    }
-
-    let names = context.variables.all().get("COMPOSE_FILE");
-    for name in names.map_or("", String::as_str).split_terminator(':') {
-        if Path::new(name).file_name() != file.file_name() {
-            return Err(ComposeError::UnreadFile(name.to_owned()));
-        }
-    }
-    Ok(())
-}
-
-/// Warns if the stack uses variables from `.env`, a file that the user did not name.
-fn warn_about_dotenv_variables(reading: Reading, variables: &Environment, report: &mut LoadReport) {
-    let names = variables.used_from_files();
+/// Names the variables that the stack uses from `.env`, a file that the user did not name.
+fn report_dotenv_variables(reading: Reading, variables: &Environment, report: &mut LoadReport) {
+    let names = variables.used_from_files().join(", ");
     if names.is_empty() {
         return;
     }
 
-    if reading == Reading::Project {
+    if reading.has(Rule::WarnsAboutDockerStack) {
         let message = format!(
-            "using {}; if these values are for development, name another file with --env-file",
-            names.join(", ")
+            "using variables that docker stack deploy does not read, so changing tools can \
+             replace tasks: {names}"
         );
         report.warn(".env", message);
-        return;
+    } else {
+        let files = report
+            .variable_files
+            .iter()
+            .filter_map(|file| file.file_name());
+        let file = files
+            .map(|name| name.display().to_string())
+            .next()
+            .unwrap_or_default();
+        report.notes.push(format!("variables from {file}: {names}"));
     }
-
-    report.warn(
-        ".env",
-        format!(
-            "using variables that docker stack deploy does not read, so changing tools can \
-             replace tasks: {}",
-            names.join(", ")
-        ),
-    );
 }
 
 /// Returns the working directory. Like Docker, it prefers `$PWD`, so that the source of a bind
@@ -279,29 +356,6 @@ fn current_dir(environment: &Variables) -> PathBuf {
     let is_same_dir =
         logical.is_absolute() && logical.canonicalize().is_ok_and(|dir| dir == physical);
     if is_same_dir { logical } else { physical }
-}
-
-/// Returns the variables of the files in `options.env_files`, or else those of `.env` in `dir`.
-fn read_env_files(options: &LoadOptions<'_>, dir: &Path) -> Result<Variables, ComposeError> {
-    let mut variables = Variables::new();
-    for file in options.env_files {
-        variables.extend(read_env_file(file, &options.environment)?);
-    }
-
-    let default_file = dir.join(".env");
-    if options.env_files.is_empty() && default_file.is_file() {
-        variables.extend(read_env_file(&default_file, &options.environment)?);
-    }
-
-    Ok(variables)
-}
-
-fn read_env_file(
-    file: &Path,
-    environment: &Variables,
-) -> Result<Vec<(String, String)>, ComposeError> {
-    let text = read_text(file).map_err(ComposeError::ReadEnvFile)?;
-    Ok(interpolate::parse_env_file(&text, file, environment)?)
 }
 
 /// Returns true if `service` belongs to no profile, or to one of the `enabled` profiles.

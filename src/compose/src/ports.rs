@@ -246,7 +246,7 @@ impl PublishFlag {
 }
 
 /// Returns the ports of one entry, and the address that it names.
-fn parse(entry: &Field<'_>) -> Result<(Vec<Port>, Option<IpAddr>), ComposeError> {
+pub fn parse(entry: &Field<'_>) -> Result<(Vec<Port>, Option<IpAddr>), ComposeError> {
     let flag = if entry.value.is_object() {
         PublishFlag::from_long_syntax(entry)?
     } else {

@@ -1,20 +1,112 @@
-//! The name of a project.
+//! The settings of a project that are not in its services: its files, its name and its profiles.
 
-use crate::context::Context;
+use crate::document::ComposeFile;
 use crate::error::ComposeError;
 use crate::field::Field;
-use serde_json::Value;
+use crate::interpolate::interpolate_like_compose;
+use crate::variables::Environment;
+use peer_model::units::parse_bool;
+use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
 
-/// Returns the stack name from `COMPOSE_PROJECT_NAME`, the files' `name`, or else their folder. As
-/// in Docker Compose, it has only lowercase letters, digits, hyphens and underscores.
-pub fn stack_name(merged: &Value, context: &Context<'_>) -> Result<String, ComposeError> {
-    let variable = context.variables.get("COMPOSE_PROJECT_NAME");
-    let folder = context.dir.file_name().unwrap_or_default();
+/// The names of a Compose file, in Docker Compose's order of preference.
+pub const FILE_NAMES: [&str; 4] = [
+    "compose.yaml",
+    "compose.yml",
+    "docker-compose.yml",
+    "docker-compose.yaml",
+];
 
-    let text = match (variable, &merged["name"]) {
-        (Some(name), _) if !name.is_empty() => name.to_owned(),
-        (_, Value::Null) => folder.display().to_string(),
-        (_, name) => Field::new("name", name).text()?,
+/// The names of the file that Docker Compose adds to one of [`FILE_NAMES`].
+const OVERRIDE_FILE_NAMES: [&str; 4] = [
+    "compose.override.yml",
+    "compose.override.yaml",
+    "docker-compose.override.yml",
+    "docker-compose.override.yaml",
+];
+
+/// The variable that sets the name of a project, and through which its files can use that name.
+pub const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
+
+/// The files of a project for which the command names none.
+pub struct DefaultFiles {
+    /// The file to read.
+    pub file: PathBuf,
+    /// The file that Docker Compose would add. It is usually for development.
+    pub unread_override: Option<PathBuf>,
+}
+
+/// Finds the Compose file in `dir`, or in the closest folder above it.
+pub fn find_files(dir: &Path) -> Option<DefaultFiles> {
+    let find = |dir: &Path, names: [&str; 4]| {
+        let mut files = names.into_iter().map(|name| dir.join(name));
+        files.find(|file| file.is_file())
+    };
+
+    dir.ancestors().find_map(|dir| {
+        Some(DefaultFiles {
+            file: find(dir, FILE_NAMES)?,
+            unread_override: find(dir, OVERRIDE_FILE_NAMES),
+        })
+    })
+}
+
+/// Returns the files that the process's variables select in place of `.env`, if they do.
+pub fn selected_env_files(variables: &Environment) -> Option<Vec<PathBuf>> {
+    let names = variables
+        .of_process("COMPOSE_ENV_FILES")
+        .unwrap_or_default();
+    let files = Vec::from_iter(names.split_terminator(',').map(PathBuf::from));
+
+    let is_disabled = variables
+        .of_process("COMPOSE_DISABLE_ENV_FILE")
+        .is_some_and(|text| parse_bool(text) == Ok(true));
+    (is_disabled || !files.is_empty()).then_some(files)
+}
+
+/// Returns the profiles that the variable `COMPOSE_PROFILES` enables.
+pub fn profiles(variables: &Environment) -> Vec<String> {
+    let names = variables.get("COMPOSE_PROFILES").unwrap_or_default();
+    let names = names.split_terminator(',');
+    names.map(|name| name.trim().to_owned()).collect()
+}
+
+/// Fails if a project has only the default file, while Docker Compose would read other files. They
+/// may hold the settings for production.
+pub fn check_file_variable(files: &[PathBuf], variables: &Environment) -> Result<(), ComposeError> {
+    let [file] = files else {
+        return Ok(());
+    };
+    let stem = file.file_stem().unwrap_or_default();
+    if stem != "compose" && stem != "docker-compose" {
+        return Ok(());
+    }
+
+    let separator = variables
+        .get("COMPOSE_PATH_SEPARATOR")
+        .filter(|text| !text.is_empty());
+    let names = variables.get("COMPOSE_FILE").unwrap_or_default();
+    for name in names.split_terminator(separator.unwrap_or(":")) {
+        if Path::new(name).file_name() != file.file_name() {
+            return Err(ComposeError::UnreadFile(name.to_owned()));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the stack name from `COMPOSE_PROJECT_NAME`, the last `name` in `files`, or else the
+/// project's folder `dir`. It has only lowercase letters, digits, hyphens and underscores.
+pub fn stack_name(
+    files: &[ComposeFile],
+    dir: &Path,
+    variables: &Environment,
+) -> Result<String, ComposeError> {
+    let text = match variables.get(NAME_VARIABLE) {
+        Some(name) if !name.is_empty() => name.to_owned(),
+        _ => match name_in_files(files, variables)? {
+            Some(name) => name,
+            None => dir.file_name().unwrap_or_default().display().to_string(),
+        },
     };
 
     let mut name = text.to_ascii_lowercase();
@@ -25,6 +117,80 @@ pub fn stack_name(merged: &Value, context: &Context<'_>) -> Result<String, Compo
         return Err(ComposeError::NoStackName(text));
     }
     Ok(name.to_owned())
+}
+
+/// Returns the last `name` in `files`, with its variables expanded.
+fn name_in_files(
+    files: &[ComposeFile],
+    variables: &Environment,
+) -> Result<Option<String>, ComposeError> {
+    for file in files.iter().rev() {
+        for document in file.documents.iter().rev() {
+            let written = Field::new("name", &document.value["name"]);
+            if written.value.is_null() || written.value == "" {
+                continue;
+            }
+
+            let path = written.path.clone();
+            let mut lookup = |name: &str| variables.get(name).map(str::to_owned);
+            let mut unset = Vec::new();
+            let expanded = interpolate_like_compose(&written.text()?, &mut lookup, &mut unset);
+
+            if let Some(name) = unset.pop() {
+                return Err(ComposeError::UnsetVariable { path, name });
+            }
+            let file = file.path.clone();
+            return match expanded {
+                Ok(name) => Ok(Some(name)),
+                Err(error) => Err(ComposeError::Interpolation { file, path, error }),
+            };
+        }
+    }
+    Ok(None)
+}
+
+/// Adds the services that a normalized service names in `links`, in `volumes_from` or as the owner of
+/// a namespace to its `depends_on`.
+pub fn add_implied_dependencies(service: &mut Value) {
+    let field = Field::new("", service);
+    let texts = |key| {
+        field
+            .optional(key, Field::texts)
+            .ok()
+            .flatten()
+            .unwrap_or_default()
+    };
+    let name_of = |entry: &str| entry.split(':').next().unwrap_or_default().to_owned();
+
+    let mut implied = Vec::new();
+    for link in texts("links") {
+        implied.push((name_of(&link), true));
+    }
+    for mode in ["network_mode", "ipc", "pid", "uts", "cgroup"]
+        .map(texts)
+        .concat()
+    {
+        implied.extend(
+            mode.strip_prefix("service:")
+                .map(|name| (name.to_owned(), true)),
+        );
+    }
+    for source in texts("volumes_from") {
+        if !source.starts_with("container:") {
+            implied.push((name_of(&source), false));
+        }
+    }
+
+    for (name, restart) in implied {
+        if service["depends_on"].is_null() {
+            service["depends_on"] = json!({});
+        }
+        if let Value::Object(dependencies) = &mut service["depends_on"] {
+            let options =
+                json!({ "condition": "service_started", "required": true, "restart": restart });
+            dependencies.entry(name).or_insert(options);
+        }
+    }
 }
 
 #[cfg(test)]
@@ -53,109 +219,25 @@ pub mod tests {
         })
     }
 
-    #[test]
-    fn env_file_is_read_as_by_docker_compose_unless_it_is_raw() {
-        let env_of = |text: &str, options: &str| {
-            let file = tempfile::NamedTempFile::new().unwrap();
-            std::fs::write(&file, text).unwrap();
-
-            let entry = format!("{{path: {}{options}}}", file.path().display());
-            let compose = format!("services: {{web: {{image: a, env_file: [{entry}]}}}}");
-            let stack = load(&[&compose]).unwrap();
-            serde_json::to_value(&stack.services[0].spec.container().unwrap().env).unwrap()
-        };
-
-        let text = "export A='$2a$12'\nB=\"x\\d${SET}\" # note\nC=\"one\ntwo\"\nD=pa$sword";
-        let expected = ["A=$2a$12", "B=x\\d1", "C=one\ntwo", "D=pa$sword"];
-        assert_eq!(env_of(text, ""), serde_json::json!(expected));
-        assert_eq!(env_of("A='1'", ", format: raw")[0], "A='1'");
-    }
-
     fn first_container(stack: &Stack) -> serde_json::Value {
         serde_json::to_value(stack.services[0].spec.container()).unwrap()
     }
 
-    /// The expected variables are the output of `docker compose config`.
     #[test]
-    fn values_mean_the_same_as_in_docker_compose() {
-        let file = "services: {web: {image: a, entrypoint: [], environment:
-            {A: '${UNSET:-${SET}}', B: '$SET-x', C: 'a$ b$1 $$SET', SET: ''}}}";
-        let container = first_container(&load(&[file]).unwrap());
+    fn empty_entrypoint_removes_that_of_the_image() {
+        let stack = load(&["services: {web: {image: a, entrypoint: []}}"]).unwrap();
 
-        let expected = ["A=1", "B=1-x", "C=a$ b$1 $SET", "SET="];
-        assert_eq!(container["Env"], serde_json::json!(expected));
-        assert_eq!(container["Command"], serde_json::json!([""]));
+        assert_eq!(first_container(&stack)["Command"], serde_json::json!([""]));
     }
 
     #[test]
-    fn profiles_come_from_the_variable_unless_the_command_names_any() {
-        let dir = tempfile::tempdir().unwrap();
-        let files = [dir.path().join("compose.yaml")];
-        let services = "services: {a: {image: a, profiles: [a]}, b: {image: b, profiles: [b]}}";
-        std::fs::write(&files[0], services).unwrap();
-        std::fs::write(dir.path().join(".env"), "COMPOSE_PROFILES=a,b").unwrap();
-
-        for (profile, expected) in [(None, 2), (Some("a"), 1), (Some("*"), 2)] {
-            let stack = load_project(&LoadOptions {
-                files: &files,
-                stack: "shop",
-                profiles: &Vec::from_iter(profile.map(str::to_owned)),
-                environment: Variables::new(),
-                env_files: &[],
-            });
-            assert_eq!(stack.unwrap().services.len(), expected, "{profile:?}");
-        }
-    }
-
-    /// The expected values are the output of `docker compose config`.
-    #[test]
-    fn files_are_merged_as_by_docker_compose() {
-        let stack = load(&[
-            "services: {web: {image: a, environment: [A=x, B=x], ports: ['53:53/udp'], tty: true,
-               dns: 1.1.1.1, volumes: ['./a:/a'], healthcheck: {test: [CMD, a]}}}",
-            "services: {web: {environment: {A: '', B: !reset null}, ports: ['53:53'], tty: false,
-               dns: 2.2.2.2, volumes: !override ['/c:/c'], healthcheck: {test: [CMD, b]}}}",
-        ])
-        .unwrap();
-
-        let container = first_container(&stack);
-        assert_eq!(container["Env"], serde_json::json!(["A="]));
-        assert_ne!(container["TTY"], true);
-        assert_eq!(container["DNSConfig"]["Nameservers"][1], "2.2.2.2");
-        assert_eq!(container["Mounts"][0]["Target"], "/c");
-        assert_eq!(container["Healthcheck"]["Test"][1], "b");
-
-        let endpoint = stack.services[0].spec.endpoint_spec.as_ref().unwrap();
-        assert_eq!(endpoint.ports.iter().flatten().count(), 2);
-        assert_eq!(stack.warnings, [""; 0]);
-    }
-
-    #[test]
-    fn braces_are_literal_and_kept_quotes_cause_a_warning() {
+    fn braces_and_quotes_are_text() {
         let file = r#"services: {web: {image: a, environment:
             ['A={{x}}', 'B={{.Task.Slot}}', 'C="c"']}}"#;
         let stack = load(&[file]).unwrap();
 
         let expected = [r#"A={{"{{"}}x}}"#, "B={{.Task.Slot}}", r#"C="c""#];
         assert_eq!(first_container(&stack)["Env"], serde_json::json!(expected));
-        assert!(stack.warnings[0].contains("quotes around the value of C"));
-    }
-
-    #[test]
-    fn project_name_variable_overrides_name_in_file() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("compose.yaml");
-        std::fs::write(&file, "{name: shop, services: {web: {build: .}}}").unwrap();
-        std::fs::write(dir.path().join(".env"), "COMPOSE_PROJECT_NAME=staging").unwrap();
-
-        let stack = load_project(&LoadOptions {
-            files: &[file],
-            stack: "",
-            profiles: &[],
-            environment: Variables::new(),
-            env_files: &[],
-        });
-
-        assert_eq!(stack.unwrap().name, "staging");
+        assert_eq!(stack.warnings, [""; 0]);
     }
 }

@@ -2,10 +2,10 @@
 
 use crate::NAMESPACE_LABEL;
 use crate::context::{Context, LoadReport};
-use crate::document::read_bytes;
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use crate::service::restrictions;
+use crate::text::read_bytes;
 use peer_api_types::{Driver, Ipam, IpamConfig, NetworkCreateRequest, omit_empty};
 use peer_model::limits::{MAX_CONFIG_BYTES, MAX_SECRET_BYTES};
 use serde_json::Value;

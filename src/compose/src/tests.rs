@@ -547,7 +547,7 @@ fn invalid_value_error_includes_key_path() {
         ),
         (
             "services: {a: {image: x, extends: {service: a}}}",
-            "more than 8 deep",
+            "more than 32 deep",
         ),
         (
             "services: {a: {image: x, env_file: nothing.env}}",
@@ -889,10 +889,11 @@ fn unset_variable_is_refused_if_a_deployed_service_uses_it() {
 
     let unset_in_file = [(".env", "URL=db://u:${KEY}@db")];
     assert_refused(
-        &service_with(""),
+        &service_with("user: $URL"),
         &unset_in_file,
         "line 1: the variable KEY is not set",
     );
+    assert_eq!(errors_of(&service_with(""), &unset_in_file), ["", ""]);
 
     for file in [
         service_with("user: '${KEY:-}'"),
@@ -932,8 +933,8 @@ fn restriction_that_cannot_be_applied_is_refused() {
         ("dns: [filter.internal]", "dns[0]"),
         ("userns_mode: auto", "userns_mode"),
         ("volumes: ['/etc:/a:readonly']", "volumes[0]"),
-        ("tmpfs: '/run:size=small'", "tmpfs"),
-        ("tmpfs: /a, volumes: [/a/]", "tmpfs"),
+        ("tmpfs: ['/run:size=small']", "tmpfs[0]"),
+        ("tmpfs: [/a], volumes: [/a/]", "tmpfs[0]"),
         ("devices: [fuse]", "devices[0]"),
         (
             "volumes: [{type: tmpfs, target: /a, tmpfs: {sise: 1}}]",
@@ -972,8 +973,6 @@ fn reset_is_applied_through_extends_or_refused() {
         &[],
         "cannot apply !reset",
     );
-    let aliased = "services: {a: &a {image: x, ports: !reset []}, b: *a}";
-    assert_refused(aliased, &[], "an anchor cannot contain !reset");
 }
 
 #[test]

@@ -186,7 +186,7 @@ fn find_volume<'a>(
 }
 
 /// Returns true for `C:\dir` and `\\server\share`.
-fn is_windows_path(path: &str) -> bool {
+pub fn is_windows_path(path: &str) -> bool {
     match path.as_bytes() {
         [b'\\', b'\\', ..] => true,
         [drive, b':', b'/' | b'\\', ..] => drive.is_ascii_alphabetic(),
@@ -195,7 +195,7 @@ fn is_windows_path(path: &str) -> bool {
 }
 
 /// Parses an entry of a service's `volumes`. The source is not resolved.
-fn parse(field: &Field<'_>, report: &mut LoadReport) -> Result<Mount, ComposeError> {
+pub fn parse(field: &Field<'_>, report: &mut LoadReport) -> Result<Mount, ComposeError> {
     if field.value.is_object() {
         parse_long_syntax(field, report)
     } else {

@@ -40,21 +40,33 @@ impl YamlError {
     }
 }
 
-/// The first document of a YAML file.
+/// One document of a YAML file.
 pub struct Document {
-    /// The content. It is null if the file has no document.
+    /// The content, without the keys that have the tag `!reset`.
     pub value: Value,
-    /// The tags that the parser has not applied.
+    /// The custom tags, also those that an alias repeats.
     pub tags: Vec<CustomTag>,
 }
 
+/// One step from a collection to a value in it.
+#[derive(Clone)]
+enum Step {
+    /// To the value of this key of a mapping.
+    Key(String),
+    /// To an item of a list.
+    Item,
+    /// To the value of `<<`, whose keys become those of the mapping.
+    Merge,
+}
+
 /// A tag that YAML itself does not define.
+#[derive(Clone)]
 pub struct CustomTag {
     /// The tag as written, such as `!reset`.
     pub name: String,
     pub line: usize,
-    /// The keys and the indices that lead to the tag's value.
-    pub path: Vec<String>,
+    /// The steps that lead to the tag's value.
+    path: Vec<Step>,
 }
 
 impl CustomTag {
@@ -62,20 +74,40 @@ impl CustomTag {
     pub fn is_for_merging(&self) -> bool {
         matches!(self.name.as_str(), "!reset" | "!override")
     }
+
+    /// Returns the keys that lead to the tag's value, or `None` if that value is inside a list or
+    /// has no key of its own.
+    pub fn keys(&self) -> Option<Vec<&str>> {
+        if !matches!(self.path.last(), Some(Step::Key(_))) {
+            return None;
+        }
+
+        let mut keys = Vec::new();
+        let mut previous = &Step::Item;
+        for step in &self.path {
+            match (previous, step) {
+                (_, Step::Key(key)) => keys.push(key.as_str()),
+                (_, Step::Merge) | (Step::Merge, Step::Item) => {}
+                (_, Step::Item) => return None,
+            }
+            previous = step;
+        }
+        Some(keys)
+    }
 }
 
-/// Parses the first document in `text`. Later documents are not read.
-pub fn parse(text: &str) -> Result<Document, YamlError> {
-    let mut text = text.strip_prefix('\u{feff}').unwrap_or(text).to_owned();
+/// Parses the first `max_documents` documents in `text`. Later documents are not read.
+pub fn parse(text: &str, max_documents: usize) -> Result<Vec<Document>, YamlError> {
+    let mut text = text.to_owned();
 
     for _ in 0..MAX_REPAIRS {
-        match parse_strictly(&text) {
-            Ok(document) => return Ok(document),
+        match parse_strictly(&text, max_documents) {
+            Ok(documents) => return Ok(documents),
             Err(error) => text = repair(&text, &error).ok_or(error)?,
         }
     }
 
-    parse_strictly(&text)
+    parse_strictly(&text, max_documents)
 }
 
 /// Corrects a syntax error that go-yaml tolerates. Returns `None` for any other error.
@@ -144,8 +176,8 @@ fn is_in_flow_collection(text: &str) -> bool {
     open.last() == Some(&StructureStyle::Flow)
 }
 
-/// Parses the first document in `text` without repairs.
-fn parse_strictly(text: &str) -> Result<Document, YamlError> {
+/// Like [`parse`], without repairs.
+fn parse_strictly(text: &str, max_documents: usize) -> Result<Vec<Document>, YamlError> {
     let options = granit_parser::options! { block_scalar_eof_without_line_feed: true };
     let mut reader = Reader {
         parser: Parser::new_from_str_with_options(text, options),
@@ -156,23 +188,24 @@ fn parse_strictly(text: &str) -> Result<Document, YamlError> {
         bytes: 0,
     };
 
-    let value = loop {
+    let mut documents = Vec::new();
+    while documents.len() < max_documents {
         match reader.next_event()? {
             Event::StreamStart | Event::DocumentStart(..) => {}
-            Event::StreamEnd => break Value::Null,
+            Event::StreamEnd => break,
             event => {
                 let root = reader.node(event, 0)?;
                 // Text after the root value is an error unless it starts another document.
                 reader.next_event()?;
-                break root.value;
+
+                documents.push(Document {
+                    value: root.value,
+                    tags: std::mem::take(&mut reader.tags),
+                });
             }
         }
-    };
-
-    Ok(Document {
-        value,
-        tags: reader.tags,
-    })
+    }
+    Ok(documents)
 }
 
 /// A value and the measures that limit its use in aliases.
@@ -183,6 +216,16 @@ struct Node {
     bytes: usize,
     /// Levels of collections in the value.
     height: usize,
+    /// True if the value has the tag `!reset`.
+    is_reset: bool,
+}
+
+/// A value that aliases can refer to.
+#[derive(Clone)]
+struct Anchor {
+    node: Node,
+    /// The custom tags in the value, with paths that start there.
+    tags: Vec<CustomTag>,
 }
 
 /// Builds values from the parser's events.
@@ -191,10 +234,10 @@ struct Reader<'a> {
     /// Start of the latest event.
     position: Marker,
     /// The values that aliases can refer to, by the parser's id of their anchor.
-    anchors: BTreeMap<usize, Node>,
+    anchors: BTreeMap<usize, Anchor>,
     tags: Vec<CustomTag>,
-    /// The keys and the indices that lead to the current value.
-    path: Vec<String>,
+    /// The steps that lead to the current value.
+    path: Vec<Step>,
     /// Estimated memory of all values so far.
     bytes: usize,
 }
@@ -245,13 +288,12 @@ impl<'a> Reader<'a> {
         if let Some(tag) = event.tag().map(Tag::original)
             && is_custom_tag(&tag)
         {
-            let path_bytes = self.path.iter().map(|key| VALUE_BYTES + key.len()).sum();
-            self.reserve(path_bytes, depth)?;
-            self.tags.push(CustomTag {
+            let tag = CustomTag {
                 name: tag,
                 line: self.position.line(),
-                path: self.path.clone(),
-            });
+                path: Vec::new(),
+            };
+            self.add_tag(tag, depth)?;
         }
 
         let (value, height) = match event {
@@ -261,46 +303,64 @@ impl<'a> Reader<'a> {
             Event::Alias(id) => self.alias(id, depth)?,
             _ => return Err(self.error("expected a value")),
         };
+
+        let tags = &self.tags[tags_before..];
+        let is_own_reset =
+            |tag: &CustomTag| tag.name == "!reset" && tag.path.len() == self.path.len();
         let node = Node {
             value,
             bytes: self.bytes - bytes_before,
             height,
+            is_reset: tags.first().is_some_and(is_own_reset),
         };
-
-        // An alias copies only the value, so it would keep what the tag removes.
-        if anchor.is_some()
-            && self.tags[tags_before..]
-                .iter()
-                .any(CustomTag::is_for_merging)
-        {
-            let reason = "an anchor cannot contain !reset or !override: put it in each service";
-            return Err(self.error(reason));
-        }
 
         // The copy that is kept for aliases counts against the limit too.
         if let Some(id) = anchor {
+            let mut tags = tags.to_vec();
+            for tag in &mut tags {
+                tag.path.drain(..self.path.len());
+            }
+
             self.reserve(node.bytes, depth)?;
-            self.anchors.insert(id, node.clone());
+            let node = node.clone();
+            self.anchors.insert(id, Anchor { node, tags });
         }
         Ok(node)
     }
 
-    /// Reads the value under `key` in a collection at `depth`.
-    fn child(&mut self, key: String, event: Event<'a>, depth: usize) -> Result<Node, YamlError> {
-        self.path.push(key);
+    /// Records a tag whose path starts at the current value.
+    fn add_tag(&mut self, mut tag: CustomTag, depth: usize) -> Result<(), YamlError> {
+        tag.path.splice(..0, self.path.iter().cloned());
+
+        let step_bytes = |step: &Step| match step {
+            Step::Key(key) => VALUE_BYTES + key.len(),
+            Step::Item | Step::Merge => VALUE_BYTES,
+        };
+        self.reserve(tag.path.iter().map(step_bytes).sum(), depth)?;
+
+        self.tags.push(tag);
+        Ok(())
+    }
+
+    /// Reads the value at `step` from a collection at `depth`.
+    fn child(&mut self, step: Step, event: Event<'a>, depth: usize) -> Result<Node, YamlError> {
+        self.path.push(step);
         let node = self.node(event, depth + 1);
         self.path.pop();
         node
     }
 
-    /// Returns a copy of the anchored value `id`, and its height.
+    /// Returns a copy of the anchored value `id`, and its height. Repeats the tags in it.
     fn alias(&mut self, id: usize, depth: usize) -> Result<(Value, usize), YamlError> {
         // An anchor is stored only when its value is complete.
-        let Some(node) = self.anchors.get(&id).cloned() else {
+        let Some(Anchor { node, tags }) = self.anchors.get(&id).cloned() else {
             return Err(self.error("an anchor contains itself"));
         };
 
         self.reserve(node.bytes, depth + node.height)?;
+        for tag in tags {
+            self.add_tag(tag, depth)?;
+        }
         Ok((node.value, node.height))
     }
 
@@ -312,7 +372,7 @@ impl<'a> Reader<'a> {
         loop {
             let item = match self.next_event()? {
                 Event::SequenceEnd => return Ok((Value::Array(items), height + 1)),
-                event => self.child(items.len().to_string(), event, depth)?,
+                event => self.child(Step::Item, event, depth)?,
             };
             height = height.max(item.height);
             items.push(item.value);
@@ -337,14 +397,18 @@ impl<'a> Reader<'a> {
             let key = self.key(key_event, depth + 1)?;
 
             let value_event = self.next_event()?;
-            let entry = self.child(key.clone(), value_event, depth)?;
+            let step = match is_merge {
+                true => Step::Merge,
+                false => Step::Key(key.clone()),
+            };
+            let entry = self.child(step, value_event, depth)?;
             height = height.max(entry.height);
 
             if is_merge {
                 inherit(&mut inherited, entry.value, key_position)?;
             } else if own.contains_key(&key) {
                 return Err(YamlError::new(key_position, format!("duplicate key {key}")));
-            } else {
+            } else if !entry.is_reset {
                 own.insert(key, entry.value);
             }
         }
@@ -572,7 +636,7 @@ mod tests {
     use serde_json::json;
 
     fn value(text: &str) -> Value {
-        parse(text).unwrap().value
+        parse(text, 1).unwrap().remove(0).value
     }
 
     #[test]
@@ -626,7 +690,7 @@ mod tests {
             json!({ "é": "it's \\'", "it's \\'": ["cat", "-"] })
         );
         for invalid in ["a: \"\\q\"\nb: \\'", "*missing: 1", "a:\n  b: 1\n\tc: 2"] {
-            assert!(parse(invalid).is_err(), "{invalid}");
+            assert!(parse(invalid, 1).is_err(), "{invalid}");
         }
     }
 
@@ -634,7 +698,7 @@ mod tests {
     fn aliases_are_limited_by_size_and_depth() {
         let chain = |value: &dyn Fn(String) -> String| {
             let lines = (1..20).map(|n| format!("a{n}: &a{n} {}\n", value(format!("*a{}", n - 1))));
-            parse(&format!("a0: &a0 x\n{}", lines.collect::<String>()))
+            parse(&format!("a0: &a0 x\n{}", lines.collect::<String>()), 1)
                 .err()
                 .unwrap()
                 .to_string()
@@ -646,7 +710,7 @@ mod tests {
             chain(&|alias| format!("{}{alias}{}", "[".repeat(10), "]".repeat(10)))
                 .contains("nested")
         );
-        assert!(parse("&a [*a]").is_err());
-        assert!(parse(&format!("[&a x, {}]", "*a, ".repeat(10_000))).is_ok());
+        assert!(parse("&a [*a]", 1).is_err());
+        assert!(parse(&format!("[&a x, {}]", "*a, ".repeat(10_000)), 1).is_ok());
     }
 }

@@ -5,6 +5,7 @@
 //! tests leave out what that version rejects or reads differently.
 
 mod generate;
+mod print;
 mod recorder;
 
 use crate::support::cli::{CliCommand, CliHarness, Output, PEER, command, docker};

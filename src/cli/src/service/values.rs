@@ -139,9 +139,6 @@ pub fn parse_env(text: &str) -> Result<String, ValueError> {
 pub fn read_env_file(path: &Path) -> Result<Vec<String>, EnvFileError> {
     let text = read_user_file(path)?;
 
-    // Skip a byte order mark.
-    let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
-
     let mut variables = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
         let line = line.trim_start();

@@ -28,8 +28,8 @@ use super::report::Format;
 use super::validate::check_project;
 use super::volumes::check_external_volumes;
 use super::{
-    COMPOSE_FILE_NAMES, ComposeArgs, DeployArgs, ResolveImage, apply_or_roll_back,
-    deployed_services, diff, parse_stack_name, print_report, reserve_stdout,
+    ComposeArgs, DeployArgs, ResolveImage, apply_or_roll_back, deployed_services, diff,
+    parse_stack_name, print_report, reserve_stdout,
 };
 use crate::client::Client;
 use crate::console::Console;
@@ -38,7 +38,7 @@ use crate::progress::CrashPolicy;
 use clap::Args;
 use peer_compose::Stack;
 use peer_model::units::Nanos;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// The timeout without `--timeout`: 10 minutes.
 const DEFAULT_TIMEOUT: Nanos = Nanos(600_000_000_000);
@@ -48,6 +48,7 @@ Examples:
   peer deploy                                   deploy the compose.yaml of this folder
   peer -H ssh://root@node1 deploy               from a machine outside the cluster
   peer deploy --dry-run                         show what would change
+  peer deploy --print --show-values             show the project, like docker compose config
   peer deploy -c compose.yaml -c prod.yaml --build-arg VERSION=1.3 shop";
 
 /// Build the images of a Compose file and deploy it
@@ -75,6 +76,13 @@ pub struct FolderArgs {
     /// Read variables from this file instead of the .env next to the first Compose file
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
+    /// Print the project as JSON, with its files merged and its variables expanded, and deploy
+    /// nothing; values that may be secret are masked
+    #[arg(long, conflicts_with = "dry_run")]
+    pub print: bool,
+    /// With --print, do not mask values
+    #[arg(long, requires = "print")]
+    show_values: bool,
     #[command(flatten)]
     build: BuildArgs,
     /// Query the registry to resolve the digests of images that are not built; with auto, a service
@@ -123,7 +131,7 @@ pub struct FolderArgs {
 }
 
 impl FolderArgs {
-    /// Returns the equivalent arguments of `peer stack deploy`. [`prepare`] fills in the files and
+    /// Returns the equivalent arguments of `peer stack deploy`. [`load`] fills in the files and
     /// the stack's name, if they are empty.
     fn deploy_args(&self) -> DeployArgs {
         DeployArgs {
@@ -181,29 +189,44 @@ pub async fn deploy_folder(
     }
 }
 
-/// Loads the stack, and provides its images and its content. Completes `compose` with the files and the name.
+/// Runs `peer deploy --print`, which needs no cluster.
+pub fn print_project(folder: &FolderArgs, console: &mut Console) -> Result<(), CliError> {
+    let format = Format::parse(folder.format.as_deref())?;
+    let mut project = load(&mut folder.deploy_args().compose, console)?.resolved;
+
+    if !folder.show_values {
+        peer_compose::mask_values(&mut project);
+    }
+    match format {
+        Some(format) => format.print(&project, console),
+        None => console.line(&format!("{project:#}")),
+    }
+}
+
+/// Loads the stack. Completes `compose` with the files and the name.
+fn load(compose: &mut ComposeArgs, console: &mut Console) -> Result<Stack, CliError> {
+    if compose.files.is_empty() {
+        compose.files.push(find_compose_file(console)?);
+    }
+
+    let stack = compose.load_with(peer_compose::load_project, console)?;
+    compose.stack = parse_stack_name(&stack.name).map_err(|error| {
+        CliError::usage(format!("invalid stack name {:?}: {error}", stack.name))
+            .hint("name the stack: peer deploy STACK")
+    })?;
+    Ok(stack)
+}
+
+/// Loads the stack, and provides its images and its content.
 async fn prepare(
     folder: &FolderArgs,
     compose: &mut ComposeArgs,
     client: &Client,
     console: &mut Console,
 ) -> Result<Stack, CliError> {
-    if compose.files.is_empty() {
-        let dir = std::env::current_dir()
-            .map_err(|error| CliError::new(format!("cannot read the current folder: {error}")))?;
-        let file = find_compose_file(&dir)?;
+    let mut stack = load(compose, console)?;
 
-        note_unused_override(&file, console);
-        compose.files.push(file);
-    }
-
-    let mut stack = compose.load_with(peer_compose::load_project, console)?;
-    compose.stack = parse_stack_name(&stack.name).map_err(|error| {
-        CliError::usage(format!("invalid stack name {:?}: {error}", stack.name))
-            .hint("name the stack: peer deploy STACK")
-    })?;
-
-    provide_local_parts(&mut stack, folder, &compose.files, client, console).await?;
+    provide_local_parts(&mut stack, folder, client, console).await?;
     Ok(stack)
 }
 
@@ -211,11 +234,10 @@ async fn prepare(
 async fn provide_local_parts(
     stack: &mut Stack,
     folder: &FolderArgs,
-    files: &[PathBuf],
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let project = Project::open(files, stack).await?;
+    let project = Project::open(&stack.files, stack).await?;
     let mut deployed = paths::DeployedMounts::new();
     for (name, service) in deployed_services(&stack.name, client).await? {
         deployed.insert(name, paths::mounts_of(&service.spec).to_vec());
@@ -225,7 +247,7 @@ async fn provide_local_parts(
     check_project(stack)?;
     check_external_volumes(stack, client).await?;
     if !folder.build.no_build {
-        leaks::check_builds(stack, &project, &folder.env_file, &paths.private)?;
+        leaks::check_builds(stack, &project, &stack.variable_files, &paths.private)?;
     }
 
     let build = &folder.build;
@@ -239,28 +261,20 @@ async fn provide_local_parts(
     Ok(())
 }
 
-/// Returns the Compose file in `dir`, or in the closest folder above it, as Docker Compose does.
-fn find_compose_file(dir: &Path) -> Result<PathBuf, CliError> {
-    let found = dir
-        .ancestors()
-        .flat_map(|dir| COMPOSE_FILE_NAMES.map(|name| dir.join(name)))
-        .find(|file| file.is_file());
-
-    found.ok_or_else(|| {
+/// Returns the Compose file in the current folder, or in the closest folder above it.
+fn find_compose_file(console: &mut Console) -> Result<PathBuf, CliError> {
+    let dir = std::env::current_dir()
+        .map_err(|error| CliError::new(format!("cannot read the current folder: {error}")))?;
+    let found = peer_compose::find_files(&dir).ok_or_else(|| {
         CliError::usage("no compose.yaml or docker-compose.yml found in this folder or above it")
             .hint("specify the file: --compose-file FILE")
-    })
-}
+    })?;
 
-/// Names the override file that Docker Compose would add to `file`. It is usually for development.
-fn note_unused_override(file: &Path, console: &mut Console) {
-    for extension in ["override.yaml", "override.yml"] {
-        let other = file.with_extension(extension);
-        if other.is_file() {
-            console.note(&format!(
-                "Not reading {}: to deploy it too, name both files with -c",
-                other.display()
-            ));
-        }
+    if let Some(unread) = found.unread_override {
+        console.note(&format!(
+            "Not reading {}: to deploy it too, name both files with -c",
+            unread.display()
+        ));
     }
+    Ok(found.file)
 }

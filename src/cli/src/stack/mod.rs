@@ -25,7 +25,7 @@ mod supersession;
 mod validate;
 mod volumes;
 
-pub use folder::{FolderArgs, deploy_folder};
+pub use folder::{FolderArgs, deploy_folder, print_project};
 pub use images::BUILT_LABEL;
 
 use super::client::{Client, no_such, with_query};
@@ -346,17 +346,9 @@ impl ComposeArgs {
     }
 }
 
-/// The names of a Compose file, in the order of preference.
-const COMPOSE_FILE_NAMES: [&str; 4] = [
-    "compose.yaml",
-    "compose.yml",
-    "docker-compose.yaml",
-    "docker-compose.yml",
-];
-
 /// Returns the Compose file in the current directory.
 fn default_compose_file() -> Result<PathBuf, CliError> {
-    let found = COMPOSE_FILE_NAMES
+    let found = peer_compose::FILE_NAMES
         .iter()
         .map(PathBuf::from)
         .find(|file| file.is_file());

@@ -1,7 +1,7 @@
 //! Parser for security options in the syntax of `docker run --security-opt`.
 
-use crate::document::read_text;
 use crate::error::ReadError;
+use crate::text::read_text;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{AppArmorOptions, Privileges, SeccompOptions, omit_empty};
