@@ -83,14 +83,14 @@ def install_cargo_tool(name: str):
     require(shutil.which(name), f"cannot install {name}")
 
 
-def install_restic():
-    """Puts conda-forge's restic and rclone first in PATH. Debian 12's restic is too old."""
-    prefix = target_dir() / "tools" / "restic"
+def install_from_conda_forge(name: str, *packages: str):
+    """Puts the programs of conda-forge's `packages` first in PATH. One of them is `name`."""
+    prefix = target_dir() / "tools" / name
 
-    if not (prefix / "bin/restic").exists():
+    if not (prefix / "bin" / name).exists():
         require(shutil.which("micromamba"), "install micromamba")
         create = ["micromamba", "create", "-q", "-y", "-p", prefix, "-c", "conda-forge"]
-        require(run(*create, "--no-deps", "restic>=0.17.1", "rclone"), "cannot install restic")
+        require(run(*create, "--no-deps", *packages), f"cannot install {name}")
 
     os.environ["PATH"] = f"{prefix / 'bin'}{os.pathsep}{os.environ['PATH']}"
 
@@ -446,7 +446,14 @@ NEEDS = [
         "restic and rclone",
         tests=["*/backups::*", "integration/*::backups::*", "long/alerts::each_*", "*/lab-soak"],
         programs={"openssl": "openssl", "pgrep": "procps"},
-        set_up=install_restic,
+        # Debian 12's restic is too old.
+        set_up=lambda: install_from_conda_forge("restic", "restic>=0.17.1", "rclone"),
+    ),
+    Need(
+        "Docker Compose",
+        tests=["unit/peer-compose::oracle::*"],
+        # The tests compare with one version, so that a new release cannot fail them.
+        set_up=lambda: install_from_conda_forge("docker-compose", "docker-compose=5.5.1"),
     ),
     Need("IPv6", tests=["lab/mesh::*_mesh_balances_udp_*", "lab/private_ports::*"], set_up=check_ipv6),
     Need(

@@ -47,6 +47,8 @@ mod include;
 mod interpolate;
 mod load;
 mod merge;
+#[cfg(test)]
+mod oracle;
 mod overrides;
 mod paths;
 mod ports;
