@@ -26,6 +26,7 @@
 
 mod build;
 mod context;
+mod convert;
 mod dependencies;
 mod deploy;
 mod devices;

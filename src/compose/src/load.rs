@@ -1,15 +1,16 @@
 //! The steps of loading a stack, from the files to the checked and ordered services.
 
 use crate::build::{self, Build};
-use crate::context::{Context, LoadReport, Reading, UnknownKey, UnsetVariable, clean};
+use crate::context::{Context, LoadReport, Reading, UnsetVariable, clean};
+use crate::convert::{convert, section, unknown_key_error, warnings};
 use crate::document::{read_document, read_text};
 use crate::error::{ComposeError, LoadError};
-use crate::field::{self, Field};
+use crate::field::Field;
 use crate::interpolate::{self, Environment, Variables};
 use crate::project;
-use crate::resources::{self, FileKind, FileObject, Network};
-use crate::service::{self, DeclaredResources, Service, UsedResources};
-use crate::{dependencies, extends, merge, overrides, volumes};
+use crate::resources::{FileObject, Network};
+use crate::service::Service;
+use crate::{extends, merge, overrides};
 use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -280,53 +281,6 @@ fn current_dir(environment: &Variables) -> PathBuf {
     if is_same_dir { logical } else { physical }
 }
 
-/// Valid Compose keys that `peer` does not support.
-const NOT_SUPPORTED: [&str; 6] = [
-    "include",
-    "volumes_from",
-    "device_cgroup_rules",
-    "storage_opt",
-    "runtime",
-    "blkio_config",
-];
-
-fn unknown_key_error(UnknownKey { path, suggestion }: UnknownKey) -> ComposeError {
-    if let Some(suggestion) = suggestion {
-        return ComposeError::MisspelledKey(path, suggestion);
-    }
-
-    let key = path.rsplit('.').next().unwrap_or_default();
-    if NOT_SUPPORTED.contains(&key) {
-        ComposeError::UnsupportedKey(path)
-    } else {
-        ComposeError::UnknownKey(path)
-    }
-}
-
-/// Returns the warnings to show to the user.
-fn warnings(mut report: LoadReport) -> Vec<String> {
-    let mut warnings = report.warnings;
-
-    report.applied.dedup();
-    if !report.applied.is_empty() {
-        warnings.push(format!(
-            "applying options that docker stack deploy ignores, so changing tools replaces the \
-             tasks: {}",
-            report.applied.join(", ")
-        ));
-    }
-
-    if !report.ignored.is_empty() {
-        warnings.push(format!(
-            "ignoring options that have no effect in a cluster: {}",
-            report.ignored.join(", ")
-        ));
-    }
-
-    warnings.dedup();
-    warnings
-}
-
 /// Returns the variables of the files in `options.env_files`, or else those of `.env` in `dir`.
 fn read_env_files(options: &LoadOptions<'_>, dir: &Path) -> Result<Variables, ComposeError> {
     let mut variables = Variables::new();
@@ -348,127 +302,6 @@ fn read_env_file(
 ) -> Result<Vec<(String, String)>, ComposeError> {
     let text = read_text(file).map_err(ComposeError::ReadEnvFile)?;
     Ok(interpolate::parse_env_file(&text, file, environment)?)
-}
-
-/// Converts the merged files to a stack. Its warnings are still in `report`.
-fn convert(
-    merged: &Value,
-    profiles: &[String],
-    context: &Context<'_>,
-    report: &mut LoadReport,
-) -> Result<Stack, LoadError> {
-    check_top_level_keys(merged, report)?;
-
-    let volumes = volumes::volumes(&section(merged, "volumes"), context, report)?;
-    let mut secrets = resources::file_objects(
-        &section(merged, "secrets"),
-        FileKind::Secret,
-        context,
-        report,
-    )?;
-    let mut configs = resources::file_objects(
-        &section(merged, "configs"),
-        FileKind::Config,
-        context,
-        report,
-    )?;
-    let mut networks = resources::networks(&section(merged, "networks"), context, report)?;
-
-    let declared = DeclaredResources {
-        volumes: &volumes,
-        secrets: &secrets,
-        configs: &configs,
-        networks: &networks,
-    };
-    let mut used = UsedResources::default();
-    let services = convert_services(
-        &section(merged, "services"),
-        profiles,
-        &declared,
-        &mut used,
-        context,
-        report,
-    )?;
-
-    // As in Docker, unused secrets and configs are created, but unused networks are not.
-    networks.retain(|network| used.networks.contains(&network.short_name));
-    secrets.retain(|file| file.content.is_some() || used.secrets.contains(&file.short_name));
-    configs.retain(|file| file.content.is_some() || used.configs.contains(&file.short_name));
-
-    let services = dependencies::resolve(services, report)?;
-    Ok(Stack {
-        name: context.stack.to_owned(),
-        builds: BTreeMap::new(),
-        services_with_build: BTreeSet::new(),
-        networks,
-        external_volumes: volumes::external_names(&volumes, &services),
-        secrets,
-        configs,
-        services,
-        notes: Vec::new(),
-        warnings: Vec::new(),
-    })
-}
-
-/// Like [`Field::check_keys`], for the top level, where a key's path is only its name.
-fn check_top_level_keys(merged: &Value, report: &mut LoadReport) -> Result<(), ComposeError> {
-    let known = [
-        "version", "name", "services", "networks", "volumes", "secrets", "configs",
-    ];
-
-    for key in Field::new("", merged).map()?.keys() {
-        if !known.contains(&key.as_str()) && !key.starts_with("x-") {
-            report.unknown.push(UnknownKey {
-                path: key.clone(),
-                suggestion: field::suggest_key(key, &known),
-            });
-        }
-    }
-    Ok(())
-}
-
-/// Returns a top-level section. A section that is missing or null is an empty mapping.
-fn section<'a>(merged: &'a Value, key: &str) -> Field<'a> {
-    Field::new(key, &merged[key]).or_empty_mapping()
-}
-
-/// Converts the services that `profiles` enable. Fails with one error for each invalid service.
-fn convert_services(
-    section: &Field<'_>,
-    profiles: &[String],
-    declared: &DeclaredResources<'_>,
-    used: &mut UsedResources,
-    context: &Context<'_>,
-    report: &mut LoadReport,
-) -> Result<Vec<Service>, LoadError> {
-    let entries = section.entries()?;
-    if entries.is_empty() {
-        report
-            .warnings
-            .push("the files define no services".to_owned());
-        return Ok(Vec::new());
-    }
-
-    let mut services = Vec::new();
-    let mut errors = Vec::new();
-    for (name, field) in entries {
-        if !is_enabled(&field, profiles)? {
-            continue;
-        }
-
-        match service::convert_service(name, &field, declared, used, context, report) {
-            Ok(service) => services.push(service),
-            Err(error) => errors.push(error),
-        }
-    }
-
-    if !errors.is_empty() {
-        return Err(LoadError(errors));
-    }
-    if services.is_empty() {
-        return Err(ComposeError::NoServices.into());
-    }
-    Ok(services)
 }
 
 /// Returns true if `service` belongs to no profile, or to one of the `enabled` profiles.
