@@ -252,8 +252,8 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
     cli.demo.shutdown().await;
 }
 
-const NO_CHANGES: &str = "warning: services.worker.build: not supported: nothing is built, \
-    and the nodes pull services.worker.image from the registry\nno changes\n";
+const NO_CHANGES: &str = "warning: services.worker.build: left out, so nothing is built, \
+    and the nodes pull the image from its registry\nno changes\n";
 
 const STACK: &str = r"
 services:
@@ -294,7 +294,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         stderr,
     } = cli.try_run(0, deploy).await;
     assert!(
-        code == Some(0) && stderr.contains("services.worker.build: not supported"),
+        code == Some(0) && stderr.contains("services.worker.build: left out"),
         "{stderr}"
     );
     let network_warnings = stderr.matches("the cluster network is unavailable").count();

@@ -89,8 +89,6 @@ pub struct UnsetVariable {
 /// Problems collected during loading, which become warnings and errors at the end.
 #[derive(Debug, Default)]
 pub struct LoadReport {
-    /// Paths of keys that are valid but have no effect in a cluster.
-    pub ignored: Vec<String>,
     /// Paths of keys that change a spec although `docker stack deploy` ignores them.
     pub applied: Vec<String>,
     /// Unknown keys, which become errors.

@@ -1,12 +1,12 @@
 //! Conversion of the merged files to a [`Stack`].
 
-use crate::context::{Context, LoadReport, UnknownKey};
+use crate::context::{Context, LoadReport, Reading, UnknownKey};
 use crate::error::{ComposeError, LoadError};
-use crate::field::{self, Field};
+use crate::field::Field;
 use crate::load::{Stack, is_enabled};
-use crate::resources::{self, FileKind};
+use crate::resources::{self, BRIDGE_DRIVER, FileKind, Network};
 use crate::service::{self, DeclaredResources, Service, UsedResources};
-use crate::{dependencies, volumes};
+use crate::{dependencies, deploy, keys, links, volumes};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,45 +17,60 @@ pub fn convert(
     context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<Stack, LoadError> {
-    check_top_level_keys(merged, report)?;
+    let defined = section(merged, "services");
+    let tree = deployed_part(merged, profiles, context)?;
+    keys::check(&Field::new("", &tree), keys::TOP_LEVEL, context, report);
 
-    let volumes = volumes::volumes(&section(merged, "volumes"), context, report)?;
-    let mut secrets = resources::file_objects(
-        &section(merged, "secrets"),
-        FileKind::Secret,
-        context,
-        report,
-    )?;
-    let mut configs = resources::file_objects(
-        &section(merged, "configs"),
-        FileKind::Config,
-        context,
-        report,
-    )?;
-    let mut networks = resources::networks(&section(merged, "networks"), context, report)?;
+    let enabled = section(&tree, "services");
+    let volumes = volumes::volumes(&section(&tree, "volumes"), context)?;
+    let mut secrets =
+        resources::file_objects(&section(&tree, "secrets"), FileKind::Secret, context)?;
+    let mut configs =
+        resources::file_objects(&section(&tree, "configs"), FileKind::Config, context)?;
+    let mut networks = resources::networks(&section(&tree, "networks"), context)?;
+
+    if defined.map()?.is_empty() {
+        report
+            .warnings
+            .push("the files define no services".to_owned());
+    } else if enabled.map()?.is_empty() {
+        return Err(ComposeError::NoServices.into());
+    }
 
     let declared = DeclaredResources {
+        services: &enabled,
         volumes: &volumes,
         secrets: &secrets,
         configs: &configs,
         networks: &networks,
     };
     let mut used = UsedResources::default();
-    let services = convert_services(
-        &section(merged, "services"),
-        profiles,
-        &declared,
-        &mut used,
-        context,
-        report,
-    )?;
+    let mut services = convert_services(&declared, &mut used, context, report)?;
 
-    // As in Docker, unused secrets and configs are created, but unused networks are not.
+    // As in Docker, a stack's unused secrets and configs are created, but unused networks are not.
     networks.retain(|network| used.networks.contains(&network.short_name));
     secrets.retain(|file| file.content.is_some() || used.secrets.contains(&file.short_name));
     configs.retain(|file| file.content.is_some() || used.configs.contains(&file.short_name));
 
-    let services = dependencies::resolve(services, report)?;
+    // A project's services relate to each other as on one machine.
+    if context.reading == Reading::Project {
+        links::apply(&enabled, &mut services, &mut networks, context)?;
+        links::check_fixed_addresses(&enabled, &services)?;
+        dependencies::remove_inactive(&mut services, &defined);
+    }
+    warn_about_shared_bridges(&networks, &services, report);
+
+    let mut services = dependencies::resolve(services, context.reading, report)?;
+
+    // A project's services can end by default. This follows the policies that `depends_on` implies.
+    if context.reading == Reading::Project {
+        for service in &mut services {
+            if let Some(field) = enabled.get(&service.short_name) {
+                deploy::allow_completion(&field, &mut service.spec);
+            }
+        }
+    }
+
     Ok(Stack {
         name: context.stack.to_owned(),
         builds: BTreeMap::new(),
@@ -70,21 +85,78 @@ pub fn convert(
     })
 }
 
-/// Like [`Field::check_keys`], for the top level, where a key's path is only its name.
-fn check_top_level_keys(merged: &Value, report: &mut LoadReport) -> Result<(), ComposeError> {
-    let known = [
-        "version", "name", "services", "networks", "volumes", "secrets", "configs",
-    ];
-
-    for key in Field::new("", merged).map()?.keys() {
-        if !known.contains(&key.as_str()) && !key.starts_with("x-") {
-            report.unknown.push(UnknownKey {
-                path: key.clone(),
-                suggestion: field::suggest_key(key, &known),
-            });
+/// Returns `merged` without the parts that a deploy does not read.
+fn deployed_part(
+    merged: &Value,
+    profiles: &[String],
+    context: &Context<'_>,
+) -> Result<Value, ComposeError> {
+    let mut tree = merged.clone();
+    let mut enabled = Vec::new();
+    for (name, service) in section(merged, "services").entries()? {
+        if is_enabled(&service, profiles)? {
+            enabled.push(service);
+        } else if let Some(services) = tree["services"].as_object_mut() {
+            services.remove(name);
         }
     }
-    Ok(())
+
+    // Docker Compose reads only the resources that an enabled service uses.
+    if context.reading == Reading::Project {
+        for key in ["networks", "volumes", "secrets", "configs"] {
+            let names = enabled.iter().flat_map(|service| references(service, key));
+            let names = BTreeSet::from_iter(names);
+
+            if let Some(Value::Object(resources)) = tree.get_mut(key) {
+                resources.retain(|name, _| names.contains(name));
+            }
+        }
+    }
+    Ok(tree)
+}
+
+/// Returns the names in the top-level section `key` that `service` may refer to. The conversion
+/// reports invalid entries.
+fn references(service: &Field<'_>, key: &str) -> Vec<String> {
+    let mut names = Vec::new();
+
+    if let Some(mapping) = service.value[key].as_object() {
+        names.extend(mapping.keys().cloned());
+    }
+    for entry in service.optional_items(key).unwrap_or_default() {
+        let source = entry.get("source").unwrap_or(entry);
+        let text = source.text().unwrap_or_default();
+        names.extend(text.split(':').next().map(str::to_owned));
+    }
+
+    let credentials = service.value["credential_spec"]["config"].as_str();
+    match key {
+        "networks" if names.is_empty() => names.push("default".to_owned()),
+        "configs" => names.extend(credentials.map(str::to_owned)),
+        _ => {}
+    }
+    names
+}
+
+/// Warns about each bridge that several services are on. A project has none.
+fn warn_about_shared_bridges(networks: &[Network], services: &[Service], report: &mut LoadReport) {
+    for network in networks {
+        let request = network.create.as_ref();
+        if request.and_then(|request| request.driver.as_deref()) != Some(BRIDGE_DRIVER) {
+            continue;
+        }
+
+        let members = services
+            .iter()
+            .filter(|service| links::is_on(service, &network.name));
+        if members.count() > 1 {
+            report.warn(
+                &format!("networks.{}.driver", network.short_name),
+                "services on a bridge reach each other only if they run on the same node; delete \
+                 the key, or use peer deploy",
+            );
+        }
+    }
 }
 
 /// Returns a top-level section. A section that is missing or null is an empty mapping.
@@ -92,30 +164,16 @@ pub fn section<'a>(merged: &'a Value, key: &str) -> Field<'a> {
     Field::new(key, &merged[key]).or_empty_mapping()
 }
 
-/// Converts the services that `profiles` enable. Fails with one error for each invalid service.
+/// Converts the enabled services. Fails with one error for each invalid service.
 fn convert_services(
-    section: &Field<'_>,
-    profiles: &[String],
     declared: &DeclaredResources<'_>,
     used: &mut UsedResources,
     context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<Vec<Service>, LoadError> {
-    let entries = section.entries()?;
-    if entries.is_empty() {
-        report
-            .warnings
-            .push("the files define no services".to_owned());
-        return Ok(Vec::new());
-    }
-
     let mut services = Vec::new();
     let mut errors = Vec::new();
-    for (name, field) in entries {
-        if !is_enabled(&field, profiles)? {
-            continue;
-        }
-
+    for (name, field) in declared.services.entries()? {
         match service::convert_service(name, &field, declared, used, context, report) {
             Ok(service) => services.push(service),
             Err(error) => errors.push(error),
@@ -125,32 +183,14 @@ fn convert_services(
     if !errors.is_empty() {
         return Err(LoadError(errors));
     }
-    if services.is_empty() {
-        return Err(ComposeError::NoServices.into());
-    }
     Ok(services)
 }
 
-/// Valid Compose keys that `peer` does not support.
-const NOT_SUPPORTED: [&str; 6] = [
-    "include",
-    "volumes_from",
-    "device_cgroup_rules",
-    "storage_opt",
-    "runtime",
-    "blkio_config",
-];
-
+/// Returns the error for a key that the table does not have.
 pub fn unknown_key_error(UnknownKey { path, suggestion }: UnknownKey) -> ComposeError {
-    if let Some(suggestion) = suggestion {
-        return ComposeError::MisspelledKey(path, suggestion);
-    }
-
-    let key = path.rsplit('.').next().unwrap_or_default();
-    if NOT_SUPPORTED.contains(&key) {
-        ComposeError::UnsupportedKey(path)
-    } else {
-        ComposeError::UnknownKey(path)
+    match suggestion {
+        Some(suggestion) => ComposeError::MisspelledKey(path, suggestion),
+        None => ComposeError::UnknownKey(path),
     }
 }
 
@@ -164,13 +204,6 @@ pub fn warnings(mut report: LoadReport) -> Vec<String> {
             "applying options that docker stack deploy ignores, so changing tools replaces the \
              tasks: {}",
             report.applied.join(", ")
-        ));
-    }
-
-    if !report.ignored.is_empty() {
-        warnings.push(format!(
-            "ignoring options that have no effect in a cluster: {}",
-            report.ignored.join(", ")
         ));
     }
 

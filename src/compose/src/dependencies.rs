@@ -3,7 +3,7 @@
 //! `docker stack deploy` accepts only the short syntax, and ignores it. A dependency in that syntax
 //! is therefore optional: it never makes a file invalid or a deploy fail.
 
-use crate::context::LoadReport;
+use crate::context::{LoadReport, Reading};
 use crate::error::{ComposeError, KeyError, LoadError, Obstacle};
 use crate::field::Field;
 use crate::service::Service;
@@ -39,10 +39,7 @@ impl Dependency {
 }
 
 /// Returns the dependencies of `service` by short name.
-pub fn parse(
-    service: &Field<'_>,
-    report: &mut LoadReport,
-) -> Result<BTreeMap<String, Dependency>, ComposeError> {
+pub fn parse(service: &Field<'_>) -> Result<BTreeMap<String, Dependency>, ComposeError> {
     let mut dependencies = BTreeMap::new();
     let Some(field) = service.get("depends_on") else {
         return Ok(dependencies);
@@ -50,7 +47,7 @@ pub fn parse(
 
     if field.value.is_object() {
         for (name, options) in field.entries()? {
-            dependencies.insert(name.to_owned(), parse_options(&options, report)?);
+            dependencies.insert(name.to_owned(), parse_options(&options)?);
         }
     } else {
         for name in field.texts()? {
@@ -60,15 +57,10 @@ pub fn parse(
     Ok(dependencies)
 }
 
-fn parse_options(options: &Field<'_>, report: &mut LoadReport) -> Result<Dependency, ComposeError> {
+fn parse_options(options: &Field<'_>) -> Result<Dependency, ComposeError> {
     // Merging files turns a list into a mapping without options.
     if !options.value.is_object() {
         return Ok(Dependency::SHORT);
-    }
-    options.check_keys(&["condition", "restart", "required"], &[], report)?;
-
-    if options.optional("restart", Field::boolean)? == Some(true) {
-        report.ignored.push(format!("{}.restart", options.path));
     }
 
     let condition = options.optional("condition", |field| match field.text()?.as_str() {
@@ -85,11 +77,33 @@ fn parse_options(options: &Field<'_>, report: &mut LoadReport) -> Result<Depende
     })
 }
 
+/// Removes the dependencies that Docker Compose skips: one on a service with 0 replicas, and an
+/// optional one on a service that only a disabled profile has. `defined` has all services.
+pub fn remove_inactive(services: &mut [Service], defined: &Field<'_>) {
+    let mut running = BTreeSet::new();
+    let mut stopped = BTreeSet::new();
+    for service in services.iter() {
+        if has_no_replicas(&service.spec) {
+            stopped.insert(service.short_name.clone());
+        } else {
+            running.insert(service.short_name.clone());
+        }
+    }
+
+    for service in services {
+        service.depends_on.retain(|name, dependency| {
+            let is_disabled = defined.get(name).is_some() && !running.contains(name);
+            !stopped.contains(name) && (dependency.required || !is_disabled)
+        });
+    }
+}
+
 /// Sorts the services by name, except that each comes after its dependencies.
 ///
 /// A dependency that can never be met is an error if it is required, and is removed otherwise.
 pub fn resolve(
     mut services: Vec<Service>,
+    reading: Reading,
     report: &mut LoadReport,
 ) -> Result<Vec<Service>, LoadError> {
     services.sort_by(|a, b| a.short_name.cmp(&b.short_name));
@@ -106,7 +120,11 @@ pub fn resolve(
                 services[index].depends_on.remove(&name);
             } else if let Some(obstacle) = obstacle(spec, dependency.condition) {
                 errors.extend(reject(&mut services[index], &name, obstacle, report).err());
-            } else if dependency.condition == Condition::Healthy && lacks_health_check(spec) {
+            } else if reading == Reading::Stack
+                && dependency.condition == Condition::Healthy
+                && lacks_health_check(spec)
+            {
+                // In a project that works with Docker Compose, the image has a health check.
                 report.warn(
                     &format!("services.{}.depends_on.{name}", services[index].short_name),
                     "the file defines no health check: unless the image has one, a running task \

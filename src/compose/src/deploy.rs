@@ -1,7 +1,7 @@
 //! Conversion of a service's `deploy` section and the equivalent legacy keys (`scale`, `restart`,
 //! `mem_limit` and others).
 
-use crate::context::LoadReport;
+use crate::context::{Context, LoadReport, Reading};
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use peer_api_types::{
@@ -9,52 +9,52 @@ use peer_api_types::{
     ReplicatedJob, ResolutionMode, ResourceRequirements, Resources, RestartCondition,
     RestartPolicy, ServiceMode, ServiceSpec, UpdateConfig, omit_empty,
 };
+use peer_model::image::normalize_arch;
 use serde_json::{Number, Value};
 
-const KNOWN_KEYS: [&str; 9] = [
-    "mode",
-    "replicas",
-    "labels",
-    "endpoint_mode",
-    "placement",
-    "resources",
-    "restart_policy",
-    "update_config",
-    "rollback_config",
-];
+/// The period of `cpu_quota` without `cpu_period`.
+const DEFAULT_CPU_PERIOD_MICROS: u64 = 100_000;
 
 /// Writes the mode, resources, placement, endpoint mode and the restart, update and rollback
 /// policies to `spec`.
 pub fn convert_deploy(
     service: &Field<'_>,
     spec: &mut ServiceSpec,
+    context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<(), ComposeError> {
     let path = format!("{}.deploy", service.path);
     let deploy = Field::new(path, &service.value["deploy"]).or_empty_mapping();
-    deploy.check_keys(&KNOWN_KEYS, &[], report)?;
+    deploy.map()?;
 
     spec.mode = Some(mode(service, &deploy)?);
 
     let task = spec.task_mut();
-    task.resources = Some(resources(service, &deploy, report)?);
+    task.resources = Some(resources(service, &deploy)?);
     task.restart_policy = if let Some(policy) = deploy.get("restart_policy") {
-        Some(restart_policy(&policy, report)?)
+        Some(restart_policy(&policy)?)
     } else if let Some(restart) = service.get("restart") {
         legacy_restart_policy(&restart, report)?
     } else {
         None
     };
     task.placement = match deploy.get("placement") {
-        Some(field) => Some(placement(&field, report)?),
+        Some(field) => Some(placement(&field)?),
         None => Some(Placement::default()),
     };
     task.force_update = Some(0);
 
-    spec.update_config =
-        deploy.optional("update_config", |config| update_config(config, report))?;
-    spec.rollback_config =
-        deploy.optional("rollback_config", |config| update_config(config, report))?;
+    // docker stack deploy ignores the platform.
+    if context.reading == Reading::Project
+        && let Some(arch) = service.optional("platform", architecture)?.flatten()
+    {
+        let placement = task.placement.get_or_insert_default();
+        let constraints = placement.constraints.get_or_insert_default();
+        constraints.push(format!("node.platform.arch=={arch}"));
+    }
+
+    spec.update_config = deploy.optional("update_config", update_config)?;
+    spec.rollback_config = deploy.optional("rollback_config", update_config)?;
 
     let endpoint_mode = deploy
         .non_empty("endpoint_mode")?
@@ -62,6 +62,33 @@ pub fn convert_deploy(
     spec.endpoint_spec.get_or_insert_default().mode = endpoint_mode;
 
     Ok(())
+}
+
+/// Returns the architecture in `[OS/]ARCH[/VARIANT]`, if the value has one.
+fn architecture(platform: &Field<'_>) -> Result<Option<String>, ComposeError> {
+    let text = platform.text()?.to_ascii_lowercase();
+    let parts = Vec::from_iter(text.split('/'));
+
+    match parts.as_slice() {
+        [""] | ["linux"] => Ok(None),
+        ["linux", arch, ..] | [arch] => Ok(Some(normalize_arch(arch).to_owned())),
+        _ => Err(platform.error(KeyError::UnsupportedPlatform(text))),
+    }
+}
+
+/// Lets a service without a restart policy end, as Docker Compose does, unless its definition shows
+/// that it is a server. It may create a bucket or load data, which must not repeat forever.
+pub fn allow_completion(service: &Field<'_>, spec: &mut ServiceSpec) {
+    let is_server = ["ports", "healthcheck", "deploy", "scale"]
+        .iter()
+        .any(|key| service.get(key).is_some());
+
+    if !is_server {
+        spec.task_mut().restart_policy.get_or_insert(RestartPolicy {
+            condition: Some(RestartCondition::OnFailure),
+            ..RestartPolicy::default()
+        });
+    }
 }
 
 /// Converts `deploy.mode` and the number of replicas.
@@ -95,23 +122,22 @@ fn mode(service: &Field<'_>, deploy: &Field<'_>) -> Result<ServiceMode, ComposeE
 fn resources<'a>(
     service: &Field<'a>,
     deploy: &Field<'a>,
-    report: &mut LoadReport,
 ) -> Result<ResourceRequirements, ComposeError> {
     let section = deploy.get("resources");
     if let Some(section) = &section {
-        section.check_keys(&["limits", "reservations"], &[], report)?;
+        section.map()?;
     }
 
     // As in Docker, a section that is present but sets nothing becomes an empty object.
     let limits_section = setting(section.as_ref(), "limits");
-    let limits = limits(service, limits_section.as_ref(), report)?;
+    let limits = limits(service, limits_section.as_ref())?;
     let limits = match limits_section {
         Some(_) => Some(limits),
         None => omit_empty(limits),
     };
 
     let reservations_section = setting(section.as_ref(), "reservations");
-    let reservations = reservations(service, reservations_section.as_ref(), report)?;
+    let reservations = reservations(service, reservations_section.as_ref())?;
     let reservations = match reservations_section {
         Some(_) => Some(reservations),
         None => omit_empty(reservations),
@@ -130,13 +156,9 @@ fn setting<'a>(section: Option<&Field<'a>>, key: &str) -> Option<Field<'a>> {
 }
 
 /// Converts `deploy.resources.limits` and the equivalent legacy keys of `service`.
-fn limits<'a>(
-    service: &Field<'a>,
-    section: Option<&Field<'a>>,
-    report: &mut LoadReport,
-) -> Result<Limit, ComposeError> {
+fn limits<'a>(service: &Field<'a>, section: Option<&Field<'a>>) -> Result<Limit, ComposeError> {
     if let Some(section) = section {
-        section.check_keys(&["cpus", "memory", "pids"], &[], report)?;
+        section.map()?;
     }
 
     let mut limit = Limit::default();
@@ -151,6 +173,8 @@ fn limits<'a>(
     }
     if let Some(cpus) = setting(section, "cpus").or_else(|| service.get("cpus")) {
         limit.nano_cpus = Some(cpus.nano_cpus()?);
+    } else {
+        limit.nano_cpus = quota_as_nano_cpus(service)?;
     }
     if let Some(memory) = setting(section, "memory").or_else(|| service.get("mem_limit")) {
         limit.memory_bytes = Some(memory.bytes()?);
@@ -159,20 +183,34 @@ fn limits<'a>(
     Ok(limit)
 }
 
+/// Returns the CPU limit that `cpu_quota` and `cpu_period` set. A quota below 1 sets none.
+fn quota_as_nano_cpus(service: &Field<'_>) -> Result<Option<u64>, ComposeError> {
+    let quota = setting(Some(service), "cpu_quota");
+    let quota: Option<i64> = quota.as_ref().map(Field::parsed).transpose()?;
+    let Ok(quota @ 1..) = u64::try_from(quota.unwrap_or(0)) else {
+        return Ok(None);
+    };
+
+    let period = setting(Some(service), "cpu_period");
+    let period = period.as_ref().map(Field::number).transpose()?;
+    let period = period.and_then(omit_empty);
+    Ok(Some(
+        quota.saturating_mul(1_000_000_000) / period.unwrap_or(DEFAULT_CPU_PERIOD_MICROS),
+    ))
+}
+
 /// Converts `deploy.resources.reservations` and the equivalent legacy key of `service`.
 fn reservations<'a>(
     service: &Field<'a>,
     section: Option<&Field<'a>>,
-    report: &mut LoadReport,
 ) -> Result<Resources, ComposeError> {
     if let Some(section) = section {
-        let known = ["cpus", "memory", "pids", "devices", "generic_resources"];
-        section.check_keys(&known, &[], report)?;
+        section.map()?;
     }
 
     let mut reserved = Resources::default();
     if let Some(list) = setting(section, "generic_resources") {
-        reserved.generic_resources = Some(generic_resources(&list, report)?);
+        reserved.generic_resources = Some(generic_resources(&list)?);
     }
     if let Some(memory) = setting(section, "memory").or_else(|| service.get("mem_reservation")) {
         reserved.memory_bytes = Some(memory.bytes()?);
@@ -186,17 +224,12 @@ fn reservations<'a>(
 
 /// Converts `generic_resources`, whose entries look like `discrete_resource_spec: {kind: gpu,
 /// value: 2}`.
-fn generic_resources(
-    list: &Field<'_>,
-    report: &mut LoadReport,
-) -> Result<Vec<GenericResource>, ComposeError> {
+fn generic_resources(list: &Field<'_>) -> Result<Vec<GenericResource>, ComposeError> {
     let mut resources = Vec::new();
     for entry in list.items()? {
-        entry.check_keys(&["discrete_resource_spec"], &[], report)?;
+        entry.map()?;
 
-        let discrete_resource_spec = entry.optional("discrete_resource_spec", |spec| {
-            discrete_resource(spec, report)
-        })?;
+        let discrete_resource_spec = entry.optional("discrete_resource_spec", discrete_resource)?;
         resources.push(GenericResource {
             discrete_resource_spec,
             ..Default::default()
@@ -205,11 +238,8 @@ fn generic_resources(
     Ok(resources)
 }
 
-fn discrete_resource(
-    spec: &Field<'_>,
-    report: &mut LoadReport,
-) -> Result<DiscreteGenericResource, ComposeError> {
-    spec.check_keys(&["kind", "value"], &[], report)?;
+fn discrete_resource(spec: &Field<'_>) -> Result<DiscreteGenericResource, ComposeError> {
+    spec.map()?;
 
     Ok(DiscreteGenericResource {
         kind: spec.non_empty("kind")?,
@@ -218,18 +248,18 @@ fn discrete_resource(
     })
 }
 
-fn restart_policy(
-    policy: &Field<'_>,
-    report: &mut LoadReport,
-) -> Result<RestartPolicy, ComposeError> {
-    policy.check_keys(
-        &["condition", "delay", "max_attempts", "window"],
-        &[],
-        report,
-    )?;
+fn restart_policy(policy: &Field<'_>) -> Result<RestartPolicy, ComposeError> {
+    policy.map()?;
+
+    // Docker Compose also accepts the values of `restart` here.
+    let condition = match policy.non_empty("condition")?.as_deref() {
+        Some("no") => Some(RestartCondition::None),
+        Some("always" | "unless-stopped") => Some(RestartCondition::Any),
+        _ => policy.keyword("condition")?,
+    };
 
     Ok(RestartPolicy {
-        condition: policy.keyword("condition")?,
+        condition,
         delay: policy.optional("delay", Field::nanos)?,
         window: policy.optional("window", Field::nanos)?,
         max_attempts: policy.optional("max_attempts", Field::number)?,
@@ -258,11 +288,11 @@ fn legacy_restart_policy(
 
     let (condition, max_attempts) = match name {
         "" => return Ok(None),
-        "no" => {
+        "no" | "none" => {
             report.record_applied(&restart.path);
             (RestartCondition::None, None)
         }
-        "always" | "unless-stopped" => (RestartCondition::Any, None),
+        "always" | "unless-stopped" | "any" => (RestartCondition::Any, None),
         "on-failure" => (RestartCondition::OnFailure, Some(attempts)),
         _ => return Err(restart.error(KeyError::InvalidRestart(text))),
     };
@@ -274,17 +304,13 @@ fn legacy_restart_policy(
     }))
 }
 
-fn placement(field: &Field<'_>, report: &mut LoadReport) -> Result<Placement, ComposeError> {
-    field.check_keys(
-        &["constraints", "preferences", "max_replicas_per_node"],
-        &[],
-        report,
-    )?;
+fn placement(field: &Field<'_>) -> Result<Placement, ComposeError> {
+    field.map()?;
     let constraints = field.optional("constraints", Field::texts)?;
 
     let mut preferences = Vec::new();
     for preference in field.optional_items("preferences")? {
-        preference.check_keys(&["spread"], &[], report)?;
+        preference.map()?;
         let label = preference.non_empty("spread")?.unwrap_or_default();
         preferences.push(PlacementPreference::spread_over(label));
     }
@@ -298,19 +324,8 @@ fn placement(field: &Field<'_>, report: &mut LoadReport) -> Result<Placement, Co
 }
 
 /// Converts `update_config` or `rollback_config`.
-fn update_config(
-    config: &Field<'_>,
-    report: &mut LoadReport,
-) -> Result<UpdateConfig, ComposeError> {
-    let known = [
-        "parallelism",
-        "delay",
-        "failure_action",
-        "monitor",
-        "max_failure_ratio",
-        "order",
-    ];
-    config.check_keys(&known, &[], report)?;
+fn update_config(config: &Field<'_>) -> Result<UpdateConfig, ComposeError> {
+    config.map()?;
 
     Ok(UpdateConfig {
         parallelism: Some(config.optional("parallelism", Field::number)?.unwrap_or(1)),

@@ -10,6 +10,9 @@ use peer_model::spec::devices::{
     DEVICES_LABEL, Device, GPUS_LABEL, Gpus, PRIVILEGED_LABEL, SHM_SIZE_LABEL, format_devices,
 };
 
+/// The capabilities that the engine gives every GPU request.
+const DEFAULT_GPU_CAPABILITIES: [&str; 4] = ["gpu", "nvidia", "compute", "utility"];
+
 /// Returns the service labels that represent the service's hardware settings.
 pub fn labels(
     service: &Field<'_>,
@@ -47,7 +50,7 @@ fn devices(service: &Field<'_>, report: &mut LoadReport) -> Result<Vec<Device>, 
 
     let mut devices = Vec::new();
     for entry in service.optional_items("devices")? {
-        let converted = device(&entry, report);
+        let converted = device(&entry);
         if let Some(device) = report.apply_or_refuse(&path, converted) {
             devices.push(device);
         }
@@ -65,9 +68,9 @@ fn shm_size(service: &Field<'_>, report: &mut LoadReport) -> Option<u64> {
 }
 
 /// Parses `/dev/a:/dev/b:rwm` or `{source: /dev/a, target: /dev/b, permissions: rwm}`.
-fn device(entry: &Field<'_>, report: &mut LoadReport) -> Result<Device, ComposeError> {
+fn device(entry: &Field<'_>) -> Result<Device, ComposeError> {
     let text = if entry.value.is_object() {
-        device_in_short_syntax(entry, report)?
+        device_in_short_syntax(entry)?
     } else {
         entry.text()?
     };
@@ -75,12 +78,7 @@ fn device(entry: &Field<'_>, report: &mut LoadReport) -> Result<Device, ComposeE
     text.parse::<Device>().map_err(|reason| entry.error(reason))
 }
 
-fn device_in_short_syntax(
-    mapping: &Field<'_>,
-    report: &mut LoadReport,
-) -> Result<String, ComposeError> {
-    mapping.check_keys(&["source", "target", "permissions"], &[], report)?;
-
+fn device_in_short_syntax(mapping: &Field<'_>) -> Result<String, ComposeError> {
     let source = mapping.optional("source", Field::text)?.unwrap_or_default();
     let target = mapping.optional("target", Field::text)?;
     let permissions = mapping.optional("permissions", Field::text)?;
@@ -136,11 +134,7 @@ fn single_gpu_request(
         [entry] => entry,
         _ => return Err(list.error(KeyError::SeveralDeviceRequests)),
     };
-    entry.check_keys(
-        &["count", "device_ids", "capabilities"],
-        &["driver", "options"],
-        report,
-    )?;
+    entry.map()?;
 
     let capabilities = entry
         .optional("capabilities", Field::texts)?
@@ -148,10 +142,19 @@ fn single_gpu_request(
     let is_for_gpus = if capabilities.is_empty() {
         default_capability == DefaultCapability::Gpu
     } else {
-        capabilities.iter().all(|capability| capability == "gpu")
+        capabilities.iter().any(|capability| capability == "gpu")
     };
     if !is_for_gpus {
         return Err(entry.error(KeyError::UnsupportedDeviceCapability));
+    }
+
+    let is_default = |name: &String| DEFAULT_GPU_CAPABILITIES.contains(&name.as_str());
+    if !capabilities.iter().all(is_default) {
+        report.warn(
+            &entry.path,
+            "the tasks get only the capabilities compute and utility; list others in the variable \
+             NVIDIA_DRIVER_CAPABILITIES",
+        );
     }
 
     let text = match (entry.get("count"), entry.get("device_ids")) {

@@ -25,9 +25,7 @@ impl LoadError {
     /// Returns advice on how to fix the first problem, if there is any.
     pub fn hint(&self) -> Option<String> {
         match self.0.first()? {
-            ComposeError::UnknownKey(_)
-            | ComposeError::MisspelledKey(..)
-            | ComposeError::UnsupportedKey(_) => {
+            ComposeError::UnknownKey(_) | ComposeError::MisspelledKey(..) => {
                 let pronoun = if self.0.len() == 1 { "it" } else { "them" };
                 Some(format!(
                     "correct {pronoun}, remove {pronoun}, or prefix {pronoun} with x-"
@@ -137,9 +135,6 @@ pub enum ComposeError {
     /// The key at this path is unknown, but resembles the given known key.
     #[error("{0}: unknown key; did you mean {1}?")]
     MisspelledKey(String, String),
-    /// The key at this path is valid in Compose, but `peer` does not support it.
-    #[error("{0}: not supported")]
-    UnsupportedKey(String),
     /// The value at this key path is invalid.
     #[error("{0}: {1}")]
     Key(String, KeyError),
@@ -245,9 +240,6 @@ pub enum KeyError {
     /// A build has `dockerfile_inline`.
     #[error("not supported: put the text into a file, and name that in dockerfile")]
     InlineDockerfile,
-    /// A pre-start step has `per_replica: true`.
-    #[error("not supported: a step runs once for the service")]
-    PerReplica,
     /// A service has both `pre_start` and the label that it is converted to.
     #[error("the service also has the label peer.pre-start: remove one of them")]
     PreStartWithLabel,
@@ -284,6 +276,45 @@ pub enum KeyError {
     /// A cluster does not have this network mode.
     #[error("cannot apply {0:?}, and the tasks would join the stack's network instead")]
     UnsupportedNetworkMode(String),
+    /// The table of keys refuses the key, with this reason and advice.
+    #[error("not supported: {0}")]
+    Refused(&'static str),
+    /// A service would use the network namespace of this service or container.
+    #[error("cannot share the network of {0}, because each task has its own and can move")]
+    SharedNetworkMode(String),
+    /// The alias of a link is already a name of another service on the same network.
+    #[error("{alias} is also a name of {other}, and an alias holds for the whole network")]
+    AmbiguousLink {
+        /// The alias.
+        alias: String,
+        /// The short name of the other service.
+        other: String,
+    },
+    /// A service is configured with the `ipv4_address` of a service.
+    #[error("{user} uses {address}, but the cluster cannot give a service a fixed address")]
+    FixedAddressInUse {
+        /// The address.
+        address: String,
+        /// The short name of the service that should have the address.
+        owner: String,
+        /// The short name of the service that uses it.
+        user: String,
+    },
+    /// This `platform` is not for Linux.
+    #[error("{0:?}: the nodes run only images for linux")]
+    UnsupportedPlatform(String),
+    /// `volumes_from` names this, which is not an enabled service.
+    #[error("{0} is not a service of the project: list its mounts under volumes instead")]
+    VolumesFromUnknown(String),
+    /// `volumes_from` names this service, whose volumes have no names.
+    #[error("cannot share the anonymous volumes of {0}: mount a named volume in both services")]
+    VolumesFromAnonymous(String),
+    /// The entries of `volumes_from` lead back to their own service.
+    #[error("the services take their volumes from each other")]
+    VolumesFromCycle,
+    /// A bind mount has an unknown value of `recursive`.
+    #[error("expected enabled, disabled, writable or readonly")]
+    InvalidRecursion,
     /// A later file defines an internal network again, without that key.
     #[error(
         "the later definition replaces the earlier one, as in docker stack deploy, and would drop \
@@ -413,6 +444,17 @@ impl KeyError {
                 "delete the key; to isolate the service, give it a network of its own with \
                  internal: true"
                     .to_owned()
+            }
+            Self::SharedNetworkMode(_) => {
+                "run both programs in one container; if the traffic need not pass through the \
+                 other one, delete the key and use that service's name in place of localhost"
+                    .to_owned()
+            }
+            Self::AmbiguousLink { .. } => {
+                "delete the alias, and use the linked service's own name".to_owned()
+            }
+            Self::FixedAddressInUse { owner, .. } => {
+                format!("use the name {owner} in place of the address, and delete ipv4_address")
             }
             Self::ImpossibleDependency(obstacle) => obstacle.hint().to_owned(),
             Self::UndefinedNetwork(name) => {

@@ -3,7 +3,6 @@
 //! Each value carries its path for errors and warnings. Numbers and booleans may also be strings,
 //! because they can come from variables.
 
-use crate::context::{LoadReport, UnknownKey};
 use crate::error::{ComposeError, KeyError};
 use crate::syntax::ShellWords;
 use crate::yaml::format_number;
@@ -55,6 +54,9 @@ impl<'a> Field<'a> {
 
     /// Creates the field for a value under `key` of this mapping.
     fn child(&self, key: &str, value: &'a Value) -> Field<'a> {
+        if self.path.is_empty() {
+            return Self::new(key, value);
+        }
         Self::new(format!("{}.{key}", self.path), value)
     }
 
@@ -127,8 +129,8 @@ impl<'a> Field<'a> {
         Ok(text.filter(|text| !text.is_empty()))
     }
 
-    /// Returns the arguments of a command. A string is split into words, and a list is used
-    /// unchanged.
+    /// Returns the arguments of a command. A string is split into words as by the docker CLI, and a
+    /// list is used unchanged.
     pub fn words(&self) -> Result<Vec<String>, ComposeError> {
         if self.value.is_array() {
             return self.texts();
@@ -175,9 +177,12 @@ impl<'a> Field<'a> {
         mode.ok_or_else(|| self.error(KeyError::InvalidFileMode(text)))
     }
 
-    /// Returns a duration in nanoseconds.
+    /// Returns a duration in nanoseconds. As in Docker Compose, it may start with weeks and days.
     pub fn nanos(&self) -> Result<u64, ComposeError> {
-        Ok(self.parsed::<Nanos>()?.0)
+        let text = self.text()?;
+        self.parsed()
+            .map(|Nanos(nanos)| nanos)
+            .or_else(|error| long_duration(text.trim()).ok_or(error))
     }
 
     /// Returns a size in bytes.
@@ -272,47 +277,34 @@ impl<'a> Field<'a> {
             .collect())
     }
 
-    /// Records keys in `ignored` as warnings and unknown keys as errors in `report`. Keys that
-    /// start with `x-` are allowed. Fails only if the value is not a mapping.
-    pub fn check_keys(
-        &self,
-        known: &[&str],
-        ignored: &[&str],
-        report: &mut LoadReport,
-    ) -> Result<(), ComposeError> {
-        for (key, value) in self.map()? {
-            if known.contains(&key.as_str()) || key.starts_with("x-") {
-                continue;
-            }
-
-            let path = format!("{}.{key}", self.path);
-            if !ignored.contains(&key.as_str()) {
-                let suggestion = suggest_key(key, known);
-                report.unknown.push(UnknownKey { path, suggestion });
-            } else if !value.is_null() {
-                report.ignored.push(path);
-            }
-        }
-        Ok(())
-    }
-
-    /// Like [`Self::check_keys`], for a mapping whose keys Docker matches in any case. Returns the
-    /// mapping with its keys in lower case.
-    pub fn lenient_map(
-        &self,
-        known: &[&str],
-        report: &mut LoadReport,
-    ) -> Result<Value, ComposeError> {
+    /// Returns a mapping with its keys in lower case, because Docker matches some in any case.
+    pub fn lenient_map(&self) -> Result<Value, ComposeError> {
         let mut map = Map::new();
         for (key, value) in self.map()? {
             map.insert(key.to_lowercase(), value.clone());
         }
-
-        // Without a new SELinux label, a container has no more access than with it.
-        let lowercase = Value::Object(map);
-        Field::new(&self.path, &lowercase).check_keys(known, &["selinux"], report)?;
-        Ok(lowercase)
+        Ok(Value::Object(map))
     }
+}
+
+/// Parses a duration such as `1w2d3h` to nanoseconds.
+fn long_duration(text: &str) -> Option<u64> {
+    let (end, hours) = match (text.find('w'), text.find('d')) {
+        (Some(end), _) => (end, 7 * 24),
+        (None, Some(end)) => (end, 24),
+        (None, None) => return text.parse().ok().map(|Nanos(nanos)| nanos),
+    };
+
+    let number = &text[..end];
+    number.parse::<f64>().ok()?;
+    let Nanos(as_hours) = format!("{number}h").parse().ok()?;
+
+    let rest = match &text[end + 1..] {
+        "" => 0,
+        rest if rest.matches(['w', 'd']).count() > 1 => return None,
+        rest => long_duration(rest)?,
+    };
+    as_hours.checked_mul(hours)?.checked_add(rest)
 }
 
 /// Rewrites a quantity such as `1/2`, `+1g` or `1e3k` with a plain decimal number before the unit.

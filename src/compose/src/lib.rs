@@ -36,6 +36,8 @@ mod error;
 mod extends;
 mod field;
 mod interpolate;
+mod keys;
+mod links;
 mod load;
 mod merge;
 mod overrides;

@@ -74,6 +74,15 @@ pub struct ServicePorts {
 }
 
 impl ServicePorts {
+    fn contains(&self, port: &Port) -> bool {
+        self.all.iter().any(|other| {
+            other.published == port.published
+                && other.to_config() == port.to_config()
+                && other.options == port.options
+                && other.access == port.access
+        })
+    }
+
     /// Opens the ports of databases only on loopback, unless the file decides who can reach them.
     pub fn keep_databases_private(&mut self, service: &str, report: &mut LoadReport) {
         for &index in &self.open_databases {
@@ -108,11 +117,6 @@ pub fn convert(
 ) -> Result<ServicePorts, ComposeError> {
     let mut converted = ServicePorts::default();
     for entry in service.optional_items("ports")? {
-        if entry.value.is_object() {
-            let known = ["target", "published", "protocol", "mode", "host_ip"];
-            entry.check_keys(&known, &["name", "app_protocol"], report)?;
-        }
-
         let (mut ports, address) = parse(&entry)?;
         let count = converted.all.len() + ports.len();
         if count > MAX_PORTS {
@@ -126,6 +130,7 @@ pub fn convert(
                 port.access = label.access.clone();
             }
 
+            // Only a stack can also be deployed by a tool that drops the address.
             if context.reading == Reading::Stack
                 && let Some(port) = ports.iter().find(|port| !has_listen_label(port, labels))
             {
@@ -135,6 +140,11 @@ pub fn convert(
 
         let may_be_database = address.is_none() && ports.len() <= MAX_DATABASE_RANGE;
         for port in ports {
+            // A project may list a port twice, as for `0.0.0.0` and `[::]`.
+            if context.reading == Reading::Project && converted.contains(&port) {
+                continue;
+            }
+
             if may_be_database && is_database(&port) && is_open(&port, labels) {
                 converted.open_databases.push(converted.all.len());
             }
@@ -247,6 +257,30 @@ impl PublishFlag {
 
 /// Returns the ports of one entry, and the address that it names.
 fn parse(entry: &Field<'_>) -> Result<(Vec<Port>, Option<IpAddr>), ComposeError> {
+    // The long form of the flag has no ranges, so the short form expands one.
+    let range = entry.non_empty("published")?;
+    let Some(range) = range.filter(|published| published.contains('-')) else {
+        return parse_as_flag(entry);
+    };
+    let Ports(numbers) = range
+        .parse()
+        .map_err(|reason: PortError| entry.error(reason))?;
+
+    let mut without_range = entry.value.clone();
+    without_range["published"] = Value::Null;
+    let (templates, address) = parse_as_flag(&Field::new(&entry.path, &without_range))?;
+
+    let mut ports = Vec::new();
+    for template in &templates {
+        ports.extend(numbers.iter().map(|number| Port {
+            published: number.target,
+            ..template.clone()
+        }));
+    }
+    Ok((ports, address))
+}
+
+fn parse_as_flag(entry: &Field<'_>) -> Result<(Vec<Port>, Option<IpAddr>), ComposeError> {
     let flag = if entry.value.is_object() {
         PublishFlag::from_long_syntax(entry)?
     } else {
@@ -296,6 +330,9 @@ fn entry_for_port(entry: &Value, port: &Port, address: Option<IpAddr>) -> Value 
             long_syntax
                 .entry("protocol")
                 .or_insert_with(|| json!(port.protocol));
+            if let Some(published) = long_syntax.get_mut("published") {
+                *published = json!(port.published);
+            }
             Value::Object(long_syntax)
         }
         // The long form of `--publish` describes a single port.

@@ -42,21 +42,7 @@ fn convert_step(
     context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<Value, ComposeError> {
-    let known = [
-        "command",
-        "image",
-        "user",
-        "working_dir",
-        "environment",
-        "per_replica",
-    ];
-    field.check_keys(&known, &[], report)?;
-
-    if let Some(per_replica) = field.get("per_replica")
-        && per_replica.boolean()?
-    {
-        return Err(per_replica.error(KeyError::PerReplica));
-    }
+    field.map()?;
 
     let mut step = Map::new();
     if let Some(command) = field.get("command") {

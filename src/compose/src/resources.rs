@@ -1,15 +1,19 @@
 //! The top-level networks, secrets and configs of a Compose file.
 
 use crate::NAMESPACE_LABEL;
-use crate::context::{Context, LoadReport};
+use crate::context::{Context, Reading};
 use crate::document::read_bytes;
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use crate::service::restrictions;
 use peer_api_types::{Driver, Ipam, IpamConfig, NetworkCreateRequest, omit_empty};
 use peer_model::limits::{MAX_CONFIG_BYTES, MAX_SECRET_BYTES};
+use peer_model::network::{NETWORK_MTU, OVERLAY};
 use serde_json::Value;
 use std::collections::BTreeMap;
+
+/// The driver of a network that ends at its node. It is Docker Compose's default.
+pub const BRIDGE_DRIVER: &str = "bridge";
 
 /// A top-level network.
 #[derive(Debug)]
@@ -47,6 +51,14 @@ impl FileKind {
         match self {
             Self::Secret => "secret",
             Self::Config => "config",
+        }
+    }
+
+    /// Returns the path in the container of the object `source` without a `target`.
+    pub(crate) fn default_target(self, source: &str) -> String {
+        match self {
+            Self::Secret => format!("/run/secrets/{source}"),
+            Self::Config => format!("/{source}"),
         }
     }
 
@@ -133,11 +145,7 @@ pub fn labels_with_namespace(
 }
 
 /// Converts the `networks` section, adding the `default` network if it is not declared.
-pub fn networks(
-    section: &Field<'_>,
-    context: &Context<'_>,
-    report: &mut LoadReport,
-) -> Result<Vec<Network>, ComposeError> {
+pub fn networks(section: &Field<'_>, context: &Context<'_>) -> Result<Vec<Network>, ComposeError> {
     let mut entries = section.entries()?;
     if !section.map()?.contains_key("default") {
         entries.push(("default", Field::new("networks.default", &Value::Null)));
@@ -145,40 +153,30 @@ pub fn networks(
 
     let mut networks = Vec::new();
     for (short_name, field) in entries {
-        networks.push(network(
-            short_name,
-            &field.or_empty_mapping(),
-            context,
-            report,
-        )?);
+        networks.push(network(short_name, &field.or_empty_mapping(), context)?);
     }
     Ok(networks)
+}
+
+/// Returns a network of the stack that the files do not declare.
+pub fn implicit_network(short_name: &str, context: &Context<'_>) -> Result<Network, ComposeError> {
+    let field = Field::new(short_name, &Value::Null).or_empty_mapping();
+    network(short_name, &field, context)
 }
 
 fn network(
     short_name: &str,
     field: &Field<'_>,
     context: &Context<'_>,
-    report: &mut LoadReport,
 ) -> Result<Network, ComposeError> {
-    let known = [
-        "name",
-        "external",
-        "driver",
-        "driver_opts",
-        "ipam",
-        "internal",
-        "attachable",
-        "labels",
-    ];
-    field.check_keys(&known, &["enable_ipv6"], report)?;
+    field.map()?;
     restrictions::check_network(field)?;
 
     let ResolvedName { name, is_external } = resolve_name(short_name, field, context)?;
     let create = if is_external {
         None
     } else {
-        Some(network_create_request(&name, field, context, report)?)
+        Some(network_create_request(&name, field, context)?)
     };
 
     Ok(Network {
@@ -194,32 +192,62 @@ fn network_create_request(
     name: &str,
     field: &Field<'_>,
     context: &Context<'_>,
-    report: &mut LoadReport,
 ) -> Result<NetworkCreateRequest, ComposeError> {
     let driver = field.non_empty("driver")?;
 
-    Ok(NetworkCreateRequest {
+    let mut request = NetworkCreateRequest {
         name: Some(name.to_owned()),
-        driver: Some(driver.unwrap_or_else(|| "overlay".to_owned())),
+        driver: Some(driver.as_deref().unwrap_or(OVERLAY).to_owned()),
         options: field.optional("driver_opts", Field::labels)?,
         internal: field.optional("internal", Field::boolean)?,
         attachable: field.optional("attachable", Field::boolean)?,
-        ipam: field
-            .optional("ipam", |field| ipam(field, report))?
-            .and_then(omit_empty),
+        ipam: field.optional("ipam", ipam)?.and_then(omit_empty),
         labels: Some(labels_with_namespace(field, context)?),
         ..NetworkCreateRequest::default()
-    })
+    };
+
+    // In a project, a bridge is the ordinary network on which all services reach each other.
+    let is_bridge = driver.is_none_or(|driver| driver == BRIDGE_DRIVER);
+    if context.reading == Reading::Project && is_bridge {
+        turn_into_overlay(&mut request);
+    }
+    Ok(request)
+}
+
+/// Makes a bridge span all nodes, without the settings that only describe one machine's device.
+fn turn_into_overlay(request: &mut NetworkCreateRequest) {
+    request.driver = Some(OVERLAY.to_owned());
+
+    let mut options = request.options.take().unwrap_or_default();
+    options.retain(|key, value| !is_device_option(key, value));
+    request.options = omit_empty(options);
+
+    // The key `enable_ipv6` has its own warning.
+    let mut ipam = request.ipam.take().unwrap_or_default();
+    let mut configs = ipam.config.take().unwrap_or_default();
+    configs.retain(|config| !config.is_ipv6());
+    ipam.config = omit_empty(configs);
+    request.ipam = omit_empty(ipam);
+}
+
+/// Returns true for an option of a bridge that an overlay does not need. Those that restrict a
+/// network have already been refused.
+fn is_device_option(key: &str, value: &str) -> bool {
+    match key {
+        "com.docker.network.driver.mtu" => value.parse().is_ok_and(|mtu: u16| mtu > NETWORK_MTU),
+        "com.docker.network.enable_ipv6" => true,
+        _ => key.starts_with("com.docker.network.bridge."),
+    }
 }
 
 /// Converts a network's `ipam`, which configures how its addresses are assigned.
-fn ipam(field: &Field<'_>, report: &mut LoadReport) -> Result<Ipam, ComposeError> {
-    field.check_keys(&["driver", "config"], &["options"], report)?;
+fn ipam(field: &Field<'_>) -> Result<Ipam, ComposeError> {
+    field.map()?;
     let driver = field.non_empty("driver")?;
 
     let mut configs = Vec::new();
     for config in field.optional_items("config")? {
-        configs.push(ipam_config(&config, report)?);
+        configs.push(ipam_config(&config)?);
     }
 
     Ok(Ipam {
@@ -229,9 +257,8 @@ fn ipam(field: &Field<'_>, report: &mut LoadReport) -> Result<Ipam, ComposeError
     })
 }
 
-fn ipam_config(field: &Field<'_>, report: &mut LoadReport) -> Result<IpamConfig, ComposeError> {
-    let known = ["subnet", "gateway", "ip_range", "aux_addresses"];
-    field.check_keys(&known, &[], report)?;
+fn ipam_config(field: &Field<'_>) -> Result<IpamConfig, ComposeError> {
+    field.map()?;
 
     let mut config = IpamConfig {
         subnet: field.optional("subnet", Field::text)?,
@@ -250,11 +277,10 @@ pub fn file_objects(
     section: &Field<'_>,
     kind: FileKind,
     context: &Context<'_>,
-    report: &mut LoadReport,
 ) -> Result<Vec<FileObject>, ComposeError> {
     let mut files = Vec::new();
     for (short_name, field) in section.entries()? {
-        files.push(file_object(short_name, &field, kind, context, report)?);
+        files.push(file_object(short_name, &field, kind, context)?);
     }
     Ok(files)
 }
@@ -264,21 +290,8 @@ fn file_object(
     field: &Field<'_>,
     kind: FileKind,
     context: &Context<'_>,
-    report: &mut LoadReport,
 ) -> Result<FileObject, ComposeError> {
-    let mut known = vec![
-        "name",
-        "external",
-        "file",
-        "environment",
-        "content",
-        "labels",
-        "template_driver",
-    ];
-    if kind == FileKind::Secret {
-        known.extend(["driver", "driver_opts"]);
-    }
-    field.check_keys(&known, &[], report)?;
+    field.map()?;
 
     let options = field.optional("driver_opts", Field::labels)?;
     let driver = field.non_empty("driver")?.map(|name| Driver {

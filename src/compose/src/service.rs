@@ -1,24 +1,23 @@
 //! Conversion of a Compose service to a [`ServiceSpec`].
 
+mod command;
+mod networks;
 pub mod restrictions;
 
 use crate::context::{Context, LoadReport, Reading};
 use crate::dependencies::{self, Dependency};
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
-use crate::resources::{
-    FileKind, FileObject, Network, is_predefined_network, labels_with_namespace,
-};
+use crate::resources::{FileKind, FileObject, Network, labels_with_namespace};
 use crate::syntax::{Port, PortError, apply_security_option, parse_capability, store_restrictions};
-use crate::volumes::{Volume, mounts};
+use crate::volumes::{Volume, mounts, relabel_labels};
 use crate::{IMAGE_LABEL, deploy, devices, environment, ports, pre_start};
 use peer_api_types::{
-    ConfigReference, ContainerSpec, DnsConfig, Driver, FileTarget, HealthConfig,
-    NetworkAttachmentConfig, Privileges, PublishMode, SecretReference, ServiceSpec, Ulimit,
-    omit_empty,
+    ConfigReference, ContainerSpec, DnsConfig, Driver, FileTarget, HealthConfig, Privileges,
+    SecretReference, ServiceSpec, Ulimit, omit_empty,
 };
 use peer_model::image::{DOCKER_HUB, ImageRef};
-use peer_model::spec::{BRIDGE_NETWORK, HOST_NETWORK, PortOptions, Route};
+use peer_model::spec::{HOST_NETWORK, PortOptions, Route};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -93,6 +92,8 @@ impl Service {
 
 /// The top-level resources that a service can refer to.
 pub struct DeclaredResources<'a> {
+    /// The definitions of the enabled services.
+    pub services: &'a Field<'a>,
     /// Named volumes by short name.
     pub volumes: &'a BTreeMap<String, Volume>,
     /// Top-level secrets.
@@ -114,112 +115,10 @@ pub struct UsedResources {
     pub configs: BTreeSet<String>,
 }
 
-/// The keys of a service that are accepted without the warning for [`IGNORED_KEYS`].
-const KNOWN_KEYS: &[&str] = &[
-    "build",
-    "image",
-    "command",
-    "entrypoint",
-    "environment",
-    "env_file",
-    "labels",
-    "hostname",
-    "extra_hosts",
-    "dns",
-    "dns_search",
-    "dns_opt",
-    "healthcheck",
-    "working_dir",
-    "user",
-    "group_add",
-    "volumes",
-    "tmpfs",
-    "stop_grace_period",
-    "stop_signal",
-    "tty",
-    "stdin_open",
-    "secrets",
-    "configs",
-    "read_only",
-    "init",
-    "sysctls",
-    "cap_add",
-    "cap_drop",
-    "security_opt",
-    "ulimits",
-    "networks",
-    "ports",
-    "expose",
-    "logging",
-    "deploy",
-    "depends_on",
-    "pre_start",
-    "profiles",
-    "extends",
-    "restart",
-    "scale",
-    "oom_score_adj",
-    "cpus",
-    "mem_limit",
-    "mem_reservation",
-    "pids_limit",
-    "devices",
-    "privileged",
-    "shm_size",
-    "gpus",
-    "network_mode",
-    "isolation",
-    "credential_spec",
-];
-
-/// Keys that are ignored with a warning. `docker stack` ignores them too, or they only apply to a
-/// single host. [`restrictions`] refuses the values that must not be ignored.
-const IGNORED_KEYS: &[&str] = &[
-    "cgroup_parent",
-    "cgroup",
-    "cgroupns_mode",
-    "container_name",
-    "domainname",
-    "external_links",
-    "ipc",
-    "links",
-    "mac_address",
-    "pid",
-    "platform",
-    "pull_policy",
-    "userns_mode",
-    "develop",
-    "attach",
-    "annotations",
-];
-
-/// Returns the service's `entrypoint`. In a project, an empty one removes that of the image.
-fn entrypoint(
-    field: &Field<'_>,
-    context: &Context<'_>,
-) -> Result<Option<Vec<String>>, ComposeError> {
-    let words = field.optional("entrypoint", Field::words)?;
-
-    // A spec does not distinguish an empty list from none. The engine also accepts an empty word.
-    if context.reading == Reading::Project && words.as_ref().is_some_and(Vec::is_empty) {
-        return Ok(Some(vec![String::new()]));
-    }
-    Ok(words)
-}
-
-/// Returns the service's image as written. A `build` key causes a warning, or an error if there is
-/// no image.
-fn image(field: &Field<'_>, report: &mut LoadReport) -> Result<String, ComposeError> {
+/// Returns the service's image as written.
+fn image(field: &Field<'_>) -> Result<String, ComposeError> {
     match (field.get("image"), field.get("build")) {
-        (Some(image), None) => image.text(),
-        (Some(image), Some(build)) => {
-            let warning = format!(
-                "not supported: nothing is built, and the nodes pull {} from the registry",
-                image.path
-            );
-            report.warn(&build.path, warning);
-            image.text()
-        }
+        (Some(image), _) => image.text(),
         (None, Some(build)) => Err(build.error(KeyError::BuildWithoutImage)),
         (None, None) => Err(field.error(KeyError::MissingImage)),
     }
@@ -254,16 +153,13 @@ pub fn convert_service(
     context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<Service, ComposeError> {
-    field.check_keys(KNOWN_KEYS, IGNORED_KEYS, report)?;
+    field.map()?;
     restrictions::check_service(field)?;
     let name = context.scoped(short_name);
 
-    // An image error is returned last, so that unknown keys in the rest of the service are still
-    // found.
-    let image = image(field, report);
-    let image_name = image.as_deref().unwrap_or_default();
+    let image = image(field)?;
 
-    let labels = service_labels(image_name, field, context, report)?;
+    let labels = service_labels(&image, field, context, report)?;
     let mut spec = ServiceSpec {
         name: Some(name.clone()),
         labels: Some(labels.clone()),
@@ -271,21 +167,15 @@ pub fn convert_service(
     };
 
     let task = spec.task_mut();
-    task.container_spec = Some(container(
-        image_name, field, declared, used, context, report,
-    )?);
-    task.log_driver = field.optional("logging", |logging| log_driver(logging, report))?;
+    task.container_spec = Some(container(&image, field, declared, used, context, report)?);
+    task.log_driver = field.optional("logging", log_driver)?;
 
     let mut ports = ports::convert(field, &labels, context, report)?;
-    let attachments = match network_of_mode(field, &ports.all, context, report)? {
-        Some(network) => vec![NetworkAttachmentConfig {
-            target: Some(network.to_owned()),
-            ..Default::default()
-        }],
-        None => networks(short_name, field, declared, used, report)?,
-    };
+    let attachments = networks::attachments(
+        short_name, field, &mut ports, declared, used, context, report,
+    )?;
 
-    // On the host network, the container opens its ports itself.
+    // A project's databases stay private. On the host network, a container opens its ports itself.
     let is_on_host = attachments
         .iter()
         .any(|network| network.target.as_deref() == Some(HOST_NETWORK));
@@ -294,12 +184,11 @@ pub fn convert_service(
     }
     task.networks = Some(attachments);
 
-    deploy::convert_deploy(field, &mut spec, report)?;
+    deploy::convert_deploy(field, &mut spec, context, report)?;
     pre_start::convert(field, &mut spec, context, report)?;
     publish(&ports.into_joined(), &mut spec).map_err(|reason| field.error(reason))?;
-    let depends_on = dependencies::parse(field, report)?;
+    let depends_on = dependencies::parse(field)?;
 
-    image?;
     Ok(Service {
         short_name: short_name.to_owned(),
         name,
@@ -369,11 +258,11 @@ fn container(
     let capability_add = capabilities(field, "cap_add")?;
     let capability_drop = &capabilities(field, "cap_drop")? - &capability_add;
 
-    let mut secrets = secret_references(field, declared, used, report)?;
-    let mut configs = config_references(field, declared, used, report)?;
+    let mut secrets = secret_references(field, declared, used, context)?;
+    let mut configs = config_references(field, declared, used, context)?;
     let mut privileges = privileges(field, context, report)?;
     if let Some(credentials) = field.get("credential_spec") {
-        let config = apply_credential_spec(&credentials, &mut privileges, declared, used, report)?;
+        let config = apply_credential_spec(&credentials, &mut privileges, declared, used)?;
         if let Some(config) = config {
             configs.push(config);
         }
@@ -381,10 +270,16 @@ fn container(
     secrets.sort_by(|a, b| a.name.cmp(&b.name));
     configs.sort_by(|a, b| a.name.cmp(&b.name));
 
+    // docker stack deploy ignores the SELinux options of mounts.
+    let mut labels = labels_with_namespace(field, context)?;
+    if context.reading == Reading::Project {
+        labels.extend(relabel_labels(field)?);
+    }
+
     Ok(ContainerSpec {
         image: Some(normalize_image(image)),
-        command: entrypoint(field, context)?,
-        args: field.optional("command", Field::words)?,
+        command: command::entrypoint(field, context, report)?,
+        args: field.optional("command", |line| command::words(line, context, report))?,
         dir: field.non_empty("working_dir")?,
         user: field.non_empty("user")?,
         stop_signal: field.non_empty("stop_signal")?,
@@ -397,8 +292,8 @@ fn container(
         groups: field.optional("group_add", Field::texts)?,
         stop_grace_period: field.optional("stop_grace_period", Field::nanos)?,
         env: omit_empty(environment::lines(field, context, report)?),
-        labels: Some(labels_with_namespace(field, context)?),
-        hosts: field.optional("extra_hosts", |list| hosts(list, report))?,
+        labels: Some(labels),
+        hosts: field.optional("extra_hosts", |list| hosts(list, context, report))?,
         dns_config: dns_config(field)?,
         sysctls: field.optional("sysctls", Field::labels)?,
         capability_add: omit_empty(Vec::from_iter(capability_add)),
@@ -408,8 +303,8 @@ fn container(
         oom_score_adj: field
             .optional("oom_score_adj", |score| oom_score_adj(score, report))?
             .flatten(),
-        healthcheck: field.optional("healthcheck", |check| healthcheck(check, report))?,
-        mounts: omit_empty(mounts(field, declared.volumes, context, report)?),
+        healthcheck: field.optional("healthcheck", healthcheck)?,
+        mounts: omit_empty(mounts(field, declared, context, report)?),
         secrets: omit_empty(secrets),
         configs: omit_empty(configs),
         ..ContainerSpec::default()
@@ -439,9 +334,8 @@ fn apply_credential_spec(
     privileges: &mut Privileges,
     declared: &DeclaredResources<'_>,
     used: &mut UsedResources,
-    report: &mut LoadReport,
 ) -> Result<Option<ConfigReference>, ComposeError> {
-    field.check_keys(&["config", "file", "registry"], &[], report)?;
+    field.map()?;
     let config = field.non_empty("config")?;
     let file = field.non_empty("file")?;
     let registry = field.non_empty("registry")?;
@@ -495,8 +389,8 @@ pub fn host_entries(field: &Field<'_>) -> Result<Vec<String>, ComposeError> {
     }
 
     let mut entries = Vec::new();
-    for (name, ip) in field.pairs()? {
-        if let Some(ip) = ip {
+    for name in field.map()?.keys() {
+        for ip in field.optional(name, Field::texts)?.unwrap_or_default() {
             entries.push(format!("{name}:{ip}"));
         }
     }
@@ -506,9 +400,20 @@ pub fn host_entries(field: &Field<'_>) -> Result<Vec<String>, ComposeError> {
 }
 
 /// Converts `extra_hosts` to lines of `/etc/hosts`.
-fn hosts(field: &Field<'_>, report: &mut LoadReport) -> Result<Vec<String>, ComposeError> {
+fn hosts(
+    field: &Field<'_>,
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) -> Result<Vec<String>, ComposeError> {
+    let mut entries = host_entries(field)?;
+
+    // Docker Compose sorts the entries of both syntaxes.
+    if context.reading == Reading::Project {
+        entries.sort_by_cached_key(|entry| entry.replacen('=', ":", 1));
+    }
+
     let mut lines = Vec::new();
-    for entry in host_entries(field)? {
+    for entry in entries {
         let with_colon = entry.replacen('=', ":", 1);
         let Some((name, ip)) = with_colon.split_once(':') else {
             report.warn(&field.path, format!("ignoring {entry:?}: expected NAME:IP"));
@@ -557,6 +462,10 @@ fn ulimits(field: &Field<'_>) -> Result<Vec<Ulimit>, ComposeError> {
     for (name, limit) in field.entries()? {
         let (soft, hard) = match (limit.get("soft"), limit.get("hard")) {
             (Some(soft), Some(hard)) => (ulimit_value(&soft)?, ulimit_value(&hard)?),
+            // `docker compose config` omits a limit of 0.
+            (None, hard) if limit.value.is_object() => {
+                (0, hard.as_ref().map_or(Ok(0), ulimit_value)?)
+            }
             _ => (ulimit_value(&limit)?, ulimit_value(&limit)?),
         };
 
@@ -579,17 +488,8 @@ fn ulimit_value(field: &Field<'_>) -> Result<i64, ComposeError> {
     }
 }
 
-fn healthcheck(check: &Field<'_>, report: &mut LoadReport) -> Result<HealthConfig, ComposeError> {
-    let known = [
-        "test",
-        "interval",
-        "timeout",
-        "retries",
-        "start_period",
-        "start_interval",
-        "disable",
-    ];
-    check.check_keys(&known, &[], report)?;
+fn healthcheck(check: &Field<'_>) -> Result<HealthConfig, ComposeError> {
+    check.map()?;
 
     if check.optional("disable", Field::boolean)? == Some(true) {
         return Ok(HealthConfig {
@@ -634,10 +534,10 @@ fn secret_references(
     service: &Field<'_>,
     declared: &DeclaredResources<'_>,
     used: &mut UsedResources,
-    report: &mut LoadReport,
+    context: &Context<'_>,
 ) -> Result<Vec<SecretReference>, ComposeError> {
     let kind = FileKind::Secret;
-    let files = mounted_files(service, kind, declared.secrets, &mut used.secrets, report)?;
+    let files = mounted_files(service, kind, declared.secrets, &mut used.secrets, context)?;
 
     let references = files.into_iter().map(|file| SecretReference {
         name: Some(file.name),
@@ -651,10 +551,10 @@ fn config_references(
     service: &Field<'_>,
     declared: &DeclaredResources<'_>,
     used: &mut UsedResources,
-    report: &mut LoadReport,
+    context: &Context<'_>,
 ) -> Result<Vec<ConfigReference>, ComposeError> {
     let kind = FileKind::Config;
-    let files = mounted_files(service, kind, declared.configs, &mut used.configs, report)?;
+    let files = mounted_files(service, kind, declared.configs, &mut used.configs, context)?;
 
     let references = files.into_iter().map(|file| ConfigReference {
         name: Some(file.name),
@@ -678,15 +578,13 @@ fn mounted_files(
     kind: FileKind,
     declared: &[FileObject],
     used: &mut BTreeSet<String>,
-    report: &mut LoadReport,
+    context: &Context<'_>,
 ) -> Result<Vec<MountedFile>, ComposeError> {
     let mut files = Vec::new();
     for entry in service.optional_items(kind.plural())? {
         // The entry is either a mapping or only the source.
         let value = match entry.value {
-            Value::Object(_) => {
-                entry.lenient_map(&["source", "target", "uid", "gid", "mode"], report)?
-            }
+            Value::Object(_) => entry.lenient_map()?,
             source => source.clone(),
         };
         let entry = Field::new(entry.path, &value);
@@ -694,8 +592,14 @@ fn mounted_files(
         let source = entry.get("source").as_ref().unwrap_or(&entry).text()?;
         let name = use_file(&entry, kind, &source, declared, used)?;
 
+        // `docker compose config` spells out the default path, which must give the same spec.
+        let mut path = entry.non_empty("target")?;
+        if context.reading == Reading::Project && path == Some(kind.default_target(&source)) {
+            path = None;
+        }
+
         let target = FileTarget {
-            name: Some(entry.non_empty("target")?.unwrap_or(source)),
+            name: Some(path.unwrap_or(source)),
             uid: Some(entry.non_empty("uid")?.unwrap_or_else(|| "0".to_owned())),
             gid: Some(entry.non_empty("gid")?.unwrap_or_else(|| "0".to_owned())),
             mode: Some(entry.optional("mode", Field::mode)?.unwrap_or(0o444)),
@@ -706,8 +610,8 @@ fn mounted_files(
     Ok(files)
 }
 
-fn log_driver(logging: &Field<'_>, report: &mut LoadReport) -> Result<Driver, ComposeError> {
-    logging.check_keys(&["driver", "options"], &[], report)?;
+fn log_driver(logging: &Field<'_>) -> Result<Driver, ComposeError> {
+    logging.map()?;
 
     let options = logging.optional("options", Field::labels)?;
     Ok(Driver {
@@ -715,120 +619,4 @@ fn log_driver(logging: &Field<'_>, report: &mut LoadReport) -> Result<Driver, Co
         options,
         ..Driver::default()
     })
-}
-
-/// Returns the engine's network that `network_mode` selects, if it selects one.
-fn network_of_mode(
-    service: &Field<'_>,
-    ports: &[Port],
-    context: &Context<'_>,
-    report: &mut LoadReport,
-) -> Result<Option<&'static str>, ComposeError> {
-    let Some(mode) = service.get("network_mode") else {
-        return Ok(None);
-    };
-
-    // A stack that Docker has deployed may rely on the network that it got in place of the bridge.
-    let has_networks = service.get("networks").is_some();
-    let may_use_bridge = context.reading == Reading::Project && !has_networks;
-
-    match mode.text()?.as_str() {
-        HOST_NETWORK => {}
-        "" => return Ok(None),
-        BRIDGE_NETWORK | "default" if may_use_bridge => return Ok(Some(BRIDGE_NETWORK)),
-        other => return Err(mode.error(KeyError::UnsupportedNetworkMode(other.to_owned()))),
-    }
-
-    if has_networks {
-        report.record_skipped(mode.error(KeyError::HostModeWithNetworks));
-        return Ok(None);
-    }
-    if ports.iter().any(needs_forwarding) {
-        report.record_skipped(mode.error(KeyError::HostModeWithPorts));
-        return Ok(None);
-    }
-
-    report.warn(
-        &mode.path,
-        "the tasks use their node's network, so every port that they listen on is open on that \
-         node",
-    );
-    report.record_applied(&mode.path);
-    Ok(Some(HOST_NETWORK))
-}
-
-/// Returns true unless the published port is the port on which a task on the host network listens.
-fn needs_forwarding(port: &Port) -> bool {
-    port.mode != PublishMode::Host || port.published != port.target
-}
-
-/// Returns the service's network attachments, ordered by network as in Docker.
-fn networks(
-    short_name: &str,
-    field: &Field<'_>,
-    declared: &DeclaredResources<'_>,
-    used: &mut UsedResources,
-    report: &mut LoadReport,
-) -> Result<Vec<NetworkAttachmentConfig>, ComposeError> {
-    let mut attachments = requested_attachments(field, report)?;
-    if attachments.is_empty() {
-        attachments.insert("default".to_owned(), Default::default());
-    }
-
-    let mut networks = Vec::new();
-    for (name, mut attachment) in attachments {
-        let Some(resource) = declared
-            .networks
-            .iter()
-            .find(|network| network.short_name == name)
-        else {
-            return Err(field.error(KeyError::UndefinedNetwork(name)));
-        };
-        used.networks.insert(name);
-
-        if !is_predefined_network(&resource.name) {
-            attachment
-                .aliases
-                .get_or_insert_default()
-                .push(short_name.to_owned());
-        }
-        attachment.target = Some(resource.name.clone());
-        networks.push(attachment);
-    }
-
-    networks.sort_by(|a, b| a.target.cmp(&b.target));
-    Ok(networks)
-}
-
-/// Returns the entries of the service's `networks` by short name. Their targets are not set yet.
-fn requested_attachments(
-    service: &Field<'_>,
-    report: &mut LoadReport,
-) -> Result<BTreeMap<String, NetworkAttachmentConfig>, ComposeError> {
-    let mut attachments = BTreeMap::new();
-    let Some(networks) = service.get("networks") else {
-        return Ok(attachments);
-    };
-
-    if networks.value.is_array() {
-        for name in networks.texts()? {
-            attachments.insert(name, NetworkAttachmentConfig::default());
-        }
-        return Ok(attachments);
-    }
-
-    for (name, network) in networks.entries()? {
-        if network.value.is_object() {
-            let ignored = ["ipv4_address", "ipv6_address", "priority", "link_local_ips"];
-            network.check_keys(&["aliases", "driver_opts"], &ignored, report)?;
-        }
-
-        let attachment = NetworkAttachmentConfig {
-            aliases: network.optional("aliases", Field::texts)?,
-            driver_opts: network.optional("driver_opts", Field::labels)?,
-            ..Default::default()
-        };
-        attachments.insert(name.to_owned(), attachment);
-    }
-    Ok(attachments)
 }

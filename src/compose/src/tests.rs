@@ -1,5 +1,7 @@
 //! Tests of the Compose file loader.
 
+mod keys;
+
 use crate::{LoadError, LoadOptions, Stack, Variables, load, load_project};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -165,10 +167,10 @@ fn full_file_converts_like_docker_stack() {
     assert_eq!(
         stack.warnings,
         [
-            "services.db.build: not supported: nothing is built, and the nodes pull services.db.image from the registry",
+            "services.db.build: left out, so nothing is built, and the nodes pull the image from its registry",
+            "services.db.userns_mode: left out, so an engine with `userns-remap` also remaps these tasks",
             "services.web.depends_on.db: the file defines no health check: unless the image has one, a running task counts as healthy",
             ".env: using variables that docker stack deploy does not read, so changing tools can replace tasks: FROM_FILE, TAG",
-            "ignoring options that have no effect in a cluster: services.db.userns_mode"
         ]
     );
     let web = spec(&stack, "web");
@@ -262,11 +264,11 @@ fn all_unknown_keys_are_reported_in_one_error() {
     let error = files.load(&["c.yml"]).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "servics: unknown key; did you mean services?\n\
-         services.a.colour: unknown key\n\
-         services.a.imagge: unknown key; did you mean image?\n\
+        "services.a.colour: unknown key\n\
+         services.a.deploy.replcas: unknown key; did you mean replicas?\n\
          services.a.healthcheck.tset: unknown key; did you mean test?\n\
-         services.a.deploy.replcas: unknown key; did you mean replicas?"
+         services.a.imagge: unknown key; did you mean image?\n\
+         servics: unknown key; did you mean services?"
     );
     assert_eq!(
         error.hint().as_deref(),
@@ -691,9 +693,9 @@ fn mistakes_that_docker_accepts_are_warnings() {
         ("extra_hosts: [stray]", "extra_hosts: ignoring \"stray\""),
         (
             "volumes: ['/a:/a:ro,z']",
-            "volumes[0]: ignoring the unsupported option \"z\"",
+            "volumes[0]: the path is not relabelled",
         ),
-        ("ipc: 'service:b'", "no effect in a cluster: services.a.ipc"),
+        ("ipc: 'service:b'", "services.a.ipc: left out, so"),
         ("user: !custom u", "c.yml:1: the tag !custom has no effect"),
         (
             "ports: ['127.0.0.1:80:80']",
@@ -1060,7 +1062,8 @@ fn oversized_input_is_refused_with_its_limit() {
 
     let large = "x".repeat(2 << 20);
     for (section, limit) in [("secrets", "512000"), ("configs", "1024000")] {
-        let file = format!("{section}: {{s: {{file: large}}}}\n{plain}");
+        let service = service_with(&format!("{section}: [s]"));
+        let file = format!("{section}: {{s: {{file: large}}}}\n{service}");
         assert_refused(
             &file,
             &[("large", &large)],

@@ -1,9 +1,12 @@
 //! Conversion of top-level volumes and of a service's volume, bind and tmpfs mounts.
 
-use crate::context::{Context, LoadReport, Reading};
+mod inherited;
+
+use crate::context::{Context, LoadReport, Reading, clean};
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use crate::resources::{ResolvedName, labels_with_namespace, resolve_name};
+use crate::service::DeclaredResources;
 use peer_api_types::{
     BindOptions, Driver, Mount, MountType, StringMap, TmpfsOptions, VolumeOptions, omit_empty,
 };
@@ -11,6 +14,9 @@ use peer_model::units::Bytes;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+
+/// The start of a container label whose key ends with the target of a bind mount.
+const RELABEL_PREFIX: &str = "peer.relabel:";
 
 /// A named volume: its name in the cluster, and the options with which a node creates it if it is
 /// missing.
@@ -24,11 +30,10 @@ pub struct Volume {
 pub fn volumes(
     section: &Field<'_>,
     context: &Context<'_>,
-    report: &mut LoadReport,
 ) -> Result<BTreeMap<String, Volume>, ComposeError> {
     let mut volumes = BTreeMap::new();
     for (short_name, field) in section.entries()? {
-        let volume = volume(short_name, &field.or_empty_mapping(), context, report)?;
+        let volume = volume(short_name, &field.or_empty_mapping(), context)?;
         volumes.insert(short_name.to_owned(), volume);
     }
     Ok(volumes)
@@ -38,10 +43,8 @@ fn volume(
     short_name: &str,
     field: &Field<'_>,
     context: &Context<'_>,
-    report: &mut LoadReport,
 ) -> Result<Volume, ComposeError> {
-    let known = ["name", "external", "driver", "driver_opts", "labels"];
-    field.check_keys(&known, &[], report)?;
+    field.map()?;
 
     let ResolvedName { name, is_external } = resolve_name(short_name, field, context)?;
     if is_external {
@@ -84,26 +87,48 @@ pub fn external_names(
         .collect()
 }
 
-/// Converts a service's `volumes` and `tmpfs` to mounts.
+/// Converts a service's `volumes`, `volumes_from` and `tmpfs` to mounts.
 pub fn mounts(
     service: &Field<'_>,
-    volumes: &BTreeMap<String, Volume>,
+    declared: &DeclaredResources<'_>,
     context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<Vec<Mount>, ComposeError> {
-    let mut mounts = Vec::new();
-    for entry in service.optional_items("volumes")? {
-        mounts.push(mount(&entry, volumes, context, report)?);
+    let mut mounts = listed_mounts(service, declared.volumes, context, report)?;
+
+    // The table of keys refuses `volumes_from` in a stack.
+    if context.reading == Reading::Project {
+        inherited::add_mounts(service, &mut mounts, declared, context, report)?;
     }
 
     let tmpfs_path = format!("{}.tmpfs", service.path);
     for entry in service.one_or_many("tmpfs")? {
-        let converted = tmpfs(&entry, &mounts, report);
+        let converted = tmpfs(&entry, &mounts, context, report);
         if let Some(mount) = report.apply_or_refuse(&tmpfs_path, converted) {
             mounts.push(mount);
         }
     }
 
+    Ok(mounts)
+}
+
+/// Converts the entries of a service's `volumes`.
+fn listed_mounts(
+    service: &Field<'_>,
+    volumes: &BTreeMap<String, Volume>,
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) -> Result<Vec<Mount>, ComposeError> {
+    let mut mounts: Vec<Mount> = Vec::new();
+    for entry in service.optional_items("volumes")? {
+        let mount = mount(&entry, volumes, context, report)?;
+
+        // In Docker Compose, an entry replaces an earlier one with the same target.
+        match mounts.iter_mut().find(|other| other.target == mount.target) {
+            Some(earlier) if context.reading == Reading::Project => *earlier = mount,
+            _ => mounts.push(mount),
+        }
+    }
     Ok(mounts)
 }
 
@@ -120,6 +145,12 @@ fn mount(
     report: &mut LoadReport,
 ) -> Result<Mount, ComposeError> {
     let mut mount = parse(field, report)?;
+
+    // Docker Compose gives each mount one form, whatever its syntax.
+    if context.reading == Reading::Project {
+        normalize(&mut mount, field)?;
+    }
+
     let kind = mount.kind.clone().unwrap_or_default();
     let source = mount.source.clone();
 
@@ -129,19 +160,25 @@ fn mount(
         ("bind", Some(path)) => {
             mount.source = Some(bind_source(path, context));
 
-            // As in Docker Compose, the short syntax implies `create_host_path`.
-            if context.reading == Reading::Project && !field.value.is_object() {
-                let options = mount.bind_options.get_or_insert_default();
-                options.create_mountpoint = Some(true);
+            // Only a project's paths are relabelled.
+            if context.reading == Reading::Stack && selinux_option(field).is_some() {
+                report.warn(
+                    &field.path,
+                    "the path is not relabelled, so SELinux may deny access to it",
+                );
             }
         }
         ("tmpfs", Some(_)) => return Err(field.error(KeyError::TmpfsWithSource)),
         ("tmpfs" | "npipe" | "image", _) => {}
-        // Docker drops the options of an anonymous volume.
+        // Only docker stack deploy drops the options of an anonymous volume.
+        ("volume", None) if context.reading == Reading::Project => {}
         ("volume", None) => {
             let dropped = mount.volume_options.take();
             if dropped.is_some_and(|options| options != VolumeOptions::default()) {
-                report.ignored.push(format!("{}.volume", field.path));
+                report.warn(
+                    &field.path,
+                    "an anonymous volume gets no options: give it a name",
+                );
             }
         }
         ("volume", Some(name)) => {
@@ -149,7 +186,12 @@ fn mount(
             mount.source = Some(volume.name.clone());
 
             let options = mount.volume_options.get_or_insert_default();
-            options.labels = volume.labels.clone();
+            if let Some(labels) = &volume.labels {
+                options
+                    .labels
+                    .get_or_insert_default()
+                    .extend(labels.clone());
+            }
             options.driver_config = volume.driver.clone();
         }
         ("cluster", Some(name)) => {
@@ -162,6 +204,70 @@ fn mount(
     }
 
     Ok(mount)
+}
+
+/// Gives a project's mount a clean target, and only the options of its own type.
+fn normalize(mount: &mut Mount, entry: &Field<'_>) -> Result<(), ComposeError> {
+    if let Some(target) = &mut mount.target
+        && target.starts_with('/')
+    {
+        *target = clean(Path::new(target)).display().to_string();
+    }
+    mount.consistency = None;
+
+    let bind = mount.bind_options.take();
+    let volume = mount.volume_options.take();
+    let tmpfs = mount.tmpfs_options.take();
+    match mount.kind {
+        Some(MountType::Bind) => {
+            let mut bind = bind.unwrap_or_default();
+            bind.create_mountpoint = omit_empty(creates_host_path(entry)?);
+            mount.bind_options = omit_empty(bind);
+        }
+        Some(MountType::Tmpfs) => mount.tmpfs_options = tmpfs,
+        _ => mount.volume_options = volume.and_then(omit_empty),
+    }
+    Ok(())
+}
+
+/// Returns true if Docker Compose creates a missing source. That is the default in the short syntax,
+/// and in the long one if it has a `bind` key.
+fn creates_host_path(entry: &Field<'_>) -> Result<bool, ComposeError> {
+    let Some(bind) = entry.get("bind") else {
+        return Ok(!entry.value.is_object());
+    };
+
+    let create = bind.optional("create_host_path", Field::boolean)?;
+    Ok(create.unwrap_or(true))
+}
+
+/// Returns the option `z` or `Z` of an entry, if it has one.
+fn selinux_option(entry: &Field<'_>) -> Option<String> {
+    let parts = split_short_syntax(entry.value.as_str().unwrap_or_default());
+    let options = match parts.as_slice() {
+        [_, _, options] => options,
+        _ => entry.value["bind"]["selinux"].as_str()?,
+    };
+
+    let option = options.split(',').rfind(|name| matches!(*name, "z" | "Z"));
+    option.map(str::to_owned)
+}
+
+/// Returns the container labels that make a node relabel the sources of bind mounts for SELinux. A
+/// mount has no field for that.
+pub fn relabel_labels(service: &Field<'_>) -> Result<StringMap, ComposeError> {
+    let mut labels = StringMap::new();
+    for entry in service.optional_items("volumes")? {
+        let mut mount = parse(&entry, &mut LoadReport::default())?;
+        normalize(&mut mount, &entry)?;
+
+        if mount.kind == Some(MountType::Bind)
+            && let Some((target, option)) = mount.target.zip(selinux_option(&entry))
+        {
+            labels.insert(format!("{RELABEL_PREFIX}{target}"), option);
+        }
+    }
+    Ok(labels)
 }
 
 /// Resolves the source of a bind mount. In a project, a relative path stays relative and starts with
@@ -265,10 +371,8 @@ fn parse_short_syntax(field: &Field<'_>, report: &mut LoadReport) -> Result<Moun
             "rprivate" | "private" | "rshared" | "shared" | "rslave" | "slave" if is_path => {
                 mount.bind_options.get_or_insert_default().propagation = Some(option.to_owned());
             }
-            _ => report.warn(
-                &field.path,
-                format!("ignoring the unsupported option {option:?}"),
-            ),
+            // The other valid options change nothing here, and `restrictions` refuses the rest.
+            _ => {}
         }
     }
 
@@ -276,18 +380,6 @@ fn parse_short_syntax(field: &Field<'_>, report: &mut LoadReport) -> Result<Moun
 }
 
 fn parse_long_syntax(field: &Field<'_>, report: &mut LoadReport) -> Result<Mount, ComposeError> {
-    let known = [
-        "type",
-        "source",
-        "target",
-        "read_only",
-        "consistency",
-        "bind",
-        "volume",
-        "tmpfs",
-    ];
-    field.check_keys(&known, &[], report)?;
-
     let Some(kind) = field.keyword("type")? else {
         return Err(field.error(KeyError::MissingMountType));
     };
@@ -301,14 +393,14 @@ fn parse_long_syntax(field: &Field<'_>, report: &mut LoadReport) -> Result<Mount
             .and_then(omit_empty),
         consistency: field.non_empty("consistency")?,
         bind_options: field.optional("bind", |options| bind_options(options, report))?,
-        volume_options: field.optional("volume", |options| volume_options(options, report))?,
+        volume_options: field.optional("volume", volume_options)?,
         tmpfs_options: field.optional("tmpfs", |options| tmpfs_options(options, report))?,
         ..Mount::default()
     })
 }
 
 fn bind_options(field: &Field<'_>, report: &mut LoadReport) -> Result<BindOptions, ComposeError> {
-    let value = field.lenient_map(&["propagation", "create_host_path"], report)?;
+    let value = field.lenient_map()?;
     let field = Field::new(&field.path, &value);
 
     let propagation = field.non_empty("propagation")?;
@@ -321,18 +413,28 @@ fn bind_options(field: &Field<'_>, report: &mut LoadReport) -> Result<BindOption
         };
     }
 
-    Ok(BindOptions {
+    let mut options = BindOptions {
         propagation,
         create_mountpoint,
         ..BindOptions::default()
-    })
+    };
+
+    if let Some(recursive) = field.get("recursive") {
+        let flag = match recursive.text()?.as_str() {
+            "" | "enabled" => return Ok(options),
+            "disabled" => "NonRecursive",
+            "writable" => "ReadOnlyNonRecursive",
+            "readonly" => "ReadOnlyForceRecursive",
+            _ => return Err(recursive.error(KeyError::InvalidRecursion)),
+        };
+        options.extra.insert(flag.to_owned(), json!(true));
+        report.record_applied(&recursive.path);
+    }
+    Ok(options)
 }
 
-fn volume_options(
-    field: &Field<'_>,
-    report: &mut LoadReport,
-) -> Result<VolumeOptions, ComposeError> {
-    let value = field.lenient_map(&["nocopy", "subpath"], report)?;
+fn volume_options(field: &Field<'_>) -> Result<VolumeOptions, ComposeError> {
+    let value = field.lenient_map()?;
     let field = Field::new(&field.path, &value);
 
     Ok(VolumeOptions {
@@ -340,12 +442,13 @@ fn volume_options(
             .optional("nocopy", Field::boolean)?
             .and_then(omit_empty),
         subpath: field.non_empty("subpath")?,
+        labels: field.optional("labels", Field::labels)?,
         ..VolumeOptions::default()
     })
 }
 
 fn tmpfs_options(field: &Field<'_>, report: &mut LoadReport) -> Result<TmpfsOptions, ComposeError> {
-    let value = field.lenient_map(&["size", "mode"], report)?;
+    let value = field.lenient_map()?;
     let field = Field::new(&field.path, &value);
 
     let size_bytes = field.optional("size", Field::bytes)?.and_then(omit_empty);
@@ -366,6 +469,7 @@ fn tmpfs_options(field: &Field<'_>, report: &mut LoadReport) -> Result<TmpfsOpti
 fn tmpfs(
     field: &Field<'_>,
     others: &[Mount],
+    context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<Mount, ComposeError> {
     let text = field.text()?;
@@ -402,6 +506,19 @@ fn tmpfs(
                 mount.tmpfs_options.get_or_insert_default().mode = Some(mode);
             }
             ("ro" | "rw", _) => mount.read_only = omit_empty(option == "ro"),
+            // The engine mounts every tmpfs with these.
+            ("noexec" | "nosuid" | "nodev", _) => {}
+            // A stack does not get this option, so that it keeps its spec.
+            ("exec", _) if context.reading == Reading::Project => {
+                let options = mount.tmpfs_options.get_or_insert_default();
+                options
+                    .extra
+                    .insert("Options".to_owned(), json!([["exec"]]));
+            }
+            ("uid" | "gid", _) => report.warn(
+                &field.path,
+                format!("{option} is left out, so the directory belongs to root; use mode=1777"),
+            ),
             _ => report.warn(
                 &field.path,
                 format!("ignoring the unsupported option {option:?}"),

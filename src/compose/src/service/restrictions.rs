@@ -1,25 +1,12 @@
 //! Refusal of the restrictions that a cluster cannot apply.
 //!
-//! Other keys without an effect cause only a warning. A value is refused if the tasks could have
-//! more rights or more access without it.
+//! A value is refused if the tasks could have more rights or more access without it. [`crate::keys`]
+//! refuses whole keys.
 
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use crate::volumes::split_short_syntax;
 use std::net::IpAddr;
-
-/// The ignored keys of a service that can restrict it, each with the values that do not. An entry
-/// that ends with a colon is a prefix. Tasks have a private IPC namespace by default.
-const SERVICE_KEYS: [(&str, &[&str]); 5] = [
-    ("cgroup_parent", &[]),
-    ("cgroup", &["host"]),
-    ("cgroupns_mode", &["host"]),
-    (
-        "ipc",
-        &["host", "private", "shareable", "service:", "container:"],
-    ),
-    ("userns_mode", &["host"]),
-];
 
 /// The options of a mount in the short syntax that are applied, or that restrict nothing.
 const MOUNT_OPTIONS: [&str; 14] = [
@@ -54,14 +41,8 @@ const BRIDGE_OPTIONS: [(&str, &[&str]); 4] = [
     ("com.docker.network.bridge.host_binding_ipv4", &["0.0.0.0"]),
 ];
 
-/// Fails if one of the service's ignored keys or values restricts it.
+/// Fails if one of the service's ignored values restricts it.
 pub fn check_service(service: &Field<'_>) -> Result<(), ComposeError> {
-    for (key, harmless) in SERVICE_KEYS {
-        if let Some(field) = service.get(key) {
-            check_value(&field, &field.text()?, harmless)?;
-        }
-    }
-
     // The agent ignores such a server, and the tasks would then use those of their node.
     for server in service.one_or_many("dns")? {
         let address = server.text()?;
@@ -97,11 +78,9 @@ pub fn check_network(network: &Field<'_>) -> Result<(), ComposeError> {
     Ok(())
 }
 
-/// Fails unless `value`, which is a part of `field`, is empty or matches one of `harmless`.
+/// Fails unless `value`, which is a part of `field`, is empty or one of `harmless`.
 fn check_value(field: &Field<'_>, value: &str, harmless: &[&str]) -> Result<(), ComposeError> {
-    let matches =
-        |entry: &&str| value == *entry || (entry.ends_with(':') && value.starts_with(entry));
-    if value.is_empty() || harmless.iter().any(matches) {
+    if value.is_empty() || harmless.contains(&value) {
         return Ok(());
     }
 

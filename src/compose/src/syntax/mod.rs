@@ -2,10 +2,12 @@
 //!
 //! Durations, sizes and CPU counts are in [`peer_model::units`].
 
+mod command;
 mod ports;
 mod process;
 mod security;
 
+pub use command::CommandLine;
 pub use peer_model::words::{ShellWords, UnclosedQuote, split_fields};
 pub use ports::{
     Port, PortError, Ports, options_label_of, port_label, remove_options, store_restrictions,
