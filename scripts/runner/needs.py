@@ -451,7 +451,7 @@ NEEDS = [
     ),
     Need(
         "Docker Compose",
-        tests=["unit/peer-compose::oracle::*"],
+        tests=["unit/peer-compose::*oracle::*"],
         # The tests compare with one version, so that a new release cannot fail them.
         set_up=lambda: install_from_conda_forge("docker-compose", "docker-compose=5.5.1"),
     ),

@@ -26,7 +26,7 @@ pub enum Rule {
     /// An `env_file` has quotes, comments and variables, and an empty value stays empty. In a stack,
     /// a value is the rest of its line, and an empty one comes from the process.
     ReadsEnvironmentLikeCompose,
-    /// `command` splits a string into words. In a stack, `syntax::ShellWords` does.
+    /// `syntax::CommandLine` splits a command into words. In a stack, `syntax::ShellWords` does.
     SplitsCommandsLikeCompose,
     /// `{{` is text, unless the value uses a field of a task. In a stack, it starts a template.
     KeepsBraces,

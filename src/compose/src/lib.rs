@@ -30,7 +30,6 @@
 )]
 
 mod build;
-mod command;
 mod context;
 mod convert;
 mod dependencies;
@@ -45,6 +44,8 @@ mod extends;
 mod field;
 mod include;
 mod interpolate;
+mod keys;
+mod links;
 mod load;
 mod merge;
 #[cfg(test)]

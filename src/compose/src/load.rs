@@ -10,7 +10,7 @@ use crate::field::Field;
 use crate::resources::{FileObject, Network};
 use crate::service::Service;
 use crate::variables::{Environment, Variables};
-use crate::{command, environment, extends, include, merge, project, resolved};
+use crate::{environment, extends, include, merge, project, resolved};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -135,7 +135,7 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
     };
 
     check_variables(&merged, &profiles, &report)?;
-    complete_services(&mut merged, &profiles, &context, &mut report)?;
+    complete_services(&mut merged, &profiles, &context)?;
 
     let converted = convert_with_builds(merged, &profiles, &context, &mut report);
     variables.check_used().map_err(ComposeError::from)?;
@@ -199,10 +199,6 @@ fn merge_stack_files(
         let path = file.path.clone();
 
         for mut document in file.interpolate(context, report)? {
-            if document.value.get("include").is_some() {
-                return Err(ComposeError::IncludeInStack(path));
-            }
-
             extends::resolve(&mut document, &path, context, report)?;
             merge::merge_file(&mut merged, document.value, context, report);
         }
@@ -210,20 +206,25 @@ fn merge_stack_files(
     Ok(merged)
 }
 
-/// Completes each enabled service. Fails with one error for each invalid one.
+/// Gives each enabled service the content of the files that it names, and the dependencies that its
+/// other keys imply. Fails with one error for each invalid service.
 fn complete_services(
     merged: &mut Value,
     profiles: &[String],
     context: &Context<'_>,
-    report: &mut LoadReport,
 ) -> Result<(), LoadError> {
     let services = merged.get_mut("services").and_then(Value::as_object_mut);
 
     let mut errors = Vec::new();
     for (name, service) in services.into_iter().flatten() {
         let path = format!("services.{name}");
-        if is_enabled(&Field::new(&path, service), profiles)? {
-            errors.extend(complete_service(service, &path, context, report).err());
+        if !is_enabled(&Field::new(&path, service), profiles)? {
+            continue;
+        }
+
+        errors.extend(environment::inline_files(service, &path, context).err());
+        if context.reading.has(Rule::RequiresDependencies) {
+            project::add_implied_dependencies(service);
         }
     }
 
@@ -231,24 +232,6 @@ fn complete_services(
         return Ok(());
     }
     Err(LoadError(errors))
-}
-
-/// Writes out what the keys of a service imply, so that it is printed and converted in the same way.
-fn complete_service(
-    service: &mut Value,
-    path: &str,
-    context: &Context<'_>,
-    report: &mut LoadReport,
-) -> Result<(), ComposeError> {
-    environment::inline_files(service, path, context)?;
-
-    if context.reading.has(Rule::SplitsCommandsLikeCompose) {
-        command::split_strings(service, path, report)?;
-    }
-    if context.reading.has(Rule::RequiresDependencies) {
-        project::add_implied_dependencies(service);
-    }
-    Ok(())
 }
 
 /// Converts the merged files to a stack. Its warnings are still in `report`.

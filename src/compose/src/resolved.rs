@@ -8,10 +8,12 @@ mod masking;
 pub use masking::mask_values;
 
 use crate::context::{Context, LoadReport};
+use crate::convert::references;
 use crate::field::Field;
 use crate::load::is_enabled;
 use crate::resources::resolve_name;
 use crate::shape::{Shape, target_in};
+use crate::syntax::CommandLine;
 use crate::{devices, paths, ports, volumes};
 use peer_api_types::{Mount, MountType, omit_empty};
 use peer_model::units::format_duration;
@@ -33,7 +35,14 @@ pub fn project(mut merged: Value, profiles: &[String], context: &Context<'_>) ->
 
     for section in ["networks", "volumes", "secrets", "configs"] {
         for name in used_names(&project["services"], section) {
-            let mut object = resource(&name, merged[section][&name].clone(), context);
+            let definition = match merged[section].get(&name) {
+                Some(definition) => definition.clone(),
+                None if section == "networks" => Value::Null,
+                // The name is the source of a bind mount.
+                None => continue,
+            };
+
+            let mut object = resource(&name, definition, context);
             expand(&mut object, &[section, &name]);
             project[section][name] = object;
         }
@@ -75,17 +84,16 @@ fn add_defaults(service: &mut Value, context: &Context<'_>) {
     }
 }
 
-/// Returns the names of the objects in `section` that the expanded `services` use.
+/// Returns the names in `section` that the `services` or their builds may refer to.
 fn used_names(services: &Value, section: &str) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
 
     for service in services.as_object().into_iter().flat_map(Map::values) {
-        for uses in [&service[section], &service["build"][section]] {
-            names.extend(uses.as_object().into_iter().flat_map(Map::keys).cloned());
-
-            let entries = uses.as_array().into_iter().flatten();
-            let named = entries.filter(|entry| section != "volumes" || entry["type"] == "volume");
-            names.extend(named.filter_map(|entry| entry["source"].as_str().map(str::to_owned)));
+        if section != "networks" || service["network_mode"].is_null() {
+            names.extend(references(&Field::new("", service), section));
+        }
+        if section == "secrets" {
+            names.extend(references(&Field::new("", &service["build"]), section));
         }
     }
     names
@@ -131,12 +139,7 @@ fn has_free_keys(path: &[&str]) -> bool {
         || matches!(
             path,
             [_, _, .., "driver_opts" | "options" | "aux_addresses"]
-                | [
-                    "services",
-                    _,
-                    "pre_start" | "post_start" | "pre_stop",
-                    "environment"
-                ]
+                | ["services", _, "pre_start", "environment"]
         )
 }
 
@@ -169,7 +172,10 @@ fn long_syntax(field: &Field<'_>, path: &[&str]) -> Option<Value> {
         _ => return None,
     };
     match keys {
-        ["pre_start" | "post_start" | "pre_stop", "command"] => Some(json!(field.words().ok()?)),
+        ["command" | "entrypoint"] if field.value.is_string() => {
+            Some(json!(field.text().ok()?.parse::<CommandLine>().ok()?.words))
+        }
+        ["pre_start", "command"] => Some(json!(field.words().ok()?)),
         ["healthcheck", "test"] if !field.value.is_array() => {
             Some(json!(["CMD-SHELL", field.text().ok()?]))
         }
@@ -268,7 +274,7 @@ fn volume(entry: &Field<'_>) -> Option<Value> {
 
     let mut long = match entry.value {
         Value::Object(_) => entry.value.clone(),
-        _ => short_volume(&mount),
+        _ => short_volume(entry, &mount),
     };
     long["target"] = json!(target_in("/", mount.target.as_ref()?));
 
@@ -279,7 +285,7 @@ fn volume(entry: &Field<'_>) -> Option<Value> {
 }
 
 /// Returns the long syntax of a mount that was parsed from the short one.
-fn short_volume(mount: &Mount) -> Value {
+fn short_volume(entry: &Field<'_>, mount: &Mount) -> Value {
     let mut long =
         json!({ "type": mount.kind, "source": mount.source, "read_only": mount.read_only });
 
@@ -288,7 +294,8 @@ fn short_volume(mount: &Mount) -> Value {
             .bind_options
             .as_ref()
             .map(|options| &options.propagation);
-        long["bind"] = json!({ "propagation": propagation });
+        long["bind"] =
+            json!({ "propagation": propagation, "selinux": volumes::selinux_option(entry) });
     } else if let Some(options) = &mount.volume_options {
         long["volume"] = json!({ "nocopy": options.no_copy });
     }
@@ -296,7 +303,7 @@ fn short_volume(mount: &Mount) -> Value {
 }
 
 fn device(entry: &Field<'_>) -> Option<Value> {
-    let device = devices::device(entry, &mut LoadReport::default()).ok()?;
+    let device = devices::device(entry).ok()?;
 
     Some(
         json!({ "source": device.host, "target": device.container, "permissions": device.permissions }),

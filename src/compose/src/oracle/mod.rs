@@ -78,7 +78,7 @@ fn environment_files_have_the_values_of_docker_compose() {
 }
 
 /// Compares a generated page with the one in the book. `INSTA_UPDATE=always` writes it instead.
-fn assert_page_is_current(name: &str, expected: &str) {
+pub fn assert_page_is_current(name: &str, expected: &str) {
     let path = format!("{}/../../docs/reference/{name}", env!("CARGO_MANIFEST_DIR"));
     if std::env::var("INSTA_UPDATE").is_ok_and(|value| value == "always") {
         std::fs::write(&path, expected).unwrap();

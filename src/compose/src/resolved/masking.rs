@@ -53,10 +53,7 @@ fn is_shown_in_service(keys: &[&str]) -> bool {
         ]
         | ["build", "secrets" | "additional_contexts" | "ssh", ..]
         | ["logging", "driver"]
-        | [
-            "pre_start" | "post_start" | "pre_stop",
-            "image" | "user" | "working_dir",
-        ] => true,
+        | ["pre_start", "image" | "user" | "working_dir"] => true,
         [key, ..] => SHOWN_SERVICE_KEYS.contains(key),
         [] => false,
     }
