@@ -289,14 +289,15 @@ fn short_volume(entry: &Field<'_>, mount: &Mount) -> Value {
     let mut long =
         json!({ "type": mount.kind, "source": mount.source, "read_only": mount.read_only });
 
-    if mount.kind == Some(MountType::Bind) {
-        let propagation = mount
-            .bind_options
-            .as_ref()
-            .map(|options| &options.propagation);
-        long["bind"] =
-            json!({ "propagation": propagation, "selinux": volumes::selinux_option(entry) });
-    } else if let Some(options) = &mount.volume_options {
+    let propagation = mount
+        .bind_options
+        .as_ref()
+        .and_then(|options| options.propagation.as_ref());
+    let selinux = volumes::selinux_option(entry);
+    if mount.kind == Some(MountType::Bind) || selinux.is_some() {
+        long["bind"] = json!({ "propagation": propagation, "selinux": selinux });
+    }
+    if let Some(options) = &mount.volume_options {
         long["volume"] = json!({ "nocopy": options.no_copy });
     }
     long

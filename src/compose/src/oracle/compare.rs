@@ -77,7 +77,10 @@ fn simplify_mapping(mapping: &Map<String, Value>, path: &[&str]) -> Value {
     let mut simple = Map::new();
     for (key, value) in mapping {
         let value = simplify(value, &[path, &[key]].concat());
-        if (keeps_nulls || !value.is_null()) && !key.starts_with("x-") {
+
+        // The content of a `label_file` is in `labels` too.
+        let is_compared = !key.starts_with("x-") && key != "label_file";
+        if is_compared && (keeps_nulls || !value.is_null()) {
             simple.insert(key.clone(), value);
         }
     }

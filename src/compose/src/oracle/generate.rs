@@ -7,7 +7,8 @@ use rand::{RngExt, SeedableRng};
 use std::fmt::{self, Write};
 
 /// The values of a service's keys, each after a line `== KEY`. An `@` becomes a generated string,
-/// and a `%` a generated command.
+/// a `%` a generated command, and a `^` a new number. Docker Compose can ignore a value that repeats
+/// an overridden one.
 const SERVICE_VALUES: &str = include_str!("service_values.txt");
 
 /// The variables of the process. `PROCESS` and `BOTH` are in no file and in each `.env`.
@@ -70,16 +71,16 @@ const OBJECTS: [(&str, &[&str]); 4] = [
     (
         "networks",
         &[
-            "{front: , back: {internal: true, labels: [a=1]}}",
+            "{front: , back: {internal: true, labels: [a=^]}}",
             "{front: {name: 'net-${BOTH}', ipam: {config: [{subnet: 10.1.0.0/24}]}}, back: {labels: {b: @}}}",
-            "{front: {ipam: {config: [{subnet: 10.2.0.0/24}]}}, back: , default: {labels: {a: 2}}}",
+            "{front: {ipam: {config: [{subnet: 10.2.0.0/24}]}}, back: , default: {labels: {a: ^}}}",
         ],
     ),
     (
         "volumes",
         &[
-            "{data: , cache: {labels: [a=1]}}",
-            "{data: {name: 'data-${COMPOSE_PROJECT_NAME}'}, cache: {labels: {a: 2}}, unused: }",
+            "{data: , cache: {labels: [a=^]}}",
+            "{data: {name: 'data-${COMPOSE_PROJECT_NAME}'}, cache: {labels: {a: ^}}, unused: }",
         ],
     ),
     (
@@ -120,13 +121,12 @@ impl fmt::Display for Project {
 pub fn project(seed: u64) -> Project {
     let mut generator = Generator {
         random: StdRng::seed_from_u64(seed),
-        documents: 0,
+        number: 0,
     };
 
     let mut files = generator.compose_files();
     for folder in FOLDERS {
-        let own = if folder == "." { "" } else { "OWN=included" };
-        let dot_env = format!("DOT=in {folder}\nBOTH=dev\n{own}\n{}", generator.env_file());
+        let dot_env = format!("DOT=in {folder}\nBOTH=dev\n{}", generator.env_file());
         files.push((format!("{folder}/.env"), dot_env));
         files.push((format!("{folder}/a.env"), generator.env_file()));
         files.push((format!("{folder}/b.env"), generator.env_file()));
@@ -148,8 +148,8 @@ pub fn project(seed: u64) -> Project {
 
 struct Generator {
     random: StdRng,
-    /// The number of documents so far.
-    documents: u32,
+    /// The latest of the numbers that make values and names unique.
+    number: u32,
 }
 
 impl Generator {
@@ -241,7 +241,7 @@ impl Generator {
         text
     }
 
-    /// Replaces each `@`, or a single `%`, with a generated string in YAML's syntax.
+    /// Replaces the placeholders of [`SERVICE_VALUES`].
     fn fill(&mut self, value: &str) -> String {
         if value == "%" {
             let command = String::from_iter((0..8).map(|_| self.pick(&COMMAND_PARTS)));
@@ -252,9 +252,12 @@ impl Generator {
         let mut filled = parts.next().unwrap().to_owned();
 
         for part in parts {
-            write!(filled, "{}{part}", serde_json::json!(self.template(2))).unwrap();
+            let text = self.template(2) + "^";
+            write!(filled, "{}{part}", serde_json::json!(text)).unwrap();
         }
-        filled
+
+        self.number += 1;
+        filled.replace('^', &self.number.to_string())
     }
 
     /// Returns some keys of a service, one on each line. With `has_tags`, some discard their base.
@@ -305,16 +308,11 @@ impl Generator {
     /// Returns a YAML document with the given services, each with the services that it may extend.
     fn document(&mut self, services: &[(&str, &[&str])], has_tags: bool) -> String {
         // Docker Compose merges extensions too, and fails if their types differ.
-        self.documents += 1;
+        let number = self.fill("^");
         let mut text = String::new();
         for anchor in ["one", "two"] {
             let keys = self.keys(has_tags);
-            write!(
-                text,
-                "x-{anchor}{}: &{anchor}\n    x-note: 1\n{keys}",
-                self.documents
-            )
-            .unwrap();
+            write!(text, "x-{anchor}{number}: &{anchor}\n    x-note: 1\n{keys}").unwrap();
         }
 
         for (section, definitions) in OBJECTS {

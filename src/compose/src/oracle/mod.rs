@@ -77,6 +77,22 @@ fn environment_files_have_the_values_of_docker_compose() {
     }
 }
 
+#[test]
+fn included_project_passes_on_the_variables_of_its_own_dot_env() {
+    let included = "{services: {db: {image: db, environment: [KEY], secrets: [key]}},
+                     secrets: {key: {environment: KEY}}}";
+    let folder = Folder::write(&[
+        ("compose.yaml", "include: [db/compose.yaml]"),
+        ("db/compose.yaml", included),
+        ("db/.env", "KEY=own"),
+    ]);
+    let command = folder::Command::default();
+    assert_eq!(folder.compare(&command), Outcome::Compared(Vec::new()));
+
+    let stack = folder.load(&command).unwrap();
+    assert_eq!(stack.secrets[0].content.as_ref().unwrap().data, b"own");
+}
+
 /// Compares a generated page with the one in the book. `INSTA_UPDATE=always` writes it instead.
 pub fn assert_page_is_current(name: &str, expected: &str) {
     let path = format!("{}/../../docs/reference/{name}", env!("CARGO_MANIFEST_DIR"));
