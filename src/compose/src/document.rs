@@ -46,11 +46,7 @@ impl ComposeFile {
             .map_err(|error| ComposeError::Yaml(path.to_owned(), error))?;
 
         // An override file often has nothing but comments.
-        if dialect.has(Rule::MergesLikeCompose) {
-            documents.retain(|document| !document.value.is_null());
-        } else if documents.is_empty() {
-            return Err(ComposeError::NotAMapping(path.to_owned()));
-        }
+        documents.retain(|document| !document.value.is_null());
 
         for document in &mut documents {
             if !document.value.is_object() {

@@ -108,6 +108,10 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
         files.push(ComposeFile::read(path, unreadable, reading, &mut report)?);
     }
 
+    if files.iter().all(|file| file.documents.is_empty()) {
+        return Err(ComposeError::NotAMapping(first.clone()).into());
+    }
+
     // The name comes before all other values, because they can use it.
     let mut name = options.stack.to_owned();
     let mut profiles = options.profiles.to_vec();

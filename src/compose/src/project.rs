@@ -224,6 +224,30 @@ pub mod tests {
     }
 
     #[test]
+    fn empty_file_is_accepted_only_beside_another_one() {
+        let error = load(&["# nothing\n"]).unwrap_err();
+        assert!(error.to_string().contains("not a Compose file"), "{error}");
+
+        assert!(load(&["services: {web: {image: a}}", "# nothing\n"]).is_ok());
+    }
+
+    #[test]
+    fn include_that_never_ends_is_refused() {
+        let error = load(&["include: [0.yml]"]).unwrap_err();
+        assert!(error.to_string().contains("check for a cycle"), "{error}");
+
+        // Each file includes the next one twice.
+        let mut files =
+            Vec::from_iter((1..20).map(|next| format!("include: [{next}.yml, {next}.yml]")));
+        files.push("services: {web: {image: a}}".to_owned());
+        let error = load(&Vec::from_iter(files.iter().map(String::as_str))).unwrap_err();
+        assert!(
+            error.to_string().contains("more than 1000 files"),
+            "{error}"
+        );
+    }
+
+    #[test]
     fn empty_entrypoint_removes_that_of_the_image() {
         let stack = load(&["services: {web: {image: a, entrypoint: []}}"]).unwrap();
 

@@ -103,11 +103,29 @@ pub fn parse(text: &str, max_documents: usize) -> Result<Vec<Document>, YamlErro
     for _ in 0..MAX_REPAIRS {
         match parse_strictly(&text, max_documents) {
             Ok(documents) => return Ok(documents),
-            Err(error) => text = repair(&text, &error).ok_or(error)?,
+            Err(error) => match repair(&text, &error) {
+                Some(repaired) => text = repaired,
+                None => return Err(name_invisible_cause(error, &text)),
+            },
         }
     }
 
     parse_strictly(&text, max_documents)
+}
+
+/// Adds to a syntax error that its line or the one before has a no-break space, as in text that was
+/// copied from a web page.
+fn name_invisible_cause(mut error: YamlError, text: &str) -> YamlError {
+    let last = error.position.line();
+    let mut lines = text.lines().zip(1..=last).skip(last.saturating_sub(2));
+
+    if error.syntax.is_some()
+        && let Some((_, number)) = lines.find(|(line, _)| line.contains('\u{a0}'))
+    {
+        let cause = format!("; line {number} has a no-break space: replace it with a space");
+        error.reason.push_str(&cause);
+    }
+    error
 }
 
 /// Corrects a syntax error that go-yaml tolerates. Returns `None` for any other error.
@@ -692,6 +710,16 @@ mod tests {
         for invalid in ["a: \"\\q\"\nb: \\'", "*missing: 1", "a:\n  b: 1\n\tc: 2"] {
             assert!(parse(invalid, 1).is_err(), "{invalid}");
         }
+    }
+
+    #[test]
+    fn error_names_a_no_break_space() {
+        let error = parse("a: 1\nb:\u{a0}2\nc: 3\n", 1).err().unwrap();
+
+        assert!(
+            error.to_string().contains("line 2 has a no-break space"),
+            "{error}"
+        );
     }
 
     #[test]
