@@ -285,9 +285,13 @@ fn container(
         stop_signal: field.non_empty("stop_signal")?,
         hostname: field.non_empty("hostname")?,
         isolation: field.non_empty("isolation")?,
-        tty: field.optional("tty", Field::boolean)?,
-        open_stdin: field.optional("stdin_open", Field::boolean)?,
-        read_only: field.optional("read_only", Field::boolean)?,
+        tty: field.optional("tty", Field::boolean)?.and_then(omit_empty),
+        open_stdin: field
+            .optional("stdin_open", Field::boolean)?
+            .and_then(omit_empty),
+        read_only: field
+            .optional("read_only", Field::boolean)?
+            .and_then(omit_empty),
         init: field.optional("init", Field::boolean)?,
         groups: field.optional("group_add", Field::texts)?,
         stop_grace_period: field.optional("stop_grace_period", Field::nanos)?,

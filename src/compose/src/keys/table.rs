@@ -379,8 +379,11 @@ const SERVICE: &[Row] = &[
         "platform",
         "the tasks run only on nodes of that architecture",
     ),
-    left_out("pull_policy", "the nodes pull the image from its registry")
-        .when(ValueWithoutBuild("never")),
+    left_out(
+        "pull_policy",
+        "the nodes pull the image unless the deploy builds it",
+    )
+    .when(ValueWithoutBuild("never")),
     no_effect(
         "pull_policy pull_refresh_after",
         "`--resolve-image` decides when a service follows its tag",
