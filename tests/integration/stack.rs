@@ -606,3 +606,40 @@ async fn service_with_volume_follows_moved_tag_only_on_request() {
     }
     cli.demo.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn project_binds_the_volumes_of_a_later_service_to_one_node() {
+    let cli = CliHarness::start(PEER, 3).await;
+    let services = [
+        greeter("db", "volumes: ['data:/data']"),
+        greeter("web", "volumes: ['uploads:/uploads']"),
+        greeter("certbot", "volumes: ['certs:/certs']"),
+        greeter(
+            "backup",
+            "depends_on: [db, web, certbot], \
+             volumes: ['data:/a:ro', 'uploads:/b:ro', 'certs:/c:ro']",
+        ),
+    ];
+    let volumes = "volumes: {data: , uploads: , certs: }";
+    let services = services.join(", ");
+    cli.write_file("c.yml", &format!("services: {{{services}}}\n{volumes}"));
+
+    let output = cli.try_run(0, "deploy --timeout 30s -c c.yml st").await;
+
+    assert!(output.success(), "{output:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn project_runs_a_task_without_restart_once() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let web = greeter("web", "depends_on: [seed]");
+    cli.write_file(
+        "c.yml",
+        &format!("services: {{seed: {{image: 'demo/job:1'}}, {web}}}"),
+    );
+
+    cli.run(0, "deploy --timeout 30s -c c.yml st").await;
+
+    cli.wait_for_output(0, "service ls", |list| list.contains("0/1 (completed)"))
+        .await;
+}

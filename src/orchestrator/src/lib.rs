@@ -20,7 +20,7 @@
 //! | `progress` | The verdict on a service: in progress, converged or failed |
 //! | `canary`, `analysis` | The steps of a canary release, and the comparison of its traffic |
 //! | `fencing` | Run permits of at-most-once tasks |
-//! | `volumes` | Keeps tasks with their data |
+//! | `volumes`, `volume_groups` | Keep tasks with their data |
 //! | `rebalance` | Evens out a service's tasks over the nodes |
 //! | `task_reaper` | Deletes old tasks |
 //! | `provisional` | Starts replicas while there is no leader. The rest runs on the leader |
@@ -101,6 +101,7 @@ mod task_reaper;
 #[cfg(test)]
 mod tests;
 mod unbound_data;
+mod volume_groups;
 mod volumes;
 mod worklist;
 

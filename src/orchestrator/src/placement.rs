@@ -93,7 +93,8 @@ impl ServiceReconciler<'_> {
     /// 2. A task with bound volumes runs on their node.
     /// 3. A task of a rebalancing runs on the planned node.
     /// 4. A task with unbound data runs on the node that has it.
-    /// 5. A task whose volumes are not bound yet stays on its slot's previous node, if possible.
+    /// 5. A task whose volumes are not bound yet joins the services with which it shares data, or
+    ///    stays on its slot's previous node, if possible.
     /// 6. The scheduler selects the best node.
     fn find_node(&self, task: &Task, spec: &ServiceSpec) -> Result<NodeId, PlacementError> {
         if let Some(reason) = (self.input.address_shortage)(spec) {
@@ -123,12 +124,21 @@ impl ServiceReconciler<'_> {
         if let Some(data) = self.unbound_data_of(task) {
             return self.check_node_of_unbound_data(&data, &request);
         }
-        let nested_writer = self.node_of_nested_writer(task);
-        if let Some(node) = nested_writer.or_else(|| self.preferred_node(task))
-            && !recent_failures.contains_key(&node)
-            && self.scheduler().check_new_task(node, &request).is_ok()
-        {
-            return Ok(node);
+
+        let preferred = match self.node_of_nested_writer(task) {
+            Some(node) => vec![node],
+            None => {
+                let mut nodes = self.nodes_of_volume_group(spec);
+                nodes.extend(self.preferred_node(task));
+                nodes
+            }
+        };
+        for node in preferred {
+            if !recent_failures.contains_key(&node)
+                && self.scheduler().check_new_task(node, &request).is_ok()
+            {
+                return Ok(node);
+            }
         }
 
         self.scheduler()

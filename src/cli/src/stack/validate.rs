@@ -5,9 +5,10 @@
 
 use super::error_paths::spec_error;
 use crate::error::{CliError, combine_errors};
-use peer_api_types::{Service, ServiceSpec};
+use peer_api_types::{Node, Service, ServiceSpec};
 use peer_compose::Stack;
-use peer_model::spec::{CanonicalSpec, SpecError};
+use peer_model::image::normalize_arch;
+use peer_model::spec::{CanonicalSpec, NodeAttribute, SpecError};
 use serde_json::json;
 use std::collections::BTreeMap;
 
@@ -40,6 +41,33 @@ pub fn check_project(stack: &Stack) -> Result<(), CliError> {
     }
 
     combine_errors(errors)
+}
+
+/// Fails if a service needs an architecture that none of the `nodes` has. A file often names the
+/// `platform` of a developer's machine, and the tasks would wait forever.
+pub fn check_architectures(stack: &Stack, nodes: &[Node]) -> Result<(), CliError> {
+    let platforms = nodes.iter().map(|node| &node.description.platform);
+    let names = platforms.filter_map(|platform| platform.architecture.as_deref());
+    let available = Vec::from_iter(names.map(normalize_arch));
+
+    for service in &stack.services {
+        let Ok(spec) = parse(service.spec.clone(), true) else {
+            continue;
+        };
+
+        for constraint in &spec.task.placement.constraints {
+            let arch = normalize_arch(&constraint.value);
+            let is_required = constraint.attribute == NodeAttribute::Arch && constraint.equal;
+
+            if is_required && !available.iter().any(|name| name.eq_ignore_ascii_case(arch)) {
+                let name = &service.short_name;
+                let message = format!("services.{name}: no node has the architecture {arch}");
+                return Err(CliError::new(message)
+                    .hint("delete its platform or its constraint, or add such a node"));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Fails with one error for each service whose change the cluster would refuse for its labels, or
@@ -126,6 +154,10 @@ mod tests {
     use crate::stack::{ComposeArgs, ResolveImage};
 
     fn check(text: &str) -> Result<(), CliError> {
+        check_project(&load(text))
+    }
+
+    fn load(text: &str) -> Stack {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("c.yml");
         std::fs::write(&file, text).unwrap();
@@ -138,8 +170,21 @@ mod tests {
             with_registry_auth: false,
             stack: "st".to_owned(),
         };
-        let stack = args.load(&mut crate::testing::console(false).0).unwrap();
-        check_project(&stack)
+        args.load(&mut crate::testing::console(false).0).unwrap()
+    }
+
+    #[test]
+    fn architecture_without_a_node_is_refused() {
+        let placement = "{constraints: [node.platform.arch==amd64]}";
+        let stack = load(&format!(
+            "services: {{db: {{image: x, deploy: {{placement: {placement}}}}}}}"
+        ));
+
+        for (arch, is_accepted) in [("x86_64", true), ("aarch64", false)] {
+            let mut node = Node::default();
+            node.description.platform.architecture = Some(arch.to_owned());
+            assert_eq!(check_architectures(&stack, &[node]).is_ok(), is_accepted);
+        }
     }
 
     #[test]

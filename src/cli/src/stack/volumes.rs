@@ -1,5 +1,9 @@
 //! The checks of a stack's data, before a deploy changes anything.
 
+mod groups;
+
+pub use groups::label_volume_groups;
+
 use super::error_paths::spec_error;
 use super::validate::parse;
 use crate::client::Client;

@@ -12,6 +12,7 @@ use super::files::{
 use super::leaks::PrivatePaths;
 use super::project::{Project, stable_name};
 use crate::error::CliError;
+use crate::stack::volumes::label_volume_groups;
 use peer_api_types::{Mount, MountType, ServiceSpec, StringMap, VolumeOptions, omit_empty};
 use peer_compose::{NAMESPACE_LABEL, Stack};
 use peer_engine::images::ContentFiles;
@@ -135,6 +136,9 @@ pub fn replace_paths(
 
     replacer.keep_deployed_homes();
     replacer.keep_deployed_host_mounts();
+
+    // Only now is it known which paths are shared data.
+    label_volume_groups(replacer.stack);
     Ok(replacer.result)
 }
 
