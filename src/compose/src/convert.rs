@@ -80,6 +80,9 @@ pub fn convert(
         secrets,
         configs,
         services,
+        files: Vec::new(),
+        variable_files: Vec::new(),
+        resolved: Value::Null,
         notes: Vec::new(),
         warnings: Vec::new(),
     })
@@ -117,7 +120,7 @@ fn deployed_part(
 
 /// Returns the names in the top-level section `key` that `service` may refer to. The conversion
 /// reports invalid entries.
-fn references(service: &Field<'_>, key: &str) -> Vec<String> {
+pub fn references(service: &Field<'_>, key: &str) -> Vec<String> {
     let mut names = Vec::new();
 
     if let Some(mapping) = service.value[key].as_object() {

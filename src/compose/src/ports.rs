@@ -256,7 +256,7 @@ impl PublishFlag {
 }
 
 /// Returns the ports of one entry, and the address that it names.
-fn parse(entry: &Field<'_>) -> Result<(Vec<Port>, Option<IpAddr>), ComposeError> {
+pub fn parse(entry: &Field<'_>) -> Result<(Vec<Port>, Option<IpAddr>), ComposeError> {
     // The long form of the flag has no ranges, so the short form expands one.
     let range = entry.non_empty("published")?;
     let Some(range) = range.filter(|published| published.contains('-')) else {

@@ -2,10 +2,11 @@
 
 use crate::NAMESPACE_LABEL;
 use crate::context::{Context, Reading};
-use crate::document::read_bytes;
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
+use crate::include::INCLUDED_VALUE_KEY;
 use crate::service::restrictions;
+use crate::text::read_bytes;
 use peer_api_types::{Driver, Ipam, IpamConfig, NetworkCreateRequest, omit_empty};
 use peer_model::limits::{MAX_CONFIG_BYTES, MAX_SECRET_BYTES};
 use peer_model::network::{NETWORK_MTU, OVERLAY};
@@ -351,7 +352,8 @@ fn read_data(
 
     if let Some(environment) = field.get("environment") {
         let variable = environment.text()?;
-        return match context.variables.get(&variable) {
+        let included = field.value[INCLUDED_VALUE_KEY][&variable].as_str();
+        return match included.or_else(|| context.variables.get(&variable)) {
             Some(value) => Ok(value.as_bytes().to_vec()),
             None => Err(environment.error(KeyError::UnsetVariable(variable))),
         };

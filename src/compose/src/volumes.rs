@@ -242,7 +242,7 @@ fn creates_host_path(entry: &Field<'_>) -> Result<bool, ComposeError> {
 }
 
 /// Returns the option `z` or `Z` of an entry, if it has one.
-fn selinux_option(entry: &Field<'_>) -> Option<String> {
+pub fn selinux_option(entry: &Field<'_>) -> Option<String> {
     let parts = split_short_syntax(entry.value.as_str().unwrap_or_default());
     let options = match parts.as_slice() {
         [_, _, options] => options,
@@ -292,7 +292,7 @@ fn find_volume<'a>(
 }
 
 /// Returns true for `C:\dir` and `\\server\share`.
-fn is_windows_path(path: &str) -> bool {
+pub fn is_windows_path(path: &str) -> bool {
     match path.as_bytes() {
         [b'\\', b'\\', ..] => true,
         [drive, b':', b'/' | b'\\', ..] => drive.is_ascii_alphabetic(),
@@ -301,7 +301,7 @@ fn is_windows_path(path: &str) -> bool {
 }
 
 /// Parses an entry of a service's `volumes`. The source is not resolved.
-fn parse(field: &Field<'_>, report: &mut LoadReport) -> Result<Mount, ComposeError> {
+pub fn parse(field: &Field<'_>, report: &mut LoadReport) -> Result<Mount, ComposeError> {
     if field.value.is_object() {
         parse_long_syntax(field, report)
     } else {

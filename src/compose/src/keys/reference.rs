@@ -4,13 +4,8 @@ use super::table::SECTIONS;
 use super::{Case, Fate, Row, Section, TOP_LEVEL, place_of};
 use std::fmt::Write;
 
-const PAGE: &str = concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/../../docs/reference/compose-keys.md"
-);
-
 const INTRODUCTION: &str = "\
-<!-- Generated from src/compose/src/keys/table.rs. Run the tests of peer-compose with PEER_UPDATE_DOCS=1. -->
+<!-- Generated from src/compose/src/keys/table.rs. Do not edit. -->
 
 # Compose keys
 
@@ -74,12 +69,7 @@ fn render() -> String {
 
 #[test]
 fn page_matches_table() {
-    if std::env::var_os("PEER_UPDATE_DOCS").is_some() {
-        std::fs::write(PAGE, render()).unwrap();
-    }
-
-    let page = std::fs::read_to_string(PAGE).unwrap();
-    assert!(page == render(), "run this test with PEER_UPDATE_DOCS=1");
+    crate::oracle::assert_page_is_current("compose-keys.md", &render());
 }
 
 #[test]
@@ -93,7 +83,7 @@ fn each_key_ends_with_its_only_row_for_all_cases() {
     }
 }
 
-mod compose_oracle {
+mod oracle {
     use super::*;
     use serde_json::Value;
     use std::collections::BTreeSet;
