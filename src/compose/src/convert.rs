@@ -1,6 +1,7 @@
 //! Conversion of the merged files to a [`Stack`].
 
-use crate::context::{Context, LoadReport, Reading, UnknownKey};
+use crate::context::{Context, LoadReport, UnknownKey};
+use crate::dialect::Rule;
 use crate::error::{ComposeError, LoadError};
 use crate::field::Field;
 use crate::load::{Stack, is_enabled};
@@ -52,18 +53,19 @@ pub fn convert(
     secrets.retain(|file| file.content.is_some() || used.secrets.contains(&file.short_name));
     configs.retain(|file| file.content.is_some() || used.configs.contains(&file.short_name));
 
-    // A project's services relate to each other as on one machine.
-    if context.reading == Reading::Project {
+    if context.reading.has(Rule::ConnectsLikeCompose) {
         links::apply(&enabled, &mut services, &mut networks, context)?;
         links::check_fixed_addresses(&enabled, &services)?;
-        dependencies::remove_inactive(&mut services, &defined);
     }
     warn_about_shared_bridges(&networks, &services, report);
 
+    if context.reading.has(Rule::RequiresDependencies) {
+        dependencies::remove_inactive(&mut services, &defined);
+    }
     let mut services = dependencies::resolve(services, context.reading, report)?;
 
-    // A project's services can end by default. This follows the policies that `depends_on` implies.
-    if context.reading == Reading::Project {
+    // A restart policy that `depends_on` implies takes precedence.
+    if context.reading.has(Rule::LetsServicesComplete) {
         for service in &mut services {
             if let Some(field) = enabled.get(&service.short_name) {
                 deploy::allow_completion(&field, &mut service.spec);
@@ -105,7 +107,7 @@ fn deployed_part(
     }
 
     // Docker Compose reads only the resources that an enabled service uses.
-    if context.reading == Reading::Project {
+    if context.reading.has(Rule::ReadsOnlyUsedResources) {
         for key in ["networks", "volumes", "secrets", "configs"] {
             let names = enabled.iter().flat_map(|service| references(service, key));
             let names = BTreeSet::from_iter(names);

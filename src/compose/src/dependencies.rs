@@ -3,7 +3,8 @@
 //! `docker stack deploy` accepts only the short syntax, and ignores it. A dependency in that syntax
 //! is therefore optional: it never makes a file invalid or a deploy fail.
 
-use crate::context::{LoadReport, Reading};
+use crate::context::LoadReport;
+use crate::dialect::{Reading, Rule};
 use crate::error::{ComposeError, KeyError, LoadError, Obstacle};
 use crate::field::Field;
 use crate::service::Service;
@@ -120,7 +121,7 @@ pub fn resolve(
                 services[index].depends_on.remove(&name);
             } else if let Some(obstacle) = obstacle(spec, dependency.condition) {
                 errors.extend(reject(&mut services[index], &name, obstacle, report).err());
-            } else if reading == Reading::Stack
+            } else if !reading.has(Rule::RequiresDependencies)
                 && dependency.condition == Condition::Healthy
                 && lacks_health_check(spec)
             {

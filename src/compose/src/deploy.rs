@@ -1,7 +1,8 @@
 //! Conversion of a service's `deploy` section and the equivalent legacy keys (`scale`, `restart`,
 //! `mem_limit` and others).
 
-use crate::context::{Context, LoadReport, Reading};
+use crate::context::{Context, LoadReport};
+use crate::dialect::Rule;
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use peer_api_types::{
@@ -25,7 +26,7 @@ pub fn convert_deploy(
 ) -> Result<(), ComposeError> {
     let path = format!("{}.deploy", service.path);
     let deploy = Field::new(path, &service.value["deploy"]).or_empty_mapping();
-    deploy.map()?;
+    deploy.expect_mapping()?;
 
     spec.mode = Some(mode(service, &deploy)?);
 
@@ -45,7 +46,7 @@ pub fn convert_deploy(
     task.force_update = Some(0);
 
     // docker stack deploy ignores the platform.
-    if context.reading == Reading::Project
+    if context.reading.has(Rule::AppliesKeysOfCompose)
         && let Some(arch) = service.optional("platform", architecture)?.flatten()
     {
         let placement = task.placement.get_or_insert_default();
@@ -125,7 +126,7 @@ fn resources<'a>(
 ) -> Result<ResourceRequirements, ComposeError> {
     let section = deploy.get("resources");
     if let Some(section) = &section {
-        section.map()?;
+        section.expect_mapping()?;
     }
 
     // As in Docker, a section that is present but sets nothing becomes an empty object.
@@ -158,7 +159,7 @@ fn setting<'a>(section: Option<&Field<'a>>, key: &str) -> Option<Field<'a>> {
 /// Converts `deploy.resources.limits` and the equivalent legacy keys of `service`.
 fn limits<'a>(service: &Field<'a>, section: Option<&Field<'a>>) -> Result<Limit, ComposeError> {
     if let Some(section) = section {
-        section.map()?;
+        section.expect_mapping()?;
     }
 
     let mut limit = Limit::default();
@@ -205,7 +206,7 @@ fn reservations<'a>(
     section: Option<&Field<'a>>,
 ) -> Result<Resources, ComposeError> {
     if let Some(section) = section {
-        section.map()?;
+        section.expect_mapping()?;
     }
 
     let mut reserved = Resources::default();
@@ -227,7 +228,7 @@ fn reservations<'a>(
 fn generic_resources(list: &Field<'_>) -> Result<Vec<GenericResource>, ComposeError> {
     let mut resources = Vec::new();
     for entry in list.items()? {
-        entry.map()?;
+        entry.expect_mapping()?;
 
         let discrete_resource_spec = entry.optional("discrete_resource_spec", discrete_resource)?;
         resources.push(GenericResource {
@@ -239,7 +240,7 @@ fn generic_resources(list: &Field<'_>) -> Result<Vec<GenericResource>, ComposeEr
 }
 
 fn discrete_resource(spec: &Field<'_>) -> Result<DiscreteGenericResource, ComposeError> {
-    spec.map()?;
+    spec.expect_mapping()?;
 
     Ok(DiscreteGenericResource {
         kind: spec.non_empty("kind")?,
@@ -249,7 +250,7 @@ fn discrete_resource(spec: &Field<'_>) -> Result<DiscreteGenericResource, Compos
 }
 
 fn restart_policy(policy: &Field<'_>) -> Result<RestartPolicy, ComposeError> {
-    policy.map()?;
+    policy.expect_mapping()?;
 
     // Docker Compose also accepts the values of `restart` here.
     let condition = match policy.non_empty("condition")?.as_deref() {
@@ -305,12 +306,12 @@ fn legacy_restart_policy(
 }
 
 fn placement(field: &Field<'_>) -> Result<Placement, ComposeError> {
-    field.map()?;
+    field.expect_mapping()?;
     let constraints = field.optional("constraints", Field::texts)?;
 
     let mut preferences = Vec::new();
     for preference in field.optional_items("preferences")? {
-        preference.map()?;
+        preference.expect_mapping()?;
         let label = preference.non_empty("spread")?.unwrap_or_default();
         preferences.push(PlacementPreference::spread_over(label));
     }
@@ -325,7 +326,7 @@ fn placement(field: &Field<'_>) -> Result<Placement, ComposeError> {
 
 /// Converts `update_config` or `rollback_config`.
 fn update_config(config: &Field<'_>) -> Result<UpdateConfig, ComposeError> {
-    config.map()?;
+    config.expect_mapping()?;
 
     Ok(UpdateConfig {
         parallelism: Some(config.optional("parallelism", Field::number)?.unwrap_or(1)),

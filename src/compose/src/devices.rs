@@ -134,7 +134,7 @@ fn single_gpu_request(
         [entry] => entry,
         _ => return Err(list.error(KeyError::SeveralDeviceRequests)),
     };
-    entry.map()?;
+    entry.expect_mapping()?;
 
     let capabilities = entry
         .optional("capabilities", Field::texts)?

@@ -26,13 +26,32 @@ pub enum Rule {
     /// An `env_file` has quotes, comments and variables, and an empty value stays empty. In a stack,
     /// a value is the rest of its line, and an empty one comes from the process.
     ReadsEnvironmentLikeCompose,
-    /// `syntax::CommandLine` splits a command into words. In a stack, `syntax::ShellWords` does.
+    /// `syntax::CommandLine` splits a command into words, and an empty entrypoint removes that of
+    /// the image. In a stack, `syntax::ShellWords` does, and the image keeps its entrypoint.
     SplitsCommandsLikeCompose,
     /// `{{` is text, unless the value uses a field of a task. In a stack, it starts a template.
     KeepsBraces,
-    /// `depends_on` is required in the short syntax, and `links` and similar keys add to it. In a
-    /// stack, such a dependency never fails a deploy.
+    /// `depends_on` is required in the short syntax, `links` and similar keys add to it, and it skips
+    /// a service that is turned off. In a stack, such a dependency warns, but never fails a deploy.
     RequiresDependencies,
+    /// A service without `restart` may end, unless it is a server. In a stack, it always restarts.
+    LetsServicesComplete,
+    /// A `bridge` spans all nodes, the names of containers and links resolve, and `network_mode`
+    /// overrides `ports`. In a stack, a bridge is node-local, and only services and aliases resolve.
+    ConnectsLikeCompose,
+    /// A database's port without an address opens on loopback. In a stack, it opens to everyone.
+    KeepsDatabasesPrivate,
+    /// A mount has the defaults and options of Docker Compose, and a relative source stays relative.
+    /// A stack resolves that source, and drops the options that `docker stack deploy` drops.
+    MountsLikeCompose,
+    /// Ports, hosts, secrets and configs give the same spec as the output of `docker compose config`.
+    /// A stack keeps their repetitions, their order and their spelling.
+    HasOneSpecForBothSyntaxes,
+    /// `platform`, `volumes_from` and others are applied. For a stack, `keys` has other rows.
+    AppliesKeysOfCompose,
+    /// Only the networks, volumes, secrets and configs of enabled services are read. A stack reads
+    /// all, and creates unused secrets and configs too.
+    ReadsOnlyUsedResources,
     /// `build` makes an image. A stack needs an `image`.
     BuildsImages,
     /// Warnings name what `docker stack deploy` would do differently with the same files. A project

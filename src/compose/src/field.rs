@@ -90,6 +90,11 @@ impl<'a> Field<'a> {
             .ok_or_else(|| self.error(KeyError::ExpectedMapping))
     }
 
+    /// Fails unless the value is a mapping. [`Self::get`] finds no key in any other value.
+    pub fn expect_mapping(&self) -> Result<(), ComposeError> {
+        self.map().map(|_| ())
+    }
+
     /// Returns the entries of a mapping, sorted by key.
     pub fn entries(&self) -> Result<Vec<(&'a str, Field<'a>)>, ComposeError> {
         let mut entries = Vec::new();

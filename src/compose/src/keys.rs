@@ -7,7 +7,8 @@
 mod reference;
 mod table;
 
-use crate::context::{Context, LoadReport, Reading, UnknownKey};
+use crate::context::{Context, LoadReport, UnknownKey};
+use crate::dialect::{Reading, Rule};
 use crate::error::KeyError;
 use crate::field::{Field, suggest_key};
 use serde_json::Value;
@@ -51,14 +52,14 @@ impl Case {
     fn holds(self, field: &Field<'_>, parent: &Field<'_>, reading: Reading) -> bool {
         match self {
             Self::Always => true,
-            Self::InStack => reading == Reading::Stack,
+            Self::InStack => !reading.has(Rule::AppliesKeysOfCompose),
             Self::Value(words) => is_one_of(field, words),
             // A project's loader leaves a null in place of a build.
             Self::ValueWithoutBuild(words) => {
                 is_one_of(field, words) && parent.value.get("build").is_none()
             }
             Self::WithAlias => has_alias(field),
-            Self::WithAliasInStack => reading == Reading::Stack && has_alias(field),
+            Self::WithAliasInStack => !reading.has(Rule::AppliesKeysOfCompose) && has_alias(field),
         }
     }
 }

@@ -6,7 +6,8 @@
 //! A file for development often publishes its database without an address. In a cluster, that would
 //! open it on every node, so a project gets such a port only on loopback.
 
-use crate::context::{Context, LoadReport, Reading};
+use crate::context::{Context, LoadReport};
+use crate::dialect::Rule;
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use crate::syntax::{Port, PortError, Ports};
@@ -131,7 +132,7 @@ pub fn convert(
             }
 
             // Only a stack can also be deployed by a tool that drops the address.
-            if context.reading == Reading::Stack
+            if context.reading.has(Rule::WarnsAboutDockerStack)
                 && let Some(port) = ports.iter().find(|port| !has_listen_label(port, labels))
             {
                 report.warn(&entry.path, missing_label_warning(port, address));
@@ -141,7 +142,7 @@ pub fn convert(
         let may_be_database = address.is_none() && ports.len() <= MAX_DATABASE_RANGE;
         for port in ports {
             // A project may list a port twice, as for `0.0.0.0` and `[::]`.
-            if context.reading == Reading::Project && converted.contains(&port) {
+            if context.reading.has(Rule::HasOneSpecForBothSyntaxes) && converted.contains(&port) {
                 continue;
             }
 

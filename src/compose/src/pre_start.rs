@@ -42,7 +42,7 @@ fn convert_step(
     context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<Value, ComposeError> {
-    field.map()?;
+    field.expect_mapping()?;
 
     let mut step = Map::new();
     if let Some(command) = field.get("command") {

@@ -1,7 +1,8 @@
 //! The top-level networks, secrets and configs of a Compose file.
 
 use crate::NAMESPACE_LABEL;
-use crate::context::{Context, Reading};
+use crate::context::Context;
+use crate::dialect::Rule;
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use crate::include::INCLUDED_VALUE_KEY;
@@ -170,7 +171,7 @@ fn network(
     field: &Field<'_>,
     context: &Context<'_>,
 ) -> Result<Network, ComposeError> {
-    field.map()?;
+    field.expect_mapping()?;
     restrictions::check_network(field)?;
 
     let ResolvedName { name, is_external } = resolve_name(short_name, field, context)?;
@@ -209,7 +210,7 @@ fn network_create_request(
 
     // In a project, a bridge is the ordinary network on which all services reach each other.
     let is_bridge = driver.is_none_or(|driver| driver == BRIDGE_DRIVER);
-    if context.reading == Reading::Project && is_bridge {
+    if context.reading.has(Rule::ConnectsLikeCompose) && is_bridge {
         turn_into_overlay(&mut request);
     }
     Ok(request)
@@ -243,7 +244,7 @@ fn is_device_option(key: &str, value: &str) -> bool {
 
 /// Converts a network's `ipam`, which configures how its addresses are assigned.
 fn ipam(field: &Field<'_>) -> Result<Ipam, ComposeError> {
-    field.map()?;
+    field.expect_mapping()?;
     let driver = field.non_empty("driver")?;
 
     let mut configs = Vec::new();
@@ -259,7 +260,7 @@ fn ipam(field: &Field<'_>) -> Result<Ipam, ComposeError> {
 }
 
 fn ipam_config(field: &Field<'_>) -> Result<IpamConfig, ComposeError> {
-    field.map()?;
+    field.expect_mapping()?;
 
     let mut config = IpamConfig {
         subnet: field.optional("subnet", Field::text)?,
@@ -292,7 +293,7 @@ fn file_object(
     kind: FileKind,
     context: &Context<'_>,
 ) -> Result<FileObject, ComposeError> {
-    field.map()?;
+    field.expect_mapping()?;
 
     let options = field.optional("driver_opts", Field::labels)?;
     let driver = field.non_empty("driver")?.map(|name| Driver {

@@ -4,8 +4,9 @@ mod command;
 mod networks;
 pub mod restrictions;
 
-use crate::context::{Context, LoadReport, Reading};
+use crate::context::{Context, LoadReport};
 use crate::dependencies::{self, Dependency};
+use crate::dialect::Rule;
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use crate::resources::{FileKind, FileObject, Network, labels_with_namespace};
@@ -153,7 +154,7 @@ pub fn convert_service(
     context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<Service, ComposeError> {
-    field.map()?;
+    field.expect_mapping()?;
     restrictions::check_service(field)?;
     let name = context.scoped(short_name);
 
@@ -179,7 +180,7 @@ pub fn convert_service(
     let is_on_host = attachments
         .iter()
         .any(|network| network.target.as_deref() == Some(HOST_NETWORK));
-    if context.reading == Reading::Project && !is_on_host {
+    if context.reading.has(Rule::KeepsDatabasesPrivate) && !is_on_host {
         ports.keep_databases_private(&name, report);
     }
     task.networks = Some(attachments);
@@ -272,7 +273,7 @@ fn container(
 
     // docker stack deploy ignores the SELinux options of mounts.
     let mut labels = labels_with_namespace(field, context)?;
-    if context.reading == Reading::Project {
+    if context.reading.has(Rule::MountsLikeCompose) {
         labels.extend(relabel_labels(field)?);
     }
 
@@ -339,7 +340,7 @@ fn apply_credential_spec(
     declared: &DeclaredResources<'_>,
     used: &mut UsedResources,
 ) -> Result<Option<ConfigReference>, ComposeError> {
-    field.map()?;
+    field.expect_mapping()?;
     let config = field.non_empty("config")?;
     let file = field.non_empty("file")?;
     let registry = field.non_empty("registry")?;
@@ -412,7 +413,7 @@ fn hosts(
     let mut entries = host_entries(field)?;
 
     // Docker Compose sorts the entries of both syntaxes.
-    if context.reading == Reading::Project {
+    if context.reading.has(Rule::HasOneSpecForBothSyntaxes) {
         entries.sort_by_cached_key(|entry| entry.replacen('=', ":", 1));
     }
 
@@ -493,7 +494,7 @@ fn ulimit_value(field: &Field<'_>) -> Result<i64, ComposeError> {
 }
 
 fn healthcheck(check: &Field<'_>) -> Result<HealthConfig, ComposeError> {
-    check.map()?;
+    check.expect_mapping()?;
 
     if check.optional("disable", Field::boolean)? == Some(true) {
         return Ok(HealthConfig {
@@ -598,7 +599,9 @@ fn mounted_files(
 
         // `docker compose config` spells out the default path, which must give the same spec.
         let mut path = entry.non_empty("target")?;
-        if context.reading == Reading::Project && path == Some(kind.default_target(&source)) {
+        if context.reading.has(Rule::HasOneSpecForBothSyntaxes)
+            && path == Some(kind.default_target(&source))
+        {
             path = None;
         }
 
@@ -615,7 +618,7 @@ fn mounted_files(
 }
 
 fn log_driver(logging: &Field<'_>) -> Result<Driver, ComposeError> {
-    logging.map()?;
+    logging.expect_mapping()?;
 
     let options = logging.optional("options", Field::labels)?;
     Ok(Driver {

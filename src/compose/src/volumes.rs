@@ -2,7 +2,8 @@
 
 mod inherited;
 
-use crate::context::{Context, LoadReport, Reading, clean};
+use crate::context::{Context, LoadReport, clean};
+use crate::dialect::Rule;
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use crate::resources::{ResolvedName, labels_with_namespace, resolve_name};
@@ -44,7 +45,7 @@ fn volume(
     field: &Field<'_>,
     context: &Context<'_>,
 ) -> Result<Volume, ComposeError> {
-    field.map()?;
+    field.expect_mapping()?;
 
     let ResolvedName { name, is_external } = resolve_name(short_name, field, context)?;
     if is_external {
@@ -97,7 +98,7 @@ pub fn mounts(
     let mut mounts = listed_mounts(service, declared.volumes, context, report)?;
 
     // The table of keys refuses `volumes_from` in a stack.
-    if context.reading == Reading::Project {
+    if context.reading.has(Rule::AppliesKeysOfCompose) {
         inherited::add_mounts(service, &mut mounts, declared, context, report)?;
     }
 
@@ -125,7 +126,7 @@ fn listed_mounts(
 
         // In Docker Compose, an entry replaces an earlier one with the same target.
         match mounts.iter_mut().find(|other| other.target == mount.target) {
-            Some(earlier) if context.reading == Reading::Project => *earlier = mount,
+            Some(earlier) if context.reading.has(Rule::MountsLikeCompose) => *earlier = mount,
             _ => mounts.push(mount),
         }
     }
@@ -147,7 +148,7 @@ fn mount(
     let mut mount = parse(field, report)?;
 
     // Docker Compose gives each mount one form, whatever its syntax.
-    if context.reading == Reading::Project {
+    if context.reading.has(Rule::MountsLikeCompose) {
         normalize(&mut mount, field)?;
     }
 
@@ -161,7 +162,7 @@ fn mount(
             mount.source = Some(bind_source(path, context));
 
             // Only a project's paths are relabelled.
-            if context.reading == Reading::Stack && selinux_option(field).is_some() {
+            if !context.reading.has(Rule::MountsLikeCompose) && selinux_option(field).is_some() {
                 report.warn(
                     &field.path,
                     "the path is not relabelled, so SELinux may deny access to it",
@@ -171,7 +172,7 @@ fn mount(
         ("tmpfs", Some(_)) => return Err(field.error(KeyError::TmpfsWithSource)),
         ("tmpfs" | "npipe" | "image", _) => {}
         // Only docker stack deploy drops the options of an anonymous volume.
-        ("volume", None) if context.reading == Reading::Project => {}
+        ("volume", None) if context.reading.has(Rule::MountsLikeCompose) => {}
         ("volume", None) => {
             let dropped = mount.volume_options.take();
             if dropped.is_some_and(|options| options != VolumeOptions::default()) {
@@ -230,8 +231,8 @@ fn normalize(mount: &mut Mount, entry: &Field<'_>) -> Result<(), ComposeError> {
     Ok(())
 }
 
-/// Returns true if Docker Compose creates a missing source. That is the default in the short syntax,
-/// and in the long one if it has a `bind` key.
+/// Returns true if Docker Compose creates a missing source. That is the default in the short
+/// syntax, and in the long one if it has a `bind` key.
 fn creates_host_path(entry: &Field<'_>) -> Result<bool, ComposeError> {
     let Some(bind) = entry.get("bind") else {
         return Ok(!entry.value.is_object());
@@ -273,7 +274,7 @@ pub fn relabel_labels(service: &Field<'_>) -> Result<StringMap, ComposeError> {
 /// Resolves the source of a bind mount. In a project, a relative path stays relative and starts with
 /// a dot. No agent accepts it, so the deploy must replace that mount.
 fn bind_source(path: &str, context: &Context<'_>) -> String {
-    if context.reading == Reading::Stack || path.starts_with(['/', '~']) {
+    if !context.reading.has(Rule::MountsLikeCompose) || path.starts_with(['/', '~']) {
         return context.path(path).display().to_string();
     }
 
@@ -509,7 +510,7 @@ fn tmpfs(
             // The engine mounts every tmpfs with these.
             ("noexec" | "nosuid" | "nodev", _) => {}
             // A stack does not get this option, so that it keeps its spec.
-            ("exec", _) if context.reading == Reading::Project => {
+            ("exec", _) if context.reading.has(Rule::MountsLikeCompose) => {
                 let options = mount.tmpfs_options.get_or_insert_default();
                 options
                     .extra

@@ -1,6 +1,7 @@
 //! Conversion of a service's `command` and `entrypoint`.
 
-use crate::context::{Context, LoadReport, Reading};
+use crate::context::{Context, LoadReport};
+use crate::dialect::Rule;
 use crate::error::ComposeError;
 use crate::field::Field;
 use crate::syntax::CommandLine;
@@ -15,7 +16,9 @@ pub fn entrypoint(
 
     // In a project, an empty entrypoint removes that of the image. A spec does not distinguish an
     // empty list from none, but the engine also accepts an empty word.
-    if context.reading == Reading::Project && words.as_ref().is_some_and(Vec::is_empty) {
+    if context.reading.has(Rule::SplitsCommandsLikeCompose)
+        && words.as_ref().is_some_and(Vec::is_empty)
+    {
         return Ok(Some(vec![String::new()]));
     }
     Ok(words)
@@ -28,7 +31,7 @@ pub fn words(
     report: &mut LoadReport,
 ) -> Result<Vec<String>, ComposeError> {
     // A stack's command is split by the rules of the docker CLI.
-    if context.reading == Reading::Stack || field.value.is_array() {
+    if !context.reading.has(Rule::SplitsCommandsLikeCompose) || field.value.is_array() {
         return field.words();
     }
 

@@ -1,7 +1,8 @@
 //! Conversion of a service's `networks` and `network_mode`.
 
 use super::{DeclaredResources, UsedResources};
-use crate::context::{Context, LoadReport, Reading};
+use crate::context::{Context, LoadReport};
+use crate::dialect::Rule;
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use crate::ports::ServicePorts;
@@ -24,11 +25,11 @@ pub fn attachments(
     let mode = service.get("network_mode").filter(|mode| mode.value != "");
     let has_networks = service.get("networks").is_some();
 
-    // A stack gets the network that docker stack deploy gives it wherever that is safe.
-    let of_engine = match (mode, context.reading) {
-        (None, _) => None,
-        (Some(mode), Reading::Stack) => mode_in_stack(&mode, has_networks, ports, report)?,
-        (Some(mode), Reading::Project) => Some(mode_in_project(&mode, has_networks, ports)?),
+    let connects_like_compose = context.reading.has(Rule::ConnectsLikeCompose);
+    let of_engine = match mode {
+        None => None,
+        Some(mode) if connects_like_compose => Some(mode_in_project(&mode, has_networks, ports)?),
+        Some(mode) => mode_in_stack(&mode, has_networks, ports, report)?,
     };
     if let Some(network) = of_engine {
         return Ok(vec![NetworkAttachmentConfig {
@@ -39,7 +40,7 @@ pub fn attachments(
 
     // In a project, the name that Docker Compose would give the container resolves too.
     let mut names = vec![short_name.to_owned()];
-    if context.reading == Reading::Project {
+    if connects_like_compose {
         let default = format!("{}-{short_name}-1", context.stack);
         names.push(service.non_empty("container_name")?.unwrap_or(default));
         names.dedup();

@@ -1,7 +1,7 @@
 //! Refusal of the restrictions that a cluster cannot apply.
 //!
-//! A value is refused if the tasks could have more rights or more access without it. [`crate::keys`]
-//! refuses whole keys.
+//! A value is refused if the tasks could have more rights or more access without it.
+//! [`crate::keys`] refuses whole keys.
 
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;

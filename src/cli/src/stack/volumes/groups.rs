@@ -9,7 +9,7 @@ use peer_compose::Stack;
 use peer_model::spec::{Mode, VolumeClaim};
 use std::collections::BTreeSet;
 
-/// Service label with the name of the group, which is one of its volumes. The orchestrator reads it.
+/// Service label with the name of the group, which is one of its volumes.
 const VOLUME_GROUP_LABEL: &str = "com.peer.stack.volume-group";
 
 /// Services that are connected by their volumes.
