@@ -307,7 +307,7 @@ const SERVICE: &[Row] = &[
          extra_hosts gpus group_add healthcheck hostname image init isolation labels logging \
          mem_limit networks oom_score_adj pids_limit ports pre_start privileged profiles \
          read_only scale secrets security_opt shm_size stdin_open stop_grace_period stop_signal \
-         sysctls tmpfs tty ulimits user volumes working_dir",
+         sysctls tty ulimits user volumes working_dir",
     ),
     left_out(
         "build",
@@ -321,6 +321,10 @@ const SERVICE: &[Row] = &[
     )
     .when(InStack),
     applied("label_file"),
+    adapted(
+        "tmpfs",
+        "`exec` needs `peer deploy` and Docker 27 on the nodes. `uid` and `gid` cause a warning",
+    ),
     adapted(
         "mem_reservation",
         "the scheduler reserves that much memory on a node",
