@@ -66,9 +66,15 @@ pub fn convert(
 
     // A restart policy that `depends_on` implies takes precedence.
     if context.reading.has(Rule::LetsServicesComplete) {
+        let awaited = services
+            .iter()
+            .flat_map(|service| service.depends_on.keys());
+        let awaited = BTreeSet::from_iter(awaited.cloned());
+
         for service in &mut services {
             if let Some(field) = enabled.get(&service.short_name) {
-                deploy::allow_completion(&field, &mut service.spec);
+                let has_dependents = awaited.contains(&service.short_name);
+                deploy::allow_completion(&field, has_dependents, &mut service.spec);
             }
         }
     }

@@ -77,19 +77,29 @@ fn architecture(platform: &Field<'_>) -> Result<Option<String>, ComposeError> {
     }
 }
 
-/// Lets a service without a restart policy end, as Docker Compose does, unless its definition shows
-/// that it is a server. It may create a bucket or load data, which must not repeat forever.
-pub fn allow_completion(service: &Field<'_>, spec: &mut ServiceSpec) {
-    let is_server = ["ports", "healthcheck", "deploy", "scale"]
-        .iter()
-        .any(|key| service.get(key).is_some());
+/// Lets a service without a restart policy end, as Docker Compose does, if it may be a script. That
+/// may create a bucket or load data, which must not repeat forever.
+///
+/// A server must restart even after the exit code 0, because that is also how it ends when its
+/// engine is upgraded. `has_dependents` is true if another service names this one in `depends_on`.
+pub fn allow_completion(service: &Field<'_>, has_dependents: bool, spec: &mut ServiceSpec) {
+    let has_any = |keys: &[&str]| keys.iter().any(|key| service.get(key).is_some());
 
-    if !is_server {
-        spec.task_mut().restart_policy.get_or_insert(RestartPolicy {
-            condition: Some(RestartCondition::OnFailure),
-            ..RestartPolicy::default()
-        });
+    if has_any(&["ports", "expose", "healthcheck", "deploy", "scale"]) {
+        return;
     }
+    if !has_any(&["command", "entrypoint"]) {
+        return;
+    }
+    // Others wait for a database and for a migration, but only the migration waits too.
+    if has_dependents && !has_any(&["depends_on"]) {
+        return;
+    }
+
+    spec.task_mut().restart_policy.get_or_insert(RestartPolicy {
+        condition: Some(RestartCondition::OnFailure),
+        ..RestartPolicy::default()
+    });
 }
 
 /// Converts `deploy.mode` and the number of replicas.

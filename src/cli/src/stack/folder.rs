@@ -25,7 +25,7 @@ pub(super) use project::Project;
 use super::applied::AppliedChanges;
 use super::build::{BuildArgs, provide_images};
 use super::report::Format;
-use super::validate::check_project;
+use super::validate::{check_architectures, check_project};
 use super::volumes::check_external_volumes;
 use super::{
     ComposeArgs, DeployArgs, ResolveImage, apply_or_roll_back, deployed_services, diff,
@@ -36,6 +36,7 @@ use crate::console::Console;
 use crate::error::CliError;
 use crate::progress::CrashPolicy;
 use clap::Args;
+use peer_api_types::Node;
 use peer_compose::Stack;
 use peer_model::units::Nanos;
 use std::path::PathBuf;
@@ -245,6 +246,7 @@ async fn provide_local_parts(
 
     let paths = paths::replace_paths(stack, &project, &deployed)?;
     check_project(stack)?;
+    check_architectures(stack, &client.get::<Vec<Node>>("/nodes").await?)?;
     check_external_volumes(stack, client).await?;
     if !folder.build.no_build {
         leaks::check_builds(stack, &project, &stack.variable_files, &paths.private)?;

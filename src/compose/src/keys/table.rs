@@ -331,8 +331,7 @@ const SERVICE: &[Row] = &[
     ),
     adapted(
         "restart",
-        "without it, `peer deploy` restarts a service that has no `ports`, `healthcheck` or \
-         `deploy` only after a failure. Any other service is always restarted",
+        "without it, a service always restarts. In `peer deploy`, a script may end with exit code 0",
     ),
     left_out(
         "container_name",

@@ -143,7 +143,8 @@ fn volumes_from_follows_a_chain_and_keeps_own_mounts() {
 fn service_without_restart_may_complete_unless_it_is_a_server() {
     for (keys, expected) in [
         ("command: seed", json!("on-failure")),
-        ("ports: [80]", Value::Null),
+        ("command: serve, ports: [80]", Value::Null),
+        ("user: postgres", Value::Null),
         ("restart: unless-stopped", json!("any")),
         (
             "deploy: {restart_policy: {condition: always}}",
@@ -153,6 +154,20 @@ fn service_without_restart_may_complete_unless_it_is_a_server() {
         let policy = &task(&load(&service_with(keys)), "a")["RestartPolicy"];
         assert_eq!(policy["Condition"], expected, "{keys}");
     }
+}
+
+#[test]
+fn database_with_a_command_restarts_and_its_migration_may_complete() {
+    let stack = load(
+        "services: {db: {image: x, command: serve}, web: {image: x, depends_on: [db, migrate]},
+                    migrate: {image: x, command: migrate, depends_on: [db]}}",
+    );
+
+    assert_eq!(task(&stack, "db")["RestartPolicy"], Value::Null);
+    assert_eq!(
+        task(&stack, "migrate")["RestartPolicy"]["Condition"],
+        "on-failure"
+    );
 }
 
 #[test]
