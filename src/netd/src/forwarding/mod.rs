@@ -53,7 +53,7 @@ const MAX_FAILURES: u32 = 5;
 const ADDRESSES_PER_ROUND: usize = 16;
 /// How long the ports that a search has found are used. A container may listen on others later.
 const MAX_PORT_AGE: Duration = Duration::from_secs(60);
-const DEFAULT_BRIDGE: &str = "docker0";
+pub const DEFAULT_BRIDGE: &str = "docker0";
 
 /// One check. If several fail, the first in this order is reported.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

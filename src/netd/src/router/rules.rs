@@ -4,17 +4,18 @@
 //! Table `balance` translates virtual IPs. A change of a service changes only elements of its maps,
 //! and one chain during a canary release, so the cost does not depend on the number of services.
 //! The table [`HOST_TABLE`] is in the node's own namespace, and keeps the node from forwarding
-//! between networks.
+//! between networks. It also fits the containers' connections to the node's own MTU.
 //!
 //! A *virtual IP* is a service's stable address, and its *backends* are the addresses of its tasks.
 //! During a canary release, a [`Split`] sends a share of the connections to the *canary* backends,
 //! which run the new revision. The others are the *stable* backends.
 
 use super::links::INGRESS_LINK;
+use crate::forwarding::DEFAULT_BRIDGE;
 use peer_linux::conntrack::MARK;
 use peer_linux::forwarding_probe::{PORT as PROBE_PORT, TTL as PROBE_TTL};
 use peer_linux::nft_share::match_share;
-use peer_model::network::{BRIDGE_PREFIX, Subnet, bridge_name};
+use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE, Subnet, bridge_name};
 use peer_network::NetworkTable;
 use peer_network::table::{Ingress, Split};
 use peer_tunnel::DEVICE as TUNNEL;
@@ -33,6 +34,9 @@ const DNS_RATE_LIMIT: &str = "100000/second burst 2000 packets";
 /// the node has forwarded it.
 const NODE_TTL: u8 = 64;
 
+/// Lowers the segment size that a TCP handshake announces to what both routes of the packet carry.
+const CLAMP_MSS: &str = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu";
+
 /// The family and name of the table with the [`host_guard`] rules.
 pub const HOST_TABLE: &str = "ip peer-isolation";
 
@@ -42,6 +46,9 @@ pub const HOST_TABLE: &str = "ip peer-isolation";
 /// Docker blocks direct connections too, but it does not restore its rules after a flush. The chain
 /// runs before destination NAT, so published ports are not affected. Replies are exempt, because a
 /// container with several networks sends them through its default route.
+///
+/// The node's uplink may have a smaller MTU than a container. The other end of a connection would
+/// then send segments that do not arrive, and the ICMP errors for them often do not either.
 pub fn host_guard() -> String {
     format!(
         r#"chain prerouting {{
@@ -49,6 +56,11 @@ pub fn host_guard() -> String {
     ct state established,related accept
     fib saddr oifname "{BRIDGE_PREFIX}*" fib saddr . iif oif missing drop
     fib daddr oifname "{BRIDGE_PREFIX}*" fib daddr . iif oif missing drop
+}}
+chain forward {{
+    type filter hook forward priority mangle
+    iifname "{BRIDGE_PREFIX}*" {CLAMP_MSS}
+    iifname {{ "{DEFAULT_BRIDGE}", "{INGRESS_INTERFACE}" }} {CLAMP_MSS}
 }}"#
     )
 }
@@ -134,7 +146,7 @@ table ip guard {{{chains}
         iifname . oifname {{ "{TUNNEL}" . "{TUNNEL}", "{INGRESS_LINK}" . "{INGRESS_LINK}" }} drop
         oifname "lo" drop
         ct state new ct mark set {MARK:#x}
-        tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu
+        {CLAMP_MSS}
     }}
 }}
 "#
@@ -212,6 +224,7 @@ impl Balancer {
 delete table ip balance
 table ip balance {{
     map services {{ type ipv4_addr : verdict; }}
+    map backends {{ type ipv4_addr . mark : ipv4_addr; }}
     set starting {{ type ipv4_addr; timeout {STARTUP_GRACE_S}s; }}
     map peers {{ type ipv4_addr . ipv4_addr : ipv4_addr; }}
     set waiting {{ type ipv4_addr; }}
@@ -363,7 +376,7 @@ impl<'a> VirtualIp<'a> {
 /// A chain must exist before an element refers to it, and until none does.
 #[derive(Default)]
 struct Script {
-    /// The definitions of new `pickN` chains.
+    /// The commands that create new `pickN` chains.
     pick_chains: String,
     before_elements: String,
     backends: ElementChanges,
@@ -435,10 +448,7 @@ impl Script {
             return commands;
         }
 
-        // Each script declares the map, so that `nft` need not read its key type back.
-        let map = "map backends { typeof ip daddr . numgen random mod 2 : ip daddr; }";
-        let chains = self.pick_chains;
-        format!("table ip balance {{\n{map}\n{chains}}}\n{commands}")
+        self.pick_chains + &commands
     }
 }
 
@@ -447,11 +457,16 @@ fn split_chain(address: Ipv4Addr) -> String {
     format!("split_{}", address.to_string().replace('.', "_"))
 }
 
-/// Returns the definition of the chain that selects one of `count` backends.
+/// Returns the commands that create the chain that selects one of `count` backends.
 fn pick_chain(count: usize) -> String {
+    // nft 1.0.2, which Ubuntu 22.04 has, refuses `numgen` as a part of a key. The connection's mark
+    // therefore holds the number, until chain `forward` of table `guard` replaces it.
+    let draw = format!("ct mark set numgen random mod {count}");
+    let select = format!("{draw} dnat to ip daddr . ct mark map @backends");
+
     // The lookup fails for a packet that arrives in the middle of an update, which is then dropped.
-    let select = format!("dnat to ip daddr . numgen random mod {count} map @backends");
-    format!("chain pick{count} {{ {select}; drop; }}\n")
+    let chain = format!("ip balance pick{count}");
+    format!("add chain {chain}\nadd rule {chain} {select}\nadd rule {chain} drop\n")
 }
 
 /// Returns the verdict that selects one of a virtual IP's `count` entries in map `backends`.
@@ -534,4 +549,19 @@ pub fn sample() -> String {
         + &base
         + &service
         + &format!("table {HOST_TABLE} {{\n{}\n}}\n", host_guard())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// nft 1.0.2 has no size for a plain integer, so no key of several parts may contain one.
+    #[test]
+    fn rules_have_no_integer_in_a_concatenation() {
+        let rules = sample();
+
+        for construct in [". numgen", ". @th", ". jhash", "typeof"] {
+            assert!(!rules.contains(construct), "{construct} in {rules}");
+        }
+    }
 }

@@ -17,7 +17,7 @@ use peer_network::{Change, NetworkEvent};
 use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};
-use std::net::{Ipv4Addr, TcpStream};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -200,6 +200,30 @@ fn address_that_moves_to_another_node_is_announced() {
     let new = add_server(&mut b, &mut a, old.ip);
     assert!(sh(&client.namespace, "ip neighbour show 10.1.0.11").contains("02:70:0a:01:00:02"));
     assert_eq!(client.get(new.ip), "10.1.0.11 from 10.1.0.10");
+}
+
+#[test]
+fn outside_server_sends_segments_that_fit_a_small_uplink() {
+    require_router_support();
+    let [mut a, b] = Node::pair(Transport::Vxlan);
+    let client = a.add_container(ip(1, 10));
+    sh(&client.namespace, "ip route add default via 10.1.0.1");
+    sh(
+        &a.namespace,
+        "ip link set lan mtu 1280; echo 1 > /proc/sys/net/ipv4/ip_forward
+         nft 'table ip engine { chain nat {
+             type nat hook postrouting priority srcnat; oifname lan masquerade; }; }'",
+    );
+
+    // The other node stands for a server whose own MTU is 1,500 bytes.
+    let server = Ipv4Addr::new(192, 168, 0, 2);
+    let listener = b.namespace.run(|| TcpListener::bind((server, PORT)));
+    let listener = listener.unwrap();
+    let _connection = client.connect(server, DEADLINE).unwrap();
+    let (accepted, _) = listener.accept().unwrap();
+
+    let segment_size = socket2::SockRef::from(&accepted).tcp_mss().unwrap();
+    assert!(segment_size <= 1_240, "{segment_size}");
 }
 
 #[test]
