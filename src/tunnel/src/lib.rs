@@ -23,6 +23,7 @@ mod kernel;
 mod link;
 mod port_sharing;
 mod routes;
+mod underlay;
 mod userspace;
 mod vxlan;
 
@@ -38,6 +39,7 @@ use routes::{Route, Routes};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
+use underlay::Underlay;
 use userspace::UserspaceWireGuard;
 use vxlan::Vxlan;
 
@@ -137,7 +139,11 @@ impl DesiredState {
     /// Returns the routes into the tunnel. A prefix has one only if its node is a peer and, for
     /// VXLAN, has an IPv4 address. A peer that is down keeps its routes, because its containers may
     /// still run.
-    fn tunnel_routes(&self, transport: Transport) -> BTreeMap<Ipv4Net, Route> {
+    fn tunnel_routes(
+        &self,
+        transport: Transport,
+        underlay: &mut Underlay,
+    ) -> BTreeMap<Ipv4Net, Route> {
         let mut routes = BTreeMap::new();
         for (prefix, node) in &self.routes {
             let Some(peer) = self.peers.get(node) else {
@@ -152,7 +158,9 @@ impl DesiredState {
                 gateway = Some(next_hop);
             }
 
-            let mtu = self.mtus.get(node).copied().map(u32::from);
+            let measured_mtu = self.mtus.get(node).copied().map(u32::from);
+            let local_mtu = underlay.tunnel_mtu(transport, peer.endpoint);
+            let mtu = measured_mtu.into_iter().chain(local_mtu).min();
             routes.insert(*prefix, Route { gateway, mtu });
         }
         routes
@@ -218,6 +226,7 @@ pub struct Tunnel {
     links: Links,
     port_sharing: NftTable,
     routes: Routes,
+    underlay: Underlay,
     /// `None` if the device was lost and could not be created again yet.
     device: Option<Device>,
     /// True if the caches may differ from the kernel's state.
@@ -235,6 +244,7 @@ impl Tunnel {
         let links = Links::open(&config.router)?;
         let mut tunnel = Self {
             routes: Routes::new(links.router.clone()),
+            underlay: Underlay::default(),
             port_sharing: NftTable::open(port_sharing::TABLE)?,
             config: TunnelConfig {
                 advertise: canonical(config.advertise),
@@ -343,8 +353,11 @@ impl Tunnel {
 
         if reload {
             self.routes.reload(device.index).await?;
+            self.underlay.reload();
         }
-        let routes = self.desired.tunnel_routes(self.config.transport);
+        let routes = self
+            .desired
+            .tunnel_routes(self.config.transport, &mut self.underlay);
         self.routes.update(device.index, routes).await?;
 
         if let Some(error) = update.rules_error {

@@ -22,7 +22,8 @@ macro_rules! suite {
             suite!(@tests $kinds, $attribute, [
                 tcp_stream_arrives_intact, payload_is_visible_only_with_vxlan, agent_port_still_works,
                 removed_peer_loses_access, private_port_is_unreachable, reopening_adopts_device_and_prunes_routes,
-                repair_restores_rules_routes_and_device, routes_follow_changes $(, $scenario)*
+                repair_restores_rules_routes_and_device, routes_follow_changes,
+                cloud_network_carries_streams_without_fragments $(, $scenario)*
             ]);
         }
     };
@@ -101,6 +102,33 @@ fn tcp_stream_arrives_without_checksum_offload(lan: &Lan, kinds: [Kind; 2]) {
     for node in &nodes {
         sh(&node.host, "ethtool -K eth0 tx off rx off");
     }
+    transfer_streams(&nodes);
+}
+
+/// Each host has a /32 address, an on-link gateway, a strict reverse path filter and a small MTU.
+fn cloud_network_carries_streams_without_fragments(lan: &Lan, kinds: [Kind; 2]) {
+    let mut nodes = [lan.add_node(1, kinds[0]), lan.add_node(2, kinds[1])];
+    sh(
+        &lan.0,
+        "ip addr add 192.0.2.254/24 dev lan
+         cd /proc/sys/net/ipv4; echo 1 > ip_forward; echo 0 | tee conf/*/send_redirects",
+    );
+    for node in &nodes {
+        let ip = node.endpoint.ip();
+        let script = format!(
+            "ip -4 addr flush dev eth0; ip addr add {ip}/32 dev eth0; ip link set eth0 mtu 1300
+             ip route add default via 192.0.2.254 dev eth0 onlink
+             echo 1 > /proc/sys/net/ipv4/conf/all/rp_filter
+             nft 'table ip fragments {{
+                 chain prerouting {{
+                     type filter hook prerouting priority -450; ip frag-off & 0x3fff != 0 drop
+                 }}
+             }}'"
+        );
+        sh(&node.host, &script);
+    }
+
+    connect(&mut nodes);
     transfer_streams(&nodes);
 }
 
