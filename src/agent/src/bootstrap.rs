@@ -5,7 +5,7 @@
 //! durable, so a state file that goes missing later is never mistaken for a first start.
 
 use super::address::{AdvertisedAddress, Host};
-use super::{AgentConfig, JoinTarget, StartError};
+use super::{AgentConfig, JoinTarget, StartError, address_pools};
 use anyhow::Context;
 use peer_core::io::FirstBoot;
 use peer_identity::data_dir::BOOTSTRAP as BOOTSTRAP_FILE;
@@ -254,7 +254,8 @@ fn create_cluster(
     config: &AgentConfig,
     now: WallTime,
 ) -> anyhow::Result<NewMembership> {
-    let network_settings = config.network.apply_to(NetworkSettings::default())?;
+    let defaults = address_pools::default_settings(config.listen.ip());
+    let network_settings = config.network.apply_to(defaults)?;
 
     let unlock_key = if config.autolock.for_new_cluster {
         Some(random::unlock_key()?)

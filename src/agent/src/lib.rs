@@ -28,6 +28,7 @@
 )]
 
 mod address;
+mod address_pools;
 mod admission;
 mod api_tls;
 mod autolock;

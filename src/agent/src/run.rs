@@ -16,7 +16,7 @@ use peer_engine::AnyEngine;
 use peer_identity::DataDir;
 use peer_identity::data_dir::MEMBER;
 use peer_model::ids::NodeId;
-use peer_model::network::{NetworkSettingsChange, PREFERRED_POOL, SWARM_POOL};
+use peer_model::network::{NetworkSettingsChange, SWARM_POOL};
 use peer_model::node::Availability;
 use peer_transport::JoinError;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -459,7 +459,7 @@ async fn become_member(
     config.autolock.for_new_cluster |= params.autolock;
     // These settings are part of the cluster's state, so they are not saved with the overrides.
     if params.join.is_none() && config.network.address_pools.is_none() {
-        use_swarm_address_pool(&mut config.network);
+        use_swarm_address_pool(&mut config.network, config.listen);
     }
     if let Some(pools) = params.network.address_pools {
         config.network.address_pools = Some(pools);
@@ -496,13 +496,13 @@ async fn become_member(
 }
 
 /// Gives a cluster that `docker swarm init` creates the default addresses of Swarm.
-fn use_swarm_address_pool(network: &mut NetworkSettingsChange) {
+fn use_swarm_address_pool(network: &mut NetworkSettingsChange, listen: SocketAddr) {
     if network.subnet_prefix_len.is_none() {
         network.subnet_prefix_len = Some(SWARM_SUBNET_SIZE);
     }
 
-    // A machine with a route to all of Swarm's pool cannot use it, and gets peer's defaults.
-    if !peer_netd::is_routed(PREFERRED_POOL) {
+    // A machine whose own network overlaps Swarm's pool gets peer's defaults.
+    if super::address_pools::suits_preferred_pool(listen.ip()) {
         network.address_pools = Some(vec![SWARM_POOL]);
     }
 }
