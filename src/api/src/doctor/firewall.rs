@@ -37,18 +37,3 @@ pub fn check_agent_port(firewall: &Firewall, number: u16) -> Option<Finding> {
     );
     Some(Finding::warning(Check::Firewall, problem, fix))
 }
-
-/// Returns a finding if firewalld rejects the connections that the kernel data plane forwards.
-pub fn check_strict_forwarding(firewall: &Firewall) -> Option<Finding> {
-    if !firewall.has_strict_forwarding() {
-        return None;
-    }
-
-    Some(Finding::warning(
-        Check::Firewall,
-        "firewalld has StrictForwardPorts=yes, so it rejects the connections that the kernel \
-         forwards to published ports",
-        "set StrictForwardPorts=no in /etc/firewalld/firewalld.conf and run `firewall-cmd \
-         --reload`, or use `peer start --mesh userspace` and open each published port",
-    ))
-}

@@ -91,18 +91,12 @@ impl Machine {
             kernel::check_features(self),
             super::firewall::read(self.addr.ip())
         );
-        let strict_forwarding = if self.wants_kernel_mesh {
-            super::firewall::check_strict_forwarding(&firewall)
-        } else {
-            None
-        };
 
         [
             features,
             kernel::check_tunnel(),
             kernel::check_conntrack(),
             super::firewall::check_agent_port(&firewall, self.addr.port()),
-            strict_forwarding,
         ]
         .into_iter()
         .flatten()
@@ -337,7 +331,7 @@ mod kernel {
             ),
             Unavailable::NftNotInstalled => (
                 "nft is not installed".to_owned(),
-                "install it with `apt-get install nftables`, and then start the agent again",
+                "install the package nftables with apt-get or dnf, and then start the agent again",
             ),
             Unavailable::RulesRejected(error) => (
                 format!("nftables rejects the router's rules ({error})"),
@@ -354,11 +348,16 @@ mod kernel {
     fn data_plane_finding(reason: AcquireError) -> Finding {
         let fix = match reason {
             AcquireError::Iptables(_) => {
-                "install it with `apt-get install iptables`, and then start the agent again"
+                "install the package iptables with apt-get or dnf, and then start the agent again"
             }
             AcquireError::DockerUsesNftables => {
                 "set \"firewall-backend\": \"iptables\" in /etc/docker/daemon.json, or accept the \
                  proxy with `peer start --mesh userspace`"
+            }
+            AcquireError::StrictForwarding => {
+                "restart the agent if it started before that setting; to avoid the proxy, first \
+                 set StrictForwardPorts=no in /etc/firewalld/firewalld.conf and run `firewall-cmd \
+                 --reload`"
             }
             _ => UPGRADE,
         };

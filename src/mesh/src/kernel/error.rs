@@ -39,6 +39,9 @@ pub enum AcquireError {
          traffic"
     )]
     DockerUsesNftables,
+    /// firewalld would reject the forwarded traffic.
+    #[error("firewalld has StrictForwardPorts=yes, so it would reject mesh traffic")]
+    StrictForwarding,
 }
 
 /// The reason why the kernel's state could not be synchronized with the route table.

@@ -7,6 +7,7 @@ use super::error::AcquireError;
 use super::listing::Listing;
 use super::rules::{RuleConfig, Rules, TABLE};
 use super::{KernelAccess, rules};
+use crate::firewall::Firewall;
 use peer_linux::conntrack::{self, EntryFilter};
 use peer_linux::netlink::Netlink;
 use peer_linux::tool::{self, ToolError, run};
@@ -77,6 +78,12 @@ pub async fn check_support(config: &RuleConfig) -> Result<(), AcquireError> {
     tool::check_support("iptables-restore", &["--version"], "")
         .await
         .map_err(AcquireError::Iptables)?;
+
+    if let Ok(Some(firewall)) = Firewall::read_if_managed().await
+        && firewall.has_strict_forwarding()
+    {
+        return Err(AcquireError::StrictForwarding);
+    }
 
     Ok(())
 }

@@ -91,3 +91,25 @@ fn published_ports_obey_ufw_as_it_changes() {
     wait_until("the range is forwarded again", || connects(&client, 9005));
     agent.exit();
 }
+
+#[test]
+fn strict_forwarding_of_firewalld_rules_out_the_kernel_data_plane() {
+    let node = Namespace::new();
+    let check = || {
+        node.run(|| {
+            let config = RuleConfig {
+                publish_on: None,
+                round_robin_offset: 0,
+            };
+            let mut runtime = tokio::runtime::Builder::new_current_thread();
+            let runtime = runtime.enable_all().build().unwrap();
+            runtime.block_on(check_support(&config))
+        })
+    };
+
+    node.sh("nft 'add table inet firewalld; add chain inet firewalld filter_FORWARD'");
+    check().unwrap();
+
+    node.sh("nft add chain inet firewalld filter_FORWARD_dnat");
+    assert!(matches!(check(), Err(AcquireError::StrictForwarding)));
+}
