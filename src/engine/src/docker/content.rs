@@ -6,6 +6,7 @@
 //! Invariant: a volume is filled just before its container is created, and is removed with that
 //! container. No container can therefore find a volume that an interrupted copy has left.
 
+use super::files::label_for_containers;
 use super::images::tag_of_copy;
 use super::{CALL_TIMEOUT, DockerEngine, ignore_already_done, status, to_op_error};
 use crate::images::content::new_header;
@@ -106,6 +107,8 @@ impl DockerEngine {
             };
             if content.is_file {
                 let file = self.volume_directory(&volume).await?.join(FILE_NAME);
+                // The copy has the helper's private label, and the engine relabels only volumes.
+                label_for_containers(&file);
                 local.kind = MountKind::Bind;
                 local.source = Some(file.display().to_string());
             } else {

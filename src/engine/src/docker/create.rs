@@ -1,6 +1,7 @@
 //! Conversion of a container plan to the body of Docker's `POST /containers/create`.
 
 mod defaults;
+pub(super) mod relabel;
 
 use super::{drift, refused};
 use bollard::models::{

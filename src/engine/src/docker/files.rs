@@ -313,6 +313,11 @@ fn write(path: &Path, bytes: &[u8], spec: &FileRef, ids: IdMapping) -> io::Resul
     fs::set_permissions(path, Permissions::from_mode(mode))
 }
 
+/// Returns true if the node's kernel has SELinux enabled.
+pub(super) fn is_selinux_enabled() -> bool {
+    Path::new(SELINUX_ENFORCE_FILE).exists()
+}
+
 /// Lets containers that SELinux confines read a file. The engine does not relabel the source of a
 /// [`Mount`].
 ///
@@ -330,7 +335,7 @@ pub(super) fn label_for_containers(path: &Path) {
             path = %path.display(),
             %error,
             "cannot set a file's SELinux label; if the engine confines containers, they cannot \
-             read their secrets, configs or resolv.conf"
+             read their secrets, configs, project files or resolv.conf"
         );
     }
 }
