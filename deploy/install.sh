@@ -40,6 +40,8 @@ END
 
 root=${DESTDIR:-}
 binary=$root/usr/local/bin/peer
+# A link to the binary, on systems whose sudo does not search /usr/local/bin.
+sudo_link=$root/usr/bin/peer
 unit=$root/etc/systemd/system/peer.service
 share=$root/usr/local/share
 
@@ -147,7 +149,22 @@ clean_up() {
 check_binary() {
     version=$("$1" --version 2>&1) && [ "${version%% *}" = peer ] && return
     fail "the new binary does not run on this machine: $version" \
-        "nothing was changed; peer needs Linux with glibc 2.35 or newer, and a file for $(uname -m)"
+        "nothing was changed; peer needs Linux with glibc 2.34 or newer, and a file for $(uname -m)"
+}
+
+# Succeeds if sudo replaces the PATH with one that lacks the binary's directory, as on RHEL.
+sudo_misses_binary() {
+    cat "$root/usr/etc/sudoers" "$root/etc/sudoers" "$root"/etc/sudoers.d/* 2>/dev/null |
+        grep -E '^[[:space:]]*Defaults.*secure_path[[:space:]]*=' | grep -qv /usr/local/bin
+}
+
+has_sudo_link() { [ "$(readlink "$sudo_link")" = /usr/local/bin/peer ]; }
+
+link_for_sudo() {
+    sudo_misses_binary && ! has_sudo_link || return 0
+    mkdir -p "${sudo_link%/*}"
+    ln -s /usr/local/bin/peer "$sudo_link" 2>/dev/null ||
+        echo "warning: cannot create $sudo_link, so use the full path: sudo /usr/local/bin/peer" >&2
 }
 
 # Usage: install_files BINARY DIRECTORY. The directory may contain peer.service and doc/.
@@ -182,6 +199,7 @@ install_files() {
     # A member's data may have been deleted by hand since peer was removed.
     [ -e "$unit" ] || is_member || disable_unit
     commit
+    link_for_sudo
     if [ -s "$work/staged" ]; then echo "Installed $version."; else echo "$version is already installed."; fi
     has_systemd || return 0
     systemctl daemon-reload
@@ -388,6 +406,7 @@ uninstall() {
     member=
     if is_member; then member=1; else disable_unit; fi
     [ -z "$purge" ] || purge_data
+    ! has_sudo_link || rm "$sudo_link"
     rm -rf "$unit" "$share/doc/peer" "$share/man/man1/peer.1" "$share"/man/man1/peer-*.1 \
         "$share/bash-completion/completions/peer" "$share/zsh/site-functions/_peer" \
         "$share/fish/vendor_completions.d/peer.fish" "$binary"

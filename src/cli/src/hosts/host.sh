@@ -105,7 +105,7 @@ run_installer() {
 }
 
 restart_agent() {
-    date +%s.%6N >"$work/start-time"
+    date +%s >"$work/start-time"
     # `probe` reports a failure, together with the log.
     systemctl restart peer.service 2>/dev/null || true
     unit MainPID >"$work/pid"
