@@ -23,6 +23,7 @@ mod ports;
 mod probe;
 mod routes;
 mod settings;
+mod zones;
 
 pub use engine_rules::{RULES_FILE, uninstall};
 
@@ -214,6 +215,7 @@ impl Monitor {
             return Ok(Vec::new());
         }
         settings::repair(&bridges);
+        zones::repair(&self.failures, &bridges);
 
         let mut failed = self.probe(&bridges).await?;
         let routes = fs::read_to_string("/proc/thread-self/net/route")?;
