@@ -632,9 +632,11 @@ impl NftChain {
             return false;
         };
 
-        // nft 1.0.6 prints an unrelated text in place of a single flag, so any unknown name counts.
-        let is_unknown = |flag: &Value| !matches!(flag.as_str(), Some("owner" | "persist"));
-        any_item(flags, |flag| Match::of(is_unknown(flag))) == Match::Yes
+        // nft 1.0.6 prints an unrelated text in place of a single flag, so any other name counts.
+        // It prints `unknown` for `persist`, which firewalld sets.
+        let is_other =
+            |flag: &Value| !matches!(flag.as_str(), Some("owner" | "persist" | "unknown"));
+        any_item(flags, |flag| Match::of(is_other(flag))) == Match::Yes
     }
 
     /// Returns how to open the packet's port in this chain.
@@ -958,6 +960,7 @@ mod tests {
             (json!(null), true),
             (json!("owner"), true),
             (json!(["owner", "persist"]), true),
+            (json!(["owner", "unknown"]), true),
             (json!("dormant"), false),
             (json!(["dormant", "persist"]), false),
             (json!("Lester Gooch #5"), false),

@@ -128,7 +128,8 @@ impl<'a> Packet<'a> {
 /// Returns true for the chains in which firewalld selects a zone or a policy, with either backend.
 pub(super) fn selects_zone(chain: &str) -> bool {
     let name = chain.strip_prefix("filter_").unwrap_or(chain);
-    name.starts_with("INPUT_ZONES") || name.starts_with("INPUT_POLICIES")
+    let prefixes = ["INPUT_ZONES", "INPUT_POLICIES", "INPUT_dispatch"];
+    prefixes.iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// The interface that leads to other machines.
@@ -265,8 +266,9 @@ mod tests {
         json!({ "nftables": objects }).to_string()
     }
 
-    /// Returns firewalld with each of its backends, on a machine with this uplink.
-    fn firewalls(name: &str, zone: &Zone) -> [Firewall; 2] {
+    /// Returns firewalld with each of its backends, on a machine with this uplink. Newer versions
+    /// have another name for the chain that selects the zone.
+    fn firewalls(name: &str, zone: &Zone) -> [Firewall; 4] {
         let firewall = |iptables: &str, nftables: &str| Firewall {
             tool: "iptables",
             family: "ip",
@@ -277,9 +279,12 @@ mod tests {
                 zone: zone.clone(),
             }),
         };
+        let newer = |rules: &str| rules.replace("INPUT_ZONES", "INPUT_dispatch");
         [
             firewall(IPTABLES_BACKEND, ""),
             firewall("", &nftables_backend()),
+            firewall(&newer(IPTABLES_BACKEND), ""),
+            firewall("", &newer(&nftables_backend())),
         ]
     }
 
