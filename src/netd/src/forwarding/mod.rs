@@ -23,6 +23,7 @@ mod ports;
 mod probe;
 mod routes;
 mod settings;
+mod zones;
 
 pub use engine_rules::{RULES_FILE, uninstall};
 
@@ -53,7 +54,7 @@ const MAX_FAILURES: u32 = 5;
 const ADDRESSES_PER_ROUND: usize = 16;
 /// How long the ports that a search has found are used. A container may listen on others later.
 const MAX_PORT_AGE: Duration = Duration::from_secs(60);
-const DEFAULT_BRIDGE: &str = "docker0";
+pub const DEFAULT_BRIDGE: &str = "docker0";
 
 /// One check. If several fail, the first in this order is reported.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -214,6 +215,7 @@ impl Monitor {
             return Ok(Vec::new());
         }
         settings::repair(&bridges);
+        zones::repair(&self.failures, &bridges);
 
         let mut failed = self.probe(&bridges).await?;
         let routes = fs::read_to_string("/proc/thread-self/net/route")?;
