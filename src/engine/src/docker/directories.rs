@@ -29,6 +29,8 @@ use tar::EntryType;
 const FILE_ENTRY: &str = "peer-mounted-file";
 /// The bit of Go's `FileMode` that marks a directory.
 const MODE_DIRECTORY: u32 = 1 << 31;
+/// The bit that marks a symbolic link.
+const MODE_SYMLINK: u32 = 1 << 27;
 /// The helper container that examines a path.
 const PROBE: &str = "peer-volume-probe";
 
@@ -61,6 +63,9 @@ fn mount_existing(path: &str) -> HostConfig {
 
 /// Mounts the directory `path`, which the engine creates at the first access if it is missing.
 /// Docker 20.10 does that only for this older syntax.
+///
+/// If SELinux confines containers, the option `z` labels the directory for them. They could not use
+/// it otherwise.
 pub(super) fn mount_or_create(path: &str) -> Result<HostConfig, OpError> {
     if path.contains(':') {
         return Err(refused(format!(
@@ -69,7 +74,7 @@ pub(super) fn mount_or_create(path: &str) -> Result<HostConfig, OpError> {
     }
 
     Ok(HostConfig {
-        binds: Some(vec![format!("{path}:/{MOUNT_DIR}")]),
+        binds: Some(vec![format!("{path}:/{MOUNT_DIR}:z")]),
         ..Default::default()
     })
 }
@@ -279,7 +284,12 @@ impl DockerEngine {
         path: &str,
     ) -> Result<(), OpError> {
         let entry = format!("/{MOUNT_DIR}/{FILE_ENTRY}");
-        if self.file_mode(writer, &entry).await?.is_none() {
+        let Some(mode) = self.file_mode(writer, &entry).await? else {
+            return Ok(());
+        };
+
+        // Any archive can have this name. The mount below would follow a link on the host.
+        if mode & (MODE_DIRECTORY | MODE_SYMLINK) != 0 {
             return Ok(());
         }
 
@@ -352,5 +362,17 @@ pub(super) fn identify_directory(path: &Path) -> FoundVolume {
         identity: Identity::Created(created.and_then(|time| time.as_nanos().try_into().ok())),
         has_directory: path.try_exists().ok(),
         is_filled_host_directory: has_data(path),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn created_directory_is_labeled_for_selinux() {
+        let config = mount_or_create("/srv/a").unwrap();
+
+        assert_eq!(config.binds.unwrap(), ["/srv/a:/volume:z"]);
     }
 }

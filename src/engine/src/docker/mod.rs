@@ -34,6 +34,7 @@ pub mod networks;
 mod observe;
 mod ping;
 mod pull;
+mod relocation;
 mod remount;
 mod routes;
 mod stale_bridges;

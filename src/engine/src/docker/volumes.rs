@@ -11,11 +11,12 @@
 
 use super::cleanup::measure_file_system;
 use super::directories::{self, identify_directory, writes_to_directory};
+use super::relocation::relocate;
 use super::remount::mount_points;
 use super::{CALL_TIMEOUT, DockerEngine, ignore_already_done, status, to_op_error};
 use crate::volumes::{
-    ArchiveStream, CopyState, DISK_TIMEOUT, FoundVolume, Identity, LocalVolume, RootDirectory,
-    SERVICE_NAME_LABEL, Survey, VolumeSettings, VolumeUser, flush, named_mounts, on_disk,
+    ArchiveStream, CopyState, DISK_TIMEOUT, FoundVolume, Identity, LocalVolume, SERVICE_NAME_LABEL,
+    Survey, VolumeSettings, VolumeUser, flush, named_mounts, on_disk,
 };
 use crate::{owned_task, refused};
 use bollard::errors::Error;
@@ -28,7 +29,7 @@ use bollard::query_parameters::{
     DownloadFromContainerOptionsBuilder, ListVolumesOptions, RemoveContainerOptions,
     RemoveVolumeOptions, RenameContainerOptionsBuilder, UploadToContainerOptionsBuilder,
 };
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, TryFutureExt, TryStreamExt, future, stream};
 use hyper::body::Bytes;
 use peer_model::disk::DiskSpace;
 use peer_model::engine::{ContainerOwner, ContainerPlan, LABEL_TASK, OpError};
@@ -376,38 +377,20 @@ impl DockerEngine {
     pub(crate) async fn extract(
         &self,
         name: &str,
-        mut parts: mpsc::Receiver<Bytes>,
+        parts: mpsc::Receiver<Bytes>,
     ) -> Result<(), OpError> {
-        let options = UploadToContainerOptionsBuilder::default()
-            .path(&format!("/{MOUNT_DIR}"))
-            .build();
-        let body = bollard::body_stream(stream::poll_fn(move |context| parts.poll_recv(context)));
+        let (sender, mut relocated) = mpsc::channel(1);
+        let body = stream::poll_fn(move |context| relocated.poll_recv(context));
+
+        let options = UploadToContainerOptionsBuilder::default().path("/").build();
         let helper = helper_name(name, Some(CopyState::Incomplete));
+        let client = self.client(UPLOAD_TIMEOUT)?;
+        let uploading = client
+            .upload_to_container(&helper, Some(options), bollard::body_stream(body))
+            .map_err(|error| to_op_error(&error));
 
-        let uploaded = self
-            .client(UPLOAD_TIMEOUT)?
-            .upload_to_container(&helper, Some(options), body)
-            .await;
-        uploaded.map_err(|error| to_op_error(&error))
-    }
-
-    /// Sets the owner and the mode of an incomplete copy's top directory. The engine does that only
-    /// for an archive that is extracted into the parent directory.
-    pub(crate) async fn set_root_directory(
-        &self,
-        name: &str,
-        root: RootDirectory,
-    ) -> Result<(), OpError> {
-        let mut header = tar::Header::new_gnu();
-        header.set_entry_type(tar::EntryType::Directory);
-        header.set_size(0);
-        header.set_uid(root.uid);
-        header.set_gid(root.gid);
-        header.set_mode(root.mode);
-        header.set_mtime(root.mtime);
-
-        let helper = helper_name(name, Some(CopyState::Incomplete));
-        self.extract_entry(&helper, header, MOUNT_DIR).await
+        future::try_join(relocate(parts, sender).map_err(refused), uploading).await?;
+        Ok(())
     }
 
     /// Extracts one entry without content at the root of a helper container.

@@ -1,16 +1,14 @@
-//! Streaming check of a tar archive, in constant memory.
+//! Streaming reader of a tar archive, in constant memory.
 //!
-//! The scanner makes up for two things that Docker does when it extracts an archive:
-//!
-//! - Docker reports no error if the archive was cut between two entries. The scanner requires the
-//!   end marker.
-//! - Docker ignores the entry of the top directory. The scanner returns its owner, mode and time.
+//! Docker reports no error if an archive was cut between two entries, so the scanner requires the
+//! end marker. It resolves extension headers as Docker does, with Go's `archive/tar`.
 
-use tar::{EntryType, Header, PaxExtensions};
+use std::collections::BTreeMap;
+use tar::{EntryType, Header};
 
-const BLOCK_BYTES: usize = 512;
-/// Maximum size of one entry's PAX records. Docker has the same limit.
-const MAX_PAX_BYTES: u64 = 1024 * 1024;
+pub(crate) const BLOCK_BYTES: usize = 512;
+/// Maximum size of one entry's PAX records, or of a long name. Docker has the same limit.
+const MAX_EXTENSION_BYTES: u64 = 1024 * 1024;
 /// An archive ends with this many blocks of zeros.
 const END_BLOCKS: u8 = 2;
 /// The first bytes of compressed data, and the program that writes them.
@@ -73,14 +71,34 @@ fn explain_invalid_start(bytes: &[u8]) -> ArchiveError {
     ArchiveError::InvalidHeader
 }
 
-/// The attributes of an archive's top directory, `./`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RootDirectory {
-    pub uid: u64,
-    pub gid: u64,
-    pub mode: u32,
-    /// Seconds since the Unix epoch.
-    pub mtime: u64,
+/// The metadata of one file, from its header and from the extension headers before that.
+pub(crate) struct Entry {
+    /// The other fields override its name, its link target and its size.
+    pub header: Header,
+    pub name: Vec<u8>,
+    pub link_target: Vec<u8>,
+    /// The number of bytes of the content, without padding.
+    pub size: u64,
+    /// The PAX records that the fields above do not contain.
+    pub records: BTreeMap<String, Vec<u8>>,
+}
+
+/// One part of an archive.
+pub(crate) enum Item<'a> {
+    /// The start of an entry.
+    Entry(Box<Entry>),
+    /// The next bytes of the latest entry's content, or of its padding.
+    Content(&'a [u8]),
+    /// The end marker.
+    End,
+}
+
+/// The content of the extension headers that apply to the next entry.
+#[derive(Default)]
+struct Extensions {
+    pax: Vec<u8>,
+    long_name: Vec<u8>,
+    long_link_target: Vec<u8>,
 }
 
 /// Follows the headers of an archive that arrives in parts of any size.
@@ -90,14 +108,11 @@ pub(crate) struct ArchiveScanner {
     header: Vec<u8>,
     /// The number of bytes before the next header.
     remaining: u64,
-    /// The PAX records of the latest extended header. They override fields of the entry that
-    /// follows that header, and are cleared once that entry has used them.
-    pax: Vec<u8>,
-    /// The number of bytes of `pax` that are still missing.
-    pax_remaining: usize,
+    /// The type of the header to which those bytes belong.
+    kind: Option<EntryType>,
+    extensions: Extensions,
     /// The number of received blocks of the end marker.
     zero_blocks: u8,
-    root: Option<RootDirectory>,
     /// The number of entries so far, without that of the top directory.
     pub entries: u64,
 }
@@ -105,17 +120,29 @@ pub(crate) struct ArchiveScanner {
 impl ArchiveScanner {
     /// Checks the next part of the archive.
     pub fn scan(&mut self, mut bytes: &[u8]) -> Result<(), ArchiveError> {
+        while self.next_item(&mut bytes)?.is_some() {}
+        Ok(())
+    }
+
+    /// Removes the next item from the start of `bytes`. Returns `None` once they are used up.
+    pub fn next_item<'a>(
+        &mut self,
+        bytes: &mut &'a [u8],
+    ) -> Result<Option<Item<'a>>, ArchiveError> {
         while !bytes.is_empty() && !self.has_ended() {
-            bytes = if self.remaining > 0 {
+            let item = if self.remaining > 0 {
                 self.consume_content(bytes)
             } else {
                 self.consume_header(bytes)?
             };
+            if item.is_some() {
+                return Ok(item);
+            }
         }
 
         // Only padding may follow the end marker.
         if bytes.iter().all(|byte| *byte == 0) {
-            Ok(())
+            Ok(None)
         } else {
             Err(ArchiveError::TrailingData)
         }
@@ -126,101 +153,172 @@ impl ArchiveScanner {
         self.zero_blocks == END_BLOCKS
     }
 
-    /// Checks that the archive is complete. Returns its top directory, if it has such an entry.
-    pub fn finish(&self) -> Result<Option<RootDirectory>, ArchiveError> {
+    /// Checks that the archive is complete.
+    pub fn finish(&self) -> Result<(), ArchiveError> {
         if self.has_ended() {
-            Ok(self.root)
+            Ok(())
         } else {
             Err(ArchiveError::Truncated)
         }
     }
 
-    /// Skips the content of the current entry, but keeps PAX records. Returns the bytes after it.
-    fn consume_content<'a>(&mut self, bytes: &'a [u8]) -> &'a [u8] {
+    /// Returns the content of an entry, or collects that of an extension header.
+    fn consume_content<'a>(&mut self, bytes: &mut &'a [u8]) -> Option<Item<'a>> {
         let length = usize::try_from(self.remaining)
             .unwrap_or(usize::MAX)
             .min(bytes.len());
+        let (content, rest) = bytes.split_at(length);
+        *bytes = rest;
         self.remaining -= length as u64;
 
-        let pax_length = self.pax_remaining.min(length);
-        self.pax.extend_from_slice(&bytes[..pax_length]);
-        self.pax_remaining -= pax_length;
-
-        &bytes[length..]
+        match self.kind? {
+            EntryType::XHeader => self.extensions.pax.extend(content),
+            EntryType::GNULongName => self.extensions.long_name.extend(content),
+            EntryType::GNULongLink => self.extensions.long_link_target.extend(content),
+            // Docker ignores global records.
+            EntryType::XGlobalHeader => {}
+            _ => return Some(Item::Content(content)),
+        }
+        None
     }
 
-    /// Collects the current header, and checks it once it is complete. Returns the bytes after it.
-    fn consume_header<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], ArchiveError> {
+    /// Collects the current header, and handles it once it is complete.
+    fn consume_header(&mut self, bytes: &mut &[u8]) -> Result<Option<Item<'static>>, ArchiveError> {
         let missing = BLOCK_BYTES - self.header.len();
         let (head, rest) = bytes.split_at(missing.min(bytes.len()));
+        *bytes = rest;
         self.header.extend_from_slice(head);
-
-        if self.header.len() == BLOCK_BYTES {
-            self.scan_header().ok_or(ArchiveError::InvalidHeader)?;
-            self.header.clear();
+        if self.header.len() < BLOCK_BYTES {
+            return Ok(None);
         }
-        Ok(rest)
-    }
 
-    /// Handles a complete header. Returns `None` if it is invalid.
-    fn scan_header(&mut self) -> Option<()> {
-        if self.header == [0; BLOCK_BYTES] {
+        let block = std::mem::take(&mut self.header);
+        if block == [0; BLOCK_BYTES] {
             self.zero_blocks += 1;
-            return Some(());
+            return Ok(self.has_ended().then_some(Item::End));
         }
 
         // No entry may follow the first block of the end marker.
-        if self.zero_blocks > 0 {
-            return None;
+        let header = Header::from_byte_slice(&block);
+        if self.zero_blocks > 0 || !has_valid_checksum(header) {
+            return Err(ArchiveError::InvalidHeader);
         }
 
-        let header = Header::from_byte_slice(&self.header);
-        let mut expected = header.clone();
-        expected.set_cksum();
-        if header.cksum().ok()? != expected.cksum().ok()? {
-            return None;
-        }
-
-        let size = match header.entry_type() {
-            EntryType::XHeader => {
-                let size = header
-                    .entry_size()
-                    .ok()
-                    .filter(|size| *size <= MAX_PAX_BYTES)?;
-                self.pax.clear();
-                self.pax_remaining = usize::try_from(size).ok()?;
-                size
-            }
-            EntryType::GNULongName | EntryType::GNULongLink => header.entry_size().ok()?,
-            kind => {
-                if kind.is_dir() && matches!(&*header.path_bytes(), b"." | b"./") {
-                    self.root = Some(RootDirectory {
-                        uid: pax_number(&self.pax, "uid").or(header.uid().ok())?,
-                        gid: pax_number(&self.pax, "gid").or(header.gid().ok())?,
-                        mode: header.mode().ok()?,
-                        mtime: header.mtime().ok()?,
-                    });
-                } else {
-                    self.entries += 1;
-                }
-
-                let size = pax_number(&self.pax, "size").or(header.entry_size().ok())?;
-                self.pax.clear();
-                size
-            }
+        self.kind = Some(header.entry_type());
+        let extension = match header.entry_type() {
+            EntryType::XHeader | EntryType::XGlobalHeader => &mut self.extensions.pax,
+            EntryType::GNULongName => &mut self.extensions.long_name,
+            EntryType::GNULongLink => &mut self.extensions.long_link_target,
+            _ => return self.start_entry(header).map(Some),
         };
+        extension.clear();
 
-        self.remaining = size.checked_next_multiple_of(BLOCK_BYTES as u64)?;
-        Some(())
+        match header.entry_size() {
+            Ok(size) if size <= MAX_EXTENSION_BYTES => self.expect_content(size)?,
+            _ => return Err(ArchiveError::InvalidHeader),
+        }
+        Ok(None)
+    }
+
+    fn start_entry(&mut self, header: &Header) -> Result<Item<'static>, ArchiveError> {
+        let extensions = std::mem::take(&mut self.extensions);
+        let entry = Entry::new(header.clone(), &extensions).ok_or(ArchiveError::InvalidHeader)?;
+        self.expect_content(entry.size)?;
+
+        let is_top = entry.header.entry_type().is_dir() && matches!(&*entry.name, b"." | b"./");
+        if !is_top {
+            self.entries += 1;
+        }
+        Ok(Item::Entry(Box::new(entry)))
+    }
+
+    fn expect_content(&mut self, size: u64) -> Result<(), ArchiveError> {
+        let padded = size.checked_next_multiple_of(BLOCK_BYTES as u64);
+        self.remaining = padded.ok_or(ArchiveError::InvalidHeader)?;
+        Ok(())
     }
 }
 
-/// Returns a numeric PAX record. It overrides a header field that is too small for the value.
-fn pax_number(records: &[u8], key: &str) -> Option<u64> {
-    let record = PaxExtensions::new(records)
-        .flatten()
-        .find(|record| record.key() == Ok(key))?;
-    record.value().ok()?.parse().ok()
+impl Entry {
+    /// Applies `extensions` to a header. Returns `None` if either is invalid.
+    fn new(mut header: Header, extensions: &Extensions) -> Option<Self> {
+        let mut records = parse_pax_records(&extensions.pax)?;
+        let mut take_record = |key| records.remove(key).unwrap_or_default();
+
+        let name = first_non_empty([
+            &take_record("GNU.sparse.name"),
+            &extensions.long_name,
+            &take_record("path"),
+            &header.path_bytes(),
+        ]);
+        let link_target = first_non_empty([
+            &extensions.long_link_target,
+            &take_record("linkpath"),
+            &header.link_name_bytes().unwrap_or_default(),
+        ]);
+        let stated_size = match take_record("size").as_slice() {
+            [] => header.entry_size().ok()?,
+            digits => str::from_utf8(digits).ok()?.parse().ok()?,
+        };
+
+        // The oldest format marks a directory only with a slash.
+        if header.as_old().linkflag == [0] && name.ends_with(b"/") {
+            header.set_entry_type(EntryType::Directory);
+        }
+
+        let size = match header.entry_type() {
+            EntryType::Directory
+            | EntryType::Link
+            | EntryType::Symlink
+            | EntryType::Char
+            | EntryType::Block
+            | EntryType::Fifo => 0,
+            _ => stated_size,
+        };
+
+        Some(Self {
+            header,
+            name,
+            link_target,
+            size,
+            records,
+        })
+    }
+}
+
+fn has_valid_checksum(header: &Header) -> bool {
+    let mut expected = header.clone();
+    expected.set_cksum();
+    header.cksum().ok() == expected.cksum().ok()
+}
+
+/// Returns the first of `candidates` that has any text. A zero byte ends a text.
+fn first_non_empty<const N: usize>(candidates: [&[u8]; N]) -> Vec<u8> {
+    let found = candidates
+        .into_iter()
+        .filter_map(|bytes| bytes.split(|byte| *byte == 0).next())
+        .find(|text| !text.is_empty());
+    found.unwrap_or_default().to_vec()
+}
+
+/// Parses records of the form `LENGTH KEY=VALUE\n`, which padding may follow.
+///
+/// `tar::PaxExtensions` splits at each newline, but names and attributes can contain one.
+fn parse_pax_records(mut bytes: &[u8]) -> Option<BTreeMap<String, Vec<u8>>> {
+    let mut records = BTreeMap::new();
+
+    while bytes.first().is_some_and(|byte| *byte != 0) {
+        let space = bytes.iter().position(|byte| *byte == b' ')?;
+        let length = str::from_utf8(&bytes[..space]).ok()?.parse().ok()?;
+        let (record, rest) = bytes.split_at_checked(length)?;
+        bytes = rest;
+
+        let pair = record.get(space + 1..)?.strip_suffix(b"\n")?;
+        let equals = pair.iter().position(|byte| *byte == b'=')?;
+        let key = String::from_utf8_lossy(&pair[..equals]).into_owned();
+        records.insert(key, pair[equals + 1..].to_vec());
+    }
+    Some(records)
 }
 
 #[cfg(test)]
@@ -268,24 +366,18 @@ mod tests {
         builder.into_inner().unwrap()
     }
 
-    fn scan(bytes: &[u8], part_size: usize) -> Result<Option<RootDirectory>, ArchiveError> {
+    fn scan(bytes: &[u8], part_size: usize) -> Result<u64, ArchiveError> {
         let mut scanner = ArchiveScanner::default();
         bytes
             .chunks(part_size)
             .try_for_each(|part| scanner.scan(part))?;
-        scanner.finish()
+        scanner.finish().map(|()| scanner.entries)
     }
 
     #[test]
-    fn complete_archive_in_parts_of_any_size_yields_top_directory() {
+    fn entries_are_counted_in_parts_of_any_size() {
         for part_size in [1, 511, 512, 513, 1 << 20] {
-            let root = RootDirectory {
-                uid: 3_000_000,
-                gid: 71,
-                mode: 0o700,
-                mtime: 5,
-            };
-            assert_eq!(scan(&archive(), part_size), Ok(Some(root)), "{part_size}");
+            assert_eq!(scan(&archive(), part_size), Ok(2), "{part_size}");
         }
     }
 
@@ -333,7 +425,7 @@ mod tests {
         let mut damaged = archive();
         damaged[3] ^= 1;
         assert_eq!(scan(&damaged, 700), Err(ArchiveError::InvalidHeader));
-        let mut oversized = header(EntryType::XHeader, MAX_PAX_BYTES + 1);
+        let mut oversized = header(EntryType::XHeader, MAX_EXTENSION_BYTES + 1);
         oversized.set_cksum();
         assert_eq!(
             scan(oversized.as_bytes(), 700),

@@ -14,7 +14,7 @@ mod pre_copy;
 mod survey;
 
 pub use archive::{ArchiveError, check_archive_start};
-pub(crate) use archive::{ArchiveScanner, RootDirectory};
+pub(crate) use archive::{ArchiveScanner, BLOCK_BYTES, Entry, Item};
 pub(crate) use ledger::{FoundVolume, Identity};
 pub use pre_copy::{PreCopy, PreCopyRole};
 pub use survey::Survey;
@@ -577,12 +577,7 @@ impl Volumes {
         match &self.engine {
             AnyEngine::Docker(engine) => {
                 engine.create_copy(name, settings).await?;
-                let root = extract_while_scanning(engine.extract(name, parts), scanning).await?;
-
-                // Docker ignores the archive's entry for the top directory.
-                if let Some(root) = root {
-                    engine.set_root_directory(name, root).await?;
-                }
+                extract_while_scanning(engine.extract(name, parts), scanning).await?;
             }
             AnyEngine::Demo(engine) => {
                 extract_while_scanning(engine.write_volume(name, settings, parts), scanning)
@@ -778,7 +773,7 @@ async fn forward_archive(
 async fn scan_archive(
     mut input: mpsc::Receiver<Bytes>,
     out: mpsc::Sender<Bytes>,
-) -> Result<Option<RootDirectory>, OpError> {
+) -> Result<(), OpError> {
     let mut scanner = ArchiveScanner::default();
 
     while !scanner.has_ended()
@@ -799,10 +794,10 @@ async fn scan_archive(
 }
 
 /// Runs both futures, and stops at the first error.
-async fn extract_while_scanning<T>(
+async fn extract_while_scanning(
     extracting: impl Future<Output = Result<(), OpError>>,
-    scanning: impl Future<Output = Result<T, OpError>>,
-) -> Result<T, OpError> {
+    scanning: impl Future<Output = Result<(), OpError>>,
+) -> Result<(), OpError> {
     let mut extracting = pin!(extracting);
     let mut scanning = pin!(scanning);
 
@@ -810,9 +805,8 @@ async fn extract_while_scanning<T>(
         // The scanner's error is more precise than the engine's.
         biased;
         scanned = &mut scanning => {
-            let scanned = scanned?;
-            timeout(STALL_TIMEOUT, extracting).await.map_err(|_| stalled())??;
-            Ok(scanned)
+            scanned?;
+            timeout(STALL_TIMEOUT, extracting).await.map_err(|_| stalled())?
         }
         extracted = &mut extracting => {
             extracted?;

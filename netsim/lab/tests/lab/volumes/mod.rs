@@ -1,6 +1,7 @@
 //! Tests of bound volumes and their transfer on real engines.
 
 mod kinds;
+mod links;
 mod pre_copy;
 
 use crate::examples::build_images;

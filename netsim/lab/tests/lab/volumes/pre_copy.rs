@@ -11,6 +11,7 @@ const FILL: &str = r#"long=$(printf %0200d 0); mkdir -p old/$long
     head -c 64M /dev/urandom >old/$long/large
     for f in patched mapped deleted capable setuid linked; do head -c 100k /dev/urandom >$f; done
     echo >small; ln small small2; ln linked old/link; ln -s $long//x/. soft; mkfifo pipe
+    ln -s ../../outside old/up
     mknod device c 1 3; echo >"$(printf 'line\nbreak\377')"
     chown -hR 3000000:71 .; chmod 2750 . old; chmod 4755 setuid; chmod 404 linked
     setcap cap_net_raw+ep capable cap_chown+p small"#;

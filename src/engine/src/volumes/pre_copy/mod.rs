@@ -43,7 +43,7 @@ const QUIET_TIME: Duration = Duration::from_secs(10);
 const MIN_FILE_BYTES: u64 = 16 * 1024;
 /// The number of files in a pre-copy. It limits the memory to about 40 MB.
 const MAX_FILES: usize = 500_000;
-/// The setuid and setgid bits. The engine clears them when it creates a hard link.
+/// The setuid and setgid bits. A hard link loses them if the destination runs an earlier release.
 const SET_ID_BITS: u32 = 0o6000;
 /// ext4's limit for the names of one file. The temporary name is one more.
 const MAX_LINKS: u64 = 65_000;
