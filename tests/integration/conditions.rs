@@ -1,8 +1,14 @@
-//! Tests that `peer status` and `peer doctor` report the services that do not run.
+//! Tests that `peer status`, `peer doctor` and alerts report the services that do not run.
 
 use crate::support::cli::{CliHarness, PEER};
 use crate::support::wait_until;
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use hyper::{Request, Response};
+use hyper_util::rt::TokioIo;
 use serde_json::Value;
+use std::sync::{Arc, Mutex};
+use tokio::net::TcpListener;
 
 /// Returns the kind and the subject's name of each condition that `peer status` lists.
 async fn conditions(cli: &CliHarness, node: usize) -> Vec<String> {
@@ -132,4 +138,58 @@ async fn periodic_task_counts_as_done_and_has_no_condition() {
     assert!(last.contains("1 out of 1"), "{output}");
     wait_for_conditions(&cli, 0, &[]).await;
     cli.demo.shutdown().await;
+}
+
+/// Accepts every request, and appends its target and its body to `log`.
+async fn record_requests(listener: TcpListener, log: Arc<Mutex<Vec<String>>>) {
+    while let Ok((stream, _)) = listener.accept().await {
+        let service = hyper::service::service_fn(async |request: Request<Incoming>| {
+            let target = request.uri().to_string();
+            let body = request.collect().await?.to_bytes();
+
+            let line = format!("{target} {}", String::from_utf8_lossy(&body));
+            log.lock().unwrap().push(line);
+            hyper::Result::Ok(Response::new(String::new()))
+        });
+
+        let server = hyper::server::conn::http1::Builder::new();
+        let _ = server.serve_connection(TokioIo::new(stream), service).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn monitors_of_heartbeats_get_no_success_while_an_alert_fires() {
+    const CHECK: &str = "/ping/0b0e3f4c-71d2-4a55-9c11-5d3f6e8a7b90";
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let server = format!("http://{}", listener.local_addr().unwrap());
+    let log = Arc::new(Mutex::new(Vec::<String>::new()));
+    tokio::spawn(record_requests(listener, log.clone()));
+    let count = |start: &str| {
+        let log = log.lock().unwrap();
+        log.iter().filter(|line| line.starts_with(start)).count()
+    };
+
+    let cli = CliHarness::start(PEER, 1).await;
+    for (name, path) in [("check", CHECK), ("other", "/other")] {
+        let add = format!("alert add {name} --for 1s --heartbeat 1s --url {server}{path}");
+        cli.run(0, &add).await;
+    }
+    let create = "service create -d --name web --constraint node.labels.a==b demo/greeter:1";
+    cli.run(0, create).await;
+
+    let failure = format!("{CHECK}/fail ");
+    let success = format!("{CHECK} ");
+    wait_until("the check fails", async || count(&failure) >= 2).await;
+    let before = [count(&success), count("/other")];
+    wait_until("it keeps failing", async || count(&failure) >= 5).await;
+    assert_eq!([count(&success), count("/other")], before);
+
+    cli.run(0, "service rm web").await;
+    wait_until("both get heartbeats again", async || {
+        count(&success) > before[0] && count("/other") > before[1]
+    })
+    .await;
+
+    let has_alert = |line: &String| line.starts_with("/other") && line.contains("Peer");
+    assert!(!log.lock().unwrap().iter().any(has_alert));
 }

@@ -4,7 +4,7 @@
 //! therefore repeated, with the same id, only if the leader fails between the last two steps, or if
 //! a response is lost. The incidents of [local alerts](Alert::is_local) are in a file instead.
 
-use peer_alerts::Tracker;
+use peer_alerts::{Destination, Tracker};
 use peer_api::agent_handle::AgentHandle;
 use peer_api_types::{AlertMessage, AlertStatus};
 use peer_core::io::RequestError;
@@ -149,7 +149,7 @@ impl ReceiverTask {
             self.send_heartbeat(view, &receiver).await;
             return;
         }
-        if !self.send(view, &receiver, due.clone()).await {
+        if !self.send(view, &receiver, &due).await {
             return;
         }
 
@@ -224,42 +224,51 @@ impl ReceiverTask {
 
     /// Sends a heartbeat if one is due. Otherwise this node has nothing to deliver.
     async fn send_heartbeat(&mut self, view: &AlertsView, receiver: &ReceiverView) {
-        let interval = receiver.settings.heartbeat.filter(|_| view.is_leader);
+        let all = view.receivers.values().map(destination);
+        let interval = destination(receiver).heartbeat_interval(all);
+        let interval = interval.filter(|_| view.is_leader);
         let elapsed = self
             .last_heartbeat
             .map_or(Duration::MAX, |sent| sent.elapsed());
 
         if interval.is_none_or(|interval| elapsed < interval) {
             self.clear_failures();
-        } else if self.send(view, receiver, Vec::new()).await {
+        } else if self.send(view, receiver, &[]).await {
             self.last_heartbeat = Some(Instant::now());
         }
     }
 
-    /// Sends one message, unless the backoff lasts. Returns true if the receiver has accepted it.
+    /// Sends one message, unless the backoff lasts. Returns true if the receiver has accepted it,
+    /// or if it is a monitor that must not get it.
     async fn send(
         &mut self,
         view: &AlertsView,
         receiver: &ReceiverView,
-        alerts: Vec<AlertStatus>,
+        news: &[AlertStatus],
     ) -> bool {
         if Instant::now() < self.next_attempt {
             return false;
         }
+
+        let destination = destination(receiver);
+        let mut firing = Tracker::firing(&self.local.incidents);
+        firing.extend(Tracker::firing(&receiver.incidents));
+        let Some(alerts) = destination.select_alerts(news, firing, view.is_leader) else {
+            return true;
+        };
 
         let name = &self.name;
         let message = AlertMessage {
             cluster: view.cluster.to_string(),
             alerts,
         };
-        let sending = peer_alerts::send(&receiver.webhook, &receiver.settings.format, &message);
-        let Err(error) = sending.await else {
+        let Err(error) = peer_alerts::send(destination, &message).await else {
             for AlertStatus {
                 name: alert,
                 subject,
                 state,
                 ..
-            } in &message.alerts
+            } in news
             {
                 tracing::info!(receiver = name, alert, subject, %state, "sent an alert");
             }
@@ -287,6 +296,10 @@ impl ReceiverTask {
         self.failures = 0;
         self.problem.send_replace(None);
     }
+}
+
+fn destination(receiver: &ReceiverView) -> Destination<'_> {
+    Destination::new(&receiver.settings, &receiver.webhook)
 }
 
 /// The incidents of local alerts. The file exists only while there are some.

@@ -116,6 +116,15 @@ impl Tracker {
         statuses
     }
 
+    /// Returns the incidents that are not resolved.
+    pub fn firing(incidents: &[Incident]) -> Vec<AlertStatus> {
+        incidents
+            .iter()
+            .filter(|incident| !incident.is_resolved)
+            .map(|incident| status_of(incident, AlertState::Firing))
+            .collect()
+    }
+
     /// Remembers that the receiver has accepted these messages.
     pub fn record_delivery(&mut self, statuses: Vec<AlertStatus>) {
         for status in statuses {

@@ -1,10 +1,13 @@
 //! The delivery of one message. No error contains the URL, which is a credential.
 
+use crate::destination::{Destination, NTFY_HOST};
 use crate::format::Payload;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use http_body_util::{BodyExt, Limited};
+use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, USER_AGENT};
-use hyper::{Request, StatusCode, Uri};
+use hyper::{Request, Response, StatusCode, Uri};
 use hyper_rustls::HttpsConnectorBuilder;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -14,15 +17,19 @@ use hyper_util::rt::TokioExecutor;
 use peer_api_types::{AlertMessage, ReceiverType};
 use peer_model::alert::Webhook;
 use peer_model::limits::MAX_WEBHOOK_TEXT_BYTES;
+use peer_model::problem::printable;
 use percent_encoding::percent_decode_str;
 use ring::hmac;
 use rustls::{ClientConfig, RootCertStore};
+use serde::Deserialize;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a request may take until the status of its response.
+/// How long a request may take until its result.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum size of a response from which an error quotes.
+const MAX_QUOTED_BYTES: usize = 512;
 
 /// The reason why a receiver has not accepted a message.
 #[derive(Debug, thiserror::Error)]
@@ -39,6 +46,15 @@ pub enum DeliveryError {
     /// The response is not a success. Redirects are not followed.
     #[error("the server responded with {0}")]
     Status(StatusCode),
+    /// The server has named a limit that the sender has reached.
+    #[error("the server responded with 429: {0}")]
+    Limit(String),
+}
+
+/// The body with which ntfy refuses a message.
+#[derive(Deserialize)]
+struct NtfyError {
+    error: String,
 }
 
 /// The parsed URL of a webhook.
@@ -80,39 +96,111 @@ impl FromStr for WebhookUrl {
 impl WebhookUrl {
     /// Returns the format that the URL's host expects, or JSON for an unknown host.
     pub fn default_format(&self) -> ReceiverType {
-        match self.uri.host() {
+        match self.host().as_str() {
             // The other two also take the message from the field `text`.
-            Some("hooks.slack.com" | "api.telegram.org" | "chat.googleapis.com") => {
-                ReceiverType::Slack
-            }
-            Some("discord.com" | "discordapp.com") => ReceiverType::Discord,
-            Some("ntfy.sh") => ReceiverType::Ntfy,
+            "hooks.slack.com" | "api.telegram.org" | "chat.googleapis.com" => ReceiverType::Slack,
+            "discord.com" | "discordapp.com" => ReceiverType::Discord,
+            NTFY_HOST => ReceiverType::Ntfy,
             _ => ReceiverType::Json,
+        }
+    }
+
+    /// Returns the host in lower case.
+    pub(crate) fn host(&self) -> String {
+        self.uri.host().unwrap_or_default().to_ascii_lowercase()
+    }
+
+    /// Returns the parts of the path.
+    pub(crate) fn segments(&self) -> Vec<&str> {
+        let segments = self.uri.path().split('/');
+        segments.filter(|segment| !segment.is_empty()).collect()
+    }
+
+    /// Returns the encoded value of a parameter in the query.
+    pub(crate) fn parameter(&self, name: &str) -> Option<&str> {
+        self.pairs()
+            .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
+    }
+
+    fn pairs(&self) -> impl Iterator<Item = &str> {
+        self.uri
+            .query()
+            .into_iter()
+            .flat_map(|query| query.split('&'))
+    }
+
+    /// Returns the path and the query, in which the encoded `parameters` replace earlier values.
+    pub(crate) fn target_with(&self, parameters: &[(&str, &str)]) -> String {
+        let mut pairs = Vec::from_iter(self.pairs().map(str::to_owned));
+        for (name, value) in parameters {
+            pairs.retain(|pair| pair.split('=').next() != Some(*name));
+            pairs.push(format!("{name}={value}"));
+        }
+
+        if pairs.is_empty() {
+            return self.uri.path().to_owned();
+        }
+        format!("{}?{}", self.uri.path(), pairs.join("&"))
+    }
+
+    /// Returns the path with a further segment, and the query.
+    pub(crate) fn target_below(&self, segment: &str) -> String {
+        let path = self.uri.path().trim_end_matches('/');
+        match self.uri.query() {
+            Some(query) => format!("{path}/{segment}?{query}"),
+            None => format!("{path}/{segment}"),
         }
     }
 }
 
-/// Posts `message` once. It trusts the machine's root certificates, and uses the proxy in
-/// `HTTPS_PROXY` for an `https://` URL.
+/// Sends `message` once. Its alerts are those of [`Destination::select_alerts`].
+///
+/// It trusts the machine's root certificates, and uses the proxy in `HTTPS_PROXY` for an `https://`
+/// URL.
 pub async fn send(
-    webhook: &Webhook,
-    format: &ReceiverType,
+    destination: Destination<'_>,
     message: &AlertMessage,
 ) -> Result<(), DeliveryError> {
-    let request = build_request(webhook, Payload::new(format, message))?;
+    let url: WebhookUrl = destination.webhook.url.0.parse()?;
+    let payload = Payload::new(destination, &url, message);
+    let request = build_request(destination.webhook, url, payload)?;
 
-    match tokio::time::timeout(TIMEOUT, post(request)).await {
-        Ok(Ok(status)) if status.is_success() => Ok(()),
-        Ok(Ok(status)) => Err(DeliveryError::Status(status)),
-        Ok(Err(error)) => Err(error),
-        Err(_) => Err(DeliveryError::Timeout),
-    }
+    let delivery = async { check_response(exchange(request).await?).await };
+    let result = tokio::time::timeout(TIMEOUT, delivery).await;
+    result.unwrap_or(Err(DeliveryError::Timeout))
 }
 
-fn build_request(webhook: &Webhook, payload: Payload) -> Result<Request<String>, DeliveryError> {
-    let url: WebhookUrl = webhook.url.0.parse()?;
-    let mut request =
-        Request::post(url.uri).header(USER_AGENT, concat!("peer/", env!("CARGO_PKG_VERSION")));
+async fn check_response(response: Response<Incoming>) -> Result<(), DeliveryError> {
+    let status = response.status();
+    if status.is_success() {
+        return Ok(());
+    }
+
+    // Only the name of a limit is quoted, because other error pages often repeat the URL.
+    if status == StatusCode::TOO_MANY_REQUESTS {
+        let body = Limited::new(response.into_body(), MAX_QUOTED_BYTES);
+        if let Ok(body) = body.collect().await
+            && let Ok(NtfyError { error }) = serde_json::from_slice(&body.to_bytes())
+        {
+            return Err(DeliveryError::Limit(printable(&error)));
+        }
+    }
+    Err(DeliveryError::Status(status))
+}
+
+fn build_request(
+    webhook: &Webhook,
+    url: WebhookUrl,
+    payload: Payload,
+) -> Result<Request<String>, DeliveryError> {
+    let uri = hyper::http::uri::Builder::from(url.uri)
+        .path_and_query(payload.target)
+        .build()
+        .map_err(|_| DeliveryError::InvalidUrl)?;
+    let mut request = Request::builder()
+        .method(payload.method)
+        .uri(uri)
+        .header(USER_AGENT, concat!("peer/", env!("CARGO_PKG_VERSION")));
 
     for (name, value) in payload.headers {
         request = request.header(name, value);
@@ -131,7 +219,7 @@ fn build_request(webhook: &Webhook, payload: Payload) -> Result<Request<String>,
         .map_err(|error| root_cause(&error))
 }
 
-async fn post(request: Request<String>) -> Result<StatusCode, DeliveryError> {
+async fn exchange(request: Request<String>) -> Result<Response<Incoming>, DeliveryError> {
     let is_https = request.uri().scheme_str() == Some("https");
     let https = HttpsConnectorBuilder::new()
         .with_tls_config(tls_config(is_https).await?)
@@ -160,8 +248,7 @@ async fn post(request: Request<String>) -> Result<StatusCode, DeliveryError> {
         None => client.build(https.wrap_connector(tcp)).request(request),
     };
 
-    let response = response.await.map_err(|error| root_cause(&error))?;
-    Ok(response.status())
+    response.await.map_err(|error| root_cause(&error))
 }
 
 /// Reads the roots for each message, so installing one needs no restart of the agent.
@@ -191,7 +278,36 @@ fn root_cause(mut error: &dyn std::error::Error) -> DeliveryError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::destination::tests::Stored;
+    use hyper_util::rt::TokioIo;
     use peer_model::tls::SecretText;
+
+    /// Returns the error of a delivery to a server that responds with `status`.
+    async fn refusal(status: u16) -> String {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let receiver = Stored::new(&format!("http://{}", listener.local_addr().unwrap()));
+
+        tokio::spawn(async move {
+            let service =
+                hyper::service::service_fn(move |request: Request<Incoming>| async move {
+                    request.collect().await.unwrap();
+                    let body = r#"{"code": 1, "error": "no messages left today"}"#;
+                    Response::builder().status(status).body(body.to_owned())
+                });
+            let stream = TokioIo::new(listener.accept().await.unwrap().0);
+            let server = hyper::server::conn::http1::Builder::new();
+            server.serve_connection(stream, service).await
+        });
+
+        let result = send(receiver.destination(), &AlertMessage::default()).await;
+        result.unwrap_err().to_string()
+    }
+
+    #[tokio::test]
+    async fn error_quotes_only_the_name_of_a_limit() {
+        assert!(refusal(429).await.ends_with("429: no messages left today"));
+        assert!(refusal(404).await.ends_with("404 Not Found"));
+    }
 
     #[test]
     fn telegram_gets_the_format_with_a_text_field() {
@@ -214,7 +330,10 @@ mod tests {
 
         let request = build_request(
             &webhook,
+            webhook.url.0.parse().unwrap(),
             Payload {
+                method: hyper::Method::POST,
+                target: "/hook".to_owned(),
                 headers: Vec::new(),
                 body,
             },

@@ -73,7 +73,8 @@ pub struct Add {
     /// How long a problem must last before it is sent (default: 1m)
     #[arg(long = "for", value_name = "DURATION")]
     delay: Option<Nanos>,
-    /// Also send a message at this interval, for a service that reports when they stop
+    /// Send a heartbeat at this interval, for a monitor that reports when they stop. Heartbeats
+    /// report a failure or pause while an alert fires
     #[arg(long, value_name = "DURATION")]
     heartbeat: Option<Nanos>,
 }

@@ -34,7 +34,9 @@ impl Watched {
         let url = format!("http://{}:{PORT}/hook", host_address());
         cluster.run(
             1,
-            &format!("peer alert add ops --for 5s --heartbeat 1s --url {url}"),
+            &format!(
+                "peer alert add ops --for 5s --heartbeat 1s --url {url} --secret-file <(echo key)"
+            ),
         );
         Self { server, cluster }
     }

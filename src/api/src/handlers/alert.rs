@@ -4,12 +4,13 @@ use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, SnapshotScope, wall_time};
 use axum::http::StatusCode;
-use peer_alerts::WebhookUrl;
+use peer_alerts::{Destination, WebhookUrl};
 use peer_api_types::{
     AlertMessage, AlertState, AlertStatus, EmptyResponse, ReceiverSpec, ReceiverStatus,
     ReceiverType, Subject,
 };
 use peer_core::io::{RequestError, ResourceKind};
+use peer_core::view::ReceiverView;
 use peer_model::alert::{Alert, AlertRequest, ReceiverSettings, Webhook};
 use peer_model::limits::MAX_WEBHOOK_TEXT_BYTES;
 use peer_model::tls::SecretText;
@@ -55,16 +56,18 @@ pub async fn list(api: &Api) -> ApiResult {
         .conditions;
     let nanos = |duration: Duration| duration.as_nanos() as u64;
 
+    let receivers = api.backend.receivers().await?;
     let mut statuses = Vec::new();
-    for (name, receiver) in api.backend.receivers().await? {
+    for (name, receiver) in &receivers {
+        let all = receivers.values().map(destination);
         let failure = conditions
             .iter()
-            .find(|condition| condition.subject == Subject::receiver(&name));
+            .find(|condition| condition.subject == Subject::receiver(name));
         statuses.push(ReceiverStatus {
-            name,
-            format: receiver.settings.format,
+            name: name.clone(),
+            format: receiver.settings.format.clone(),
             delay: nanos(receiver.settings.delay),
-            heartbeat: receiver.settings.heartbeat.map(nanos),
+            heartbeat: destination(receiver).heartbeat_interval(all).map(nanos),
             error: failure
                 .map(|failure| failure.cause.clone())
                 .unwrap_or_default(),
@@ -112,8 +115,38 @@ pub async fn add(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
         url: SecretText(spec.url),
         secret: spec.secret.map(SecretText),
     };
+    check_quota(api, &settings, &webhook).await?;
+
     let request = AlertRequest::Add { settings, webhook };
     response::updated(api.backend.request(request.into()).await?)
+}
+
+/// Fails if the heartbeats of a new receiver would use up the quota that alerts need.
+async fn check_quota(
+    api: &Api,
+    settings: &ReceiverSettings,
+    webhook: &Webhook,
+) -> Result<(), ApiError> {
+    // A repeated request finds its own receiver.
+    let mut others = api.backend.receivers().await?;
+    others.remove(&settings.name);
+
+    let new = Destination::new(settings, webhook);
+    let interval = new.heartbeat_interval(others.values().map(destination).chain([new]));
+    if interval == settings.heartbeat {
+        return Ok(());
+    }
+
+    let minutes = interval.unwrap_or_default().as_secs() / 60;
+    let reason = format!(
+        "ntfy.sh accepts 250 messages a day, and these heartbeats would leave too few for alerts: \
+         use --heartbeat {minutes}m or more"
+    );
+    Err(ApiError::invalid_field("Heartbeat", reason))
+}
+
+fn destination(receiver: &ReceiverView) -> Destination<'_> {
+    Destination::new(&receiver.settings, &receiver.webhook)
 }
 
 /// Handles `DELETE /peer/receivers/NAME`.
@@ -137,12 +170,16 @@ pub async fn test(api: &Api, name: &str) -> ApiResult {
         since: now.rfc3339_seconds(),
         message: "this is a message from `peer alert test`, and needs no action".to_owned(),
     };
+
+    // A monitor that can get no alert is tested with a heartbeat.
+    let destination = destination(&receiver);
+    let alerts = destination.select_alerts(&[alert], Vec::new(), true);
     let message = AlertMessage {
         cluster: snapshot.cluster.id.to_string(),
-        alerts: vec![alert],
+        alerts: alerts.unwrap_or_default(),
     };
 
-    match peer_alerts::send(&receiver.webhook, &receiver.settings.format, &message).await {
+    match peer_alerts::send(destination, &message).await {
         Ok(()) => response::ok(&EmptyResponse {}),
         Err(error) => {
             let message = format!("receiver {name} did not accept the message: {error}");
