@@ -20,6 +20,7 @@
 
 mod error;
 mod process;
+mod retries;
 mod snapshot;
 mod stream;
 mod version;
@@ -34,8 +35,8 @@ use process::Process;
 use serde::Deserialize;
 use std::time::Duration;
 
-/// How long restic may retry a failed request, by default. It would otherwise do so for 15 minutes,
-/// while a task is stopped.
+/// How long a request may keep failing or stall after a failure, by default. restic would retry it
+/// for 15 minutes, while a task is stopped.
 const DEFAULT_PATIENCE: Duration = Duration::from_secs(30);
 /// The same for a command whose result an operator awaits.
 const INTERACTIVE_PATIENCE: Duration = Duration::from_secs(5);

@@ -4,6 +4,7 @@
 //! own standard streams to no child, so a shell first copies the input to descriptor 3 and the
 //! socket to descriptor 4. [`SOURCE_SCRIPT`] uses both.
 
+use crate::retries::Retries;
 use crate::{Error, Restic};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde::Deserialize;
@@ -17,7 +18,7 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 /// Starts restic without the agent's protection from the OOM killer, and at a lower priority.
@@ -47,7 +48,8 @@ const INHERITED_VARIABLES: [&str; 11] = [
 /// restic hangs if it transfers less than [`MIN_PROGRESS_BYTES`] in this time.
 const STALL_TIME: Duration = Duration::from_secs(90);
 const MIN_PROGRESS_BYTES: u64 = 32 * 1024;
-const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of checks of the progress within the time of a stall.
+const STALL_CHECKS: u32 = 10;
 /// How long an interrupted restic may take to remove its lock.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the rest of the messages is awaited after the exit.
@@ -118,7 +120,8 @@ impl Process {
             reader: BufReader::new(messages),
             line: Vec::new(),
             quoted: Vec::new(),
-            failing_since: None,
+            pid: process.pid,
+            retries: Retries::default(),
             source_started: process.source_started.clone(),
         };
         tokio::spawn(supervise(child, log, report));
@@ -153,7 +156,7 @@ impl Process {
         let pid = self.pid;
 
         async move {
-            wait_for_stall(pid).await;
+            wait_for_stall(pid, STALL_TIME).await;
             Error::Storage(format!("no data has moved for {} s", STALL_TIME.as_secs()))
         }
     }
@@ -172,13 +175,13 @@ impl Process {
     }
 }
 
-/// Returns once a process has read and written almost nothing for [`STALL_TIME`].
-async fn wait_for_stall(pid: u32) {
-    let mut progress_bytes = 0;
+/// Returns once a process has read and written almost nothing for `stall_time`.
+async fn wait_for_stall(pid: u32, stall_time: Duration) {
+    let mut progress_bytes = transferred_bytes(pid).await.unwrap_or(0);
     let mut progress_time = Instant::now();
 
-    while progress_time.elapsed() < STALL_TIME {
-        tokio::time::sleep(STALL_CHECK_INTERVAL).await;
+    while progress_time.elapsed() < stall_time {
+        tokio::time::sleep(stall_time / STALL_CHECKS).await;
 
         // Without the counters, only the timeout of the backup applies.
         let Some(bytes) = transferred_bytes(pid).await else {
@@ -255,8 +258,8 @@ struct MessageLog {
     line: Vec<u8>,
     /// The first messages, which have the cause, and the latest one. They have no credentials.
     quoted: Vec<String>,
-    /// When restic began to retry, unless a retry has succeeded since.
-    failing_since: Option<Instant>,
+    pid: u32,
+    retries: Retries,
     source_started: CancellationToken,
 }
 
@@ -270,25 +273,27 @@ struct ExitError {
 enum ReadEnd {
     /// There are no more messages.
     Closed,
-    /// restic has retried for too long, or has given up on an upload.
+    /// restic retries without progress, or has given up on an upload.
     StorageFailed,
 }
 
 impl MessageLog {
     /// Reads messages until they end or show that restic cannot succeed.
     async fn read(&mut self) -> ReadEnd {
-        loop {
-            let mut limited = (&mut self.reader).take(MAX_LINE_BYTES);
-            let reading = limited.read_until(b'\n', &mut self.line);
-            let read = match self.failing_since {
-                Some(since) => timeout_at(since + self.restic.patience, reading).await,
-                None => Ok(reading.await),
-            };
+        let patience = self.restic.patience;
+        let mut stall = Box::pin(wait_for_stall(self.pid, patience));
 
-            match read {
-                Err(_) => return ReadEnd::StorageFailed,
-                Ok(Ok(0) | Err(_)) => return ReadEnd::Closed,
-                Ok(Ok(_)) => {}
+        loop {
+            let was_retrying = self.retries.is_retrying();
+            let mut limited = (&mut self.reader).take(MAX_LINE_BYTES);
+
+            // A repeated upload may take any time, as long as data moves.
+            let read = tokio::select! {
+                read = limited.read_until(b'\n', &mut self.line) => read,
+                () = &mut stall, if was_retrying => return ReadEnd::StorageFailed,
+            };
+            if matches!(read, Ok(0) | Err(_)) {
+                return ReadEnd::Closed;
             }
 
             let line = std::mem::take(&mut self.line);
@@ -302,21 +307,32 @@ impl MessageLog {
             }
 
             self.record(line.trim());
+            if self.retries.is_hopeless(patience, Instant::now()) {
+                return ReadEnd::StorageFailed;
+            }
+            if !was_retrying {
+                stall.set(wait_for_stall(self.pid, patience));
+            }
         }
     }
 
     fn record(&mut self, line: &str) {
         if line == SOURCE_STARTED {
             self.source_started.cancel();
-        } else if line.contains("operation successful after") {
-            self.failing_since = None;
-            self.quoted.clear();
-        } else if let Some((_, rest)) = line.split_once("returned error, retrying after") {
-            self.failing_since = self.failing_since.or(Some(Instant::now()));
+        } else if let Some((request, _)) = line.split_once(" operation successful after") {
+            self.retries.end(request);
+            if !self.retries.is_retrying() {
+                self.quoted.clear();
+            }
+        } else if let Some((request, rest)) = line.split_once(" returned error, retrying after") {
+            self.retries.record_failure(request, Instant::now());
             self.push(rest.split_once(": ").map_or(rest, |(_, cause)| cause));
         } else if let Ok(error) = serde_json::from_str::<ExitError>(line) {
             self.push(&error.message);
         } else if !line.is_empty() && !line.starts_with('{') {
+            if let Some((request, _)) = line.split_once(" failed: ") {
+                self.retries.end(request);
+            }
             self.push(line);
         }
     }
@@ -356,7 +372,54 @@ impl MessageLog {
 
 #[cfg(test)]
 mod tests {
-    use super::cause_of_failed_upload;
+    use super::*;
+    use peer_model::repository::RepositoryAccess;
+
+    const RETRY: &str = "echo 'Save(<data/a>) returned error, retrying after 1s: reset' >&2";
+    const UPLOAD: &str = "head -c 100000 /dev/zero >/dev/null; sleep 0.05";
+
+    /// Runs a shell script in the place of restic, with a patience of a second.
+    async fn run(script: &str) -> Result<(), Error> {
+        let dir = tempfile::tempdir().unwrap();
+        let program = dir.path().join("restic");
+        std::fs::write(dir.path().join("script"), format!("#!/bin/sh\n{script}")).unwrap();
+
+        // Another test's child could inherit a descriptor of this process, and keep the file busy.
+        let mut install = Command::new("install");
+        install.arg(dir.path().join("script")).arg(program);
+        assert!(install.status().await.unwrap().success());
+
+        let path = format!("{}:/usr/bin:/bin", dir.path().display());
+        let restic = Restic {
+            access: RepositoryAccess {
+                url: "/repository".to_owned(),
+                password: "password".to_owned(),
+                env: [("PATH".to_owned(), path)].into(),
+            },
+            patience: Duration::from_secs(1),
+        };
+        Process::start(&restic, &[])?.wait().await
+    }
+
+    #[tokio::test]
+    async fn slow_upload_after_one_retry_succeeds() {
+        let script = format!("{RETRY}; for i in $(seq 40); do {UPLOAD}; done");
+
+        run(&script).await.unwrap();
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn retry_that_stalls_or_keeps_failing_ends_the_process() {
+        for script in [
+            format!("{RETRY}; exec sleep 30"),
+            format!("for i in $(seq 600); do {RETRY}; {UPLOAD}; done"),
+        ] {
+            let error = run(&script).await.unwrap_err();
+
+            assert!(error.to_string().ends_with("failed: reset"), "{error}");
+        }
+    }
 
     #[test]
     fn failed_upload_of_data_or_index_is_fatal() {
