@@ -1,7 +1,7 @@
 //! Tests of `peer port-forward`, with real agents and the built-in engine.
 
 use crate::support::agent_process::AgentProcess;
-use crate::support::cli::{CliCommand, RunningCommand, peer, wait_for_output};
+use crate::support::cli::{CliCommand, PEER, RunningCommand, command, peer, wait_for_output};
 use crate::support::tls::Credentials;
 use crate::support::{TIMEOUT, free_port, http, wait_until};
 use serde_json::json;
@@ -10,6 +10,14 @@ use std::process::Stdio;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
+
+/// Replaces `ssh`. It runs each relay on this machine, and logs it. `$REPLACE` changes its options.
+const FAKE_SSH: &str = r#"#!/bin/sh
+for line; do :; done
+case $line in
+    'peer dial-stdio'*) echo "$line" >>sessions; eval "exec $(echo "$line" | sed "$REPLACE")" ;;
+esac
+"#;
 
 /// Returns the local address in the next line of the command.
 async fn next_address(forward: &mut RunningCommand) -> SocketAddr {
@@ -21,7 +29,10 @@ async fn next_address(forward: &mut RunningCommand) -> SocketAddr {
 
 /// Returns the response to one request, which is empty if the connection was closed.
 async fn request(address: SocketAddr) -> String {
-    let mut stream = TcpStream::connect(address).await.unwrap();
+    request_on(TcpStream::connect(address).await.unwrap()).await
+}
+
+async fn request_on(mut stream: TcpStream) -> String {
     let _ = stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await;
 
     // The sending half stays open, so this returns only if the task's close is passed on.
@@ -113,4 +124,44 @@ async fn forward_reaches_only_ports_of_task_and_only_for_admin() {
         response.is_ok_and(|response| response.status == 403 && response.body.contains("read-only"))
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connections_over_ssh_share_one_session_if_the_host_supports_that() {
+    let root = tempfile::tempdir().unwrap();
+    let dir = root.path();
+    let agent = AgentProcess::start(dir, 1, "").await;
+    agent.wait_for_ready_nodes(1).await;
+    let create = "service create -q --name web --update-monitor 100ms demo/greeter:1";
+    agent.peer(create).run().await.expect_success();
+
+    std::fs::write(dir.join("script"), FAKE_SSH).unwrap();
+    let installed = command("install", dir).words("script ssh").run().await;
+    installed.expect_success();
+    std::os::unix::fs::symlink(PEER, dir.join("peer")).unwrap();
+    let path = format!("{}:{}", dir.display(), std::env::var("PATH").unwrap());
+
+    // An earlier release refuses the option, and a forced command omits it.
+    for (replace, is_shared) in [
+        ("", true),
+        ("s/--multiplex/--unknown/", false),
+        ("s/--multiplex//", false),
+    ] {
+        let mut command = peer(dir);
+        command.env("PATH", &path).env("REPLACE", replace);
+        command.arg(format!("--host=ssh://node1{}", agent.socket.display()));
+        let mut forward = RunningCommand::spawn(command.words("port-forward web 0:5000"));
+        let address = next_address(&mut forward).await;
+
+        let mut streams = Vec::new();
+        for _ in 0..12 {
+            streams.push(TcpStream::connect(address).await.unwrap());
+        }
+        for stream in streams.into_iter().rev() {
+            assert!(request_on(stream).await.contains("200 OK"), "{replace}");
+        }
+
+        let sessions = std::fs::read_to_string(dir.join("sessions")).unwrap();
+        assert_eq!(sessions.lines().count() == 1, is_shared, "{sessions}");
+    }
 }

@@ -269,13 +269,13 @@ fn run_client(
     match command {
         Command::Completions(args) => completions::completions(&args, &mut console),
         Command::Man(args) => completions::man(&args, command_tree(), &mut console),
-        Command::DialStdio(_) => {
+        Command::DialStdio(args) => {
             // The contexts of the remote user must not redirect the connection.
             let client = Client::for_host(agent.host.as_ref())?;
             let socket = client
                 .socket()
                 .ok_or_else(|| CliError::usage("dial-stdio requires a unix socket"))?;
-            ssh::dial_stdio::run(socket)
+            ssh::dial_stdio::run(&args, socket)
         }
         command => {
             let client = Client::for_host(agent.resolve()?.as_ref())?

@@ -483,10 +483,7 @@ async fn join_address(client: &Client) -> Result<SocketAddr, CliError> {
 /// Returns a client for the host's agent that shares the shell's SSH connection.
 fn client_of(shell: &HostShell) -> Option<Client> {
     let session = shell.session.clone()?;
-    Some(Client::over_ssh(SshAgent {
-        session,
-        socket: None,
-    }))
+    Some(Client::over_ssh(SshAgent::on_host(session)))
 }
 
 /// Revokes a token, and removes the node that has joined with it and could not leave by itself.

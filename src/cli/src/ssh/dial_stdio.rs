@@ -1,8 +1,10 @@
 //! The hidden command `peer dial-stdio`, which is the remote end of `-H ssh://`.
 //!
 //! It prints [`CONNECTED`], and then relays between its standard streams and the agent's socket.
-//! Clients of other releases depend on both.
+//! With `--multiplex`, it prints [`MULTIPLEXED`], and then relays [many connections](multiplex).
+//! Clients of other releases depend on all of this.
 
+use super::multiplex;
 use crate::client::connect_error;
 use crate::error::CliError;
 use clap::Args;
@@ -17,21 +19,34 @@ use std::process::{Command, Stdio};
 /// Separates the output of the shell's startup files from the agent's response. A client that has
 /// not received it has not sent its request yet.
 pub const CONNECTED: &[u8] = b"peer dial-stdio: connected\n";
+/// Takes the place of [`CONNECTED`] with `--multiplex`.
+pub const MULTIPLEXED: &[u8] = b"peer dial-stdio: multiplexed\n";
 
 /// Connect standard input and output to the agent's socket
 #[derive(Debug, Args)]
 #[command(hide = true, after_help = "Examples:\n  ssh node1 peer dial-stdio")]
-pub struct DialStdioArgs {}
+pub struct DialStdioArgs {
+    /// Carry many connections, as CONNECT requests of HTTP/2
+    #[arg(long, hide = true)]
+    multiplex: bool,
+}
 
 /// Runs `peer dial-stdio`. Uses `sudo` if the user may not open the socket and needs no password.
-pub fn run(socket: &Path) -> Result<(), CliError> {
+pub fn run(args: &DialStdioArgs, socket: &Path) -> Result<(), CliError> {
     match UnixStream::connect(socket) {
         Ok(stream) => {
-            relay(stream).map_err(|error| CliError::new(format!("lost the connection: {error}")))
+            let relayed = if args.multiplex {
+                // Opening this connection has shown that the user may do so.
+                drop(stream);
+                relay_multiplexed(socket)
+            } else {
+                relay(stream, CONNECTED)
+            };
+            relayed.map_err(|error| CliError::new(format!("lost the connection: {error}")))
         }
         Err(error) => {
             if error.kind() == ErrorKind::PermissionDenied {
-                let has_relayed = relay_as_root(socket);
+                let has_relayed = relay_as_root(args, socket);
                 if has_relayed {
                     return Ok(());
                 }
@@ -42,7 +57,7 @@ pub fn run(socket: &Path) -> Result<(), CliError> {
 }
 
 /// Runs this command again with `sudo`. Returns false if that fails.
-fn relay_as_root(socket: &Path) -> bool {
+fn relay_as_root(args: &DialStdioArgs, socket: &Path) -> bool {
     // If root may not open the socket either, `sudo` would start this command endlessly.
     if rustix::process::geteuid().is_root() {
         return false;
@@ -56,16 +71,38 @@ fn relay_as_root(socket: &Path) -> bool {
         .arg(program)
         .args(["dial-stdio", "-H"])
         .arg(socket)
+        .args(args.multiplex.then_some("--multiplex"))
         .stderr(Stdio::null())
         .status();
     status.is_ok_and(|status| status.success())
 }
 
-/// Relays until the agent closes the connection. The end of the input closes only one direction.
-fn relay(stream: UnixStream) -> io::Result<()> {
+/// Relays many connections to `socket`, until the client closes its end.
+fn relay_multiplexed(socket: &Path) -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let (ours, servers) = UnixStream::pair()?;
+    servers.set_nonblocking(true)?;
+
+    // The client notices a failure of the server, because its stream ends.
+    let socket = socket.to_owned();
+    std::thread::spawn(move || {
+        runtime.block_on(async {
+            let stream = tokio::net::UnixStream::from_std(servers)?;
+            let serving = multiplex::serve(stream, socket);
+            serving.await.map_err(io::Error::other)
+        })
+    });
+
+    relay(ours, MULTIPLEXED)
+}
+
+/// Prints `marker`, and relays until `stream` ends. The end of the input closes only one direction.
+fn relay(stream: UnixStream, marker: &[u8]) -> io::Result<()> {
     // `Stdout` would hold back incomplete lines.
     let mut stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-    stdout.write_all(CONNECTED)?;
+    stdout.write_all(marker)?;
 
     let writer = stream.try_clone()?;
     std::thread::spawn(move || {

@@ -4,24 +4,24 @@
 //! share that connection through OpenSSH's `ControlMaster`. They run in their own process groups,
 //! so that the CLI can still use them to undo its changes after Ctrl-C.
 
+mod agent;
 mod destination;
 pub mod dial_stdio;
+mod multiplex;
 
+pub use agent::SshAgent;
 pub use destination::Destination;
 
 use crate::console::escape;
 use crate::error::CliError;
 use std::fs::{File, Permissions};
 use std::io::{self, IsTerminal, Read, Write};
-use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
-use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 
 /// Options that override the user's configuration. They bound the wait for a host that does not
@@ -40,8 +40,6 @@ const LOG_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_NOISE_BYTES: usize = 64 * 1024;
 /// A socket path has at most 103 bytes on macOS, and the session and `ssh` append 36.
 const MAX_TEMP_DIR_BYTES: usize = 64;
-/// The exit status of a shell that does not find a command.
-const COMMAND_NOT_FOUND: i32 = 127;
 /// Waits for the end of its input, then closes the shared connection and removes the directory.
 const CLEANUP: &str = r#"read -r _; ssh -F /dev/null -S "$1/socket" -O exit host; rm -rf "$1""#;
 
@@ -218,97 +216,6 @@ impl Drop for Session {
     }
 }
 
-/// An agent that is reached over SSH: `-H ssh://[USER@]HOST[:PORT][/SOCKET]`.
-#[derive(Debug, Clone)]
-pub struct SshAgent {
-    /// The connection to the agent's host.
-    pub session: Arc<Session>,
-    /// The agent's socket, if it is not the default.
-    pub socket: Option<PathBuf>,
-}
-
-impl SshAgent {
-    /// Parses `address`, the part after `ssh://`. `source` names the flag or variable in errors.
-    pub fn new(source: &str, address: &str) -> Result<Self, CliError> {
-        let (host, path) = address.split_at(address.find('/').unwrap_or(address.len()));
-        let destination = host.parse().map_err(|reason| {
-            CliError::usage(format!("{source}: invalid SSH address: {reason}"))
-        })?;
-        let socket = (path.len() > 1).then(|| PathBuf::from(path));
-
-        Ok(Self {
-            session: Arc::new(Session::new(destination)?),
-            socket,
-        })
-    }
-
-    /// Opens a connection to the agent. Either direction can be closed separately.
-    pub async fn connect(&self) -> Result<UnixStream, CliError> {
-        let (mut stream, mut ssh) = self.spawn_relay().map_err(|error| spawn_error(&error))?;
-
-        // The remote shell may print something first. Single bytes are read, so that none of the
-        // agent's response is consumed.
-        let mut received = Vec::new();
-        while received.len() < MAX_NOISE_BYTES
-            && let Ok(byte) = stream.read_u8().await
-        {
-            received.push(byte);
-            if received.ends_with(dial_stdio::CONNECTED) {
-                return Ok(stream);
-            }
-        }
-
-        // The relay has not started. Closing its input lets `ssh` exit.
-        drop(stream);
-        let stderr = read_stderr(&mut ssh).await;
-        let code = ssh.wait().await.ok().and_then(|status| status.code());
-        Err(relay_error(self.session.destination(), code, &stderr))
-    }
-
-    /// Starts `peer dial-stdio` on the host. Returns a socket that is connected to its standard
-    /// input and output, and the `ssh` process.
-    fn spawn_relay(&self) -> io::Result<(UnixStream, Child)> {
-        let mut line = "peer dial-stdio".to_owned();
-        if let Some(socket) = &self.socket {
-            line.push_str(&format!(" -H {}", quote(&socket.to_string_lossy())));
-        }
-
-        let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
-        let mut ssh = self.session.command(&line);
-        ssh.stdin(OwnedFd::from(theirs.try_clone()?))
-            .stdout(OwnedFd::from(theirs))
-            .stderr(Stdio::piped());
-
-        ours.set_nonblocking(true)?;
-        Ok((UnixStream::from_std(ours)?, ssh.spawn()?))
-    }
-}
-
-/// Converts the output of a failed `peer dial-stdio`, or of `ssh` itself, to an error.
-fn relay_error(host: &Destination, code: Option<i32>, stderr: &[u8]) -> CliError {
-    if code == Some(COMMAND_NOT_FOUND) {
-        return CliError::new(format!("peer is not installed on {host}")).hint(format!(
-            "to install it and create a cluster, run: peer node add --init {host}"
-        ));
-    }
-
-    // `peer` prefixes its errors, and may print a hint after them. `ssh` does neither.
-    let output = printable(stderr);
-    let reason = output
-        .lines()
-        .find_map(|line| line.strip_prefix("error: "))
-        .map(str::to_owned)
-        .or_else(|| last_line(stderr))
-        .unwrap_or_else(|| "the connection was closed".to_owned());
-
-    let remote_hint = output.lines().find_map(|line| line.strip_prefix("hint: "));
-    let hint = remote_hint
-        .unwrap_or("check the agent and its version: systemctl status peer; peer --version");
-
-    CliError::new(format!("cannot connect to the agent on {host}: {reason}"))
-        .hint(format!("on that host, {hint}"))
-}
-
 /// Returns the error output of a process that has ended or is about to end.
 pub async fn read_stderr(child: &mut Child) -> Vec<u8> {
     let mut bytes = Vec::new();
@@ -384,31 +291,5 @@ mod tests {
         assert_eq!(dir.metadata().unwrap().permissions().mode() & 0o777, 0o700);
         drop(agent);
         assert!(!dir.exists());
-    }
-
-    #[test]
-    fn relay_error_keeps_the_remote_hint() {
-        let stderr = b"error: permission denied\nhint: join the group peer\n";
-        let error = relay_error(&"ann@node1".parse().unwrap(), Some(1), stderr);
-
-        assert!(format!("{error:?}").contains("on that host, join the group peer"));
-    }
-
-    #[test]
-    fn relay_error_shows_remote_reason_without_escapes() {
-        let host = "node1".parse().unwrap();
-        let error = relay_error(
-            &host,
-            Some(1),
-            b"Welcome\nerror: no \x1bagent\nhint: start it\n",
-        );
-        assert_eq!(
-            error.message(),
-            "cannot connect to the agent on node1: no agent"
-        );
-        assert_eq!(
-            relay_error(&host, Some(127), b"").message(),
-            "peer is not installed on node1"
-        );
     }
 }
