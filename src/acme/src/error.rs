@@ -14,6 +14,13 @@ const PROBLEM_PREFIX: &str = "urn:ietf:params:acme:error:";
 const ACCOUNT_LIMITS: [&str; 2] = ["too many new orders", "too many currently pending"];
 /// The text before the name in its limit for a registered domain. A quote ends the name.
 const DOMAIN_LIMIT: &str = "already issued for \"";
+/// Its text for a request whose signature does not match the account's key.
+const WRONG_SIGNATURE: &str = "JWS verification error";
+/// The pause after that error. Its servers cache an account's old key for some seconds.
+const OLD_KEY_PAUSE: Duration = Duration::from_secs(4);
+/// The longest `Retry-After` of a server error for which an attempt waits. Let's Encrypt sends this
+/// one with every status 500.
+const MAX_TRANSIENT_PAUSE: Duration = Duration::from_secs(60);
 
 /// The reason why a job has failed.
 #[derive(Debug, thiserror::Error)]
@@ -117,6 +124,19 @@ impl Error {
             Self::Unreachable { .. } => true,
             _ => false,
         }
+    }
+
+    /// Returns true if the CA may have checked the request with the account's previous key.
+    pub fn is_wrong_signature(&self) -> bool {
+        self.refusal().is_some_and(Refusal::is_wrong_signature)
+    }
+
+    /// Returns the shortest pause before the request is repeated.
+    pub fn min_pause(&self) -> Duration {
+        if self.is_wrong_signature() {
+            return OLD_KEY_PAUSE;
+        }
+        self.retry_after().unwrap_or_default()
     }
 
     /// Returns the error as the cluster stores it.
@@ -229,15 +249,25 @@ impl Refusal {
         limited_domain(&self.text).map_or(LimitScope::Host, LimitScope::Domain)
     }
 
+    fn is_wrong_signature(&self) -> bool {
+        self.kind == "malformed" && self.text.contains(WRONG_SIGNATURE)
+    }
+
     /// Returns true if the CA may accept the same request in a moment.
     fn is_transient(&self) -> bool {
+        if self.status.is_server_error() {
+            return match self.retry_after {
+                Some(pause) => pause <= MAX_TRANSIENT_PAUSE,
+                None => !self.is_rate_limit(),
+            };
+        }
         if self.is_rate_limit() {
             return false;
         }
 
         // Let's Encrypt reads from database replicas, which may lack an object that is new.
         let is_unknown_object = self.status == StatusCode::NOT_FOUND && self.kind == "malformed";
-        is_unknown_object || self.status.is_server_error()
+        is_unknown_object || self.is_wrong_signature()
     }
 
     /// Returns true if the CA would refuse the same request again.

@@ -55,10 +55,7 @@ impl Attempt<'_> {
     /// Gets the certificate.
     pub async fn run(&self) -> Result<UnsealedCertificate, Error> {
         let account = account::open(self.client, &self.job.account).await?;
-        let (mut order, key) = match self.resume(&account).await? {
-            Some(resumed) => resumed,
-            None => self.start(&account).await?,
-        };
+        let (mut order, key) = self.open_order(&account).await?;
 
         // A CA that has validated the host recently skips this status.
         if order.state().status == OrderStatus::Pending {
@@ -77,6 +74,26 @@ impl Attempt<'_> {
 
         let chain = self.download(&mut order).await?;
         Ok(site_certs::read(&chain, &key.0)?)
+    }
+
+    /// Returns the pending order or a new one, and its key.
+    async fn open_order(&self, account: &Account) -> Result<(Order, SecretText), Error> {
+        let mut retries = 0;
+        loop {
+            let opened = match self.resume(account).await {
+                Ok(Some(resumed)) => return Ok(resumed),
+                Ok(None) => self.start(account).await,
+                Err(error) => Err(error),
+            };
+
+            // After other errors, the CA may have created an order, which counts against a limit.
+            match opened {
+                Err(error) if error.is_wrong_signature() => {
+                    self.pause_or_fail(error, &mut retries).await?;
+                }
+                result => return result,
+            }
+        }
     }
 
     /// Returns the chain of a valid order as PEM.
@@ -100,7 +117,7 @@ impl Attempt<'_> {
         let mut order = match fetched.map_err(Error::from) {
             Ok(order) => order,
             // A CA deletes the orders that have expired.
-            Err(error) if error.is_permanent() => return Ok(None),
+            Err(error) if error.is_permanent() && !error.is_wrong_signature() => return Ok(None),
             Err(error) => return Err(error),
         };
         if order.state().status == OrderStatus::Invalid {
@@ -330,7 +347,8 @@ impl Attempt<'_> {
 
         *retries += 1;
         tracing::debug!(host = %self.job.host, %error, "repeating a request to the CA");
-        self.sleep_until(Instant::now() + pause).await
+        self.sleep_until(Instant::now() + pause.max(error.min_pause()))
+            .await
     }
 
     async fn sleep_until(&self, deadline: Instant) -> Result<(), Error> {
@@ -358,7 +376,7 @@ impl Attempt<'_> {
 /// Returns true if an order without `replaces` may succeed. CAs differ in how they refuse it.
 fn may_be_caused_by_replaces(error: &Error) -> bool {
     match error {
-        Error::Refused(refusal) => !refusal.is_rate_limit(),
+        Error::Refused(refusal) => !refusal.is_rate_limit() && !error.is_wrong_signature(),
         // The CA lacks ARI, or has ignored the field.
         Error::Protocol(_) => true,
         _ => false,
@@ -407,7 +425,11 @@ async fn explain_challenge(order: &mut Order) -> Option<String> {
             ": check that the DNS hook waits until the record is visible, and that it fails for a \
              name outside its zones"
         }
-        _ => ": check that the host's DNS records lead to port 80 of the nodes",
+        // The CA connects from several countries, and each time to one address of each family.
+        _ => {
+            ": check that every address of the host leads to port 80 of the nodes, from any \
+             country; the CA does not skip a node that is down"
+        }
     };
     Some(explain(problem) + advice)
 }

@@ -360,6 +360,38 @@ async fn order_survives_transient_failure_of_each_request() {
 }
 
 #[tokio::test]
+async fn server_error_with_retry_after_is_awaited_within_the_attempt() {
+    let ca = FakeCa::start().await;
+    let hook = Script::new("");
+    let job = dns_job(&ca, &hook);
+    let challenge = r#"{"type": "dns-01", "url": "@/challenge", "status": "processing"}"#;
+    ca.script("/challenge", 200, &[], challenge);
+    ca.script("/order", 500, &[("retry-after", "1")], "");
+    script_order(&ca, "/order", "ready");
+    ca.script("/finalize", 500, &[("retry-after", "61")], "");
+
+    let started = Instant::now();
+    let failure = run_failing_at_once(&job).await;
+
+    assert!(started.elapsed() >= Duration::from_secs(1));
+    assert_eq!(failure.retry_after, Some(Duration::from_secs(61)));
+}
+
+#[tokio::test]
+async fn order_is_repeated_while_ca_has_cached_the_old_key() {
+    let ca = FakeCa::start().await;
+    let problem = r#"{"type": "urn:ietf:params:acme:error:malformed",
+        "detail": "Unable to validate JWS :: JWS verification error"}"#;
+    ca.script("/new-order", 400, &[], problem);
+    script_order(&ca, "/new-order", "ready");
+    ca.script_problem("/finalize", 400, "badCSR");
+
+    run_failing_at_once(&order_job(&ca)).await;
+
+    assert_eq!(ca.paths()[..3], ["/new-order", "/new-order", "/finalize"]);
+}
+
+#[tokio::test]
 async fn error_of_challenge_that_ca_retries_does_not_end_order() {
     let ca = FakeCa::start().await;
     let hook = Script::new("");

@@ -25,6 +25,8 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(8 * 24 * 60 * 60);
 const MAX_SHARED_WAIT: Duration = Duration::from_secs(6 * 60 * 60);
 /// A new certificate that is due for renewal within this time counts as a failure.
 const MIN_TIME_TO_RENEWAL: Duration = Duration::from_secs(5);
+/// Let's Encrypt issues five certificates for a name at once, and then one in this time.
+const CERTIFICATE_REFILL: Duration = Duration::from_secs(34 * 60 * 60);
 
 /// Returns the wait after `count` attempts. It allows four attempts in the first hour, and Let's
 /// Encrypt allows five failed validations.
@@ -115,12 +117,14 @@ pub fn renewal_time(certificate: &Certificate, is_exposed: bool) -> WallTime {
     };
 
     // A CA may suggest to renew every certificate at once, and an operator may remove many nodes
-    // in turn. Only the first early renewal is immediate, so neither uses up a rate limit.
-    let earliest = match issuance.early_renewals.checked_sub(1) {
-        Some(doublings) => regular.min(certificate.stored + hours_doubled(doublings)),
-        None => AT_ONCE,
+    // in turn. These waits always leave one certificate of the CA's limit for `peer tls renew`.
+    let wait = match issuance.early_renewals {
+        0 => return wanted,
+        1 => HOUR,
+        2 => HOUR * 2,
+        _ => CERTIFICATE_REFILL,
     };
-    wanted.max(earliest)
+    wanted.max(regular.min(certificate.stored + wait))
 }
 
 /// Returns when an added certificate no longer prevents an order. That is shortly before it
@@ -223,8 +227,9 @@ mod tests {
     }
 
     #[test]
-    fn repeated_early_renewals_wait_longer_each_time() {
-        for (early_renewals, expected) in [(0, Duration::ZERO), (1, HOUR), (3, HOUR * 4)] {
+    fn repeated_early_renewals_slow_down_to_the_limit_of_the_ca() {
+        for (early_renewals, hours) in [(0, 0), (1, 1), (2, 2), (3, 34), (9, 34)] {
+            let expected = HOUR * hours;
             let suggested = issued(DAY * 90, Some(AT_ONCE), early_renewals);
             assert_eq!(wait(&suggested, false), expected);
 
