@@ -14,7 +14,7 @@ fn lost_volumes_return_on_another_node_and_old_machine_keeps_its_data() {
     site.in_volume(
         2,
         "data",
-        "echo a >file; ln file hard; ln -s /none soft; chown -h 3000000:71 *",
+        "echo a >file; ln file hard; ln -s ../../none soft; chown -h 3000000:71 *",
     );
     site.in_volume(2, "wal", "echo saved >log");
     let attributes = site.in_volume(2, "data", ATTRIBUTES);
