@@ -1,6 +1,7 @@
 //! Tests of the cluster network. A lab is slow to start, so each test runs several checks in one.
 
 mod changes;
+mod compose_project;
 mod forwarding;
 mod manual_changes;
 mod names;
