@@ -11,13 +11,11 @@ use crate::service::DeclaredResources;
 use peer_api_types::{
     BindOptions, Driver, Mount, MountType, StringMap, TmpfsOptions, VolumeOptions, omit_empty,
 };
+use peer_model::spec::RELABEL_PREFIX;
 use peer_model::units::Bytes;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-
-/// The start of a container label whose key ends with the target of a bind mount.
-const RELABEL_PREFIX: &str = "peer.relabel:";
 
 /// A named volume: its name in the cluster, and the options with which a node creates it if it is
 /// missing.

@@ -6,10 +6,7 @@
 
 use super::{ServiceReconciler, TaskFilter};
 use peer_model::ids::NodeId;
-use peer_model::spec::ServiceSpec;
-
-/// Service label with the name of the group. `peer deploy` sets it.
-const VOLUME_GROUP_LABEL: &str = "com.peer.stack.volume-group";
+use peer_model::spec::{ServiceSpec, VOLUME_GROUP_LABEL};
 
 impl ServiceReconciler<'_> {
     /// Returns the nodes that have data of the group of `spec`, and then those that have its tasks.

@@ -310,6 +310,8 @@ impl DockerEngine {
         }
 
         self.redirect_socket_mounts(owner, plan, &mut body).await?;
+        create::relabel::request_labels(&mut body);
+
         let client = self.client(CREATE_TIMEOUT)?;
         let options = CreateContainerOptionsBuilder::default()
             .name(&plan.name)

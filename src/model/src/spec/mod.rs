@@ -82,7 +82,10 @@ pub use schedule::{
 pub use sealed_env::{env_json, has_env_placeholder, with_env_placeholder, with_restored_env};
 pub use second_writer::SecondWriter;
 pub use security::{Seccomp, SecurityOptions, SelinuxLabel};
-pub use storage::{SHARED_LABEL, STACK_LABEL, STATELESS_LABEL, VolumeAccess, VolumeClaim};
+pub use storage::{
+    RELABEL_PREFIX, SHARED_LABEL, STACK_LABEL, STATELESS_LABEL, VOLUME_GROUP_LABEL, VolumeAccess,
+    VolumeClaim,
+};
 
 use crate::generic_resources::GenericResources;
 use crate::object::{FileRef, NetworkRef};

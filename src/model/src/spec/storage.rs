@@ -39,6 +39,13 @@ pub(super) const ANONYMOUS_VOLUMES_LABEL: &str = "com.peer.has-anonymous-volumes
 /// Service label with the name of the service's stack.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 
+/// Service label that `peer deploy` gives the services that share volumes. Its value is one of them.
+pub const VOLUME_GROUP_LABEL: &str = "com.peer.stack.volume-group";
+
+/// The start of a container label with a bind mount's SELinux option, `z` or `Z`. The mount's target
+/// follows it.
+pub const RELABEL_PREFIX: &str = "peer.relabel:";
+
 /// File system types of the local driver whose data every node can reach.
 const SHARED_FILE_SYSTEMS: [&str; 8] = [
     "nfs",

@@ -6,11 +6,8 @@
 
 use crate::stack::validate::parse;
 use peer_compose::Stack;
-use peer_model::spec::{Mode, VolumeClaim};
+use peer_model::spec::{Mode, VOLUME_GROUP_LABEL, VolumeClaim};
 use std::collections::BTreeSet;
-
-/// Service label with the name of the group, which is one of its volumes.
-const VOLUME_GROUP_LABEL: &str = "com.peer.stack.volume-group";
 
 /// Services that are connected by their volumes.
 struct Group {

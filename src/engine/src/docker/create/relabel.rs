@@ -5,10 +5,8 @@
 
 use crate::docker::files::is_selinux_enabled;
 use bollard::models::{ContainerCreateBody, Mount, MountType};
+use peer_model::spec::RELABEL_PREFIX;
 use std::collections::HashMap;
-
-/// The start of a label's key. The mount's target follows it.
-const LABEL_PREFIX: &str = "peer.relabel:";
 
 /// Makes the engine label the sources of the bind mounts that request it. Call it last, because
 /// those mounts leave the list that other code checks and changes.
@@ -39,7 +37,7 @@ fn bind(mount: &Mount, labels: &HashMap<String, String>) -> Option<String> {
 
     let source = mount.source.as_deref()?;
     let target = mount.target.as_deref()?;
-    let label = labels.get(&format!("{LABEL_PREFIX}{target}"))?;
+    let label = labels.get(&format!("{RELABEL_PREFIX}{target}"))?;
     if !matches!(label.as_str(), "z" | "Z") {
         return None;
     }
