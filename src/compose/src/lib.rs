@@ -20,6 +20,7 @@
 //! - `convert` converts the tree to API types, with `service`, `deploy`, `devices`, `environment`,
 //!   `ports`, `volumes`, `resources` and `pre_start`.
 //! - `project` and `build` read the parts that only a project has, and `resolved` prints it.
+//! - `keys` has the fate of every key, and `links` connects the services of a project.
 //! - `dependencies` checks `depends_on`, and orders the services by it.
 //! - `error` defines the error types.
 //! - [`syntax`] parses the values that command-line flags also use.
