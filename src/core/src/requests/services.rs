@@ -40,6 +40,7 @@ use crate::planning::node_infos;
 use crate::query::ineffective_backup_labels;
 use peer_crypto::Keyring;
 use peer_model::ids::{ClusterId, NodeId, ObjectId, PublicId, ServiceId};
+use peer_model::image::ImageRef;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::MAX_SERVICE_FILE_BYTES;
 use peer_model::object::{FileRef, NetworkRef, Object, ObjectKind};
@@ -314,7 +315,11 @@ impl<'a> ServiceValidator<'a> {
         now: Now,
     ) -> Result<ValidatedWrite, RequestError> {
         let old = self.store.revision(service.id, effective);
-        if new.registry_auth.is_none() {
+
+        // An engine sends the credentials to whichever registry the image names.
+        let old_spec = self.specs.get(effective);
+        let has_other_registry = old_spec.is_some_and(|old| registry(old) != registry(&new.parsed));
+        if new.registry_auth.is_none() && !has_other_registry {
             new.registry_auth = old.and_then(|old| old.registry_auth.clone());
         }
 
@@ -1024,6 +1029,10 @@ fn immutable_field(field: &str, swarm_text: &str, reason: &str) -> RequestError 
     SpecError::new(field, reason)
         .in_swarm(SwarmError::Unimplemented, swarm_text)
         .into()
+}
+
+fn registry(spec: &ServiceSpec) -> &str {
+    ImageRef::parse(&spec.task.container.image).registry()
 }
 
 fn no_previous_spec(name: &str) -> RequestError {

@@ -533,6 +533,35 @@ fn new_credentials_alone_create_no_revision() {
 }
 
 #[test]
+fn credentials_do_not_follow_a_service_to_another_registry() {
+    let mut node = SingleNode::new_leader();
+    let spec = |image: &str| SPEC.replace("web", "private").replace("nginx", image);
+    let create = Request::CreateService {
+        spec_json: spec("a.example/app:1"),
+        auth: Some("for a".into()),
+        existing_volumes: Vec::new(),
+    };
+    let id: ServiceId = node.request(create).unwrap().id.parse().unwrap();
+
+    for (image, expected) in [
+        ("a.example/app:2", Some("for a")),
+        ("b.example/app:2", None),
+    ] {
+        let update = Request::UpdateService {
+            id,
+            version: None,
+            spec_json: spec(image),
+            auth: None,
+        };
+        node.request(update).unwrap();
+
+        let query = node.core.query();
+        let revision = query.service(id).unwrap().effective;
+        assert_eq!(query.registry_auth(id, revision).as_deref(), expected);
+    }
+}
+
+#[test]
 fn service_with_too_many_bytes_of_configs_is_refused() {
     let mut node = SingleNode::new_leader();
     let spec_json = r#"{"Name": "big"}"#.to_owned();
