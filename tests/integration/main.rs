@@ -33,6 +33,7 @@ mod duplicate_node;
 mod engine_conformance;
 mod events;
 mod formats;
+mod images;
 mod interrupt;
 mod logging;
 mod networks;

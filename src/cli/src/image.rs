@@ -1,23 +1,18 @@
-//! Image references: default tags, digest resolution and registry credentials.
+//! Image references: default tags, and their resolution to digests.
 
-use crate::client::Client;
+mod credentials;
+
+pub use credentials::stored_auth;
+
+use crate::client::{ApiError, Client};
 use crate::error::CliError;
-use base64::Engine;
-use base64::engine::general_purpose::{GeneralPurpose, STANDARD, URL_SAFE};
 use peer_api_types::{DistributionInspect, ServiceSpec, percent_encode};
-use peer_model::image::{DOCKER_HUB, ImageRef, UnresolvedImage};
-use serde::{Deserialize, Serialize};
-use serde_json::json;
+use peer_model::image::ImageRef;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The key for Docker Hub in Docker's `config.json`.
-const DOCKER_HUB_CONFIG_KEY: &str = "https://index.docker.io/v1/";
 /// A registry that does not respond within this time is treated as unreachable.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Encoding of the `auth` field in `config.json`: base64 with padding, as `docker login` writes it.
-const AUTH_ENCODING: &GeneralPurpose = &STANDARD;
 
 /// Appends `:latest` if the image has neither a tag nor a digest.
 pub fn with_default_tag(image: &str) -> String {
@@ -35,21 +30,211 @@ pub fn registry(image: &str) -> &str {
     ImageRef::parse(image).registry()
 }
 
-/// Resolves the image's tag, and writes the digest and the supported platforms into `spec`. If the
-/// lookup fails, `spec` is unchanged.
-pub async fn pin_digest(
-    client: &Client,
-    spec: &mut ServiceSpec,
+/// Returns true if `deployed` is `image`, or `image` with a digest.
+pub fn is_same_or_pinned(deployed: &str, image: &str) -> bool {
+    let deployed = ImageRef::parse(deployed).with_default_tag();
+    let image = ImageRef::parse(image).with_default_tag();
+
+    deployed.familiar().name == image.familiar().name
+        && deployed.tag == image.tag
+        && (image.digest.is_none() || deployed.digest == image.digest)
+}
+
+/// When the cluster receives the user's registry credentials, which it then stores for its pulls.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CredentialPolicy {
+    /// They serve only for lookups. This is the default of Swarm's commands.
+    Never,
+    /// The registry refuses the image without them. This is the default of `peer deploy`.
+    WhenNeeded,
+    /// The command has `--with-registry-auth`.
+    Always,
+}
+
+impl CredentialPolicy {
+    /// Returns the policy of a Swarm command with this value of `--with-registry-auth`.
+    pub fn of_flag(with_registry_auth: bool) -> Self {
+        if with_registry_auth {
+            Self::Always
+        } else {
+            Self::Never
+        }
+    }
+}
+
+/// A lookup that returned no digest.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("image {image} could not be accessed on a registry: {reason}")]
+pub struct LookupError {
+    image: String,
+    reason: String,
+}
+
+impl LookupError {
+    /// Returns the message for a service that gets the image without a digest.
+    pub fn unpinned_warning(&self) -> String {
+        format!("{self}\nEach node will pull the tag itself, so they may run different versions.")
+    }
+}
+
+/// The result of the lookup of one image.
+#[derive(Clone)]
+struct Lookup {
+    found: Result<DistributionInspect, LookupError>,
+    /// True if it failed without credentials, and succeeded with them.
+    needs_credentials: bool,
+}
+
+/// The registries, as one command sees them. It looks each image up once, because a registry may
+/// count a lookup as a pull, and it runs each credential helper once.
+pub struct Registries {
+    policy: CredentialPolicy,
+    credentials: BTreeMap<String, Result<Option<String>, CliError>>,
+    lookups: BTreeMap<String, Lookup>,
+}
+
+impl Registries {
+    pub fn new(policy: CredentialPolicy) -> Self {
+        Self {
+            policy,
+            credentials: BTreeMap::new(),
+            lookups: BTreeMap::new(),
+        }
+    }
+
+    /// Writes the digest and the platforms of the spec's image into `spec`. If the lookup fails,
+    /// `spec` is unchanged.
+    pub async fn pin(
+        &mut self,
+        spec: &mut ServiceSpec,
+        client: &Client,
+    ) -> Result<(), LookupError> {
+        let image = spec.image().to_owned();
+        let lookup = match self.lookups.get(&image) {
+            Some(lookup) => lookup.clone(),
+            None => self.look_up(&image, client).await,
+        };
+        self.lookups.insert(image.clone(), lookup.clone());
+
+        peer_model::image::pin(spec, Some(lookup.found?)).map_err(|_| LookupError {
+            image,
+            reason: "the response has no digest".to_owned(),
+        })
+    }
+
+    /// Returns the credentials to send with a service that has `image`. Call [`Self::pin`] first.
+    pub fn auth_to_send(&mut self, image: &str) -> Result<Option<String>, CliError> {
+        let lookup = self.lookups.get(image);
+        let is_needed = lookup.is_some_and(|lookup| lookup.needs_credentials);
+
+        if self.policy == CredentialPolicy::Always || is_needed {
+            return self.credentials_for(image);
+        }
+        Ok(None)
+    }
+
+    /// Returns a warning if the user wants to send credentials that `image` may need, but has none.
+    pub fn missing_credentials(&mut self, image: &str) -> Option<String> {
+        let lookup = self.lookups.get(image);
+        let is_found = lookup.is_some_and(|lookup| lookup.found.is_ok());
+        if self.policy != CredentialPolicy::Always || is_found {
+            return None;
+        }
+
+        let host = registry(image);
+        matches!(self.credentials_for(image), Ok(None)).then(|| {
+            format!("--with-registry-auth: no credentials for {host}; run: docker login {host}")
+        })
+    }
+
+    fn credentials_for(&mut self, image: &str) -> Result<Option<String>, CliError> {
+        let entry = self.credentials.entry(registry(image).to_owned());
+        entry.or_insert_with(|| stored_auth(image)).clone()
+    }
+
+    async fn look_up(&mut self, image: &str, client: &Client) -> Lookup {
+        // Only an anonymous request shows whether the nodes need the credentials.
+        let mut refusal = None;
+        if self.policy == CredentialPolicy::WhenNeeded {
+            match request(image, None, client).await {
+                Err(error) if is_refusal(&error) => refusal = Some(error),
+                response => return Lookup::new(image, response, None),
+            }
+        }
+
+        // A public image needs no credentials, so an error in reading them only explains a failure.
+        let credentials = self.credentials_for(image);
+        let auth = credentials.as_ref().ok().and_then(Option::as_deref);
+        let response = match refusal {
+            Some(error) if auth.is_none() => Err(error),
+            _ => request(image, auth, client).await,
+        };
+
+        Lookup {
+            needs_credentials: self.policy == CredentialPolicy::WhenNeeded && response.is_ok(),
+            ..Lookup::new(image, response, credentials.err())
+        }
+    }
+}
+
+impl Lookup {
+    fn new(
+        image: &str,
+        response: Result<DistributionInspect, ApiError>,
+        credentials_error: Option<CliError>,
+    ) -> Self {
+        let found = response.map_err(|error| {
+            let mut reason = describe(error);
+            if let Some(error) = credentials_error {
+                reason = format!("{reason} ({})", error.message());
+            }
+
+            LookupError {
+                image: image.to_owned(),
+                reason,
+            }
+        });
+
+        Self {
+            found,
+            needs_credentials: false,
+        }
+    }
+}
+
+async fn request(
+    image: &str,
     auth: Option<&str>,
-) -> Result<(), UnresolvedImage> {
-    let image = spec.image().to_owned();
+    client: &Client,
+) -> Result<DistributionInspect, ApiError> {
     let segments: Vec<String> = image.split('/').map(encode_segment).collect();
     let path = format!("/distribution/{}/json", segments.join("/"));
 
-    let response = client
-        .get_with_timeout::<DistributionInspect>(&path, auth, LOOKUP_TIMEOUT)
-        .await;
-    peer_model::image::pin(spec, response.ok())
+    client.get_with_timeout(&path, auth, LOOKUP_TIMEOUT).await
+}
+
+/// Returns true if credentials could change the registry's response. A registry may report a private
+/// image as missing, and the engine reports some refusals with the status 500.
+fn is_refusal(error: &ApiError) -> bool {
+    const WORDS: [&str; 7] = ["auth", "denied", "toomany", " 401", " 403", " 404", " 429"];
+
+    let ApiError::Rejected { status, body } = error else {
+        return false;
+    };
+    let message = body.plain_message().to_ascii_lowercase();
+    matches!(status, 401 | 403 | 404 | 429) || WORDS.iter().any(|word| message.contains(word))
+}
+
+/// Returns the reason for a failed lookup.
+fn describe(error: ApiError) -> String {
+    match error {
+        ApiError::Rejected { body, .. } => body.plain_message().trim().to_owned(),
+        // The agent waits for the registry, so the client's timeout ends the request.
+        ApiError::Unreachable { sent: true, .. } => {
+            format!("no response within {} s", LOOKUP_TIMEOUT.as_secs())
+        }
+        other => CliError::from(other).message().to_owned(),
+    }
 }
 
 /// Percent-encodes a path segment, except for `:` and `@`. Both are valid in a path, and proxies
@@ -58,178 +243,18 @@ fn encode_segment(part: &str) -> String {
     percent_encode(part).replace("%3A", ":").replace("%40", "@")
 }
 
-/// The part of Docker's `config.json` that holds registry credentials.
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct DockerConfig {
-    auths: Option<BTreeMap<String, Option<StoredCredentials>>>,
-    creds_store: Option<String>,
-}
-
-/// The credentials for one registry in `config.json`.
-#[derive(Default, Deserialize)]
-struct StoredCredentials {
-    /// `USER:PASSWORD` in base64. It takes precedence over `username` and `password`.
-    auth: Option<String>,
-    username: Option<String>,
-    password: Option<String>,
-    identitytoken: Option<String>,
-}
-
-/// The content of the `X-Registry-Auth` header.
-#[derive(Serialize)]
-struct RegistryAuth {
-    #[serde(skip_serializing_if = "String::is_empty")]
-    username: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    password: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    identitytoken: String,
-    serveraddress: String,
-}
-
-/// Returns the `X-Registry-Auth` value for the image's registry, if `docker login` stored
-/// credentials for it.
-///
-/// Fails if `config.json` is unreadable or invalid, or if the credentials are in a credential
-/// store.
-pub fn stored_auth(image: &str) -> Result<Option<String>, CliError> {
-    match crate::read_user_file(config_file()) {
-        Ok(text) => auth_from_config(&text, registry(image)),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(CliError::new(format!(
-            "cannot read {}: {error}",
-            config_file().display()
-        ))),
-    }
-}
-
-fn config_file() -> PathBuf {
-    let dir = match std::env::var_os("DOCKER_CONFIG") {
-        Some(dir) if !dir.is_empty() => PathBuf::from(dir),
-        _ => {
-            let home = std::env::var_os("HOME").unwrap_or_else(|| "/".into());
-            Path::new(&home).join(".docker")
-        }
-    };
-    dir.join("config.json")
-}
-
-/// Returns the `X-Registry-Auth` value for `registry`, given the text of `config.json`.
-fn auth_from_config(config: &str, registry: &str) -> Result<Option<String>, CliError> {
-    let config: DockerConfig =
-        serde_json::from_str(config).map_err(|error| invalid_config(error.to_string()))?;
-    let mut entries = config.auths.into_iter().flatten();
-    let Some((key, entry)) = entries.find(|(key, _)| registry_of_config_key(key) == registry)
-    else {
-        return Ok(None);
-    };
-
-    let auth = registry_auth(key, entry.unwrap_or_default())?;
-    if auth.username.is_empty() && auth.identitytoken.is_empty() {
-        let store = config.creds_store.unwrap_or_default();
-        return Err(missing_credentials(&auth.serveraddress, &store));
-    }
-
-    Ok(Some(URL_SAFE.encode(json!(auth).to_string())))
-}
-
-/// Converts the entry that `config.json` has under `key`.
-fn registry_auth(key: String, entry: StoredCredentials) -> Result<RegistryAuth, CliError> {
-    let mut username = entry.username.unwrap_or_default();
-    let mut password = entry.password.unwrap_or_default();
-
-    let encoded = entry
-        .auth
-        .as_deref()
-        .unwrap_or_default()
-        .trim_end_matches('\0');
-    if !encoded.is_empty() {
-        let decoded = AUTH_ENCODING
-            .decode(encoded)
-            .ok()
-            .and_then(|bytes| String::from_utf8(bytes).ok())
-            .ok_or_else(|| invalid_config(format!("the entry for {key} is not valid base64")))?;
-        let (name, secret) = decoded
-            .split_once(':')
-            .ok_or_else(|| invalid_config(format!("the entry for {key} has no user name")))?;
-        username = name.to_owned();
-        password = secret.trim_end_matches('\0').to_owned();
-    }
-
-    Ok(RegistryAuth {
-        username,
-        password,
-        identitytoken: entry.identitytoken.unwrap_or_default(),
-        serveraddress: key,
-    })
-}
-
-fn invalid_config(reason: String) -> CliError {
-    CliError::new(format!("invalid Docker config.json: {reason}"))
-        .hint("log in again with: docker login")
-}
-
-/// Returns the error for an entry without credentials. `store` is the `credsStore` setting.
-fn missing_credentials(key: &str, store: &str) -> CliError {
-    let reason = if store.is_empty() {
-        "empty".to_owned()
-    } else {
-        format!("in the credential store {store:?}, which peer cannot read")
-    };
-
-    CliError::new(format!("the credentials for {key} are {reason}")).hint(
-        "store them in Docker's config.json: remove the credsStore setting and run docker login \
-         again",
-    )
-}
-
-/// Returns the registry that a key of `auths` stands for. A key is a host or a URL.
-fn registry_of_config_key(key: &str) -> &str {
-    if key == DOCKER_HUB_CONFIG_KEY {
-        return DOCKER_HUB;
-    }
-
-    let without_scheme = key.split_once("://").map_or(key, |(_, rest)| rest);
-    match without_scheme.split('/').next().unwrap_or(without_scheme) {
-        "index.docker.io" | "registry-1.docker.io" => DOCKER_HUB,
-        host => host,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::testing::{FakeAgent, from_json};
-    use serde_json::Value;
+    use serde_json::json;
 
-    #[test]
-    fn credentials_are_selected_by_registry() {
-        let config = json!({ "auths": {
-            "https://index.docker.io/v1/": { "auth": STANDARD.encode("me:secret:colon") },
-            "registry.example:5000": { "identitytoken": "T" },
-            "kept.example": {},
-        }, "credsStore": "desktop" });
-        let auth = |registry: &str| auth_from_config(&config.to_string(), registry);
-        let decoded = |text: String| {
-            serde_json::from_slice::<Value>(&URL_SAFE.decode(text).unwrap()).unwrap()
-        };
-        assert_eq!(
-            decoded(auth("docker.io").unwrap().unwrap()),
-            json!({ "username": "me", "password": "secret:colon", "serveraddress": "https://index.docker.io/v1/" })
-        );
-        assert_eq!(
-            decoded(auth("registry.example:5000").unwrap().unwrap()),
-            json!({ "identitytoken": "T", "serveraddress": "registry.example:5000" })
-        );
-        assert_eq!(auth("other.example").unwrap(), None);
-        assert!(
-            auth("kept.example")
-                .unwrap_err()
-                .message()
-                .contains("desktop")
-        );
-        assert!(auth_from_config("{", "docker.io").is_err());
+    /// Returns registries for which the user's credentials are `abc`.
+    fn logged_in(policy: CredentialPolicy, registry: &str) -> Registries {
+        let mut registries = Registries::new(policy);
+        let credentials = Ok(Some("abc".to_owned()));
+        registries.credentials = [(registry.to_owned(), credentials)].into();
+        registries
     }
 
     fn spec(image: &str) -> ServiceSpec {
@@ -251,9 +276,8 @@ mod tests {
             )
         });
         let mut spec = spec("registry.example:5000/acme/web:1");
-        pin_digest(&agent.client(), &mut spec, Some("abc"))
-            .await
-            .unwrap();
+        let mut registries = logged_in(CredentialPolicy::Never, "registry.example:5000");
+        registries.pin(&mut spec, &agent.client()).await.unwrap();
         assert_eq!(
             json!(spec.task_template),
             json!({
@@ -263,14 +287,46 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn failed_lookup_keeps_image_and_warns() {
-        let agent = FakeAgent::start(|_| (404, json!({ "message": "no such image" })));
-        let mut spec = spec("web:1");
-        let warning = pin_digest(&agent.client(), &mut spec, None)
-            .await
-            .unwrap_err()
-            .to_string();
-        assert!(warning.starts_with("image web:1 could not be accessed on a registry to record"));
-        assert_eq!(spec.image(), "web:1");
+    async fn failed_lookup_is_not_repeated_and_names_the_reason() {
+        let agent = FakeAgent::start(|_| (500, json!({ "message": "connection refused" })));
+        let mut registries = logged_in(CredentialPolicy::WhenNeeded, "docker.io");
+
+        for _ in 0..2 {
+            let mut spec = spec("web:1");
+            let error = registries.pin(&mut spec, &agent.client()).await;
+
+            assert!(
+                error
+                    .unwrap_err()
+                    .to_string()
+                    .ends_with("connection refused")
+            );
+            assert_eq!(spec.image(), "web:1");
+        }
+        assert_eq!(agent.requests().len(), 1);
+    }
+
+    #[tokio::test]
+    async fn project_sends_credentials_only_for_private_image() {
+        let agent = FakeAgent::start(|request| {
+            if request.path.contains("private") && request.auth.is_none() {
+                return (500, json!({ "message": "no basic auth credentials" }));
+            }
+            (200, json!({ "Descriptor": { "digest": "sha256:12" } }))
+        });
+
+        for (policy, image, is_sent) in [
+            (CredentialPolicy::WhenNeeded, "private:1", true),
+            (CredentialPolicy::WhenNeeded, "public:1", false),
+            (CredentialPolicy::Never, "private:1", false),
+            (CredentialPolicy::Always, "public:1", true),
+        ] {
+            let mut registries = logged_in(policy, "docker.io");
+            let pinned = registries.pin(&mut spec(image), &agent.client()).await;
+            pinned.unwrap();
+
+            let auth = registries.auth_to_send(image).unwrap();
+            assert_eq!(auth.is_some(), is_sent, "{policy:?} {image}");
+        }
     }
 }

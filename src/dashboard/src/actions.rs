@@ -189,6 +189,14 @@ async fn with_pinned_image(
     let auth = stored_credentials(dashboard, view, &tagged).await?;
     let lookup = dashboard.images.lookup(&tagged, auth.as_deref()).await;
     if let Err(unresolved) = image::pin(&mut spec, lookup) {
+        // Dropping the digest would replace the tasks only because the registry has failed.
+        let deployed = &view.spec.task.container.image;
+        if deployed.starts_with(&format!("{tagged}@")) {
+            return Err(ApiError::invalid(format!(
+                "image {tagged} could not be accessed on a registry, so the service keeps its \
+                 version; try again later"
+            )));
+        }
         warnings.push(unresolved.to_string());
     }
 

@@ -43,6 +43,7 @@ mod migrate;
 mod network;
 mod port_forward;
 mod private_ports;
+mod registries;
 mod release_image;
 mod runs;
 mod scale;

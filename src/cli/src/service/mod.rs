@@ -201,7 +201,7 @@ async fn create(
     let options = &args.shared.options;
     let mut spec = args.to_spec()?;
     args.references.apply(&mut spec, client).await?;
-    let image = resolve_image(&mut spec, options, client).await?;
+    let image = resolve_image(&mut spec, None, options, client).await?;
 
     let CreateResponse {
         id,
@@ -264,6 +264,21 @@ struct ImageResolution {
 }
 
 impl ImageResolution {
+    /// Loads the credentials for `image`, and adds a warning if they are missing.
+    fn new(
+        image: &str,
+        registries: &mut image::Registries,
+        mut warnings: Vec<String>,
+    ) -> Result<Self, CliError> {
+        let missing = registries.missing_credentials(image);
+        warnings.extend(missing.map(|text| format!("warning: {text}")));
+
+        Ok(Self {
+            auth: registries.auth_to_send(image)?,
+            warnings,
+        })
+    }
+
     fn print_warnings(&self, console: &mut Console) {
         for warning in &self.warnings {
             console.note(warning);
@@ -272,40 +287,37 @@ impl ImageResolution {
 }
 
 /// Adds the default tag to the spec's image, loads the registry credentials and pins the digest.
+/// Fails if the lookup fails, and the `deployed` image is pinned and has the same tag.
 async fn resolve_image(
     spec: &mut ServiceSpec,
+    deployed: Option<&str>,
     options: &CommandOptions,
     client: &Client,
 ) -> Result<ImageResolution, CliError> {
     let image = image::with_default_tag(spec.image());
     spec.container_mut().image = Some(image.clone());
 
-    let send_auth = options.with_registry_auth == Some(true);
-    let stored = match image::stored_auth(&image) {
-        Ok(auth) => auth,
-        Err(error) if send_auth => return Err(error),
-        // The credentials are only needed for the digest lookup, which may succeed without them.
-        Err(_) => None,
-    };
-
+    let mut registries = registries_for(options);
     let mut warnings = Vec::new();
-    if options.no_resolve_image != Some(true) {
-        let pinned = image::pin_digest(client, spec, stored.as_deref()).await;
-        if let Err(warning) = pinned {
-            warnings.push(warning.to_string());
+    if options.no_resolve_image != Some(true)
+        && let Err(error) = registries.pin(spec, client).await
+    {
+        // Dropping the digest would replace the tasks. Keeping it could hide a missed release.
+        if deployed.is_some_and(|old| old != image && image::is_same_or_pinned(old, &image)) {
+            return Err(CliError::new(error.to_string()).hint(
+                "nothing was changed; try again, or add --no-resolve-image to replace the tasks \
+                 and let each node pull the tag",
+            ));
         }
-    }
-    if send_auth && stored.is_none() {
-        let host = image::registry(&image);
-        warnings.push(format!(
-            "warning: --with-registry-auth: Docker's config.json has no credentials for {host}"
-        ));
+        warnings.push(error.unpinned_warning());
     }
 
-    Ok(ImageResolution {
-        auth: if send_auth { stored } else { None },
-        warnings,
-    })
+    ImageResolution::new(&image, &mut registries, warnings)
+}
+
+fn registries_for(options: &CommandOptions) -> image::Registries {
+    let with_registry_auth = options.with_registry_auth == Some(true);
+    image::Registries::new(image::CredentialPolicy::of_flag(with_registry_auth))
 }
 
 async fn update(
@@ -399,10 +411,11 @@ async fn send_update(args: &update::Update, client: &Client) -> Result<SentUpdat
         if let Some(pinned) = &pinned {
             copy_image(pinned, &mut spec);
         } else if args.image.is_some() {
-            image = resolve_image(&mut spec, options, client).await?;
+            let deployed = Some(service.spec.image());
+            image = resolve_image(&mut spec, deployed, options, client).await?;
             pinned = Some(spec.clone());
         } else if attempt == 1 && send_auth {
-            image.auth = image::stored_auth(spec.image())?;
+            image = ImageResolution::new(spec.image(), &mut registries_for(options), Vec::new())?;
         }
 
         // Without new credentials, the service keeps those that it has.

@@ -632,6 +632,24 @@ async fn update_queries_registry_only_for_new_image() {
 }
 
 #[tokio::test]
+async fn update_to_the_pinned_tag_changes_nothing_if_the_lookup_fails() {
+    let agent = FakeAgent::start(|request| {
+        assert_eq!(request.method, "GET");
+        if request.path.starts_with("/distribution") {
+            return (429, json!({ "message": "toomanyrequests" }));
+        }
+
+        let mut service = fixtures::update_before();
+        service["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"] = json!("db:1@sha256:1");
+        (200, service)
+    });
+
+    let (result, ..) = run_command(&agent, &["update", "-d", "--image", "db:1", "db"]).await;
+
+    assert!(result.unwrap_err().message().ends_with("toomanyrequests"));
+}
+
+#[tokio::test]
 async fn rollback_sends_requested_revision() {
     let agent = FakeAgent::start(|request| match request.method.as_str() {
         "GET" => (

@@ -8,6 +8,7 @@ use super::{ComposeArgs, DiffArgs};
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
+use crate::image::CredentialPolicy;
 use peer_api_types::{Service, ServiceSpec};
 use peer_compose::{FileKind, Stack};
 use peer_model::spec::STACK_LABEL;
@@ -99,7 +100,8 @@ pub async fn compare(
     client: &Client,
     console: &mut Console,
 ) -> Result<bool, CliError> {
-    let plan = plan::plan(stack, args, client, console).await?;
+    let credentials = CredentialPolicy::of_flag(args.with_registry_auth);
+    let plan = plan::plan(stack, args, credentials, client, console).await?;
     check_distinct_routes(&plan.services)?;
 
     let mut others: Vec<Service> = client.get("/services").await?;

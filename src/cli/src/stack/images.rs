@@ -4,11 +4,13 @@
 //! The image of a service with a bound volume therefore changes only on request: a moved tag does
 //! not upgrade it, and the rollback of a stack does not downgrade it. An image that `peer deploy`
 //! builds is the user's own application, and is exempt.
+//!
+//! A failed lookup changes no service that already has the image.
 
 use super::ResolveImage;
 use crate::client::{ApiError, Client, service_path, with_query};
 use crate::console::Console;
-use crate::image;
+use crate::image::{self, Registries};
 use peer_api_types::{Service, ServiceSpec, VerdictState, VolumeList, VolumeState};
 use peer_compose::IMAGE_LABEL;
 use std::collections::BTreeSet;
@@ -47,16 +49,17 @@ pub async fn pin(
     spec: &mut ServiceSpec,
     old: Option<&Service>,
     resolve: ResolveImage,
+    registries: &mut Registries,
     bound: &mut BoundServices,
     client: &Client,
     console: &mut Console,
 ) -> Result<Option<String>, ApiError> {
     let tag = spec.image().to_owned();
-    let old = old.filter(|old| {
+    let from_same_file = old.filter(|old| {
         old.spec.label(IMAGE_LABEL) == spec.label(IMAGE_LABEL) && !old.spec.image().is_empty()
     });
 
-    match (resolve, old) {
+    match (resolve, from_same_file) {
         (ResolveImage::Changed | ResolveImage::Never, Some(old)) => {
             keep_image(spec, old);
             return Ok(None);
@@ -65,14 +68,20 @@ pub async fn pin(
         _ => {}
     }
 
-    let stored = image::stored_auth(&tag).ok().flatten();
-    let lookup = image::pin_digest(client, spec, stored.as_deref()).await;
-    if let Err(warning) = &lookup {
-        // Warn once per image rather than once per service.
-        console.note_once(&warning.to_string());
+    let old = old.filter(|old| image::is_same_or_pinned(old.spec.image(), &tag));
+    if let Err(error) = registries.pin(spec, client).await {
+        if let Some(old) = old {
+            keep_image(spec, old);
+            console.warn_once(&format!(
+                "{error}; services that have it stay on their version"
+            ));
+        } else {
+            console.note_once(&error.unpinned_warning());
+        }
+        return Ok(None);
     }
 
-    let Some(old) = old.filter(|old| differs_only_in_digest(old.spec.image(), spec.image())) else {
+    let Some(old) = old.filter(|old| old.spec.image() != spec.image()) else {
         return Ok(None);
     };
     if resolve == ResolveImage::Always || !bound.contains(old, client).await? {
@@ -80,18 +89,11 @@ pub async fn pin(
     }
 
     keep_image(spec, old);
-    if lookup.is_err() {
-        return Ok(None);
-    }
     Ok(Some(format!(
         "service {} keeps its image, although {tag} may have changed, because it has a volume; to \
          update it, add --resolve-image always",
         old.name()
     )))
-}
-
-fn differs_only_in_digest(a: &str, b: &str) -> bool {
-    a != b && a.split('@').next() == b.split('@').next()
 }
 
 /// Gives `spec` the image of `old`, and the platforms of that image.

@@ -31,6 +31,7 @@ pub use images::BUILT_LABEL;
 use super::client::{Client, no_such, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
+use super::image::CredentialPolicy;
 use super::list::{self, FilteredListArgs, Row};
 use super::progress::{self, CrashPolicy, WaitOptions, WaitTarget};
 use super::route;
@@ -252,6 +253,16 @@ impl DeployArgs {
         let mut options = WaitOptions::new(self.quiet, self.timeout);
         options.has_swarm_wording = !self.shows_details;
         options
+    }
+
+    /// Docker Compose pulls a private image without a flag, and so does `peer deploy`.
+    fn credential_policy(&self) -> CredentialPolicy {
+        let is_project = self.shows_details;
+
+        if is_project && !self.compose.with_registry_auth {
+            return CredentialPolicy::WhenNeeded;
+        }
+        CredentialPolicy::of_flag(self.compose.with_registry_auth)
     }
 }
 
@@ -530,7 +541,14 @@ async fn apply_stack(
     console: &mut Console,
 ) -> Result<(), CliError> {
     let wait_options = args.wait_options();
-    let plan = plan::plan(stack, &args.compose, client, console).await?;
+    let plan = plan::plan(
+        stack,
+        &args.compose,
+        args.credential_policy(),
+        client,
+        console,
+    )
+    .await?;
     sequence::check_distinct_routes(&plan.services)?;
     if args.prune && plan.services.is_empty() && !plan.obsolete.is_empty() {
         let message = "the files define no services, so --prune would remove all of them";

@@ -9,7 +9,7 @@ use super::{ComposeArgs, deployed_services, with_filter};
 use crate::client::{Client, no_such, with_query};
 use crate::console::Console;
 use crate::error::CliError;
-use crate::image;
+use crate::image::{CredentialPolicy, Registries};
 use crate::network::network_names;
 use crate::runs::{has_hook, is_scheduled, is_suspended};
 use crate::spec_diff::{Difference, differences};
@@ -62,7 +62,7 @@ pub struct ServicePlan {
     pub service: peer_compose::Service,
     /// The deployed service of the same name.
     pub old: Option<Service>,
-    /// The registry credentials. Set only with `--with-registry-auth`.
+    /// The registry credentials that the cluster receives.
     pub auth: Option<String>,
     /// True if this deploy has built the image.
     pub is_built: bool,
@@ -136,6 +136,7 @@ impl ObjectVersion {
 pub async fn plan<'a>(
     stack: &'a Stack,
     args: &ComposeArgs,
+    credentials: CredentialPolicy,
     client: &Client,
     console: &mut Console,
 ) -> Result<Plan<'a>, CliError> {
@@ -162,25 +163,35 @@ pub async fn plan<'a>(
 
     let names = network_names(client).await?;
     let mut bound = BoundServices::default();
+    let mut registries = Registries::new(credentials);
     let mut notes = stack.notes.clone();
     let mut services = Vec::new();
     for service in &stack.services {
         let old = deployed.get(&service.name);
-        let auth = if args.with_registry_auth {
-            image::stored_auth(service.spec.image())?
-        } else {
-            None
-        };
-
+        let image = service.spec.image();
         let mut service = service.clone();
 
         // A built image is already pinned to the result of its push.
-        let is_built = stack.builds_image(service.spec.image());
+        let is_built = stack.builds_image(image);
         if !is_built {
             let resolve = args.resolve_image;
             let spec = &mut service.spec;
-            notes.extend(images::pin(spec, old, resolve, &mut bound, client, console).await?);
+            let note = images::pin(
+                spec,
+                old,
+                resolve,
+                &mut registries,
+                &mut bound,
+                client,
+                console,
+            );
+            notes.extend(note.await?);
+
+            if let Some(warning) = registries.missing_credentials(image) {
+                console.warn_once(&warning);
+            }
         }
+        let auth = registries.auth_to_send(image)?;
 
         let action = match old {
             None => ServiceAction::Create,
@@ -393,6 +404,22 @@ async fn network_exists(
         Err(error) if error.is_not_found() => return Ok(false),
         Err(error) => return Err(error.into()),
     };
+
+    // On a bridge, services reach each other only if they happen to share a node.
+    let create = network.create.as_ref();
+    let driver = create.and_then(|create| create.driver.as_deref());
+    if existing.driver == "bridge" && driver == Some(OVERLAY) {
+        let key = &network.short_name;
+        let name = &network.name;
+        let message = format!(
+            "networks.{key}: network {name} exists as a bridge, which does not connect services on \
+             different nodes"
+        );
+        return Err(CliError::new(message).hint(format!(
+            "add `name: {name}-2` to networks.{key}; the services then move to a new network and \
+             keep their data"
+        )));
+    }
 
     if let Some(setting) = missing_restriction(&existing, network) {
         let message = format!(
@@ -656,7 +683,14 @@ mod tests {
         });
 
         let client = agent.client();
-        let mut plan = plan(&stack, &args, &client, &mut console).await.unwrap();
+        let plan = plan(
+            &stack,
+            &args,
+            CredentialPolicy::Never,
+            &client,
+            &mut console,
+        );
+        let mut plan = plan.await.unwrap();
         plan.services.remove(0).action
     }
 
@@ -685,6 +719,8 @@ mod tests {
             ("sha256:2", ResolveImage::Auto, "bound"),
             ("sha256:2", ResolveImage::Auto, "unavailable"),
             ("", ResolveImage::Auto, "bound"),
+            ("", ResolveImage::Auto, "unbound"),
+            ("", ResolveImage::Always, "bound"),
         ] {
             assert_eq!(
                 action_for(digest, resolve, volume).await,
