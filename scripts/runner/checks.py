@@ -173,7 +173,11 @@ def check_mixed_engines() -> bool:
 def core_tests_on_newest_engine(image_store: str) -> Callable:
     """Runs the core lab tests with the newest Docker Engine and this image store on every node."""
     filters = [f"--filterset=binary_id(={LAB}) & test(={name})" for name in CORE_LAB_TESTS]
-    options = [*PROGRAMS.options, "--no-tests=fail", *filters]
+
+    # The host's engine is too old for these, so they are ignored elsewhere.
+    prefix = "buildx::" if image_store == "containerd" else "buildx::project_"
+    filters.append(f"--filterset=binary_id(={LAB}) & test(/^{prefix}/)")
+    options = [*PROGRAMS.options, "--no-tests=fail", "--run-ignored=all", *filters]
 
     def check() -> bool:
         programs = newer_engine_programs()

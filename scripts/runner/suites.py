@@ -114,6 +114,8 @@ RUN_ELSEWHERE = [
     "peer-tunnel tests::kernel*",
     # The check `bench/tunnel` runs this in an optimized build.
     "peer-tunnel tests::benchmark::*",
+    # The checks `long/lab-newest-engine-*` run these with a newer Docker Engine.
+    "netsim-lab::lab buildx::*",
     # This is a generator of test data, not a test.
     "peer::integration formats::data_dir::regenerate_data_dir",
 ]

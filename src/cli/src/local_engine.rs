@@ -51,15 +51,21 @@ impl Server {
 
 /// Returns a command that runs docker.
 pub fn docker() -> Command {
-    let mut command = Command::new("docker");
-
     if USES_DEFAULT_CONTEXT.load(Ordering::Relaxed) {
-        command.env("DOCKER_CONTEXT", "default");
-        for name in CONNECTION_VARIABLES {
-            command.env_remove(name);
-        }
+        return docker_in_default_context();
     }
 
+    Command::new("docker")
+}
+
+/// Returns a command that runs docker with this machine's engine.
+pub fn docker_in_default_context() -> Command {
+    let mut command = Command::new("docker");
+
+    command.env("DOCKER_CONTEXT", "default");
+    for name in CONNECTION_VARIABLES {
+        command.env_remove(name);
+    }
     command
 }
 

@@ -3,30 +3,27 @@
 //! A push reads the image with the `docker` program. It therefore uses the same engine as the
 //! user's `docker build`, whichever context or `DOCKER_HOST` selects it.
 
+mod local;
+
+pub use local::LocalImage;
+
 use super::client::{ApiError, Client, ResponseStream, parse_response, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::list::{self, ListArgs, Row};
-use super::local_engine::docker;
-use super::transfer::{
-    IDLE_TIMEOUT, ProgressLines, StatusLine, UPLOAD_PART_BYTES, Upload, reported_failure,
-};
+use super::stack::{node_platforms, parse_platform};
+use super::transfer::{IDLE_TIMEOUT, ProgressLines, StatusLine, Upload, reported_failure};
 use super::units::format_ago;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
-use futures_util::{StreamExt, stream};
-use hyper::body::Bytes;
+use futures_util::StreamExt;
 use peer_api_types::{
-    ClusterImage, ImageLayers, KnownLayers, PushProgress, PushResult, UpdateResponse,
-    percent_encode,
+    ClusterImage, KnownLayers, Node, PushProgress, PushResult, UpdateResponse, percent_encode,
 };
-use peer_engine::images::{ContentImage, ImageArchive, ImageError, image_id, pack};
+use peer_engine::images::{ContentImage, ImageArchive, ImageError, pack};
 use peer_model::image::ImageRef;
 use peer_model::units::format_size;
-use serde::Deserialize;
-use std::process::Stdio;
 use std::time::Instant;
-use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;
 
 /// Manage the images that the cluster stores without a registry
@@ -53,6 +50,9 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = PUSH_EXAMPLES)]
 pub struct Push {
+    /// Push this platform of the image, such as linux/arm64 [default: that of the nodes]
+    #[arg(long, value_name = "PLATFORM", value_parser = parse_platform)]
+    platform: Option<String>,
     /// Name and tag of a local image
     #[arg(value_name = "IMAGE", required = true, value_parser = NonEmptyStringValueParser::new())]
     images: Vec<String>,
@@ -98,7 +98,8 @@ pub async fn run(
         ImageCommand::Push(args) => {
             for image in &args.images {
                 let name = tagged_name(image)?;
-                let reference = push(&name, &name, false, client, console).await?;
+                let local = find_local(&name, args.platform.as_deref(), client).await?;
+                let reference = push(&name, &local, false, client, console).await?;
 
                 console.note(&format!(
                     "running services keep their image until: \
@@ -165,41 +166,20 @@ async fn remove(image: &str, client: &Client, console: &mut Console) -> Result<(
     console.line(image)
 }
 
-/// The fields of `docker image inspect` that a push needs.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct LocalImage {
-    id: String,
-    #[serde(rename = "RootFS", default)]
-    root_fs: ImageLayers,
-}
+/// Reads the local image `name` for `platform`, or else for the nodes if it has their platform.
+async fn find_local(
+    name: &str,
+    platform: Option<&str>,
+    client: &Client,
+) -> Result<LocalImage, CliError> {
+    let Some(platform) = platform else {
+        let nodes: Vec<Node> = client.get("/nodes").await?;
+        return LocalImage::find(name, &node_platforms(&nodes)).await;
+    };
 
-fn docker_error(error: &std::io::Error) -> CliError {
-    CliError::new(format!(
-        "cannot run docker, which reads the local image: {error}"
-    ))
-    .hint("run this command on the machine where the image was built, with docker in PATH")
-}
-
-async fn inspect_local(image: &str) -> Result<LocalImage, CliError> {
-    let output = docker()
-        .args(["image", "inspect", image])
-        .stdin(Stdio::null())
-        .output()
-        .await
-        .map_err(|error| docker_error(&error))?;
-
-    let found = serde_json::from_slice::<Vec<LocalImage>>(&output.stdout)
-        .ok()
-        .and_then(|mut images| images.pop());
-    found.ok_or_else(|| {
-        let reason = String::from_utf8_lossy(&output.stderr);
-        CliError::new(format!(
-            "cannot read the local image {image}: {}",
-            reason.trim()
-        ))
-        .hint("list the local images with: docker image ls")
-    })
+    let image = LocalImage::find(name, &[platform.to_owned()]).await?;
+    image.check_platform(name, platform)?;
+    Ok(image)
 }
 
 /// Validates an image's name, and adds the default tag. With a tag, docker cannot mistake the name
@@ -220,22 +200,27 @@ fn tagged_name(image: &str) -> Result<String, CliError> {
     Ok(reference.with_default_tag().to_string())
 }
 
-/// Pushes the local image `source`, which is a name or an id, under `name`. Returns the name, pinned
-/// to what was pushed. With `is_quiet`, it prints only warnings.
+/// Pushes a local image under `name`. Returns the name, pinned to what was pushed. With `is_quiet`,
+/// it prints only warnings.
 pub async fn push(
     name: &str,
-    source: &str,
+    local: &LocalImage,
     is_quiet: bool,
     client: &Client,
     console: &mut Console,
 ) -> Result<String, CliError> {
     let name = tagged_name(name)?;
     let started = Instant::now();
-    let local = inspect_local(source).await?;
 
-    let result = match push_if_present(&name, &local.id, is_quiet, client, console).await? {
+    // Given only the id, the agent's engine would select a platform itself.
+    let mut result = None;
+    if local.selector.is_none() {
+        result = push_if_present(&name, &local.id, is_quiet, client, console).await?;
+    }
+
+    let result = match result {
         Some(result) => result,
-        None => upload(&name, &local, is_quiet, client, console).await?,
+        None => upload(&name, local, is_quiet, client, console).await?,
     };
     Ok(report(&name, result, started, is_quiet, console))
 }
@@ -347,7 +332,7 @@ async fn upload(
             ("omitted", omitted.as_str()),
         ];
         let path = with_query("/peer/images/upload", &parameters);
-        let archive = pack_local(&local.id, known.count)?;
+        let archive = pack_local(local, known.count)?;
         let response = client
             .post_stream(&path, Some(archive), IDLE_TIMEOUT)
             .await
@@ -368,9 +353,9 @@ async fn upload(
 }
 
 /// Returns the compressed archive of a local image, without its first `known_layers`.
-fn pack_local(id: &str, known_layers: usize) -> Result<Upload, CliError> {
-    let id = id.to_owned();
-    into_upload(pack(move || save_local(&id), known_layers))
+fn pack_local(image: &LocalImage, known_layers: usize) -> Result<Upload, CliError> {
+    let image = image.clone();
+    into_upload(pack(move || image.save(), known_layers))
 }
 
 /// Returns an archive as the body of a request.
@@ -387,40 +372,6 @@ fn into_upload(archive: Result<ImageArchive<'static>, ImageError>) -> Result<Upl
         }
     });
     Ok(Upload::Parts(parts))
-}
-
-/// Returns the id that a local image gets in the cluster. With the containerd store, it differs
-/// from the engine's own id, and only the image's archive has it.
-pub async fn id_in_cluster(engine_id: &str) -> Result<String, ImageError> {
-    image_id(save_local(engine_id)?).await
-}
-
-/// Returns the output of `docker image save`. If that fails, docker prints the reason.
-fn save_local(id: &str) -> Result<ImageArchive<'static>, ImageError> {
-    let child = docker()
-        .args(["image", "save", id])
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .map_err(save_error)?;
-
-    let parts = stream::try_unfold(child, |mut child| async move {
-        let mut part = Vec::with_capacity(UPLOAD_PART_BYTES);
-        if let Some(output) = &mut child.stdout {
-            output.read_buf(&mut part).await.map_err(save_error)?;
-        }
-
-        if part.is_empty() {
-            return Ok::<_, ImageError>(None);
-        }
-        Ok(Some((Bytes::from(part), child)))
-    });
-    Ok(parts.boxed())
-}
-
-fn save_error(error: std::io::Error) -> ImageError {
-    ImageError::Transfer(format!("cannot run docker image save: {error}"))
 }
 
 /// Prints the progress of a push, and returns its result.

@@ -3,6 +3,10 @@
 //! [`extract_builds`] removes the builds from the merged files. What remains is an ordinary stack,
 //! except for bind mounts of relative paths, which the deploy replaces.
 
+mod inputs;
+
+pub use inputs::{AdditionalContext, Build, BuildSecret, DockerfileSource};
+
 use crate::context::{Context, LoadReport};
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
@@ -13,24 +17,46 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-/// The inputs of one `docker build`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Build {
-    /// An absolute path, or the URL of a Git repository.
-    pub context: PathBuf,
-    /// An absolute path, or a path in the Git repository.
-    pub dockerfile: Option<PathBuf>,
-    /// The build arguments.
-    pub args: BTreeMap<String, String>,
-    /// The stage to build.
-    pub target: Option<String>,
-    /// True if the build must have no network.
-    pub is_offline: bool,
-    /// The stack's `env_file`s and the files of its secrets, which the build must not get.
-    pub private_files: BTreeSet<PathBuf>,
+/// The reason why a value under `build` is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum BuildError {
+    /// A build has both `dockerfile` and `dockerfile_inline`.
+    #[error("dockerfile and dockerfile_inline cannot be used together: remove one of them")]
+    TwoDockerfiles,
+    /// The additional context with this name has no value.
+    #[error("{0:?}: expected NAME=PATH, NAME=URL or NAME=service:SERVICE")]
+    ContextWithoutSource(String),
+    /// An additional context names this service, which does not exist or has no `build`.
+    #[error("service:{0} does not name a service that has a build key")]
+    NoSuchBuild(String),
+    /// The additional contexts of a build lead back to it.
+    #[error("the build needs its own result: remove one service:NAME of the cycle")]
+    Cycle,
+    /// A secret in the long syntax has no `source`.
+    #[error("source is missing: expected the name of a top-level secret")]
+    SecretWithoutSource,
+    /// An entry of `extra_hosts` has no address.
+    #[error("expected HOST=ADDRESS")]
+    HostWithoutAddress,
 }
 
-const APPLIED_KEYS: [&str; 4] = ["context", "dockerfile", "args", "target"];
+/// The build of one service.
+struct ServiceBuild {
+    image: String,
+    build: Build,
+}
+
+impl ServiceBuild {
+    /// Returns the services whose images are additional contexts of this build.
+    fn base_services(&self) -> impl Iterator<Item = &String> {
+        let contexts = self.build.additional_contexts.values();
+
+        contexts.filter_map(|context| match context {
+            AdditionalContext::Service { name, .. } => Some(name),
+            AdditionalContext::Folder(_) | AdditionalContext::Url(_) => None,
+        })
+    }
+}
 
 /// Converts the short form of `build`, which is only the context, to the long form.
 pub fn expand_build(build: &mut Value) {
@@ -41,7 +67,7 @@ pub fn expand_build(build: &mut Value) {
 
 /// Returns true if a build context is not a local folder.
 pub fn is_url(context: &str) -> bool {
-    context.contains("://") || context.starts_with("git@")
+    context.contains("://") || context.starts_with("git@") || context.starts_with("github.com/")
 }
 
 /// Returns the names of the services that have a `build`. [`extract_builds`] removes that key.
@@ -54,47 +80,129 @@ pub fn services_with_build(merged: &Value) -> BTreeSet<String> {
         .collect()
 }
 
-/// Replaces each enabled service's `build` with an `image`. Returns the builds by image name.
+/// Replaces each enabled service's `build` with an `image`. Returns the builds by each name of their
+/// images. They include the builds of disabled services that are an additional context of another.
 pub fn extract_builds(
     merged: &mut Value,
     profiles: &[String],
     context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<BTreeMap<String, Build>, ComposeError> {
-    let private_files = private_files(merged, context);
-
-    let mut builds = BTreeMap::new();
     let Some(Value::Object(services)) = merged.get_mut("services") else {
-        return Ok(builds);
+        return Ok(BTreeMap::new());
     };
 
+    let mut enabled = Vec::new();
     for (name, service) in services.iter_mut() {
-        if let Some(build) = service.get_mut("build") {
-            expand_build(build);
-        }
-
-        let field = Field::new(format!("services.{name}"), service);
-        let Some(build_field) = field.get("build") else {
+        let Some(build) = service.get_mut("build").filter(|build| !build.is_null()) else {
             continue;
         };
-        if !is_enabled(&field, profiles)? {
-            continue;
-        }
+        expand_build(build);
 
-        let image = image_name(name, &field, context)?;
-        let build = Build {
-            private_files: private_files.clone(),
-            ..parse_build(&build_field, context, report)?
-        };
-        if builds.get(&image).is_some_and(|other| *other != build) {
-            return Err(build_field.error(KeyError::ConflictingBuilds(image)));
+        if is_enabled(&Field::new(format!("services.{name}"), service), profiles)? {
+            enabled.push(name.clone());
         }
-
-        service["image"] = json!(image);
-        service["build"] = Value::Null;
-        builds.insert(image, build);
     }
 
+    let by_service = read_builds(&enabled, merged, context, report)?;
+    check_cycles(&by_service)?;
+    let builds = by_image(&by_service, private_files(merged, context))?;
+
+    for name in &enabled {
+        let service = &mut merged["services"][name];
+        service["image"] = json!(by_service[name].image);
+        service["build"] = Value::Null;
+    }
+    Ok(builds)
+}
+
+/// Reads the builds of the `enabled` services, and all builds whose results they need.
+fn read_builds(
+    enabled: &[String],
+    merged: &Value,
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) -> Result<BTreeMap<String, ServiceBuild>, ComposeError> {
+    let mut builds = BTreeMap::new();
+    let mut pending = Vec::from_iter(enabled.iter().rev().cloned());
+
+    while let Some(name) = pending.pop() {
+        if builds.contains_key(&name) {
+            continue;
+        }
+
+        let service = Field::new(format!("services.{name}"), &merged["services"][&name]);
+        let field = Field::new(format!("services.{name}.build"), &service.value["build"]);
+
+        // The loader accepts an unset variable in a disabled service.
+        let prefix = format!("{}.", field.path);
+        let mut unset = report.unset.iter();
+        if let Some(variable) = unset.find(|unset| format!("{}.", unset.path).starts_with(&prefix))
+        {
+            return Err(ComposeError::UnsetVariable {
+                path: variable.path.clone(),
+                name: variable.name.clone(),
+            });
+        }
+
+        let build = ServiceBuild {
+            image: image_name(&name, &service, context)?,
+            build: inputs::parse_build(&field, merged, context, report)?,
+        };
+        pending.extend(build.base_services().cloned());
+        builds.insert(name, build);
+    }
+
+    Ok(builds)
+}
+
+/// Fails if the additional contexts of a build lead back to it.
+fn check_cycles(builds: &BTreeMap<String, ServiceBuild>) -> Result<(), ComposeError> {
+    for (name, build) in builds {
+        let mut reached = BTreeSet::new();
+        let mut pending = Vec::from_iter(build.base_services());
+
+        while let Some(base) = pending.pop() {
+            if base == name {
+                let path = format!("services.{name}.build.additional_contexts");
+                return Err(ComposeError::Key(path, BuildError::Cycle.into()));
+            }
+            if reached.insert(base) {
+                pending.extend(builds[base].base_services());
+            }
+        }
+    }
+
+    Ok(())
+}
+
+/// Lists the builds under the names of their images. Fails if two different ones have one `image`.
+fn by_image(
+    by_service: &BTreeMap<String, ServiceBuild>,
+    mut private_files: BTreeSet<PathBuf>,
+) -> Result<BTreeMap<String, Build>, ComposeError> {
+    let mut builds = BTreeMap::new();
+
+    for (name, ServiceBuild { image, build }) in by_service {
+        if builds.get(image).is_some_and(|other| other != build) {
+            let error = KeyError::ConflictingBuilds(image.clone());
+            return Err(ComposeError::Key(format!("services.{name}.build"), error));
+        }
+
+        builds.insert(image.clone(), build.clone());
+        private_files.extend(build.ssh.values().flatten().cloned());
+    }
+
+    // The `image` of another service can be one of the further names.
+    for ServiceBuild { build, .. } in by_service.values() {
+        for tag in &build.tags {
+            builds.entry(tag.clone()).or_insert_with(|| build.clone());
+        }
+    }
+
+    for build in builds.values_mut() {
+        build.private_files.clone_from(&private_files);
+    }
     Ok(builds)
 }
 
@@ -136,58 +244,9 @@ fn image_name(
     Ok(normalize_image(&text))
 }
 
-fn parse_build(
-    field: &Field<'_>,
-    context: &Context<'_>,
-    report: &mut LoadReport,
-) -> Result<Build, ComposeError> {
-    // Ignoring this key would build another Dockerfile.
-    if let Some(inline) = field.get("dockerfile_inline") {
-        return Err(inline.error(KeyError::InlineDockerfile));
-    }
-
-    let is_offline = field.non_empty("network")?.as_deref() == Some("none");
-
-    for (key, value) in field.entries()? {
-        if key == "network" && is_offline {
-            continue;
-        }
-        if !APPLIED_KEYS.contains(&key) && !key.starts_with("x-") {
-            report.warn(
-                &value.path,
-                "ignored: a build uses only context, dockerfile, args and target",
-            );
-        }
-    }
-
-    // An argument without a value takes it from the environment, or keeps the Dockerfile's default.
-    let mut args = BTreeMap::new();
-    for (name, value) in field.optional("args", Field::pairs)?.unwrap_or_default() {
-        let value = value.or_else(|| context.variables.get(&name).map(str::to_owned));
-        if let Some(value) = value {
-            args.insert(name, value);
-        }
-    }
-
-    let source = field.non_empty("context")?.unwrap_or_default();
-    let mut build = Build {
-        context: PathBuf::from(&source),
-        dockerfile: field.non_empty("dockerfile")?.map(PathBuf::from),
-        args,
-        target: field.non_empty("target")?,
-        is_offline,
-        private_files: BTreeSet::new(),
-    };
-
-    if !is_url(&source) {
-        build.context = context.path(&source);
-        build.dockerfile = build.dockerfile.map(|file| build.context.join(file));
-    }
-    Ok(build)
-}
-
 #[cfg(test)]
 mod tests {
+    use super::*;
     use crate::project::tests::load;
     use peer_model::spec::PRE_START_LABEL;
 
@@ -195,7 +254,7 @@ mod tests {
     fn build_in_both_forms_is_merged() {
         let stack = load(&[
             "services: {web: {build: ./web}}",
-            "services: {web: {build: {dockerfile: Prod, args: [SET, UNSET], ssh: [default]}}}",
+            "services: {web: {build: {dockerfile: Prod, args: [SET, UNSET], sbom: true}}}",
         ])
         .unwrap();
 
@@ -204,17 +263,53 @@ mod tests {
 
         let build = &stack.builds["myshop_web:latest"];
         assert!(build.context.ends_with("My Shop/web"));
-        assert_eq!(build.dockerfile, Some(build.context.join("Prod")));
+        let dockerfile = DockerfileSource::File(build.context.join("Prod"));
+        assert_eq!(build.dockerfile, dockerfile);
         assert_eq!(Vec::from_iter(build.args.keys()), ["SET"]);
-        assert!(stack.warnings[0].starts_with("services.web.build.ssh: ignored"));
+        assert_eq!(stack.warnings, [""; 0]);
     }
 
     #[test]
-    fn build_without_network_is_applied() {
-        let stack = load(&["{name: app, services: {web: {build: {network: none}}}}"]).unwrap();
+    fn disabled_service_is_built_only_as_context_of_another() {
+        let file = "{name: s, services: {
+            web: {build: {additional_contexts: {a: 'service:base', b: github.com/a/b}}},
+            base: {build: ., profiles: [off]}, other: {build: ., profiles: [off]}}}";
+        let stack = load(&[file]).unwrap();
 
-        assert!(stack.builds["app_web:latest"].is_offline);
-        assert_eq!(stack.warnings, [""; 0]);
+        let images = Vec::from_iter(stack.builds.keys());
+        assert_eq!(images, ["s_base:latest", "s_web:latest"]);
+        assert_eq!(stack.services.len(), 1);
+
+        let url = AdditionalContext::Url("github.com/a/b".to_owned());
+        assert_eq!(stack.builds["s_web:latest"].additional_contexts["b"], url);
+    }
+
+    #[test]
+    fn invalid_build_is_refused() {
+        for (keys, expected) in [
+            ("secret: [a]", "did you mean secrets?"),
+            ("secrets: [a]", "build.secrets[0]: a is not defined"),
+            ("secrets: [{target: a}]", "source is missing"),
+            (
+                "dockerfile: a, dockerfile_inline: b",
+                "cannot be used together",
+            ),
+            ("extra_hosts: [a]", "expected HOST=ADDRESS"),
+            ("additional_contexts: [a]", "expected NAME=PATH"),
+            ("additional_contexts: ['a=service:x']", "service:x does not"),
+            (
+                "additional_contexts: ['a=service:b']",
+                "needs its own result",
+            ),
+            ("additional_contexts: ['a=service:c']", "UNSET is not set"),
+        ] {
+            let others = "b: {profiles: [off], build: {additional_contexts: ['a=service:a']}}, \
+                          c: {profiles: [off], build: {target: $UNSET}}";
+            let file = format!("services: {{a: {{build: {{{keys}}}}}, {others}}}");
+
+            let error = load(&[&file]).unwrap_err();
+            assert!(error.to_string().contains(expected), "{error}");
+        }
     }
 
     #[test]

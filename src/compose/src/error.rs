@@ -356,6 +356,9 @@ pub enum KeyError {
     /// The mode of a `tmpfs` entry is invalid.
     #[error("mode: expected an octal mode such as 1777")]
     InvalidTmpfsMode,
+    /// A value under `build` is invalid.
+    #[error(transparent)]
+    Build(#[from] crate::build::BuildError),
 }
 
 /// The reason why a dependency can never meet its condition.

@@ -49,7 +49,7 @@ mod tests;
 mod volumes;
 mod yaml;
 
-pub use build::Build;
+pub use build::{AdditionalContext, Build, BuildError, BuildSecret, DockerfileSource};
 pub use context::clean;
 pub use dependencies::{Condition, Dependency};
 pub use error::{ComposeError, ExtendsError, KeyError, LoadError, Obstacle, ReadError};

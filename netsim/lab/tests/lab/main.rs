@@ -15,6 +15,7 @@ mod attachments;
 mod backups;
 mod bench;
 mod book;
+mod buildx;
 mod canary;
 mod canary_kernel;
 mod chaos;

@@ -2,21 +2,30 @@
 //!
 //! Invariant: after its build, an image is used only by its id. Another deploy on the same machine
 //! can give its name to another image at any time.
+//!
+//! `jobs` orders the builds, `builder` converts their keys to flags, and `run` runs one of them.
+
+mod builder;
+mod jobs;
+mod run;
+
+pub use builder::Builder;
 
 use super::folder::Project;
-use super::platform::{check_platform_exists, parse_platform, platform_for};
+use super::platform::{check_platform_exists, parse_platform};
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::{local_engine, pushed_image};
+use crate::local_engine;
+use crate::pushed_image::{self, LocalImage};
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
+use jobs::{BuildJob, build_jobs, is_deployed};
 use peer_api_types::{Node, Platform};
-use peer_compose::{Build, Stack};
+use peer_compose::Stack;
 use peer_model::image::ImageRef;
-use serde::Deserialize;
+use run::Runner;
 use std::collections::BTreeMap;
-use std::process::Stdio;
 
 /// The flags of `peer deploy` that concern the images.
 #[derive(Debug, Args)]
@@ -38,23 +47,6 @@ pub struct BuildArgs {
     pub dry_run: bool,
 }
 
-/// One run of `docker build`.
-struct BuildJob {
-    build: Build,
-    platform: String,
-    /// The names of the result.
-    images: Vec<String>,
-}
-
-/// The fields of `docker image inspect` that a deploy needs.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct BuiltImage {
-    id: String,
-    os: String,
-    architecture: String,
-}
-
 /// Builds all images, then pushes them, and makes the services of `stack` use exactly these.
 /// Returns the local id of each image, by its name.
 pub async fn provide_images(
@@ -74,32 +66,29 @@ pub async fn provide_images(
         check_platform_exists(platform, &nodes)?;
     }
 
-    let jobs = build_jobs(stack, args, &nodes)?;
-    let local_platform = local_engine::select(console).await?;
+    let jobs = build_jobs(stack, project, args.platform.as_deref(), &nodes)?;
+    let runner = Runner {
+        project,
+        args,
+        local_platform: local_engine::select(console).await?,
+        is_quiet,
+    };
 
-    let mut built = BTreeMap::new();
-    for job in &jobs {
-        let mut id = None;
-        if !args.no_build {
-            id = Some(build(job, args, &local_platform, is_quiet, console).await?);
-            check_bases(job, project, &built).await?;
-        }
-
-        for name in &job.images {
-            let source = id.as_ref().unwrap_or(name);
-            built.insert(name.clone(), inspect(name, source, &job.platform).await?);
-        }
-    }
+    let mut images = if args.no_build {
+        find_all(&jobs, stack).await?
+    } else {
+        build_all(&jobs, &runner, console).await?
+    };
+    images.retain(|name, _| is_deployed(name, stack));
 
     let mut ids = BTreeMap::new();
-    for (name, image) in built {
+    for (name, image) in images {
         let digest = if args.dry_run {
-            let id = pushed_image::id_in_cluster(&image.id).await;
-            id.map_err(|error| {
+            image.id_in_cluster().await.map_err(|error| {
                 CliError::new(format!("cannot read the local image {name}: {error}"))
             })?
         } else {
-            push(&name, &image.id, is_quiet, client, console).await?
+            push(&name, &image, is_quiet, client, console).await?
         };
         pin(stack, &name, &digest, &image);
         ids.insert(name, image.id);
@@ -108,24 +97,56 @@ pub async fn provide_images(
     Ok(ids)
 }
 
-/// Fails if `job` starts `FROM` an image that this deploy has `built`, and that name has moved.
-async fn check_bases(
-    job: &BuildJob,
-    project: &Project,
-    built: &BTreeMap<String, BuiltImage>,
-) -> Result<(), CliError> {
-    let contexts = job
-        .images
-        .iter()
-        .filter_map(|name| project.contexts.get(name));
+/// Returns the images that the local engine has under the names that the services use.
+async fn find_all(
+    jobs: &[BuildJob],
+    stack: &Stack,
+) -> Result<BTreeMap<String, LocalImage>, CliError> {
+    let mut images = BTreeMap::new();
 
-    for base in contexts.flat_map(|context| &context.dockerfile.bases) {
-        let name = ImageRef::parse(base).with_default_tag().to_string();
-        let Some(own) = built.get(&name) else {
+    for job in jobs {
+        for name in job.images.iter().filter(|name| is_deployed(name, stack)) {
+            images.insert(name.clone(), find(name, name, &job.platform).await?);
+        }
+    }
+    Ok(images)
+}
+
+/// Runs the jobs, and returns their images by name.
+async fn build_all(
+    jobs: &[BuildJob],
+    runner: &Runner<'_>,
+    console: &mut Console,
+) -> Result<BTreeMap<String, LocalImage>, CliError> {
+    // A build can take minutes, so the last one is checked before the first one starts.
+    let mut builders = Vec::new();
+    for job in jobs {
+        let builder = Builder::select(&job.build).await;
+        builder.check(&job.images[0], &job.build)?;
+        builders.push(builder);
+    }
+
+    let mut built = BTreeMap::new();
+    for (job, builder) in jobs.iter().zip(&builders) {
+        let id = runner.build(job, builder, console).await?;
+        check_bases(job, &built).await?;
+
+        let image = find(&job.images[0], &id, &job.platform).await?;
+        for name in &job.images {
+            built.insert(name.clone(), image.clone());
+        }
+    }
+    Ok(built)
+}
+
+/// Fails if `job` has read an image that this deploy has `built`, and that name has moved.
+async fn check_bases(job: &BuildJob, built: &BTreeMap<String, LocalImage>) -> Result<(), CliError> {
+    for name in &job.own_bases {
+        let Some(own) = built.get(name) else {
             continue;
         };
 
-        if inspect(&name, &name, &job.platform).await?.id != own.id {
+        if LocalImage::find(name, &[]).await?.id != own.id {
             let message = format!("another build has replaced the base image {name}");
             return Err(CliError::new(message).hint("deploy again; no service was changed"));
         }
@@ -134,134 +155,23 @@ async fn check_bases(
     Ok(())
 }
 
-/// Groups the images that have the same build and platform.
-fn build_jobs(stack: &Stack, args: &BuildArgs, nodes: &[Node]) -> Result<Vec<BuildJob>, CliError> {
-    let mut jobs: Vec<BuildJob> = Vec::new();
-
-    for (image, build) in stack.builds_in_order() {
-        let platform = match &args.platform {
-            Some(platform) => platform.clone(),
-            None => platform_for(image, stack, nodes)?,
-        };
-
-        let same = jobs
-            .iter_mut()
-            .find(|job| job.build == *build && job.platform == platform);
-        match same {
-            Some(job) => job.images.push(image.clone()),
-            None => jobs.push(BuildJob {
-                build: build.clone(),
-                platform,
-                images: vec![image.clone()],
-            }),
-        }
-    }
-
-    Ok(jobs)
-}
-
-/// Runs a build, and returns the id of its image.
-async fn build(
-    job: &BuildJob,
-    args: &BuildArgs,
-    local_platform: &str,
-    is_quiet: bool,
-    console: &mut Console,
-) -> Result<String, CliError> {
-    let names = job.images.join(", ");
-    console.note(&format!("Building {names} for {}", job.platform));
-
-    let id_error = |error| CliError::new(format!("cannot get the id of {names}: {error}"));
-    let dir = tempfile::tempdir().map_err(id_error)?;
-    let id_file = dir.path().join("id");
-
-    let mut command = local_engine::docker();
-    command.arg("build").stdin(Stdio::null()).kill_on_drop(true);
-    command.arg("--iidfile").arg(&id_file);
-
-    // An attestation has a timestamp, so it would give an unchanged image a new ID.
-    command.env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1");
-    command.env_remove("DOCKER_DEFAULT_PLATFORM");
-
-    // Standard output is for the result of the deploy.
-    if is_quiet {
-        command.arg("--quiet").stdout(Stdio::null());
-    } else {
-        command.stdout(std::io::stderr());
-    }
-
-    // Old builders refuse this flag, even for their own platform.
-    if job.platform != local_platform {
-        command.arg("--platform").arg(&job.platform);
-    }
-    if args.no_cache {
-        command.arg("--no-cache");
-    }
-    if job.build.is_offline {
-        command.arg("--network=none");
-    }
-    if let Some(dockerfile) = &job.build.dockerfile {
-        command.arg("--file").arg(dockerfile);
-    }
-    if let Some(target) = &job.build.target {
-        command.arg("--target").arg(target);
-    }
-
-    // The last value of an argument wins, so those of the command line follow those of the file.
-    for (name, value) in &job.build.args {
-        command.arg("--build-arg").arg(format!("{name}={value}"));
-    }
-    for argument in &args.build_arg {
-        command.arg("--build-arg").arg(argument);
-    }
-
-    for image in &job.images {
-        command.arg("--tag").arg(image);
-    }
-    command.arg("--").arg(&job.build.context);
-
-    let status = command
-        .status()
-        .await
-        .map_err(|error| CliError::new(format!("cannot run docker build: {error}")))?;
-    if !status.success() {
-        let message = format!("cannot build {names}: docker build ended with {status}");
-        return Err(CliError::new(message).hint("see its output above; no service was changed"));
-    }
-
-    let id = std::fs::read_to_string(&id_file).map_err(id_error)?;
-    Ok(id.trim().to_owned())
-}
-
 /// Reads the local image `name` by `source`, which is that name or an id. Fails if it cannot run on
 /// `platform`.
-async fn inspect(name: &str, source: &str, platform: &str) -> Result<BuiltImage, CliError> {
-    let image: BuiltImage =
-        local_engine::query(&["image", "inspect", "--format", "{{json .}}", source])
-            .await
-            .map_err(|error| error.hint("list the local images with: docker image ls"))?;
-
-    // A variant, such as the v7 of linux/arm/v7, is not compared.
-    let actual = [image.os.as_str(), image.architecture.as_str()];
-    if !platform.split('/').take(2).eq(actual) {
-        let actual = actual.join("/");
-        let message = format!("the local image {name} is for {actual}, but must be for {platform}");
-        let hint = format!("build it with BuildKit and --platform {platform}");
-        return Err(CliError::new(message).hint(hint));
-    }
-
+async fn find(name: &str, source: &str, platform: &str) -> Result<LocalImage, CliError> {
+    let image = LocalImage::find(source, &[platform.to_owned()]).await?;
+    image.check_platform(name, platform)?;
     Ok(image)
 }
 
 /// Pushes an image, and returns the digest by which the cluster identifies it.
 async fn push(
     name: &str,
-    id: &str,
+    image: &LocalImage,
     is_quiet: bool,
     client: &Client,
     console: &mut Console,
 ) -> Result<String, CliError> {
-    let reference = pushed_image::push(name, id, is_quiet, client, console).await?;
+    let reference = pushed_image::push(name, image, is_quiet, client, console).await?;
 
     match ImageRef::parse(&reference).digest {
         Some(digest) => Ok(digest.to_owned()),
@@ -272,7 +182,7 @@ async fn push(
 }
 
 /// Pins the users of the image `name` to `digest`, and its services to nodes of its platform.
-fn pin(stack: &mut Stack, name: &str, digest: &str, image: &BuiltImage) {
+fn pin(stack: &mut Stack, name: &str, digest: &str, image: &LocalImage) {
     for service in &mut stack.services {
         if service.spec.image() == name {
             let placement = service.spec.task_mut().placement.get_or_insert_default();
@@ -284,5 +194,26 @@ fn pin(stack: &mut Stack, name: &str, digest: &str, image: &BuiltImage) {
         }
 
         service.replace_image(name, &format!("{name}@{digest}"));
+    }
+}
+
+#[cfg(test)]
+pub mod tests {
+    use peer_compose::{LoadOptions, Stack, Variables};
+
+    /// Loads the project `shop` from the `text` of its file. The variable `TOKEN` is set.
+    pub fn load(text: &str) -> Stack {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("compose.yaml");
+        std::fs::write(&file, text).unwrap();
+
+        let options = LoadOptions {
+            files: &[file],
+            stack: "shop",
+            profiles: &[],
+            environment: Variables::from([("TOKEN".to_owned(), "hunter2".to_owned())]),
+            env_files: &[],
+        };
+        peer_compose::load_project(&options).unwrap()
     }
 }

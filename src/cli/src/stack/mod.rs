@@ -27,6 +27,7 @@ mod volumes;
 
 pub use folder::{FolderArgs, deploy_folder};
 pub use images::BUILT_LABEL;
+pub use platform::{node_platforms, parse_platform};
 
 use super::client::{Client, no_such, with_query};
 use super::console::Console;

@@ -32,7 +32,7 @@ pub fn platform_for(image: &str, stack: &Stack, nodes: &[Node]) -> Result<String
         }
     }
 
-    let platforms = Vec::from_iter(platforms);
+    let platforms = supported(image, stack, platforms)?;
     match platforms.as_slice() {
         [platform] => Ok(platform.clone()),
         [] => Err(CliError::new(format!(
@@ -48,9 +48,49 @@ pub fn platform_for(image: &str, stack: &Stack, nodes: &[Node]) -> Result<String
     }
 }
 
+/// Returns the entries of the build's `platforms` that are among `available`, or all of `available`
+/// if it has no such key. Fails if that key excludes all of them.
+fn supported(
+    image: &str,
+    stack: &Stack,
+    available: BTreeSet<String>,
+) -> Result<Vec<String>, CliError> {
+    let listed = &stack.builds[image].platforms;
+    if listed.is_empty() || available.is_empty() {
+        return Ok(Vec::from_iter(available));
+    }
+
+    let mut platforms = Vec::new();
+    for platform in &available {
+        let mut entries = listed.iter().filter_map(|text| parse_entry(text));
+        platforms.extend(entries.find(|entry| entry.split('/').take(2).eq(platform.split('/'))));
+    }
+
+    if platforms.is_empty() {
+        let available = Vec::from_iter(available).join(" or ");
+        return Err(CliError::new(format!(
+            "cannot build {image}: its services run on {available}, but build.platforms has only {}",
+            listed.join(", ")
+        ))
+        .hint(format!("add {available} to that list")));
+    }
+    Ok(platforms)
+}
+
+/// Parses an entry of a build's `platforms`, which may omit the system.
+fn parse_entry(text: &str) -> Option<String> {
+    let with_system = || parse_platform(&format!("linux/{text}"));
+    parse_platform(text).or_else(|_| with_system()).ok()
+}
+
+/// Returns the platforms of the nodes that can get tasks.
+pub fn node_platforms(nodes: &[Node]) -> Vec<String> {
+    Vec::from_iter(platforms_of(&[], nodes))
+}
+
 /// Fails if no node has the `platform` that the user has selected. A variant is not compared.
 pub fn check_platform_exists(platform: &str, nodes: &[Node]) -> Result<(), CliError> {
-    let available = Vec::from_iter(platforms_of(&[], nodes));
+    let available = node_platforms(nodes);
     if available
         .iter()
         .any(|other| platform.split('/').take(2).eq(other.split('/')))
@@ -132,6 +172,22 @@ fn satisfies(node: &Node, constraint: &Constraint) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::stack::build::tests::load;
+
+    #[test]
+    fn platforms_of_a_build_limit_those_of_the_nodes() {
+        let stack = load("services: {a: {build: {platforms: [linux/arm64/v8, linux/s390x]}}}");
+        let select = |nodes: &[&str]| {
+            let nodes = nodes.iter().map(|platform| (*platform).to_owned());
+            supported("shop_a:latest", &stack, nodes.collect())
+        };
+
+        let mixed = select(&["linux/amd64", "linux/arm64"]);
+        assert_eq!(mixed.unwrap(), ["linux/arm64/v8"]);
+
+        let error = select(&["linux/amd64"]).unwrap_err();
+        assert_eq!(error.hint_text(), Some("add linux/amd64 to that list"));
+    }
 
     #[test]
     fn constraint_in_mixed_cluster_selects_platform() {

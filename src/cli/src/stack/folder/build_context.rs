@@ -1,49 +1,96 @@
 //! The files that a build receives, and the refusal of a build that would publish private ones.
 
 use super::dockerfile::Dockerfile;
-use super::dockerignore::DockerIgnore;
+use super::dockerignore::{DockerIgnore, literal_pattern};
 use super::files::{find_file, resolve};
 use crate::error::CliError;
-use crate::local_engine;
-use peer_compose::Build;
-use peer_model::units::parse_bool;
+use peer_compose::{AdditionalContext, Build, DockerfileSource};
+use std::collections::BTreeSet;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
 /// The most that is read of a Dockerfile or a `.dockerignore` file.
 const MAX_TEXT_BYTES: u64 = 4 * 1024 * 1024;
 
-/// The local context of a build. All paths that its methods take have no symbolic links.
+/// The part that a context has in its build.
+enum Role {
+    /// The main context of the classic builder.
+    Classic,
+    /// The main context of BuildKit, which reads the `.dockerignore` next to a Dockerfile first.
+    BuildKit,
+    /// The entry of `additional_contexts` with this name.
+    Additional(String),
+}
+
+/// A local context of a build. All paths that its methods take have no symbolic links.
 pub struct BuildContext {
     pub dir: PathBuf,
     pub dockerfile: Dockerfile,
+    /// The file that `dockerfile` comes from, if it is a local one.
+    pub dockerfile_path: Option<PathBuf>,
+    role: Role,
     ignore: DockerIgnore,
     /// The file that `ignore` comes from. It may not exist.
     ignore_file: PathBuf,
 }
 
 impl BuildContext {
-    /// Reads the context of `build`. Returns `None` if that is a URL.
-    pub async fn read(build: &Build) -> Option<Self> {
+    /// Reads the main context of `build`. Returns `None` if that is a URL.
+    pub fn main(build: &Build, uses_buildkit: bool) -> Option<Self> {
         if build.context.is_relative() {
             return None;
         }
-
-        let default = build.context.join("Dockerfile");
-        let dockerfile = build.dockerfile.as_ref().unwrap_or(&default);
-
-        // Only BuildKit reads the file that belongs to one Dockerfile.
-        let mut ignore_file = dockerfile.with_added_extension("dockerignore");
-        if !ignore_file.is_file() || !uses_buildkit().await {
-            ignore_file = build.context.join(".dockerignore");
+        if !uses_buildkit {
+            return Some(Self::read(build, &build.context, Role::Classic));
         }
 
-        Some(Self {
-            dir: resolve(&build.context),
-            dockerfile: Dockerfile::parse(&read_text(dockerfile)),
+        Some(Self::read(build, &build.context, Role::BuildKit))
+    }
+
+    /// Reads the additional contexts of `build` that are local folders.
+    pub fn additional(build: &Build) -> Vec<Self> {
+        let mut contexts = Vec::new();
+
+        for (name, context) in &build.additional_contexts {
+            if let AdditionalContext::Folder(dir) = context {
+                contexts.push(Self::read(build, dir, Role::Additional(name.clone())));
+            }
+        }
+        contexts
+    }
+
+    fn read(build: &Build, dir: &Path, role: Role) -> Self {
+        let dockerfile_path = dockerfile_path(build);
+        let text = match &build.dockerfile {
+            DockerfileSource::Inline(text) => text.clone(),
+            _ => dockerfile_path
+                .as_deref()
+                .map(read_text)
+                .unwrap_or_default(),
+        };
+
+        let own_ignore_file = dockerfile_path
+            .as_ref()
+            .map(|path| path.with_added_extension("dockerignore"))
+            .filter(|path| matches!(role, Role::BuildKit) && path.is_file());
+        let ignore_file = own_ignore_file.unwrap_or_else(|| dir.join(".dockerignore"));
+
+        Self {
+            dir: resolve(dir),
+            dockerfile: Dockerfile::parse(&text, &build.args),
+            dockerfile_path,
+            role,
             ignore: DockerIgnore::parse(&read_text(&ignore_file)),
             ignore_file,
-        })
+        }
+    }
+
+    /// Returns the name by which the Dockerfile refers to an additional context.
+    fn name(&self) -> Option<&str> {
+        match &self.role {
+            Role::Additional(name) => Some(name),
+            Role::Classic | Role::BuildKit => None,
+        }
     }
 
     /// Returns true if the build receives `file`.
@@ -72,9 +119,50 @@ impl BuildContext {
 
     fn destinations(&self, path: &Path) -> Vec<PathBuf> {
         match path.strip_prefix(&self.dir) {
-            Ok(relative) => self.dockerfile.destinations(relative),
+            Ok(relative) => self.dockerfile.destinations(self.name(), relative),
             Err(_) => Vec::new(),
         }
+    }
+
+    /// Returns true if the build would get the private `file`, in spite of [`Self::rules_without`].
+    pub fn exposes(&self, file: &Path) -> bool {
+        let Ok(relative) = file.strip_prefix(&self.dir) else {
+            return false;
+        };
+        if !self.includes(file) {
+            return false;
+        }
+        if self.dockerfile.may_read(self.name(), relative) {
+            return true;
+        }
+
+        // A base image can copy files of the main context with `ONBUILD`.
+        match self.role {
+            Role::Classic => true,
+            Role::BuildKit => !DockerIgnore::parse(&literal_pattern(relative)).excludes(relative),
+            Role::Additional(_) => false,
+        }
+    }
+
+    /// Returns the text of a `.dockerignore` that also excludes the private `files`. Returns `None`
+    /// if the context includes none of them, or if the builder cannot be given such a text.
+    pub fn rules_without(&self, files: &BTreeSet<PathBuf>) -> Option<String> {
+        if !matches!(self.role, Role::BuildKit) {
+            return None;
+        }
+
+        let mut patterns = Vec::new();
+        for file in files.iter().map(|file| resolve(file)) {
+            if file.is_file() && self.includes(&file) {
+                patterns.push(literal_pattern(file.strip_prefix(&self.dir).ok()?));
+            }
+        }
+
+        if patterns.is_empty() {
+            return None;
+        }
+        let own_rules = read_text(&self.ignore_file);
+        Some(format!("{own_rules}\n{}\n", patterns.join("\n")))
     }
 
     /// Returns the error for private `paths` that the build of `image` would get.
@@ -98,6 +186,21 @@ impl BuildContext {
     }
 }
 
+/// Returns the Dockerfile of `build`, unless it is inline or in a Git repository.
+fn dockerfile_path(build: &Build) -> Option<PathBuf> {
+    let path = match &build.dockerfile {
+        DockerfileSource::Default => build.context.join("Dockerfile"),
+        DockerfileSource::File(path) => path.clone(),
+        DockerfileSource::Inline(_) => return None,
+    };
+
+    // Docker also finds the default name in lower case.
+    if path.ends_with("Dockerfile") && !path.exists() {
+        return Some(path.with_file_name("dockerfile")).filter(|path| path.is_absolute());
+    }
+    path.is_absolute().then_some(path)
+}
+
 /// Reads a file, or returns an empty text. The build itself reports a file that it cannot read.
 fn read_text(path: &Path) -> String {
     let mut bytes = Vec::new();
@@ -106,19 +209,4 @@ fn read_text(path: &Path) -> String {
     }
 
     String::from_utf8_lossy(&bytes).into_owned()
-}
-
-/// Returns true if `docker build` uses BuildKit, and false if it may use the classic builder.
-async fn uses_buildkit() -> bool {
-    let variable = std::env::var("DOCKER_BUILDKIT").unwrap_or_default();
-    if let Ok(is_enabled) = parse_bool(&variable) {
-        return is_enabled;
-    }
-
-    // The classic builder has no such flag.
-    let help = local_engine::docker()
-        .args(["build", "--help"])
-        .output()
-        .await;
-    help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains("--secret"))
 }

@@ -1,32 +1,74 @@
-//! The instructions of a Dockerfile that show which files of the context reach the image.
+//! The instructions of a Dockerfile that show which images it reads, and which files of its contexts
+//! reach the image.
 //!
-//! Variables are not expanded, and a base image is not read. A destination that depends on them is
-//! relative, and stands for every path that ends with it.
+//! Variables are expanded only in `FROM`, and a base image is not read. A destination that depends on
+//! them is relative, and stands for every path that ends with it.
 
 use super::dockerignore::Pattern;
 use peer_compose::clean;
-use std::collections::BTreeMap;
+use peer_model::image::ImageRef;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-/// One source of a `COPY` or an `ADD`.
+/// Files that an instruction reads.
+struct Source {
+    /// The context, stage or image that has them. `None` for the main context.
+    from: Option<String>,
+    /// `None` for all files, and for a path with a variable.
+    pattern: Option<Pattern>,
+}
+
+impl Source {
+    fn new(from: Option<&str>, path: &str) -> Self {
+        Self {
+            from: from.map(str::to_owned),
+            pattern: source_pattern(path),
+        }
+    }
+
+    /// Returns the part of `path` below this source, if the source has that path of `context`.
+    fn rest_of<'a>(&self, context: Option<&str>, path: &'a Path) -> Option<&'a Path> {
+        let is_context = match (self.from.as_deref(), context) {
+            (Some(from), Some(name)) => from.contains('$') || is_same_name(from, name),
+            (from, name) => from == name,
+        };
+        if !is_context {
+            return None;
+        }
+
+        match &self.pattern {
+            Some(pattern) => {
+                let source = path.ancestors().find(|part| pattern.matches(part))?;
+                path.strip_prefix(source).ok()
+            }
+            None => Some(path),
+        }
+    }
+}
+
+/// One source of a `COPY` or an `ADD`. A `FROM` copies all files of its base.
 struct Copy {
-    /// `None` for the whole context, and for a source with a variable.
-    source: Option<Pattern>,
+    source: Source,
     destination: PathBuf,
 }
 
 /// A parsed Dockerfile, with all of its stages.
 #[derive(Default)]
 pub struct Dockerfile {
-    /// The image in each `FROM`.
-    pub bases: Vec<String>,
+    /// The images and additional contexts that it names, without those that need an unknown value.
+    pub images: BTreeSet<String>,
+    /// The name of each stage, which can be empty.
+    stages: Vec<String>,
     copies: Vec<Copy>,
+    /// The bind mounts of `RUN`.
+    mounts: Vec<Source>,
 }
 
 impl Dockerfile {
-    pub fn parse(text: &str) -> Self {
+    /// Parses the `text` for a build with these `args`.
+    pub fn parse(text: &str, args: &BTreeMap<String, String>) -> Self {
         let mut dockerfile = Self::default();
-        let mut stage = String::new();
+        let mut global_args = BTreeMap::new();
         let mut workdirs: BTreeMap<String, PathBuf> = BTreeMap::new();
 
         for line in instructions(text) {
@@ -34,57 +76,156 @@ impl Dockerfile {
                 continue;
             };
             let words = arguments(rest);
+            let stage = dockerfile.stages.last().cloned().unwrap_or_default();
             let workdir = workdirs.get(&stage).cloned().unwrap_or_default();
 
             match (keyword.to_ascii_uppercase().as_str(), words.as_slice()) {
+                ("ARG", _) if dockerfile.stages.is_empty() => {
+                    global_args.extend(words.iter().filter_map(|word| argument(word, args)));
+                }
                 ("FROM", [base, ..]) => {
-                    let inherited = workdirs.get(base).cloned().unwrap_or_default();
-                    stage = words.get(2).cloned().unwrap_or_default();
-                    workdirs.insert(stage.clone(), inherited);
-                    dockerfile.bases.push(base.clone());
+                    let base = expand(base, &global_args);
+                    let inherited = workdirs.get(&base).cloned().unwrap_or_default();
+                    dockerfile.add_copy(Some(&base), "/", PathBuf::from("/"));
+
+                    // `FROM base AS base` names an image, although a stage gets that name.
+                    if dockerfile.is_image(&base) {
+                        dockerfile.images.insert(base);
+                    }
+
+                    let name = words.get(2).cloned().unwrap_or_default();
+                    workdirs.insert(name.clone(), inherited);
+                    dockerfile.stages.push(name);
                 }
                 ("WORKDIR", [path]) => {
-                    workdirs.insert(stage.clone(), join(&workdir, path));
+                    workdirs.insert(stage, join(&workdir, path));
                 }
-                ("COPY" | "ADD", [sources @ .., destination]) if !rest.contains("--from=") => {
+                ("COPY" | "ADD", [sources @ .., destination]) => {
+                    let from = flags(rest, "--from=").next();
                     for source in sources {
-                        dockerfile.copies.push(Copy {
-                            source: source_pattern(source),
-                            destination: join(&workdir, destination),
-                        });
+                        dockerfile.add_copy(from, source, join(&workdir, destination));
                     }
+                }
+                ("RUN", _) => {
+                    let mounts = flags(rest, "--mount=").filter_map(bind_mount);
+                    dockerfile.mounts.extend(mounts);
                 }
                 _ => {}
             }
         }
 
+        // Other instructions can also name a later stage.
+        let names = dockerfile
+            .sources()
+            .filter_map(|source| source.from.clone());
+        let images = Vec::from_iter(names.filter(|name| dockerfile.is_image(name)));
+        dockerfile.images.extend(images);
         dockerfile
     }
 
-    /// Returns the places to which a stage copies `path`, which is relative to the context.
-    pub fn destinations(&self, path: &Path) -> Vec<PathBuf> {
+    fn add_copy(&mut self, from: Option<&str>, path: &str, destination: PathBuf) {
+        self.copies.push(Copy {
+            source: Source::new(from, path),
+            destination,
+        });
+    }
+
+    fn sources(&self) -> impl Iterator<Item = &Source> {
+        let copied = self.copies.iter().map(|copy| &copy.source);
+        copied.chain(&self.mounts)
+    }
+
+    /// Returns false if `name` is one of the stages so far, or has a variable.
+    fn is_image(&self, name: &str) -> bool {
+        let has_name = |stage: &String| stage.eq_ignore_ascii_case(name);
+        let is_stage = name.parse::<usize>().is_ok() || self.stages.iter().any(has_name);
+
+        !is_stage && !name.contains('$')
+    }
+
+    /// Returns the places to which a stage copies `path`, which is relative to the additional
+    /// `context`, or else to the main one.
+    pub fn destinations(&self, context: Option<&str>, path: &Path) -> Vec<PathBuf> {
         let mut places = Vec::new();
 
         for copy in &self.copies {
-            let source = match &copy.source {
-                Some(pattern) => path.ancestors().find(|part| pattern.matches(part)),
-                None => Some(Path::new("")),
-            };
-            if let Some(rest) = source.and_then(|source| path.strip_prefix(source).ok()) {
+            if let Some(rest) = copy.source.rest_of(context, path) {
                 places.push(copy.destination.join(rest));
             }
         }
-
         places
+    }
+
+    /// Returns true if an instruction copies or mounts such a `path`. A text without a stage is
+    /// missing or in another language, and could read anything.
+    pub fn may_read(&self, context: Option<&str>, path: &Path) -> bool {
+        let mut sources = self.sources();
+        self.stages.is_empty() || sources.any(|source| source.rest_of(context, path).is_some())
     }
 }
 
-/// Joins the lines of each instruction, and drops the comments.
+/// Compares the names of contexts, which are spelled like those of images.
+fn is_same_name(a: &str, b: &str) -> bool {
+    let short = |name| {
+        ImageRef::parse(name)
+            .with_default_tag()
+            .familiar()
+            .to_string()
+    };
+    short(a).eq_ignore_ascii_case(&short(b))
+}
+
+/// Returns the name and the value that a word of `ARG` defines in a build with `args`.
+fn argument(word: &str, args: &BTreeMap<String, String>) -> Option<(String, String)> {
+    let (name, default) = match word.split_once('=') {
+        Some((name, default)) => (name, Some(default.trim_matches(['"', '\'']))),
+        None => (word, None),
+    };
+
+    let value = args.get(name).map(String::as_str).or(default)?;
+    Some((name.to_owned(), value.to_owned()))
+}
+
+/// Expands each `${NAME}`, and a `$NAME` at the end. Other forms keep their `$`.
+fn expand(text: &str, args: &BTreeMap<String, String>) -> String {
+    let mut text = text.to_owned();
+
+    for (name, value) in args {
+        text = text.replace(&format!("${{{name}}}"), value);
+        if let Some(start) = text.strip_suffix(&format!("${name}")) {
+            text = format!("{start}{value}");
+        }
+    }
+    text
+}
+
+/// Returns the values of the flags with this `prefix`, from the text after a keyword.
+fn flags<'a>(text: &'a str, prefix: &'a str) -> impl Iterator<Item = &'a str> {
+    text.split_whitespace()
+        .take_while(|word| word.starts_with("--"))
+        .filter_map(move |word| word.strip_prefix(prefix))
+        .map(|value| value.trim_matches(['"', '\'']))
+}
+
+/// Parses the value of `--mount`. Returns `None` unless it is a bind mount, which is the default.
+fn bind_mount(text: &str) -> Option<Source> {
+    let fields = BTreeMap::from_iter(text.split(',').filter_map(|field| field.split_once('=')));
+    let field = |name| Some(fields.get(name)?.trim_matches(['"', '\'']));
+
+    if field("type").is_some_and(|kind| kind != "bind") {
+        return None;
+    }
+    let path = field("source").or(field("src")).unwrap_or("/");
+    Some(Source::new(field("from"), path))
+}
+
+/// Joins the lines of each instruction, and drops the comments and the here-documents.
 fn instructions(text: &str) -> Vec<String> {
     let mut instructions = Vec::new();
     let mut current = String::new();
+    let mut lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
 
-    for line in text.trim_start_matches('\u{feff}').lines().map(str::trim) {
+    while let Some(line) = lines.next() {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
@@ -92,9 +233,20 @@ fn instructions(text: &str) -> Vec<String> {
         current.push_str(line.trim_end_matches('\\'));
         if line.ends_with('\\') {
             current.push(' ');
-        } else {
-            instructions.push(std::mem::take(&mut current));
+            continue;
         }
+
+        // Without a line that ends it, `<<` is an operator of the shell.
+        for word in current.split_whitespace() {
+            let name = word.strip_prefix("<<").unwrap_or_default();
+            let name = name.trim_matches(['-', '"', '\'']);
+
+            let mut after = lines.clone();
+            if !name.is_empty() && after.any(|line| line == name) {
+                lines = after;
+            }
+        }
+        instructions.push(std::mem::take(&mut current));
     }
 
     instructions
@@ -140,6 +292,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn images_are_neither_stages_nor_text_of_a_here_document() {
+        let text = "ARG V=1\nARG W\nFROM a:$V AS b\nRUN python <<'END'\nfrom os import x\nEND\n\
+                    FROM $W\nFROM B\nFROM d AS d\nCOPY --from=0 x y\nRUN --mount=from=c,target=/c true";
+        let args = BTreeMap::from([("V".to_owned(), "2".to_owned())]);
+
+        let images = Dockerfile::parse(text, &args).images;
+        assert_eq!(Vec::from_iter(images), ["a:2", "c", "d"]);
+    }
+
+    #[test]
     fn destination_follows_workdir_stages_and_both_forms() {
         for (text, expected) in [
             ("FROM a\nWORKDIR /app\nCOPY . .", Some("/app/src")),
@@ -156,7 +318,8 @@ mod tests {
             ("FROM a\nWORKDIR $HOME\nCOPY . ./", Some("src")),
             ("FROM a\nCOPY --from=b . /app\nCOPY src/a /app/", None),
         ] {
-            let places = Dockerfile::parse(text).destinations(Path::new("src"));
+            let places =
+                Dockerfile::parse(text, &BTreeMap::new()).destinations(None, Path::new("src"));
             assert_eq!(
                 places,
                 Vec::from_iter(expected.map(PathBuf::from)),

@@ -134,6 +134,20 @@ fn parse_class(text: &str) -> Token {
     }
 }
 
+/// Returns a line that matches only the relative `path`, unless that has a line break or ends with a
+/// space.
+pub fn literal_pattern(path: &Path) -> String {
+    let mut pattern = "/".to_owned();
+
+    for c in path.to_string_lossy().chars() {
+        if "*?[]\\".contains(c) {
+            pattern.push('\\');
+        }
+        pattern.push(c);
+    }
+    pattern
+}
+
 /// One line of the file.
 struct Rule {
     pattern: Pattern,

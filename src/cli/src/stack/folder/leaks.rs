@@ -3,10 +3,10 @@
 use super::build_context::BuildContext;
 use super::classify::{Kind, Local};
 use super::files::{find_file, is_named_like_database, is_named_like_key, resolve};
-use super::git::Selection;
+use super::git::{Git, Selection};
 use super::project::Project;
 use crate::error::CliError;
-use peer_compose::Stack;
+use peer_compose::{Build, Stack};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -67,9 +67,10 @@ impl PrivatePaths {
 }
 
 /// Fails if a build would get a file with secrets that the deploy reads, or would copy a key or
-/// local data that is `mounted` or that Git ignores. `env_files` are those of the command line.
+/// local data that is `mounted` or that Git ignores. `env_files` are those of the command line, and
+/// become private files of each build.
 pub fn check_builds(
-    stack: &Stack,
+    stack: &mut Stack,
     project: &Project,
     env_files: &[PathBuf],
     mounted: &PrivatePaths,
@@ -79,32 +80,46 @@ pub fn check_builds(
         variable_files.push(project.dir.join(".env"));
     }
 
-    for (image, context) in &project.contexts {
-        let mut leaked = BTreeSet::from_iter(mounted.copied_by(context, project));
+    for (image, build) in &mut stack.builds {
+        build.private_files.extend(variable_files.iter().cloned());
 
-        // Git ignores the secrets and the database that are only for this machine.
-        for file in project.ignored_files(&context.dir) {
-            let is_private = is_named_like_key(&file) || is_named_like_database(&file);
-            if is_private && file.is_file() && context.copies(&file) {
-                leaked.insert(file);
+        let additional = BuildContext::additional(build);
+        for context in project.contexts.get(image).into_iter().chain(&additional) {
+            let leaked = leaked_paths(context, build, project, mounted);
+            if !leaked.is_empty() {
+                return Err(context.leak_error(image, &Vec::from_iter(leaked)));
             }
-        }
-
-        // A base image can copy files too, so the context must not even include these.
-        for file in variable_files
-            .iter()
-            .chain(&stack.builds[image].private_files)
-        {
-            let file = resolve(file);
-            if file.is_file() && context.includes(&file) {
-                leaked.insert(file);
-            }
-        }
-
-        if !leaked.is_empty() {
-            return Err(context.leak_error(image, &Vec::from_iter(leaked)));
         }
     }
 
     Ok(())
+}
+
+/// Returns the private paths that `build` would get from one of its contexts.
+fn leaked_paths(
+    context: &BuildContext,
+    build: &Build,
+    project: &Project,
+    mounted: &PrivatePaths,
+) -> BTreeSet<PathBuf> {
+    let mut leaked = BTreeSet::from_iter(mounted.copied_by(context, project));
+
+    // Git ignores the secrets and the database that are only for this machine. A context outside the
+    // project can be in another repository.
+    let git = Git::open(&context.dir);
+    let ignored = git.and_then(|git| git.files(&context.dir, Selection::Ignored));
+    for file in ignored.unwrap_or_default() {
+        let is_private = is_named_like_key(&file) || is_named_like_database(&file);
+        if is_private && file.is_file() && context.copies(&file) {
+            leaked.insert(file);
+        }
+    }
+
+    for file in build.private_files.iter().map(|file| resolve(file)) {
+        if file.is_file() && context.exposes(&file) {
+            leaked.insert(file);
+        }
+    }
+
+    leaked
 }

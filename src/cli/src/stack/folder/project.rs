@@ -4,6 +4,7 @@ use super::build_context::BuildContext;
 use super::files::resolve;
 use super::git::{Git, Selection};
 use crate::error::CliError;
+use crate::stack::build::Builder;
 use peer_compose::{Stack, clean};
 use ring::digest::{SHA256, digest};
 use std::collections::BTreeMap;
@@ -17,7 +18,7 @@ pub struct Project {
     /// The folder of the first Compose file, without symbolic links.
     pub dir: PathBuf,
     pub git: Option<Git>,
-    /// The contexts of the builds, by image name.
+    /// The main contexts of the builds, by image name.
     pub contexts: BTreeMap<String, BuildContext>,
     /// The Compose files as they are written, before variables are expanded.
     text: String,
@@ -33,7 +34,8 @@ impl Project {
 
         let mut contexts = BTreeMap::new();
         for (image, build) in &stack.builds {
-            if let Some(context) = BuildContext::read(build).await {
+            let uses_buildkit = Builder::select(build).await.is_buildkit();
+            if let Some(context) = BuildContext::main(build, uses_buildkit) {
                 contexts.insert(image.clone(), context);
             }
         }

@@ -1,5 +1,6 @@
 //! Tests of the paths of a project, on real folders and with real Git.
 
+use super::build_context::BuildContext;
 use super::content::Version;
 use super::files::MAX_CONTENT_BYTES;
 use super::leaks::check_builds;
@@ -78,7 +79,7 @@ impl Folder {
         let mut stack = self.load(text);
         let project = Project::open(&[self.path("compose.yaml")], &stack).await?;
         let paths = replace_paths(&mut stack, &project, &self.deployed)?;
-        check_builds(&stack, &project, &[], &paths.private)?;
+        check_builds(&mut stack, &project, &[], &paths.private)?;
 
         self.deploys += 1;
         for content in &paths.contents {
@@ -402,4 +403,45 @@ async fn build_that_would_get_private_files_is_refused_until_they_are_excluded()
         folder.write(&[(".dockerignore", line)]);
         folder.deploy_file(&text).await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn private_file_is_refused_only_in_a_context_from_which_it_is_read() {
+    for (instruction, is_refused) in [
+        ("COPY . .", false),
+        ("COPY --from=root lib /lib", false),
+        ("RUN --mount=type=secret,id=root true", false),
+        ("COPY --from=root . /all", true),
+        ("COPY --from=root .e* /", true),
+        ("RUN --mount=from=root,target=/all true", true),
+        ("FROM root", true),
+    ] {
+        let mut folder = Folder::new(&[(".env", "A=1"), ("web/a", "")]);
+        let text = format!(
+            r#"services: {{web: {{build: {{context: web, additional_contexts: [root=.],
+                dockerfile_inline: "FROM a\n{instruction}"}}}}}}"#
+        );
+
+        let result = folder.deploy_file(&text).await;
+        assert_eq!(result.is_err(), is_refused, "{instruction}");
+
+        folder.write(&[(".dockerignore", ".env")]);
+        folder.deploy_file(&text).await.unwrap();
+    }
+}
+
+#[test]
+fn private_file_that_no_instruction_reads_is_withheld_if_the_builder_can() {
+    let dockerfile = ("dockerfile", "FROM a\nCOPY src /src");
+    let folder = Folder::new(&[dockerfile, (".dockerignore", "log"), ("id[1]", "")]);
+    let stack = folder.load("services: {web: {build: {ssh: ['git=id[1]']}}}");
+    let build = &stack.builds["shop_web:latest"];
+
+    let buildkit = BuildContext::main(build, true).unwrap();
+    let key = buildkit.dir.join("id[1]");
+    assert!(!buildkit.exposes(&key));
+    let rules = buildkit.rules_without(&build.private_files);
+    assert_eq!(rules.unwrap(), "log\n/id\\[1\\]\n");
+
+    assert!(BuildContext::main(build, false).unwrap().exposes(&key));
 }
