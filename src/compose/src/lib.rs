@@ -68,7 +68,7 @@ mod variables;
 mod volumes;
 mod yaml;
 
-pub use build::Build;
+pub use build::{AdditionalContext, Build, BuildError, BuildSecret, DockerfileSource};
 pub use context::clean;
 pub use dependencies::{Condition, Dependency};
 pub use env_file::EnvFileError;
