@@ -455,6 +455,11 @@ NEEDS = [
         # The tests compare with one version, so that a new release cannot fail them.
         set_up=lambda: install_from_conda_forge("docker-compose", "docker-compose=5.5.1"),
     ),
+    Need(
+        "Docker Buildx",
+        tests=["long/lab-newest-engine-*"],
+        set_up=lambda: install_from_conda_forge("docker-buildx", "docker-buildx"),
+    ),
     Need("IPv6", tests=["lab/mesh::*_mesh_balances_udp_*", "lab/private_ports::*"], set_up=check_ipv6),
     Need(
         "the images of the examples",

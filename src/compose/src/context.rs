@@ -1,6 +1,6 @@
 //! The state that all steps of loading a stack share.
 
-pub use crate::dialect::Reading;
+use crate::dialect::Dialect;
 use crate::error::ComposeError;
 use crate::interpolate::MAX_EXPANDED_BYTES;
 use crate::variables::Environment;
@@ -12,7 +12,7 @@ use std::path::{Component, Path, PathBuf};
 /// Settings shared by all conversions of one stack.
 pub struct Context<'a> {
     /// The command whose rules apply.
-    pub reading: Reading,
+    pub dialect: Dialect,
     /// Stack name.
     pub stack: &'a str,
     /// Absolute directory of the first Compose file.

@@ -53,19 +53,19 @@ pub fn convert(
     secrets.retain(|file| file.content.is_some() || used.secrets.contains(&file.short_name));
     configs.retain(|file| file.content.is_some() || used.configs.contains(&file.short_name));
 
-    if context.reading.has(Rule::ConnectsLikeCompose) {
+    if context.dialect.has(Rule::ConnectsLikeCompose) {
         links::apply(&enabled, &mut services, &mut networks, context)?;
         links::check_fixed_addresses(&enabled, &services)?;
     }
     warn_about_shared_bridges(&networks, &services, report);
 
-    if context.reading.has(Rule::RequiresDependencies) {
+    if context.dialect.has(Rule::RequiresDependencies) {
         dependencies::remove_inactive(&mut services, &defined);
     }
-    let mut services = dependencies::resolve(services, context.reading, report)?;
+    let mut services = dependencies::resolve(services, context.dialect, report)?;
 
     // A restart policy that `depends_on` implies takes precedence.
-    if context.reading.has(Rule::LetsServicesComplete) {
+    if context.dialect.has(Rule::LetsServicesComplete) {
         let awaited = services
             .iter()
             .flat_map(|service| service.depends_on.keys());
@@ -80,6 +80,7 @@ pub fn convert(
     }
 
     Ok(Stack {
+        dialect: context.dialect,
         name: context.stack.to_owned(),
         builds: BTreeMap::new(),
         services_with_build: BTreeSet::new(),
@@ -113,7 +114,7 @@ fn deployed_part(
     }
 
     // Docker Compose reads only the resources that an enabled service uses.
-    if context.reading.has(Rule::ReadsOnlyUsedResources) {
+    if context.dialect.has(Rule::ReadsOnlyUsedResources) {
         for key in ["networks", "volumes", "secrets", "configs"] {
             let names = enabled.iter().flat_map(|service| references(service, key));
             let names = BTreeSet::from_iter(names);

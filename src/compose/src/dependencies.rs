@@ -4,7 +4,7 @@
 //! is therefore optional: it never makes a file invalid or a deploy fail.
 
 use crate::context::LoadReport;
-use crate::dialect::{Reading, Rule};
+use crate::dialect::{Dialect, Rule};
 use crate::error::{ComposeError, KeyError, LoadError, Obstacle};
 use crate::field::Field;
 use crate::service::Service;
@@ -104,7 +104,7 @@ pub fn remove_inactive(services: &mut [Service], defined: &Field<'_>) {
 /// A dependency that can never be met is an error if it is required, and is removed otherwise.
 pub fn resolve(
     mut services: Vec<Service>,
-    reading: Reading,
+    dialect: Dialect,
     report: &mut LoadReport,
 ) -> Result<Vec<Service>, LoadError> {
     services.sort_by(|a, b| a.short_name.cmp(&b.short_name));
@@ -121,7 +121,7 @@ pub fn resolve(
                 services[index].depends_on.remove(&name);
             } else if let Some(obstacle) = obstacle(spec, dependency.condition) {
                 errors.extend(reject(&mut services[index], &name, obstacle, report).err());
-            } else if !reading.has(Rule::RequiresDependencies)
+            } else if !dialect.has(Rule::RequiresDependencies)
                 && dependency.condition == Condition::Healthy
                 && lacks_health_check(spec)
             {

@@ -46,7 +46,7 @@ pub fn convert_deploy(
     task.force_update = Some(0);
 
     // docker stack deploy ignores the platform.
-    if context.reading.has(Rule::AppliesKeysOfCompose)
+    if context.dialect.has(Rule::AppliesKeysOfCompose)
         && let Some(arch) = service.optional("platform", architecture)?.flatten()
     {
         let placement = task.placement.get_or_insert_default();

@@ -4,8 +4,8 @@
 //! so this file lists every difference.
 
 /// The program whose reading of the files applies.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Reading {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Dialect {
     /// `peer stack deploy`, which follows `docker stack deploy`.
     Stack,
     /// `peer deploy`, which follows Docker Compose.
@@ -54,12 +54,14 @@ pub enum Rule {
     ReadsOnlyUsedResources,
     /// `build` makes an image. A stack needs an `image`.
     BuildsImages,
+    /// The nodes get the credentials of a private image. A stack needs `--with-registry-auth`.
+    SendsNeededCredentials,
     /// Warnings name what `docker stack deploy` would do differently with the same files. A project
     /// cannot move to that command.
     WarnsAboutDockerStack,
 }
 
-impl Reading {
+impl Dialect {
     /// Returns true if this dialect follows `rule`.
     pub fn has(self, rule: Rule) -> bool {
         match rule {

@@ -1,7 +1,7 @@
 //! Reading and interpolating Compose files as untyped trees.
 
 use crate::context::{Context, LoadReport, UnsetVariable};
-use crate::dialect::{Reading, Rule};
+use crate::dialect::{Dialect, Rule};
 use crate::error::{ComposeError, ReadError};
 use crate::interpolate::{
     InterpolationError, MAX_EXPANDED_BYTES, interpolate, interpolate_like_compose,
@@ -29,7 +29,7 @@ impl ComposeFile {
     pub fn read(
         path: &Path,
         unreadable: impl FnOnce(ReadError) -> ComposeError,
-        dialect: Reading,
+        dialect: Dialect,
         report: &mut LoadReport,
     ) -> Result<Self, ComposeError> {
         report.files.push(path.to_owned());
@@ -85,7 +85,7 @@ impl ComposeFile {
 fn check_tags(
     document: &mut Document,
     file: &Path,
-    dialect: Reading,
+    dialect: Dialect,
     report: &mut LoadReport,
 ) -> Result<(), ComposeError> {
     for tag in std::mem::take(&mut document.tags) {
@@ -154,7 +154,7 @@ fn interpolate_string(
     report: &mut LoadReport,
 ) -> Result<String, InterpolationError> {
     let mut unset = Vec::new();
-    let is_like_compose = context.reading.has(Rule::InterpolatesLikeCompose);
+    let is_like_compose = context.dialect.has(Rule::InterpolatesLikeCompose);
     let expanded = if is_like_compose {
         let mut lookup = |name: &str| context.variables.get(name).map(str::to_owned);
         interpolate_like_compose(text, &mut lookup, &mut unset)?

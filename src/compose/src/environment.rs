@@ -59,7 +59,7 @@ pub fn resolve(
         }
     }
 
-    let keeps_empty = context.reading.has(Rule::ReadsEnvironmentLikeCompose);
+    let keeps_empty = context.dialect.has(Rule::ReadsEnvironmentLikeCompose);
     for (name, value) in &mut variables {
         let inherited = match value.as_deref() {
             None => context.variables.get(name),
@@ -90,7 +90,7 @@ fn read_env_file(
     }
 
     let is_raw = match entry.non_empty("format")? {
-        None => !context.reading.has(Rule::ReadsEnvironmentLikeCompose),
+        None => !context.dialect.has(Rule::ReadsEnvironmentLikeCompose),
         Some(format) if format == "raw" => true,
         Some(format) => return Err(entry.error(KeyError::EnvFileFormat(format))),
     };
@@ -184,14 +184,14 @@ pub fn lines(
         };
 
         // Such a file was often written for Docker Compose, which removes the quotes.
-        if is_quoted(&value) && !context.reading.has(Rule::ReadsEnvironmentLikeCompose) {
+        if is_quoted(&value) && !context.dialect.has(Rule::ReadsEnvironmentLikeCompose) {
             report.warn(
                 &service.path,
                 format!("the quotes around the value of {name} are part of that value"),
             );
         }
 
-        if context.reading.has(Rule::KeepsBraces) && !uses_task_fields(&value) {
+        if context.dialect.has(Rule::KeepsBraces) && !uses_task_fields(&value) {
             value = value.replace("{{", r#"{{"{{"}}"#);
         }
         lines.push(format!("{name}={value}"));

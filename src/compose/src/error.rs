@@ -274,9 +274,6 @@ pub enum KeyError {
     /// Two different builds have this image name.
     #[error("another service builds {0} differently: give each build its own image name")]
     ConflictingBuilds(String),
-    /// A build has `dockerfile_inline`.
-    #[error("not supported: put the text into a file, and name that in dockerfile")]
-    InlineDockerfile,
     /// A service has both `pre_start` and the label that it is converted to.
     #[error("the service also has the label peer.pre-start: remove one of them")]
     PreStartWithLabel,

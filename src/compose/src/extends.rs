@@ -80,7 +80,7 @@ impl Resolver<'_> {
         let path = ["services", name];
 
         let mut service = source.document.value["services"][name].clone();
-        normalize(&mut service, &path, self.context.reading);
+        normalize(&mut service, &path, self.context.dialect);
 
         let extends = service
             .as_object_mut()
@@ -117,7 +117,7 @@ impl Resolver<'_> {
         };
 
         let tags = &source.document.tags;
-        merge(&mut base, service, &path, tags, self.context.reading);
+        merge(&mut base, service, &path, tags, self.context.dialect);
 
         self.report.count_copy(&base)?;
         Ok(base)
@@ -147,7 +147,7 @@ impl Resolver<'_> {
             return Ok(Rc::clone(document));
         }
 
-        let dialect = self.context.reading;
+        let dialect = self.context.dialect;
         let unreadable = |error| fail(ExtendsError::Read(error));
         let documents = ComposeFile::read(file, unreadable, dialect, self.report)?
             .interpolate(self.context, self.report)?;

@@ -19,7 +19,17 @@ const MAX_DEPTH: usize = 32;
 
 /// The key under which a secret or config of an included project keeps the value of its
 /// `environment`, because the including project does not have that variable.
-pub const INCLUDED_VALUE_KEY: &str = "x-included value";
+const INCLUDED_VALUE_KEY: &str = "x-included value";
+
+/// Returns the value of the variable `name` in the project that defines the secret or config `object`.
+pub fn value_of_variable<'a>(
+    object: &Field<'a>,
+    name: &str,
+    context: &Context<'a>,
+) -> Option<&'a str> {
+    let included = object.value[INCLUDED_VALUE_KEY][name].as_str();
+    included.or_else(|| context.variables.get(name))
+}
 
 /// Returns the normalized result of merging `files`. `depth` is the number of includes that led to
 /// them.
@@ -29,7 +39,7 @@ pub fn merge_files(
     context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<Value, ComposeError> {
-    let dialect = context.reading;
+    let dialect = context.dialect;
     let mut merged = json!({});
 
     for file in files {
@@ -136,7 +146,7 @@ fn load(
         files.push(ComposeFile::read(
             &absolute(path),
             unreadable,
-            context.reading,
+            context.dialect,
             report,
         )?);
     }

@@ -8,7 +8,7 @@ mod reference;
 mod table;
 
 use crate::context::{Context, LoadReport, UnknownKey};
-use crate::dialect::{Reading, Rule};
+use crate::dialect::{Dialect, Rule};
 use crate::error::KeyError;
 use crate::field::{Field, suggest_key};
 use serde_json::Value;
@@ -49,17 +49,17 @@ enum Case {
 }
 
 impl Case {
-    fn holds(self, field: &Field<'_>, parent: &Field<'_>, reading: Reading) -> bool {
+    fn holds(self, field: &Field<'_>, parent: &Field<'_>, dialect: Dialect) -> bool {
         match self {
             Self::Always => true,
-            Self::InStack => !reading.has(Rule::AppliesKeysOfCompose),
+            Self::InStack => !dialect.has(Rule::AppliesKeysOfCompose),
             Self::Value(words) => is_one_of(field, words),
             // A project's loader leaves a null in place of a build.
             Self::ValueWithoutBuild(words) => {
                 is_one_of(field, words) && parent.value.get("build").is_none()
             }
             Self::WithAlias => has_alias(field),
-            Self::WithAliasInStack => !reading.has(Rule::AppliesKeysOfCompose) && has_alias(field),
+            Self::WithAliasInStack => !dialect.has(Rule::AppliesKeysOfCompose) && has_alias(field),
         }
     }
 }
@@ -138,7 +138,7 @@ pub fn check(field: &Field<'_>, place: &str, context: &Context<'_>, report: &mut
             key.to_owned()
         };
         let mut rows = section.rows_of(&key);
-        let Some(row) = rows.find(|row| row.case.holds(&child, field, context.reading)) else {
+        let Some(row) = rows.find(|row| row.case.holds(&child, field, context.dialect)) else {
             let suggestion = suggest_key(&key, &Vec::from_iter(section.keys()));
             let path = child.path;
             report.unknown.push(UnknownKey { path, suggestion });

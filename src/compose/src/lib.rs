@@ -71,6 +71,7 @@ mod yaml;
 pub use build::{AdditionalContext, Build, BuildError, BuildSecret, DockerfileSource};
 pub use context::clean;
 pub use dependencies::{Condition, Dependency};
+pub use dialect::{Dialect, Rule};
 pub use env_file::EnvFileError;
 pub use error::{
     ComposeError, ExtendsError, IncludeError, KeyError, LoadError, Obstacle, ReadError,

@@ -3,7 +3,7 @@
 use crate::build::{self, Build};
 use crate::context::{Context, LoadReport, UnsetVariable, clean};
 use crate::convert::{convert, section, unknown_key_error, warnings};
-use crate::dialect::{Reading, Rule};
+use crate::dialect::{Dialect, Rule};
 use crate::document::ComposeFile;
 use crate::error::{ComposeError, LoadError};
 use crate::field::Field;
@@ -18,6 +18,8 @@ use std::path::{Path, PathBuf};
 /// A stack loaded from Compose files.
 #[derive(Debug)]
 pub struct Stack {
+    /// The command whose rules apply.
+    pub dialect: Dialect,
     /// Stack name.
     pub name: String,
     /// The images to build, by name and tag. Only [`load_project`] returns any.
@@ -85,27 +87,27 @@ pub struct LoadOptions<'a> {
 
 /// Loads a stack. Fails if a file is unreadable, has unknown keys or has invalid values.
 pub fn load(options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
-    load_as(Reading::Stack, options)
+    load_as(Dialect::Stack, options)
 }
 
 /// Like [`load`], but reads `name` and `build`. A bind mount of a relative path keeps that path,
 /// which the caller must replace.
 pub fn load_project(options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
-    load_as(Reading::Project, options)
+    load_as(Dialect::Project, options)
 }
 
-fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
+fn load_as(dialect: Dialect, options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
     let mut report = LoadReport::default();
 
     let first = options.files.first().ok_or(ComposeError::NoFile)?;
     let current_dir = current_dir(&options.environment);
     let dir = clean(&current_dir.join(first).join(".."));
-    let mut variables = read_variables(reading, options, &current_dir, &dir, &mut report)?;
+    let mut variables = read_variables(dialect, options, &current_dir, &dir, &mut report)?;
 
     let mut files = Vec::new();
     for path in options.files {
         let unreadable = ComposeError::ReadComposeFile;
-        files.push(ComposeFile::read(path, unreadable, reading, &mut report)?);
+        files.push(ComposeFile::read(path, unreadable, dialect, &mut report)?);
     }
 
     if files.iter().all(|file| file.documents.is_empty()) {
@@ -115,7 +117,7 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
     // The name comes before all other values, because they can use it.
     let mut name = options.stack.to_owned();
     let mut profiles = options.profiles.to_vec();
-    if reading.has(Rule::ReadsProjectSettings) {
+    if dialect.has(Rule::ReadsProjectSettings) {
         project::check_file_variable(options.files, &variables)?;
         if name.is_empty() {
             name = project::stack_name(&files, &dir, &variables)?;
@@ -127,12 +129,12 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
     }
 
     let context = Context {
-        reading,
+        dialect,
         stack: &name,
         dir: &dir,
         variables: &variables,
     };
-    let mut merged = if reading.has(Rule::MergesLikeCompose) {
+    let mut merged = if dialect.has(Rule::MergesLikeCompose) {
         include::merge_files(files, 0, &context, &mut report)?
     } else {
         merge_stack_files(files, &context, &mut report)?
@@ -154,11 +156,11 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
     }
     let mut stack = converted?;
 
-    if !reading.has(Rule::WarnsAboutDockerStack) {
+    if !dialect.has(Rule::WarnsAboutDockerStack) {
         report.applied.clear();
     }
     if options.env_files.is_empty() {
-        report_dotenv_variables(reading, &variables, &mut report);
+        report_dotenv_variables(dialect, &variables, &mut report);
     }
     stack.files = std::mem::take(&mut report.files);
     stack.variable_files = std::mem::take(&mut report.variable_files);
@@ -169,7 +171,7 @@ fn load_as(reading: Reading, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
 
 /// Returns the variables of the process and of the command's files, or else of the `.env` in `dir`.
 fn read_variables(
-    reading: Reading,
+    dialect: Dialect,
     options: &LoadOptions<'_>,
     current_dir: &Path,
     dir: &Path,
@@ -178,7 +180,7 @@ fn read_variables(
     let mut variables = Environment::new(options.environment.clone());
 
     let mut files = Some(options.env_files.to_vec()).filter(|files| !files.is_empty());
-    if reading.has(Rule::ReadsProjectSettings) {
+    if dialect.has(Rule::ReadsProjectSettings) {
         files = files.or_else(|| project::selected_env_files(&variables));
 
         // Some shells and most pipelines do not export this variable.
@@ -227,7 +229,7 @@ fn complete_services(
         }
 
         errors.extend(environment::inline_files(service, &path, context).err());
-        if context.reading.has(Rule::RequiresDependencies) {
+        if context.dialect.has(Rule::RequiresDependencies) {
             project::add_implied_dependencies(service);
         }
     }
@@ -246,7 +248,7 @@ fn convert_with_builds(
     report: &mut LoadReport,
 ) -> Result<Stack, LoadError> {
     let services_with_build = build::services_with_build(&merged);
-    if !context.reading.has(Rule::BuildsImages) {
+    if !context.dialect.has(Rule::BuildsImages) {
         let mut stack = convert(&merged, profiles, context, report)?;
         stack.services_with_build = services_with_build;
         return Ok(stack);
@@ -307,13 +309,13 @@ fn is_deployed(path: &str, services: &BTreeSet<String>) -> bool {
 }
 
 /// Names the variables that the stack uses from `.env`, a file that the user did not name.
-fn report_dotenv_variables(reading: Reading, variables: &Environment, report: &mut LoadReport) {
+fn report_dotenv_variables(dialect: Dialect, variables: &Environment, report: &mut LoadReport) {
     let names = variables.used_from_files().join(", ");
     if names.is_empty() {
         return;
     }
 
-    if reading.has(Rule::WarnsAboutDockerStack) {
+    if dialect.has(Rule::WarnsAboutDockerStack) {
         let message = format!(
             "using variables that docker stack deploy does not read, so changing tools can \
              replace tasks: {names}"

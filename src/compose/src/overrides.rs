@@ -1,6 +1,6 @@
 //! Merges definitions as Docker Compose does, for `extends`, `include` and the files of a project.
 
-use crate::dialect::Reading;
+use crate::dialect::Dialect;
 use crate::shape::{Shape, normalize};
 use crate::yaml::CustomTag;
 use serde_json::Value;
@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 /// Merges `later` over `base`. The keys in `path` lead to both, and both are normalized, as is the
 /// result. `tags` are those of the document that `later` comes from.
-pub fn merge(base: &mut Value, later: Value, path: &[&str], tags: &[CustomTag], dialect: Reading) {
+pub fn merge(base: &mut Value, later: Value, path: &[&str], tags: &[CustomTag], dialect: Dialect) {
     // Both `!reset` and `!override` discard the earlier value.
     for keys in tags.iter().filter_map(CustomTag::keys) {
         if let Some(keys) = keys.strip_prefix(path) {

@@ -132,7 +132,7 @@ pub fn convert(
             }
 
             // Only a stack can also be deployed by a tool that drops the address.
-            if context.reading.has(Rule::WarnsAboutDockerStack)
+            if context.dialect.has(Rule::WarnsAboutDockerStack)
                 && let Some(port) = ports.iter().find(|port| !has_listen_label(port, labels))
             {
                 report.warn(&entry.path, missing_label_warning(port, address));
@@ -142,7 +142,7 @@ pub fn convert(
         let may_be_database = address.is_none() && ports.len() <= MAX_DATABASE_RANGE;
         for port in ports {
             // A project may list a port twice, as for `0.0.0.0` and `[::]`.
-            if context.reading.has(Rule::HasOneSpecForBothSyntaxes) && converted.contains(&port) {
+            if context.dialect.has(Rule::HasOneSpecForBothSyntaxes) && converted.contains(&port) {
                 continue;
             }
 

@@ -5,7 +5,7 @@ use crate::context::Context;
 use crate::dialect::Rule;
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
-use crate::include::INCLUDED_VALUE_KEY;
+use crate::include::value_of_variable;
 use crate::service::restrictions;
 use crate::text::read_bytes;
 use peer_api_types::{Driver, Ipam, IpamConfig, NetworkCreateRequest, omit_empty};
@@ -210,7 +210,7 @@ fn network_create_request(
 
     // In a project, a bridge is the ordinary network on which all services reach each other.
     let is_bridge = driver.is_none_or(|driver| driver == BRIDGE_DRIVER);
-    if context.reading.has(Rule::ConnectsLikeCompose) && is_bridge {
+    if context.dialect.has(Rule::ConnectsLikeCompose) && is_bridge {
         turn_into_overlay(&mut request);
     }
     Ok(request)
@@ -353,8 +353,7 @@ fn read_data(
 
     if let Some(environment) = field.get("environment") {
         let variable = environment.text()?;
-        let included = field.value[INCLUDED_VALUE_KEY][&variable].as_str();
-        return match included.or_else(|| context.variables.get(&variable)) {
+        return match value_of_variable(field, &variable, context) {
             Some(value) => Ok(value.as_bytes().to_vec()),
             None => Err(environment.error(KeyError::UnsetVariable(variable))),
         };

@@ -180,7 +180,7 @@ pub fn convert_service(
     let is_on_host = attachments
         .iter()
         .any(|network| network.target.as_deref() == Some(HOST_NETWORK));
-    if context.reading.has(Rule::KeepsDatabasesPrivate) && !is_on_host {
+    if context.dialect.has(Rule::KeepsDatabasesPrivate) && !is_on_host {
         ports.keep_databases_private(&name, report);
     }
     task.networks = Some(attachments);
@@ -273,7 +273,7 @@ fn container(
 
     // docker stack deploy ignores the SELinux options of mounts.
     let mut labels = labels_with_namespace(field, context)?;
-    if context.reading.has(Rule::MountsLikeCompose) {
+    if context.dialect.has(Rule::MountsLikeCompose) {
         labels.extend(relabel_labels(field)?);
     }
 
@@ -413,7 +413,7 @@ fn hosts(
     let mut entries = host_entries(field)?;
 
     // Docker Compose sorts the entries of both syntaxes.
-    if context.reading.has(Rule::HasOneSpecForBothSyntaxes) {
+    if context.dialect.has(Rule::HasOneSpecForBothSyntaxes) {
         entries.sort_by_cached_key(|entry| entry.replacen('=', ":", 1));
     }
 
@@ -599,7 +599,7 @@ fn mounted_files(
 
         // `docker compose config` spells out the default path, which must give the same spec.
         let mut path = entry.non_empty("target")?;
-        if context.reading.has(Rule::HasOneSpecForBothSyntaxes)
+        if context.dialect.has(Rule::HasOneSpecForBothSyntaxes)
             && path == Some(kind.default_target(&source))
         {
             path = None;

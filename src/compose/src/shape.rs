@@ -2,7 +2,7 @@
 //! of them is merged and printed.
 
 use crate::build::expand_build;
-use crate::dialect::{Reading, Rule};
+use crate::dialect::{Dialect, Rule};
 use crate::document::list_to_mapping;
 use crate::field::Field;
 use crate::{ports, volumes};
@@ -95,7 +95,7 @@ impl Shape {
 
 /// Rewrites `value`, to which the keys in `path` lead, in the syntax in which it is merged. An
 /// invalid value is left for the conversion to report.
-pub fn normalize(value: &mut Value, path: &[&str], dialect: Reading) {
+pub fn normalize(value: &mut Value, path: &[&str], dialect: Dialect) {
     match Shape::at(path) {
         Shape::Pairs | Shape::Names => list_to_mapping(value),
         Shape::Dependencies => normalize_dependencies(value, dialect),
@@ -122,7 +122,7 @@ fn wrap_single_item(value: &mut Value) {
     }
 }
 
-fn normalize_dependencies(value: &mut Value, dialect: Reading) {
+fn normalize_dependencies(value: &mut Value, dialect: Dialect) {
     if !value.is_array() {
         return;
     }

@@ -96,7 +96,7 @@ pub fn mounts(
     let mut mounts = listed_mounts(service, declared.volumes, context, report)?;
 
     // The table of keys refuses `volumes_from` in a stack.
-    if context.reading.has(Rule::AppliesKeysOfCompose) {
+    if context.dialect.has(Rule::AppliesKeysOfCompose) {
         inherited::add_mounts(service, &mut mounts, declared, context, report)?;
     }
 
@@ -124,7 +124,7 @@ fn listed_mounts(
 
         // In Docker Compose, an entry replaces an earlier one with the same target.
         match mounts.iter_mut().find(|other| other.target == mount.target) {
-            Some(earlier) if context.reading.has(Rule::MountsLikeCompose) => *earlier = mount,
+            Some(earlier) if context.dialect.has(Rule::MountsLikeCompose) => *earlier = mount,
             _ => mounts.push(mount),
         }
     }
@@ -146,7 +146,7 @@ fn mount(
     let mut mount = parse(field, report)?;
 
     // Docker Compose gives each mount one form, whatever its syntax.
-    if context.reading.has(Rule::MountsLikeCompose) {
+    if context.dialect.has(Rule::MountsLikeCompose) {
         normalize(&mut mount, field)?;
     }
 
@@ -160,7 +160,7 @@ fn mount(
             mount.source = Some(bind_source(path, context));
 
             // Only a project's paths are relabelled.
-            if !context.reading.has(Rule::MountsLikeCompose) && selinux_option(field).is_some() {
+            if !context.dialect.has(Rule::MountsLikeCompose) && selinux_option(field).is_some() {
                 report.warn(
                     &field.path,
                     "the path is not relabelled, so SELinux may deny access to it",
@@ -170,7 +170,7 @@ fn mount(
         ("tmpfs", Some(_)) => return Err(field.error(KeyError::TmpfsWithSource)),
         ("tmpfs" | "npipe" | "image", _) => {}
         // Only docker stack deploy drops the options of an anonymous volume.
-        ("volume", None) if context.reading.has(Rule::MountsLikeCompose) => {}
+        ("volume", None) if context.dialect.has(Rule::MountsLikeCompose) => {}
         ("volume", None) => {
             let dropped = mount.volume_options.take();
             if dropped.is_some_and(|options| options != VolumeOptions::default()) {
@@ -272,7 +272,7 @@ pub fn relabel_labels(service: &Field<'_>) -> Result<StringMap, ComposeError> {
 /// Resolves the source of a bind mount. In a project, a relative path stays relative and starts with
 /// a dot. No agent accepts it, so the deploy must replace that mount.
 fn bind_source(path: &str, context: &Context<'_>) -> String {
-    if !context.reading.has(Rule::MountsLikeCompose) || path.starts_with(['/', '~']) {
+    if !context.dialect.has(Rule::MountsLikeCompose) || path.starts_with(['/', '~']) {
         return context.path(path).display().to_string();
     }
 
@@ -508,7 +508,7 @@ fn tmpfs(
             // The engine mounts every tmpfs with these.
             ("noexec" | "nosuid" | "nodev", _) => {}
             // A stack does not get this option, so that it keeps its spec.
-            ("exec", _) if context.reading.has(Rule::MountsLikeCompose) => {
+            ("exec", _) if context.dialect.has(Rule::MountsLikeCompose) => {
                 let options = mount.tmpfs_options.get_or_insert_default();
                 options
                     .extra

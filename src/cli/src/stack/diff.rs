@@ -8,7 +8,6 @@ use super::{ComposeArgs, DiffArgs};
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::image::CredentialPolicy;
 use peer_api_types::{Service, ServiceSpec};
 use peer_compose::{FileKind, Stack};
 use peer_model::spec::STACK_LABEL;
@@ -100,7 +99,7 @@ pub async fn compare(
     client: &Client,
     console: &mut Console,
 ) -> Result<bool, CliError> {
-    let credentials = CredentialPolicy::of_flag(args.with_registry_auth);
+    let credentials = args.credential_policy(stack);
     let plan = plan::plan(stack, args, credentials, client, console).await?;
     check_distinct_routes(&plan.services)?;
 

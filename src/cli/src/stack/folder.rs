@@ -249,7 +249,7 @@ async fn provide_local_parts(
     check_architectures(stack, &client.get::<Vec<Node>>("/nodes").await?)?;
     check_external_volumes(stack, client).await?;
     if !folder.build.no_build {
-        leaks::check_builds(stack, &project, &stack.variable_files, &paths.private)?;
+        leaks::check_builds(stack, &project, &paths.private)?;
     }
 
     let build = &folder.build;

@@ -45,7 +45,7 @@ use peer_api_types::{
     ErrorCode, Network, Node, NodeState, Object, ResourceKind, Service, Task, UpdateResponse,
     percent_encode,
 };
-use peer_compose::{LoadError, LoadOptions, NAMESPACE_LABEL, Stack};
+use peer_compose::{LoadError, LoadOptions, NAMESPACE_LABEL, Rule, Stack};
 use peer_model::units::Nanos;
 use report::{DeployReport, Format};
 use sequence::Sequence;
@@ -255,16 +255,6 @@ impl DeployArgs {
         options.has_swarm_wording = !self.shows_details;
         options
     }
-
-    /// Docker Compose pulls a private image without a flag, and so does `peer deploy`.
-    fn credential_policy(&self) -> CredentialPolicy {
-        let is_project = self.shows_details;
-
-        if is_project && !self.compose.with_registry_auth {
-            return CredentialPolicy::WhenNeeded;
-        }
-        CredentialPolicy::of_flag(self.compose.with_registry_auth)
-    }
 }
 
 /// Arguments of `peer stack rm`.
@@ -322,6 +312,13 @@ pub async fn run(
 }
 
 impl ComposeArgs {
+    fn credential_policy(&self, stack: &Stack) -> CredentialPolicy {
+        if stack.dialect.has(Rule::SendsNeededCredentials) && !self.with_registry_auth {
+            return CredentialPolicy::WhenNeeded;
+        }
+        CredentialPolicy::of_flag(self.with_registry_auth)
+    }
+
     /// Reads the Compose files, and prints their warnings.
     fn load(&self, console: &mut Console) -> Result<Stack, CliError> {
         self.load_with(peer_compose::load, console)
@@ -537,7 +534,7 @@ async fn apply_stack(
     let plan = plan::plan(
         stack,
         &args.compose,
-        args.credential_policy(),
+        args.compose.credential_policy(stack),
         client,
         console,
     )

@@ -4,45 +4,14 @@ use super::{BuildError, image_name, is_url};
 use crate::context::{Context, LoadReport};
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
+use crate::include::value_of_variable;
+use crate::keys;
 use crate::resources::FileKind;
 use crate::service::normalize_image;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::PathBuf;
-
-/// The keys under `build`. The cluster stores no attestations and runs only Linux, so `provenance`,
-/// `sbom` and `isolation` have no effect.
-const BUILD_KEYS: [&str; 25] = [
-    "additional_contexts",
-    "args",
-    "cache_from",
-    "cache_to",
-    "context",
-    "dockerfile",
-    "dockerfile_inline",
-    "entitlements",
-    "extra_hosts",
-    "isolation",
-    "labels",
-    "network",
-    "no_cache",
-    "no_cache_filter",
-    "platforms",
-    "privileged",
-    "provenance",
-    "pull",
-    "sbom",
-    "secrets",
-    "shm_size",
-    "ssh",
-    "tags",
-    "target",
-    "ulimits",
-];
-
-/// The keys of a build's secret. The Dockerfile's mount sets the owner and the mode.
-const SECRET_KEYS: [&str; 5] = ["source", "target", "uid", "gid", "mode"];
 
 /// The inputs of one `docker build`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -146,7 +115,8 @@ pub fn parse_build(
     context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<Build, ComposeError> {
-    field.check_keys(&BUILD_KEYS, &[], report)?;
+    field.map()?;
+    keys::check(field, "services.*.build", context, report);
 
     let texts = |key| Ok::<_, ComposeError>(field.optional(key, Field::texts)?.unwrap_or_default());
     let is_set = |key| Ok::<_, ComposeError>(field.optional(key, Field::boolean)? == Some(true));
@@ -168,7 +138,7 @@ pub fn parse_build(
         context: location,
         additional_contexts: additional_contexts(field, merged, context)?,
         args: args(field, context)?,
-        secrets: secrets(field, merged, context, report)?,
+        secrets: secrets(field, merged, context)?,
         ssh: ssh(field, context)?,
         target: field.non_empty("target")?,
         labels: field.optional("labels", Field::labels)?.unwrap_or_default(),
@@ -260,13 +230,11 @@ fn secrets(
     field: &Field<'_>,
     merged: &Value,
     context: &Context<'_>,
-    report: &mut LoadReport,
 ) -> Result<BTreeMap<String, BuildSecret>, ComposeError> {
     let mut secrets = BTreeMap::new();
 
     for entry in field.optional_items("secrets")? {
         let name = if entry.value.is_object() {
-            entry.check_keys(&SECRET_KEYS, &[], report)?;
             let source = entry.non_empty("source")?;
             source.ok_or_else(|| entry.error(BuildError::SecretWithoutSource))?
         } else {
@@ -279,7 +247,7 @@ fn secrets(
         let definition = Field::new(format!("secrets.{name}"), definition);
 
         let secret = if let Some(variable) = definition.non_empty("environment")? {
-            match context.variables.get(&variable) {
+            match value_of_variable(&definition, &variable, context) {
                 Some(value) => BuildSecret::Value(value.to_owned()),
                 None => BuildSecret::Unset(variable),
             }

@@ -16,7 +16,7 @@ pub fn entrypoint(
 
     // In a project, an empty entrypoint removes that of the image. A spec does not distinguish an
     // empty list from none, but the engine also accepts an empty word.
-    if context.reading.has(Rule::SplitsCommandsLikeCompose)
+    if context.dialect.has(Rule::SplitsCommandsLikeCompose)
         && words.as_ref().is_some_and(Vec::is_empty)
     {
         return Ok(Some(vec![String::new()]));
@@ -31,7 +31,7 @@ pub fn words(
     report: &mut LoadReport,
 ) -> Result<Vec<String>, ComposeError> {
     // A stack's command is split by the rules of the docker CLI.
-    if !context.reading.has(Rule::SplitsCommandsLikeCompose) || field.value.is_array() {
+    if !context.dialect.has(Rule::SplitsCommandsLikeCompose) || field.value.is_array() {
         return field.words();
     }
 

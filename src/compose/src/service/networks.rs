@@ -25,7 +25,7 @@ pub fn attachments(
     let mode = service.get("network_mode").filter(|mode| mode.value != "");
     let has_networks = service.get("networks").is_some();
 
-    let connects_like_compose = context.reading.has(Rule::ConnectsLikeCompose);
+    let connects_like_compose = context.dialect.has(Rule::ConnectsLikeCompose);
     let of_engine = match mode {
         None => None,
         Some(mode) if connects_like_compose => Some(mode_in_project(&mode, has_networks, ports)?),

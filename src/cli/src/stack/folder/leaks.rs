@@ -67,18 +67,16 @@ impl PrivatePaths {
 }
 
 /// Fails if a build would get a file with secrets that the deploy reads, or would copy a key or
-/// local data that is `mounted` or that Git ignores. `env_files` are those of the command line, and
-/// become private files of each build.
+/// local data that is `mounted` or that Git ignores. The stack's files of variables become
+/// private files of each build.
 pub fn check_builds(
     stack: &mut Stack,
     project: &Project,
-    env_files: &[PathBuf],
     mounted: &PrivatePaths,
 ) -> Result<(), CliError> {
-    let mut variable_files = Vec::from_iter(env_files.iter().flat_map(std::path::absolute));
-    if env_files.is_empty() {
-        variable_files.push(project.dir.join(".env"));
-    }
+    let mut variable_files =
+        Vec::from_iter(stack.variable_files.iter().flat_map(std::path::absolute));
+    variable_files.push(project.dir.join(".env"));
 
     for (image, build) in &mut stack.builds {
         build.private_files.extend(variable_files.iter().cloned());

@@ -79,7 +79,7 @@ impl Folder {
         let mut stack = self.load(text);
         let project = Project::open(&[self.path("compose.yaml")], &stack).await?;
         let paths = replace_paths(&mut stack, &project, &self.deployed)?;
-        check_builds(&mut stack, &project, &[], &paths.private)?;
+        check_builds(&mut stack, &project, &paths.private)?;
 
         self.deploys += 1;
         for content in &paths.contents {
