@@ -117,6 +117,18 @@ pub fn manages_own_network<'a>(
     is_privileged || has_capability || has_sysctl
 }
 
+/// Service label with a comma-separated list of addresses. Each becomes the service's virtual IP on
+/// the network that has it as an auxiliary address. `peer deploy` sets it for `ipv4_address`.
+pub const FIXED_ADDRESSES_LABEL: &str = "com.peer.stack.addresses";
+
+/// Returns the valid addresses in a service's [`FIXED_ADDRESSES_LABEL`].
+pub fn fixed_addresses(labels: &BTreeMap<String, String>) -> Vec<Ipv4Addr> {
+    let list = labels.get(FIXED_ADDRESSES_LABEL).map_or("", String::as_str);
+    list.split(',')
+        .filter_map(|text| text.parse().ok())
+        .collect()
+}
+
 /// Returns the addresses of a container's own DNS `servers`, if its node can query all of them in
 /// its place. It cannot query one inside the container, or on one of the container's `subnets`.
 pub fn outside_dns_servers(servers: &[String], subnets: &[Ipv4Net]) -> Option<Vec<IpAddr>> {

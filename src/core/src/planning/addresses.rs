@@ -10,6 +10,7 @@
 use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
 use peer_model::ids::{ObjectId, ServiceId, TaskId};
+use peer_model::network::fixed_addresses;
 use peer_model::record::RevisionId;
 use peer_model::service::Service;
 use peer_model::spec::EndpointMode;
@@ -206,5 +207,6 @@ fn needs_of(service: &Service, cluster: &ClusterState) -> Option<ServiceNeeds> {
         networks: networks_of(revision, cluster),
         needs_virtual_ips: spec.endpoint_mode == EndpointMode::Vip,
         publishes: ports.iter().any(peer_routing::is_routed),
+        fixed_addresses: fixed_addresses(&spec.labels),
     })
 }

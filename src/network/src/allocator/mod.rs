@@ -82,6 +82,9 @@ pub struct ServiceNeeds {
     pub needs_virtual_ips: bool,
     /// True if the service publishes a port through the routing mesh.
     pub publishes: bool,
+    /// The addresses that the service requests as virtual IPs. Each applies to the network that
+    /// reserves it.
+    pub fixed_addresses: Vec<Ipv4Addr>,
 }
 
 /// A task as the orchestrator has left it.
@@ -422,6 +425,34 @@ impl Usage {
             .is_some()
     }
 
+    /// Like [`Self::claim`], for an address that the network reserves.
+    fn claim_reserved(&mut self, network: ObjectId, address: Ipv4Addr) -> bool {
+        self.with_pool(network, |pool| pool.claim_reserved(address).then_some(()))
+            .is_some()
+    }
+
+    /// Replaces a service's address on `network` with `fixed`, unless another service has that.
+    fn take_fixed_address(
+        &mut self,
+        addresses: &mut Addresses,
+        network: ObjectId,
+        fixed: Ipv4Addr,
+    ) {
+        if !self.claim_reserved(network, fixed) {
+            return;
+        }
+        if let Some(replaced) = addresses.insert(network, fixed) {
+            self.release(&Addresses::from([(network, replaced)]));
+        }
+    }
+
+    /// Returns the virtual IP that a service requests on `network`.
+    fn fixed_address(&self, needs: &ServiceNeeds, network: ObjectId) -> Option<Ipv4Addr> {
+        self.pools
+            .get(&network)?
+            .find_reserved(&needs.fixed_addresses)
+    }
+
     fn release(&mut self, addresses: &Addresses) {
         for (network, address) in addresses {
             self.touched.insert(*network);
@@ -646,7 +677,21 @@ impl Plan<'_> {
                 if !self.keeps_virtual_ip(service, needs.as_ref(), network) {
                     continue;
                 }
-                if self.usage.claim(network, address) {
+
+                // Without its spec, a service keeps a reserved address too.
+                let fixed = match needs {
+                    Some(needs) => self.usage.fixed_address(needs, network),
+                    None => self
+                        .usage
+                        .pools
+                        .get(&network)
+                        .and_then(|pool| pool.find_reserved(&[address])),
+                };
+                let is_claimed = match fixed == Some(address) {
+                    true => self.usage.claim_reserved(network, address),
+                    false => self.usage.claim(network, address),
+                };
+                if is_claimed {
                     addresses.insert(network, address);
                 }
             }
@@ -759,6 +804,14 @@ impl Plan<'_> {
 
             for network in self.virtual_ip_networks(needs) {
                 let addresses = virtual_ips.entry(*service).or_default();
+
+                // A service has an ordinary address for as long as another one has the fixed one.
+                if let Some(fixed) = self.usage.fixed_address(needs, network)
+                    && addresses.get(&network) != Some(&fixed)
+                {
+                    self.usage.take_fixed_address(addresses, network, fixed);
+                }
+
                 if addresses.contains_key(&network) {
                     continue;
                 }

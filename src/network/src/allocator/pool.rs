@@ -31,6 +31,8 @@ pub struct AddressPool {
     preferred: Range<u32>,
     /// The single addresses in use.
     used: BTreeSet<u32>,
+    /// The subnet's reserved addresses, each with true if a virtual IP has it.
+    reserved: BTreeMap<Ipv4Addr, bool>,
     /// The end of each block, by its start. The end is exclusive.
     blocks: BTreeMap<u32, u32>,
     /// The addresses of finished tasks, which are reused only if no other address is free.
@@ -71,6 +73,11 @@ impl AddressPool {
             range,
             preferred,
             used,
+            reserved: subnet
+                .reserved
+                .iter()
+                .map(|address| (*address, false))
+                .collect(),
             blocks: BTreeMap::new(),
             retired: BTreeSet::new(),
             block_addresses: 0,
@@ -111,6 +118,17 @@ impl AddressPool {
         self.used.insert(address.to_bits())
     }
 
+    /// Returns the first of `addresses` that the subnet reserves.
+    pub fn find_reserved(&self, addresses: &[Ipv4Addr]) -> Option<Ipv4Addr> {
+        let mut addresses = addresses.iter().copied();
+        addresses.find(|address| self.reserved.contains_key(address))
+    }
+
+    /// Gives a reserved address to a virtual IP. Returns false if another one has it.
+    pub fn claim_reserved(&mut self, address: Ipv4Addr) -> bool {
+        self.reserved.insert(address, true) == Some(false)
+    }
+
     /// Marks a block as used. Returns false if it is outside the subnet, too large or partly used.
     pub fn claim_block(&mut self, block: Ipv4Net) -> bool {
         let addresses = bits(block);
@@ -131,6 +149,11 @@ impl AddressPool {
 
     /// Makes a claimed or allocated address available again.
     pub fn release(&mut self, address: Ipv4Addr) {
+        if let Some(is_taken) = self.reserved.get_mut(&address) {
+            *is_taken = false;
+            return;
+        }
+
         self.used.remove(&address.to_bits());
         self.is_full = false;
     }

@@ -19,6 +19,9 @@ struct Records {
     /// The networks of the only service.
     attached: Vec<ObjectId>,
     publishes: bool,
+    fixed_addresses: Vec<Ipv4Addr>,
+    /// A second service without tasks, which requests the same addresses.
+    rival: Option<ServiceId>,
     /// Each task with the node that the orchestrator chooses for it.
     tasks: Vec<(Task, NodeId)>,
     finished: BTreeSet<TaskId>,
@@ -118,10 +121,11 @@ impl Records {
             blocks,
             virtual_ips,
         };
-        let needs = ServiceNeeds {
+        let needs = || ServiceNeeds {
             networks: self.attached.clone(),
             needs_virtual_ips: true,
             publishes: self.publishes,
+            fixed_addresses: self.fixed_addresses.clone(),
         };
         let planned = self.tasks[range.clone()]
             .iter()
@@ -138,7 +142,8 @@ impl Records {
                 new_networks: task.node.is_none().then(|| self.attached.clone()),
             });
         let mut planned: Vec<_> = planned.collect();
-        let services = BTreeMap::from([(SERVICE, Some(needs))]);
+        let mut services = BTreeMap::from([(SERVICE, Some(needs()))]);
+        services.extend(self.rival.map(|rival| (rival, Some(needs()))));
         let writes = if only.is_some() {
             let stored = BTreeMap::from([(SERVICE, input.virtual_ips.get(&SERVICE).copied())]);
             let changes = Changes {
@@ -498,4 +503,34 @@ fn update_reuses_freed_addresses_and_declines_full_network() {
             .len(),
         4
     );
+}
+
+#[test]
+fn reserved_address_goes_to_one_service_that_requests_it() {
+    const FIXED: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 254);
+    let config = r#"{"Subnet": "10.9.0.0/24", "AuxiliaryAddresses": {"db": "10.9.0.254"}}"#;
+
+    let mut records = Records::with_nodes(1);
+    let network = records.add_network("back", &format!(r#", "IPAM": {{"Config": [{config}]}}"#));
+    let has_fixed = |records: &Records, service| match &records.values[&Key::VirtualIps(service)] {
+        Value::VirtualIps(record) => record.addresses[&network] == FIXED,
+        other => panic!("unexpected record {other:?}"),
+    };
+    records.add_tasks(1);
+    records.settle(0);
+    assert!(!has_fixed(&records, SERVICE));
+
+    records.fixed_addresses = vec![Ipv4Addr::new(10, 8, 0, 2), FIXED];
+    records.settle(0);
+    assert!(has_fixed(&records, SERVICE));
+
+    // The rival comes first in the order of ids.
+    let rival = ServiceId::from_u128(0);
+    records.rival = Some(rival);
+    records.settle(0);
+    assert!(has_fixed(&records, SERVICE) && !has_fixed(&records, rival));
+
+    records.fixed_addresses.clear();
+    records.settle(0);
+    assert!(!records.addresses(network).contains(&FIXED));
 }

@@ -16,6 +16,7 @@ services:
   store:
     <<: *service
     container_name: shop-store
+    networks: {inner: {ipv4_address: 172.29.7.254}}
     restart: always
     command: [sh, -c, "sleep 3; exec /greeter 1"]
     healthcheck:
@@ -50,6 +51,7 @@ services:
 networks:
   inner:
     driver: bridge
+    ipam: {config: [{subnet: 172.29.7.0/24}]}
 
 volumes:
   files:
@@ -99,7 +101,12 @@ fn project_for_one_machine_works_on_three_nodes_without_a_warning() {
         get(3, 9000).is_ok_and(|body| body.starts_with(GREETING))
     });
 
-    for url in ["store:5000", "shop-store:5000", "backend:5000"] {
+    for url in [
+        "store:5000",
+        "shop-store:5000",
+        "backend:5000",
+        "172.29.7.254:5000",
+    ] {
         wait_client_response(&cluster, url, GREETING);
     }
 
