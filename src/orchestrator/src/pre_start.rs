@@ -108,6 +108,11 @@ impl ServiceReconciler<'_> {
         let service = self.service.public_id();
         let bindings = self.input.records.bindings();
         slots.retain(|slot| {
+            // Without its slot, a migration would run again after the command.
+            if self.has_ended_for_good(*slot) {
+                return true;
+            }
+
             let running = self.tasks.live_in_slot(*slot).map(|task| task.revision);
             let revisions = running.chain([self.revision_for_new_tasks(*slot)]);
 
@@ -116,6 +121,18 @@ impl ServiceReconciler<'_> {
                 .flat_map(|task_spec| task_spec.all_claims(spec, service, *slot, bindings, &[]))
                 .all(|claim| !claim.binds() || !lent.contains(&claim.name))
         });
+    }
+
+    /// Returns whether the slot's only task has completed, and nothing is to replace it.
+    fn has_ended_for_good(&self, slot: Slot) -> bool {
+        let [task] = Vec::from_iter(self.tasks.live_in_slot(slot))[..] else {
+            return false;
+        };
+        if self.needs_replacement(task, self.target_revision()) {
+            return false;
+        }
+
+        self.has_completed(task) && self.will_not_restart(task.id)
     }
 
     /// Returns whether a one-off task of this service has one of its bound volumes to itself.
