@@ -8,10 +8,12 @@ mod inputs;
 pub use inputs::{AdditionalContext, Build, BuildSecret, DockerfileSource};
 
 use crate::context::{Context, LoadReport};
+use crate::convert::references;
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use crate::load::is_enabled;
 use crate::service::normalize_image;
+use crate::unset;
 use peer_model::image::ImageRef;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -134,15 +136,18 @@ fn read_builds(
         let service = Field::new(format!("services.{name}"), &merged["services"][&name]);
         let field = Field::new(format!("services.{name}.build"), &service.value["build"]);
 
-        // The loader accepts an unset variable in a disabled service.
-        let prefix = format!("{}.", field.path);
-        let mut unset = report.unset.iter();
-        if let Some(variable) = unset.find(|unset| format!("{}.", unset.path).starts_with(&prefix))
-        {
-            return Err(ComposeError::UnsetVariable {
-                path: variable.path.clone(),
-                name: variable.name.clone(),
-            });
+        // The loader accepts an unset variable in a disabled service, and in a secret that no
+        // service mounts.
+        unset::check(&field)?;
+        unset::check(&Field::new(
+            format!("services.{name}.image"),
+            &service.value["image"],
+        ))?;
+        for secret in references(&field, "secrets") {
+            unset::check(&Field::new(
+                format!("secrets.{secret}"),
+                &merged["secrets"][&secret],
+            ))?;
         }
 
         let build = ServiceBuild {

@@ -5,7 +5,6 @@ use crate::error::ComposeError;
 use crate::interpolate::MAX_EXPANDED_BYTES;
 use crate::variables::Environment;
 use serde_json::Value;
-use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::path::{Component, Path, PathBuf};
 
@@ -71,15 +70,6 @@ pub struct UnknownKey {
     pub suggestion: Option<String>,
 }
 
-/// A use of a variable that is not set, and has no default.
-#[derive(Debug)]
-pub struct UnsetVariable {
-    /// Name of the variable.
-    pub name: String,
-    /// Path of the value that uses it.
-    pub path: String,
-}
-
 /// Problems collected during loading, which become warnings and errors at the end.
 #[derive(Debug, Default)]
 pub struct LoadReport {
@@ -89,10 +79,6 @@ pub struct LoadReport {
     pub unknown: Vec<UnknownKey>,
     /// The other errors that did not stop the conversion.
     pub refused: Vec<ComposeError>,
-    /// Unset variables, which become errors unless no deployed service uses them.
-    pub unset: Vec<UnsetVariable>,
-    /// Names of the services that another service extends.
-    pub extended: BTreeSet<String>,
     /// The Compose files in the order in which they were read.
     pub files: Vec<PathBuf>,
     /// The files whose variables the Compose files can use.

@@ -7,7 +7,7 @@ use crate::field::Field;
 use crate::load::{Stack, is_enabled};
 use crate::resources::{self, BRIDGE_DRIVER, FileKind, Network};
 use crate::service::{self, DeclaredResources, Service, UsedResources};
-use crate::{dependencies, deploy, keys, links, volumes};
+use crate::{addresses, dependencies, deploy, keys, links, volumes};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,7 +55,7 @@ pub fn convert(
 
     if context.dialect.has(Rule::ConnectsLikeCompose) {
         links::apply(&enabled, &mut services, &mut networks, context)?;
-        links::check_fixed_addresses(&enabled, &services)?;
+        addresses::apply(&enabled, &mut services, &mut networks, report)?;
     }
     warn_about_shared_bridges(&networks, &services, report);
 
@@ -79,7 +79,17 @@ pub fn convert(
         }
     }
 
+    let mut disabled_services = BTreeSet::new();
+    if context.dialect.has(Rule::KeepsDisabledServices) {
+        let disabled = defined
+            .map()?
+            .keys()
+            .filter(|name| enabled.get(name).is_none());
+        disabled_services.extend(disabled.map(|name| context.scoped(name)));
+    }
+
     Ok(Stack {
+        disabled_services,
         dialect: context.dialect,
         name: context.stack.to_owned(),
         builds: BTreeMap::new(),
@@ -98,7 +108,7 @@ pub fn convert(
 }
 
 /// Returns `merged` without the parts that a deploy does not read.
-fn deployed_part(
+pub fn deployed_part(
     merged: &Value,
     profiles: &[String],
     context: &Context<'_>,

@@ -140,9 +140,15 @@ pub fn resolve(
 
     let mut sorted = Vec::new();
     while !services.is_empty() {
+        // The remaining services are still sorted by name.
+        let remains = |name: &String| {
+            services
+                .binary_search_by(|other| other.short_name.cmp(name))
+                .is_ok()
+        };
         let unblocked = services
             .iter()
-            .position(|service| first_dependency(service, &services).is_none());
+            .position(|service| !service.depends_on.keys().any(remains));
 
         match unblocked {
             Some(index) => sorted.push(services.remove(index)),

@@ -85,7 +85,14 @@ fn architecture(platform: &Field<'_>) -> Result<Option<String>, ComposeError> {
 pub fn allow_completion(service: &Field<'_>, has_dependents: bool, spec: &mut ServiceSpec) {
     let has_any = |keys: &[&str]| keys.iter().any(|key| service.get(key).is_some());
 
-    if has_any(&["ports", "expose", "healthcheck", "deploy", "scale"]) {
+    if has_any(&["ports", "expose", "deploy", "scale"]) {
+        return;
+    }
+    // A script often turns off the check that it inherits from a server.
+    if service
+        .get("healthcheck")
+        .is_some_and(|check| !is_disabled(&check))
+    {
         return;
     }
     if !has_any(&["command", "entrypoint"]) {
@@ -100,6 +107,11 @@ pub fn allow_completion(service: &Field<'_>, has_dependents: bool, spec: &mut Se
         condition: Some(RestartCondition::OnFailure),
         ..RestartPolicy::default()
     });
+}
+
+fn is_disabled(healthcheck: &Field<'_>) -> bool {
+    let flag = healthcheck.optional("disable", Field::boolean);
+    matches!(flag, Ok(Some(true))) || healthcheck.value["test"][0] == "NONE"
 }
 
 /// Converts `deploy.mode` and the number of replicas.

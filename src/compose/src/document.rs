@@ -1,6 +1,6 @@
 //! Reading and interpolating Compose files as untyped trees.
 
-use crate::context::{Context, LoadReport, UnsetVariable};
+use crate::context::{Context, LoadReport};
 use crate::dialect::{Dialect, Rule};
 use crate::error::{ComposeError, ReadError};
 use crate::interpolate::{
@@ -175,11 +175,10 @@ fn interpolate_string(
         report.record_applied(path);
     }
 
-    for name in unset {
-        let path = path.to_owned();
-        report.unset.push(UnsetVariable { name, path });
-    }
-    Ok(expanded)
+    Ok(match unset.first() {
+        Some(name) => crate::unset::mark(&expanded, text, name),
+        None => expanded,
+    })
 }
 
 /// Returns true if `path` is the mode of a secret or config that a service uses.

@@ -183,6 +183,9 @@ pub enum ExtendsError {
     /// The key does not name a service.
     #[error("expected the name of a service")]
     MissingService,
+    /// The key names a Git repository or an OCI artifact.
+    #[error("only local files can be extended: add a copy to the project, and name its path")]
+    Remote,
     /// The file that the key names is unreadable.
     #[error(transparent)]
     Read(ReadError),
@@ -324,8 +327,17 @@ pub enum KeyError {
         /// The short name of the other service.
         other: String,
     },
-    /// A service is configured with the `ipv4_address` of a service.
-    #[error("{user} uses {address}, but the cluster cannot give a service a fixed address")]
+    /// An `ipv4_address` is not in the subnet of its network.
+    #[error("{0} is not in the network's subnet: set one that has it in the network's ipam.config")]
+    AddressOutsideSubnet(std::net::Ipv4Addr),
+    /// An `ipv4_address` has another use on its network.
+    #[error("{0} belongs to another service, the gateway or aux_addresses: choose another address")]
+    AddressTaken(std::net::Ipv4Addr),
+    /// A service is configured with an `ipv4_address` that cannot be applied.
+    #[error(
+        "{user} uses {address}, but a fixed address needs a virtual IP on a network that the \
+         project creates"
+    )]
     FixedAddressInUse {
         /// The address.
         address: String,
@@ -430,7 +442,7 @@ pub enum KeyError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
     /// The service is not defined, or its profile is not enabled.
-    #[error("the stack has no such service")]
+    #[error("the stack has no such service, or its profile is not enabled")]
     Undefined,
     /// The service waits for its own dependent.
     #[error("the dependencies form a cycle")]

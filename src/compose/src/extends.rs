@@ -1,12 +1,15 @@
 //! The `extends` key, with which a service inherits from another service in the same or another
 //! file.
 
+use crate::build::is_url;
 use crate::context::{Context, LoadReport};
 use crate::document::ComposeFile;
 use crate::error::{ComposeError, ExtendsError};
+use crate::field::Field;
 use crate::overrides::merge;
 use crate::paths::rebase;
 use crate::shape::normalize;
+use crate::unset;
 use crate::yaml::Document;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -96,10 +99,11 @@ impl Resolver<'_> {
         let Some(base_name) = extends["service"].as_str().or(extends.as_str()) else {
             return Err(fail(ExtendsError::MissingService));
         };
-        self.report.extended.insert(base_name.to_owned());
+        unset::check(&Field::new(format!("services.{name}.extends"), &extends))?;
 
         let mut base = match extends["file"].as_str() {
             None => self.base(source, base_name, depth, &fail)?,
+            Some(written) if is_url(written) => return Err(fail(ExtendsError::Remote)),
             Some(written) => {
                 let written = self.context.expand_home(written);
                 let file = crate::clean(&source.dir.join(&written));

@@ -10,7 +10,7 @@ use crate::error::{ComposeError, IncludeError};
 use crate::field::Field;
 use crate::overrides::merge;
 use crate::shape::normalize;
-use crate::{environment, extends, paths};
+use crate::{environment, extends, paths, unset};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
@@ -136,6 +136,7 @@ fn load(
         return Err(fail(IncludeError::TooDeep(MAX_DEPTH)));
     }
 
+    unset::check(entry)?;
     let include = Include::parse(entry, context)?;
     let absolute = |path: &PathBuf| clean(&context.dir.join(path));
     let dir = absolute(&include.dir);

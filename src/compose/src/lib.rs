@@ -13,14 +13,14 @@
 //! - `load` runs the steps below, and `context` holds the state that they share. `dialect` lists
 //!   the differences between the two functions.
 //! - `text`, `yaml` and `document` read the files. `variables`, `env_file` and `interpolate` expand
-//!   their variables.
+//!   their variables, and `unset` reports the missing ones.
 //! - `include`, `extends`, `overrides` and `merge` turn them into one untyped tree. `shape` and
 //!   `paths` name the keys that need special treatment in that step.
 //! - `field` reads typed values from that tree, and keeps their paths for error messages.
 //! - `convert` converts the tree to API types, with `service`, `deploy`, `devices`, `environment`,
 //!   `ports`, `volumes`, `resources` and `pre_start`.
 //! - `project` and `build` read the parts that only a project has, and `resolved` prints it.
-//! - `keys` has the fate of every key, and `links` connects the services of a project.
+//! - `keys` has the fate of every key, and `links` and `addresses` connect the services of a project.
 //! - `dependencies` checks `depends_on`, and orders the services by it.
 //! - `error` defines the error types.
 //! - [`syntax`] parses the values that command-line flags also use.
@@ -30,6 +30,7 @@
     reason = "this crate reads files"
 )]
 
+mod addresses;
 mod build;
 mod context;
 mod convert;
@@ -64,10 +65,12 @@ pub mod syntax;
 #[cfg(test)]
 mod tests;
 mod text;
+mod unset;
 mod variables;
 mod volumes;
 mod yaml;
 
+pub use addresses::RESERVATION_PREFIX;
 pub use build::{AdditionalContext, Build, BuildError, BuildSecret, DockerfileSource};
 pub use context::clean;
 pub use dependencies::{Condition, Dependency};
@@ -79,7 +82,7 @@ pub use error::{
 pub use interpolate::InterpolationError;
 pub use load::{LoadOptions, Stack, load, load_project};
 pub use project::{DefaultFiles, FILE_NAMES, find_files};
-pub use resolved::mask_values;
+pub use resolved::{mask_values, masked_name};
 pub use text::{EncodingError, decode_text};
 pub use variables::Variables;
 

@@ -7,7 +7,6 @@ use crate::resources::{self, Network, is_predefined_network};
 use crate::service::Service;
 use peer_api_types::NetworkAttachmentConfig;
 use peer_model::spec::BRIDGE_NETWORK;
-use serde_json::json;
 
 /// The short name of the network that connects linked services with `network_mode: bridge`.
 const BRIDGE_LINKS_NETWORK: &str = "bridge-links";
@@ -141,38 +140,4 @@ pub fn is_on(service: &Service, network: &str) -> bool {
 fn has_alias(service: &Service, network: &str, alias: &str) -> bool {
     let aliases = attachment(service, network).and_then(|network| network.aliases.as_ref());
     aliases.is_some_and(|aliases| aliases.iter().any(|other| other == alias))
-}
-
-/// Fails if a service is configured with the `ipv4_address` of a service. The cluster assigns the
-/// addresses, so it would reach nothing, or a wrong task.
-pub fn check_fixed_addresses(
-    section: &Field<'_>,
-    services: &[Service],
-) -> Result<(), ComposeError> {
-    for (owner, field) in section.entries()? {
-        let networks = field.get("networks").and_then(|all| all.entries().ok());
-
-        for (_, network) in networks.unwrap_or_default() {
-            let Some(address) = network.non_empty("ipv4_address")? else {
-                continue;
-            };
-
-            if let Some(user) = services.iter().find(|user| mentions(user, &address)) {
-                return Err(network.error(KeyError::FixedAddressInUse {
-                    address,
-                    owner: owner.to_owned(),
-                    user: user.short_name.clone(),
-                }));
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Returns true if a setting of the service's containers contains the IPv4 address.
-fn mentions(service: &Service, address: &str) -> bool {
-    let settings = json!(service.spec.container()).to_string();
-    settings
-        .split(|c: char| !c.is_ascii_digit() && c != '.')
-        .any(|number| number == address)
 }

@@ -1,8 +1,8 @@
 //! The steps of loading a stack, from the files to the checked and ordered services.
 
 use crate::build::{self, Build};
-use crate::context::{Context, LoadReport, UnsetVariable, clean};
-use crate::convert::{convert, section, unknown_key_error, warnings};
+use crate::context::{Context, LoadReport, clean};
+use crate::convert::{convert, deployed_part, section, unknown_key_error, warnings};
 use crate::dialect::{Dialect, Rule};
 use crate::document::ComposeFile;
 use crate::error::{ComposeError, LoadError};
@@ -10,7 +10,7 @@ use crate::field::Field;
 use crate::resources::{FileObject, Network};
 use crate::service::Service;
 use crate::variables::{Environment, Variables};
-use crate::{environment, extends, include, merge, project, resolved};
+use crate::{environment, extends, include, merge, project, resolved, unset};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -36,6 +36,9 @@ pub struct Stack {
     pub configs: Vec<FileObject>,
     /// Services, each after the services that it depends on.
     pub services: Vec<Service>,
+    /// The full names of the services that a deploy leaves alone, because their profiles are not
+    /// enabled.
+    pub disabled_services: BTreeSet<String>,
     /// The Compose files that were read, starting with those of the command.
     pub files: Vec<PathBuf>,
     /// The files whose variables the Compose files can use, such as `.env`.
@@ -140,7 +143,7 @@ fn load_as(dialect: Dialect, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
         merge_stack_files(files, &context, &mut report)?
     };
 
-    check_variables(&merged, &profiles, &report)?;
+    check_variables(&merged, &profiles, &context)?;
     complete_services(&mut merged, &profiles, &context)?;
 
     let converted = convert_with_builds(merged, &profiles, &context, &mut report);
@@ -268,24 +271,20 @@ fn convert_with_builds(
 fn check_variables(
     merged: &Value,
     profiles: &[String],
-    report: &LoadReport,
+    context: &Context<'_>,
 ) -> Result<(), LoadError> {
-    let mut services = report.extended.clone();
-    for (name, service) in section(merged, "services").entries()? {
-        if is_enabled(&service, profiles)? {
-            services.insert(name.to_owned());
-        }
+    // The profiles of a service decide whether it is deployed at all.
+    for (_, service) in section(merged, "services").entries()? {
+        service.optional("profiles", unset::check)?;
     }
 
     let mut names = BTreeSet::new();
     let mut errors = Vec::new();
-    for UnsetVariable { name, path } in &report.unset {
-        if is_deployed(path, &services) && !names.contains(name) {
-            names.insert(name);
-            errors.push(ComposeError::UnsetVariable {
-                path: path.clone(),
-                name: name.clone(),
-            });
+    for error in unset::find(&Field::new("", &deployed_part(merged, profiles, context)?)) {
+        if let ComposeError::UnsetVariable { name, .. } = &error
+            && names.insert(name.clone())
+        {
+            errors.push(error);
         }
     }
 
@@ -293,19 +292,6 @@ fn check_variables(
         return Ok(());
     }
     Err(LoadError(errors))
-}
-
-/// Returns true if the value at `path` can affect a deploy that reads only these `services`.
-fn is_deployed(path: &str, services: &BTreeSet<String>) -> bool {
-    let Some(in_services) = path.strip_prefix("services.") else {
-        // An extension has an effect only through its aliases, which have their own paths.
-        return !path.starts_with("x-");
-    };
-
-    // The name of a service can contain dots. Its profiles decide whether it is deployed at all.
-    in_services.match_indices('.').any(|(end, _)| {
-        services.contains(&in_services[..end]) || in_services[end..].starts_with(".profiles")
-    })
 }
 
 /// Names the variables that the stack uses from `.env`, a file that the user did not name.

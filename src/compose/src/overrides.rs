@@ -22,6 +22,11 @@ pub fn merge(base: &mut Value, later: Value, path: &[&str], tags: &[CustomTag], 
 
 /// Removes the value to which `keys` lead, if there is one.
 fn remove(value: &mut Value, keys: &[&str]) {
+    // `extra_hosts` is merged as a list, even if it is written as a mapping.
+    if let (Value::Array(hosts), [name]) = (&mut *value, keys) {
+        let prefix = format!("{name}=");
+        hosts.retain(|host| !host.as_str().is_some_and(|host| host.starts_with(&prefix)));
+    }
     let Value::Object(mapping) = value else {
         return;
     };

@@ -232,6 +232,17 @@ pub mod tests {
     }
 
     #[test]
+    fn unset_variable_in_an_overridden_or_unused_value_is_accepted() {
+        let stack = load(&[
+            "{services: {web: {image: a, user: $A, environment: [B=$B], volumes: ['$C:/c']}},
+              secrets: {unused: {file: $D}}}",
+            "services: {web: {user: root, environment: {B: 1}, volumes: ['/c:/c']}}",
+        ]);
+
+        assert_eq!(first_container(&stack.unwrap())["User"], "root");
+    }
+
+    #[test]
     fn include_that_never_ends_is_refused() {
         let error = load(&["include: [0.yml]"]).unwrap_err();
         assert!(error.to_string().contains("check for a cycle"), "{error}");

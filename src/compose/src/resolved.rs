@@ -5,7 +5,7 @@
 
 mod masking;
 
-pub use masking::mask_values;
+pub use masking::{mask_values, masked_name};
 
 use crate::context::{Context, LoadReport};
 use crate::convert::references;
@@ -14,7 +14,7 @@ use crate::load::is_enabled;
 use crate::resources::resolve_name;
 use crate::shape::{Shape, target_in};
 use crate::syntax::CommandLine;
-use crate::{devices, paths, ports, volumes};
+use crate::{devices, paths, ports, unset, volumes};
 use peer_api_types::{Mount, MountType, omit_empty};
 use peer_model::units::format_duration;
 use serde_json::{Map, Value, json};
@@ -175,7 +175,10 @@ fn long_syntax(field: &Field<'_>, path: &[&str]) -> Option<Value> {
         ["command" | "entrypoint"] if field.value.is_string() => {
             Some(json!(field.text().ok()?.parse::<CommandLine>().ok()?.words))
         }
-        ["pre_start", "command"] => Some(json!(field.words().ok()?)),
+        ["develop", "watch", "include" | "ignore"] => Some(json!(field.texts().ok()?)),
+        ["pre_start", "command"] | ["develop", "watch", "exec", "command"] => {
+            Some(json!(field.words().ok()?))
+        }
         ["healthcheck", "test"] if !field.value.is_array() => {
             Some(json!(["CMD-SHELL", field.text().ok()?]))
         }
@@ -336,10 +339,10 @@ fn hosts(field: &Field<'_>) -> Option<Value> {
     Some(json!(entries))
 }
 
-/// Doubles each `$`, so that the result is a Compose file with the same meaning.
+/// Removes the marks of unset variables and doubles each `$`, so that the result is a Compose file with the same meaning.
 fn escape_dollars(value: &mut Value) {
     match value {
-        Value::String(text) => *text = text.replace('$', "$$"),
+        Value::String(text) => *text = unset::unmarked(text).replace('$', "$$"),
         Value::Array(items) => {
             for item in items {
                 escape_dollars(item);

@@ -86,7 +86,7 @@ impl Shape {
             ["secrets"] => Self::Set(Identity::FileIn("/run/secrets")),
             ["configs"] => Self::Set(Identity::FileIn("/")),
             ["ports"] => Self::Set(Identity::Port),
-            ["command" | "entrypoint"] | ["healthcheck", "test"] | ["ulimits", _] => Self::Whole,
+            ["command" | "entrypoint"] | ["healthcheck", "test"] => Self::Whole,
             ["logging"] => Self::Logging,
             _ => Self::Plain,
         }

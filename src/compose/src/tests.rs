@@ -883,8 +883,12 @@ fn unset_variable_is_refused_if_a_deployed_service_uses_it() {
         service_with("command: [run, '--key=$KEY']"),
         service_with("profiles: ['${KEY}']"),
         format!("x-a: &a $KEY\n{}", service_with("user: *a")),
-        format!("volumes: {{v: {{name: 'v$KEY'}}}}\n{}", service_with("")),
-        format!("services: {{a: {{extends: b}}, {debug}}}"),
+        format!(
+            "volumes: {{vol: {{name: 'v$KEY'}}}}\n{}",
+            service_with("volumes: ['vol:/v']")
+        ),
+        service_with("labels: ['${KEY}=1']"),
+        service_with("extends: {service: a, file: $KEY}"),
     ] {
         assert_refused(&file, &[], "the variable KEY is not set");
     }
@@ -899,6 +903,7 @@ fn unset_variable_is_refused_if_a_deployed_service_uses_it() {
 
     for file in [
         service_with("user: '${KEY:-}'"),
+        service_with("x-note: $KEY, develop: {watch: [{path: $KEY}]}"),
         format!("x-unused: $KEY\nservices: {{a: {{image: x}}, {debug}}}"),
     ] {
         assert_eq!(errors_of(&file, &[]), ["", ""], "{file}");

@@ -6,6 +6,7 @@
 
 mod generate;
 mod print;
+mod project;
 mod recorder;
 
 use crate::support::cli::{CliCommand, CliHarness, Output, PEER, command, docker};

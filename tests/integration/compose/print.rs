@@ -10,7 +10,7 @@ services:
     build: {context: "https://ci:${KEY}@git.test/web.git", args: [KEY]}
     command: serve --key ${KEY}
     env_file: .env
-    labels: {key: "${KEY}"}
+    labels: ["key=${KEY}", "mistake: ${KEY}"]
     healthcheck: {test: "check ${KEY}", interval: 90s}
     logging: {options: {key: "${KEY}"}}
     deploy: {labels: {key: "${KEY}"}}

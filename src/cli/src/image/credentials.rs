@@ -227,7 +227,10 @@ fn from_helper(name: &str, registry: &str) -> Result<Option<String>, CliError> {
     if !output.status.success() {
         return match String::from_utf8_lossy(&output.stdout).trim() {
             HELPER_NOT_FOUND => Ok(None),
-            "" => Err(failure(&output.status.to_string())),
+            // JSON may have the credentials in it.
+            reason if reason.is_empty() || reason.contains('{') => {
+                Err(failure(&output.status.to_string()))
+            }
             reason => Err(failure(reason)),
         };
     }

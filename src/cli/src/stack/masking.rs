@@ -135,7 +135,7 @@ fn changed_variables(old: Option<&str>, new: Option<&str>) -> Vec<MaskedDifferen
         let before = old.get(name);
         let after = new.get(name);
         if before != after {
-            let path = format!("{ENVIRONMENT}.{name}");
+            let path = format!("{ENVIRONMENT}.{}", peer_compose::masked_name(name));
             changed.push(MaskedDifference::without_values(path, before, after));
         }
     }

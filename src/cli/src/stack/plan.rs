@@ -20,7 +20,9 @@ use peer_api_types::{
     ClusterNetworkSettings, CompareResponse, Ipam, ModeKind, Network, NetworkCreateRequest, Node,
     Object, ObjectSpec, Service, ServiceSpec, Task, UpdateState, VERSION_OF_LABEL, percent_encode,
 };
-use peer_compose::{Condition, Content, FileKind, FileObject, Stack, is_predefined_network};
+use peer_compose::{
+    Condition, Content, FileKind, FileObject, RESERVATION_PREFIX, Stack, is_predefined_network,
+};
 use peer_model::network::OVERLAY;
 use peer_model::spec::{SCHEDULE_LABEL, SCHEDULE_SUSPEND_LABEL};
 use std::collections::{BTreeMap, BTreeSet};
@@ -326,6 +328,7 @@ fn obsolete_services(stack: &Stack, old_services: &BTreeMap<String, Service>) ->
     old_services
         .values()
         .filter(|old| !desired_names.contains(old.name()))
+        .filter(|old| !stack.disabled_services.contains(old.name()))
         .cloned()
         .collect()
 }
@@ -421,6 +424,16 @@ async fn network_exists(
         )));
     }
 
+    if let Some((service, address)) = missing_reservation(&existing, network) {
+        let message = format!(
+            "services.{service}: cannot apply the ipv4_address {address}, because network {} was \
+             created without it",
+            network.name
+        );
+        let hint = "delete the key, or run `peer stack rm` first, which keeps the volumes";
+        return Err(CliError::new(message).hint(hint));
+    }
+
     if let Some(setting) = missing_restriction(&existing, network) {
         let message = format!(
             "networks.{}: cannot apply {setting}, because network {} already exists without it",
@@ -446,6 +459,23 @@ async fn network_exists(
     }
 
     Ok(true)
+}
+
+/// Returns a service and its fixed address, if the `existing` network does not reserve that address.
+fn missing_reservation<'a>(
+    existing: &Network,
+    wanted: &'a peer_compose::Network,
+) -> Option<(&'a str, &'a String)> {
+    let reserved = Vec::from_iter(auxiliary_addresses(&existing.ipam).map(|(_, address)| address));
+
+    auxiliary_addresses(wanted.create.as_ref()?.ipam.as_ref()?)
+        .filter(|(_, address)| !reserved.contains(address))
+        .find_map(|(name, address)| Some((name.strip_prefix(RESERVATION_PREFIX)?, address)))
+}
+
+fn auxiliary_addresses(ipam: &Ipam) -> impl Iterator<Item = (&String, &String)> {
+    let subnets = ipam.config.iter().flatten();
+    subnets.flat_map(|subnet| subnet.auxiliary_addresses.iter().flatten())
 }
 
 /// Returns a restriction of `wanted` that `existing` lacks, as it is written in a file.

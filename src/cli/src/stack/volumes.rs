@@ -46,6 +46,16 @@ pub async fn check_data(
             continue;
         }
 
+        // The leader would refuse this only after the deploy has run its migrations.
+        let previous = deployed
+            .get(&service.name)
+            .and_then(|old| old.previous_spec.clone());
+        let previous = previous.and_then(|spec| parse(spec, false).ok());
+        if let Err(error) = new.check_replicas(&Vec::from_iter(old.iter().chain(&previous))) {
+            errors.push(spec_error(&error, &service.short_name));
+            continue;
+        }
+
         let hostnames = match &hostnames {
             Some(hostnames) => hostnames,
             None => hostnames.insert(bound_volumes(client).await?),
@@ -88,9 +98,7 @@ fn check_service(
 
     new.check_hides_no_volume(old, &bound, &hostname_of)?;
 
-    // Only the leader has the earlier specs, which may allow the replicas of an existing service.
     if old.is_none() {
-        new.check_replicas(&[])?;
         for removed in obsolete {
             new.check_renaming(removed, &bound, &hostname_of)?;
         }

@@ -125,7 +125,17 @@ pub const SECTIONS: &[Section] = &[
         rows: &[
             applied("aliases driver_opts"),
             left_out(
-                "ipv4_address ipv6_address link_local_ips",
+                "ipv4_address",
+                "the service has other addresses; reach it by its name",
+            )
+            .when(InStack),
+            adapted(
+                "ipv4_address",
+                "it is the service's virtual IP, unless the network is `external`. The tasks connect \
+                 from other addresses",
+            ),
+            left_out(
+                "ipv6_address link_local_ips",
                 "the service has other addresses; reach it by its name",
             ),
             left_out("mac_address", "each task gets a MAC address of its own"),

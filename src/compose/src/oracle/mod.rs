@@ -78,6 +78,28 @@ fn environment_files_have_the_values_of_docker_compose() {
 }
 
 #[test]
+fn override_changes_one_limit_or_host() {
+    let folder = Folder::write(&[
+        (
+            "1.yml",
+            "services: {a: {image: a, ulimits: {nofile: {soft: 1, hard: 5}},
+                   extra_hosts: {a: 10.0.0.1, b: 10.0.0.2, c: 10.0.0.3}}}",
+        ),
+        (
+            "2.yml",
+            "services: {a: {ulimits: {nofile: {hard: 9}},
+                   extra_hosts: {a: !override 10.0.0.4, b: !reset null}}}",
+        ),
+    ]);
+    let command = folder::Command {
+        files: vec!["1.yml".to_owned(), "2.yml".to_owned()],
+        ..Default::default()
+    };
+
+    assert_eq!(folder.compare(&command), Outcome::Compared(Vec::new()));
+}
+
+#[test]
 fn included_project_passes_on_the_variables_of_its_own_dot_env() {
     let included = "{services: {db: {image: db, environment: [KEY], secrets: [key]}},
                      secrets: {key: {environment: KEY}}}";

@@ -22,8 +22,9 @@ fn mask(value: &mut Value, path: &[&str]) {
             }
         }
         Value::Object(mapping) => {
-            for (key, child) in mapping {
-                mask(child, &[path, &[key]].concat());
+            for (key, mut child) in std::mem::take(mapping) {
+                mask(&mut child, &[path, &[&key]].concat());
+                mapping.insert(masked_name(&key).to_owned(), child);
             }
         }
         Value::String(text) if text.is_empty() => {}
@@ -32,6 +33,13 @@ fn mask(value: &mut Value, path: &[&str]) {
         Value::String(_) | Value::Number(_) if !is_shown(path) => *value = MASK.into(),
         _ => {}
     }
+}
+
+/// Returns the part of a variable's or label's name that may be shown. After a mistake such as
+/// `- "KEY: value"`, the name contains the value.
+pub fn masked_name(name: &str) -> &str {
+    let end = name.find(|c: char| c.is_whitespace() || c == ':' || c == '=');
+    &name[..end.unwrap_or(name.len())]
 }
 
 fn is_shown(path: &[&str]) -> bool {

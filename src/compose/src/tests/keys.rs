@@ -144,6 +144,10 @@ fn service_without_restart_may_complete_unless_it_is_a_server() {
     for (keys, expected) in [
         ("command: seed", json!("on-failure")),
         ("command: serve, ports: [80]", Value::Null),
+        (
+            "command: seed, healthcheck: {disable: true}",
+            json!("on-failure"),
+        ),
         ("user: postgres", Value::Null),
         ("restart: unless-stopped", json!("any")),
         (
@@ -177,10 +181,6 @@ fn key_with_a_consequence_names_it() {
         ("external_links: ['db_1:db']", "the alias does not resolve"),
         ("pull_policy: never", "the nodes pull the image"),
         ("command: a && b", "ends at the first unquoted &"),
-        (
-            "networks: {default: {ipv4_address: 10.0.0.2}}, dns: 10.0.0.20",
-            "reach it by its name",
-        ),
     ] {
         let warnings = load(&service_with(keys)).warnings;
         assert!(
@@ -191,6 +191,42 @@ fn key_with_a_consequence_names_it() {
 
     let built = load(&service_with("pull_policy: never, build: ., cpu_shares: 0"));
     assert_eq!(built.warnings, [""; 0]);
+}
+
+#[test]
+fn fixed_address_is_reserved_for_the_service_or_reported() {
+    let file = |network: &str, other_keys: &str| {
+        format!(
+            "{{networks: {{default: {network}}}, services: {{b: {{image: x, {other_keys}}},
+               a: {{image: x, networks: {{default: {{ipv4_address: 10.0.0.2}}}}}}}}}}"
+        )
+    };
+    let subnet = "{ipam: {config: [{subnet: 'fd00::/64'}, {subnet: 10.0.0.0/24}]}}";
+
+    let stack = load(&file(subnet, "dns: 10.0.0.2"));
+    let reserved = &json!(stack.networks[0].create)["IPAM"]["Config"][0]["AuxiliaryAddresses"];
+    assert_eq!(*reserved, json!({ "service:a": "10.0.0.2" }));
+    assert_eq!(
+        spec(&stack, "a")["Labels"]["com.peer.stack.addresses"],
+        "10.0.0.2"
+    );
+    assert_eq!(stack.warnings, [""; 0]);
+
+    let external = load(&file("{external: true}", "dns: 10.0.0.20"));
+    assert!(external.warnings[0].contains("reach it by its name"));
+
+    for (network, keys, expected) in [
+        ("{external: true}", "dns: 10.0.0.2", "b uses 10.0.0.2"),
+        ("{}", "", "not in the network's subnet"),
+        (
+            subnet,
+            "networks: {default: {ipv4_address: 10.0.0.2}}",
+            "another service",
+        ),
+    ] {
+        let [_, error] = errors_of(&file(network, keys), &[]);
+        assert!(error.contains(expected), "{network}: {error:?}");
+    }
 }
 
 #[test]
@@ -206,11 +242,6 @@ fn project_that_would_not_work_is_refused() {
         ("volumes_from: [b]", "volumes_from: [a]", "from each other"),
         ("volumes_from: ['container:c']", "", "is not a service"),
         ("stop_grace_period: 1d1w", "", "stop_grace_period"),
-        (
-            "dns: 10.0.0.2",
-            "networks: {default: {ipv4_address: 10.0.0.2}}",
-            "a uses 10.0.0.2",
-        ),
     ] {
         let file = format!("services: {{a: {{image: x, {a}}}, b: {{image: x, {b}}}}}");
         let [_, error] = errors_of(&file, &[]);

@@ -1,0 +1,80 @@
+//! Tests of second deploys of a project, and of commands on its services.
+
+use crate::support::cli::{CliHarness, PEER};
+
+const QUICK: &str = "update_config: {monitor: 100ms}";
+
+/// Writes the project `st` with these `services`, the volume `data`, and a network with a subnet.
+fn write_project(cli: &CliHarness, services: &str) {
+    let network = "{ipam: {config: [{subnet: 10.99.0.0/24}]}}";
+    let objects = format!("volumes: {{data: {{}}}}, networks: {{default: {network}}}");
+    cli.write_file(
+        "compose.yaml",
+        &format!("{{name: st, {objects}, services: {{{services}}}}}"),
+    );
+}
+
+fn greeter(name: &str, keys: &str, deploy: &str) -> String {
+    format!("{name}: {{image: 'demo/greeter:1', deploy: {{{QUICK}, {deploy}}}, {keys}}}")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn change_that_the_cluster_cannot_apply_is_refused_by_the_plan() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let volume = "volumes: ['data:/data']";
+    write_project(&cli, &greeter("db", volume, ""));
+    cli.run(0, "deploy").await;
+
+    let address = "networks: {default: {ipv4_address: 10.99.0.2}}";
+    for (service, expected) in [
+        (
+            greeter("db", volume, "replicas: 2"),
+            "2 replicas would write to",
+        ),
+        (greeter("db", address, ""), "cannot apply the ipv4_address"),
+    ] {
+        write_project(&cli, &service);
+        cli.try_run(0, "deploy --dry-run")
+            .await
+            .expect_error(expected);
+    }
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn prune_keeps_the_services_of_disabled_profiles() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let kept = [
+        greeter("web", "", ""),
+        greeter("debug", "profiles: [debug]", ""),
+    ]
+    .join(", ");
+    write_project(&cli, &format!("{kept}, {}", greeter("old", "", "")));
+    cli.run(0, "deploy --profile debug").await;
+
+    write_project(&cli, &kept);
+    cli.run(0, "deploy --prune").await;
+
+    let names = cli.run(0, "stack services --format {{.Name}} st").await;
+    assert_eq!(names, "st_debug\nst_web\n");
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn command_on_the_volume_of_a_completed_script_does_not_repeat_it() {
+    let cli = CliHarness::start(PEER, 1).await;
+    write_project(
+        &cli,
+        "seed: {image: 'demo/job:1', restart: 'no', volumes: ['data:/data']}",
+    );
+    cli.run(0, "deploy").await;
+    cli.wait_for_output(0, "service ls", |list| list.contains("0/1 (completed)"))
+        .await;
+    let tasks = cli.run(0, "service ps -q st_seed").await;
+
+    cli.run(0, "run st_seed job").await;
+    cli.run(0, "deploy").await;
+
+    assert_eq!(cli.run(0, "service ps -q st_seed").await, tasks);
+    cli.demo.shutdown().await;
+}
