@@ -11,6 +11,7 @@ use crate::field::Field;
 use crate::text::read_text;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::path::{Path, PathBuf};
 
 /// Returns the `.env` in `dir`, if there is one. It may be a pipe from a password manager.
@@ -53,9 +54,9 @@ pub fn resolve(
 
     let mut variables = own;
     for (name, definition) in definitions {
-        if !variables.contains_key(&name) {
+        if let Entry::Vacant(entry) = variables.entry(name) {
             definition.check().map_err(|error| service.error(error))?;
-            variables.insert(name, Some(definition.value));
+            entry.insert(Some(definition.value));
         }
     }
 

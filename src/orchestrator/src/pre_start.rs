@@ -109,7 +109,7 @@ impl ServiceReconciler<'_> {
         let bindings = self.input.records.bindings();
         slots.retain(|slot| {
             // Without its slot, a migration would run again after the command.
-            if self.has_ended_for_good(*slot) {
+            if self.has_completed_permanently(*slot) {
                 return true;
             }
 
@@ -124,7 +124,7 @@ impl ServiceReconciler<'_> {
     }
 
     /// Returns whether the slot's only task has completed, and nothing is to replace it.
-    fn has_ended_for_good(&self, slot: Slot) -> bool {
+    fn has_completed_permanently(&self, slot: Slot) -> bool {
         let [task] = Vec::from_iter(self.tasks.live_in_slot(slot))[..] else {
             return false;
         };

@@ -7,7 +7,7 @@ use std::fmt::Write;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Table {
+struct Table {
     difference: Vec<Difference>,
 }
 
@@ -18,23 +18,15 @@ struct Difference {
     case: String,
     compose: String,
     peer: String,
-    #[serde(default)]
-    errors: Vec<String>,
-    #[serde(default)]
-    path_endings: Vec<String>,
+    error: Option<String>,
     #[serde(default)]
     command: Command,
     example: BTreeMap<String, String>,
 }
 
 impl Table {
-    pub fn read() -> Self {
+    fn read() -> Self {
         toml::from_str(include_str!("differences.toml")).unwrap()
-    }
-
-    /// Returns the errors and the mismatches of `outcome` that no row tolerates.
-    pub fn unexpected(&self, outcome: &Outcome) -> Vec<String> {
-        unexpected(&self.difference, outcome)
     }
 
     fn page(&self) -> String {
@@ -47,45 +39,19 @@ impl Table {
     }
 }
 
-fn unexpected(rows: &[Difference], outcome: &Outcome) -> Vec<String> {
-    let mut found = Vec::new();
-
-    match outcome {
-        Outcome::Invalid(_) => {}
-        Outcome::Refused(errors) => {
-            for error in errors {
-                let mut parts = rows.iter().flat_map(|row| &row.errors);
-                if !parts.any(|part| error.contains(part)) {
-                    found.push(error.clone());
-                }
-            }
-        }
-        Outcome::Compared(mismatches) => {
-            for mismatch in mismatches {
-                let mut endings = rows.iter().flat_map(|row| &row.path_endings);
-                if !endings.any(|ending| mismatch.path.ends_with(ending)) {
-                    found.push(format!("{mismatch:?}"));
-                }
-            }
-        }
-    }
-    found
-}
-
 #[test]
 fn example_of_each_row_shows_its_difference() {
     for row in Table::read().difference {
         let outcome = Folder::write(&Vec::from_iter(&row.example)).compare(&row.command);
-        assert!(
-            !unexpected(&[], &outcome).is_empty(),
-            "{}: {outcome:?}",
-            row.case
-        );
 
-        if !row.errors.is_empty() || !row.path_endings.is_empty() {
-            let remaining = unexpected(std::slice::from_ref(&row), &outcome);
-            assert_eq!(remaining, [""; 0], "{}", row.case);
-        }
+        let is_shown = match (&outcome, &row.error) {
+            (Outcome::Refused(errors), Some(part)) => {
+                errors.iter().all(|error| error.contains(part))
+            }
+            (Outcome::Compared(mismatches), None) => !mismatches.is_empty(),
+            _ => false,
+        };
+        assert!(is_shown, "{}: {outcome:?}", row.case);
     }
 }
 
