@@ -630,16 +630,16 @@ async fn project_binds_the_volumes_of_a_later_service_to_one_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn project_runs_a_task_without_restart_once() {
+async fn project_runs_a_script_without_restart_once() {
     let cli = CliHarness::start(PEER, 1).await;
+    let db = greeter("db", "");
+    let seed = "seed: {image: 'demo/job:1', command: seed, depends_on: [db]}";
     let web = greeter("web", "depends_on: [seed]");
-    cli.write_file(
-        "c.yml",
-        &format!("services: {{seed: {{image: 'demo/job:1'}}, {web}}}"),
-    );
+    cli.write_file("c.yml", &format!("services: {{{db}, {seed}, {web}}}"));
 
     cli.run(0, "deploy --timeout 30s -c c.yml st").await;
 
     cli.wait_for_output(0, "service ls", |list| list.contains("0/1 (completed)"))
         .await;
+    cli.demo.shutdown().await;
 }

@@ -216,6 +216,12 @@ impl<'a> TaskCounts<'a> {
         self.has_task_error() || self.tasks().any(has_stopped)
     }
 
+    /// Returns true if a task has exited successfully, and its restart policy starts it again.
+    pub fn has_repeated_success(&self) -> bool {
+        self.tasks()
+            .any(|task| task.status.state == TaskState::Complete && !has_completed(task))
+    }
+
     /// Updates the overall line and the task lines of `display`.
     pub fn update_display(&self, display: &mut ProgressDisplay, rollout: RolloutState) {
         let Some(desired) = self.desired else {

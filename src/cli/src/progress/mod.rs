@@ -761,7 +761,9 @@ impl<'a> ServiceWatcher<'a> {
             if was_counting {
                 // The count also drops when more tasks are replaced or a node is lost. Those are
                 // not task failures.
-                let status = if counts.has_failure() {
+                let status = if counts.has_repeated_success() {
+                    "A task has exited with 0 and restarts; to run it once, set restart: \"no\""
+                } else if counts.has_failure() {
                     "Detected task failure"
                 } else {
                     "Waiting for the rest of the tasks"

@@ -216,6 +216,19 @@ async fn monitor_period_restarts_after_task_failure() {
 }
 
 #[tokio::test]
+async fn task_that_succeeds_and_restarts_is_not_called_a_failure() {
+    let states = vec![
+        poll_state(&["running", "running"]).with_monitor(3_600_000),
+        poll_state(&["running", "complete"]),
+        poll_state(&["running", "running"]).converged(),
+    ];
+
+    let (_, out) = wait_on_states(states, Operation::Deploy).await;
+
+    assert!(out.contains("to run it once, set restart"), "{out}");
+}
+
+#[tokio::test]
 async fn wait_ends_with_verdict_whatever_tasks_show() {
     let running = || poll_state(&["running", "running"]);
     let states = vec![
