@@ -8,7 +8,7 @@ use crate::context::{Context, LoadReport};
 use crate::document::{LIST_OR_MAP_KEYS, list_to_mapping};
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
-use crate::{environment, ports, volumes};
+use crate::{environment, ports, unset, volumes};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 
@@ -120,8 +120,12 @@ fn merge_service(
 
 /// Replaces the service's `env_file` with the equivalent `environment`.
 fn inline_env_files(service: &mut Value, path: &str, context: &Context<'_>) {
-    // An error is left to the conversion, because a profile may still exclude the service.
-    let Ok(variables) = environment::resolve(&Field::new(path, service), context) else {
+    // An error is left to the later steps, because a profile may still exclude the service.
+    let field = Field::new(path, service);
+    if field.optional("env_file", unset::check).is_err() {
+        return;
+    }
+    let Ok(variables) = environment::resolve(&field, context) else {
         return;
     };
 

@@ -983,6 +983,16 @@ fn reset_is_applied_through_extends_or_refused() {
 }
 
 #[test]
+fn unset_variable_in_an_optional_env_file_is_refused_after_a_merge() {
+    let first = service_with("env_file: [{path: '${STAGE}.env', required: false}]");
+    let files = TestFiles::new(&[("a.yml", &first), ("b.yml", &service_with(""))]);
+
+    let error = files.load(&["a.yml", "b.yml"]).unwrap_err();
+
+    assert!(error.to_string().contains("STAGE is not set"), "{error}");
+}
+
+#[test]
 fn merge_that_would_open_a_network_or_keep_a_variable_is_refused() {
     let earlier = format!(
         "networks: {{default: {{internal: true}}}}\n{}",

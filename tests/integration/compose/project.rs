@@ -78,3 +78,20 @@ async fn command_on_the_volume_of_a_completed_script_does_not_repeat_it() {
     assert_eq!(cli.run(0, "service ps -q st_seed").await, tasks);
     cli.demo.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deploy_names_the_old_service_that_still_has_a_fixed_address() {
+    let cli = CliHarness::start(PEER, 1).await;
+    let address = "networks: {default: {ipv4_address: 10.99.0.2}}";
+    write_project(&cli, &greeter("old", address, ""));
+    cli.run(0, "deploy").await;
+
+    write_project(&cli, &greeter("new", address, ""));
+    let output = cli.try_run(0, "deploy").await;
+
+    assert!(
+        output.stderr.contains("still uses address 10.99.0.2"),
+        "{output:?}"
+    );
+    cli.demo.shutdown().await;
+}

@@ -23,6 +23,7 @@ use crate::route::routes_of;
 use crate::runs::has_hook;
 use peer_api_types::{MountType, PublishMode, Service, ServiceSpec};
 use peer_compose::{Condition, Dependency};
+use peer_model::network::fixed_addresses;
 use peer_model::spec::SHARED_LABEL;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -532,7 +533,7 @@ pub fn warn_about_kept_services(plan: &Plan<'_>, console: &mut Console) {
     }
 }
 
-/// Describes a port or a volume of `obsolete` that `next` needs, if there is one.
+/// Describes a port, an address or a volume of `obsolete` that `next` needs, if there is one.
 fn taken_over(obsolete: &Service, next: &ServicePlan) -> Option<String> {
     let needed = exclusive_resources(&next.service.spec);
     exclusive_resources(&obsolete.spec)
@@ -540,11 +541,14 @@ fn taken_over(obsolete: &Service, next: &ServicePlan) -> Option<String> {
         .find(|resource| needed.contains(resource))
 }
 
-/// Describes the published ports of a spec, and the named volumes that it writes to.
+/// Describes the published ports and fixed addresses of a spec, and the named volumes that it writes to.
 fn exclusive_resources(spec: &ServiceSpec) -> Vec<String> {
     let mut resources = Vec::new();
     for (protocol, number) in published_ports(spec) {
         resources.push(format!("port {number}/{protocol}"));
+    }
+    for address in spec.labels.iter().flat_map(fixed_addresses) {
+        resources.push(format!("address {address}"));
     }
 
     let mounts = spec
