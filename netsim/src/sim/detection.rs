@@ -118,7 +118,6 @@ impl fmt::Display for Detection {
 
 /// Returns the id of the invariant that the injected bug violates in this plan. Ignores a violation
 /// that also occurs without the bug.
-#[cfg(feature = "inject-bugs")]
 fn violated_invariant(plan: &Plan) -> Option<String> {
     use peer_model::injected_bugs::{Bug, inject, is_injected};
 
@@ -133,14 +132,6 @@ fn violated_invariant(plan: &Plan) -> Option<String> {
     baseline
         .is_none_or(|baseline| baseline.invariant != invariant)
         .then_some(invariant)
-}
-
-/// Fallback without the `inject-bugs` feature. The commands fail before they reach this.
-#[cfg(not(feature = "inject-bugs"))]
-fn violated_invariant(plan: &Plan) -> Option<String> {
-    run(plan, TraceLevel::Off)
-        .violation
-        .map(|violation| violation.invariant)
 }
 
 /// Formats the results like `L1 7, L3 2; in 0 of 20 calm, 3 of 20 one, ... seeds`.

@@ -4,8 +4,8 @@ use clap::{Args, ValueEnum};
 use peer_cli::colours_enabled;
 use peer_io_util::log_names;
 use std::io::{self, IsTerminal, Write};
-use tracing_subscriber::EnvFilter;
-use tracing_subscriber::filter::ParseError;
+use tracing_subscriber::filter::{ParseError, Targets};
+use tracing_subscriber::prelude::*;
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
@@ -51,7 +51,7 @@ enum FilterError {
 
 /// Validates a comma-separated list of `LEVEL` and `MODULE=LEVEL` directives.
 ///
-/// A module name without a level is rejected. `EnvFilter` would log only that module, but it is
+/// A module name without a level is rejected. [`Targets`] would log only that module, but it is
 /// more likely a misspelled level.
 fn parse_filter(text: &str) -> Result<String, FilterError> {
     for directive in text.split(',') {
@@ -65,22 +65,23 @@ fn parse_filter(text: &str) -> Result<String, FilterError> {
         }
     }
 
-    EnvFilter::try_new(text).map_err(FilterError::Syntax)?;
+    silence_libraries(text).map_err(FilterError::Syntax)?;
     Ok(text.to_owned())
 }
 
-/// Limits a bare `info` or `warn` to peer's own crates. Libraries then log only errors, unless a
-/// directive names them. Their warnings dump internal structures, and the agent reports the same
-/// failures in its own words.
-fn silence_libraries(directives: &str) -> String {
+/// Parses `directives`, and limits a bare `info` or `warn` to peer's own crates. Libraries then log
+/// only errors, unless a directive names them. Their warnings dump internal structures, and the
+/// agent reports the same failures in its own words.
+fn silence_libraries(directives: &str) -> Result<Targets, ParseError> {
     let mut limited = Vec::new();
     for directive in directives.split(',') {
         match directive.trim().to_ascii_lowercase().as_str() {
             level @ ("info" | "warn") => limited.push(format!("error,peer={level}")),
-            _ => limited.push(directive.to_owned()),
+            "" => {}
+            _ => limited.push(directive.trim().to_owned()),
         }
     }
-    limited.join(",")
+    limited.join(",").parse()
 }
 
 /// Adds names to the ids in a log line and writes it to stderr. Each write must be a whole line.
@@ -114,34 +115,39 @@ pub fn log_to_stderr(args: &LogArgs, default: &str) {
         .or_else(|| std::env::var("PEER_LOG").ok())
         .or_else(|| std::env::var("RUST_LOG").ok())
         .unwrap_or_else(|| default.to_owned());
-    let filter = EnvFilter::try_new(silence_libraries(&directives))
-        .unwrap_or_else(|_| EnvFilter::new(silence_libraries(default)));
+    let filter = silence_libraries(&directives)
+        .or_else(|_| silence_libraries(default))
+        .unwrap_or_default();
 
     // Ignore write errors. Reporting them on the same broken stderr would crash the agent.
     let format = args.log_format;
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(filter)
+    let output = tracing_subscriber::fmt::layer()
         .with_writer(move || NamingWriter(format))
         .log_internal_errors(false);
 
-    // This fails only if a subscriber is already installed, which then stays in use.
-    let _ = match args.log_format {
-        LogFormat::Json => builder
+    let output = match args.log_format {
+        LogFormat::Json => output
             .json()
             .flatten_event(true)
             .with_current_span(false)
             .with_span_list(true)
-            .try_init(),
+            .boxed(),
         LogFormat::Text => {
             let ansi = std::io::stderr().is_terminal() && colours_enabled();
-            let builder = builder.with_ansi(ansi).with_target(false);
+            let output = output.with_ansi(ansi).with_target(false);
             if std::env::var_os("JOURNAL_STREAM").is_some() {
-                builder.without_time().try_init()
+                output.without_time().boxed()
             } else {
-                builder.try_init()
+                output.boxed()
             }
         }
     };
+
+    // This fails only if a subscriber is already installed, which then stays in use.
+    let _ = tracing_subscriber::registry()
+        .with(output)
+        .with(filter)
+        .try_init();
 }
 
 #[cfg(test)]
@@ -151,20 +157,15 @@ mod tests {
     #[test]
     fn library_warnings_are_logged_only_on_request() {
         let enabled = |directives: &str| {
-            let subscriber = tracing_subscriber::fmt()
-                .with_env_filter(silence_libraries(directives))
-                .finish();
-            tracing::subscriber::with_default(subscriber, || {
-                let own = tracing::enabled!(target: "peer_agent::run", tracing::Level::INFO);
-                (
-                    own,
-                    tracing::enabled!(target: "quinn_udp", tracing::Level::WARN),
-                )
-            })
+            let filter = silence_libraries(directives).unwrap();
+            (
+                filter.would_enable("peer_agent::run", &tracing::Level::INFO),
+                filter.would_enable("quinn_udp", &tracing::Level::WARN),
+            )
         };
         assert_eq!(enabled("info"), (true, false));
         assert_eq!(enabled("warn"), (false, false));
-        assert_eq!(enabled("info,quinn_udp=warn"), (true, true));
+        assert_eq!(enabled("info, quinn_udp=warn,"), (true, true));
         assert_eq!(enabled("debug"), (true, true));
     }
 

@@ -41,6 +41,7 @@ use peer_model::audit::Actor;
 use peer_model::edge::EdgeSettingsChange;
 use peer_model::engine::{EngineEvent, EngineOp, OpId};
 use peer_model::host::HostName;
+pub use peer_model::ids::PersistId;
 use peer_model::ids::{ClusterId, CommandId, NodeId, ObjectId, ServiceId, TaskId, TokenId};
 use peer_model::limits;
 use peer_model::network::{Attachments, NetworkSettings, NetworkSettingsChange, NetworkSupport};
@@ -169,10 +170,6 @@ impl Default for Timing {
         }
     }
 }
-
-/// Identifies one [`Effect::Persist`]. Ids increase within a generation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct PersistId(pub u64);
 
 /// Matches a reply to its request. The driver chooses the id, never a client. `u64::MAX` is
 /// reserved.

@@ -6,7 +6,7 @@ mod suite;
 
 use super::crash::{FakeBlockDevice, formatted, next, start};
 use super::{Disk, DiskEvent, read};
-use peer_core::io::PersistId;
+use peer_model::ids::PersistId;
 use rand::SeedableRng;
 use rand::rngs::ChaCha8Rng;
 use std::io::ErrorKind;

@@ -5,7 +5,7 @@
 //! be partially applied.
 
 use super::{Disk, DiskEvent, Opener, ReopenMode, Writes, builder, initialize, read};
-use peer_core::io::PersistId;
+use peer_model::ids::PersistId;
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
 use redb::{Database, StorageBackend};

@@ -22,8 +22,8 @@ mod crash;
 mod overlay;
 
 use overlay::Overlay;
-use peer_core::io::PersistId;
 use peer_identity::data_dir::{create_private_file, sync_dir};
+use peer_model::ids::PersistId;
 use redb::{
     Database, DatabaseError, ReadTransaction, ReadableDatabase, ReadableTable, StorageError,
     TableDefinition, TableError,

@@ -19,6 +19,10 @@ pub const ID_TEXT_LEN: usize = 25;
 const NAME_BITS: u32 = 96;
 const NAME_MASK: u128 = (1 << NAME_BITS) - 1;
 
+/// Identifies one write of the core to its disk. Ids increase within one run of the agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PersistId(pub u64);
+
 /// Error for a string that is not a valid id. Holds the first 64 characters of the string.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid id {0:?}: expected {ID_TEXT_LEN} characters from 0-9 and a-z")]

@@ -1,11 +1,14 @@
 //! Known bugs that tests can inject, one at a time, to prove that the simulator detects them.
 //!
-//! Unless the Cargo feature `inject-bugs` is enabled, [`is_injected`] is a constant `false` and the
-//! compiler removes the buggy code.
+//! In a build without debug assertions, [`is_injected`] is a constant `false` and the compiler
+//! removes the buggy code. In other builds, only tests and the simulator call [`inject`].
 //!
 //! A voter *promises* a candidate to accept no lower ballot, and then *grants* it the lease for a
 //! few seconds. `ARCHITECTURE.md` has these rules, and its glossary defines the terms that the
 //! [crate's documentation](crate#terms) does not.
+
+use std::cell::Cell;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 macro_rules! bugs {
     ($($(#[$doc:meta])* $bug:ident = $name:literal),* $(,)?) => {
@@ -181,40 +184,29 @@ bugs! {
     IgnoresPreStart = "ignores-pre-start",
 }
 
-pub use switch::*;
+/// Whether this build contains the bugs.
+pub const ENABLED: bool = cfg!(debug_assertions);
 
-#[cfg(feature = "inject-bugs")]
-mod switch {
-    use super::Bug;
-    use std::cell::Cell;
-    use std::sync::atomic::{AtomicUsize, Ordering};
+/// The discriminant of the bug that is enabled for the whole process, or `usize::MAX` for none.
+static IN_PROCESS: AtomicUsize = AtomicUsize::new(usize::MAX);
+thread_local!(static IN_THREAD: Cell<Option<Bug>> = const { Cell::new(None) });
 
-    /// The discriminant of the bug that is enabled for the whole process, or `usize::MAX` for none.
-    static IN_PROCESS: AtomicUsize = AtomicUsize::new(usize::MAX);
-    thread_local!(static IN_THREAD: Cell<Option<Bug>> = const { Cell::new(None) });
-
-    /// Enables `bug` for the whole process. Call this before any core is created.
-    pub fn inject(bug: Option<Bug>) {
-        IN_PROCESS.store(bug.map_or(usize::MAX, |bug| bug as usize), Ordering::SeqCst);
-    }
-
-    /// Enables `bug` for the calling thread only, so that unit tests can run in parallel.
-    pub fn inject_in_thread(bug: Option<Bug>) {
-        IN_THREAD.set(bug);
-    }
-
-    /// Returns whether `bug` is enabled for this process or this thread.
-    #[inline]
-    pub fn is_injected(bug: Bug) -> bool {
-        IN_PROCESS.load(Ordering::Relaxed) == bug as usize || IN_THREAD.get() == Some(bug)
-    }
+/// Enables `bug` for the whole process. Call this before any core is created.
+pub fn inject(bug: Option<Bug>) {
+    IN_PROCESS.store(bug.map_or(usize::MAX, |bug| bug as usize), Ordering::SeqCst);
 }
 
-#[cfg(not(feature = "inject-bugs"))]
-mod switch {
-    /// Returns `false`: this build contains no injected bugs.
-    #[inline]
-    pub const fn is_injected(_: super::Bug) -> bool {
-        false
+/// Enables `bug` for the calling thread only, so that unit tests can run in parallel.
+pub fn inject_in_thread(bug: Option<Bug>) {
+    IN_THREAD.set(bug);
+}
+
+/// Returns whether `bug` is enabled for this process or this thread.
+#[inline]
+pub fn is_injected(bug: Bug) -> bool {
+    if !ENABLED {
+        return false;
     }
+
+    IN_PROCESS.load(Ordering::Relaxed) == bug as usize || IN_THREAD.get() == Some(bug)
 }

@@ -3,7 +3,7 @@
 //! A probe marks the branch that a bug fix added. The regression plan of that bug names the probe,
 //! so a test can tell whether the plan still reaches the fix.
 //!
-//! Unless the Cargo feature `inject-bugs` is enabled, [`hit`] does nothing.
+//! In a build without debug assertions, [`hit`] does nothing.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ thread_local! {
 }
 
 /// Whether this build counts hits. It guards a condition that only a probe needs.
-pub const ENABLED: bool = cfg!(feature = "inject-bugs");
+pub const ENABLED: bool = cfg!(debug_assertions);
 
 /// Records that this thread has reached the probe `name`.
 #[inline]

@@ -33,7 +33,6 @@ mod filter;
 mod node;
 mod reservations;
 mod score;
-#[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]
 mod tests;

@@ -63,7 +63,7 @@ pub struct PlanArgs {
     #[arg(long, default_value_t = 300)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=MAX_SECS))]
     pub secs: u64,
-    /// Inject the known bug with this name (requires `--features inject-bugs`)
+    /// Inject the known bug with this name
     #[arg(long, value_name = "BUG")]
     pub inject: Option<String>,
     /// Switch off one exemption, so that its known limitation causes a violation
@@ -142,7 +142,7 @@ pub enum Command {
         #[arg(long)]
         html: Option<PathBuf>,
     },
-    /// Inject each known bug and count the seeds that detect it (requires `--features inject-bugs`)
+    /// Inject each known bug and count the seeds that detect it
     Injected {
         /// Inject only the bug with this name
         #[arg(long)]
@@ -154,7 +154,7 @@ pub enum Command {
         #[arg(long, default_value_t = 2)]
         jobs: usize,
     },
-    /// Check that some seed detects each known bug (requires `--features inject-bugs`)
+    /// Check that some seed detects each known bug
     ///
     /// Tries the bug's stored seed first. If that seed no longer detects the bug, searches the
     /// seeds up to 200 in each profile.

@@ -10,8 +10,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Enables the bug with this name in the whole process.
-#[cfg(feature = "inject-bugs")]
 pub fn inject_bug(name: &str) -> Result<()> {
+    check_build_has_bugs()?;
+
     let Some(bug) = Bug::ALL.iter().find(|bug| bug.name() == name) else {
         let names: Vec<&str> = Bug::ALL.iter().map(|bug| bug.name()).collect();
         bail!(
@@ -24,10 +25,11 @@ pub fn inject_bug(name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Fails, because this build contains no injected bugs.
-#[cfg(not(feature = "inject-bugs"))]
-pub fn inject_bug(name: &str) -> Result<()> {
-    bail!("cannot inject {name}: rebuild netsim with `--features inject-bugs`")
+fn check_build_has_bugs() -> Result<()> {
+    if !peer_model::injected_bugs::ENABLED {
+        bail!("this build contains no injected bugs; rebuild netsim with `--profile sim`");
+    }
+    Ok(())
 }
 
 /// Prints how many seeds detect `bug`, or each detectable bug if none is given.
@@ -60,9 +62,7 @@ fn detectable_bugs() -> impl Iterator<Item = Bug> {
 ///
 /// Prints the output of the processes, and also returns it. Fails if any process fails.
 fn run_for_each_bug(args: &[&str], jobs: usize) -> Result<String> {
-    if !cfg!(feature = "inject-bugs") {
-        bail!("cannot inject bugs: rebuild netsim with `--features inject-bugs`");
-    }
+    check_build_has_bugs()?;
 
     let bugs: Vec<&str> = detectable_bugs().map(|bug| bug.name()).collect();
     let next_index = AtomicUsize::new(0);
