@@ -1,7 +1,7 @@
 //! Conformance suite for storage drivers. A driver writes batches atomically, reports them in
 //! order, and never loses a batch that it reported as done.
 
-use peer_core::io::PersistId;
+use peer_model::ids::PersistId;
 use std::collections::BTreeMap;
 
 /// All keys and values on a disk.
