@@ -8,6 +8,7 @@ use peer_api::server_tls::ServerNames;
 use peer_api::tls_listener::{self, TlsServer};
 use peer_core::io::FirstBoot;
 use peer_identity::certs;
+use peer_io_util::task;
 use peer_model::access::ApiCa;
 use peer_model::record::{Key, Value};
 use peer_model::sealed::Sealed;
@@ -55,7 +56,7 @@ pub(super) async fn start(
             initial: server_names(config, addr, listen_addr),
             agent,
         };
-        tokio::spawn(server.clone().listen(listener, names, relay));
+        task::spawn(server.clone().listen(listener, names, relay));
     }
 
     Ok(server)

@@ -11,6 +11,7 @@ use peer_api::relay::Relay;
 use peer_api::server_tls::DashboardTls;
 use peer_dashboard::{DashboardServer, DashboardSources};
 use peer_identity::{DataDir, random};
+use peer_io_util::task;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -43,7 +44,7 @@ pub(super) async fn serve(
         files,
     ));
     tls.load_files().await;
-    tokio::spawn(
+    task::spawn(
         stop.clone()
             .run_until_cancelled_owned(tls.clone().follow_files()),
     );

@@ -6,6 +6,7 @@ use peer_api::agent_handle::AgentHandle;
 use peer_engine::docker::EngineRoot;
 use peer_engine::{AnyEngine, DockerEngine};
 use peer_io_util::clock::aligned_interval;
+use peer_io_util::task;
 use peer_model::disk::DiskSpace;
 use std::path::Path;
 use std::time::Duration;
@@ -40,13 +41,13 @@ pub async fn start(
 
     let reporter = agent.condition().problems().clone();
     let watching = crate::data_disk::watch(data_dir.to_owned(), reporter);
-    tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
+    task::spawn(stop.clone().run_until_cancelled_owned(watching));
 
     let (cleanup_trigger, triggers) = watch::channel(None);
     let measuring = measure(engine.clone(), measurements, cleanup_trigger);
     let cleaning = clean_up(engine.clone(), agent, triggers);
-    tokio::spawn(stop.clone().run_until_cancelled_owned(measuring));
-    tokio::spawn(stop.clone().run_until_cancelled_owned(cleaning));
+    task::spawn(stop.clone().run_until_cancelled_owned(measuring));
+    task::spawn(stop.clone().run_until_cancelled_owned(cleaning));
     queue
 }
 

@@ -10,6 +10,7 @@ use peer_api_types::{AlertMessage, AlertStatus};
 use peer_core::io::RequestError;
 use peer_core::view::{AlertsView, ReceiverView};
 use peer_io_util::clock::Clock;
+use peer_io_util::task;
 use peer_model::alert::{Alert, AlertRequest, Incident, NO_QUORUM};
 use peer_model::problem::{ConditionKind, NodeProblem, Subject};
 use peer_model::time::Now;
@@ -118,7 +119,7 @@ impl ReceiverTask {
         };
         let problem = task.problem.subscribe();
 
-        tokio::spawn(async move {
+        task::spawn(async move {
             while changes.changed().await.is_ok() {
                 let observation = changes.borrow_and_update().clone();
                 task.step(&observation).await;

@@ -15,6 +15,7 @@ use peer_api::{BootstrapParams, ModeSwitch, SWARM_SUBNET_SIZE, StandbyCommand, S
 use peer_engine::AnyEngine;
 use peer_identity::DataDir;
 use peer_identity::data_dir::MEMBER;
+use peer_io_util::task;
 use peer_model::ids::NodeId;
 use peer_model::network::{NetworkSettingsChange, SWARM_POOL};
 use peer_model::node::Availability;
@@ -314,7 +315,7 @@ async fn run_with_standby(
     let (api_socket, mut requests, serving) =
         ModeSwitch::bind(config.api_config(), config.hostname.clone(), stop.clone()).await?;
     api_socket.set_locked(DataDir::open(&config.data_dir)?.is_locked()?);
-    let serving = tokio::spawn(serving);
+    let serving = task::spawn(serving);
 
     let exit_reason = run_memberships(&config, &engine, &api_socket, &mut requests, shutdown).await;
 

@@ -12,6 +12,7 @@ use crate::{AgentConfig, bootstrap};
 use peer_api::agent_handle::AgentHandle;
 use peer_core::Core;
 use peer_core::io::Event;
+use peer_io_util::task;
 use peer_model::ids::NodeId;
 use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_transport::{FindError, Net};
@@ -86,7 +87,7 @@ pub fn start(
         events,
         last_error: None,
     };
-    tokio::spawn(stop.run_until_cancelled_owned(dialer.run(is_restart)));
+    task::spawn(stop.run_until_cancelled_owned(dialer.run(is_restart)));
     receiver
 }
 

@@ -34,6 +34,7 @@ use peer_identity::{DataDir, Identity, random};
 use peer_io_util::clock::Clock;
 use peer_io_util::held_sockets::SocketHolder;
 use peer_io_util::log_names;
+use peer_io_util::task;
 use peer_mesh::{TunnelFuture, TunnelOpener};
 use peer_model::engine::ContainerOwner;
 use peer_model::ids::NodeId;
@@ -418,11 +419,11 @@ impl Startup {
         if let AnyEngine::Docker(docker) = &engine {
             docker.report_problems_to(handle.condition().problems().clone());
             let watching = crate::leftovers::watch(docker.clone(), owner.node, handle.clone());
-            tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
+            task::spawn(stop.clone().run_until_cancelled_owned(watching));
         }
 
         let watching = crate::open_files::watch(handle.condition().problems().clone());
-        tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
+        task::spawn(stop.clone().run_until_cancelled_owned(watching));
 
         let node_stats = NodeStats::start(
             owner.node,
@@ -432,7 +433,7 @@ impl Startup {
             stop.clone(),
         );
         let (engine_sink, engine_events) = mpsc::channel(MAX_EVENTS);
-        tokio::spawn(services.volumes.clone().watch());
+        task::spawn(services.volumes.clone().watch());
         let engine = services.volumes.guard(engine);
         let engine = peer_engine::spawn(engine, owner, engine_sink, stop.clone());
 
@@ -440,7 +441,7 @@ impl Startup {
         if matches!(parts.data_plane, DataPlaneSelection::Kernel(_)) {
             let problems = handle.condition().problems().clone();
             let watching = data_plane::watch_firewall_backend(problems);
-            tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
+            task::spawn(stop.clone().run_until_cancelled_owned(watching));
         }
 
         let holder = match &parts.router {
@@ -533,7 +534,7 @@ impl Startup {
         let tls_server =
             api_tls::start(config, self.addr, api.clone(), relay, handle.clone()).await?;
         if let Some(connections) = read_only_connections {
-            tokio::spawn(peer_api::read_only_socket::serve(api.clone(), connections));
+            task::spawn(peer_api::read_only_socket::serve(api.clone(), connections));
         }
 
         // Backups and alerts.
@@ -543,7 +544,7 @@ impl Startup {
             self.clock.clone(),
             parts.dir.path().to_owned(),
         );
-        tokio::spawn(stop.clone().run_until_cancelled_owned(notifying));
+        task::spawn(stop.clone().run_until_cancelled_owned(notifying));
 
         match api_socket {
             Some(api_socket) => api_socket.set_member(api),
@@ -660,7 +661,7 @@ impl Startup {
 /// Binds the configured Unix socket, and serves `api` on it in the background.
 async fn serve_api(config: &AgentConfig, api: Arc<Api>) -> anyhow::Result<()> {
     let server = peer_api::bind(&config.api_config(), api).await?;
-    tokio::spawn(async move {
+    task::spawn(async move {
         if let Err(error) = server.await {
             tracing::error!(%error, "the API server failed");
         }

@@ -13,6 +13,7 @@ use peer_core::view::RunPermit;
 use peer_engine::DockerEngine;
 use peer_io_util::clock::Clock;
 use peer_io_util::problems::ProblemReporter;
+use peer_io_util::task;
 use peer_model::ids::TaskId;
 use peer_model::limits::WATCHDOG_DELAY;
 use peer_model::problem::{ConditionKind, NodeProblem};
@@ -64,7 +65,7 @@ impl WatchdogLink {
                 engine: engine.clone(),
                 last_crash: watch::Sender::new(None),
             };
-            tokio::spawn(sender.run(updates, problems));
+            task::spawn(sender.run(updates, problems));
         }
 
         Self { permits }
@@ -160,7 +161,7 @@ impl PermitSender {
         }
 
         let watchdog = spawn_watchdog(&path, &self.engine)?;
-        tokio::spawn(record_crash(watchdog, self.last_crash.clone()));
+        task::spawn(record_crash(watchdog, self.last_crash.clone()));
         sender.send_to(&message, &path)?;
         Ok(())
     }
@@ -260,7 +261,7 @@ async fn receive_permits(socket: UnixDatagram, engine: DockerEngine) -> io::Resu
                 let (sender, latest) = watch::channel(permit);
                 Guard {
                     permit: sender,
-                    task: tokio::spawn(enforce(engine.clone(), latest)),
+                    task: task::spawn(enforce(engine.clone(), latest)),
                 }
             });
 

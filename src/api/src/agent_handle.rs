@@ -5,6 +5,7 @@ use peer_core::io::{Fingerprint, Reply, Request, RequestError, RequestOptions, T
 use peer_identity::random;
 use peer_io_util::problems::ProblemReporter;
 use peer_model::audit::Actor;
+use std::any::Any;
 use std::cell::Cell;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -141,6 +142,9 @@ impl AgentCondition {
     }
 }
 
+/// The result of a query, without its type.
+type AnyResult = Box<dyn Any + Send>;
+
 impl AgentHandle {
     /// Wraps the sending end of the agent's command channel.
     pub fn new(commands: mpsc::Sender<Command>) -> Self {
@@ -215,6 +219,19 @@ impl AgentHandle {
         &self,
         query: impl FnOnce(&Core) -> T + Send + 'static,
     ) -> Result<T, RequestError> {
+        let result = self
+            .query_any(Box::new(|core| Box::new(query(core))))
+            .await?;
+
+        Ok(*result.downcast().expect("the query returns a `T`"))
+    }
+
+    /// Runs a query of any type. This is not generic, because there are over a hundred queries, and
+    /// the compiler would generate a channel and a task for each.
+    async fn query_any(
+        &self,
+        query: Box<dyn FnOnce(&Core) -> AnyResult + Send>,
+    ) -> Result<AnyResult, RequestError> {
         let (reply, receiver) = oneshot::channel();
         let query: CoreQuery = Box::new(move |core| {
             // The caller may stop waiting before or during the query.
@@ -225,7 +242,7 @@ impl AgentHandle {
 
         // A separate task holds the slot, because a caller with a slow client may stop polling.
         let handle = self.clone();
-        let task = AbortOnDropHandle::new(tokio::spawn(async move {
+        let task = AbortOnDropHandle::new(peer_io_util::task::spawn(async move {
             let _slot = handle.query_slots.acquire().await.ok()?;
             handle.send(Command::Query(query)).await.ok()?;
             receiver.await.ok()

@@ -12,6 +12,7 @@ use futures_util::{FutureExt, StreamExt, future, stream};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use peer_api_types::{SystemInfo, SystemVersion};
+use peer_io_util::task;
 use peer_model::limits::MAX_API_BODY_BYTES;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -248,7 +249,7 @@ where
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let engine = response.extensions_mut().remove::<OnUpgrade>();
         if let Some((client, engine)) = client.zip(engine) {
-            tokio::spawn(relay(client, engine, stop.clone(), upgrades));
+            task::spawn(relay(client, engine, stop.clone(), upgrades));
         }
         return Ok(response.map(|_| Body::empty()));
     }
@@ -287,7 +288,7 @@ where
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
 
-    tokio::spawn(async move {
+    task::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
             tracing::debug!(%error, "connection to the engine ended");
         }

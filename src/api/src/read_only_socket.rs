@@ -11,6 +11,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use peer_engine::docker::TaskConnection;
+use peer_io_util::task;
 use peer_model::access::ClientRole;
 use peer_model::audit::Actor;
 use std::convert::Infallible;
@@ -21,7 +22,7 @@ use tokio::sync::mpsc;
 pub async fn serve(api: Arc<Api>, mut connections: mpsc::Receiver<TaskConnection>) {
     while let Some(Some(connection)) = api.stop.run_until_cancelled(connections.recv()).await {
         let serving = serve_connection(api.clone(), connection);
-        tokio::spawn(api.stop.clone().run_until_cancelled_owned(serving));
+        task::spawn(api.stop.clone().run_until_cancelled_owned(serving));
     }
 }
 

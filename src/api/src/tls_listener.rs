@@ -26,6 +26,7 @@ use peer_identity::certs::{self, ClientIdentity};
 use peer_io_util::accept_loop;
 use peer_io_util::conn_limit::{ConnectionLimiter, ConnectionSlot};
 use peer_io_util::log_throttle::LogThrottle;
+use peer_io_util::task;
 use peer_model::access::{ClientRole, UnsealedApiCa};
 use peer_model::audit::Actor;
 use peer_model::ids::NodeId;
@@ -125,7 +126,7 @@ impl TlsServer {
             let serving =
                 self.clone()
                     .serve_or_forward(stream, addr, names.current(), relay.clone(), slot);
-            tokio::spawn(self.api.stop.clone().run_until_cancelled_owned(serving));
+            task::spawn(self.api.stop.clone().run_until_cancelled_owned(serving));
         }
     }
 

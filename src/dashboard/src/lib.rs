@@ -57,6 +57,7 @@ use peer_api::request_id;
 use peer_api::server_tls::DashboardTls;
 use peer_io_util::accept_loop;
 use peer_io_util::conn_limit::ConnectionLimiter;
+use peer_io_util::task;
 use peer_mesh::DataPlane;
 use peer_model::audit::Actor;
 use std::net::{IpAddr, SocketAddr};
@@ -194,7 +195,7 @@ pub async fn serve(
 
     let uses_tls = !addr.ip().is_loopback() || tls.has_own_certificate();
     let tls = uses_tls.then_some(tls);
-    tokio::spawn(accept_connections(listener, routes(state), tls, stop));
+    task::spawn(accept_connections(listener, routes(state), tls, stop));
     Ok(DashboardServer {
         addr,
         token,
@@ -262,7 +263,7 @@ async fn accept_connections(
         peer_mesh::limit_unsent_bytes(&stream);
         let serving = serve_client(stream, from, router.clone(), tls.clone());
         let stop = stop.clone();
-        tokio::spawn(async move {
+        task::spawn(async move {
             // Update streams never end, so shutdown does not wait for open requests.
             tokio::select! {
                 () = stop.cancelled() => {}

@@ -16,6 +16,7 @@ use peer_api::events::{EventBatch, EventLog};
 use peer_api::{ApiError, ApiResult, Selection, Snapshot, SnapshotScope};
 use peer_core::io::RequestError;
 use peer_core::view::RunSummary;
+use peer_io_util::task;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::node::Liveness;
 use std::collections::{BTreeMap, BTreeSet};
@@ -141,11 +142,11 @@ impl Broadcaster {
 
         let usage_poller = broadcaster.clone();
         let polling_usage = async move { usage_poller.poll_usage().await };
-        tokio::spawn(stop.clone().run_until_cancelled_owned(polling_usage));
+        task::spawn(stop.clone().run_until_cancelled_owned(polling_usage));
 
         let change_poller = broadcaster.clone();
         let polling_changes = async move { change_poller.poll_changes().await };
-        tokio::spawn(stop.run_until_cancelled_owned(polling_changes));
+        task::spawn(stop.run_until_cancelled_owned(polling_changes));
 
         broadcaster
     }

@@ -63,7 +63,7 @@ impl ProcessWatcher {
 
         let task = container.task;
         let events = self.events.clone();
-        let waiter = tokio::spawn(async move {
+        let waiter = peer_io_util::task::spawn(async move {
             if wait_for_exit(process).await.is_ok() {
                 // Fails only if the agent has exited.
                 let _ = events.send(EngineEvent::ProcessExited { task, pid }).await;

@@ -6,6 +6,7 @@
 
 use super::Engine;
 use super::watch::Watcher;
+use peer_io_util::task;
 use peer_model::engine::{ContainerOwner, EngineEvent, EngineOp, OpError, OpId};
 use peer_model::limits::{CREATE_TIMEOUT, PULL_TIMEOUT, START_TIMEOUT};
 use std::sync::{Arc, Mutex as StdMutex, PoisonError};
@@ -85,8 +86,8 @@ pub fn spawn<E: Engine>(
     let (list_tx, list_rx) = mpsc::unbounded_channel();
     let watcher = Watcher::new(shared.clone(), list_rx);
 
-    tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.run()));
-    tokio::spawn(stop.run_until_cancelled_owned(dispatch(shared, operations, list_tx)));
+    task::spawn(stop.clone().run_until_cancelled_owned(watcher.run()));
+    task::spawn(stop.run_until_cancelled_owned(dispatch(shared, operations, list_tx)));
     EngineHandle { queue }
 }
 

@@ -16,6 +16,7 @@
 
 use crate::protocol::Reporter;
 use crate::{SharedTable, probe, read};
+use peer_io_util::task;
 use peer_linux::conntrack::{
     self, ConnectionState, ConntrackDump, ConntrackEntry, EntryFilter, Timeouts,
 };
@@ -92,7 +93,7 @@ pub fn start(
         next_poll: None,
     };
 
-    tokio::spawn(poller.run(jobs));
+    task::spawn(poller.run(jobs));
     Ok(sender)
 }
 

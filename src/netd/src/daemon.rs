@@ -19,6 +19,7 @@ use crate::{Context, RouterStats, SharedTable, dns, forwarding, held_ports, host
 use ipnet::Ipv4Net;
 use peer_io_util::clock::aligned_interval;
 use peer_io_util::held_sockets::HOLD_TIME;
+use peer_io_util::task;
 use peer_model::ids::ObjectId;
 use peer_model::problem::NodeProblem;
 use peer_network::table::{AmbiguousName, Target};
@@ -224,13 +225,13 @@ async fn run(
         process::listen(&settings.config.data_dir, file)
             .context("cannot listen in the data directory")
     };
-    tokio::spawn(held_ports::serve(
+    task::spawn(held_ports::serve(
         listen(held_ports::SOCKET_FILE)?,
         HOLD_TIME,
     ));
     let listener = listen(SOCKET_FILE)?;
     let (input_sender, mut inputs) = mpsc::unbounded_channel();
-    tokio::spawn(serve_agents(
+    task::spawn(serve_agents(
         listener,
         resources,
         settings.identity(),
@@ -518,7 +519,7 @@ impl Daemon {
                 // This takes seconds, so it must not block the main loop.
                 let prober = self.prober.clone();
                 let agent = self.agent.clone();
-                tokio::spawn(async move {
+                task::spawn(async move {
                     let reply = Reply::Probes(prober.probe_all().await);
                     agent.send(Report::Reply { id, reply });
                 });

@@ -18,6 +18,7 @@ use crate::descriptors::{MAX_DESCRIPTORS, receive_descriptors, send_descriptors}
 use crate::process;
 use crate::protocol::{read_frame, write_frame};
 use peer_io_util::held_sockets::{HeldSocket, SharedSocket, SocketHolder};
+use peer_io_util::task;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
@@ -93,7 +94,7 @@ pub async fn start(
     };
 
     let (current, sockets) = watch::channel(Vec::new());
-    tokio::spawn(stop.run_until_cancelled_owned(update_daemons(data_dir, sockets, release)));
+    task::spawn(stop.run_until_cancelled_owned(update_daemons(data_dir, sockets, release)));
     SocketHolder { inherited, current }
 }
 

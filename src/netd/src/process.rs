@@ -14,6 +14,7 @@
 use crate::descriptors::{receive_descriptors, send_descriptors};
 use crate::protocol::{read_frame, write_frame};
 use crate::{Context, RouterConfig, Unavailable, dns, held_ports, router};
+use peer_io_util::task;
 use peer_linux::namespace::Namespace;
 use rustix::process::{Pid, PidfdFlags, Signal};
 use serde::{Deserialize, Serialize};
@@ -287,7 +288,7 @@ impl Process {
 
         if let Some(stderr) = child.stderr.take() {
             // Only fatal errors arrive here. Warnings arrive on the connection.
-            tokio::spawn(async move {
+            task::spawn(async move {
                 let mut lines = BufReader::new(stderr).lines();
                 while let Ok(Some(line)) = lines.next_line().await {
                     tracing::error!("network daemon: {line}");
@@ -305,7 +306,7 @@ impl Process {
 
             if let Some(greeting) = Self::connect(&settings.config.data_dir).await {
                 // Reap the process when it exits.
-                tokio::spawn(async move {
+                task::spawn(async move {
                     crate::scope::move_daemon(&child).await;
                     child.wait().await
                 });

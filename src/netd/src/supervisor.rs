@@ -16,6 +16,7 @@ use crate::process::{Greeting, Process, Resources, SOCKET_FILE, Settings};
 use crate::protocol::{Call, Connection, Reply, Report, Request};
 use crate::{Context, RouterConfig, RouterHandle, Unavailable, host, router};
 use peer_io_util::clock::aligned_interval;
+use peer_io_util::task;
 use peer_model::ids::TaskId;
 use peer_network::{Change, NetworkEvent, NetworkTable};
 use std::collections::BTreeMap;
@@ -71,7 +72,7 @@ pub async fn start(
         queue,
     };
     let supervise = supervisor.run(greeting.process, greeting.stream, greeting.identity);
-    tokio::spawn(stop.clone().run_until_cancelled_owned(supervise));
+    task::spawn(stop.clone().run_until_cancelled_owned(supervise));
 
     Ok(RouterHandle {
         commands,

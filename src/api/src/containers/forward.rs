@@ -20,6 +20,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use peer_core::io::ContainerAccess;
 use peer_core::view::TaskView;
+use peer_io_util::task;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::task::{Slot, TaskPhase};
 use std::io;
@@ -89,7 +90,7 @@ pub async fn connect(api: &Api, target: &str, mut request: Request) -> ApiResult
     })?;
 
     let stop = api.stop.clone();
-    tokio::spawn(async move {
+    task::spawn(async move {
         let _permit = permit;
         stop.run_until_cancelled(relay(upgrade, connection, tracker))
             .await;

@@ -240,7 +240,7 @@ impl TaskEngine {
     /// Returns a connection within this process.
     pub fn connect(self: Arc<Self>) -> EngineConnection {
         let (client, server) = tokio::io::duplex(LOCAL_BUFFER_BYTES);
-        tokio::spawn(self.serve(Box::new(server)));
+        peer_io_util::task::spawn(self.serve(Box::new(server)));
         Box::new(client)
     }
 

@@ -20,6 +20,7 @@ use axum::response::Response;
 use futures_util::StreamExt;
 use peer_api_types::{Event, percent_encode};
 use peer_core::cluster_events::{ClusterEvent, ClusterEventKind};
+use peer_io_util::task;
 use serde_json::json;
 use std::fmt::Write;
 use std::sync::Arc;
@@ -102,7 +103,7 @@ pub async fn stream(api: &Arc<Api>, request: Request) -> ApiResult {
         engine,
         lines,
     };
-    tokio::spawn(forwarder.run(start.past, start.listener));
+    task::spawn(forwarder.run(start.past, start.listener));
 
     let body =
         futures_util::stream::unfold(receiver, |mut receiver: mpsc::Receiver<Bytes>| async {

@@ -12,6 +12,7 @@ use futures_util::StreamExt;
 use peer_api_types::{ClusterImage, DistributionInspect, ImageLayers, KnownLayers, PushProgress};
 use peer_core::io::Request as CoreRequest;
 use peer_engine::images::{BaseImage, ImageError};
+use peer_io_util::task;
 use peer_model::image::ImageRef;
 use peer_model::pushed_image::{PushedImage, normalize_name};
 use std::sync::Arc;
@@ -160,7 +161,7 @@ pub async fn upload(api: &Api, request: Request) -> ApiResult {
     let (name, base) = match check_upload(api, &parts.uri) {
         Ok(checked) => checked,
         Err(error) => {
-            tokio::spawn(discard_upload(body.into_data_stream()));
+            task::spawn(discard_upload(body.into_data_stream()));
             return Err(error);
         }
     };
@@ -180,7 +181,7 @@ fn start_push(api: &Api, name: String, source: PushSource) -> ApiResult {
 
     let running = run_push(service(api)?.clone(), name, source, out);
     let running = ACTOR.scope(current_actor(), running).in_current_span();
-    tokio::spawn(api.stop.clone().run_until_cancelled_owned(running));
+    task::spawn(api.stop.clone().run_until_cancelled_owned(running));
 
     Ok(response::json_lines(lines))
 }

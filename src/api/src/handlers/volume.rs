@@ -18,6 +18,7 @@ use peer_api_types::{
 use peer_core::io::{Request as CoreRequest, RequestError, ResourceKind, VolumeChange};
 use peer_core::view::{NodeView, VolumeView};
 use peer_engine::volumes::{CopyState, LocalVolume};
+use peer_io_util::task;
 use peer_model::ids::NodeId;
 use peer_model::node::Availability;
 use peer_model::volume::is_valid_volume_name;
@@ -444,7 +445,7 @@ pub async fn import(api: &Arc<Api>, name: &str, request: Request) -> ApiResult {
             Ok(response::json_lines(reports))
         }
         Err(error) => {
-            tokio::spawn(transfer::discard_upload(upload));
+            task::spawn(transfer::discard_upload(upload));
             Err(error)
         }
     }

@@ -34,6 +34,7 @@ use peer_core::Query;
 use peer_core::view::NodeView;
 use peer_engine::DockerEngine;
 use peer_engine::images::ImageDetails;
+use peer_io_util::task;
 use peer_model::ids::NodeId;
 use peer_model::node::{EngineState, Liveness};
 use peer_model::trust::Role;
@@ -80,7 +81,7 @@ impl ImageService {
             engine.use_peer_images(Arc::<Self>::downgrade(&service));
 
             let keeping = spare::keep_copies(engine.clone(), service.agent.clone());
-            tokio::spawn(service.stop.clone().run_until_cancelled_owned(keeping));
+            task::spawn(service.stop.clone().run_until_cancelled_owned(keeping));
         }
 
         service

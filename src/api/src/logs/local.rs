@@ -3,6 +3,7 @@
 use super::{LINE_QUEUE_CAPACITY, LogItem, LogRequest, LogStream, merge};
 use peer_engine::{AnyEngine, Engine};
 use peer_io_util::clock::wall;
+use peer_io_util::task;
 use peer_model::engine::{ContainerOwner, ContainerState, ObservedContainer, OpError};
 use peer_model::ids::TaskId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +22,7 @@ pub(super) fn open(engine: AnyEngine, owner: ContainerOwner, request: LogRequest
     for task in request.tasks.clone() {
         let (out, stream) = mpsc::channel(LINE_QUEUE_CAPACITY);
         streams.push(stream);
-        tokio::spawn(read_task_logs(
+        task::spawn(read_task_logs(
             engine.clone(),
             owner,
             task,
@@ -31,7 +32,7 @@ pub(super) fn open(engine: AnyEngine, owner: ContainerOwner, request: LogRequest
         ));
     }
 
-    tokio::spawn(poll_containers(engine, owner, request.follow, list_sender));
+    task::spawn(poll_containers(engine, owner, request.follow, list_sender));
 
     if streams.len() == 1 {
         return streams.remove(0);
@@ -39,7 +40,7 @@ pub(super) fn open(engine: AnyEngine, owner: ContainerOwner, request: LogRequest
 
     let (_, no_new_streams) = mpsc::unbounded_channel();
     let (out, merged) = mpsc::channel(LINE_QUEUE_CAPACITY);
-    tokio::spawn(merge(streams, no_new_streams, out));
+    task::spawn(merge(streams, no_new_streams, out));
     merged
 }
 

@@ -18,6 +18,7 @@ pub use reader::read_service;
 pub(crate) use reader::{LogReader, LogTarget};
 
 use peer_engine::AnyEngine;
+use peer_io_util::task;
 use peer_model::engine::ContainerOwner;
 use peer_model::ids::NodeId;
 use peer_transport::Net;
@@ -99,7 +100,7 @@ impl LogSource for LogService {
         let (out, stream) = mpsc::channel(LINE_QUEUE_CAPACITY);
         let net = self.net.clone();
         let stop = self.stop.clone();
-        tokio::spawn(stop.run_until_cancelled_owned(async move {
+        task::spawn(stop.run_until_cancelled_owned(async move {
             remote::fetch(&net, node, addr, request, out).await;
         }));
 

@@ -7,6 +7,7 @@ use crate::agent_handle::AgentHandle;
 use crate::backend::{Backend, Selection, Snapshot, SnapshotScope};
 use crate::response::ApiError;
 use peer_core::view::{NodeView, TaskView};
+use peer_io_util::task;
 use peer_model::ids::{NodeId, PublicId, ServiceId, TaskId};
 use peer_model::node::Liveness;
 use std::collections::BTreeMap;
@@ -162,7 +163,7 @@ impl LogReader {
         stop: CancellationToken,
     ) -> mpsc::Receiver<T> {
         let (frames, receiver) = mpsc::channel(QUEUE_CAPACITY);
-        tokio::spawn(self.run(snapshot, encode, frames, stop));
+        task::spawn(self.run(snapshot, encode, frames, stop));
         receiver
     }
 
@@ -179,7 +180,7 @@ impl LogReader {
         let (out, mut items) = mpsc::channel(QUEUE_CAPACITY);
         let initial_streams = self.open_streams(&snapshot, true);
         drop(snapshot);
-        tokio::spawn(merge(initial_streams, new_stream_receiver, out));
+        task::spawn(merge(initial_streams, new_stream_receiver, out));
 
         // The merge ends when its streams have ended and this sender is dropped.
         let mut new_streams = Some(new_streams).filter(|_| self.request.follow);
@@ -362,7 +363,7 @@ impl LogReader {
 fn hold_while_open(mut stream: LogStream, open: Arc<()>) -> LogStream {
     let (out, forwarded) = mpsc::channel(QUEUE_CAPACITY);
 
-    tokio::spawn(async move {
+    task::spawn(async move {
         let _open = open;
         loop {
             let item = tokio::select! {

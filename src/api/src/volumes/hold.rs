@@ -226,7 +226,7 @@ impl Holds {
         }
 
         let stop = self.api.stop.clone();
-        tokio::spawn(stop.run_until_cancelled_owned(async move {
+        peer_io_util::task::spawn(stop.run_until_cancelled_owned(async move {
             while !self.held.is_empty() {
                 sleep(RETRY_INTERVAL).await;
                 self.try_resume().await;

@@ -41,6 +41,7 @@ pub(crate) use protocol::Endpoint;
 use crate::agent_handle::AgentHandle;
 use futures_util::future::BoxFuture;
 use peer_engine::volumes::Volumes;
+use peer_io_util::task;
 use peer_model::ids::NodeId;
 use peer_transport::Net;
 use peer_transport::stream::{self, StreamKind};
@@ -111,7 +112,7 @@ impl VolumeService {
         let (server_reader, client_writer) = tokio::io::duplex(LOCAL_BUFFER_BYTES);
 
         let service = self.clone();
-        tokio::spawn(self.stop.clone().run_until_cancelled_owned(async move {
+        task::spawn(self.stop.clone().run_until_cancelled_owned(async move {
             server::serve(&service, Connection::new(server_reader, server_writer)).await;
         }));
 

@@ -17,6 +17,7 @@ use machine::UsageSampler;
 use peer_api::agent_handle::AgentHandle;
 use peer_core::view::MemberHealth;
 use peer_engine::AnyEngine;
+use peer_io_util::task;
 use peer_model::ids::{NodeId, PublicId};
 use peer_transport::Net;
 use serde::{Deserialize, Serialize};
@@ -115,7 +116,7 @@ impl NodeStats {
     ) -> Self {
         let recorder = Arc::new(HistoryRecorder::new(engine));
         let recording = recorder.clone().run(node, agent.clone());
-        tokio::spawn(stop.clone().run_until_cancelled_owned(recording));
+        task::spawn(stop.clone().run_until_cancelled_owned(recording));
 
         Self {
             node,

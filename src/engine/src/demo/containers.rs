@@ -7,6 +7,7 @@ use crate::usage::ContainerUsage;
 use crate::volumes::VolumeUser;
 use crate::{not_owned_error, refused};
 use futures_util::future::join;
+use peer_io_util::task;
 use peer_model::engine::{
     ContainerOwner, ContainerPlan, ContainerState, Health, ObservedContainer, OpError,
 };
@@ -253,7 +254,7 @@ impl ContainerStore {
 
         if started {
             store.notify_changed();
-            tokio::spawn(run_process(
+            task::spawn(run_process(
                 store.clone(),
                 process,
                 address,

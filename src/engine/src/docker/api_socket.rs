@@ -90,13 +90,13 @@ impl ApiSockets {
     ) -> io::Result<()> {
         let listener = bind(path, fs::metadata(template).ok())?;
         let task = if path.ends_with(READ_ONLY_FILE_NAME) {
-            tokio::spawn(send_to_api(
+            peer_io_util::task::spawn(send_to_api(
                 listener,
                 container.to_owned(),
                 self.read_only.clone(),
             ))
         } else {
-            tokio::spawn(relay(listener, agent_socket.to_owned()))
+            peer_io_util::task::spawn(relay(listener, agent_socket.to_owned()))
         };
 
         self.relays()
@@ -398,7 +398,7 @@ async fn relay(listener: UnixListener, agent_socket: PathBuf) {
         };
 
         let agent_socket = agent_socket.clone();
-        tokio::spawn(async move {
+        peer_io_util::task::spawn(async move {
             let mut agent = UnixStream::connect(agent_socket).await?;
             tokio::io::copy_bidirectional(&mut client, &mut agent).await
         });

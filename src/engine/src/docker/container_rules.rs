@@ -16,6 +16,7 @@ use super::networks::EngineNetwork;
 use super::{DockerEngine, lock, observe, refused};
 use bollard::models::ContainerInspectResponse;
 use peer_io_util::engine_config::engine_path;
+use peer_io_util::task;
 use peer_model::engine::{ContainerOwner, LABEL_TASK, OpError};
 use peer_model::network::{manages_own_network, outside_dns_servers};
 use peer_model::problem::{ConditionKind, NodeProblem};
@@ -79,7 +80,7 @@ impl DockerEngine {
 
         let engine = self.clone();
         let inspect = inspect.clone();
-        tokio::spawn(async move { engine.update_rules_with_retries(owner, &inspect).await });
+        task::spawn(async move { engine.update_rules_with_retries(owner, &inspect).await });
     }
 
     /// Updates the rules of an inspected container, until that succeeds or the container has

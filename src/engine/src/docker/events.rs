@@ -11,6 +11,7 @@ use bollard::models::{ContainerInspectResponse, EventMessage};
 use bollard::query_parameters::EventsOptionsBuilder;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, stream};
+use peer_io_util::task;
 use peer_model::engine::{ContainerOwner, ContainerState, ObservedContainer, OpError};
 use peer_model::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -65,7 +66,7 @@ impl DockerEngine {
 
         let engine = self.clone();
         let (change_tx, mut change_rx) = mpsc::channel(1);
-        tokio::spawn(async move { engine.read_events(events, change_tx).await });
+        task::spawn(async move { engine.read_events(events, change_tx).await });
         let changes = stream::poll_fn(move |context| change_rx.poll_recv(context));
 
         let late_inspections = stream::unfold(self.clone(), |engine| async {

@@ -62,6 +62,7 @@ use bollard::query_parameters::{
 };
 use futures_util::StreamExt;
 use peer_io_util::problems::ProblemReporter;
+use peer_io_util::task;
 use peer_model::engine::{
     ContainerOwner, ContainerPlan, EngineInfo, EngineOp, ObservedContainer, OpError,
 };
@@ -417,7 +418,7 @@ impl DockerEngine {
         } else {
             let started = observe::started_at(&container.inspect);
             // Spawn the stop request so that the engine's cleanup continues after the `die` event.
-            let mut stop = tokio::spawn(stop);
+            let mut stop = task::spawn(stop);
             tokio::select! {
                 result = &mut stop => result.map_err(refused).and_then(|stopped| stopped),
                 () = self.inner.exits.wait_for_exit(&container.id, started) => Ok(()),

@@ -24,6 +24,7 @@ use bollard::query_parameters::{
     InspectNetworkOptions, ListContainersOptionsBuilder, ListNetworksOptions,
 };
 use futures_util::future::{BoxFuture, try_join_all};
+use peer_io_util::task;
 use peer_model::engine::{
     ContainerOwner, ContainerPlan, LABEL_CLUSTER, LABEL_NETWORK, LABEL_TASK, OpError,
 };
@@ -151,7 +152,7 @@ impl Bridges {
 
         if self.has_router() {
             let watcher = attachments::watch(self.engine.clone(), self.owner, reports);
-            tokio::spawn(stop.run_until_cancelled_owned(watcher));
+            task::spawn(stop.run_until_cancelled_owned(watcher));
         } else {
             // An earlier run may have had a router. Fails only if the agent has exited.
             let _ = reports.try_send(Attachments::default());

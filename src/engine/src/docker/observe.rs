@@ -19,6 +19,7 @@ use bollard::models::{
     MountPoint, PortBinding,
 };
 use bollard::query_parameters::ListContainersOptionsBuilder;
+use peer_io_util::task;
 use peer_model::engine::{
     BoundPort, ContainerOwner, ContainerState, Health, LABEL_CLUSTER, LABEL_NODE,
     ObservedContainer, OpError,
@@ -258,7 +259,7 @@ impl DockerEngine {
         let (result_tx, mut result_rx) = mpsc::unbounded_channel();
         let semaphore = Arc::new(Semaphore::new(MAX_CONCURRENT_INSPECTIONS));
         for (id, listed) in &uncached {
-            tokio::spawn(inspect_one(
+            task::spawn(inspect_one(
                 self.clone(),
                 owner,
                 requested_at,

@@ -10,6 +10,7 @@
 use super::bridge_spec::BRIDGE_NAME;
 use super::{refused, routes};
 use bollard::models::Network;
+use peer_io_util::task;
 use peer_model::engine::OpError;
 use peer_model::ids::ObjectId;
 use peer_model::network::{BRIDGE_PREFIX, Ipv4Net, bridge_name, overlaps};
@@ -96,7 +97,7 @@ async fn foreign_ports(bridge: &str) -> io::Result<Vec<String>> {
     use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
 
     let (connection, handle, _) = rtnetlink::new_connection()?;
-    tokio::spawn(connection);
+    task::spawn(connection);
 
     let dump = handle.link().get().execute();
     let links = dump.try_collect::<Vec<LinkMessage>>().await;
@@ -135,7 +136,7 @@ async fn delete_device(name: &str) -> io::Result<()> {
     use futures_util::TryStreamExt;
 
     let (connection, handle, _) = rtnetlink::new_connection()?;
-    tokio::spawn(connection);
+    task::spawn(connection);
 
     let mut links = std::pin::pin!(handle.link().get().match_name(name).execute());
     let result = match links.try_next().await {

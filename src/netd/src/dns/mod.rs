@@ -24,6 +24,7 @@ use message::{Protocol, Request, read_frame, write_frame};
 use peer_io_util::accept_loop::accept;
 use peer_io_util::conn_limit::ConnectionLimiter;
 use peer_io_util::engine_config::EngineDns;
+use peer_io_util::task;
 use peer_linux::namespace::Namespace;
 use peer_model::problem::MAX_PROBLEMS_PER_KIND;
 use peer_network::NetworkTable;
@@ -129,11 +130,11 @@ impl Server {
 
         let resolver = Arc::new(Resolver::new(table, upstream));
         let stop = CancellationToken::new();
-        tokio::spawn(
+        task::spawn(
             stop.clone()
                 .run_until_cancelled_owned(serve_udp(udp, resolver.clone())),
         );
-        tokio::spawn(serve_tcp(tcp, resolver.clone(), stop.clone()));
+        task::spawn(serve_tcp(tcp, resolver.clone(), stop.clone()));
 
         Ok(Self {
             resolver,
@@ -221,7 +222,7 @@ fn answer_datagram(
 
             let socket = socket.clone();
             let resolver = resolver.clone();
-            tokio::spawn(async move {
+            task::spawn(async move {
                 let response = tokio::select! {
                     biased;
                     () = slot.evicted() => resolver.fail(&request),
@@ -253,7 +254,7 @@ async fn serve_tcp(listener: TcpListener, resolver: Arc<Resolver>, stop: Cancell
 
         let resolver = resolver.clone();
         let stop = stop.clone();
-        tokio::spawn(async move {
+        task::spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = slot.evicted() => {}

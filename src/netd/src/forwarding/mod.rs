@@ -31,6 +31,7 @@ use crate::{RouterConfig, SharedTable, read};
 use engine_rules::{Bridge, EngineRules};
 use futures_util::future::join_all;
 use ipnet::Ipv4Net;
+use peer_io_util::task;
 use peer_linux::forwarding_probe::PORT;
 use peer_linux::namespace::Namespace;
 use peer_model::network::bridge_name;
@@ -142,7 +143,7 @@ pub fn start(
         ports_cleared_at: Instant::now(),
     };
     let (sender, problems) = watch::channel(None);
-    tokio::spawn(monitor.run(sender));
+    task::spawn(monitor.run(sender));
     Ok(problems)
 }
 

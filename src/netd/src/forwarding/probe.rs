@@ -3,6 +3,7 @@
 use super::ports::Candidates;
 use crate::Context;
 use futures_util::future::join_all;
+use peer_io_util::task;
 use peer_linux::forwarding_probe::{PORT, TTL};
 use peer_linux::namespace::Namespace;
 use socket2::SockRef;
@@ -33,7 +34,7 @@ pub fn start_listener(router: &Namespace) -> io::Result<()> {
         TcpListener::from_std(listener)
     })?;
 
-    tokio::spawn(async move {
+    task::spawn(async move {
         loop {
             if listener.accept().await.is_err() {
                 sleep(PROBE_TIMEOUT).await;

@@ -5,6 +5,7 @@
 
 use super::Check;
 use super::engine_rules::Bridge;
+use peer_io_util::task;
 use peer_linux::tool::run;
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ pub fn repair(failures: &BTreeMap<Check, u32>, bridges: &[Bridge]) {
     };
 
     // This fails without firewalld, and for a bridge that the operator has put into another zone.
-    tokio::spawn(async move {
+    task::spawn(async move {
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
         if let Err(error) = run("firewall-cmd", &arguments, "").await {
             tracing::debug!(%error, "cannot add the internal networks to firewalld's zone docker");

@@ -16,6 +16,7 @@ mod traffic;
 
 use crate::ProbeResult;
 use peer_io_util::clock::aligned_interval;
+use peer_io_util::task;
 use peer_linux::namespace::Namespace;
 use peer_model::ids::NodeId;
 use schedule::{Budget, Probe, Schedule};
@@ -97,7 +98,7 @@ impl Prober {
         };
 
         let router = router.clone();
-        tokio::spawn(async move {
+        task::spawn(async move {
             tokio::select! {
                 () = sender.closed() => {}
                 _ = monitor(&router, traffic, targets, &wake, &sender) => {}

@@ -9,6 +9,7 @@
 use crate::Context;
 use futures_util::TryStreamExt;
 use ipnet::Ipv4Net;
+use peer_io_util::task;
 use peer_linux::ROUTER_PORT_PREFIX;
 use peer_linux::namespace::Namespace;
 use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE, NETWORK_MTU, Subnet, bridge_name};
@@ -98,7 +99,7 @@ impl Netlink {
     /// Connects to the calling thread's namespace.
     fn open() -> io::Result<Self> {
         let (connection, handle, _) = rtnetlink::new_connection()?;
-        tokio::spawn(connection);
+        task::spawn(connection);
         Ok(Self { handle })
     }
 

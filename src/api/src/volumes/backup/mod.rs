@@ -17,6 +17,7 @@ use crate::agent_handle::AgentHandle;
 use operation::OperationRun;
 use peer_core::io::RequestError;
 use peer_core::view::AssignedOperation;
+use peer_io_util::task;
 use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::repository::RepositoryRequest;
 use peer_restic::{INSTALL_ADVICE, Restic};
@@ -36,7 +37,7 @@ const UNLOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Starts the background tasks, which end when the API stops.
 pub fn start_backups(api: Arc<Api>, agent: AgentHandle) {
     let stop = api.stop.clone();
-    tokio::spawn(stop.run_until_cancelled_owned(async move {
+    task::spawn(stop.run_until_cancelled_owned(async move {
         tokio::join!(
             remove_own_locks(&api, &agent),
             watch_version(&agent),
@@ -66,7 +67,7 @@ async fn follow_assignments(api: &Arc<Api>, agent: &AgentHandle) -> Result<(), R
             }
             if is_new {
                 let running = Box::pin(run_and_report(api.clone(), assigned, cancel.clone()));
-                tokio::spawn(api.stop.clone().run_until_cancelled_owned(running));
+                task::spawn(api.stop.clone().run_until_cancelled_owned(running));
             }
             runs.insert(id, cancel);
         }

@@ -25,6 +25,7 @@ use peer_core::view::VolumeView;
 use peer_engine::volumes::{
     ArchiveError, CopyState, LocalVolume, PreCopyRole, VolumeSettings, check_archive_start,
 };
+use peer_io_util::task;
 use peer_model::ids::NodeId;
 use peer_model::trust::Role;
 use peer_model::volume::{DataLoss, HoldPurpose, UNSELECTED_NODE};
@@ -830,7 +831,7 @@ impl PlannedCopy {
 /// Runs `task` in the background, with the current request's actor and span, until the API stops.
 pub(super) fn spawn(api: &Api, task: impl Future<Output = ()> + Send + 'static) {
     let task = ACTOR.scope(current_actor(), task);
-    tokio::spawn(
+    task::spawn(
         api.stop
             .clone()
             .run_until_cancelled_owned(task)
