@@ -5,7 +5,7 @@
 //! state that a power failure could undo, and the rest of the core need not track this.
 //!
 //! A *promise* is a vote in the election of a leader. A *renewal* is a message that extends the
-//! leader's lease, or the response to one. Rule R9 is in `ARCHITECTURE.md`.
+//! leader's lease, or the response to one. Rule R9 is in `docs/internals/consensus.md`.
 //!
 //! # Invariants
 //!

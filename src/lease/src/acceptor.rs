@@ -7,7 +7,7 @@
 //! restarted voter therefore assumes that it has just granted the lease to the node that has its
 //! last promise.
 //!
-//! R1, R2 and R4 are lease rules in `ARCHITECTURE.md`.
+//! R1, R2 and R4 are lease rules in `docs/internals/consensus.md`.
 //!
 //! The [crate's documentation](crate#terms) defines *ballot*, *promise*, *proposal*, *grant*,
 //! *release* and *generation*.

@@ -3,7 +3,7 @@
 //! The protocol is PaxosLease with five changes: promises are durable, a voter makes no promise
 //! while it has an unexpired grant to another node, it refuses a candidate whose command log is
 //! behind its own, renewals reuse one ballot, and the leader changes the voter set one voter at a
-//! time. ARCHITECTURE.md lists its rules, R1 to R10.
+//! time. `docs/internals/consensus.md` lists its rules, R1 to R10.
 //!
 //! Invariants: at any instant [`Lease::held_term`] returns `Some` on at most one node, and the
 //! terms of successive leaders increase. Both depend on bounded clock drift. The command log relies

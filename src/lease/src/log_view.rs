@@ -9,7 +9,7 @@
 //! count, because the voter that is ahead may be unable to campaign. The voter with the most
 //! up-to-date log is never delayed, so two voters cannot wait for each other.
 //!
-//! R1 and R10 are lease rules in `ARCHITECTURE.md`.
+//! R1 and R10 are lease rules in `docs/internals/consensus.md`.
 //!
 //! The [crate's documentation](crate#terms) defines *ballot*, *campaign*, *promise* and *recovery*.
 

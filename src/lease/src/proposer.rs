@@ -8,7 +8,7 @@
 //! still accept the leader's renewals after the partition heals. For the same reason, a candidate
 //! retries with the same ballot until a voter reports a higher promise.
 //!
-//! R3 and the like are lease rules in `ARCHITECTURE.md`.
+//! R3 and the like are lease rules in `docs/internals/consensus.md`.
 //!
 //! The [crate's documentation](crate#terms) defines *ballot*, *term*, *campaign*, *promise*,
 //! *proposal*, *grant*, *renewal*, *committed* and *spare*.

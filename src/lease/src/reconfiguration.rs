@@ -25,7 +25,7 @@
 //! *verified* if it has accepted a *trial*, which is a proposal whose acceptance does not count as
 //! a vote.
 //!
-//! R6 and the like are lease rules in `ARCHITECTURE.md`.
+//! R6 and the like are lease rules in `docs/internals/consensus.md`.
 //!
 //! The [crate's documentation](crate#terms) defines *voter set*, *proposal*, *term* and *lease*.
 

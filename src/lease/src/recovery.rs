@@ -34,7 +34,7 @@
 //! has removed the other, can therefore have changed the set without any other voter that the disk
 //! lists. With such a *small* set, the node queries all members.
 //!
-//! R10 is a lease rule in `ARCHITECTURE.md`.
+//! R10 is a lease rule in `docs/internals/consensus.md`.
 //!
 //! The [crate's documentation](crate#terms) defines *promise*, *ballot*, *grant*, *voter set* and
 //! *generation*. In short, a grant is a voter's time-limited vote for the lease, and a generation

@@ -4,8 +4,8 @@
 //! removes the buggy code. In other builds, only tests and the simulator call [`inject`].
 //!
 //! A voter *promises* a candidate to accept no lower ballot, and then *grants* it the lease for a
-//! few seconds. `ARCHITECTURE.md` has these rules, and its glossary defines the terms that the
-//! [crate's documentation](crate#terms) does not.
+//! few seconds. `docs/internals/consensus.md` has these rules. The glossary in `ARCHITECTURE.md`
+//! defines the terms that the [crate's documentation](crate#terms) does not.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,7 +1,8 @@
 //! Liveness check: once faults stop, a new leader is elected and commits an entry.
 //!
 //! If the voters are fixed, any one of them may stay down. This shows that the checks of the log in
-//! R1 and R10 never leave a majority without a candidate. The lease rules are in `ARCHITECTURE.md`.
+//! R1 and R10 never leave a majority without a candidate. The lease rules are in
+//! `docs/internals/consensus.md`.
 
 use super::Scenario;
 use super::node::Node;

@@ -8,8 +8,8 @@
 //! Neither symptom shows whose clock is wrong, so the leader compares its clock with those of the
 //! voters. It sends nothing while there is no symptom.
 //!
-//! The lease rules are in `ARCHITECTURE.md`. A leader whose clock is wrong gives up the lease, so
-//! that another voter takes over.
+//! The lease rules are in `docs/internals/consensus.md`. A leader whose clock is wrong gives up the
+//! lease, so that another voter takes over.
 
 use crate::cluster::ClusterState;
 use crate::outbox::Outbox;

@@ -2,7 +2,7 @@
 //!
 //! The *leader* is the node that holds the *lease*, which a majority of the *voters* grants for a
 //! few seconds at a time. Its *term* is the ballot under which it was elected: a round number and
-//! its node id. R1 to R10 are the lease rules in `ARCHITECTURE.md`.
+//! its node id. R1 to R10 are the lease rules in `docs/internals/consensus.md`.
 //!
 //! | Module | Responsibility |
 //! |---|---|

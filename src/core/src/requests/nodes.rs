@@ -4,7 +4,7 @@
 //! makes a full node a worker, and a *promotion* does the reverse. The *voters* are the full nodes
 //! that elect the leader, and a *quorum* is a majority of them. The leader aims for one, three or
 //! five voters, and passes through an even number because it changes one voter at a time. R8 is a
-//! lease rule in `ARCHITECTURE.md`.
+//! lease rule in `docs/internals/consensus.md`.
 //!
 //! A *member* is a node that has not been removed. It is *reachable* if the failure detector
 //! considers it alive or suspect. It is *present* unless it is down, so a node whose agent was
