@@ -26,12 +26,12 @@ pub fn add(scrape: &mut Scrape, snapshot: &Snapshot) {
 
     scrape.gauges(
         "backup_last_success_timestamp_seconds",
-        "When the volume's last successful backup started",
+        "When the last successful backup of each `volume` started",
         times,
     );
     scrape.gauges(
         "backup_last_size_bytes",
-        "The size of that backup before compression",
+        "The size of the last successful backup of each `volume`, before compression",
         sizes,
     );
     scrape.gauge(
@@ -45,7 +45,7 @@ pub fn add(scrape: &mut Scrape, snapshot: &Snapshot) {
 pub fn add_cluster(scrape: &mut Scrape, times: &BTreeMap<String, WallTime>) {
     scrape.gauges(
         "cluster_backup_last_success_timestamp_seconds",
-        "When the cluster's last successful backup into the repository started",
+        "When the cluster's last successful backup into each `repo` started",
         times
             .iter()
             .map(|(name, time)| (labels(&[("repo", name.as_str())]), time.0 / 1_000)),

@@ -34,7 +34,7 @@ fn progress(scrape: &mut Scrape, releases: &[(&str, &CanaryStatus)]) {
     });
     scrape.gauges(
         "service_canary_info",
-        "Always 1; the state and the verdict of the service's canary release",
+        "Always 1; the `state` and the `verdict` of the canary release of each `service`",
         info,
     );
 
@@ -45,12 +45,12 @@ fn progress(scrape: &mut Scrape, releases: &[(&str, &CanaryStatus)]) {
     };
     scrape.gauges(
         "service_canary_step",
-        "The canary release's step, from 1",
+        "The step of the canary release of each `service`, from 1",
         per_service(|status| status.step as u64 + 1),
     );
     scrape.gauges(
         "service_canary_traffic_percent",
-        "The new revision's configured share of the traffic",
+        "The new revision's configured share of the traffic, by `service`",
         per_service(|status| status.percent.into()),
     );
 }
@@ -72,12 +72,13 @@ fn traffic(scrape: &mut Scrape, releases: &[(&str, &CanaryStatus)]) {
     };
     scrape.gauges(
         "service_canary_requests",
-        "Requests and connections on which the verdict is based",
+        "Requests and connections of this step on which the verdict is based, by `service` and \
+         `revision`: stable or canary",
         per_revision(|traffic| traffic.total),
     );
     scrape.gauges(
         "service_canary_errors",
-        "Those requests and connections that failed",
+        "Requests and connections of this step that failed, by `service` and `revision`",
         per_revision(|traffic| traffic.failed),
     );
 
@@ -91,7 +92,8 @@ fn traffic(scrape: &mut Scrape, releases: &[(&str, &CanaryStatus)]) {
     }
     scrape.add(
         "service_canary_latency_seconds",
-        "Percentiles of the latency of those requests",
+        "Latency of the requests of this step, by `service`, `revision` and `percentile`: 50 or \
+         95",
         latency,
     );
 }

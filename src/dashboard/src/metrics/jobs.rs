@@ -11,14 +11,15 @@ use std::sync::atomic::AtomicU64;
 pub fn scheduled(scrape: &mut Scrape, summaries: &[RunSummary]) {
     scrape.gauges(
         "job_last_success_timestamp_seconds",
-        "When the scheduled job's last successful run ended",
+        "When a scheduled job's last successful run ended, by `service`. Absent if no run in its \
+         history has succeeded",
         summaries
             .iter()
             .filter_map(|job| timestamp(job, job.last_success)),
     );
     scrape.gauges(
         "job_next_run_timestamp_seconds",
-        "When the scheduled job is due next",
+        "When a scheduled job is due next, by `service`. Absent while it is suspended",
         summaries.iter().filter_map(|job| timestamp(job, job.next)),
     );
 
@@ -44,12 +45,14 @@ pub fn scheduled(scrape: &mut Scrape, summaries: &[RunSummary]) {
 
     scrape.gauges(
         "job_last_run_info",
-        "Always 1; the state of the scheduled job's last finished run",
+        "Always 1; the `state` of a scheduled job's last finished run, by `service`. Cancelled, \
+         skipped and missed runs do not count",
         states,
     );
     scrape.add(
         "job_last_run_duration_seconds",
-        "How long that run took",
+        "How long a scheduled job's last finished run took, by `service`. Absent if it never \
+         started",
         durations,
     );
 }

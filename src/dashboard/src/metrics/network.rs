@@ -34,12 +34,12 @@ pub fn addresses(scrape: &mut Scrape, snapshot: &Snapshot) {
 
     scrape.gauges(
         "network_addresses_used",
-        "Addresses of tasks, virtual IPs and blocks that are reserved for nodes",
+        "Addresses of tasks, virtual IPs and blocks that are reserved for nodes, by `network`",
         per_network(|addresses| addresses.used),
     );
     scrape.gauges(
         "network_addresses_capacity",
-        "Addresses that can be allocated; 0 while the network has no subnet",
+        "Addresses that can be allocated, by `network`; 0 while it has no subnet",
         per_network(|addresses| addresses.capacity),
     );
 }
@@ -76,7 +76,7 @@ pub fn router(
         .map(|(kind, count)| (labels(&[("kind", kind)]), count as u64));
     scrape.gauges(
         "network_table_entries",
-        "Entries in this node's network table",
+        "Entries in this node's network table, by `kind`",
         rows,
     );
 
@@ -90,7 +90,7 @@ fn router_counters(scrape: &mut Scrape, stats: Option<&RouterStats>) {
         .map(|stats| (labels(&[("kind", &stats.tunnel)]), 1));
     scrape.gauges(
         "network_tunnel_info",
-        "Always 1; the kind of tunnel in use",
+        "Always 1; the `kind` of tunnel in use",
         rows,
     );
 
@@ -103,7 +103,7 @@ fn router_counters(scrape: &mut Scrape, stats: Option<&RouterStats>) {
     let rows = rows.map(|(direction, bytes)| (labels(&[("direction", direction)]), bytes));
     scrape.counters(
         "network_tunnel_bytes",
-        "Bytes that passed through the tunnel",
+        "Bytes that passed through the tunnel, by `direction`",
         rows,
     );
 
@@ -118,7 +118,7 @@ fn router_counters(scrape: &mut Scrape, stats: Option<&RouterStats>) {
     let rows = rows.map(|(outcome, count)| (labels(&[("outcome", outcome)]), *count));
     scrape.counters(
         "network_dns_queries",
-        "DNS queries from this node's containers",
+        "DNS queries from this node's containers, by `outcome`",
         rows,
     );
 }

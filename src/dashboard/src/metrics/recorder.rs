@@ -177,37 +177,38 @@ impl MetricsRecorder {
     pub(super) fn add_to(&self, scrape: &mut Scrape) {
         scrape.add(
             "engine_call_seconds",
-            "Duration of calls to this node's engine, including queueing time",
+            "Duration of calls to this node's engine, including queueing time, by `call`",
             self.calls.clone(),
         );
         scrape.add(
             "engine_call_errors",
-            "Calls to this node's engine that failed",
+            "Calls to this node's engine that failed, by `call`",
             self.call_errors.clone(),
         );
 
         scrape.add(
             "request_seconds",
-            "Duration of the commands that this node sent, by result: applied, refused, no_quorum, \
-             unknown or queued",
+            "Duration of the commands that this node sent, by `result`: applied, refused, \
+             no_quorum, unknown or queued",
             self.requests.clone(),
         );
 
         scrape.add(
             "messages",
-            "Messages exchanged with other nodes, by direction and message family",
+            "Messages exchanged with other nodes, by `direction` and `family`",
             self.messages.clone(),
         );
         scrape.add(
             "message_bytes",
-            "Bytes exchanged with other nodes, excluding encryption overhead and retransmissions",
+            "Bytes exchanged with other nodes, excluding encryption overhead and retransmissions, \
+             by `direction` and `family`",
             self.message_bytes.clone(),
         );
 
         scrape.add(
             "rollout_seconds",
-            "Duration of rollouts that this node saw end, by final state. Every node counts each \
-             rollout",
+            "Duration of rollouts that this node saw end, by final `state`. Every node counts \
+             each rollout",
             self.rollouts.clone(),
         );
         scrape.add(
@@ -217,7 +218,7 @@ impl MetricsRecorder {
         );
         scrape.add(
             "canary_releases",
-            "Canary releases that this node saw end, by outcome. Every node counts each release",
+            "Canary releases that this node saw end, by `outcome`. Every node counts each release",
             self.canaries.clone(),
         );
 

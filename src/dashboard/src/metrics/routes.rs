@@ -37,12 +37,13 @@ pub fn traffic(scrape: &mut Scrape, routes: &[RouteStats]) {
 
     scrape.counters(
         "route_requests",
-        "Requests that this node has answered, by route and class of the status",
+        "Requests that this node has answered on routes, by `service`, `host`, `path` and \
+         `status`: 1xx to 5xx",
         requests,
     );
     scrape.add(
         "route_request_seconds",
-        "Time from the start of those requests to their responses' headers",
+        "Time until the headers of a route's responses, by `service`, `host` and `path`",
         Latencies(latencies),
     );
 }
@@ -61,12 +62,12 @@ pub fn certificates(scrape: &mut Scrape, hosts: &BTreeMap<HostName, HostCertific
 
     scrape.gauges(
         "certificate_expiry_timestamp_seconds",
-        "When the host's certificate expires, in seconds since the Unix epoch",
+        "When the certificate of each `host` expires. Absent while it has none",
         expiries,
     );
     scrape.gauges(
         "certificate_order_failing",
-        "1 while the host needs a new certificate, and its latest order has failed or none can be \
+        "1 while a `host` needs a new certificate, and its latest order has failed or none can be \
          placed",
         failures,
     );

@@ -20,7 +20,7 @@ use std::time::Duration;
 pub fn cluster(scrape: &mut Scrape, snapshot: &Snapshot) {
     scrape.gauges(
         "build_info",
-        "Always 1; the agent's version",
+        "Always 1; the agent's `version`",
         [(labels(&[("version", env!("CARGO_PKG_VERSION"))]), 1)],
     );
 
@@ -60,7 +60,8 @@ fn conditions(scrape: &mut Scrape, snapshot: &Snapshot) {
     });
     scrape.gauges(
         "condition",
-        "1 for each thing that is wrong, as seen from this node. `peer status` has the cause",
+        "1 for each thing that is wrong, as seen from this node, by `kind`, `severity`, \
+         `subject_kind` and `subject`. `peer status` has the cause",
         rows,
     );
 }
@@ -81,7 +82,7 @@ fn members(scrape: &mut Scrape, nodes: &[NodeView]) {
     });
     scrape.gauges(
         "members",
-        "Cluster nodes by state, as seen from this node",
+        "Cluster nodes by `state`, as seen from this node",
         rows,
     );
 
@@ -89,7 +90,11 @@ fn members(scrape: &mut Scrape, nodes: &[NodeView]) {
         let count = nodes.iter().filter(|node| node.role == role).count();
         (labels(&[("role", role.as_str())]), count as u64)
     });
-    scrape.gauges("members_by_role", "Cluster nodes by role", rows);
+    scrape.gauges(
+        "members_by_role",
+        "Cluster nodes by `role`: full or worker",
+        rows,
+    );
 }
 
 fn lease(scrape: &mut Scrape, cluster: &ClusterView) {
@@ -159,7 +164,7 @@ fn queue(scrape: &mut Scrape, snapshot: &Snapshot) {
     });
     scrape.gauges(
         "queued_requests",
-        "Requests in this node's queue, by state",
+        "Requests in this node's queue, by `state`",
         rows,
     );
 }
@@ -219,8 +224,8 @@ fn tasks(scrape: &mut Scrape, snapshot: &Snapshot) {
     });
     scrape.gauges(
         "tasks",
-        "Tasks in the cluster, by phase and by whether they are assigned to this node, without the \
-         unfinished tasks of nodes that are down",
+        "Tasks in the cluster, by `phase` and by whether they are `local` to this node, without \
+         the unfinished tasks of nodes that are down",
         rows,
     );
 }
@@ -237,22 +242,22 @@ fn services(scrape: &mut Scrape, snapshot: &Snapshot) {
 
     scrape.gauges(
         "service_replicas_desired",
-        "Desired number of replicas",
+        "Desired number of replicas, by `service`",
         per_service(|s| s.desired_now().into()),
     );
     scrape.gauges(
         "service_replicas_running",
-        "Number of running replicas",
+        "Number of running replicas, by `service`",
         per_service(|s| s.running.into()),
     );
     scrape.gauges(
         "service_rollout_paused",
-        "1 while the service's update is paused",
+        "1 while the update of a `service` is paused",
         per_service(|s| u64::from(s.rollout.as_ref().is_some_and(|r| r.state.is_paused()))),
     );
     scrape.gauges(
         "service_rebalance_moves",
-        "Tasks that a rebalancing has yet to move",
+        "Tasks that a rebalancing has yet to move, by `service`",
         per_service(|s| s.remaining_moves as u64),
     );
 
@@ -278,18 +283,16 @@ pub fn disk_space(scrape: &mut Scrape, space: Option<DiskSpace>, snapshot: &Snap
         u64::from(has_pressure),
     );
 
-    if let Some(space) = space {
-        scrape.gauge(
-            "engine_disk_available_bytes",
-            "Free space on the engine's file system",
-            space.available_bytes,
-        );
-        scrape.gauge(
-            "engine_disk_size_bytes",
-            "Size of the engine's file system",
-            space.total_bytes,
-        );
-    }
+    scrape.optional_gauge(
+        "engine_disk_available_bytes",
+        "Free space on the engine's file system. Absent if the agent cannot measure it",
+        space.map(|space| space.available_bytes),
+    );
+    scrape.optional_gauge(
+        "engine_disk_size_bytes",
+        "Size of the engine's file system. Absent if the agent cannot measure it",
+        space.map(|space| space.total_bytes),
+    );
 }
 
 /// Adds the bindings of volumes.
@@ -312,7 +315,7 @@ pub fn volumes(scrape: &mut Scrape, snapshot: &Snapshot) {
         });
     scrape.gauges(
         "volume_unavailable",
-        "1 while a service's volume is missing, or on a node that is down or has no engine",
+        "1 while a service's `volume` is missing, or on a `node` that is down or has no engine",
         rows,
     );
 }
@@ -348,7 +351,7 @@ pub fn health(scrape: &mut Scrape, health: &HealthView, snapshot: &Snapshot) {
         .map(|(name, lag)| (labels(&[("node", &name)]), u64::from(lag)));
     scrape.gauges(
         "replication_lag_records",
-        "Writes of this node that each other node has not acknowledged",
+        "Writes of this node that each other `node` has not acknowledged",
         rows,
     );
 }
@@ -411,16 +414,14 @@ fn port_labels(port: &PortView, owners: &BTreeMap<(Protocol, u16), &str>) -> Lab
     ])
 }
 
-/// Adds the standard process metrics with the `peer_` prefix. Metrics that need `/proc` are
-/// omitted without it.
+/// Adds the standard process metrics with the `peer_` prefix. Metrics that need `/proc` have no
+/// value without it.
 pub fn process(scrape: &mut Scrape) {
-    if let Some(kilobytes) = status_field("VmRSS:") {
-        scrape.gauge(
-            "process_resident_memory_bytes",
-            "Resident memory of the agent",
-            kilobytes * 1024,
-        );
-    }
+    scrape.optional_gauge(
+        "process_resident_memory_bytes",
+        "Resident memory of the agent",
+        status_field("VmRSS:").map(|kilobytes| kilobytes * 1024),
+    );
 
     let times = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     let seconds = times.tv_sec as f64 + times.tv_nsec as f64 / 1e9;
@@ -430,13 +431,11 @@ pub fn process(scrape: &mut Scrape) {
         ConstCounter::new(seconds),
     );
 
-    if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
-        scrape.gauge(
-            "process_open_fds",
-            "Open file descriptors of the agent",
-            open.count(),
-        );
-    }
+    scrape.optional_gauge(
+        "process_open_fds",
+        "Open file descriptors of the agent",
+        std::fs::read_dir("/proc/self/fd").ok().map(Iterator::count),
+    );
 }
 
 /// Returns the number in the line of `/proc/self/status` that starts with `name`.

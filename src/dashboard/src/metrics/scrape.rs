@@ -2,6 +2,9 @@
 //!
 //! Names are given without the `peer_` prefix, and counters without `_total`. The library adds
 //! both, and a final period to each help text.
+//!
+//! `docs/reference/metrics.md` is generated from a scrape. Every scrape must therefore declare
+//! every metric, and a help text names its metric's labels in backticks.
 
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, text};
 use prometheus_client::metrics::MetricType;
@@ -46,6 +49,11 @@ impl Scrape {
     /// Adds a gauge without labels.
     pub fn gauge(&mut self, name: &str, help: &str, value: impl TryInto<i64>) {
         self.add(name, help, ConstGauge::new(saturate(value)));
+    }
+
+    /// Adds a gauge without labels, which has no series if its value is unknown.
+    pub fn optional_gauge(&mut self, name: &str, help: &str, value: Option<impl TryInto<i64>>) {
+        self.add(name, help, OptionalGauge(value.map(saturate)));
     }
 
     /// Adds a counter without labels.
@@ -93,6 +101,22 @@ impl Scrape {
 /// Converts an unsigned value to the library's gauge type.
 fn saturate(value: impl TryInto<i64>) -> i64 {
     value.try_into().unwrap_or(i64::MAX)
+}
+
+#[derive(Debug)]
+struct OptionalGauge(Option<i64>);
+
+impl EncodeMetric for OptionalGauge {
+    fn encode(&self, encoder: MetricEncoder) -> fmt::Result {
+        match self.0 {
+            Some(value) => ConstGauge::new(value).encode(encoder),
+            None => Ok(()),
+        }
+    }
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Gauge
+    }
 }
 
 /// A metric whose type and help text are sent even if it has no series yet, so that every scrape
