@@ -1,93 +1,27 @@
-//! Checks the Docker compatibility document against the Docker CLI in `PATH`.
-//!
-//! The document must list every flag of every swarm-mode command, and each example command in it
-//! must have the documented result. Its section on differences is generated from
-//! `tests/differences.toml`.
+//! Checks the lists in `tests/docker-cli` against the Docker CLI in `PATH`.
 
 use crate::support::cli::{CliCommand, CliHarness, docker};
 use crate::support::require_program;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write;
-use std::path::Path;
 
-const COMPAT_DOC: &str = include_str!("../../docs/reference/compatibility.md");
 const STACK: &str =
     "services: {web: {image: 'demo/greeter:1', deploy: {update_config: {monitor: 100ms}}}}\n";
 
-/// Renders the list of differences as one table for each area.
-fn render_differences() -> String {
-    let list: toml::Table = include_str!("../differences.toml").parse().unwrap();
-    let entries = list["difference"].as_array().unwrap();
-    let mut text = String::from(
-        "\nThese differences are intended. This section is generated from \
-         `tests/differences.toml`.\n",
-    );
-    let mut ids = BTreeSet::new();
+/// Returns the listed flags, keyed by command (for example "service create").
+fn documented_flags() -> BTreeMap<String, BTreeSet<String>> {
+    let list: toml::Table = include_str!("../docker-cli/flags.toml").parse().unwrap();
 
-    for (area, title) in [
-        ("api", "API"),
-        ("runtime", "Tasks and networks"),
-        ("compose", "Compose files"),
-    ] {
-        let mut header = Some(format!(
-            "\n### {title}\n\n| Swarm | peer | Reason |\n|---|---|---|\n"
-        ));
-        for entry in entries
-            .iter()
-            .filter(|entry| entry["area"].as_str() == Some(area))
-        {
-            let [id, swarm, peer, reason] =
-                ["id", "swarm", "peer", "reason"].map(|key| entry[key].as_str().unwrap());
-            ids.insert(id);
-            writeln!(
-                text,
-                "{}| {swarm} | {peer} | {reason} |",
-                header.take().unwrap_or_default()
-            )
-            .unwrap();
-        }
-    }
+    let mut commands = BTreeMap::new();
+    for command in list["command"].as_array().unwrap() {
+        let groups = command.get("flags").and_then(toml::Value::as_array);
+        let with_status = groups.into_iter().flatten().map(|group| &group["names"]);
+        let flags = with_status
+            .chain(command.get("works"))
+            .flat_map(|names| names.as_str().unwrap().split(' '))
+            .map(str::to_owned);
 
-    assert_eq!(
-        ids.len(),
-        entries.len(),
-        "an entry has an unknown area or repeats an id"
-    );
-    text
-}
-
-#[test]
-fn differences_section_matches_the_list() {
-    const HEADING: &str = "\n## Differences from Swarm\n";
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/compatibility.md");
-    let page = std::fs::read_to_string(&path).unwrap();
-    let (before, rest) = page.split_once(HEADING).unwrap();
-    let (_, after) = rest.split_once("\n## ").unwrap();
-    let current = format!("{before}{HEADING}{}\n## {after}", render_differences());
-
-    if std::env::var("INSTA_UPDATE").is_ok_and(|mode| mode == "always") {
-        std::fs::write(&path, &current).unwrap();
-    } else {
-        assert!(
-            page == current,
-            "{} is out of date; run this test with INSTA_UPDATE=always",
-            path.display()
-        );
-    }
-}
-
-/// Returns the documented flags, keyed by command (for example "service create").
-fn documented_flags() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
-    let mut commands: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for section in COMPAT_DOC.split("\n### docker ").skip(1) {
-        let (command, text) = section.split_once('\n').unwrap();
-        let text = text.split("\n## ").next().unwrap();
-        let flags = text
-            .split('`')
-            .skip(1)
-            .step_by(2)
-            .filter(|word| word.starts_with("--"));
-        commands.insert(command, flags.collect());
+        let name = command["name"].as_str().unwrap().to_owned();
+        commands.insert(name, flags.collect());
     }
     commands
 }
@@ -135,7 +69,7 @@ async fn every_swarm_command_flag_is_documented() {
             missing.extend(
                 flags
                     .iter()
-                    .filter(|flag| !known.contains(*flag))
+                    .filter(|flag| !known.contains(**flag))
                     .map(|flag| format!("{command} {flag}")),
             );
         }
@@ -147,7 +81,7 @@ async fn every_swarm_command_flag_is_documented() {
     );
     assert!(
         missing.is_empty(),
-        "missing from the compatibility document: {missing:#?}"
+        "missing from tests/docker-cli/flags.toml: {missing:#?}"
     );
 }
 
@@ -161,37 +95,34 @@ async fn help(command: &str) -> String {
         .stdout
 }
 
-/// Parses the table of example commands. Each row has the arguments, whether the command succeeds,
-/// and a fragment of its output.
-fn documented_examples() -> Vec<(&'static str, bool, &'static str)> {
-    let table = COMPAT_DOC.split("\n## Tried\n").nth(1).unwrap();
-    let rows = table.lines().filter_map(|line| line.strip_prefix("| `"));
-    let parse_row = |row: &'static str| {
-        let (args, rest) = row.split_once("` | ").unwrap();
-        let (outcome, expected_output) = rest.split_once(" |").unwrap();
-        let should_succeed = match outcome {
-            "works" => true,
-            "refused" => false,
-            other => panic!("unknown outcome {other:?} in row: {row}"),
+/// One line of `commands.txt`.
+struct Example {
+    args: &'static str,
+    should_succeed: bool,
+    expected_output: &'static str,
+}
+
+fn examples() -> Vec<Example> {
+    let lines = include_str!("../docker-cli/commands.txt").lines();
+
+    let mut examples = Vec::new();
+    for line in lines.filter(|line| !line.starts_with('#')) {
+        let cells = Vec::from_iter(line.split('|').map(str::trim));
+        let [result @ ("works" | "refused"), args, expected_output] = cells[..] else {
+            panic!("invalid line: {line}");
         };
-        (
+        examples.push(Example {
             args,
-            should_succeed,
-            expected_output.trim_end_matches('|').trim(),
-        )
-    };
-    rows.map(parse_row).collect()
+            should_succeed: result == "works",
+            expected_output,
+        });
+    }
+    examples
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn documented_examples_have_the_documented_result() {
     require_program("docker");
-    let rows = documented_examples();
-    assert!(
-        rows.len() > 50,
-        "failed to parse the table: found only {} rows",
-        rows.len()
-    );
 
     let cli = CliHarness::start("docker", 2).await;
     cli.write_file("token", "content");
@@ -199,7 +130,12 @@ async fn documented_examples_have_the_documented_result() {
     cli.write_file("compose.yml", STACK);
 
     let mut failures = Vec::new();
-    for (args, should_succeed, expected_output) in rows {
+    for Example {
+        args,
+        should_succeed,
+        expected_output,
+    } in examples()
+    {
         let output = cli.try_run(0, args).await;
         if output.success() != should_succeed || !output.text().contains(expected_output) {
             failures.push(format!(

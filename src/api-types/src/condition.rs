@@ -155,189 +155,247 @@ string_enum! {
 
 string_enum! {
     /// The stable code of a [`Condition`]. Causes come before their usual effects.
+    ///
+    /// `docs/reference/conditions.md` is generated from the comments below.
     pub enum ConditionKind {
         // The cluster and its members.
-        /// A majority of the voters is unreachable.
+        /// A majority of the voters is unreachable. Severity: error.
         QuorumLost = "quorum-lost",
-        /// A majority of the voters is reachable, but there is no leader.
+        /// A majority of the voters is reachable, but there is no leader. Severity: warning.
         NoLeader = "no-leader",
-        /// One more failure loses the quorum, because voters are unreachable.
+        /// Voters are unreachable, and one more failure loses the quorum. Severity: warning.
         QuorumAtRisk = "quorum-at-risk",
-        /// A cluster of several nodes has only one voter.
+        /// A cluster of several nodes has fewer than three full nodes. Severity: warning.
         SingleVoter = "single-voter",
-        /// A restarted voter does not vote until nodes that are down have responded.
+        /// A restarted voter does not vote until nodes that are down have responded. Severity:
+        /// warning.
         VoterWaiting = "voter-waiting",
-        /// The agents have different versions.
+        /// The agents have different versions. Severity: warning.
         MixedVersions = "mixed-versions",
-        /// A forced recovery discarded changes that a node had applied.
+        /// A forced recovery discarded changes that a node had applied. Severity: warning.
         ChangesDiscarded = "changes-discarded",
-        /// A forced recovery discarded the admission of a node that still runs.
+        /// A forced recovery discarded the join of a node that still runs. Severity: warning.
         JoinDiscarded = "join-discarded",
-        /// The issued token that admitted a removed node can still admit nodes.
+        /// The token that admitted a recently removed node can still admit nodes. Severity:
+        /// warning.
         TokenStillValid = "token-still-valid",
-        /// A worker reaches none of the full nodes that it knows.
+        /// A worker reaches none of the full nodes that it knows. Severity: error.
         NoFullNode = "no-full-node",
-        /// A node of another cluster responds at the address of a member's `--join`.
+        /// A node of another cluster responds at the address of a member's `--join`. Severity:
+        /// warning.
         JoinOtherCluster = "join-other-cluster",
 
         // A node's agent, engine and disks.
-        /// A node does not respond, or its agent was stopped.
+        /// A node does not respond, or its agent was stopped. An agent that has just started also
+        /// reports the nodes that it has not reached yet. Severity: error.
         NodeDown = "node-down",
-        /// A node's engine does not respond.
+        /// A node's Docker Engine does not respond. Severity: error.
         EngineUnreachable = "engine-unreachable",
-        /// An agent cannot write to its data directory.
+        /// An agent cannot write its state. On other nodes, only `peer doctor` shows this.
+        /// Severity: error.
         DiskFailing = "disk-failing",
-        /// An engine's file system is nearly full.
+        /// An engine's file system is nearly full, so its node gets no new tasks. Severity: error.
         DiskPressure = "disk-pressure",
-        /// The file system of an agent's data directory is nearly full.
+        /// The file system of an agent's data directory is nearly full, so its node gets no new
+        /// tasks. Severity: warning.
         DataDiskLow = "data-disk-low",
-        /// An agent has reached its limit on open files.
+        /// An agent has reached its limit on open files, and resets new connections to the ports
+        /// that it proxies. It keeps a quarter of the limit, at most `descriptors::MAX_RESERVE`
+        /// files, for its own work. Severity: error.
         OpenFilesExhausted = "open-files-exhausted",
-        /// Two agents use the identity of one node.
+        /// A node has refused an agent that uses a copy of a data directory. Severity: warning.
         DuplicateNode = "duplicate-node",
-        /// Several live nodes have the same hostname.
+        /// Several live nodes have the same hostname, so a constraint on it selects all of them.
+        /// Severity: warning.
         DuplicateHostname = "duplicate-hostname",
-        /// A machine no longer has the address that its node advertises.
+        /// A machine no longer has the address that its node advertises. Severity: error.
         AddressLost = "address-lost",
-        /// An agent cannot reach the process that enforces run permits after its death.
+        /// Nothing would stop a node's at-most-once tasks if its agent died. Severity: warning.
         WatchdogFailed = "watchdog-failed",
-        /// An agent cannot save a new key.
+        /// An agent cannot save a new signing key or the autolock setting. Severity: warning.
         KeyNotSaved = "key-not-saved",
-        /// The files with a dashboard's own certificate cannot be used.
+        /// The files with a dashboard's own certificate cannot be used. Severity: warning.
         CertificateInvalid = "certificate-invalid",
-        /// An engine has containers from an earlier membership of its machine.
+        /// An engine has task containers from an earlier membership of its machine. Severity:
+        /// warning.
         LeftoverContainers = "leftover-containers",
 
         // Networks and published ports.
-        /// A node cannot configure the cluster network.
+        /// A node cannot configure the cluster network. Severity: error.
         NetworkFailed = "network-failed",
-        /// A node does not forward the packets of its containers.
+        /// A node does not forward the packets of its containers. Severity: error.
         ForwardingFailed = "forwarding-failed",
-        /// No rule masquerades the packets that a node's containers send to the outside.
+        /// Docker runs with `"iptables": false`, and no other rule masquerades the packets of the
+        /// node's containers. Severity: warning.
         EgressMissing = "egress-missing",
-        /// A node cannot reach other nodes on the cluster network.
+        /// A node cannot reach live nodes on the cluster network. Severity: error.
         PeersUnreachable = "peers-unreachable",
-        /// A node cannot open a published port.
+        /// A node cannot open a published port: another process uses it, the machine lacks the
+        /// address in `--publish-addr`, or Docker has switched to its nftables backend under a
+        /// running agent. Severity: error.
         PortBlocked = "port-blocked",
-        /// A node cannot open the HTTP port or the HTTPS port of the routes.
+        /// A node cannot open the HTTP port or the HTTPS port of the routes. Severity: error.
         EdgePortBlocked = "edge-port-blocked",
-        /// A route receives requests only from a proxy that ends TLS and is not trusted.
+        /// In the last `redirect_loop::MEMORY`, a route got requests from a proxy that ends TLS and
+        /// is not trusted, and forwarded no HTTPS request. Severity: error.
         RedirectLoop = "redirect-loop",
-        /// The option `listen` of a published port matches no address of any live node.
+        /// A port is open nowhere, because its `listen` matches no address of any live node.
+        /// Severity: warning.
         ListenUnmatched = "listen-unmatched",
-        /// A node has not yet applied a change that restricts or removes a published port.
+        /// A node has not confirmed a change that restricts or removes a published port, so the
+        /// port may still be open there. Severity: error.
         RestrictionPending = "restriction-pending",
-        /// A node cannot connect to the direct ports of another node.
+        /// A node cannot connect to the published ports of another node. Severity: warning.
         DirectPortBlocked = "direct-port-blocked",
-        /// A network has no subnet.
+        /// The leader cannot allocate a subnet for a network. Severity: error.
         SubnetMissing = "subnet-missing",
-        /// A network's subnet overlaps a node's route or address.
+        /// A network's subnet overlaps a node's route or address. Severity: warning.
         SubnetOverlap = "subnet-overlap",
-        /// A task waits for an address that a task on a down node still has.
+        /// A task waits for an address on a full network, while tasks on a node that is down have
+        /// some. Severity: error.
         AddressesHeld = "addresses-held",
-        /// A container has resolved a name that several stacks use.
+        /// A container has resolved a name that several stacks use, and belongs to none of them.
+        /// Severity: warning.
         NameAmbiguous = "name-ambiguous",
-        /// Tasks use a DNS server that their node no longer uses.
+        /// A task on no cluster network still uses a DNS server that its node no longer uses.
+        /// Severity: warning.
         DnsServerOutdated = "dns-server-outdated",
-        /// A node cannot redirect the DNS queries of a container.
+        /// A node cannot redirect the DNS queries of a container, which may then resolve names
+        /// wrongly. Severity: warning.
         DnsRedirectFailed = "dns-redirect-failed",
 
         // Volumes.
-        /// A node no longer has the data of a volume that is bound to it.
+        /// A node no longer has the data of a volume that is bound to it. It is a warning while no
+        /// service uses the volume. Severity: error or warning.
         VolumeMissing = "volume-missing",
-        /// A volume that a task needs is on a node that cannot run the task.
+        /// A task needs a volume whose node is down, drained, removed, not selected yet, or without
+        /// a quorum since its boot. It is a warning while the task keeps running on a drained node.
+        /// Severity: error or warning.
         VolumeUnavailable = "volume-unavailable",
-        /// A move, backup or restore has kept a volume's tasks stopped for a long time.
+        /// A move, backup, export or import has taken more than `conditions::volumes::HOLD_GRACE`.
+        /// It is an error if its agent has stopped. Severity: error or warning.
         VolumeHeld = "volume-held",
-        /// Two services run the same program on one bound volume.
+        /// Two services run the same program on one volume, and neither has
+        /// `peer.volume.shared=true`. Severity: warning.
         VolumeShared = "volume-shared",
 
         // Backups and alerts.
         /// The cluster has a repository, and a full node has no restic that is new enough.
+        /// Severity: warning.
         ResticMissing = "restic-missing",
-        /// The backup labels of a service have no effect.
+        /// A service's backup labels are misplaced or name no repository that exists, or it has no
+        /// bound volume. It is a warning if its volume follows another service's labels, or if
+        /// `peer.backup.dump-volume` is missing or wrong. Severity: error or warning.
         BackupMisconfigured = "backup-misconfigured",
-        /// A scheduled backup has failed, or has not started.
+        /// A scheduled backup has failed, or is `conditions::backups::START_GRACE` late while its
+        /// repository is idle. It ends with the next success. Severity: error.
         BackupOverdue = "backup-overdue",
-        /// A recent manual backup has failed.
+        /// A manual backup has failed less than `conditions::backups::MANUAL_REPORT_TIME` ago, and
+        /// none has succeeded since. Severity: warning.
         BackupFailed = "backup-failed",
-        /// The post-command or the retention of a backup has failed.
+        /// The post-command of the last backup failed, or old snapshots were not removed. Severity:
+        /// warning.
         BackupCleanupFailed = "backup-cleanup-failed",
-        /// The latest check of a repository has failed.
+        /// The last check of a repository failed. Severity: error.
         RepositoryFailed = "repository-failed",
-        /// A receiver does not accept the messages of a node.
+        /// A receiver has not accepted `notifier::REPORTED_FAILURES` attempts in a row. Severity:
+        /// warning.
         AlertsUndelivered = "alerts-undelivered",
 
         // Services.
-        /// A pre-start hook has failed, and holds back its service.
+        /// A pre-start hook has failed, so no task of the new revision starts. It replaces
+        /// `rollout-paused`. Severity: error.
         PreStartFailed = "pre-start-failed",
-        /// The outcome of a pre-start hook is unknown, which holds back its service.
+        /// The task of a pre-start hook was lost with its node, so the update has stopped. The hook
+        /// may have done all, some or none of its work. Severity: error.
         PreStartUnknown = "pre-start-unknown",
-        /// No node can take the task of a scheduled run, a hook or a command.
+        /// The task of a scheduled run, a hook or a command has had no node for
+        /// `tasks::BLOCKED_GRACE`. It is a warning during the copy of a volume. Severity: error or
+        /// warning.
         RunBlocked = "run-blocked",
-        /// The latest run of a scheduled job has failed, has timed out or has an unknown outcome.
+        /// The last run of a scheduled job has failed, has timed out or has an unknown outcome. It
+        /// ends when a run succeeds. Severity: error.
         RunFailed = "run-failed",
-        /// Runs of a scheduled job were missed, skipped or replaced since its last success.
+        /// Runs were missed, skipped or cancelled since the job's last success. Severity: warning.
         RunsMissed = "runs-missed",
-        /// A schedule starts no runs, because a leader's clock was ahead.
+        /// A leader's clock was more than `limits::SCHEDULE_CLOCK_TOLERANCE` ahead, so the next
+        /// runs count as recorded and do not start. Severity: error.
         ScheduleAhead = "schedule-ahead",
-        /// The tasks of a service fail again and again.
+        /// A slot's task has ended `tasks::CRASH_LOOP_EXITS` times in `tasks::FAILURE_WINDOW`. An
+        /// exit with 0 at least `tasks::LONG_RUN` after the previous exit does not count. It ends
+        /// once the task has run for twice the time between its last two exits, but for
+        /// `tasks::MIN_STABLE_RUN` to `tasks::MAX_STABLE_RUN`. Severity: error.
         CrashLoop = "crash-loop",
-        /// A service has fewer ready tasks than it should have.
+        /// A slot has no ready task. It is a warning during a download or the copy of a volume,
+        /// while the slot waits for a hook or a command, and for a global service that no node
+        /// satisfies. Severity: error or warning.
         ReplicasMissing = "replicas-missing",
-        /// The container of a task is paused.
+        /// The container of a task is paused, for example by a backup tool. Severity: warning.
         TaskPaused = "task-paused",
-        /// A service's image may not survive the loss of one node.
+        /// A node cannot get its spare copy of the service's image. Severity: warning.
         ImageAtRisk = "image-at-risk",
-        /// A job cannot complete.
+        /// A job's task has failed or was lost with its node, and has no restarts left. A scheduled
+        /// job has `run-failed` instead. Severity: error.
         JobFailed = "job-failed",
-        /// Provisional replicas stand in for unreachable ones.
+        /// Provisional replicas stand in for unreachable ones. Severity: warning.
         ProvisionalReplicas = "provisional-replicas",
         /// Running tasks accept no connections on the target of a published port or a route.
+        /// Severity: warning.
         PortClosed = "port-closed",
-        /// A service's published port routes to another service.
+        /// A service's published port routes to another service. Severity: error.
         PortConflict = "port-conflict",
         /// Another service has the host and path of a route, or a port that the routes need.
+        /// Severity: error.
         RouteConflict = "route-conflict",
-        /// No task accepts connections on the target of a route.
+        /// No task accepts connections on a route's target, so the route fails or still uses its
+        /// previous target. It replaces `port-closed`. Severity: error.
         RouteUnreachable = "route-unreachable",
-        /// One of peer's service labels is set as a container label, where it has no effect.
+        /// One of peer's service labels is set on a container or a volume, where it has no effect.
+        /// Severity: warning.
         LabelMisplaced = "label-misplaced",
 
         // Operations.
-        /// An update or a rollback is paused.
+        /// An update or a rollback has paused. Severity: error.
         RolloutPaused = "rollout-paused",
-        /// An update or a rollback makes no progress.
+        /// A replacement task does not become ready, a task cannot leave a node that no longer
+        /// meets its constraints, or a rollout makes no progress. Severity: error.
         RolloutStuck = "rollout-stuck",
-        /// No rollout is in progress, but tasks still run an earlier revision.
+        /// An update has ended, but tasks still run an earlier revision, because their replacements
+        /// fail. It is a warning if the update has skipped their node. Severity: error or warning.
         TasksOutdated = "tasks-outdated",
-        /// An update failed, and the service runs its previous revision.
+        /// An update was rolled back automatically, or a stack's service was rolled back after a
+        /// failure or after `services::DEPLOY_GRACE` without converging. It ends with the next
+        /// change of the service. Severity: warning.
         RolledBack = "rolled-back",
-        /// A canary release waits for an operator.
+        /// A canary release waits for an operator, or is held for lack of requests. Severity:
+        /// warning.
         CanaryWaiting = "canary-waiting",
-        /// A drained node still runs tasks that cannot move.
+        /// A service's tasks cannot leave a drained node. Severity: error.
         DrainStuck = "drain-stuck",
-        /// Requests wait in a node's queue for a quorum.
+        /// Requests wait in a node's queue for a quorum. Severity: warning.
         RequestsQueued = "requests-queued",
-        /// Queued requests were refused, expired or have no known outcome.
+        /// Queued requests were refused, have expired or have no known outcome. Severity: warning.
         RequestsFailed = "requests-failed",
 
         // Certificates. They come last, so that those of many hosts displace no other condition.
-        /// Hosts need certificates, but no ACME email address is set.
+        /// Hosts need certificates, but no ACME email address is set. Severity: error or warning.
         AcmeEmailMissing = "acme-email-missing",
-        /// The ACME account cannot be created or updated.
+        /// The ACME account cannot be created or updated. Severity: error or warning.
         AcmeAccountFailed = "acme-account-failed",
-        /// A wildcard needs a certificate, but no DNS hook is set.
+        /// A wildcard needs a certificate, but no DNS hook is set. Severity: error or warning.
         DnsHookMissing = "dns-hook-missing",
-        /// A host needs an added certificate, or the validity of its certificate has not started.
+        /// A host has `tls=custom` but no added certificate, or its certificate is not valid yet.
+        /// Severity: error or warning.
         CertificateMissing = "certificate-missing",
-        /// The latest attempt to order a host's certificate failed.
+        /// The last attempt to order a host's certificate failed. Severity: error or warning.
         CertificateOrderFailed = "certificate-order-failed",
-        /// A certificate that is in use expires soon.
+        /// A certificate in use has less than an eighth of its lifetime left, and less than 30
+        /// days. Severity: warning.
         CertificateExpiring = "certificate-expiring",
-        /// A certificate that is in use has expired.
+        /// A certificate in use has expired. Severity: error.
         CertificateExpired = "certificate-expired",
-        /// A node that is no longer trusted may have the key of an added certificate.
+        /// A node that is no longer trusted may have the key of an added certificate. It ends when
+        /// the certificate has a new key or is removed. Severity: warning.
         CertificateKeyExposed = "certificate-key-exposed",
     }
 }

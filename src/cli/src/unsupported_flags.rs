@@ -1,8 +1,6 @@
 //! Docker flags and commands that `peer` does not support, each with a reason and an alternative.
 //!
-//! Without these tables, clap would suggest an unrelated flag with a similar name. A test checks
-//! that every flag that the Docker compatibility documentation lists as refused is rejected by
-//! name.
+//! Without these tables, clap would suggest an unrelated flag with a similar name.
 
 use super::error::CliError;
 use clap::Command;
@@ -299,43 +297,5 @@ mod tests {
                 Some(format!("use: {equivalent}").as_str())
             );
         }
-    }
-
-    /// Skips the `docker swarm` sections, because `peer` has no such commands.
-    #[test]
-    fn flags_documented_as_unsupported_are_rejected_by_name() {
-        let document = include_str!("../../../docs/reference/compatibility.md");
-        let mut checked = 0;
-        for section in document.split("\n### docker ").skip(1) {
-            let (command, text) = section.split_once('\n').unwrap();
-            if command.starts_with("swarm ") {
-                continue;
-            }
-            checked += 1;
-            let text = text.split("\n## ").next().unwrap();
-            for row in text.lines().filter(|row| row.starts_with("- refused")) {
-                for flag in row
-                    .split('`')
-                    .skip(1)
-                    .step_by(2)
-                    .filter(|token| token.starts_with("--"))
-                {
-                    let input = command_line(command, flag);
-                    let message = match parse(&input) {
-                        Ok(()) => panic!("{input}: was accepted"),
-                        Err(ParseError::Unsupported(explanation)) => {
-                            explanation.message().to_owned()
-                        }
-                        Err(ParseError::Clap(clap)) => clap.to_string(),
-                    };
-                    assert!(
-                        message.contains(flag) && !message.contains("unexpected argument"),
-                        "{input}: {message}"
-                    );
-                    assert!(!message.contains("similar argument"), "{input}: {message}");
-                }
-            }
-        }
-        assert!(checked > 0, "found no command in the document");
     }
 }

@@ -11,10 +11,11 @@
 
 use std::collections::BTreeMap;
 
-/// Engine label that lists how many units of each kind a node has.
+/// An engine label with the number of units of each generic resource, such as `gpu=2`. The engine's
+/// setting `node-generic-resources` has the same effect.
 pub const RESOURCE_COUNTS_LABEL: &str = "peer.generic-resources";
-/// Label that lists named units. On a node it lists all units. On a container it lists the units
-/// assigned to that container.
+/// The names of the units of generic resources. peer sets it: on a node it lists all units, and on
+/// a container the assigned ones.
 pub const RESOURCE_NAMES_LABEL: &str = "peer.generic-resource-names";
 /// Prefix of the environment variables that contain a container's unit names or unit count for each
 /// kind.

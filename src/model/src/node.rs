@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-/// The node label that holds the node's SSH destination.
+/// The node's SSH destination for upgrades, such as `admin@203.0.113.7:2222`. `peer node add` sets
+/// it.
 pub const SSH_LABEL: &str = "peer.ssh";
 
 /// A node's description of itself. Only that node writes it.

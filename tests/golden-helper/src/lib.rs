@@ -5,8 +5,14 @@
 //!
 //! With `GOLDEN_ADD=1` in the environment, a test appends the lines that are missing. No switch
 //! changes or removes a line. That is why these files are not insta snapshots.
+//!
+//! [`check_page`] keeps the generated pages of the documentation current.
 
 #![allow(clippy::disallowed_methods, reason = "this crate performs I/O")]
+
+mod page;
+
+pub use page::check_page;
 
 use peer_model::wire::codec::{self, CodecError};
 use serde::Serialize;

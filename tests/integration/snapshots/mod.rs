@@ -1,4 +1,4 @@
-//! Snapshots of the text that users read: help pages and error messages.
+//! Snapshots of error messages.
 //!
 //! After an intended change, run the tests with `INSTA_UPDATE=always` and review the diff.
 
@@ -40,73 +40,6 @@ async fn transcript(dir: &Path, host: &str, commands: &[&str]) -> String {
     }
     text.replace(host, "[host]")
         .replace(dir.to_str().unwrap(), "[dir]")
-}
-
-/// Appends `command` and all its subcommands to `pages`, each with its help.
-async fn collect_help(command: &str, pages: &mut Vec<(String, String)>) {
-    let help = peer(Path::new("/"))
-        .words(command)
-        .arg("--help")
-        .env_clear()
-        .run()
-        .await
-        .stdout;
-    pages.push((format!("peer {command}").trim().to_owned(), help.clone()));
-
-    let listing = help
-        .lines()
-        .skip_while(|line| *line != "Commands:")
-        .skip(1)
-        .take_while(|line| !line.is_empty());
-    for name in listing
-        .filter(|line| !line.starts_with("   "))
-        .filter_map(|line| line.split_whitespace().next())
-    {
-        if name != "help" {
-            Box::pin(collect_help(format!("{command} {name}").trim(), pages)).await;
-        }
-    }
-}
-
-#[tokio::test]
-async fn help_matches_snapshot() {
-    let mut pages = Vec::new();
-    collect_help("", &mut pages).await;
-    let help: String = pages
-        .iter()
-        .map(|(command, help)| format!("$ {command} --help\n{help}\n"))
-        .collect();
-    assert_snapshot("help", &help);
-}
-
-#[tokio::test]
-async fn cli_reference_matches_help() {
-    let mut pages = Vec::new();
-    collect_help("", &mut pages).await;
-
-    let mut reference = String::from(
-        "# CLI reference\n\nThis page is generated from the `--help` of each command.\n",
-    );
-    for (command, help) in pages {
-        let heading = "#".repeat(command.split(' ').count().max(2));
-        let help = help
-            .lines()
-            .map(str::trim_end)
-            .collect::<Vec<_>>()
-            .join("\n");
-        write!(reference, "\n{heading} {command}\n\n```text\n{help}\n```\n").unwrap();
-    }
-
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/cli.md");
-    if std::env::var("INSTA_UPDATE").is_ok_and(|mode| mode == "always") {
-        std::fs::write(&path, &reference).unwrap();
-    }
-    let is_current = std::fs::read_to_string(&path).unwrap() == reference;
-    assert!(
-        is_current,
-        "{} is out of date; run this test with INSTA_UPDATE=always",
-        path.display()
-    );
 }
 
 #[tokio::test]

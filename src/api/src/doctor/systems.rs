@@ -9,18 +9,29 @@ use serde::Deserialize;
 use std::path::Path;
 use tokio_util::sync::CancellationToken;
 
-/// The systems with the status "Tested" in `docs/reference/systems.md`, in the same order.
+/// The systems on which the tests run. `docs/reference/systems.md` is generated from this list.
 const TESTED: &[&str] = &[
+    // Distribution: `vm`, with systemd 257 and systemd-resolved.
     "Debian 13",
+    // Distribution: `lab`, with systemd 252, but not with Debian's kernel.
     "Debian 12",
+    // Architecture: `vm` and `lab`.
     "amd64",
+    // Kernel: `vm`, with cgroup v2, and with both the kernel's and the userspace WireGuard.
     "Linux 6.12",
+    // Engine: `vm`, and the core tests of `lab`.
     "Docker 28.5",
+    // Engine: `lab`.
     "Docker 20.10",
+    // Image store: `vm` and `lab`.
     "classic",
+    // Image store: `vm`, and the core tests of `lab`, with Docker 28.5.
     "containerd",
+    // Firewall: `vm` and `lab`.
     "Docker's iptables backend",
+    // Firewall: `vm`.
     "ufw",
+    // Security module: `vm`.
     "AppArmor",
 ];
 
@@ -198,21 +209,6 @@ mod tests {
             info: serde_json::from_value(info).unwrap(),
             ..Description::default()
         }
-    }
-
-    #[test]
-    fn tested_systems_match_table_in_book() {
-        let page = include_str!("../../../../docs/reference/systems.md");
-
-        let mut documented = Vec::new();
-        for line in page.lines() {
-            let cells: Vec<&str> = line.split('|').map(str::trim).collect();
-            if let ["", _, system, "Tested", ..] = cells[..] {
-                documented.push(system);
-            }
-        }
-
-        assert_eq!(documented, TESTED);
     }
 
     #[test]

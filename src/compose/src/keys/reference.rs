@@ -5,13 +5,11 @@ use super::{Case, Fate, Row, Section, TOP_LEVEL, place_of};
 use std::fmt::Write;
 
 const INTRODUCTION: &str = "\
-<!-- Generated from src/compose/src/keys/table.rs. Do not edit. -->
-
 # Compose keys
 
 `peer deploy` and `peer stack deploy` apply every key of the Compose specification, except as these
-tables say. The first row that matches decides, and it also covers the keys below its own. A key that
-is *left out* causes a warning. One with *no effect* or an empty value prints nothing.
+tables say. The first row that matches decides, and it also covers the keys below its own. A key
+that is *left out* causes a warning. One with *no effect* or an empty value prints nothing.
 ";
 
 fn code_list<'a>(words: impl IntoIterator<Item = &'a str>) -> String {
@@ -69,7 +67,11 @@ fn render() -> String {
 
 #[test]
 fn page_matches_table() {
-    crate::oracle::assert_page_is_current("compose-keys.md", &render());
+    peer_golden::check_page(
+        "docs/reference/compose-keys.md",
+        "src/compose/src/keys/table.rs",
+        &render(),
+    );
 }
 
 #[test]

@@ -114,17 +114,3 @@ fn included_project_passes_on_the_variables_of_its_own_dot_env() {
     let stack = folder.load(&command).unwrap();
     assert_eq!(stack.secrets[0].content.as_ref().unwrap().data, b"own");
 }
-
-/// Compares a generated page with the one in the book. `INSTA_UPDATE=always` writes it instead.
-pub fn assert_page_is_current(name: &str, expected: &str) {
-    let path = format!("{}/../../docs/reference/{name}", env!("CARGO_MANIFEST_DIR"));
-    if std::env::var("INSTA_UPDATE").is_ok_and(|value| value == "always") {
-        std::fs::write(&path, expected).unwrap();
-    }
-
-    let actual = std::fs::read_to_string(path).unwrap_or_default();
-    assert!(
-        actual == expected,
-        "{name} is outdated: run this test with INSTA_UPDATE=always"
-    );
-}

@@ -47,26 +47,42 @@ pub struct ClusterEvent {
 
 /// The type of object that a [`ClusterEvent`] is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// The type of object that a [`ClusterEvent`] is about.
+///
+/// `docs/reference/events.md` is generated from the comments below.
 pub enum ClusterEventKind {
-    /// A cluster member.
+    /// A cluster member. Its state is `ready`, `down`, `disconnected` or `unknown`, and its role is
+    /// `manager` or `worker`. Actions: `create`, `update`, `remove`. Attributes: `state.*`,
+    /// `availability.*`, `role.*`, `diskpressure.*`.
     Node,
-    /// A service.
+    /// A service, and the node that accepted its change. Actions: `create`, `update`, `remove`.
+    /// Attributes: `replicas.*`, `image.*`, `updatestate.*`, `change`, `by`.
     Service,
-    /// A task of a service.
+    /// A task of a service. Actions: `create`, `update`, `remove`. Attributes: `state.*`,
+    /// `desiredstate.*`, `node.name`, `image`, `attempt`, `change`, `message`, `error`, `exitCode`,
+    /// `com.docker.swarm.node.id`, `com.docker.swarm.service.id`, `com.docker.swarm.service.name`.
     Task,
-    /// An update or rollback of a service.
+    /// An update, a rollback or a canary release. Actions: `updating`, `paused`, `completed`,
+    /// `rollback_started`, `rollback_paused`, `rollback_completed`, `failure`, `canary_step`,
+    /// `canary_promoted`, `canary_rolled_back`, `canary_aborted`, `canary_superseded`. Attributes:
+    /// `change`, `message`, `total`, `failed`, `seconds`, `step`, `percent`, `verdict`,
+    /// `stable.total`, `stable.failed`, `stable.median_ms`, `stable.p95_ms`, `canary.total`,
+    /// `canary.failed`, `canary.median_ms`, `canary.p95_ms`.
     Rollout,
-    /// A run of a scheduled job, a pre-start hook or a one-off command.
+    /// A run of a scheduled job, a pre-start hook or a one-off command. Actions: `pending`,
+    /// `running`, `succeeded`, `failed`, `timed_out`, `unknown`, `cancelled`, `skipped`, `missed`.
+    /// Attributes: `job`, `run`, `message`, `exitCode`.
     Run,
-    /// The leader's lease or the voter set.
+    /// The leader's lease or the voter set. Actions: `acquire`, `lose`, `reconfigure`. Attributes:
+    /// `term`, `voters`, `epoch`.
     Lease,
-    /// A secret.
+    /// A secret. Actions: `create`, `update`, `remove`.
     Secret,
-    /// A config.
+    /// A config. Actions: `create`, `update`, `remove`.
     Config,
-    /// A network.
+    /// A network. Actions: `create`, `update`, `remove`.
     Network,
-    /// A client of the remote API.
+    /// A client of the remote API. Actions: `issue`, `revoke`.
     Client,
 }
 

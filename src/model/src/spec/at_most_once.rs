@@ -17,7 +17,10 @@ use crate::limits::{MAX_STOP_AFTER_DISCONNECT, MIN_STOP_AFTER_DISCONNECT};
 use crate::units::Nanos;
 use std::time::Duration;
 
-/// Service label that sets how long a task may run without contact with the leader.
+/// Makes each replica run at most once: a task stops after this time without contact with the
+/// leader. It takes `limits::MIN_STOP_AFTER_DISCONNECT` to `limits::MAX_STOP_AFTER_DISCONNECT`, and
+/// needs `stop-first`. The only writer of a volume on a server has `at_most_once::IMPLIED_TIMEOUT`
+/// without the label.
 pub const STOP_AFTER_DISCONNECT_LABEL: &str = "peer.stop-after-disconnect";
 
 /// The timeout of a service that is at-most-once because of its volume.

@@ -16,17 +16,28 @@ use std::time::Duration;
 /// The start of the keys of all labels of the policy.
 pub(super) const LABEL_PREFIX: &str = "peer.backup.";
 
+/// The name of a repository from `peer volume repo ls`.
 const REPO: &str = "peer.backup.repo";
+/// A cron expression, in UTC. Without it, the labels apply only to manual backups.
 const SCHEDULE: &str = "peer.backup.schedule";
+/// The snapshots to keep: `all`, or numbers for `last`, `hourly`, `daily`, `weekly`, `monthly` and
+/// `yearly`. Default: `hourly=48,daily=7,weekly=4,monthly=6`.
 const KEEP: &str = "peer.backup.keep";
+/// `stop` stops the task during the copy, `live` copies while it runs, and `dump` stores the output
+/// of the dump command. A dump command changes the default to `dump`. Default: `stop`.
 const CONSISTENCY: &str = "peer.backup.consistency";
+/// A shell command that prints the data, run in the task's container.
 const DUMP_COMMAND: &str = "peer.backup.dump-command";
+/// A shell command that runs before a `live` copy.
 const PRE_COMMAND: &str = "peer.backup.pre-command";
+/// A shell command that runs after a `live` copy, even if the copy has failed.
 const POST_COMMAND: &str = "peer.backup.post-command";
+/// Ends the backup after this time, and starts the task again. Default: `1h`.
 const TIMEOUT: &str = "peer.backup.timeout";
-/// Service label with the command that loads a dump from its standard input.
+/// A shell command that loads a dump from its standard input.
 pub const RESTORE_COMMAND_LABEL: &str = "peer.backup.restore-command";
-/// Service label with the paths in the container of the volumes whose data is in the dump.
+/// With several volumes, the path in the container of the one whose data is in the dump. Separate
+/// several with commas. The others are copied `live`.
 pub const DUMP_VOLUME_LABEL: &str = "peer.backup.dump-volume";
 
 const LABELS: [&str; 10] = [

@@ -20,7 +20,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-/// Service label with the steps of a canary release, such as `10,50:5m`.
+/// The steps of a release, each as `PERCENT`, `PERCENT:DURATION` or `PERCENT:manual`, such as
+/// `10,50:5m`. A step without a duration lasts `canary::DEFAULT_STEP_DURATION`. Default: `off`.
 pub const CANARY_LABEL: &str = "peer.canary";
 /// The steps of a blue-green release.
 pub const BLUE_GREEN_STEPS: &str = "0:manual";
@@ -209,23 +210,29 @@ impl CanarySettings {
         };
 
         match name {
+            // With `off`, traffic neither causes a rollback nor holds a step. Default: `on`.
             "analysis" => match value {
                 "on" => self.is_analyzed = true,
                 "off" => self.is_analyzed = false,
                 _ => return Err(invalid("on or off")),
             },
+            // The tolerated increase of the share of errors, in percentage points. Above 5, it also
+            // raises the other thresholds. Default: `1%`.
             "max-error-increase" => match value.strip_suffix('%').map(str::parse::<f64>) {
                 Some(Ok(percent @ 0.0..=100.0)) => {
                     self.thresholds.max_error_increase = percent / 100.0
                 }
                 _ => return Err(invalid("a percentage from 0% to 100%, such as 0.5%")),
             },
+            // The tolerated ratio of the new revision's latency to the stable one's. Default: `2`.
             "max-latency-ratio" => match value.parse::<f64>() {
                 Ok(ratio) if ratio > 1.0 && ratio <= MAX_LATENCY_RATIO => {
                     self.thresholds.max_latency_ratio = ratio
                 }
                 _ => return Err(invalid("a number above 1 and at most 1000, such as 1.5")),
             },
+            // Holds a timed step above 0 % until the new revision has had this many requests or
+            // connections in it. Default: `0`.
             "min-requests" => match value.parse() {
                 Ok(count) => self.min_requests = count,
                 Err(_) => return Err(invalid("a whole number, such as 200")),

@@ -12,13 +12,15 @@ use crate::units::Bytes;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Service label with a comma-separated list of [`Device`] mappings.
+/// Devices of the node as `HOST[:CONTAINER[:PERMISSIONS]]`, separated by commas. Compose key:
+/// `devices`.
 pub const DEVICES_LABEL: &str = "peer.devices";
-/// Service label that enables privileged mode: `true` or `false`.
+/// With `true`, the containers are privileged. Compose key: `privileged`. Default: `false`.
 pub const PRIVILEGED_LABEL: &str = "peer.privileged";
-/// Service label with the size of `/dev/shm`, such as `256m`.
+/// The size of `/dev/shm`, such as `256m`. Compose key: `shm_size`.
 pub const SHM_SIZE_LABEL: &str = "peer.shm-size";
-/// Service label that requests GPUs: `all`, a number, or `device=ID[,ID...]`.
+/// GPUs of the node: `all`, a number, or `device=ID,ID`. Compose keys: `gpus` and
+/// `deploy.resources.reservations.devices`.
 pub const GPUS_LABEL: &str = "peer.gpus";
 
 /// Maximum number of devices or GPU ids in one label.

@@ -4,8 +4,9 @@ use super::json_cursor::quoted;
 use super::{ServiceSpec, SpecError};
 use std::collections::BTreeMap;
 
-/// Service label or container label that selects a [`DockerSocket`]: `cluster`, `engine` or
-/// `read-only`.
+/// What a mounted Docker socket gives to a task: the agent's API (`cluster`), that API for reading
+/// (`read-only`), or the engine's own API (`engine`). A mount with `ro` is always read-only. It can
+/// be a container label too. Default: `cluster`.
 pub const DOCKER_SOCKET_LABEL: &str = "peer.docker-socket";
 
 /// What a bind mount of the engine's socket gives to a task. If the service label and the container

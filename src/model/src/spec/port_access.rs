@@ -23,9 +23,14 @@ const MAX_LABEL_BYTES: usize = 4_096;
 /// *private*.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PortAccess {
-    /// The port opens only on a node's addresses in these networks. Empty means all addresses.
+    /// Each node opens the port only on its own addresses that match this address or subnet. Repeat
+    /// the option for several.
+    ///
+    /// Empty means all addresses.
     pub listen: BTreeSet<IpNet>,
-    /// Only clients in these networks are served. Empty means all clients.
+    /// Only clients with this address or in this subnet are served. Repeat the option for several.
+    ///
+    /// Empty means all clients.
     pub allow: BTreeSet<IpNet>,
 }
 

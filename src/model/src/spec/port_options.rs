@@ -14,7 +14,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Bound;
 
-/// Prefix of the labels that hold port options.
+/// A list of port options. `peer.port.80` applies to the published port 80, and
+/// `peer.port.target.8080` to every port with that target. If both apply, the first wins, but
+/// inherits `listen` and `allow` unless it has its own.
 pub(super) const LABEL_PREFIX: &str = "peer.port.";
 const TARGET_PREFIX: &str = "target.";
 /// Maximum length of a label value. Every valid combination of options is shorter.
@@ -146,24 +148,32 @@ impl PortOptions {
         };
 
         match (key, value) {
+            // `tcp` balances connections. `http` balances and retries requests, and sends HTTP/1.1
+            // to the tasks. `h2c` does the same with HTTP/2, which gRPC needs. Default: `tcp`.
             ("protocol", "tcp") => self.protocol = AppProtocol::Tcp,
             ("protocol", "http") => self.protocol = AppProtocol::Http,
             ("protocol", "h2c") => self.protocol = AppProtocol::H2c,
             ("protocol", _) => return invalid("tcp, http or h2c"),
 
+            // `source` sends each client address to the same task from every node. Default: `none`.
             ("sticky", "source") => self.sticky_source = true,
             ("sticky", "none") => self.sticky_source = false,
             ("sticky", _) => return invalid("source or none"),
 
+            // `local` prefers a task on the node that accepted the connection. Default: `none`.
             ("prefer", "local") => self.prefer_local = true,
             ("prefer", "none") => self.prefer_local = false,
             ("prefer", _) => return invalid("local or none"),
 
+            // `v1` or `v2` sends a PROXY protocol header to the task. It needs `protocol=tcp`.
+            // Default: `none`.
             ("proxy-protocol", "v1") => self.proxy_protocol = Some(ProxyProtocol::V1),
             ("proxy-protocol", "v2") => self.proxy_protocol = Some(ProxyProtocol::V2),
             ("proxy-protocol", "none") => self.proxy_protocol = None,
             ("proxy-protocol", _) => return invalid("v1, v2 or none"),
 
+            // With `true`, only the new revision is reached during a canary release. Default:
+            // `false`.
             ("preview", "true") => self.preview = true,
             ("preview", "false") => self.preview = false,
             ("preview", _) => return invalid("true or false"),

@@ -14,9 +14,10 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Service label with the steps of the pre-start hook.
+/// A command line, or a JSON list of steps, that must succeed before the tasks of a new revision
+/// start. Compose key: `pre_start`.
 pub const PRE_START_LABEL: &str = "peer.pre-start";
-/// Service label with [`PreStart::timeout`].
+/// How long each step may take, including the pull of its image. Default: `10m`.
 pub const PRE_START_TIMEOUT_LABEL: &str = "peer.pre-start.timeout";
 
 /// The default of [`PreStart::timeout`].

@@ -18,7 +18,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// Prefix of the labels that hold routes.
+/// One route, as a list of route options. The rest of the key is a name that only distinguishes the
+/// routes of one service.
 pub const ROUTE_LABEL_PREFIX: &str = "peer.route.";
 /// Maximum length of a label's value. Every route can be written in fewer bytes.
 const MAX_TEXT_BYTES: usize = 1_024;
@@ -27,16 +28,43 @@ const MAX_NAME_BYTES: usize = MAX_HOST_BYTES + MAX_ROUTE_PATH_BYTES;
 /// Highest value of `max-body`.
 const MAX_BODY_LIMIT: u64 = 1 << 50;
 
-/// The options that every route can have.
-const COMMON_OPTIONS: [&str; 6] = ["host", "path", "redirect", "tls", "http", "hsts"];
+/// The options that every route can have. Their comments are the source of
+/// `docs/reference/labels.md`.
+const COMMON_OPTIONS: [&str; 6] = [
+    // Required. A DNS name in ASCII, or a wildcard such as `*.example.com`, which covers exactly
+    // one level. A name with an underscore needs `tls=custom` or `tls=off`.
+    "host",
+    // A prefix of whole segments: `/api` matches `/api/users`, but not `/apiary`. Default: `/`.
+    "path",
+    // In place of `target`: redirects clients to the same path on this host, which must not be a
+    // wildcard.
+    "redirect",
+    // `auto` uses an added certificate that covers the host, or else orders one. `custom` never
+    // orders one. `off` serves only plain HTTP. Default: `auto`.
+    "tls",
+    // `redirect` sends plain HTTP requests to HTTPS, and `allow` serves them. `tls=off` implies
+    // `allow`. Default: `redirect`.
+    "http",
+    // Sends `Strict-Transport-Security` with this `max-age`, such as `8760h`. It cannot be used
+    // with `tls=off`.
+    "hsts",
+];
 /// The options of a route that has a target.
 const PROXY_OPTIONS: [&str; 7] = [
+    // Required. The container's TCP port. It need not be published.
     "target",
+    // With `true`, the route's path is removed from the request, and sent in `X-Forwarded-Prefix`.
+    // Default: `false`.
     "strip-path",
+    // Limits the size of a request's body, such as `64m`.
     "max-body",
+    // The protocol towards the container: `http`, or `h2c` for gRPC. Default: `http`.
     "protocol",
+    // As on a port. Default: `none`.
     "sticky",
+    // As on a port. Default: `none`.
     "prefer",
+    // As on a port. Default: `false`.
     "preview",
 ];
 

@@ -18,17 +18,18 @@ use jiff::Timestamp;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use std::time::Duration;
 
-/// Service label with the cron expression of a job.
+/// A job's cron expression: five fields, six with leading seconds, or a name such as `@daily`.
 pub const SCHEDULE_LABEL: &str = "peer.schedule";
-/// Service label with the IANA name of the schedule's time zone.
+/// The IANA name of the schedule's time zone. Default: `UTC`.
 pub const SCHEDULE_TIMEZONE_LABEL: &str = "peer.schedule.timezone";
-/// Service label with the schedule's [`Overlap`].
+/// If the previous run has not finished, `skip` skips the new one, and `replace` stops the previous
+/// one. Default: `skip`.
 pub const SCHEDULE_OVERLAP_LABEL: &str = "peer.schedule.overlap";
-/// Service label with [`Schedule::deadline`].
+/// How late a run may start. Default: `1h`.
 pub const SCHEDULE_DEADLINE_LABEL: &str = "peer.schedule.deadline";
-/// Service label with [`Schedule::timeout`].
+/// Stops and fails a run after this time. Default: `24h`.
 pub const SCHEDULE_TIMEOUT_LABEL: &str = "peer.schedule.timeout";
-/// Service label with [`Schedule::is_suspended`].
+/// With `true`, the schedule starts no runs. Default: `false`.
 pub const SCHEDULE_SUSPEND_LABEL: &str = "peer.schedule.suspend";
 
 /// The start of the keys of the schedule's options.

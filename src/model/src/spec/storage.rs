@@ -25,10 +25,13 @@ use peer_api_types::{Warning, WarningCode};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
-/// Service label. With `true`, several tasks or services may write to the service's volumes.
+/// With `true`, several tasks or services may write to the service's volumes.
 pub const SHARED_LABEL: &str = "peer.volume.shared";
-/// Service label or volume label. With `true`, the data of the service or of the volume does not
-/// matter, so it is not bound. On a service, it also overrides [`ServiceSpec::is_stateless`].
+/// With `true`, the data of the service does not matter, so its volumes are not bound to a node.
+/// `true` or `false` also decides whether the service gets provisional replicas and is rebalanced.
+/// It can be a label of one volume too.
+///
+/// On a service, it overrides [`ServiceSpec::is_stateless`].
 pub const STATELESS_LABEL: &str = "peer.stateless";
 /// Label of an owned job whose owner has several slots. The job's single task then binds only the
 /// volumes that its owner binds.
@@ -42,8 +45,8 @@ pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// Service label that `peer deploy` gives the services that share volumes. Its value is one of them.
 pub const VOLUME_GROUP_LABEL: &str = "com.peer.stack.volume-group";
 
-/// The start of a container label with a bind mount's SELinux option, `z` or `Z`. The mount's target
-/// follows it.
+/// A container label with a bind mount's SELinux option, `z` or `Z`. The rest of the key is the
+/// mount's target. A deploy sets it for such a mount.
 pub const RELABEL_PREFIX: &str = "peer.relabel:";
 
 /// File system types of the local driver whose data every node can reach.

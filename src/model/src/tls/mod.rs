@@ -42,7 +42,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The node label with which an operator lets a worker hold the keys of certificates.
+/// With `true`, a worker may hold the keys of certificates, and ends TLS itself.
 pub const TLS_LABEL: &str = "peer.tls";
 
 /// Returns true if a node's labels let it hold the keys of certificates as a worker.

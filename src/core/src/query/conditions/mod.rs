@@ -6,8 +6,8 @@
 //!
 //! # Adding a kind
 //!
-//! Add a variant to [`ConditionKind`] and a row to `docs/reference/conditions.md`. Then choose by
-//! who can see the fault:
+//! Add a variant to [`ConditionKind`]. Its comment becomes a row of `docs/reference/conditions.md`.
+//! Then choose by which node can see the fault:
 //!
 //! - **Every node, from the records.** Push a [`Condition`] in the submodule for its subject.
 //! - **Only the core of one node.** Call `LocalDescription::set_problems` with the kind and its

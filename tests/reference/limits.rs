@@ -1,0 +1,24 @@
+//! The page of limits. Its template cites those that are private to one crate.
+
+use crate::constants;
+use crate::page::Page;
+use crate::source::first_sentence;
+
+const SOURCE: &str = "src/model/src/limits.rs";
+const OMITTED_SECTION: &str = "Internal";
+
+#[test]
+fn page_is_current() {
+    let mut page = Page::default();
+    for constant in constants::in_file(SOURCE) {
+        let item = &constant.item;
+        if item.section != OMITTED_SECTION {
+            page.push_row(
+                &item.section,
+                &[first_sentence(&item.comment), &constant.value()],
+            );
+        }
+    }
+
+    page.check("docs/reference/limits.md", SOURCE);
+}

@@ -1,0 +1,72 @@
+//! The page of metrics, from a scrape of a real agent.
+
+use crate::page::{Page, code};
+use peer_demo::DemoCluster;
+use std::collections::BTreeMap;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+async fn scrape() -> String {
+    let demo = DemoCluster::start(1).await.unwrap();
+    demo.wait_formed(1).await.unwrap();
+
+    let url = demo.agent(0).unwrap().dashboard_url.clone().unwrap();
+    let address = url.split('/').nth(2).unwrap();
+    let request = format!("GET /metrics HTTP/1.0\r\nHost: {address}\r\n\r\n");
+
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+
+    demo.shutdown().await;
+    assert!(response.ends_with("# EOF\n"), "{response}");
+    response
+}
+
+/// Returns the text of the lines with `prefix`, by the name of their metric.
+fn descriptors<'a>(response: &'a str, prefix: &str) -> BTreeMap<&'a str, &'a str> {
+    let lines = response.lines();
+    lines
+        .filter_map(|line| line.strip_prefix(prefix)?.split_once(' '))
+        .collect()
+}
+
+/// Checks that the help of each metric names the labels of the series that follow it.
+fn check_labels(response: &str) {
+    let mut help = "";
+    for line in response.lines() {
+        if line.starts_with("# HELP ") {
+            help = line;
+        }
+
+        let Some((_, labels)) = line.split_once('{') else {
+            continue;
+        };
+        for pair in labels.split("\",") {
+            let (name, _) = pair.split_once('=').unwrap();
+            assert!(
+                name == "le" || help.contains(&code(name)),
+                "{help} omits `{name}`"
+            );
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn page_is_current() {
+    let response = scrape().await;
+    check_labels(&response);
+
+    let mut page = Page::default();
+    let helps = descriptors(&response, "# HELP ");
+    for (name, kind) in descriptors(&response, "# TYPE ") {
+        let suffix = if kind == "counter" { "_total" } else { "" };
+        page.push_row(
+            "metrics",
+            &[&code(&format!("{name}{suffix}")), kind, helps[name]],
+        );
+    }
+
+    page.check("docs/reference/metrics.md", "src/dashboard/src/metrics");
+}
