@@ -20,6 +20,7 @@ mod events;
 mod invariants;
 mod labels;
 mod limits;
+mod links;
 mod metrics;
 mod page;
 mod source;
