@@ -21,9 +21,11 @@ jobs:
           components: clippy, rustfmt
       - uses: taiki-e/install-action@v2
         with:
-          tool: cargo-deny,cargo-audit,cargo-nextest,mdbook
+          tool: cargo-deny,cargo-audit,mdbook
+      - uses: mamba-org/setup-micromamba@v2
       - uses: Swatinem/rust-cache@v2
-      - run: scripts/test lint long/dependency-policy long/advisories long/api-documentation
+      - run: scripts/lint all
+      - run: scripts/audit advisories
       - run: mdbook build docs
 
   test:
@@ -36,17 +38,18 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        tier: ${{ fromJSON(github.event_name == 'schedule' && '["full"]' || '["unit", "integration", "release", "sim", "lab"]') }}
+        tier: ${{ fromJSON(github.event_name == 'schedule' && '["full"]' || '["quick", "host", "sim", "lab", "release"]') }}
     steps:
       # The upgrade test builds an old commit. In the container, another user owns the clone.
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
       - run: git config --global --add safe.directory "$PWD"
+      - run: rustup component add clippy rustfmt
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-nextest
-      # The test of examples/traefik installs Traefik from conda-forge.
+      # Docker Compose, restic and Traefik come from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
       - uses: Swatinem/rust-cache@v2
         with:
