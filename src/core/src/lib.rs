@@ -364,13 +364,14 @@ impl Core {
     /// The second phase makes decisions. It starts only when every component has seen the current
     /// records:
     ///
-    /// 6. Certificates are published before the routes that need them. Permit requests come before
-    ///    the leader, which can then respond to its own requests in this pass.
-    /// 7. The leader decides commands, plans and grants permits. Without a leader, this node may
+    /// 6. Certificates are published before the routes that need them. Routes are published before
+    ///    any step writes a record, because they learn of that write only in the next pass. They
+    ///    also come before the confirmations of deregistrations, which wait for the latest table.
+    /// 7. Permit requests come before the leader, which can then respond to its own requests in
+    ///    this pass.
+    /// 8. The leader decides commands, plans and grants permits. Without a leader, this node may
     ///    start provisional replicas. The node then ends its wait for current records if it can,
     ///    and requests the keys that its tasks lack.
-    /// 8. Routes are published before any deregistration is confirmed. A confirmation waits for
-    ///    the latest table version, so that version must already reflect the received records.
     /// 9. Replies come after the routes, because they report port conflicts.
     ///
     /// After the last pass, the transport receives the bans of removed nodes and the changes of the
@@ -459,8 +460,9 @@ impl Core {
     /// Runs steps 6 to 9 of [`Core::run_to_fixpoint`]. Returns true if any of them made progress.
     fn make_decisions(&mut self, now: Now) -> bool {
         self.update_certificates(now);
+        let mut progressed = self.update_routing(now);
 
-        let mut progressed = self.send_to_leader(now);
+        progressed |= self.send_to_leader(now);
         self.disk_age
             .step(&mut self.cluster, &mut self.rng, &mut self.outbox, now.mono);
 
@@ -491,8 +493,6 @@ impl Core {
             .keys
             .send_requests(&self.cluster, &mut self.outbox, now.mono);
 
-        progressed |= self.update_routing(now);
-
         progressed |= self
             .requests
             .step(&mut self.cluster, &self.routes, &mut self.outbox, now);
@@ -516,7 +516,7 @@ impl Core {
     ///
     /// Only that counts as progress. If this node is the leader, it may respond at once with its
     /// leadership id, and the next pass must repeat the request with that id. The leader handles
-    /// the other messages in step 7 of the same pass.
+    /// the other messages in step 8 of the same pass.
     fn send_to_leader(&mut self, now: Now) -> bool {
         let permit_request =
             self.permits

@@ -274,6 +274,9 @@ impl Core {
 
     /// Starts to remove a local task from the routes of all nodes, because it is about to stop.
     fn deregister(&mut self, task: TaskId, now: Now) {
+        // The routes must learn of all changed records before they are published below.
+        self.drain_store(now);
+
         let ClusterState { store, members, .. } = &self.cluster;
 
         // Without a record, other nodes have nothing to confirm, so draining starts immediately.

@@ -535,6 +535,11 @@ impl Store {
         self.own_log.seq(self.own_number)
     }
 
+    /// Returns true if [`Store::poll_output`] would return an output.
+    pub fn has_outputs(&self) -> bool {
+        !self.outputs.is_empty()
+    }
+
     /// Returns the next queued output, if any.
     pub fn poll_output(&mut self) -> Option<Output> {
         limits::shrink_if_empty(&mut self.outputs);

@@ -412,12 +412,20 @@ impl Routes {
 
     /// Recomputes the outdated entries and publishes the tables that changed. Returns true if it
     /// published any.
+    ///
+    /// The store must have reported all its changes. Otherwise, a table would combine entries from
+    /// before and after one write, and could leave a port without its backends.
     pub fn publish(
         &mut self,
         cluster: &ClusterState,
         executor: &Executor,
         outbox: &mut Outbox,
     ) -> bool {
+        debug_assert!(
+            !cluster.store.has_outputs(),
+            "the routes are published before the store has reported its changes"
+        );
+
         let version_before = self.version;
 
         // The route table depends on the network table, so that one is updated first.

@@ -82,6 +82,8 @@ struct SingleNode {
     warnings: Vec<String>,
     infos: Vec<String>,
     ops: Vec<(OpId, EngineOp)>,
+    /// The published route tables, oldest first.
+    route_tables: Vec<Arc<peer_routing::RouteTable>>,
     stopped: bool,
     sent: usize,
     /// The id of the latest request whose id the test did not choose.
@@ -106,6 +108,7 @@ impl SingleNode {
             warnings,
             infos: Vec::new(),
             ops: Vec::new(),
+            route_tables: Vec::new(),
             stopped: false,
             sent: 0,
             last_request_id: 1_000,
@@ -197,6 +200,7 @@ impl SingleNode {
                 Effect::Notice(io::Notice::Info(text)) => self.infos.push(text),
                 Effect::Send { .. } => self.sent += 1,
                 Effect::Engine { op, operation } => self.ops.push((op, operation)),
+                Effect::UpdateRoutes { table, .. } => self.route_tables.push(table),
                 Effect::Stopped => self.stopped = true,
                 _ => {}
             }

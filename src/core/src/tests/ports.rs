@@ -419,7 +419,11 @@ fn split_follows_rollout_and_abort_command() {
             cluster.store.write(changes, term, now);
         }
 
-        routes.record_changed(&key, &cluster.store);
+        while let Some(output) = cluster.store.poll_output() {
+            if let peer_store::Output::Changed(key) = output {
+                routes.record_changed(&key, &cluster.store);
+            }
+        }
         assert!(routes.publish(cluster, &local.executor, outbox));
         assert_eq!(
             routes

@@ -65,6 +65,17 @@ impl Web {
             .write_rollout(self.id, self.stable, current, RolloutState::RollbackStarted);
     }
 
+    /// Carries out the node's engine operations for five seconds.
+    fn run(&mut self, engine: &mut Engine) {
+        for _ in 0..50 {
+            for (op, operation) in std::mem::take(&mut self.node.ops) {
+                self.node.handle(engine.execute(op, operation));
+                self.node.handle(engine.listing());
+            }
+            self.node.advance(Duration::from_millis(100));
+        }
+    }
+
     fn canary(&self) -> Option<&Canary> {
         self.node
             .core
@@ -254,6 +265,49 @@ fn abort_closes_and_frees_the_preview_port() {
     assert_eq!(web.canary().unwrap().phase, CanaryPhase::Aborted);
     web.assert_ports(&[(80, 5000)]);
     web.node.publish("other", "8081/tcp/ingress").unwrap();
+}
+
+/// The release is promoted in advance, so the leader ends it in the event that reports its task as
+/// running. That event changes the task's routes twice.
+#[test]
+fn preview_port_has_backends_in_each_table_of_a_promotion() {
+    let ports = [(80, 5000), (8081, 5000)];
+    let labels = format!(r#"{CANARY}, "peer.port.8081": "preview=true""#);
+    let mut engine = Engine::new();
+    engine.address = "172.17.0.2".parse().ok();
+
+    let mut web = Web::create(&ports, &labels);
+    let reachable = EngineEvent::Reachable(EngineInfo::default());
+    web.node.handle(Event::Engine(reachable));
+    web.run(&mut engine);
+
+    web.update("web:2", &ports, &labels).unwrap();
+    let promote = Request::PromoteCanary {
+        id: web.id,
+        change: None,
+        step: None,
+        full: false,
+    };
+    web.node.request(promote).unwrap();
+    let mut tasks = web.node.core.cluster.store.tasks();
+    let canary_task = tasks.find(|task| task.is_canary).unwrap().id;
+    drop(tasks);
+
+    web.run(&mut engine);
+
+    assert_eq!(web.canary().unwrap().phase, CanaryPhase::Promoted);
+    let mut checked_tables = 0;
+    for table in &web.node.route_tables {
+        let leads_to_canary = |port| {
+            let backends = table.backends((spec::Protocol::Tcp, port));
+            backends.is_some_and(|backends| backends.contains(canary_task))
+        };
+        if leads_to_canary(80) {
+            assert!(leads_to_canary(8081), "{table:?}");
+            checked_tables += 1;
+        }
+    }
+    assert!(checked_tables > 0);
 }
 
 #[test]
