@@ -130,7 +130,11 @@ impl TaskMachine {
             }
             (OpKind::Create, Step::Create) => {
                 self.attempt.created = true;
-                self.step = Step::Prepared;
+                if self.must_list_volumes(ctx) {
+                    self.await_listing_after = Some(ctx.listing_count);
+                } else {
+                    self.step = Step::Prepared;
+                }
             }
             (OpKind::Start, Step::Start) => self.enter_starting(ctx),
             (OpKind::Stop, _) => {

@@ -92,6 +92,16 @@ fn service_of_volumes(assignment: &Assignment) -> ServiceId {
 }
 
 impl TaskMachine {
+    /// Returns whether a created container must be listed before it counts as prepared. Only a
+    /// listing shows the volumes of its image, which must be bound before the start.
+    pub(super) fn must_list_volumes(&self, ctx: &TaskContext<'_>) -> bool {
+        let assignment = self.assignment.as_ref();
+        let keeps_volumes = assignment
+            .is_some_and(|assignment| assignment.anonymous_volumes != AnonymousVolumes::Disposable);
+
+        keeps_volumes && self.current_container(ctx.containers).is_none()
+    }
+
     /// Returns whether the container has an anonymous volume that the assignment does not cover
     /// yet. The status reports the volume, which causes a new assignment.
     pub(super) fn has_unknown_volumes(&mut self, ctx: &TaskContext<'_>) -> bool {

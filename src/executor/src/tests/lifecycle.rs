@@ -589,14 +589,18 @@ fn task_starts_only_after_its_assignment_covers_its_anonymous_volume() {
         ..assignment(1, DesiredState::Running, with_volume.clone())
     };
 
-    let mut harness = Harness::new();
-    harness.assign(knowing(Vec::new()));
-    harness.run(secs(10));
-    assert_eq!(harness.op_names(), ["pull", "create"]);
+    // The listing that shows the volume can arrive before or after the result of the creation.
+    for listing_delay in [Duration::ZERO, Duration::from_millis(100)] {
+        let mut harness = Harness::new();
+        harness.engine.observation_delay = listing_delay;
+        harness.assign(knowing(Vec::new()));
+        harness.run(secs(10));
+        assert!(!harness.op_names().contains(&"start"), "{listing_delay:?}");
 
-    let reported = harness.status(1).anonymous_volumes.clone();
-    assert_eq!(reported, ["/data"]);
-    harness.assign(knowing(reported));
-    harness.run(secs(1));
-    assert!(harness.op_names().contains(&"start"));
+        let reported = harness.status(1).anonymous_volumes.clone();
+        assert_eq!(reported, ["/data"]);
+        harness.assign(knowing(reported));
+        harness.run(secs(1));
+        assert!(harness.op_names().contains(&"start"), "{listing_delay:?}");
+    }
 }
