@@ -312,6 +312,39 @@ fn either_of_two_nodes_serves_within_ten_seconds_of_losing_the_other() {
     }
 }
 
+/// The other nodes have CPUs to spare, but the service's spec rules them out.
+#[test]
+fn cluster_converges_when_task_of_lost_node_fits_nowhere_else() {
+    let with_host_port = ServiceParams {
+        host_port: 9_000,
+        ..ServiceParams::plain(3, 0)
+    };
+    let with_constraint = ServiceParams {
+        excluded_node: Some("n0".to_owned()),
+        reserve_milli_cpus: 1_500,
+        ..ServiceParams::plain(4, 0)
+    };
+
+    for spec in [with_host_port, with_constraint] {
+        let service = "web".to_owned();
+        let mut plan = crate::trust::plan(3, 40, vec![(5, Op::Create { service, spec })]);
+        plan.conditions.keep_nodes_down = true;
+        plan.faults = vec![PlannedFault {
+            at_ms: 30_000,
+            fault: Fault::Crash {
+                node: 2,
+                down_ms: 60_000,
+                power_loss: true,
+            },
+        }];
+
+        let outcome = run(&plan, TraceLevel::Off);
+
+        assert_eq!(outcome.violation, None);
+        assert_eq!(outcome.running_images["app:1"], 2);
+    }
+}
+
 const UPDATE_AT_S: u64 = 90;
 
 /// Returns a plan in which a service with two ports and three replicas is updated under load.

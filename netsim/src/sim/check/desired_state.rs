@@ -262,15 +262,12 @@ impl ServiceState<'_> {
         serving.min(desired)
     }
 
-    /// Returns the number of tasks on down nodes, if no other node has the CPUs for a replacement.
-    /// The leader keeps such a task in place of an unplaced one, so that it can continue.
+    /// Returns the number of tasks on down nodes, if no other node can run a replacement. The
+    /// leader keeps such a task in place of an unplaced one, so that it can continue.
     fn kept_on_lost_nodes_count(&self) -> usize {
-        let needed = self.service.spec.task.resources.reserve_nano_cpus;
-        if self
-            .eligible
-            .iter()
-            .any(|node| free_nano_cpus(self.core, *node) >= needed)
-        {
+        let spec = &self.service.spec;
+        let mut nodes = self.eligible.iter();
+        if nodes.any(|node| can_run_another_task(self.core, *node, spec)) {
             return 0;
         }
 
@@ -289,17 +286,37 @@ impl ServiceState<'_> {
     }
 }
 
-/// Returns the CPUs of a node that no live task has reserved.
-fn free_nano_cpus(core: &Core, node: NodeId) -> u64 {
-    let reserved = live_tasks(core)
-        .filter(|task| task.node == Some(node))
-        .filter_map(|task| core.inspect().parsed_spec(task.revision))
-        .map(|spec| spec.task.resources.reserve_nano_cpus)
-        .sum();
+/// Returns whether a node meets all requirements that a plan can give a service: a constraint on
+/// the hostname, a host-mode port and a reservation of CPUs.
+fn can_run_another_task(core: &Core, node: NodeId, spec: &ServiceSpec) -> bool {
+    let Some(description) = core.query().node(node).and_then(|view| view.description) else {
+        return false;
+    };
 
-    let description = core.query().node(node).and_then(|view| view.description);
-    description.map_or(0, |description| {
-        description.nano_cpus.saturating_sub(reserved)
+    for constraint in &spec.task.placement.constraints {
+        if (constraint.value == description.hostname) != constraint.equal {
+            return false;
+        }
+    }
+
+    let placed_specs = live_tasks(core)
+        .filter(|task| task.node == Some(node))
+        .filter_map(|task| core.inspect().parsed_spec(task.revision));
+    let mut needed_nano_cpus = spec.task.resources.reserve_nano_cpus;
+    for placed in placed_specs {
+        if have_common_host_port(placed, spec) {
+            return false;
+        }
+        needed_nano_cpus += placed.task.resources.reserve_nano_cpus;
+    }
+
+    spec.task.resources.reserve_nano_cpus == 0 || needed_nano_cpus <= description.nano_cpus
+}
+
+fn have_common_host_port(first: &ServiceSpec, second: &ServiceSpec) -> bool {
+    first.host_ports().any(|port| {
+        let mut others = second.host_ports();
+        others.any(|other| other.published == port.published)
     })
 }
 
