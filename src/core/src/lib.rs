@@ -45,8 +45,8 @@
 //! - In the submodules, `is_injected(Bug::..)` enables a known bug, to check that the simulator
 //!   detects it. It is false in production.
 //! - A *full node* has all rights. A *worker* is a node whose role lets it only run tasks.
-//! - R1 to R10, which the submodules cite, are the lease rules in `ARCHITECTURE.md`. Its glossary
-//!   defines the other terms.
+//! - R1 to R10, which the submodules cite, are the lease rules in `docs/internals/consensus.md`.
+//!   The glossary in `ARCHITECTURE.md` defines the other terms.
 //!
 //! # Modules
 //!

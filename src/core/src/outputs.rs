@@ -4,7 +4,7 @@
 //! detector, the lease (the election of the leader), the command log, the executor (this node's
 //! containers) and the store (the replicated records).
 //! The [crate's documentation](crate#terms) defines the terms, and
-//! R7 is a lease rule in `ARCHITECTURE.md`.
+//! R7 is a lease rule in `docs/internals/consensus.md`.
 //!
 //! Invariant: every changed record passes through [`Core::on_record_changed`], and so does every
 //! stored record at startup. The components keep their caches current from these calls alone.
