@@ -282,20 +282,21 @@ fn restored_voter_does_not_help_another_voter_trust_its_disk() {
     world.assert_no_violation();
 }
 
-/// Takes several minutes. Run it after changing the protocol.
-#[test]
-#[ignore = "soak test that takes minutes; run it after changing the protocol"]
-fn soak_with_restored_disks() {
-    for seed in 10_000..20_000 {
-        run_with_disk_restores(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-    }
-}
+/// The searches that take about a minute each. `scripts/test full` runs them.
+mod long {
+    use super::*;
 
-/// Takes several minutes. Run it after changing the protocol.
-#[test]
-#[ignore = "soak test that takes minutes; run it after changing the protocol"]
-fn soak_with_random_faults() {
-    check_fault_seeds(10_000..30_000);
+    #[test]
+    fn restored_disks_never_cause_two_leaders() {
+        for seed in 10_000..20_000 {
+            run_with_disk_restores(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        }
+    }
+
+    #[test]
+    fn random_faults_keep_single_leader_and_converge() {
+        check_fault_seeds(10_000..30_000);
+    }
 }
 
 fn check_fault_seeds(seeds: std::ops::Range<u64>) {
