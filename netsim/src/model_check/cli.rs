@@ -2,7 +2,7 @@
 
 use super::random_walk::run_walks;
 use super::scenarios::{exhaustive, large, named};
-use super::{Scenario, SearchLimits, log, search};
+use super::{Scenario, SearchLimits, injected_bugs, log, search};
 use anyhow::{Result, ensure};
 use std::time::Duration;
 
@@ -37,9 +37,12 @@ pub struct Cli {
     /// Number of search threads
     #[arg(long, default_value_t = 1)]
     jobs: usize,
-    /// Known bug to inject (requires the Cargo feature for injected bugs)
+    /// Known bug to inject
     #[arg(long)]
     pub inject: Option<String>,
+    /// Inject each known bug of the lease and the command log, and check that a search detects it
+    #[arg(long, exclusive = true)]
+    detect: bool,
     /// Override whether clocks drift (lease only)
     #[arg(long)]
     fast: Option<bool>,
@@ -126,6 +129,10 @@ impl Cli {
 ///
 /// Fails if `--voters` is invalid or the scenario does not exist.
 pub fn run(cli: &Cli) -> Result<bool> {
+    if cli.detect {
+        return Ok(injected_bugs::detect_all());
+    }
+
     ensure!(matches!(cli.voters, 3 | 5), "--voters must be 3 or 5");
     let scenarios = cli.scenarios();
     let log_scenarios = cli.log_scenarios();

@@ -3,13 +3,13 @@
 use super::random_walk::run_walks;
 use super::scenarios::{elections_with_restart, exhaustive, large, quick, replacement};
 use super::{SearchLimits, log, search};
-use peer_model::injected_bugs::Bug;
+use peer_model::injected_bugs::{Bug, inject};
 
 /// The known bugs of the lease protocol, each with a scenario that detects it quickly.
 ///
 /// The order matters: the simulator also detects the first four, and [`needs_model_checker`]
 /// selects the others. The simulator covers most bugs that are not listed here.
-pub const LEASE_BUGS: &[(Bug, &str)] = &[
+const LEASE_BUGS: &[(Bug, &str)] = &[
     (Bug::ForgottenPromise, "elections-with-restart"),
     (Bug::NoBootWait, "elections-with-restart"),
     (Bug::ActsAfterLeaseExpiry, "elections"),
@@ -24,7 +24,7 @@ pub const LEASE_BUGS: &[(Bug, &str)] = &[
 ];
 
 /// The known bugs of the command log, each with a scenario whose search detects it.
-pub const LOG_BUGS: &[(Bug, &str)] = &[
+const LOG_BUGS: &[(Bug, &str)] = &[
     (Bug::AppendIgnoresTerm, "log-failover"),
     (Bug::PrepareIgnoresLog, "log-failover"),
     (Bug::CommitsEarlierTerm, "log-conflicting-entries"),
@@ -41,10 +41,31 @@ pub fn needs_model_checker(bug: Bug) -> bool {
     bugs.any(|(other, _)| *other == bug)
 }
 
+/// Injects one bug after another into this process, and prints how each is detected. Returns true
+/// if all are.
+pub fn detect_all() -> bool {
+    let mut are_all_detected = true;
+    for (bug, scenario) in LEASE_BUGS.iter().chain(LOG_BUGS) {
+        inject(Some(*bug));
+
+        let name = bug.name();
+        match find_violation(scenario) {
+            Some((invariant, steps)) => println!("{name}: {invariant}, {scenario}, {steps} steps"),
+            None => {
+                println!("{name}: NOT DETECTED in {scenario}");
+                are_all_detected = false;
+            }
+        }
+    }
+
+    inject(None);
+    are_all_detected
+}
+
 /// Looks for a violation in the named scenario. Returns the invariant and the length of the trace.
 ///
 /// For the lease, it tries the reduced bounds first, then the full bounds, then random walks.
-pub fn find_violation(scenario: &str) -> Option<(&'static str, usize)> {
+fn find_violation(scenario: &str) -> Option<(&'static str, usize)> {
     if let Some(scenario) = log::scenarios::named(scenario) {
         let (invariant, trace) = log::search(scenario, SearchLimits::default()).violation?;
         return Some((invariant, trace.len()));

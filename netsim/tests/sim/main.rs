@@ -1,12 +1,17 @@
 //! Tests of the simulator, its drivers and the model checker. They need no privileges.
 //!
-//! They take too long in a debug build. Run them with `scripts/test sim`, or with
-//! `cargo nextest run --cargo-profile sim -p netsim`.
+//! Their names select the tier:
+//!
+//! | Name contains | Build | Cost |
+//! |---|---|---|
+//! | `short::` | Any | Seconds |
+//! | `long::` | The profile `sim` | Up to minutes each |
+//! | Neither | The profile `sim` | A few minutes in all |
 
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "the tests read plan files"
+    reason = "the tests read plan files, run programs and take seeds from the clock"
 )]
 
 mod canary;
@@ -14,14 +19,33 @@ mod certificates;
 #[path = "../../../tests/conformance/mod.rs"]
 mod conformance;
 mod drivers;
-mod linearity;
-mod model;
+mod injected_bugs;
+mod long;
+mod regressions;
 mod releases;
 mod runs;
+mod short;
 mod simulator;
+mod sweeps;
 mod trust;
 
 use netsim::sim::plan::{Op, PlannedOp};
+use std::process::Command;
+
+/// Runs the program `netsim`, asserts that it succeeds, and returns its output.
+fn netsim(args: &[&str]) -> String {
+    let output = Command::new(env!("CARGO_BIN_EXE_netsim"))
+        .args(args)
+        .output()
+        .unwrap();
+
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    println!("{stdout}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "netsim {args:?}: {stderr}");
+
+    stdout
+}
 
 /// Returns an operation that `node` receives once, without a retry.
 fn planned_op(at_ms: u64, node: usize, op: Op) -> PlannedOp {

@@ -436,23 +436,27 @@ fn mixed_runs() -> Vec<(u64, Op)> {
     ops
 }
 
-#[test]
-fn runs_keep_invariants_under_random_faults() {
-    let mut failures = Vec::new();
+mod long {
+    use super::*;
 
-    for profile in Profile::ALL {
-        for seed in 1..=8 {
-            let mut plan = generate_plan(seed, profile, RunSize { nodes: 5, secs: 90 });
-            for (at_s, op) in mixed_runs() {
-                plan.ops.push(planned_op(at_s * 1_000, 0, op));
-            }
-            plan.ops.sort_by_key(|op| op.at_ms);
+    #[test]
+    fn runs_keep_invariants_under_random_faults() {
+        let mut failures = Vec::new();
 
-            if let Some(violation) = run(&plan, TraceLevel::Off).violation {
-                failures.push(format!("{} {seed}: {violation:?}", profile.name()));
+        for profile in Profile::ALL {
+            for seed in 1..=8 {
+                let mut plan = generate_plan(seed, profile, RunSize { nodes: 5, secs: 90 });
+                for (at_s, op) in mixed_runs() {
+                    plan.ops.push(planned_op(at_s * 1_000, 0, op));
+                }
+                plan.ops.sort_by_key(|op| op.at_ms);
+
+                if let Some(violation) = run(&plan, TraceLevel::Off).violation {
+                    failures.push(format!("{} {seed}: {violation:?}", profile.name()));
+                }
             }
         }
-    }
 
-    assert!(failures.is_empty(), "{failures:#?}");
+        assert!(failures.is_empty(), "{failures:#?}");
+    }
 }

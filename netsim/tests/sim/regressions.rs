@@ -4,8 +4,6 @@
 //! reaches its bug. Each plan therefore names a probe on the fixed path, or an injected bug that
 //! makes the plan fail.
 
-#![allow(clippy::disallowed_methods, reason = "the test reads the plan files")]
-
 use netsim::sim::plan::Plan;
 use netsim::sim::run::{TraceLevel, run};
 use peer_model::injected_bugs::{Bug, inject_in_thread};

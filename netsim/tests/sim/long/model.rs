@@ -135,12 +135,19 @@ fn log_invariants_hold_when_voter_change_is_reverted() {
 }
 
 #[test]
+fn log_invariants_hold_when_faults_are_combined() {
+    for scenario in log::scenarios::long() {
+        assert_passed(&log::search(scenario, SearchLimits::default()));
+    }
+}
+
+#[test]
 fn log_invariants_hold_in_random_walks() {
     for scenario in log::scenarios::walks() {
-        let report = log::run_walks(scenario, 0..50, None);
+        let report = log::run_walks(scenario, 0..2_000, None);
         println!("{report}");
 
         assert_eq!(report.violation, None);
-        assert!(report.terms > 50, "too few terms for a meaningful test");
+        assert!(report.terms > 2_000, "too few terms for a meaningful test");
     }
 }

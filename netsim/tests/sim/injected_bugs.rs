@@ -1,12 +1,10 @@
-//! Tests the simulator itself: each injected bug must violate an invariant within the first 200
-//! seeds, or in its written plan.
+//! Checks that the simulator and the model checker detect known bugs when they are injected.
 //!
-//! The test tries the seeds in `seeds/injected/detections.toml` first. It becomes slow when they
-//! are out of date; `netsim detect --save` updates them. `netsim injected` prints detection rates.
+//! An injected bug affects the whole process, so the tests run in child processes.
 
+use crate::netsim;
 use netsim::sim::detection::Detection;
 use std::collections::BTreeMap;
-use std::process::Command;
 
 const STORED_SEEDS: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
@@ -50,19 +48,13 @@ const EXPECTED_INVARIANTS: &[(&str, &str)] = &[
     ("ignores-pre-start", "J3"),
 ];
 
+/// Each bug must violate an invariant within the first 200 seeds, or in its written plan.
+///
+/// The test tries the stored seeds first. It becomes slow when they are out of date;
+/// `netsim detect --save` updates them. `netsim injected` prints detection rates.
 #[test]
 fn simulator_detects_every_injected_bug() {
-    let output = Command::new(env!("CARGO_BIN_EXE_netsim"))
-        .args(["detect", "--file", STORED_SEEDS])
-        .output()
-        .unwrap();
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    println!("{stdout}");
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    let stdout = netsim(&["detect", "--file", STORED_SEEDS]);
 
     let detections: BTreeMap<String, Detection> = toml::from_str(&stdout).unwrap();
     for (bug, expected) in EXPECTED_INVARIANTS {
@@ -72,4 +64,9 @@ fn simulator_detects_every_injected_bug() {
             "{bug} should violate {expected}: {detection}"
         );
     }
+}
+
+#[test]
+fn model_checker_detects_every_injected_bug() {
+    netsim(&["model", "--detect"]);
 }

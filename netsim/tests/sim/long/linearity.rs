@@ -8,7 +8,7 @@ use std::process::Command;
 /// The ratio of the two sizes.
 const FACTOR: usize = 8;
 /// The allowed growth of the cost per task. Deeper trees account for some of it.
-const MAX_GROWTH: f64 = 1.3;
+const MAX_GROWTH: f64 = 1.2;
 
 fn instructions_per_task(services: usize, replicas: usize) -> f64 {
     let output = Command::new("valgrind")
@@ -23,7 +23,7 @@ fn instructions_per_task(services: usize, replicas: usize) -> f64 {
             format!("--replicas={replicas}"),
         ])
         .output()
-        .expect("this test needs valgrind: run it with `scripts/test sim`");
+        .expect("this test needs valgrind");
     let log = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{log}");
 
@@ -47,15 +47,15 @@ fn assert_linear(small: f64, large: f64) {
 #[test]
 fn cost_per_task_does_not_grow_with_replicas() {
     assert_linear(
-        instructions_per_task(1, 250),
-        instructions_per_task(1, 250 * FACTOR),
+        instructions_per_task(1, 125),
+        instructions_per_task(1, 125 * FACTOR),
     );
 }
 
 #[test]
 fn cost_per_task_does_not_grow_with_services() {
     assert_linear(
-        instructions_per_task(100, 2),
-        instructions_per_task(100 * FACTOR, 2),
+        instructions_per_task(50, 2),
+        instructions_per_task(50 * FACTOR, 2),
     );
 }

@@ -1,0 +1,4 @@
+//! The searches and measurements that take minutes.
+
+mod linearity;
+mod model;
