@@ -1,6 +1,10 @@
 //! The DNS hook: the operator's program that publishes the TXT record of a DNS-01 challenge.
 //!
 //! It runs as `PATH present|cleanup FQDN VALUE`, with the agent's user and environment.
+//!
+//! `present` must exit with 0 once the record is visible. The value can start with `-`, and a
+//! resumed order presents the same value again. `cleanup` follows every `present`, also a failed or
+//! interrupted one, unless the agent crashes.
 
 use crate::error::Error;
 use peer_model::host::HostName;

@@ -110,6 +110,10 @@ impl Restriction {
 ///
 /// The id names the change and not its result. A node that has applied the same options earlier may
 /// have opened the port since, and may have failed before it could report that.
+///
+/// A node's description lists one id for each restricted service. One number for all services
+/// cannot replace that list: automatic rollbacks spread by gossip, so nodes apply restrictions in
+/// different orders. An entry takes 25 bytes, so a worker's description has room for about 10,000.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestrictionId(pub u64);
 

@@ -3,6 +3,8 @@
 //! The daemon outlives the agent. In the agent's unit, systemd would report it as a left-over
 //! process at every restart. A scope is a unit for a process that is already running. It ends with
 //! that process, so nothing has to remove it.
+//!
+//! The move needs D-Bus. Without it, the daemon stays in the agent's unit.
 
 use std::io;
 use std::process::Stdio;

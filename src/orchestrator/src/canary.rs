@@ -20,6 +20,7 @@
 //!   promoted. Nodes therefore never route to a canary task as if it were stable.
 //! - A step's share applies, and a step ends, only while all canary slots are serving.
 //! - A timed step with a share ends by itself only after it has had enough traffic.
+//! - An abort wins over a promotion that the leader has not carried out yet.
 //!
 //! The decisions depend on all canary slots, so every reconciliation visits the whole service while
 //! a release is in progress.

@@ -9,6 +9,10 @@
 //! *rotation*, which replaces the key. It is unrelated to the generation of an agent, and a grant
 //! of a key is unrelated to a grant of the lease.
 //!
+//! Old keys are kept, because old values are not sealed again, and a request in the queue of a node
+//! that is down can still need one. Each takes about 40 bytes in the current key's record, which
+//! therefore has room for about 25,000.
+//!
 //! # Invariants
 //!
 //! - Every full member has a grant of the current key, and no other node has one. The entry that

@@ -6,6 +6,9 @@
 //!
 //! Unproductive connections go first. Any other connection can be evicted too, because an attacker
 //! can open whatever a normal client can, such as a WebSocket. See [`Rank`].
+//!
+//! Each source keeps an equal share of a full port. An attacker with as many addresses as the port
+//! has connections can still evict every connection that is newer than its own.
 
 use crate::http::{ConnectionUsage, UsageSummary};
 use peer_io_util::conn_limit::source_network;

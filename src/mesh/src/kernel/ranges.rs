@@ -1,5 +1,9 @@
 //! Support for ranges of published ports, which have rules but no sockets.
 //!
+//! A range is one entry of the route table, under its first port. Its chain translates only the
+//! address, because nftables cannot add an offset to a port. No failed bind reveals a conflict with
+//! another program, so the chain skips the listening ports that `/proc/net` shows.
+//!
 //! The [crate's documentation](crate#terms) defines *range*, *target* and *backend*.
 
 use super::rules::{Target, dnat_target};

@@ -14,6 +14,17 @@
 //!
 //! During a canary release, a port's chain has one rule for each [`Group`] of replicas.
 //!
+//! | Object | Purpose |
+//! |---|---|
+//! | `published`, `published_ports` | Match a new connection to a published port |
+//! | `firewall` | Leave it to the input filter, unless ufw or firewalld certainly accepts it |
+//! | `tcp_PORT`, `udp_PORT` | Select a replica |
+//! | `ingress`, `ingress_ports`, `ingress_targets` | Translate an ingress address |
+//! | `postrouting`, `internal_subnets` | Masquerade where replies would not return otherwise |
+//! | `from_ingress`, `to_ingress`, `drop_forged` | Restrict the interface `peer-ingress` |
+//! | `retry_refused` | Hide a refused connection from the client, which then retries |
+//! | `count_refused`, `count_unfinished` | Count the failures of a canary release |
+//!
 //! A *target* here is the address and port to which a rule translates a connection (DNAT). An
 //! *ingress address* is a replica's address on the ingress network.
 //!

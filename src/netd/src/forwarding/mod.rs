@@ -13,6 +13,9 @@
 //! [`engine_rules`] and [`egress`] cover the containers' access to the outside, and [`routes`] the
 //! foreign routes that hide containers.
 //!
+//! A container that rejects a probe passes. The router drops the refusals of the node's own
+//! firewall, but cannot recognize a TCP reset that is forged within a bridge.
+//!
 //! A fault is reported after [`MAX_FAILURES`] consecutive rounds. Counting rounds instead of time
 //! keeps a stalled process from causing an alarm, and lets the other repairs finish first.
 
