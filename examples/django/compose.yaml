@@ -45,9 +45,12 @@ services:
       test: [CMD, pg_isready, -h, 127.0.0.1, -U, postgres]
       interval: 5s
       start_period: 2m
-    # A backup stores this dump instead of stopping the database, and a restore loads it.
+    # A backup stores this dump instead of stopping the database, and a restore loads it. Enable the
+    # first two labels once the cluster has the repository.
     deploy:
       labels:
+        # peer.backup.repo: offsite
+        # peer.backup.schedule: "0 3 * * *"
         peer.backup.dump-command: pg_dump -U postgres
         peer.backup.restore-command: psql -U postgres
 
