@@ -1,4 +1,4 @@
-//! Deploys `examples/django` from its folder, as `docs/tutorial-django.md` describes.
+//! Releases changes of `examples/django` under load, with a migration and with a broken one.
 
 use crate::examples::{EXAMPLES, build_images, image_variables};
 use crate::https::{HOST, MockDns, NODES, Setup, Site, repeat_during, with_site};

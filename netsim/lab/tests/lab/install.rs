@@ -1,6 +1,6 @@
 //! Installation, upgrade and removal of a release under a real systemd.
 
-use crate::book::run_page;
+use crate::book::Terminals;
 use crate::machines::Fixture;
 use crate::support::{get, start_load};
 use netsim_lab::image;
@@ -221,6 +221,6 @@ fn tarball_and_package_install_start_upgrade_under_load_and_uninstall() {
     for (node, _, binary) in INSTALLATIONS {
         uninstall(&machines, node, binary);
     }
-    run_page(&machines, "guides/install.md");
+    Terminals::open(&machines).run_page("reference/installation.md");
     machines.tear_down();
 }

@@ -16,7 +16,8 @@ use crate::support::output_text;
 use netsim_lab::image;
 use site::WORKER;
 
-pub use pebble::MockDns;
+pub use pebble::{MockDns, Pebble};
+pub use programs::Background;
 pub use site::{HOST, NODES, Setup, Site, repeat_during, with_site};
 
 #[test]
