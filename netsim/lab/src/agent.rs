@@ -1,7 +1,7 @@
 //! Control of the lab's agents, of the `peer` client, and of each node's simulated power supply.
 
 use super::http::request;
-use super::process::{kill, running_pid, search_path, sh, shell, write_pid_file};
+use super::process::{MARKER_ENV, kill, running_pid, search_path, sh, shell, write_pid_file};
 use super::wait_until;
 use super::{Lab, STARTUP_TIMEOUT, address, namespace};
 use anyhow::{Context, Result, bail, ensure};
@@ -402,12 +402,13 @@ impl Lab {
         Ok(self.command(node, command).stdin(Stdio::null()).output()?)
     }
 
-    /// Builds the command that [`Lab::exec`] would run.
+    /// Builds the command that [`Lab::exec`] would run. The teardown kills it.
     pub fn command(&self, node: usize, command: &[String]) -> Command {
         let mut process = Command::new("ip");
         process
             .args(["netns", "exec", &namespace(node)])
-            .args(command);
+            .args(command)
+            .env(MARKER_ENV, &self.config.dir);
 
         // With the binary's directory first, the command `peer` runs the lab's binary.
         let binary_dir = self.config.peer.as_deref().and_then(Path::parent);

@@ -482,8 +482,8 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         LabCommand::Check => run_check(),
         LabCommand::Up(args) => run_up(dir, args),
         LabCommand::Machines { nodes } => run_machines(&dir, nodes),
-        LabCommand::Watchdog => run_watchdog(dir),
-        LabCommand::Down => run_down(dir),
+        LabCommand::Watchdog => run_watchdog(&dir),
+        LabCommand::Down => run_down(&dir),
 
         // Commands that act on the running lab.
         LabCommand::Status => run_status(dir),
@@ -582,20 +582,20 @@ fn run_machines(dir: &Path, nodes: usize) -> Result<()> {
 
 /// Runs the watchdog. Tears down the lab if stdin closes before the creating process dismisses the
 /// watchdog.
-fn run_watchdog(dir: PathBuf) -> Result<()> {
+fn run_watchdog(dir: &Path) -> Result<()> {
     let mut message = String::new();
     // A read error is treated like end of file.
     let _ = std::io::stdin().read_line(&mut message);
 
     if message != "dismissed\n" && dir.exists() {
         eprintln!("lab: the process that created the lab has exited; tearing the lab down");
-        Lab::attach(dir)?.down()?;
+        Lab::remove(dir)?;
     }
     Ok(())
 }
 
-fn run_down(dir: PathBuf) -> Result<()> {
-    Lab::attach(dir)?.down().context("teardown was incomplete")
+fn run_down(dir: &Path) -> Result<()> {
+    Lab::remove(dir).context("teardown was incomplete")
 }
 
 fn run_status(dir: PathBuf) -> Result<()> {

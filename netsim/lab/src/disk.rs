@@ -100,16 +100,4 @@ impl Lab {
         }
         Ok(bytes / 1024)
     }
-
-    /// Unmounts the small file systems during teardown.
-    pub(super) fn unmount_disks(&self) {
-        for node in 1..=self.config.nodes {
-            for dir in [self.agent_data_dir(node), self.node_dir(node).join("data")] {
-                sh_ok(&format!(
-                    "! mountpoint -q {0} || umount -l {0}",
-                    dir.display()
-                ));
-            }
-        }
-    }
 }

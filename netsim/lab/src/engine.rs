@@ -9,7 +9,7 @@
 
 use super::process::{has_exited, kill, running_pid, sh, sh_ok, write_pid_file};
 use super::wait_until;
-use super::{CGROUP, Lab, STARTUP_TIMEOUT, SUBNET, http, namespace};
+use super::{Lab, STARTUP_TIMEOUT, SUBNET, cgroup_name, http, namespace};
 use anyhow::{Context, Result, bail};
 use std::fs;
 use std::path::PathBuf;
@@ -19,12 +19,6 @@ use std::time::Duration;
 /// An engine that is busy but not hung responds within this time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const CPU_GROUPS: &str = "/sys/fs/cgroup/cpuacct";
-
-fn cpu_group(node: usize) -> PathBuf {
-    PathBuf::from(CPU_GROUPS)
-        .join(CGROUP)
-        .join(node.to_string())
-}
 
 fn is_dockerd(pid: &str) -> bool {
     fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.trim() == "dockerd")
@@ -95,9 +89,9 @@ impl Lab {
     /// Returns the start script, which applies this module's workarounds and runs dockerd.
     fn engine_script(&self, node: usize) -> String {
         let node_dir = self.node_dir(node).display().to_string();
-        let root = self.config.dir.display();
+        let cgroup = cgroup_name(&self.config.dir);
         let host_directory = self.host_directory(node).display().to_string();
-        let group = cpu_group(node).display().to_string();
+        let group = self.cpu_group(node).display().to_string();
         let config_file = self.engine_config_file(node).display().to_string();
 
         // The shell reads its pid before it mounts the new /proc, so it gets the pid in the host's
@@ -113,21 +107,29 @@ impl Lab {
              mount -t tmpfs lab /run/containerd; \
              mkdir -p {host_directory}; \
              mount --bind {host_directory} /srv; \
+             mkdir -p /run/docker/cgroups; \
+             mount --rbind /sys/fs/cgroup /run/docker/cgroups; \
              mount -t sysfs sysfs /sys; \
-             mount --rbind {root}/cg /sys/fs/cgroup; \
+             mount --move /run/docker/cgroups /sys/fs/cgroup; \
              rm -rf {node_dir}/exec {node_dir}/dockerd.pid {node_dir}/docker.sock; \
              echo $pid > {node_dir}/engine.init; \
              exec tini -s -- dockerd --data-root {node_dir}/data --exec-root {node_dir}/exec \
              --pidfile {node_dir}/dockerd.pid -H unix://{node_dir}/docker.sock \
              --config-file {config_file} \
-             --insecure-registry {SUBNET}.0/24 --cgroup-parent /{CGROUP}/{node}"
+             --insecure-registry {SUBNET}.0/24 --cgroup-parent /{cgroup}/{node}"
         )
+    }
+
+    fn cpu_group(&self, node: usize) -> PathBuf {
+        PathBuf::from(CPU_GROUPS)
+            .join(cgroup_name(&self.config.dir))
+            .join(node.to_string())
     }
 
     /// Adds a process to its node's CPU accounting group. Does nothing without cgroup v1. An engine
     /// joins the group in its start script.
     pub(super) fn add_to_cpu_group(&self, node: usize, pid: u32) -> Result<()> {
-        let group = cpu_group(node);
+        let group = self.cpu_group(node);
         if fs::metadata(CPU_GROUPS).is_err() {
             return Ok(());
         }
@@ -142,7 +144,7 @@ impl Lab {
     /// Returns the CPU seconds that a node's engine, containers and agent have used since the lab
     /// started, or `None` without CPU accounting.
     pub(super) fn cpu_s(&self, node: usize) -> Option<f64> {
-        let nanoseconds = fs::read_to_string(cpu_group(node).join("cpuacct.usage")).ok()?;
+        let nanoseconds = fs::read_to_string(self.cpu_group(node).join("cpuacct.usage")).ok()?;
         Some(nanoseconds.trim().parse::<f64>().ok()? / 1e9)
     }
 

@@ -1,7 +1,7 @@
 //! The choice of each node's engine programs and image store.
 //!
-//! Environment variables make the choice, so it applies to every command and test that starts a
-//! lab. It is saved in the node's directory, so another process restarts the same engine.
+//! By default, environment variables make the choice, so it applies to every command and test that
+//! starts a lab. It is saved in the node's directory, so another process restarts the same engine.
 
 use super::process::search_path;
 use super::{Lab, http};
@@ -41,10 +41,13 @@ impl ImageStore {
 
 /// The requested engines of a lab. The default is the host's engine with its default image store.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct EngineChoice {
-    programs: Option<PathBuf>,
-    programs_of_even_nodes: Option<PathBuf>,
-    store: Option<ImageStore>,
+pub struct EngineChoice {
+    /// The absolute path of a directory with the `dockerd` of all nodes.
+    pub programs: Option<PathBuf>,
+    /// The same for the nodes with even numbers. It takes precedence.
+    pub programs_of_even_nodes: Option<PathBuf>,
+    /// The image store of all nodes.
+    pub store: Option<ImageStore>,
 }
 
 impl EngineChoice {

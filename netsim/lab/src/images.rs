@@ -1,17 +1,20 @@
 //! The lab's image registry and test images. The registry listens on the bridge, so nodes perform
 //! real pulls.
 
-use super::process::{sh, sh_ok, write_pid_file};
-use super::wait_until;
-use super::{Lab, SUBNET};
+use super::process::{sh, sh_ok, shell, write_pid_file};
+use super::watchdog::lab_program;
+use super::{EngineChoice, Lab, SUBNET, wait_until};
 use anyhow::{Context, Result, ensure};
 use std::fs;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The registry's port.
 pub const PORT: u16 = 5555;
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
+
+const GREETER_SOURCE: &str = include_str!("../images/greeter.rs");
 
 /// An image that contains only the greeter.
 struct GreeterImage {
@@ -112,19 +115,48 @@ fn pid_file(lab: &Lab) -> PathBuf {
     lab.config.dir.join("registry.pid")
 }
 
-/// Compiles the greeter for [`build_and_push`].
-pub fn compile_greeter(lab: &Lab) -> Result<()> {
-    compile_greeter_in(&lab.config.dir.join("image"))
+/// Puts the test images into the registry, and the greeter into the lab's directory `image`.
+///
+/// A build takes longer than the rest of a lab's start, so later labs copy its result.
+pub fn fill_registry(lab: &Lab, engines: &EngineChoice) -> Result<()> {
+    let cache = cache_dir(engines)?;
+    let dir = lab.config.dir.display();
+    if cache.exists() {
+        return sh(&format!("cp -a '{}/.' {dir}", cache.display()));
+    }
+
+    compile_greeter_in(&lab.config.dir.join("image"))?;
+    build_and_push(lab)?;
+
+    // Several labs may get here. The first rename wins, and the others fail.
+    let cache = cache.display();
+    sh(&format!(
+        "set -e; mkdir -p \"$(dirname '{cache}')\"; new=$(mktemp -d '{cache}.XXXXXX'); \
+         chmod 755 \"$new\"; cd {dir}; cp -a --parents image/greeter registry/docker \"$new\"; \
+         mv -T \"$new\" '{cache}' || rm -r \"$new\""
+    ))
+}
+
+/// Returns the cache's directory, beside the `lab` program. Its name depends on all inputs of the
+/// build. The engine is one of them, because it determines the format of the manifests.
+fn cache_dir(engines: &EngineChoice) -> Result<PathBuf> {
+    let mut hasher = DefaultHasher::new();
+    GREETER_SOURCE.hash(&mut hasher);
+    include_str!("images.rs").hash(&mut hasher);
+    shell("cksum < $(command -v busybox)")?
+        .stdout
+        .hash(&mut hasher);
+    format!("{engines:?}").hash(&mut hasher);
+
+    let caches = lab_program()?.with_file_name("lab-images");
+    Ok(caches.join(format!("{:016x}", hasher.finish())))
 }
 
 /// Creates the file `greeter` in the directory `build`. It is a static binary, because the lab
 /// cannot download a base image.
 pub fn compile_greeter_in(build: &Path) -> Result<()> {
     fs::create_dir_all(build)?;
-    fs::write(
-        build.join("greeter.rs"),
-        include_str!("../images/greeter.rs"),
-    )?;
+    fs::write(build.join("greeter.rs"), GREETER_SOURCE)?;
 
     let rustc = "rustc --edition 2021 -O -C target-feature=+crt-static -C strip=symbols \
                  -o greeter greeter.rs";
@@ -132,7 +164,7 @@ pub fn compile_greeter_in(build: &Path) -> Result<()> {
 }
 
 /// Builds the test images on node 1, pushes them to the registry, and removes the local copies.
-pub fn build_and_push(lab: &Lab) -> Result<()> {
+fn build_and_push(lab: &Lab) -> Result<()> {
     let build = lab.config.dir.join("image");
     let context_dir = build.display();
     let docker = format!("docker -H unix://{}", lab.engine_socket(1).display());

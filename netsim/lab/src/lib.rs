@@ -4,14 +4,15 @@
 //! bridge connects the nodes and an image registry. Nodes are numbered from 1. The lab needs root,
 //! `dockerd`, `docker-registry`, `ip`, `iptables`, `nft`, `tini` and a static `busybox`.
 //!
-//! The lab never modifies a resource that it did not create, and it leaves nothing behind:
+//! The whole lab has its own network and mount namespaces, so several labs can run side by side.
+//! While a [`Lab`] exists, the thread that created it is in these namespaces. It then reaches the
+//! nodes, but not the internet.
 //!
-//! - Its processes and network resources carry a marker. Network resources are also listed in the
-//!   state file before they are created.
-//! - [`Lab::down`] works from any process.
+//! The lab leaves nothing behind:
+//!
+//! - Its processes carry a marker, and [`Lab::remove`] works from any process.
 //! - A [`Lab`] is torn down when it is dropped. If the creating process dies, a watchdog tears the
 //!   lab down.
-//! - If the watchdog dies too, the next [`Lab::up`] removes the remains.
 
 #![allow(
     clippy::disallowed_methods,
@@ -33,6 +34,7 @@ pub mod faults;
 pub mod http;
 mod http_bench;
 mod images;
+mod isolation;
 pub mod load;
 pub mod machines;
 mod mesh_bench;
@@ -49,25 +51,26 @@ mod teardown;
 mod wait;
 mod watchdog;
 
-pub use engine_choice::ImageStore;
+pub use engine_choice::{EngineChoice, ImageStore};
 pub use images::{busybox_image, compile_greeter_in, image};
-pub use wait::{StopOnDrop, wait_until};
+pub use wait::{StopOnDrop, wait_patiently, wait_until};
 
-use anyhow::{Result, bail, ensure};
-use engine_choice::EngineChoice;
-use process::{MARKER_ENV, is_installed, search_path, sh_ok};
+use anyhow::{Context, Result, bail, ensure};
+use isolation::Isolation;
+use process::{MARKER_ENV, is_installed, running_pid, search_path, sh_ok, write_pid_file};
 use state::LabState;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::time::Duration;
-use watchdog::Watchdog;
+use watchdog::{Watchdog, lab_program};
 
 const SUBNET: &str = "10.77.0";
 const BRIDGE: &str = "br-peerlab";
-const CGROUP: &str = "peerlab";
+/// The pid file of an idle process that keeps the lab's namespaces alive.
+const ANCHOR_FILE: &str = "anchor.pid";
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of nodes in a lab.
 pub const NODES_MAX: usize = 20;
@@ -136,8 +139,8 @@ pub struct Lab {
     /// The settings that the lab was started with.
     pub config: LabConfig,
     agents: AgentOptions,
-    /// Names of the lab's network namespaces and links.
-    resources: BTreeSet<String>,
+    /// `None` after the teardown.
+    isolation: Option<Isolation>,
     /// True if dropping this handle tears the lab down.
     owned: bool,
     watchdog: Option<Watchdog>,
@@ -204,31 +207,30 @@ impl Lab {
         )
     }
 
-    /// Starts a lab. Fails if a prerequisite is missing, the settings are invalid, or another lab
-    /// is running. A partly started lab is torn down.
+    /// Starts a lab on the engines that the environment selects.
     pub fn up_with(config: LabConfig, agents: AgentOptions) -> Result<Self> {
-        let engines = EngineChoice::from_env()?;
+        Self::up_on(config, agents, &EngineChoice::from_env()?)
+    }
+
+    /// Starts a lab. Fails if a prerequisite is missing or the settings are invalid. A partly
+    /// started lab is torn down.
+    pub fn up_on(config: LabConfig, agents: AgentOptions, engines: &EngineChoice) -> Result<Self> {
         let lab = Self::reserve(config, agents)?;
-        lab.build(&engines)?;
+        lab.build(engines)?;
         Ok(lab)
     }
 
-    /// Checks the settings, writes the state file and starts the watchdog. Creates no node.
+    /// Checks the settings, starts the watchdog, and enters new namespaces. Creates no node.
     fn reserve(config: LabConfig, agents: AgentOptions) -> Result<Self> {
         if let Some(reason) = Self::missing_prerequisite() {
             bail!("the lab cannot run here: {reason}");
         }
         config.validate()?;
 
-        Self::remove_orphaned_labs()?;
-        Self::check_names_unused(config.nodes)?;
-
-        let resources = Self::resource_names(config.nodes).collect();
         fs::create_dir_all(&config.dir)?;
         let state = LabState {
             nodes: config.nodes,
             peer: config.peer.clone(),
-            resources,
         };
         state.save(&config.dir)?;
 
@@ -236,30 +238,64 @@ impl Lab {
         let mut lab = Self {
             config,
             agents,
-            resources: state.resources,
+            isolation: None,
             owned: true,
             watchdog: None,
         };
         lab.watchdog = Some(Watchdog::spawn(&lab.config.dir)?);
+        lab.isolation = Some(Isolation::create()?);
+
+        let anchor = lab.spawn_detached(&["sleep", "infinity"])?;
+        write_pid_file(&lab.config.dir.join(ANCHOR_FILE), anchor)?;
         Ok(lab)
     }
 
-    /// Returns a handle to the running lab in `dir`. Dropping the handle does not tear the lab
-    /// down.
+    /// Enters the running lab in `dir`. Dropping the handle does not tear the lab down.
     pub fn attach(dir: PathBuf) -> Result<Self> {
-        let LabState {
-            nodes,
-            peer,
-            resources,
-        } = LabState::load(&dir)?;
-        let config = LabConfig { nodes, dir, peer };
+        let LabState { nodes, peer } = LabState::load(&dir)?;
+        let anchor = running_pid(&dir.join(ANCHOR_FILE)).with_context(|| {
+            let dir = dir.display();
+            format!("the lab in {dir} has ended. Remove its files with: lab --dir {dir} down")
+        })?;
+
         Ok(Self {
-            config,
+            config: LabConfig { nodes, dir, peer },
             agents: AgentOptions::default(),
-            resources,
+            isolation: Some(Isolation::join(anchor)?),
             owned: false,
             watchdog: None,
         })
+    }
+
+    /// Like [`Lab::attach`], but the lab is torn down as if this process had started it.
+    pub fn adopt(dir: PathBuf) -> Result<Self> {
+        let watchdog = Watchdog::spawn(&dir)?;
+
+        let mut lab = Self::attach(dir)?;
+        lab.owned = true;
+        lab.watchdog = Some(watchdog);
+        Ok(lab)
+    }
+
+    /// Makes the lab remove itself when the process `pid` has exited, even if it is detached.
+    pub fn end_with_process(&self, pid: u32) -> Result<()> {
+        let script = r#"tail --pid="$0" -f /dev/null && exec "$1" --dir "$2" down"#;
+        let program = lab_program()?.display().to_string();
+        let dir = self.config.dir.display().to_string();
+
+        self.spawn_detached(&["sh", "-c", script, &pid.to_string(), &program, &dir])?;
+        Ok(())
+    }
+
+    /// Starts a silent process of the lab in its own session, and returns its pid.
+    fn spawn_detached(&self, command: &[&str]) -> Result<u32> {
+        let child = self
+            .marked_command("setsid")
+            .args(command)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()?;
+        Ok(child.id())
     }
 
     /// Leaves the lab running after this handle is dropped and this process exits.
@@ -274,28 +310,20 @@ impl Lab {
     fn build(&self, engines: &EngineChoice) -> Result<()> {
         self.create_bridge()?;
 
-        // The engines mount this copy of the cgroups. The module `engine` explains why.
-        let dir = self.config.dir.display();
-        self.sh(&format!(
-            "mkdir -p {dir}/cg && mount --rbind /sys/fs/cgroup {dir}/cg \
-             && mount --make-rprivate {dir}/cg"
-        ))?;
-
         for node in 1..=self.config.nodes {
             self.create_node_network(node)?;
             self.configure_engine(node, engines)?;
             self.spawn_engine(node)?;
         }
 
-        // These two steps need no engine, so they run while the engines start.
+        // The registry starts while the engines do.
         images::start_registry(self)?;
-        images::compile_greeter(self)?;
 
         for node in 1..=self.config.nodes {
             self.await_engine(node)?;
             self.verify_engine(node, engines)?;
         }
-        images::build_and_push(self)?;
+        images::fill_registry(self, engines)?;
 
         if self.agents.adjustable_clocks {
             self.set_up_clocks()?;
@@ -380,6 +408,12 @@ pub fn host_address() -> String {
 /// Returns the name of a node's network namespace.
 pub fn namespace(node: usize) -> String {
     format!("peerlab{node}")
+}
+
+/// Returns the name of the cgroup of the lab in `dir`.
+fn cgroup_name(dir: &Path) -> String {
+    let components = dir.iter().skip(1).map(|name| name.to_string_lossy());
+    format!("peerlab-{}", Vec::from_iter(components).join("-"))
 }
 
 /// Returns the name of the host side of a node's veth pair.

@@ -12,7 +12,10 @@ use super::engine_choice::EngineChoice;
 use super::process::{
     has_exited, is_installed, kill, running_pid, search_path, shell, write_pid_file,
 };
-use super::{AgentOptions, Lab, LabConfig, STARTUP_TIMEOUT, images, namespace, wait_until};
+use super::{
+    ANCHOR_FILE, AgentOptions, Lab, LabConfig, STARTUP_TIMEOUT, cgroup_name, images, namespace,
+    wait_until,
+};
 use anyhow::{Context, Result, ensure};
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -79,12 +82,11 @@ impl Machines {
         // These steps need no machine, so they run while the machines boot.
         machines.write_ssh_wrapper(&root)?;
         images::start_registry(lab)?;
-        images::compile_greeter(lab)?;
 
         for (node, launcher) in (1..).zip(launchers) {
             machines.await_boot(node, launcher)?;
         }
-        images::build_and_push(lab)?;
+        images::fill_registry(lab, &EngineChoice::default())?;
         Ok(machines)
     }
 
@@ -98,7 +100,8 @@ impl Machines {
         command
             .args([SCRIPT, "boot", &node.to_string()])
             .arg(dir.join("disk"))
-            .arg(namespace(node));
+            .arg(namespace(node))
+            .arg(cgroup_name(&self.lab.config.dir));
         command
             .stdout(log.try_clone()?)
             .stderr(log)
@@ -140,14 +143,18 @@ impl Machines {
         format!("machine {node} did not boot:\n{log}")
     }
 
-    /// Writes an `ssh` that uses the machines' key and ignores the host's configuration.
+    /// Writes an `ssh` that runs in the lab's network, uses the machines' key, and ignores the
+    /// host's configuration.
     fn write_ssh_wrapper(&self, root: &Path) -> Result<()> {
         let ssh = String::from_utf8(shell("command -v ssh")?.stdout)?;
         let ssh = ssh.trim();
         let root = root.display();
+        let anchor = running_pid(&self.lab.config.dir.join(ANCHOR_FILE))
+            .context("the lab's namespaces have no process")?;
         let script = format!(
             "#!/bin/sh\n\
-             exec {ssh} -F none -i '{root}/root/.ssh/id_ed25519' -o IdentitiesOnly=yes \
+             exec nsenter --net --target {anchor} \
+             {ssh} -F none -i '{root}/root/.ssh/id_ed25519' -o IdentitiesOnly=yes \
              -o UserKnownHostsFile=/dev/null \
              -o 'GlobalKnownHostsFile={root}/etc/ssh/ssh_known_hosts' \"$@\"\n"
         );

@@ -75,18 +75,8 @@ fn start_time(pid: u32) -> Option<u64> {
 /// lab's directory.
 pub const MARKER_ENV: &str = "PEERLAB_DIR";
 
-/// Environment variable that marks a lab's watchdog. It differs from [`MARKER_ENV`], so that
-/// teardown does not kill the watchdog.
-pub const WATCHDOG_ENV: &str = "PEERLAB_WATCHDOG";
-
-/// Returns true if any process of the lab in `dir`, or its watchdog, is running.
-pub fn has_processes(dir: &Path) -> bool {
-    [MARKER_ENV, WATCHDOG_ENV]
-        .iter()
-        .any(|marker| !marked_pids(&format!("{marker}={}", dir.display())).is_empty())
-}
-
-/// Kills every process with the lab's marker, including those that have no pid file yet.
+/// Kills every process with the lab's marker, including those that have no pid file yet. The
+/// calling process is exempt.
 pub fn kill_marked(dir: &Path) -> Result<()> {
     let marker = format!("{MARKER_ENV}={}", dir.display());
 
@@ -97,9 +87,10 @@ pub fn kill_marked(dir: &Path) -> Result<()> {
         EXIT_TIMEOUT,
         || {
             let pids = marked_pids(&marker);
-            for pid in &pids {
-                // Ignore errors: the process may already have exited.
-                sh_ok(&format!("kill -KILL {pid}"));
+            if !pids.is_empty() {
+                // Ignore errors: a process may already have exited.
+                let list = Vec::from_iter(pids.iter().map(u32::to_string));
+                sh_ok(&format!("kill -KILL {}", list.join(" ")));
             }
 
             empty_scans = if pids.is_empty() { empty_scans + 1 } else { 0 };
@@ -108,7 +99,7 @@ pub fn kill_marked(dir: &Path) -> Result<()> {
     )
 }
 
-/// Returns the processes whose environment contains `marker`, which has the form `NAME=VALUE`.
+/// Returns the other processes whose environment contains `marker`, of the form `NAME=VALUE`.
 fn marked_pids(marker: &str) -> Vec<u32> {
     let Ok(processes) = fs::read_dir("/proc") else {
         return Vec::new();
@@ -117,7 +108,7 @@ fn marked_pids(marker: &str) -> Vec<u32> {
     processes
         .flatten()
         .filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok())
-        .filter(|pid| has_marker(*pid, marker))
+        .filter(|pid| *pid != std::process::id() && has_marker(*pid, marker))
         .collect()
 }
 

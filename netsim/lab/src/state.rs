@@ -1,11 +1,10 @@
 //! The lab's state file, `lab.json`.
 //!
-//! The file is written before any resource is created. Other processes read the file to use or tear
-//! down the lab. After a crash, the file identifies the resources that belong to the lab.
+//! Other processes read the file to use the lab. It also shows that a directory belongs to a lab,
+//! and may be deleted.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -19,8 +18,6 @@ pub struct LabState {
     pub nodes: usize,
     /// Path of the `peer` binary, if the lab has agents.
     pub peer: Option<PathBuf>,
-    /// Names of the lab's namespaces and links. Some may not have been created yet.
-    pub resources: BTreeSet<String>,
 }
 
 impl LabState {
@@ -41,19 +38,10 @@ impl LabState {
         );
 
         let nodes = value["nodes"].as_u64().context("no nodes")?.try_into()?;
-        let names = value["resources"]
-            .as_array()
-            .context("no list of resources")?;
-        let mut resources = BTreeSet::new();
-        for name in names {
-            let name = name.as_str().context("a resource name is not a string")?;
-            resources.insert(name.to_owned());
-        }
 
         Ok(Self {
             nodes,
             peer: value["peer"].as_str().map(PathBuf::from),
-            resources,
         })
     }
 
@@ -62,7 +50,6 @@ impl LabState {
             "version": VERSION,
             "nodes": self.nodes,
             "peer": self.peer,
-            "resources": self.resources,
         });
         format!("{value:#}\n")
     }
@@ -82,11 +69,9 @@ mod tests {
 
     #[test]
     fn state_round_trips_and_invalid_files_are_rejected() {
-        let resources = ["peerlab1", "br-peerlab"].map(str::to_owned).into();
         let state = LabState {
             nodes: 2,
             peer: Some("/bin/peer".into()),
-            resources,
         };
         assert_eq!(LabState::parse(&state.to_json()).unwrap(), state);
         let without_agents = LabState {
@@ -101,8 +86,8 @@ mod tests {
             "",
             "4 /bin/peer",
             "{}",
-            r#"{"version": 2, "nodes": 1, "resources": []}"#,
-            r#"{"version":1,"nodes":1}"#,
+            r#"{"version": 2, "nodes": 1}"#,
+            r#"{"version":1}"#,
         ] {
             assert!(LabState::parse(bad).is_err(), "{bad}");
         }

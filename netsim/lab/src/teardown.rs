@@ -1,8 +1,11 @@
 //! Lab teardown. Works from any process, and also for a lab that was only partly created.
+//!
+//! The lab's network and mounts end with its processes. Only its cgroups and its directory need a
+//! removal.
 
 use super::process::{kill_marked, sh_ok};
-use super::wait_until;
-use super::{CGROUP, Lab};
+use super::state::LabState;
+use super::{Lab, cgroup_name, wait_until};
 use anyhow::Result;
 use std::path::Path;
 use std::time::Duration;
@@ -10,51 +13,39 @@ use std::time::Duration;
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Lab {
-    /// Stops all processes of the lab and removes everything that it created. Continues after a
-    /// failed step, and returns an error if anything remains.
+    /// Moves the calling thread out of the lab, and removes the lab. See [`Lab::remove`].
     pub fn down(&mut self) -> Result<()> {
         self.owned = false;
-        let dir = self.config.dir.display();
-
-        let killed = kill_marked(&self.config.dir);
-        let network = self.remove_network();
-        sh_ok(&format!("umount -l {dir}/cg"));
-        self.unmount_disks();
-
-        // Keep the directory and its state file while any process or network resource remains.
-        killed?;
-        network?;
-
-        // A cgroup is busy until its last killed process has exited.
-        wait_until(
-            "the lab's cgroups are gone",
-            REMOVAL_TIMEOUT,
-            try_remove_cgroups,
-        )?;
-        wait_until(&format!("{dir} is gone"), REMOVAL_TIMEOUT, || {
-            try_remove_dir(&self.config.dir)
-        })?;
+        self.isolation = None;
+        Self::remove(&self.config.dir)?;
 
         if let Some(mut watchdog) = self.watchdog.take() {
             watchdog.dismiss();
         }
         Ok(())
     }
+
+    /// Stops all processes of the lab in `dir`, and removes everything that it created. Fails if
+    /// `dir` is not a lab's directory, or if anything remains.
+    pub fn remove(dir: &Path) -> Result<()> {
+        LabState::load(dir)?;
+        kill_marked(dir)?;
+
+        // A cgroup is busy until its last killed process has exited.
+        wait_until("the lab's cgroups are gone", REMOVAL_TIMEOUT, || {
+            try_remove_cgroups(&cgroup_name(dir))
+        })?;
+
+        let dir = dir.display();
+        wait_until(&format!("{dir} is gone"), REMOVAL_TIMEOUT, || {
+            sh_ok(&format!("rm -rf --one-file-system {dir}"))
+        })
+    }
 }
 
-/// Removes the lab's cgroups. Returns true if none remains.
-fn try_remove_cgroups() -> bool {
-    let find = format!(
-        "find /sys/fs/cgroup/*/{CGROUP} /sys/fs/cgroup/{CGROUP} -depth -type d 2>/dev/null"
-    );
+/// Removes the cgroups with this name. Returns true if none remains.
+fn try_remove_cgroups(name: &str) -> bool {
+    let find =
+        format!("find /sys/fs/cgroup/*/{name} /sys/fs/cgroup/{name} -depth -type d 2>/dev/null");
     sh_ok(&format!("{find} -exec rmdir {{}} +; ! {find} | grep -q ."))
-}
-
-/// Removes the lab's directory, unless the host's cgroups are still mounted in it. Returns true if
-/// the directory is gone.
-fn try_remove_dir(dir: &Path) -> bool {
-    let dir = dir.display();
-    sh_ok(&format!(
-        "! mountpoint -q {dir}/cg && rm -rf --one-file-system {dir} && test ! -e {dir}"
-    ))
 }

@@ -4,6 +4,9 @@ use anyhow::{Result, ensure};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_INTERVAL: Duration = Duration::from_millis(400);
+
 /// Sets the stop flag of background threads when it is dropped.
 ///
 /// `thread::scope` joins its threads even after a panic. It would hang if the panic skipped the
@@ -20,9 +23,29 @@ impl Drop for StopOnDrop<'_> {
 pub fn wait_until(
     description: &str,
     timeout: Duration,
+    condition: impl FnMut() -> bool,
+) -> Result<()> {
+    wait(description, timeout, |_| MIN_INTERVAL, condition)
+}
+
+/// Like [`wait_until`], but polls less often the longer it has waited. Most conditions start a
+/// process, whose CPU time is taken from the labs.
+pub fn wait_patiently(
+    description: &str,
+    timeout: Duration,
+    condition: impl FnMut() -> bool,
+) -> Result<()> {
+    let interval = |waited: Duration| (waited / 8).clamp(MIN_INTERVAL, MAX_INTERVAL);
+    wait(description, timeout, interval, condition)
+}
+
+fn wait(
+    description: &str,
+    timeout: Duration,
+    interval: impl Fn(Duration) -> Duration,
     mut condition: impl FnMut() -> bool,
 ) -> Result<()> {
-    let waited = poll(timeout, |_| Duration::from_millis(50), || Ok(condition()))?;
+    let waited = poll(timeout, interval, || Ok(condition()))?;
     ensure!(
         waited.is_some(),
         "timed out after {} s waiting until {description}",

@@ -3,7 +3,7 @@
 //! The creator can die at any time, from Ctrl-C, a panic or a test runner's SIGKILL. The watchdog
 //! reads from a pipe, which the kernel closes in all of these cases.
 
-use super::process::{WATCHDOG_ENV, search_path};
+use super::process::search_path;
 use anyhow::{Context, Result};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -18,17 +18,13 @@ impl Watchdog {
     /// Starts a watchdog for the lab in `dir`. The watchdog waits until it is dismissed or this
     /// process exits.
     pub fn spawn(dir: &Path) -> Result<Self> {
-        let lab =
-            lab_program().context("the lab program is not built: cargo build -p netsim-lab")?;
-
         // Use a new session, so that Ctrl-C in the terminal does not reach the watchdog.
         let process = Command::new("setsid")
-            .arg(lab)
+            .arg(lab_program()?)
             .arg("--dir")
             .arg(dir)
             .arg("watchdog")
             .env("PATH", search_path())
-            .env(WATCHDOG_ENV, dir)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .spawn()
@@ -47,12 +43,12 @@ impl Watchdog {
 }
 
 /// Returns the `lab` binary next to this executable, or one directory above it.
-fn lab_program() -> Option<PathBuf> {
-    let current_exe = std::env::current_exe().ok()?;
-    current_exe
+pub fn lab_program() -> Result<PathBuf> {
+    std::env::current_exe()?
         .ancestors()
         .skip(1)
         .take(2)
         .map(|dir| dir.join("lab"))
         .find(|lab| lab.is_file())
+        .context("the lab program is not built: cargo build -p netsim-lab")
 }
