@@ -75,7 +75,7 @@ impl Watched {
 
 #[test]
 fn incident_has_two_messages_across_leaders_and_planned_changes_have_none() {
-    let watched = Watched::new(Cluster::up(4));
+    let watched = Watched::new(Cluster::own(4));
     let cluster = &watched.cluster;
     let lab = &cluster.lab;
     cluster.wait_voters(1, 3);
@@ -117,7 +117,7 @@ fn incident_has_two_messages_across_leaders_and_planned_changes_have_none() {
 
 #[test]
 fn lost_quorum_is_sent_once_by_survivor_that_restarts() {
-    let watched = Watched::new(Cluster::up(2));
+    let watched = Watched::new(Cluster::own(2));
     let lab = &watched.cluster.lab;
     watched.cluster.run(2, "peer alert ls");
 
@@ -140,7 +140,7 @@ fn lost_quorum_is_sent_once_by_survivor_that_restarts() {
 
 #[test]
 fn each_kind_of_failure_reaches_webhook() {
-    let cluster = Cluster::up(2);
+    let cluster = Cluster::own(2);
     cluster.lab.stop_engine(2).unwrap();
     let disk = cluster.lab.shrink_engine_disk(2, 200).unwrap();
     cluster.lab.start_engine(2).unwrap();

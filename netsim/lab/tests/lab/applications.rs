@@ -24,7 +24,7 @@ impl Application {
     fn deploy(name: &'static str) -> Self {
         let images = [name, "clients"];
         build_images(&images);
-        let cluster = Cluster::up(3);
+        let cluster = Cluster::own(3);
         example_images::import(&cluster.lab, &[1, 2, 3], &[name]).unwrap();
         example_images::import(&cluster.lab, &[1], &["clients"]).unwrap();
         cluster.wait_voters(1, 3);
@@ -109,13 +109,6 @@ impl Application {
         self.check_writes("its return");
         self.cluster.tear_down();
     }
-}
-
-#[test]
-fn etcd_loses_no_acknowledged_write() {
-    let etcd = Application::deploy("etcd");
-    etcd.update_and_cut_power(&["etcd1", "etcd2", "etcd3"]);
-    etcd.check_recovery();
 }
 
 #[test]

@@ -71,10 +71,7 @@ fn try_docker(cluster: &Cluster, node: usize, args: &str) -> Output {
         "docker -H unix://{} {args}",
         cluster.lab.socket(node).display()
     );
-    cluster
-        .lab
-        .exec(node, &["bash", "-c", &script].map(str::to_owned))
-        .unwrap()
+    cluster.try_run(node, &script)
 }
 
 #[track_caller]
@@ -172,9 +169,8 @@ fn bridges(cluster: &Cluster, node: usize) -> String {
     )
 }
 
-/// Starts two nodes. Node 1 runs the service `web` on the attachable network `front`.
-fn cluster_with_web() -> Cluster {
-    let cluster = Cluster::up(2);
+/// Makes node 1 of two run the service `web` on the attachable network `front`.
+fn with_web(cluster: Cluster) -> Cluster {
     docker(
         &cluster,
         1,
@@ -187,7 +183,7 @@ fn cluster_with_web() -> Cluster {
 
 #[test]
 fn standalone_containers_join_an_attachable_network_on_any_node() {
-    let cluster = cluster_with_web();
+    let cluster = with_web(Cluster::own(2));
     let web = cluster.wait_container(1, "web");
     let reach = |name: &str| {
         wait_success(
@@ -328,7 +324,7 @@ fn standalone_containers_join_an_attachable_network_on_any_node() {
 
 #[test]
 fn containers_keep_their_dns_settings_and_outside_access() {
-    let cluster = cluster_with_web();
+    let cluster = with_web(Cluster::shared(2));
     let dns = OutsideDns::start();
     let outside = dns.0.local_addr().unwrap().ip();
     docker(&cluster, 1, "network create -d overlay --internal back");
@@ -386,7 +382,7 @@ fn containers_keep_their_dns_settings_and_outside_access() {
 
 #[test]
 fn tasks_use_node_local_networks_and_report_chosen_ports() {
-    let cluster = cluster_with_web();
+    let cluster = with_web(Cluster::own(2));
     for node in [1, 2] {
         docker(
             &cluster,
@@ -468,7 +464,7 @@ fn tasks_use_node_local_networks_and_report_chosen_ports() {
 
 #[test]
 fn overlapping_subnet_replaces_a_leftover_bridge_but_not_a_route() {
-    let cluster = Cluster::up(1);
+    let cluster = Cluster::own(1);
     let run = format!("run --rm --network front {} true", busybox_image());
     docker(
         &cluster,

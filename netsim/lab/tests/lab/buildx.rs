@@ -1,10 +1,10 @@
 //! Builds with Docker Buildx.
 //!
-//! The BuildKit of the host's engine may lack additional contexts. The checks
-//! `long/lab-newest-engine-*` therefore run these tests.
+//! The BuildKit of the host's engine may lack additional contexts, so these tests use the newer one.
 
+use crate::newer_engine;
 use crate::support::Cluster;
-use netsim_lab::busybox_image;
+use netsim_lab::{ImageStore, busybox_image};
 
 /// Runs a script in the folder `shop` on node 1, with the `docker-buildx` in `PATH` as a plugin.
 /// Returns both of its outputs.
@@ -58,9 +58,8 @@ END
 "#;
 
 #[test]
-#[ignore = "needs a newer Docker Engine"]
 fn project_builds_with_secrets_additional_contexts_and_inline_dockerfiles() {
-    let cluster = Cluster::up(1);
+    let cluster = newer_engine::cluster(1, ImageStore::Classic);
     with_buildx(&cluster, PROJECT);
 
     let first = with_buildx(&cluster, "peer deploy --timeout 90s");
@@ -76,9 +75,8 @@ fn project_builds_with_secrets_additional_contexts_and_inline_dockerfiles() {
 }
 
 #[test]
-#[ignore = "needs a newer Docker Engine with the containerd store"]
 fn push_selects_one_platform_in_the_containerd_store() {
-    let cluster = Cluster::up(1);
+    let cluster = newer_engine::cluster(1, ImageStore::Containerd);
 
     let platforms = with_buildx(
         &cluster,

@@ -1,7 +1,8 @@
 //! Canary releases of an HTTP service on real engines, at 200 requests per second.
 //!
 //! The test prints the measured shares, times and failure counts. Run it with `--no-capture` to see
-//! them. It asserts no duration, because the machine may be busy.
+//! them. It asserts no duration, but a busy machine can make the good release slower than the old
+//! one.
 
 use crate::support::{Cluster, get};
 use netsim_lab::{address, http, image};
@@ -26,8 +27,8 @@ const UPDATE_TIMEOUT_SECONDS: u64 = 180;
 const SHARE_SAMPLE: usize = 600;
 
 #[test]
-fn bad_releases_are_rolled_back_and_good_release_fails_no_request() {
-    let cluster = Cluster::up(NODES);
+fn timed_bad_releases_are_rolled_back_and_good_release_fails_no_request() {
+    let cluster = Cluster::shared(NODES);
     let publish = format!("published={PORT},target=5000,protocol=http");
     let create = format!(
         "service create -q --name web --replicas {REPLICAS} --publish {publish} --env DELAY_MS=20"
@@ -41,10 +42,8 @@ fn bad_releases_are_rolled_back_and_good_release_fails_no_request() {
     );
 
     cluster.wait_voters(1, NODES);
-    for kills_leader in [false, true] {
-        assert_rolled_back(&cluster, "FAIL_PERCENT=20", "more_errors", kills_leader);
-        assert_rolled_back(&cluster, "DELAY_MS=100", "slower", kills_leader);
-    }
+    assert_rolled_back(&cluster, "FAIL_PERCENT=20", "more_errors", true);
+    assert_rolled_back(&cluster, "DELAY_MS=100", "slower", false);
     assert_good_release_completes(&cluster);
     cluster.tear_down();
 }

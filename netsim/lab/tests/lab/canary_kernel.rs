@@ -18,7 +18,7 @@ const CANARY_GREETING: &str = "Hello from greeter 2 ";
 /// turns in node 1's rotation.
 #[test]
 fn plain_port_and_virtual_ip_follow_the_weights_and_refusing_release_is_rolled_back() {
-    let cluster = Cluster::up_with_mesh(2, "kernel");
+    let cluster = Cluster::shared(2);
     cluster.run(1, "peer network create front");
     cluster.run(
         1,

@@ -1,26 +1,21 @@
-//! One minute of chaos on real agents and engines, with a fixed seed.
-//!
-//! `scripts/test full` runs `lab chaos` for longer and with a new seed.
+//! One minute of `lab chaos` on real agents and engines.
 
-use crate::support::LabSlot;
+use crate::support::{artifacts_dir, assert_nothing_left, fresh_seed, lab_dir, require_peer};
 use netsim_lab::chaos::{ChaosConfig, run};
-use std::path::Path;
 use std::time::Duration;
 
 #[test]
-fn invariants_hold_with_fixed_seed() {
-    let (slot, peer) = LabSlot::acquire_with_peer();
-    let dir = slot.dir.clone();
+fn invariants_hold_under_random_faults() {
     let config = ChaosConfig {
-        dir,
-        peer,
+        dir: lab_dir(),
+        peer: require_peer(),
         nodes: 5,
         duration: Duration::from_secs(60),
-        seed: 1,
-        artifacts_dir: Path::new(env!("CARGO_TARGET_TMPDIR")).join("chaos"),
+        seed: fresh_seed(),
+        artifacts_dir: artifacts_dir("chaos"),
     };
 
     let outcome = run(&config).unwrap();
-    slot.assert_nothing_left();
+    assert_nothing_left(&config.dir);
     assert!(outcome.violations.is_empty(), "{:#?}", outcome.violations);
 }

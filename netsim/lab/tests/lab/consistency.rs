@@ -1,8 +1,6 @@
-//! One short round of `lab consistency`, with a fixed seed, and the rare cases that it has found.
-//!
-//! `scripts/test full` runs longer rounds with new seeds.
+//! One round of `lab consistency`, and the rare cases that it has found.
 
-use crate::support::{Cluster, TIMEOUT, require_peer};
+use crate::support::{Cluster, TIMEOUT, artifacts_dir, fresh_seed, require_peer};
 use netsim_lab::consistency::{ConsistencyConfig, run_round};
 use netsim_lab::{AgentOptions, Lab, http};
 use serde_json::{Value, json};
@@ -14,11 +12,11 @@ fn history_under_faults_is_linearizable() {
     let config = ConsistencyConfig {
         dir: dir.path().join("cluster"),
         peer: require_peer(),
-        faults: 3,
-        artifacts_dir: Path::new(env!("CARGO_TARGET_TMPDIR")).join("consistency"),
+        faults: 6,
+        artifacts_dir: artifacts_dir("consistency"),
     };
 
-    let violations = run_round(&config, 1).unwrap();
+    let violations = run_round(&config, fresh_seed()).unwrap();
     assert!(violations.is_empty(), "{violations:#?}");
 }
 

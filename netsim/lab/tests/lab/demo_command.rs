@@ -1,11 +1,10 @@
 //! End-to-end tests of `peer demo`.
 //!
 //! The tests run the commands that the demo prints, exactly as printed, including the one that
-//! kills a node. After Ctrl-C, nothing may remain. They use the built-in engine, and also a real
-//! Docker Engine if they run as root.
+//! kills a node. After Ctrl-C, nothing may remain.
 
-use crate::support::{LabSlot, TIMEOUT, peer_binary, require_peer};
-use netsim_lab::{Lab, LabConfig, wait_until};
+use crate::support::{TIMEOUT, engine_without_agent, require_peer};
+use netsim_lab::wait_until;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
@@ -30,7 +29,7 @@ impl Demo {
         let log =
             std::env::temp_dir().join(format!("peer-demo-test-{}-{port}.log", std::process::id()));
 
-        let peer = peer_binary().display().to_string();
+        let peer = require_peer().display().to_string();
         let argv = [
             command_prefix,
             &[&peer, "demo", "--engine", engine, "--port", &port],
@@ -219,17 +218,7 @@ fn run_suggested_commands(demo: &Demo) {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn demo_commands_work_on_built_in_engine() {
-    require_peer();
-    let demo = Demo::start("demo", &["env"]);
-    run_suggested_commands(&demo);
-    demo.stop();
-}
-
-#[test]
-#[cfg(target_os = "linux")]
 fn agents_exit_when_demo_is_killed() {
-    require_peer();
     let mut demo = Demo::start("demo", &["env"]);
     let dir = demo.dir();
     assert_eq!(agents_in(&dir).len(), 4);
@@ -243,16 +232,9 @@ fn agents_exit_when_demo_is_killed() {
 
 #[test]
 fn demo_commands_work_on_docker_engine() {
-    let (_slot, _) = LabSlot::acquire_with_peer();
-    let dir = PathBuf::from(format!("/tmp/pd{}", std::process::id()));
-    let mut lab = Lab::up(LabConfig {
-        nodes: 1,
-        dir: dir.clone(),
-        peer: None,
-    })
-    .unwrap();
+    let mut lab = engine_without_agent();
 
-    let socket = dir.join("1/docker.sock").display().to_string();
+    let socket = lab.engine_socket(1).display().to_string();
     let docker = |args: &[&str]| {
         let output = Command::new("docker")
             .arg("-H")

@@ -49,8 +49,10 @@ fn wait_first_release(cluster: &Cluster) {
 
 #[test]
 fn folder_is_deployed_once_and_crashing_release_rolls_back() {
-    let cluster = Cluster::up(2);
+    check_folder_deploy(Cluster::shared(2));
+}
 
+pub fn check_folder_deploy(cluster: Cluster) {
     let first = deploy(&cluster, r#"["1"]"#);
     let text = output_text(&first);
     assert!(first.status.success(), "{text}");
@@ -145,7 +147,7 @@ fn in_web(cluster: &Cluster, script: &str) -> String {
 
 #[test]
 fn content_travels_with_each_deploy_and_data_stays() {
-    let cluster = Cluster::up(2);
+    let cluster = Cluster::shared(2);
     in_project(&cluster, PROJECT);
     let deploy = || in_project(&cluster, "peer deploy --timeout 90s");
 
@@ -194,7 +196,7 @@ fn content_travels_with_each_deploy_and_data_stays() {
 
 #[test]
 fn deploy_ships_its_own_build_although_the_name_has_moved() {
-    let cluster = Cluster::up(2);
+    let cluster = Cluster::shared(2);
 
     // This docker gives the name to another image after the second build, as a parallel deploy can.
     in_project(
@@ -221,7 +223,7 @@ END
 
 #[test]
 fn update_warns_about_the_last_task_that_it_has_killed() {
-    let cluster = Cluster::up(1);
+    let cluster = Cluster::shared(1);
     cluster.create(1, "web", 9000, &["--env=DEAF=1", "--stop-grace-period=2s"]);
 
     for order in ["start-first", "stop-first"] {

@@ -55,7 +55,7 @@ fn pull_for_service(cluster: &Cluster, name: &str, image: &str) -> String {
 
 #[test]
 fn full_disk_removes_only_unused_pulled_images_and_stops_new_tasks() {
-    let cluster = Cluster::up(2);
+    let cluster = Cluster::own(2);
     cluster.lab.stop_engine(2).unwrap();
     let root = cluster
         .lab
@@ -204,7 +204,7 @@ fn full_disk_removes_only_unused_pulled_images_and_stops_new_tasks() {
 
 #[test]
 fn image_that_does_not_fit_makes_room_for_the_next_push() {
-    let cluster = Cluster::up(2);
+    let cluster = Cluster::own(2);
     cluster.lab.stop_engine(2).unwrap();
     cluster.lab.shrink_engine_disk(2, DISK_MIB).unwrap();
     cluster.lab.start_engine(2).unwrap();
@@ -241,7 +241,7 @@ fn image_that_does_not_fit_makes_room_for_the_next_push() {
 #[test]
 fn cleanup_frees_the_space_of_old_builds_with_both_builders() {
     for uses_buildkit in [0, 1] {
-        let cluster = Cluster::up(1);
+        let cluster = Cluster::own(1);
         cluster.lab.stop_engine(1).unwrap();
         let root = cluster.lab.shrink_engine_disk(1, DISK_MIB).unwrap();
         cluster.lab.start_engine(1).unwrap();

@@ -3,7 +3,7 @@
 //! They cover a stack with networks, a secret, a config and a volume, from deployment to complete
 //! removal.
 
-use crate::support::{Cluster, SHARED_NODES, TIMEOUT, get, output_text};
+use crate::support::{Cluster, TIMEOUT, get, output_text};
 use netsim_lab::{image, wait_until};
 use std::fs;
 use std::path::Path;
@@ -27,7 +27,7 @@ configs: {motd: {file: ./motd}}
 ";
 const DEPLOY: &str = "stack deploy --detach=false --resolve-image never -c compose.yml st";
 
-const NODES: [usize; SHARED_NODES] = [1, 2, 3];
+const NODES: [usize; 3] = [1, 2, 3];
 
 struct DockerCli {
     cluster: Cluster,
@@ -37,7 +37,7 @@ struct DockerCli {
 impl DockerCli {
     fn start() -> Self {
         Self {
-            cluster: Cluster::shared(),
+            cluster: Cluster::shared(3),
             dir: tempfile::tempdir().unwrap(),
         }
     }
@@ -197,6 +197,7 @@ fn stack_deploys_updates_and_is_removed_completely() {
             || cli.command(&cli.cluster.lab.engine_socket(node), bridges) == (true, String::new());
         wait_until("no bridge is left", TIMEOUT, gone).unwrap();
     }
+    cli.cluster.tear_down();
 }
 
 /// Covers options that Swarm rejects, and templates. Inspects the resulting containers with the
@@ -278,4 +279,5 @@ fn host_network_devices_and_templates_reach_containers() {
 
     cli.run(2, "service rm web meshed");
     cli.wait_for_output(1, "ps -aq", str::is_empty);
+    cli.cluster.tear_down();
 }

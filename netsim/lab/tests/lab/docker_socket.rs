@@ -10,7 +10,7 @@ const SERVICES: &str = "agent default engine linked reader ro\n";
 
 #[test]
 fn mounted_docker_socket_provides_the_cluster_api_across_agent_restarts() {
-    let cluster = Cluster::up(1);
+    let cluster = Cluster::own(1);
     let engine_socket = cluster.lab.engine_socket(1);
     std::os::unix::fs::chown(&engine_socket, None, Some(4242)).unwrap();
     assert_eq!(engine_socket.metadata().unwrap().mode() & 0o777, 0o660);

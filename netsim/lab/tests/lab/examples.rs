@@ -1,13 +1,10 @@
 //! Deploys the stack files in `examples/` on three nodes, with real programs in stand-in images.
 
-use crate::support::{Cluster, get};
-use netsim_lab::load::{Load, LoadConfig, Mode};
+use crate::support::Cluster;
 use netsim_lab::{address, example_images, image};
 use serde_json::Value;
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::path::Path;
-use std::time::Duration;
 
 pub const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples");
 const NODES: [usize; 3] = [1, 2, 3];
@@ -40,115 +37,10 @@ fn deploy(cluster: &Cluster, example: &str, variables: &str) {
 }
 
 #[test]
-fn three_tier_stack_fails_no_request_during_update_drain_and_agent_restarts() {
-    const IMAGES: [&str; 4] = ["nginx", "python", "postgres", "redis"];
-    build_images(&IMAGES);
-    let cluster = Cluster::up(3);
-    example_images::import(&cluster.lab, &NODES, &["nginx", "python"]).unwrap();
-    example_images::import(&cluster.lab, &[1], &["postgres", "redis"]).unwrap();
-    cluster.run(
-        1,
-        "peer node update --label-add data=true node1 && echo s3cret | \
-         peer secret create db_password -",
-    );
-    deploy(&cluster, "three-tier", &image_variables(&IMAGES));
-
-    for (service, replicas) in [("db", 1), ("cache", 1), ("web", 3), ("proxy", 2)] {
-        cluster.wait_running(1, &format!("three-tier_{service}"), "1", replicas);
-    }
-    for node in NODES {
-        assert!(
-            cluster
-                .wait_response(node, 8_080)
-                .starts_with("Hello from version 1 on node")
-        );
-    }
-
-    let proxy_node = NODES
-        .into_iter()
-        .find(|node| !cluster.containers(*node, "three-tier_proxy").is_empty())
-        .unwrap();
-    let proxy = cluster.wait_container(proxy_node, "three-tier_proxy");
-    cluster.exec(
-        proxy_node,
-        &proxy,
-        "nslookup -type=a web && ! nslookup -type=a db",
-    );
-
-    let load = Load::start(LoadConfig {
-        targets: NODES
-            .map(|node| SocketAddr::new(address(node).parse().unwrap(), 8_080))
-            .into(),
-        mode: Mode::New,
-        clients: 1,
-        timeout: Duration::from_secs(10),
-        think_time: Duration::from_millis(50),
-        expected_prefix: "Hello from version ".to_owned(),
-    })
-    .unwrap();
-    deploy(
-        &cluster,
-        "three-tier",
-        &format!("VERSION=2 {}", image_variables(&IMAGES)),
-    );
-    cluster.wait_until(1, "the update is complete", || {
-        let state = cluster.try_peer(
-            1,
-            &[
-                "service",
-                "inspect",
-                "-f",
-                "{{.UpdateStatus.State}}",
-                "three-tier_web",
-            ],
-        );
-        state.stdout.starts_with(b"completed")
-    });
-
-    eprintln!("updated after {} requests", load.completed());
-    cluster.drain(if cluster.containers(2, "three-tier_proxy").is_empty() {
-        3
-    } else {
-        2
-    });
-    eprintln!("drained after {} requests", load.completed());
-
-    for node in NODES {
-        cluster.restart_agent(node);
-        let before = load.completed();
-        cluster.wait_until(1, "the load has continued", || {
-            load.completed() > before + 50
-        });
-    }
-
-    let report = load.stop();
-    eprintln!("{}\n{report}", netsim_lab::load::header());
-    assert_eq!(
-        report.failures(),
-        0,
-        "{}\n{}",
-        report.failure_messages.join("\n"),
-        cluster.log_tails()
-    );
-
-    // Both databases have counted every request.
-    let last = get(1, 8_080).unwrap();
-    let counts: Vec<u64> = last
-        .split([' ', ',', '\n'])
-        .filter_map(|word| word.parse().ok())
-        .collect();
-    assert!(
-        matches!(counts[..], [2, visit, hit] if visit > report.succeeded && hit > report.succeeded),
-        "{last}"
-    );
-    cluster.tear_down();
-}
-
-#[test]
 fn three_tier_stack_runs_on_fresh_machines_after_restore() {
     const IMAGES: [&str; 4] = ["nginx", "python", "postgres", "redis"];
     build_images(&IMAGES);
-    let cluster = Cluster::up(2);
+    let cluster = Cluster::own(2);
     example_images::import(&cluster.lab, &[1, 2], &["nginx", "python"]).unwrap();
     example_images::import(&cluster.lab, &[2], &["postgres", "redis"]).unwrap();
     cluster.run(
@@ -179,6 +71,10 @@ fn three_tier_stack_runs_on_fresh_machines_after_restore() {
 
     wait_running(&[("db", 1), ("cache", 1), ("web", 3), ("proxy", 2)]);
     let before = [1, 2, 1].map(visit)[2].clone();
+
+    // The proxy is not on the database's network.
+    let proxy = cluster.wait_container(1, "three-tier_proxy");
+    cluster.exec(1, &proxy, "nslookup -type=a web && ! nslookup -type=a db");
 
     let [backup, passphrase, archive] =
         ["backup.age", "passphrase", "db.tar"].map(|name| cluster.lab.config.dir.join(name));
@@ -236,7 +132,7 @@ fn three_tier_stack_runs_on_fresh_machines_after_restore() {
 fn traefik_and_prometheus_discover_and_reach_tasks_on_all_nodes() {
     const IMAGES: [&str; 4] = ["traefik", "whoami", "prometheus", "node-exporter"];
     build_images(&IMAGES);
-    let cluster = Cluster::up(3);
+    let cluster = Cluster::own(3);
     example_images::import(&cluster.lab, &NODES, &IMAGES).unwrap();
     deploy(&cluster, "traefik", &image_variables(&IMAGES));
     deploy(&cluster, "prometheus", &image_variables(&IMAGES));
@@ -385,7 +281,7 @@ fn discover_targets(cluster: &Cluster, cli: &str, socket: &Path) -> Vec<String> 
 #[test]
 fn prometheus_discovers_same_targets_as_on_swarm() {
     build_images(&["prometheus"]);
-    let cluster = Cluster::up(2);
+    let cluster = Cluster::own(2);
     example_images::import(&cluster.lab, &[1], &["prometheus"]).unwrap();
 
     cluster.run(

@@ -3,17 +3,17 @@
 //! Nodes 1 and 2 are full nodes. Node 3 is a worker with a TCP API, and runs `web.1`. The global
 //! service `box` runs on every node.
 
-use crate::support::Cluster;
-use netsim_lab::{address, busybox_image};
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use crate::support::{Check, Cluster, TIMEOUT, run_checks};
+use netsim_lab::{address, busybox_image, wait_patiently};
 
 const EXEC_COMMANDS: [&str; 2] = ["docker exec", "peer service exec"];
 
-type Check = fn(&Cluster);
-
 #[test]
 fn task_containers_are_reachable_from_other_nodes() {
-    let cluster = Cluster::up(3);
+    check_access(Cluster::own(3));
+}
+
+pub fn check_access(cluster: Cluster) {
     let script = "sh -c 'echo started; touch /log; exec tail -f /log'";
     let create = "peer service create -d --stop-grace-period 1s -e TOKEN=hunter2 --name";
     let image = busybox_image();
@@ -49,7 +49,7 @@ fn task_containers_are_reachable_from_other_nodes() {
         wait_for(&cluster, node, "peer service exec web true");
     }
 
-    let checks: [(&str, Check); 9] = [
+    let checks: [Check<Cluster>; 9] = [
         ("exec", exec_keeps_streams_and_exit_status),
         ("terminal", terminal_is_raw_resized_and_restored),
         ("logs and copies", logs_are_followed_and_files_are_copied),
@@ -61,13 +61,7 @@ fn task_containers_are_reachable_from_other_nodes() {
         ("failures", exec_needs_no_quorum_and_names_a_failed_node),
     ];
 
-    let mut failed = Vec::new();
-    for (name, check) in checks {
-        let result = catch_unwind(AssertUnwindSafe(|| check(&cluster)));
-        if result.is_err() {
-            failed.push(name);
-        }
-    }
+    let failed = run_checks(&cluster, &checks);
     assert!(failed.is_empty(), "failed checks: {failed:?}");
     cluster.tear_down();
 }
@@ -92,20 +86,16 @@ fn run(cluster: &Cluster, node: usize, script: &str) -> String {
 /// Repeats a script until it succeeds.
 #[track_caller]
 fn wait_for(cluster: &Cluster, node: usize, script: &str) {
-    let command = [
-        "bash".to_owned(),
-        "-c".to_owned(),
-        in_context(cluster, script),
-    ];
+    let command = in_context(cluster, script);
 
     let mut output = None;
     let succeeds = || {
         output
-            .insert(cluster.lab.exec(node, &command).unwrap())
+            .insert(cluster.try_run(node, &command))
             .status
             .success()
     };
-    let result = netsim_lab::wait_until(script, crate::support::TIMEOUT / 3, succeeds);
+    let result = wait_patiently(script, TIMEOUT / 3, succeeds);
     assert!(
         result.is_ok(),
         "`{script}` on node {node}: {output:?}\n{}",

@@ -1,14 +1,16 @@
 //! Fault tests on real engines: killed agents, power cuts and failed links.
 
-use crate::support::{Cluster, LabSlot, start_load};
+use crate::support::{
+    Cluster, artifacts_dir, assert_nothing_left, lab_dir, path_from_env, require_peer, start_load,
+};
 use netsim_lab::faults::{FaultsConfig, Scenario, run};
 use netsim_lab::{busybox_image, image};
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 #[test]
 fn update_continues_when_leader_is_killed() {
-    let cluster = Cluster::up(4);
+    let cluster = Cluster::own(4);
     let old_leader = cluster.leader(1).expect("the cluster should have a leader");
     let [a, b, c] = [1, 2, 3, 4]
         .into_iter()
@@ -106,7 +108,7 @@ fn update_continues_when_leader_is_killed() {
 
 #[test]
 fn tasks_move_when_node_is_isolated_and_duplicates_stop_on_return() {
-    let cluster = Cluster::up(3);
+    let cluster = Cluster::shared(3);
     cluster.create(2, "greeters", 9000, &["--replicas", "5"]);
     cluster.wait_running(1, "greeters", "1", 5);
 
@@ -153,8 +155,8 @@ fn tasks_move_when_node_is_isolated_and_duplicates_stop_on_return() {
 }
 
 #[test]
-fn tasks_stay_when_engine_stalls_during_agent_restart() {
-    let cluster = Cluster::up(3);
+fn timed_tasks_stay_when_engine_stalls_during_agent_restart() {
+    let cluster = Cluster::shared(3);
     cluster.create(1, "web", 9000, &["--replicas", "3"]);
     cluster.wait_running(1, "web", "1", 3);
     let containers = || [1, 2, 3].map(|node| cluster.containers(node, "web"));
@@ -178,7 +180,7 @@ fn tasks_stay_when_engine_stalls_during_agent_restart() {
 
 #[test]
 fn at_most_once_task_outlives_agent_restart_but_not_its_permit() {
-    let cluster = Cluster::up(1);
+    let cluster = Cluster::own(1);
     cluster.create(1, "once", 9000, &["--stop-after-disconnect", "10s"]);
     cluster.wait_running(1, "once", "1", 1);
     let container = cluster.containers(1, "once");
@@ -215,7 +217,7 @@ fn at_most_once_task_outlives_agent_restart_but_not_its_permit() {
 /// unreachable.
 #[test]
 fn at_most_once_task_stops_on_isolated_node_before_replacement_starts() {
-    let cluster = Cluster::up(3);
+    let cluster = Cluster::shared(3);
     cluster.wait_voters(1, 3);
     cluster.create(1, "once", 9000, &["--stop-after-disconnect", "10s"]);
     cluster.wait_running(1, "once", "1", 1);
@@ -284,7 +286,7 @@ fn at_most_once_task_stops_on_isolated_node_before_replacement_starts() {
 
 #[test]
 fn locked_agent_leaves_containers_and_network_alone() {
-    let cluster = Cluster::up(2);
+    let cluster = Cluster::own(2);
     cluster.create(1, "greeters", 9000, &["--mode", "global"]);
     cluster.wait_running(1, "greeters", "1", 2);
     cluster.peer(2, &["cluster", "settings", "--autolock", "on"]);
@@ -325,22 +327,17 @@ fn locked_agent_leaves_containers_and_network_alone() {
 
 /// Runs one scenario of `lab faults`, with few repetitions, and checks that it passes.
 fn assert_scenario_passes(scenario: Scenario, old_binary: Option<PathBuf>) {
-    let (slot, peer) = LabSlot::acquire_with_peer();
-    let dir = slot.dir.clone();
-    let results = run(
-        &FaultsConfig {
-            dir,
-            peer,
-            seed: 1,
-            times: 20,
-            old_binary,
-            artifacts_dir: Path::new(env!("CARGO_TARGET_TMPDIR")).join("faults"),
-        },
-        &[scenario],
-    )
-    .unwrap();
+    let config = FaultsConfig {
+        dir: lab_dir(),
+        peer: require_peer(),
+        seed: 1,
+        times: 20,
+        old_binary,
+        artifacts_dir: artifacts_dir("faults"),
+    };
+    let results = run(&config, &[scenario]).unwrap();
 
-    slot.assert_nothing_left();
+    assert_nothing_left(&config.dir);
     assert!(
         results.iter().all(|result| result.violations.is_empty()),
         "{results:#?}"
@@ -357,77 +354,40 @@ fn invariants_hold_when_agents_are_killed_at_random() {
     assert_scenario_passes(Scenario::Kills, None);
 }
 
-/// Replaces each agent with the same binary, which announces one more protocol version, and back.
-/// This covers the negotiation and the restarts, but no difference in code or in formats. Set
-/// `PEER_OLD_BIN` to start from an older binary instead.
 #[test]
-fn invariants_hold_when_same_binary_restarts_with_another_protocol_version() {
-    assert_scenario_passes(
-        Scenario::Upgrade,
-        std::env::var_os("PEER_OLD_BIN").map(PathBuf::from),
-    );
+fn invariants_hold_when_clocks_are_wrong() {
+    assert_scenario_passes(Scenario::Clock, None);
 }
 
 #[test]
-fn acknowledged_write_survives_loss_of_receiving_node_and_one_other() {
-    let cluster = Cluster::up(5);
-    cluster.wait_voters(1, 5);
+fn invariants_hold_when_disk_is_full() {
+    assert_scenario_passes(Scenario::DiskFull, None);
+}
 
-    let mut written = Vec::new();
-    for (round, victims) in [[1, 2], [2, 4], [5, 3], [4, 1]].into_iter().enumerate() {
-        let receiver = victims[0];
-        // The node may have just restarted, and needs a quorum to accept a write.
-        cluster.wait_ready(receiver, 5);
-        cluster.wait_voters(receiver, 5);
+#[test]
+fn invariants_hold_when_engines_fail() {
+    assert_scenario_passes(Scenario::Engine, None);
+}
 
-        let name = format!("written{round}");
-        let image = image("1");
-        let create = [
-            "service",
-            "create",
-            "-d",
-            "--replicas",
-            "0",
-            "--name",
-            &name,
-            &image,
-        ];
-        cluster.lab.peer_ok(receiver, &create).unwrap();
+#[test]
+fn invariants_hold_when_disks_are_restored() {
+    assert_scenario_passes(Scenario::Rewind, None);
+}
 
-        // Immediately after the acknowledgement, kill the receiving node and one other. All five
-        // nodes are voters.
-        for victim in victims {
-            cluster.lab.kill_agent(victim).unwrap();
-        }
-        written.push(name.clone());
+#[test]
+fn invariants_hold_when_packets_are_lost() {
+    assert_scenario_passes(Scenario::Loss, None);
+}
 
-        let others: Vec<usize> = (1..=5).filter(|node| !victims.contains(node)).collect();
-        for node in &others {
-            cluster.wait_until(*node, &format!("node {node} has {name}"), || {
-                cluster
-                    .lab
-                    .peer_ok(*node, &["service", "ls"])
-                    .is_ok_and(|table| table.contains(&name))
-            });
-        }
+#[test]
+fn invariants_hold_when_node_joins_repeatedly() {
+    assert_scenario_passes(Scenario::Joins, None);
+}
 
-        for victim in victims {
-            cluster.lab.start_agent(victim, None).unwrap();
-        }
-        cluster.wait_ready(others[0], 5);
-        cluster.wait_voters(others[0], 5);
-    }
-
-    for node in 1..=5 {
-        cluster.wait_until(node, "every node has all acknowledged writes", || {
-            let table = cluster
-                .lab
-                .peer_ok(node, &["service", "ls"])
-                .unwrap_or_default();
-            written.iter().all(|name| table.contains(name))
-        });
-    }
-    cluster.tear_down();
+#[test]
+fn invariants_hold_during_upgrade_from_old_release() {
+    let old_release = path_from_env("PEER_TEST_OLD_RELEASE");
+    assert_scenario_passes(Scenario::Upgrade, Some(old_release));
 }
 
 /// Returns the number of bytes that a node has sent on its link.
@@ -437,12 +397,12 @@ fn sent_bytes(cluster: &Cluster, node: usize) -> usize {
 }
 
 #[test]
-fn large_config_on_slow_link_is_not_sent_repeatedly() {
+fn timed_large_config_on_slow_link_is_not_sent_repeatedly() {
     const NODES: usize = 3;
     const CONFIGS: usize = 3;
     const CONFIG_BYTES: usize = 1_000_000;
 
-    let cluster = Cluster::up(NODES);
+    let cluster = Cluster::own(NODES);
     cluster.wait_voters(1, NODES);
     let leader = cluster.leader(1).expect("the cluster should have a leader");
     let follower = 1 + leader % NODES;

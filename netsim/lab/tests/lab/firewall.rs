@@ -13,7 +13,7 @@ fn is_open(port: u16) -> bool {
 
 #[test]
 fn mesh_and_host_mode_ports_obey_ufw() {
-    let cluster = Cluster::up(1);
+    let cluster = Cluster::own(1);
     let ports = [
         "--publish=5432:5000",
         "--publish=mode=host,published=6379,target=5000",

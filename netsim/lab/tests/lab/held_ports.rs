@@ -16,7 +16,7 @@ const THINK_TIME: Duration = Duration::from_millis(10);
 
 /// Starts one node with a service on the three ports.
 fn start(mesh: &str) -> Cluster {
-    let cluster = Cluster::up_with_mesh(1, mesh);
+    let cluster = Cluster::with_mesh(1, mesh);
     let http = format!("published={HTTP_PORT},target=5000,protocol=http");
     let udp = format!("{UDP_PORT}:5000/udp");
 

@@ -3,7 +3,6 @@
 use crate::support::{Cluster, KillOnDrop, get};
 use netsim_lab::{ImageStore, image};
 use std::process::Stdio;
-use std::time::Instant;
 
 /// Builds an image on a node, with a greeter of this version and a file of random hexadecimal
 /// digits. Such a file compresses about as well as programs do.
@@ -108,7 +107,10 @@ fn has_partial_image(cluster: &Cluster, node: usize) -> bool {
 
 #[test]
 fn images_reach_all_nodes_without_a_registry() {
-    let cluster = Cluster::up(4);
+    check_distribution(Cluster::own(4));
+}
+
+pub fn check_distribution(cluster: Cluster) {
     cluster.peer(1, &["node", "demote", "node4"]);
     dashboard_pins_a_private_image_with_stored_credentials(&cluster);
     pinned_image_comes_from_a_node_when_the_registry_is_down(&cluster);
@@ -158,7 +160,10 @@ fn push_layered(cluster: &Cluster) -> String {
 
 #[test]
 fn small_change_on_large_base_sends_only_missing_layers() {
-    let cluster = Cluster::up(3);
+    check_small_change(Cluster::own(3));
+}
+
+pub fn check_small_change(cluster: Cluster) {
     cluster.wait_voters(1, 3);
     let counters = || [1, 2, 3].map(|node| interface_bytes(&cluster, node));
 
@@ -198,61 +203,11 @@ fn small_change_on_large_base_sends_only_missing_layers() {
     cluster.tear_down();
 }
 
-/// Measures the time from the end of a build until the new release responds. The baseline is one
-/// `docker save` of the image, without which no engine gives out a layer.
-#[test]
-#[ignore = "benchmark"]
-fn benchmark_deploy_against_export() {
-    let cluster = Cluster::up(4);
-    cluster.wait_voters(2, 3);
-
-    // Without its agent, node 1 is a laptop that builds the image.
-    cluster.peer(1, &["leave"]);
-    build_layered(&cluster, 0);
-
-    let file = cluster.lab.config.dir.join("layered/compose.yaml");
-    let service = "{build: ., image: 'layered:1', ports: ['9000:5000'], \
-                   deploy: {replicas: 3, update_config: {order: start-first, monitor: 1s}}}";
-    std::fs::write(&file, format!("services: {{web: {service}}}")).unwrap();
-
-    let host = agent_host(&cluster, 2);
-    let deploy = format!("peer -H {host} deploy --no-build -c {}", file.display());
-    cluster.run(1, &deploy);
-
-    for version in 1..=5 {
-        build_layered(&cluster, version);
-        let latency = std::thread::scope(|scope| {
-            let start = Instant::now();
-            scope.spawn(|| cluster.run(1, &deploy));
-
-            cluster.wait_until(2, "the new release responds", || serves_version(version));
-            start.elapsed()
-        });
-
-        let start = Instant::now();
-        cluster.run(1, "docker save layered:1 >/dev/null");
-        let export = start.elapsed();
-
-        let ratio = latency.div_duration_f64(export);
-        println!("first response after {latency:.2?}, export {export:.2?}, ratio {ratio:.1}");
-    }
-
-    cluster.tear_down();
-}
-
-/// Returns whether this version of the greeter responds to one of a few requests to three nodes.
-fn serves_version(version: u32) -> bool {
-    let greeting = format!("Hello from greeter {version} ");
-    let mut nodes = (2..=4).cycle().take(12);
-
-    nodes.any(|node| get(node, 9000).is_ok_and(|body| body.starts_with(&greeting)))
-}
-
 /// Each image starts on node 3 only: one was built there, one has lost its pushed copies, and one
 /// came from a registry that is gone.
 #[test]
 fn services_survive_the_loss_of_the_only_node_that_had_their_image() {
-    let cluster = Cluster::up(3);
+    let cluster = Cluster::own(3);
     cluster.wait_voters(1, 3);
     build(&cluster, 3, "built:1", 1, 64);
     build(&cluster, 3, "pushed:1", 1, 64);
@@ -623,57 +578,4 @@ fn interrupted_transfers_leave_no_image_and_fetch_continues_elsewhere(cluster: &
         is_logged("cannot fetch an image", survivor) && is_logged("fetched an image", 4),
         "{log}"
     );
-}
-
-/// Compares a push to four nodes with a push to the registry and parallel pulls. Both start with
-/// the image on node 1. Set `PEER_BIN` to an optimized build.
-#[test]
-#[ignore = "a benchmark"]
-fn benchmark_push_against_registry() {
-    let cluster = Cluster::up(4);
-    let peak_mebibytes = |node: usize| cluster.peak_mebibytes(node);
-    eprintln!(
-        "peak memory of the agents before: {:?} MiB",
-        [1, 2, 3, 4].map(peak_mebibytes)
-    );
-
-    let name = image("benchmark");
-    let pull = |node| {
-        format!(
-            "docker -H unix://{} pull -q {name} & pids+=($!);",
-            cluster.lab.engine_socket(node).display()
-        )
-    };
-    let pulls = [2, 3, 4].map(pull).join(" ");
-    let through_registry = format!(
-        "set -e; docker push -q {name}; {pulls} for pid in ${{pids[@]}}; do wait $pid; done"
-    );
-
-    for mebibytes in [16, 128, 512] {
-        let seconds = |script: &str| {
-            build(&cluster, 1, &name, 1, mebibytes * 1_024);
-            cluster.run(1, "sync");
-            let started = Instant::now();
-            cluster.run(1, script);
-            let seconds = started.elapsed().as_secs_f64();
-
-            for node in 1..=4 {
-                assert!(
-                    !cluster.docker(node, &["image", "ls", "-q"]).is_empty(),
-                    "node {node} has no image"
-                );
-                cluster.docker(node, &["image", "prune", "-af"]);
-            }
-            seconds
-        };
-
-        let registry = seconds(&through_registry);
-        let push = seconds(&format!("peer image push {name}"));
-        let peaks = [1, 2, 3, 4].map(peak_mebibytes);
-        eprintln!(
-            "{mebibytes} MiB: registry {registry:.1} s, peer image push {push:.1} s, \
-             peak memory {peaks:?} MiB"
-        );
-    }
-    cluster.tear_down();
 }

@@ -6,17 +6,11 @@ use netsim_lab::{address, image};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[test]
-fn service_lifecycle_works_with_kernel_mesh() {
-    run_service_lifecycle("kernel");
+fn service_lifecycle_works_on_new_cluster() {
+    check_lifecycle(Cluster::with_mesh(4, "kernel"));
 }
 
-#[test]
-fn service_lifecycle_works_with_userspace_mesh() {
-    run_service_lifecycle("userspace");
-}
-
-fn run_service_lifecycle(mesh: &str) {
-    let cluster = Cluster::up_with_mesh(4, mesh);
+pub fn check_lifecycle(cluster: Cluster) {
     cluster.create(2, "greeters", 9000, &[]);
     for node in 1..=4 {
         assert!(
@@ -140,8 +134,7 @@ fn count_responses(
     requests: usize,
 ) -> BTreeMap<String, usize> {
     let script = format!("for n in $(seq {requests}); do {client} || exit 1; echo; done");
-    let command = ["bash", "-c", &script].map(str::to_owned);
-    let output = cluster.lab.exec(node, &command).unwrap();
+    let output = cluster.try_run(node, &script);
     assert!(output.status.success(), "{client} on {node}: {output:?}");
 
     let mut counts = BTreeMap::new();

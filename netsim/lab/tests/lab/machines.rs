@@ -1,8 +1,8 @@
 //! Shared helpers for the tests that run on [`Machines`].
 
-use crate::support::{LabSlot, TIMEOUT};
+use crate::support::{TIMEOUT, assert_nothing_left, lab_dir, require_peer};
 use netsim_lab::machines::Machines;
-use netsim_lab::{Lab, wait_until};
+use netsim_lab::{Lab, wait_patiently};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
@@ -13,18 +13,14 @@ pub const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 pub struct Fixture {
     machines: Machines,
     peer: PathBuf,
-    /// Declared after `machines`, so that it is released after the teardown.
-    slot: LabSlot,
 }
 
 impl Fixture {
     /// Boots the machines.
     pub fn up(count: usize) -> Self {
-        let (slot, peer) = LabSlot::acquire_with_peer();
         Self {
-            machines: Machines::up(slot.dir.clone(), count).unwrap(),
-            peer,
-            slot,
+            peer: require_peer(),
+            machines: Machines::up(lab_dir(), count).unwrap(),
         }
     }
 
@@ -63,7 +59,7 @@ impl Fixture {
     /// Waits until `condition` holds. Panics with the machines' journals on timeout.
     #[track_caller]
     pub fn wait_until(&self, description: &str, condition: impl FnMut() -> bool) {
-        if let Err(error) = wait_until(description, TIMEOUT, condition) {
+        if let Err(error) = wait_patiently(description, TIMEOUT, condition) {
             panic!("{error}\n{}", self.journals());
         }
     }
@@ -143,7 +139,7 @@ impl Fixture {
     /// Tears down the lab and checks that it left nothing behind.
     pub fn tear_down(mut self) {
         self.machines.lab.down().unwrap();
-        self.slot.assert_nothing_left();
+        assert_nothing_left(&self.lab().config.dir);
     }
 }
 

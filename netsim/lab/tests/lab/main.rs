@@ -2,6 +2,9 @@
 //!
 //! A test that cannot run fails. The tests do not build `peer`. They use the binary in the same
 //! target directory, or `PEER_BIN`.
+//!
+//! Each lab has its own namespaces, so the tests run side by side. A test whose result depends on
+//! the machine's load has a name that starts with `timed_`, and the runner gives it the machine.
 
 #![allow(
     clippy::disallowed_methods,
@@ -13,12 +16,13 @@ mod alerts;
 mod applications;
 mod attachments;
 mod backups;
-mod bench;
 mod book;
 mod buildx;
 mod canary;
 mod canary_kernel;
 mod chaos;
+#[path = "../../../../tests/conformance/mod.rs"]
+mod conformance;
 mod consistency;
 mod demo_command;
 mod deploy;
@@ -26,8 +30,12 @@ mod differential;
 mod disk_space;
 mod django;
 mod docker_cli;
+mod docker_sdk;
 mod docker_socket;
 mod doctor;
+mod engine_conformance;
+#[path = "../../../../tests/conformance/engine_driver.rs"]
+mod engine_driver;
 mod examples;
 mod exec;
 mod faults;
@@ -42,14 +50,16 @@ mod maintenance;
 mod mesh;
 mod migrate;
 mod network;
+mod newer_engine;
 mod port_forward;
 mod private_ports;
 mod registries;
 mod release_image;
 mod runs;
-mod scale;
 mod security;
 mod setup_teardown;
+mod shared_labs;
+mod soak;
 mod ssh;
 mod stacks;
 mod support;

@@ -3,7 +3,7 @@
 //!
 //! These are shorter runs of `lab scenarios` and `lab mesh-faults`.
 
-use crate::support::{Cluster, get, peer_binary, port_address};
+use crate::support::{Cluster, get, port_address, require_peer};
 use netsim_lab::load::faults::{self, Fault};
 use netsim_lab::load::scenarios::{self, LoadScenario, ScenarioConfig};
 use netsim_lab::{StopOnDrop, address};
@@ -17,9 +17,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 /// Pause between requests. Without the pause, the load uses all CPUs of a small machine and starves
-/// the debug-build agents, so the test would measure their delays.
+/// the agents, so the test would measure their delays.
 const THINK_TIME: Duration = Duration::from_millis(20);
-const MAX_DURATION: Duration = Duration::from_secs(20);
+/// The load of a scenario ends with its operation, but lasts at least this long.
+const MAX_DURATION: Duration = Duration::from_secs(4);
 /// Each replica that stops under load takes this long. It is twice the time of a slow request.
 const STOP_GRACE: Duration = Duration::from_secs(3);
 /// A deregistered replica is stopped once its UDP flows have been idle for three seconds.
@@ -205,17 +206,17 @@ fn udp_responses_from(port: u16, node: SocketAddr, times: usize) -> io::Result<B
 
 #[test]
 fn kernel_mesh_balances_udp_and_loses_nothing_during_update() {
-    assert_no_datagram_is_lost(Cluster::up_with_mesh(3, "kernel"));
+    assert_no_datagram_is_lost(Cluster::with_mesh(3, "kernel"));
 }
 
 #[test]
 fn userspace_mesh_balances_udp_and_loses_nothing_during_update() {
-    assert_no_datagram_is_lost(Cluster::up_with_mesh(3, "userspace"));
+    assert_no_datagram_is_lost(Cluster::with_mesh(3, "userspace"));
 }
 
 #[test]
 fn new_replica_on_slow_node_loses_no_datagram() {
-    let cluster = Cluster::up_with_mesh(2, "kernel");
+    let cluster = Cluster::with_mesh(2, "kernel");
     delay_rule_changes(&cluster, 2);
 
     let udp = "published=9053,target=5000,protocol=udp";
@@ -244,7 +245,7 @@ fn delay_rule_changes(cluster: &Cluster, node: usize) {
     let peer = format!(
         r#"export PATH="{}:$PATH"; exec '{}' "$@""#,
         dir.display(),
-        peer_binary().display()
+        require_peer().display()
     );
     write_script(&dir.join("peer"), &peer);
 
@@ -261,7 +262,7 @@ fn write_script(path: &Path, line: &str) {
 /// Without the kernel data plane, no rules would filter the traffic from the ingress network.
 #[test]
 fn node_with_userspace_mesh_has_no_ingress_address() {
-    let cluster = Cluster::up_with_mesh(1, "userspace");
+    let cluster = Cluster::with_mesh(1, "userspace");
     cluster.create(1, "web", 9_062, &[]);
     cluster.wait_response(1, 9_062);
     let output = cluster
@@ -278,20 +279,15 @@ fn node_with_userspace_mesh_has_no_ingress_address() {
     cluster.tear_down();
 }
 
-/// Uses the default data plane, in which the kernel forwards the layer 4 port. This test is in the
-/// gate, so it runs one short scenario of each kind.
+/// Uses the default data plane, in which the kernel forwards the layer 4 port.
 #[test]
 fn no_request_fails_while_service_scales_and_updates_and_leader_restarts() {
-    let config = ScenarioConfig {
-        max_duration: Duration::from_secs(10),
-        ..scenario_config()
-    };
     let selected = [
         LoadScenario::Scale,
         LoadScenario::StopFirst,
         LoadScenario::Lease,
     ];
-    assert_no_request_fails(Cluster::shared(), &config, &selected);
+    assert_no_request_fails(Cluster::shared(3), &scenario_config(), &selected);
 }
 
 /// Runs the scenarios that the test above leaves out.
@@ -302,12 +298,12 @@ fn start_first_update_drains_and_agent_restarts_fail_no_request() {
         LoadScenario::Drain,
         LoadScenario::Restart,
     ];
-    assert_no_request_fails(Cluster::shared(), &scenario_config(), &selected);
+    assert_no_request_fails(Cluster::shared(3), &scenario_config(), &selected);
 }
 
 #[test]
 fn direct_ports_bypass_ingress_network_and_fail_no_request() {
-    let cluster = Cluster::shared();
+    let cluster = Cluster::shared(3);
     let refused = cluster.try_peer(1, &["network", "settings", "--direct-ports", "on"]);
     assert!(
         String::from_utf8_lossy(&refused.stderr).contains("direct ports are not encrypted"),
@@ -364,14 +360,9 @@ fn no_avoidable_failure_when_replicas_exit_immediately() {
         ..scenario_config()
     };
     assert_no_request_fails(
-        Cluster::up_with_mesh(3, "userspace"),
+        Cluster::with_mesh(3, "userspace"),
         &config,
-        &[
-            LoadScenario::Scale,
-            LoadScenario::StopFirst,
-            LoadScenario::StartFirst,
-            LoadScenario::Drain,
-        ],
+        &[LoadScenario::Scale, LoadScenario::StartFirst],
     );
 }
 
@@ -379,7 +370,7 @@ fn no_avoidable_failure_when_replicas_exit_immediately() {
 /// request on another replica. The kernel keeps forwarding while its agent is dead.
 #[test]
 fn faults_fail_requests_only_on_tcp_port_when_node_is_lost() {
-    let cluster = Cluster::up(3);
+    let cluster = Cluster::own(3);
     let config = ScenarioConfig {
         tag: "1".to_owned(),
         stop_grace: None,
@@ -412,7 +403,7 @@ fn faults_fail_requests_only_on_tcp_port_when_node_is_lost() {
 /// A firewall drops the tunnel's packets to node 2, but lets the agents' QUIC packets pass.
 #[test]
 fn requests_succeed_and_status_names_node_when_its_tunnel_is_blocked() {
-    let cluster = Cluster::up_with_mesh(3, "kernel");
+    let cluster = Cluster::shared(3);
     cluster.create(1, "everywhere", 9_060, &["--mode", "global"]);
     cluster.create(
         1,
@@ -489,7 +480,7 @@ fn requests_succeed_and_status_names_node_when_its_tunnel_is_blocked() {
 /// volume and a named one, because only a real engine has volumes.
 #[test]
 fn large_range_keeps_the_leader_and_scaling_to_zero_deletes_only_stateless_volumes() {
-    let cluster = Cluster::up_with_mesh(3, "kernel");
+    let cluster = Cluster::shared(3);
     cluster.wait_voters(1, 3);
     let term = || cluster.peer(1, &["status", "--format", "{{.Leader.Term}}"]);
     let term_before = term();

@@ -286,7 +286,7 @@ fn deploy_on_swarm(machines: &Machines) {
 #[test]
 fn swarm_migrates_with_its_data_and_survives_failure_kill_and_revert() {
     build_images(&IMAGES);
-    let cluster = Cluster::up(3);
+    let cluster = Cluster::own(3);
     let machines = Machines(cluster);
     let cluster = &machines.0;
     deploy_on_swarm(&machines);

@@ -1,19 +1,9 @@
 //! Tests `peer port-forward` with PostgreSQL and `psql` on real engines.
 
 use crate::examples::build_images;
-use crate::support::{Cluster, output_text};
+use crate::support::{Cluster, KillOnDrop, output_text};
 use netsim_lab::example_images;
-use std::process::{Child, Output};
-
-/// A process that is killed when the test ends.
-struct Background(Child);
-
-impl Drop for Background {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
+use std::process::Output;
 
 /// Runs SQL through the forward on node 1.
 fn psql(cluster: &Cluster, sql: &str) -> Output {
@@ -22,8 +12,7 @@ fn psql(cluster: &Cluster, sql: &str) -> Output {
          -h 127.0.0.1 -p 15432 -U postgres -qAtc '{sql}'",
         example_images::name("postgres")
     );
-    let command = ["bash", "-c", script.as_str()].map(str::to_owned);
-    cluster.lab.exec(1, &command).unwrap()
+    cluster.try_run(1, &script)
 }
 
 fn wait_for_database(cluster: &Cluster) {
@@ -35,7 +24,7 @@ fn wait_for_database(cluster: &Cluster) {
 #[test]
 fn psql_reconnects_through_forward_after_update() {
     build_images(&["postgres"]);
-    let cluster = Cluster::up(2);
+    let cluster = Cluster::shared(2);
     example_images::import(&cluster.lab, &[1, 2], &["postgres"]).unwrap();
     cluster.wait_ready(1, 2);
 
@@ -50,7 +39,7 @@ fn psql_reconnects_through_forward_after_update() {
     cluster.run(1, &create);
 
     let command = ["peer", "port-forward", "db", "15432:5432"].map(str::to_owned);
-    let forward = Background(cluster.lab.command(1, &command).spawn().unwrap());
+    let forward = KillOnDrop(cluster.lab.command(1, &command).spawn().unwrap());
     wait_for_database(&cluster);
 
     // The connection arrives on the container's loopback interface.

@@ -39,7 +39,7 @@ fn responds_outside(node: usize) -> bool {
 
 fn start(mesh: &str) -> Cluster {
     // With a third node, the cluster keeps its quorum while an agent is down.
-    let cluster = Cluster::up_with_mesh(3, mesh);
+    let cluster = Cluster::with_mesh(3, mesh);
     cluster.wait_voters(1, 3);
 
     let udp = format!("{PORT}:5000/udp");

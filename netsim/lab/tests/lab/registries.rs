@@ -42,7 +42,7 @@ peer deploy --timeout 60s
 
 #[test]
 fn private_image_deploys_without_a_flag_and_survives_its_registry() {
-    let cluster = Cluster::up(1);
+    let cluster = Cluster::own(1);
     let dir = cluster.lab.config.dir.join("registry");
     let script = DEPLOY.replace("PUBLIC", &netsim_lab::image("1"));
 

@@ -43,7 +43,7 @@ fn count_in_state(runs: &[Run], state: &str) -> usize {
 
 /// Starts a cluster that survives the loss of any node.
 fn three_voters() -> Cluster {
-    let cluster = Cluster::up(NODES.len());
+    let cluster = Cluster::own(NODES.len());
     cluster.wait_voters(1, NODES.len());
     cluster
 }
@@ -317,7 +317,7 @@ fn schedule_accounts_for_each_instant_once_while_leaders_are_killed() {
 
 #[test]
 fn command_on_another_node_returns_status_and_output_and_reads_stdin() {
-    let cluster = Cluster::up(2);
+    let cluster = Cluster::shared(2);
     let create = format!(
         "peer service create -q --name web --constraint node.hostname==node2 --env COLOR=blue {}",
         busybox_image()
@@ -341,7 +341,7 @@ fn command_on_another_node_returns_status_and_output_and_reads_stdin() {
 
 #[test]
 fn command_continues_when_agents_restart() {
-    let cluster = three_voters();
+    let cluster = Cluster::shared(NODES.len());
     let create = format!(
         "peer service create -q --name web --replicas 0 --constraint node.hostname==node2 {}",
         busybox_image()

@@ -47,7 +47,7 @@ fn assert_blocked(node: usize) {
 
 #[test]
 fn operator_firewall_rules_come_before_mesh_rule() {
-    let cluster = Cluster::up_with_mesh(2, "kernel");
+    let cluster = Cluster::with_mesh(2, "kernel");
     cluster.create(1, "web", PORT, &["--mode", "global"]);
     cluster.wait_running(1, "web", "1", 2);
 
@@ -93,7 +93,7 @@ fn operator_firewall_rules_come_before_mesh_rule() {
 
 #[test]
 fn security_options_restrict_containers() {
-    let cluster = Cluster::up(1);
+    let cluster = Cluster::shared(1);
     let profile = cluster.lab.config.dir.join("seccomp.json");
     let rule = r#"{"names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO"}"#;
     std::fs::write(

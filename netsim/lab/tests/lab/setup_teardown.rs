@@ -1,20 +1,16 @@
 //! Tests of the lab's own guarantees.
 //!
-//! The lab must leave nothing behind, however its creating process exits, and must not modify
-//! resources that it did not create.
+//! The lab must leave nothing behind, however its creating process exits, and must not affect
+//! another lab or a directory that it did not create.
 
-use crate::support::{LabSlot, output_text};
-use netsim_lab::{Lab, LabConfig, NODES_MAX, address, image, namespace, wait_until};
+use crate::support::{KillOnDrop, assert_nothing_left, engine_without_agent, lab_dir, output_text};
+use netsim_lab::{Lab, LabConfig, address, image, wait_until};
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-fn dir(name: &str) -> PathBuf {
-    PathBuf::from(format!("/tmp/li{}{name}", std::process::id()))
-}
 
 /// Runs the `lab` program as a separate process.
 fn lab(dir: &Path, args: &[&str]) -> Output {
@@ -55,8 +51,7 @@ fn sh(command: &str) -> String {
 
 #[test]
 fn detached_lab_can_be_controlled_and_removed_by_another_process() {
-    let slot = LabSlot::acquire();
-    let dir = dir("a");
+    let dir = lab_dir();
     Lab::up(LabConfig {
         nodes: 2,
         dir: dir.clone(),
@@ -66,8 +61,6 @@ fn detached_lab_can_be_controlled_and_removed_by_another_process() {
     .detach();
 
     assert_lab_fails(&dir, &["up", "--no-agents"], "exists: is a lab up already?");
-    assert_lab_fails(&self::dir("b"), &["up", "--no-agents"], "br-peerlab exists");
-    assert!(!self::dir("b").exists());
     assert_lab_fails(
         &dir,
         &["kill", "3"],
@@ -147,18 +140,16 @@ fn detached_lab_can_be_controlled_and_removed_by_another_process() {
     );
 
     lab_ok(&dir, &["down"]);
-    assert!(!dir.exists());
-    slot.assert_nothing_left();
+    assert_nothing_left(&dir);
     assert_lab_fails(&dir, &["down"], "no lab in");
 }
 
 #[test]
 fn nothing_is_left_when_creator_is_killed() {
-    let slot = LabSlot::acquire();
     // Send the signal either immediately or while the engines are starting.
     for (signal, late) in [("INT", false), ("INT", true), ("KILL", true)] {
         println!("SIG{signal}, late: {late}");
-        let dir = dir("k");
+        let dir = lab_dir();
         let mut creator = Command::new(env!("CARGO_BIN_EXE_lab"))
             .arg("--dir")
             .arg(&dir)
@@ -171,7 +162,7 @@ fn nothing_is_left_when_creator_is_killed() {
         let progress_file = if late {
             dir.join("1/docker.sock")
         } else {
-            dir.join("lab.json")
+            dir.join("anchor.pid")
         };
         wait_until("the lab is coming up", TIMEOUT, || progress_file.exists()).unwrap();
 
@@ -181,52 +172,61 @@ fn nothing_is_left_when_creator_is_killed() {
             !dir.exists()
         })
         .unwrap();
-        slot.assert_nothing_left();
+        assert_nothing_left(&dir);
     }
 }
 
 #[test]
-fn orphaned_lab_is_removed_by_next_lab() {
-    let slot = LabSlot::acquire();
-    let up = |dir: &Path, nodes| {
-        Lab::up(LabConfig {
-            nodes,
-            dir: dir.to_owned(),
-            peer: None,
-        })
+fn labs_with_the_same_addresses_do_not_affect_each_other() {
+    let start = || {
+        let lab = engine_without_agent();
+        let dir = lab.config.dir.clone();
+        lab.end_with_process(std::process::id()).unwrap();
+        lab.detach();
+        dir
     };
-    for dir_deleted in [false, true] {
-        println!("directory deleted: {dir_deleted}");
-        let dead = dir("d");
-        let next = dir("n");
-        up(&dead, 2).unwrap().detach();
+    let first = start();
+    let second = start();
+    let pull = ["exec", "1", "docker", "pull", &image("1")];
+    assert_eq!(
+        sh("ip link | grep peerlab; ip netns list | grep peerlab"),
+        ""
+    );
 
-        // Kill all of the lab's processes. In the second pass, also delete its directory.
-        for pid in sh(&format!(
-            "grep -lzsx PEERLAB_DIR={} /proc/[0-9]*/environ",
-            dead.display()
-        ))
-        .lines()
-        {
-            sh(&format!("kill -KILL {}", pid.split('/').nth(2).unwrap()));
-        }
-        if dir_deleted {
-            sh(&format!(
-                "umount -l {0}/cg; rm -rf --one-file-system {0}",
-                dead.display()
-            ));
-        }
+    lab_ok(&first, &["power-off", "1"]);
+    lab_ok(&second, &pull);
 
-        up(&next, 1).unwrap().down().unwrap();
-        assert!(!dead.exists() && !next.exists());
-        slot.assert_nothing_left();
-    }
+    lab_ok(&first, &["down"]);
+    assert_nothing_left(&first);
+    lab_ok(&second, &pull);
+    lab_ok(&second, &["down"]);
+}
+
+#[test]
+fn detached_lab_ends_with_the_chosen_process() {
+    let runner = KillOnDrop(Command::new("sleep").arg("600").spawn().unwrap());
+    let lab = engine_without_agent();
+    let dir = lab.config.dir.clone();
+    lab.end_with_process(runner.0.id()).unwrap();
+    lab.detach();
+
+    drop(runner);
+
+    // The process that removes the lab is its last one.
+    let processes = format!(
+        "grep -lzsx PEERLAB_DIR={} /proc/[0-9]*/environ",
+        dir.display()
+    );
+    wait_until("the lab has ended", TIMEOUT, || {
+        !dir.exists() && sh(&processes).is_empty()
+    })
+    .unwrap();
+    assert_nothing_left(&dir);
 }
 
 #[test]
 fn nothing_is_left_when_up_fails() {
-    let slot = LabSlot::acquire();
-    let dir = dir("f");
+    let dir = lab_dir();
     let Err(error) = Lab::up(LabConfig {
         nodes: 1,
         dir: dir.clone(),
@@ -238,57 +238,16 @@ fn nothing_is_left_when_up_fails() {
         format!("{error:#}").contains("the agent of node 1 exited"),
         "{error:#}"
     );
-    assert!(!dir.exists());
-    slot.assert_nothing_left();
+    assert_nothing_left(&dir);
 }
 
 #[test]
-fn foreign_resources_are_not_removed() {
-    let _slot = LabSlot::acquire();
-    // Use the highest node number, so that a leftover from this test cannot block other tests.
-    let foreign = namespace(NODES_MAX);
-    let dir = dir("s");
-    let config = || LabConfig {
-        nodes: NODES_MAX,
-        dir: dir.clone(),
-        peer: None,
-    };
-
-    sh(&format!("ip netns add {foreign}"));
-    let error = Lab::up(config()).map(|_| ()).unwrap_err().to_string();
-    assert!(error.contains(&format!("{foreign} exists")), "{error}");
-    assert!(sh("ip netns list").contains(&foreign) && !dir.exists());
-
-    // A stale state file must not allow removing a resource that another lab created later.
-    sh(&format!(
-        "ip -n {foreign} link set lo alias 'peerlab /tmp/another'"
-    ));
-    fs::create_dir(&dir).unwrap();
-    assert_lab_fails(&dir, &["down"], "no lab in");
-    let state =
-        format!(r#"{{"version": 1, "nodes": 2, "peer": null, "resources": ["{foreign}"]}}"#);
-    fs::write(dir.join("lab.json"), state).unwrap();
-    assert_lab_fails(
-        &dir,
-        &["down"],
-        &format!("{foreign} belongs to another lab"),
-    );
-    assert!(sh("ip netns list").contains(&foreign));
-
-    sh(&format!("ip netns del {foreign}"));
-    lab_ok(&dir, &["down"]);
-    assert!(!dir.exists());
-
-    // A directory without a state file is not a lab, and must not be deleted.
+fn foreign_directory_is_not_removed() {
+    let dir = lab_dir();
     fs::create_dir(&dir).unwrap();
     fs::write(dir.join("precious"), "").unwrap();
-    assert!(
-        Lab::up(config())
-            .map(|_| ())
-            .unwrap_err()
-            .to_string()
-            .contains("exists")
-    );
+
+    assert_lab_fails(&dir, &["up", "--no-agents"], "exists");
     assert_lab_fails(&dir, &["down"], "no lab in");
     assert!(dir.join("precious").exists());
     fs::remove_dir_all(&dir).unwrap();

@@ -27,8 +27,7 @@ impl Orchestrator<'_> {
             image("1"),
             self.cli
         );
-        let command = ["bash", "-c", &script].map(str::to_owned);
-        self.cluster.lab.exec(1, &command).unwrap()
+        self.cluster.try_run(1, &script)
     }
 
     fn output(&self, args: &str) -> String {
@@ -121,7 +120,7 @@ impl Orchestrator<'_> {
 #[test]
 fn stacks_converge_on_peer() {
     const FLAGS: &str = "--timeout 50s";
-    let cluster = Cluster::up(3);
+    let cluster = Cluster::shared(3);
     let peer = Orchestrator {
         cluster: &cluster,
         cli: "peer".to_owned(),
@@ -166,7 +165,7 @@ fn stacks_converge_on_peer() {
 
 #[test]
 fn stacks_differ_on_swarm_only_as_documented() {
-    let cluster = Cluster::up(3);
+    let cluster = Cluster::own(3);
     cluster.run(
         1,
         &format!("docker swarm init --advertise-addr {}", address(1)),

@@ -1,35 +1,29 @@
-//! Shared helpers for the lab tests: a cluster that runs the greeter image, and queries of its
-//! state.
+//! The harness of the lab tests: a cluster that runs the greeter image, and queries of its state.
 
-use netsim_lab::{Lab, LabConfig, address, http, image, wait_until};
+use crate::shared_labs;
+use netsim_lab::{Lab, LabConfig, address, http, image, wait_patiently};
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
-use std::path::PathBuf;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant, SystemTime};
 
 /// How long a test waits for a condition.
 pub const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The size of the lab that tests share. See [`Cluster::shared`].
-pub const SHARED_NODES: usize = 3;
+/// The start of the path of every test's lab.
+pub const LAB_DIR_PREFIX: &str = "/tmp/pl";
 
-/// Returns `PEER_BIN`, or the `peer` binary of this build, which is two levels above the test
-/// binary.
-pub fn peer_binary() -> PathBuf {
-    if let Some(path) = std::env::var_os("PEER_BIN") {
-        return path.into();
-    }
-
-    let test = std::env::current_exe().unwrap();
-    test.ancestors().nth(2).unwrap().join("peer")
-}
-
-/// Returns the `peer` binary. Panics if it is not built.
+/// Returns `PEER_BIN`, or the `peer` binary of this build. Panics if it is not built.
 pub fn require_peer() -> PathBuf {
-    let peer = peer_binary();
+    let peer = match std::env::var_os("PEER_BIN") {
+        Some(path) => path.into(),
+        None => Path::new(env!("CARGO_BIN_EXE_lab")).with_file_name("peer"),
+    };
+
     assert!(
         peer.exists(),
         "{} is not built; `scripts/test lab` builds it",
@@ -38,58 +32,83 @@ pub fn require_peer() -> PathBuf {
     peer
 }
 
-/// The right to start a lab. A machine can run only one lab at a time.
-pub struct LabSlot {
-    /// A directory for the lab.
-    pub dir: PathBuf,
-    resources_before: String,
-    _lock: MutexGuard<'static, ()>,
+/// Returns the absolute path in an environment variable. Panics if there is none.
+pub fn path_from_env(variable: &str) -> PathBuf {
+    let Some(path) = std::env::var_os(variable) else {
+        panic!("{variable} is not set; `scripts/test lab` sets it");
+    };
+    std::path::absolute(path).unwrap()
 }
 
-impl LabSlot {
-    /// Waits until no lab exists.
-    pub fn acquire() -> Self {
-        static LOCK: Mutex<()> = Mutex::new(());
-        if let Some(reason) = Lab::missing_prerequisite() {
-            panic!("the lab cannot run: {reason}");
+/// Returns an unused path for a lab's directory.
+pub fn lab_dir() -> PathBuf {
+    static NEXT: AtomicUsize = AtomicUsize::new(0);
+    let number = NEXT.fetch_add(1, Ordering::Relaxed);
+    format!("{LAB_DIR_PREFIX}{}-{number}", std::process::id()).into()
+}
+
+/// Returns the settings of a new lab for the binary under test.
+pub fn lab_config(nodes: usize) -> LabConfig {
+    LabConfig {
+        nodes,
+        dir: lab_dir(),
+        peer: Some(require_peer()),
+    }
+}
+
+/// Starts a lab of one node that has no agent.
+pub fn engine_without_agent() -> Lab {
+    let config = LabConfig {
+        nodes: 1,
+        dir: lab_dir(),
+        peer: None,
+    };
+    Lab::up(config).unwrap()
+}
+
+/// Returns the directory in which a failed run saves its logs.
+pub fn artifacts_dir(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_TARGET_TMPDIR")).join(name)
+}
+
+/// Prints and returns a seed that no earlier run has used.
+pub fn fresh_seed() -> u64 {
+    let seed = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
+    println!("Seed: {seed}");
+    seed
+}
+
+/// Checks that no process, mount, cgroup or file of the lab in `dir` remains on the host.
+#[track_caller]
+pub fn assert_nothing_left(dir: &Path) {
+    let dir = dir.display().to_string();
+    let cgroup = format!("peerlab{}", dir.replace('/', "-"));
+    let script = format!(
+        "grep -lzsx PEERLAB_DIR={dir} /proc/[0-9]*/environ; grep -F {dir}/ /proc/self/mounts
+         ls -d {dir} /sys/fs/cgroup/{cgroup} /sys/fs/cgroup/*/{cgroup}"
+    );
+
+    let output = Command::new("sh").args(["-c", &script]).output().unwrap();
+    let remains = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(remains, "", "the lab left resources behind");
+}
+
+/// The name of a check, and its function.
+pub type Check<T> = (&'static str, fn(&T));
+
+/// Runs all checks in order, even if one fails. Returns the names of those that failed.
+#[must_use]
+pub fn run_checks<T>(subject: &T, checks: &[Check<T>]) -> Vec<&'static str> {
+    let mut failed = Vec::new();
+    for (name, check) in checks {
+        let started_at = Instant::now();
+        let result = catch_unwind(AssertUnwindSafe(|| check(subject)));
+        if result.is_err() {
+            failed.push(*name);
         }
-        let lock = LOCK.lock().unwrap_or_else(PoisonError::into_inner);
-
-        // If the runner killed an earlier test, its watchdog may still be tearing down that lab.
-        let is_free = wait_until("no other lab is up", TIMEOUT, || {
-            Lab::remove_orphaned_labs().unwrap();
-            !host_resources().contains("peerlab")
-        });
-        is_free.unwrap_or_else(|error| {
-            panic!(
-                "{error}; the host has these resources:\n{}",
-                host_resources()
-            )
-        });
-
-        let dir = PathBuf::from(format!("/tmp/pl{}", std::process::id()));
-        Self {
-            dir,
-            resources_before: host_resources(),
-            _lock: lock,
-        }
+        eprintln!("{name} took {:.1?}", started_at.elapsed());
     }
-
-    /// Like [`LabSlot::acquire`], and also returns the `peer` binary.
-    pub fn acquire_with_peer() -> (Self, PathBuf) {
-        let peer = require_peer();
-        (Self::acquire(), peer)
-    }
-
-    /// Checks that the host has the same resources as before the test.
-    #[track_caller]
-    pub fn assert_nothing_left(&self) {
-        assert_eq!(
-            host_resources(),
-            self.resources_before,
-            "the lab left resources behind"
-        );
-    }
+    failed
 }
 
 /// Requests a published port from outside the cluster and returns the body.
@@ -125,9 +144,8 @@ pub fn ping_udp(socket: &UdpSocket) -> std::io::Result<()> {
 /// A lab whose agents form one cluster. Nodes are numbered from 1. The methods panic on failure.
 pub struct Cluster {
     pub lab: Lab,
-    /// `None` for the shared lab, which outlives the test. Declared after `lab`, so that it is
-    /// released after the teardown.
-    slot: Option<LabSlot>,
+    /// Whether [`Cluster::tear_down`] offers the lab to later tests.
+    is_shared: bool,
 }
 
 /// One task, as shown by `service ps`.
@@ -168,84 +186,50 @@ impl TaskRow {
 }
 
 impl Cluster {
-    /// Starts a cluster.
-    pub fn up(nodes: usize) -> Self {
+    /// Returns an empty cluster with default options, which earlier tests may have used.
+    ///
+    /// This is the default. The test may restart agents and cut links, but must otherwise change
+    /// the nodes only through `peer` and `docker`.
+    pub fn shared(nodes: usize) -> Self {
+        if let Some(lab) = shared_labs::take(nodes) {
+            return Self {
+                lab,
+                is_shared: true,
+            };
+        }
+
+        let mut cluster = Self::own(nodes);
+        cluster.is_shared = true;
+
+        // The number of voters is odd.
+        let voters = nodes - (1 - nodes % 2);
+        for node in 1..=nodes {
+            cluster.wait_ready(node, nodes);
+            cluster.wait_voters(node, voters);
+        }
+        shared_labs::register(&cluster);
+        cluster
+    }
+
+    /// Starts a cluster for a test that damages a node, or that depends on the cluster's history.
+    pub fn own(nodes: usize) -> Self {
         Self::bring_up(nodes, Lab::up)
     }
 
-    /// Like `up`, with the given data plane for the mesh.
-    pub fn up_with_mesh(nodes: usize, mesh: &str) -> Self {
+    /// Like `own`, with the given data plane for the mesh.
+    pub fn with_mesh(nodes: usize, mesh: &str) -> Self {
         Self::bring_up(nodes, |config| Lab::up_with_mesh(config, mesh))
     }
 
-    /// Like `up`, with a function that starts the lab.
+    /// Like `own`, with a function that starts the lab.
     pub fn bring_up(nodes: usize, up: impl FnOnce(LabConfig) -> anyhow::Result<Lab>) -> Self {
-        let (slot, peer) = LabSlot::acquire_with_peer();
-        let config = LabConfig {
-            nodes,
-            dir: slot.dir.clone(),
-            peer: Some(peer),
-        };
-        let lab = up(config).unwrap();
         let cluster = Self {
-            lab,
-            slot: Some(slot),
+            lab: up(lab_config(nodes)).unwrap(),
+            is_shared: false,
         };
 
         cluster.wait_ready(1, nodes);
         cluster
-    }
-
-    /// Returns a cluster of three nodes without services, for a test that does no lasting damage.
-    ///
-    /// `scripts/test` starts one lab for all such tests, and names its directory in
-    /// `PEER_TEST_LAB`. Without that variable, the test gets a lab of its own.
-    pub fn shared() -> Self {
-        let Some(dir) = std::env::var_os("PEER_TEST_LAB") else {
-            return Self::up(SHARED_NODES);
-        };
-
-        let cluster = Self {
-            lab: Lab::attach(dir.into()).unwrap(),
-            slot: None,
-        };
-        cluster.reset();
-        cluster
-    }
-
-    /// Undoes the changes of earlier tests in the shared lab. These tests may have failed halfway.
-    fn reset(&self) {
-        for node in 1..=SHARED_NODES {
-            if !self.try_peer(node, &["status"]).status.success() {
-                self.lab.start_agent(node, None).unwrap();
-            }
-        }
-        self.wait_ready(1, SHARED_NODES);
-        self.wait_voters(1, SHARED_NODES);
-
-        self.run(
-            1,
-            "set -e
-             for kind in service secret config; do peer $kind ls -q | xargs -r peer $kind rm; done
-             peer network ls --filter scope=swarm --format '{{.Name}}' | grep -vx ingress | xargs -r peer network rm
-             peer network settings --encryption on --direct-ports off
-             peer node ls -q | xargs -n 1 peer node update --availability active",
-        );
-
-        for node in 1..=SHARED_NODES {
-            let description = format!("node {node} has no container and no bridge of a network");
-            self.wait_until(1, &description, || self.is_engine_empty(node));
-        }
-    }
-
-    /// Returns whether the node's engine has no container and no bridge of a cluster network.
-    fn is_engine_empty(&self, node: usize) -> bool {
-        let containers = self.docker(node, &["ps", "-aq"]);
-        let bridges = self.docker(
-            node,
-            &["network", "ls", "-q", "--filter", "label=peer.network"],
-        );
-        containers.is_empty() && bridges.is_empty()
     }
 
     /// Runs `peer` against a node and returns stdout. Panics if the command fails.
@@ -291,7 +275,7 @@ impl Cluster {
 
     /// Waits until `condition` holds. On timeout, panics with the cluster state as seen by `node`.
     pub fn wait_until(&self, node: usize, description: &str, condition: impl FnMut() -> bool) {
-        if let Err(error) = wait_until(description, TIMEOUT, condition) {
+        if let Err(error) = wait_patiently(description, TIMEOUT, condition) {
             panic!("{error}\n{}\n{}", self.describe(node), self.log_tails());
         }
     }
@@ -417,12 +401,16 @@ impl Cluster {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
+    /// Runs a shell script on a node. The script may fail.
+    pub fn try_run(&self, node: usize, script: &str) -> Output {
+        let command = ["bash", "-c", script].map(str::to_owned);
+        self.lab.exec(node, &command).unwrap()
+    }
+
     /// Runs a shell script on a node and returns stdout. Panics if the script fails.
     #[track_caller]
     pub fn run(&self, node: usize, script: &str) -> String {
-        let command = ["bash", "-c", script].map(str::to_owned);
-        let output = self.lab.exec(node, &command).unwrap();
-
+        let output = self.try_run(node, script);
         assert!(
             output.status.success(),
             "`{script}` on node {node}: {output:?}\n{}",
@@ -502,14 +490,15 @@ impl Cluster {
         found.unwrap()
     }
 
-    /// Tears down the lab and checks that it left nothing behind. The shared lab keeps running.
+    /// Ends a test that has passed. A cluster that is dropped instead is never reused.
     pub fn tear_down(mut self) {
-        let Some(slot) = &self.slot else {
+        if self.is_shared {
+            shared_labs::give_back(self);
             return;
-        };
+        }
 
         self.lab.down().unwrap();
-        slot.assert_nothing_left();
+        assert_nothing_left(&self.lab.config.dir);
     }
 }
 
@@ -518,31 +507,6 @@ pub fn output_text(output: &Output) -> String {
     let stdout = String::from_utf8_lossy(&output.stdout);
     let stderr = String::from_utf8_lossy(&output.stderr);
     format!("{stdout}{stderr}")
-}
-
-/// Lists the host resources that any lab could create: processes, mounts, namespaces, links,
-/// cgroups and firewall rules. Also lists the lab directories of this process.
-fn host_resources() -> String {
-    let commands = [
-        "pgrep -a 'tini|dockerd|containerd|docker-regist' | cut -d' ' -f2- | grep -v defunct | \
-         sort",
-        "grep -E 'peerlab|/tmp/(pl|li)[0-9]' /proc/self/mounts",
-        "ip netns list",
-        "ip -o link | cut -d: -f2",
-        "find /sys/fs/cgroup -maxdepth 2 -name 'peerlab*' -type d",
-        "iptables -S 2>/dev/null | grep -i peerlab",
-        // `$PPID` is this test's process. The directories of other tests do not count, because
-        // the watchdog of a killed test can still be removing them.
-        "ls -d /tmp/pl$PPID* /tmp/li$PPID* 2>/dev/null",
-    ];
-
-    let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap());
-    let output = Command::new("bash")
-        .args(["-c", &commands.join("; ")])
-        .env("PATH", path)
-        .output()
-        .unwrap();
-    String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 /// A child process that is killed when this value is dropped.
@@ -564,8 +528,9 @@ pub fn start_load(node: usize, port: u16) -> Load {
     let url = format!("http://{}:{port}/", address(node));
     let request = format!("curl -s -S -m 5 {url} 2>&1 || echo FAILED {url} at $(date +%T)");
 
-    // The loop also ends if a failed test exits without stopping it.
-    let script = format!("while kill -0 $PPID 2>/dev/null; do {request}; done");
+    // The loop also ends if a failed test exits without stopping it. The pause leaves CPU time for
+    // other labs.
+    let script = format!("while kill -0 $PPID 2>/dev/null; do {request}; sleep 0.02; done");
 
     let child = Command::new("bash")
         .args(["-c", &script])

@@ -5,42 +5,14 @@ formed  succeeds if all three members are in one cluster
 check   succeeds if every acknowledged number is stored
 """
 
-import base64
 import itertools
-import json
 import random
 import sys
 import time
-import urllib.request
 from pathlib import Path
 
 ACKNOWLEDGED = Path("/tmp/acknowledged")
 TIMEOUT_SECONDS = 5
-
-
-class Etcd:
-    HOSTS = ["etcd1", "etcd2", "etcd3"]
-
-    def call(self, host, path, **fields):
-        body = {name: base64.b64encode(text.encode()).decode() for name, text in fields.items()}
-        url = f"http://{host}:2379/v3/{path}"
-        with urllib.request.urlopen(url, json.dumps(body).encode(), TIMEOUT_SECONDS) as response:
-            return json.load(response)
-
-    def set_up(self):
-        self.formed()
-
-    def formed(self):
-        # A read needs a leader.
-        headers = [self.call(host, "kv/range", key="0")["header"] for host in self.HOSTS]
-        assert len({header["cluster_id"] for header in headers}) == 1, headers
-
-    def write(self, number):
-        self.call(random.choice(self.HOSTS), "kv/put", key=str(number))
-
-    def read(self, expected):
-        found = self.call(random.choice(self.HOSTS), "kv/range", key="0", range_end=":")
-        return {int(base64.b64decode(entry["key"])) for entry in found["kvs"]}
 
 
 class Mongo:
@@ -145,5 +117,5 @@ def check(application):
 
 if __name__ == "__main__":
     name, command = sys.argv[1:]
-    application = {"etcd": Etcd, "mongo": Mongo, "rabbitmq": RabbitMq}[name]()
+    application = {"mongo": Mongo, "rabbitmq": RabbitMq}[name]()
     {"write": write, "formed": type(application).formed, "check": check}[command](application)

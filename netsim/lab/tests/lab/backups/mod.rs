@@ -13,7 +13,6 @@ use netsim_lab::{busybox_image, host_address};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::Stdio;
-use std::time::Instant;
 
 const SERVER_PORT: u16 = 18_321;
 /// Both the repository's password and that of the server contain this text.
@@ -29,7 +28,7 @@ impl Site {
     fn up(nodes: usize) -> Self {
         let mut site = Self {
             server: None,
-            cluster: Cluster::up(nodes),
+            cluster: Cluster::own(nodes),
         };
         site.start_server();
 
@@ -172,38 +171,4 @@ fn url() -> String {
         "rest:http://ann:http-{CREDENTIAL_MARKER}@{}:{SERVER_PORT}/",
         host_address()
     )
-}
-
-/// Compares a backup of new data with restic on the volume's files, and measures the agent's memory.
-#[test]
-#[ignore = "benchmark"]
-fn benchmark_backup_against_restic_on_files() {
-    const ROUNDS: usize = 3;
-    let site = Site::up(1);
-    site.create_service(1, &["data"]);
-
-    for mebibytes in [64, 256, 1_024] {
-        let measure = |command: &str| {
-            let fill = format!("head -c {mebibytes}M /dev/urandom | split -b 16M - part; sync");
-            site.in_volume(1, "data", &fill);
-            site.wait_for_task(1);
-
-            let started = Instant::now();
-            site.in_volume(1, "data", command);
-            started.elapsed().as_secs_f64()
-        };
-
-        for _ in 0..ROUNDS {
-            let restic = measure("restic backup --quiet .");
-            let peer = measure("peer volume backup data");
-            eprintln!(
-                "{mebibytes} MiB: restic {restic:.1} s, peer {peer:.1} s, ratio {:.2}, peak of the \
-                 agent {} MiB",
-                peer / restic,
-                site.cluster.peak_mebibytes(1)
-            );
-        }
-    }
-
-    site.tear_down();
 }

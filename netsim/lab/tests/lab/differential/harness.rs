@@ -6,8 +6,8 @@
 //! value.
 
 use super::compare::{Comparer, Difference};
-use crate::support::{LabSlot, TIMEOUT};
-use netsim_lab::{Lab, LabConfig, address, http, wait_until};
+use crate::support::{TIMEOUT, assert_nothing_left, lab_config};
+use netsim_lab::{Lab, address, http, wait_until};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use std::path::PathBuf;
@@ -115,7 +115,6 @@ pub struct Pair {
     pub swarm: Server,
     pub peer: Server,
     pub lab: Lab,
-    slot: LabSlot,
     comparer: Comparer,
     /// The settings for the next request.
     next: Expectations,
@@ -142,13 +141,7 @@ struct Tolerance {
 impl Pair {
     /// Starts the lab.
     pub fn up() -> Self {
-        let (slot, peer) = LabSlot::acquire_with_peer();
-        let config = LabConfig {
-            nodes: 2,
-            dir: slot.dir.clone(),
-            peer: Some(peer),
-        };
-        let lab = Lab::up_without_agents(config).unwrap();
+        let lab = Lab::up_without_agents(lab_config(2)).unwrap();
         lab.start_agent_on_standby(2).unwrap();
 
         let swarm = Server {
@@ -164,7 +157,6 @@ impl Pair {
             swarm,
             peer,
             lab,
-            slot,
             comparer,
             next: Expectations::default(),
             problems: 0,
@@ -341,7 +333,7 @@ impl Pair {
             "{} responses differ; see the output above",
             self.problems
         );
-        self.slot.assert_nothing_left();
+        assert_nothing_left(&self.lab.config.dir);
     }
 }
 

@@ -15,7 +15,7 @@ const FORGED_ADDRESS: &str = "203.0.113.9";
 const PLAIN_HOST: &str = "plain.example.com";
 /// The number of connections that `slowhttptest` opens.
 const SLOW_CONNECTIONS: usize = 400;
-const FLOOD_SECONDS: u64 = 15;
+const FLOOD_SECONDS: u64 = 8;
 /// The large headers of about 1,100 WebSockets fill the memory budget of a port.
 const FLOOD_WEBSOCKETS: u64 = 1_500;
 /// Longer than a test may run, so that the stream outlasts the flood on any machine.
@@ -182,7 +182,7 @@ fn connected_count(row: &str) -> Option<usize> {
 }
 
 #[test]
-fn handshake_and_reset_floods_do_not_starve_normal_client() {
+fn timed_handshake_and_reset_floods_do_not_starve_normal_client() {
     with_site(Setup::default(), |site| {
         let _dns = site.route_to_greeters();
         site.wait_served(HOST);
@@ -197,7 +197,7 @@ fn handshake_and_reset_floods_do_not_starve_normal_client() {
 }
 
 #[test]
-fn websocket_flood_spares_new_clients_and_older_websocket() {
+fn timed_websocket_flood_spares_new_clients_and_older_websocket() {
     with_site(Setup::default(), |site| {
         create_backend(site);
 

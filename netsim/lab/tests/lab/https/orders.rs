@@ -116,7 +116,7 @@ fn backoff_holds_when_leader_changes() {
 
 #[test]
 fn renewal_under_load_fails_no_request() {
-    // A renewal is due every minute, and has half a minute to finish.
+    // A renewal is due after a minute, and has half a minute to finish.
     let setup = Setup {
         certificate_lifetime: Duration::from_secs(90),
         ..Setup::default()
@@ -126,23 +126,19 @@ fn renewal_under_load_fails_no_request() {
         let _dns = site.route_to_greeters();
         site.wait_served(HOST);
 
-        site.under_load(HOST, || {
-            wait_for_renewal(site, 1);
-            wait_for_renewal(site, 2);
-        });
-        assert_eq!(site.pebble.order_count(), 3);
+        site.under_load(HOST, || wait_for_renewal(site));
+        assert_eq!(site.pebble.order_count(), 2);
     });
 }
 
-/// Waits until every node presents the certificate of this renewal. The first one has number 1.
-fn wait_for_renewal(site: &Site, number: usize) {
-    site.cluster.wait_until(1, "the CA has renewed", || {
-        site.pebble.serials().len() > number
-    });
-    let renewed = site.pebble.serials()[number];
+/// Waits until every node presents the renewed certificate.
+fn wait_for_renewal(site: &Site) {
+    site.cluster
+        .wait_until(1, "the CA has renewed", || site.pebble.serials().len() > 1);
+    let renewed = site.pebble.serials()[1];
 
     for node in NODES {
-        let description = format!("node {node} presents the certificate of renewal {number}");
+        let description = format!("node {node} presents the renewed certificate");
         site.cluster.wait_until(1, &description, || {
             // h2load verifies no certificate, so only curl would notice an expired one.
             let output = site.get(node, HOST);

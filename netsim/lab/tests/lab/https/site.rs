@@ -65,7 +65,7 @@ pub fn with_site(setup: Setup, test: impl FnOnce(&Site)) {
 
 fn start_cluster(has_worker: bool) -> Cluster {
     if !has_worker {
-        let cluster = Cluster::up(NODES.len());
+        let cluster = Cluster::own(NODES.len());
         cluster.wait_voters(1, NODES.len());
         return cluster;
     }

@@ -90,7 +90,7 @@ fn wait_client_response(cluster: &Cluster, url: &str, prefix: &str) -> String {
 #[test]
 fn project_for_one_machine_works_on_three_nodes_without_a_warning() {
     const GREETING: &str = "Hello from greeter 1 ";
-    let cluster = Cluster::up(3);
+    let cluster = Cluster::shared(3);
 
     let output = deploy(&cluster);
     assert!(!output.to_lowercase().contains("warning"), "{output}");

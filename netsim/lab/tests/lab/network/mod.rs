@@ -1,4 +1,4 @@
-//! Tests of the cluster network. A lab is slow to start, so each test runs several checks in one.
+//! Tests of the cluster network. Each test runs several checks on the same services.
 
 mod changes;
 mod compose_project;
@@ -8,13 +8,11 @@ mod names;
 mod nodes;
 mod traffic;
 
-use crate::support::Cluster;
+use crate::support::{self, Cluster, run_checks};
 use netsim_lab::busybox_image;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::ops::Deref;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::time::Instant;
 
 const NODES: [usize; 3] = [1, 2, 3];
 /// The first three octets of the network `front`.
@@ -40,8 +38,7 @@ struct Container<'a> {
     id: String,
 }
 
-/// The name of a check and its function.
-type Check = (&'static str, fn(&Fixture));
+type Check = support::Check<Fixture>;
 
 macro_rules! checks {
     ($($check:path),* $(,)?) => { &[$((stringify!($check), $check)),*] };
@@ -50,15 +47,7 @@ macro_rules! checks {
 /// Runs all checks in order, even if one fails.
 fn run(cluster: Cluster, checks: &[Check]) {
     let fixture = Fixture::new(cluster);
-    let mut failed = Vec::new();
-    for (name, check) in checks {
-        let started_at = Instant::now();
-        let result = catch_unwind(AssertUnwindSafe(|| check(&fixture)));
-        if result.is_err() {
-            failed.push(name);
-        }
-        eprintln!("{name} took {:.1?}", started_at.elapsed());
-    }
+    let failed = run_checks(&fixture, checks);
 
     assert!(
         failed.is_empty(),
@@ -275,47 +264,51 @@ const PLANNED_CHANGES: &[Check] = checks![changes::no_request_between_services_f
 
 #[test]
 fn tasks_reach_and_resolve_only_their_own_networks() {
-    run(Cluster::shared(), TRAFFIC_AND_NAMES);
+    check_traffic_and_names(Cluster::shared(3));
+}
+
+pub fn check_traffic_and_names(cluster: Cluster) {
+    run(cluster, TRAFFIC_AND_NAMES);
 }
 
 #[test]
 fn names_resolve_in_every_setting() {
-    run(Cluster::up(3), DISCOVERY);
+    run(Cluster::own(3), DISCOVERY);
 }
 
 #[test]
 fn names_resolve_from_the_first_query() {
-    run(Cluster::up(3), FIRST_LOOKUPS);
+    run(Cluster::own(3), FIRST_LOOKUPS);
 }
 
 #[test]
 fn network_recovers_from_faults_and_excludes_former_members() {
-    run(Cluster::up(3), FAULTS);
+    run(Cluster::own(3), FAULTS);
 }
 
 #[test]
 fn nodes_follow_manual_changes() {
-    run(Cluster::up(3), MANUAL_CHANGES);
+    run(Cluster::own(3), MANUAL_CHANGES);
 }
 
 #[test]
 fn forwarding_faults_are_repaired_or_named() {
-    run(Cluster::up(3), FORWARDING);
+    run(Cluster::own(3), FORWARDING);
 }
 
 #[test]
 fn forwarding_recovers_from_deleted_devices() {
-    run(Cluster::up(3), LOST_DEVICES);
+    run(Cluster::own(3), LOST_DEVICES);
 }
 
 #[test]
 fn no_request_between_services_fails_during_planned_changes() {
-    run(Cluster::shared(), PLANNED_CHANGES);
+    run(Cluster::shared(3), PLANNED_CHANGES);
 }
 
 #[test]
 fn one_node_runs_200_networks() {
-    let cluster = Cluster::up(1);
+    let cluster = Cluster::own(1);
     let fixture = Fixture(cluster);
 
     // Ten services with twenty networks each need fewer containers than one service per network.

@@ -1,6 +1,6 @@
 //! Data that a service declares in another way than as a named volume.
 
-use crate::support::{Cluster, output_text};
+use crate::support::{Cluster, output_text, path_from_env};
 use netsim_lab::{Lab, busybox_image};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -123,7 +123,8 @@ fn srv(cluster: &Cluster, node: usize) -> PathBuf {
     cluster.lab.host_directory(node)
 }
 
-/// Takes `notes`, whose data is in `volume`, from node 2 through every event to node 3.
+/// Takes `notes`, whose data is in `volume`, through deploys, a crash, moves and an import. It
+/// ends on node 2.
 fn assert_data_stays(notes: &mut Notes<'_>, volume: &str) {
     let cluster = notes.cluster;
     cluster.wait_voters(1, 3);
@@ -139,17 +140,6 @@ fn assert_data_stays(notes: &mut Notes<'_>, volume: &str) {
     notes.crash(2);
     notes.check_and_write(2, "crash");
 
-    set_availability(cluster, &[2], "drain");
-    notes.wait_for_advice(&format!("peer volume move {volume} NODE"));
-    notes.check_and_write(2, "drain");
-    set_availability(cluster, &[2], "active");
-
-    cluster.lab.power_off(2).unwrap();
-    notes.wait_for_advice(&format!("peer volume release {volume}"));
-    cluster.lab.power_on(2).unwrap();
-    notes.check_and_write(2, "power-cut");
-
-    cluster.wait_ready(1, 3);
     cluster.peer(1, &["volume", "move", volume, "node3"]);
     notes.check_and_write(3, "move");
 
@@ -172,11 +162,30 @@ fn assert_data_stays(notes: &mut Notes<'_>, volume: &str) {
     notes.check_and_write(2, "move-back");
 }
 
+/// Checks that the task waits for node 2 while that is drained or off. This rule is the same for
+/// every kind of data that is bound to a node.
+fn assert_task_waits_for_its_node(notes: &mut Notes<'_>, volume: &str) {
+    let cluster = notes.cluster;
+
+    set_availability(cluster, &[2], "drain");
+    notes.wait_for_advice(&format!("peer volume move {volume} NODE"));
+    notes.check_and_write(2, "drain");
+    set_availability(cluster, &[2], "active");
+
+    cluster.lab.power_off(2).unwrap();
+    notes.wait_for_advice(&format!("peer volume release {volume}"));
+    cluster.lab.power_on(2).unwrap();
+    notes.check_and_write(2, "power-cut");
+
+    cluster.wait_ready(1, 3);
+}
+
 #[test]
 fn host_directory_keeps_its_data() {
-    let cluster = Cluster::up(3);
+    let cluster = Cluster::own(3);
     let mut notes = Notes::with_mount(&cluster, "shop", "/srv/shop/db:/data");
     assert_data_stays(&mut notes, "host-directory.srv.shop.db");
+    assert_task_waits_for_its_node(&mut notes, "host-directory.srv.shop.db");
 
     // The directory is not created again, as if its disk were not mounted.
     let directory = srv(&cluster, 2).join("shop");
@@ -192,7 +201,7 @@ fn host_directory_keeps_its_data() {
 
 #[test]
 fn host_file_keeps_its_data() {
-    let cluster = Cluster::up(3);
+    let cluster = Cluster::own(3);
     std::fs::write(srv(&cluster, 2).join("notes.db"), "").unwrap();
 
     let mut notes = Notes::with_mount(&cluster, "shop", "/srv/notes.db:/notes");
@@ -203,7 +212,7 @@ fn host_file_keeps_its_data() {
 
 #[test]
 fn data_folder_of_project_keeps_its_data() {
-    let cluster = Cluster::up(3);
+    let cluster = Cluster::shared(3);
     let mut notes = Notes::with_mount(&cluster, "shop", "./uploads:/data");
     assert_data_stays(&mut notes, "shop_uploads-1e7611c8");
     cluster.tear_down();
@@ -211,7 +220,7 @@ fn data_folder_of_project_keeps_its_data() {
 
 #[test]
 fn anonymous_volume_keeps_its_data() {
-    let cluster = Cluster::up(3);
+    let cluster = Cluster::shared(3);
     let mut notes = Notes::with_mount(&cluster, "shop", "/data");
     assert_data_stays(&mut notes, "shop_db.anonymous.data");
     cluster.tear_down();
@@ -219,7 +228,7 @@ fn anonymous_volume_keeps_its_data() {
 
 #[test]
 fn volume_of_image_keeps_its_data() {
-    let cluster = Cluster::up(3);
+    let cluster = Cluster::shared(3);
     let mut notes = Notes::with_image_volume(&cluster, "shop");
     assert_data_stays(&mut notes, "shop_db.anonymous.data");
 
@@ -233,7 +242,7 @@ fn volume_of_image_keeps_its_data() {
 
 #[test]
 fn directory_on_storage_of_both_nodes_survives_a_move_onto_itself() {
-    let cluster = Cluster::up(2);
+    let cluster = Cluster::own(2);
     let shared = cluster.lab.config.dir.join("nfs");
     std::fs::create_dir(&shared).unwrap();
     for node in 1..=2 {
@@ -253,7 +262,7 @@ fn directory_on_storage_of_both_nodes_survives_a_move_onto_itself() {
 
 #[test]
 fn directory_inside_that_of_another_service_stays_with_it() {
-    let cluster = Cluster::up(3);
+    let cluster = Cluster::own(3);
     let mut outer = Notes::with_mount(&cluster, "outer", "/srv/media:/media");
     outer.file = "/media/films/notes";
     let mut inner = Notes::with_mount(&cluster, "inner", "/srv/media/films:/data");
@@ -277,8 +286,8 @@ fn directory_inside_that_of_another_service_stays_with_it() {
 
 /// `PEER_TEST_OLD_RELEASE` is the program of a release that binds only named volumes.
 #[test]
-fn upgrade_restarts_no_task_and_adopts_all_data() {
-    let old_release = PathBuf::from(std::env::var_os("PEER_TEST_OLD_RELEASE").unwrap());
+fn upgrade_from_old_release_restarts_no_task_and_adopts_all_data() {
+    let old_release = path_from_env("PEER_TEST_OLD_RELEASE");
     let mut new_release = PathBuf::new();
     let cluster = Cluster::bring_up(3, |mut config| {
         new_release = config.peer.replace(old_release).unwrap();

@@ -18,7 +18,7 @@ fn describe(cluster: &Cluster, node: usize, dir: &str) -> String {
 
 #[test]
 fn links_survive_import_and_move_and_let_no_entry_out() {
-    let cluster = Cluster::up(2);
+    let cluster = Cluster::own(2);
     let dir = cluster.lab.config.dir.display();
     let original = format!("{dir}/original");
     cluster.run(

@@ -112,7 +112,7 @@ fn file_attributes(cluster: &Cluster, node: usize) -> String {
 #[test]
 fn postgres_keeps_every_row_through_update_restart_drain_moves_backup_and_redeploy() {
     build_images(&["postgres"]);
-    let cluster = Cluster::up(3);
+    let cluster = Cluster::own(3);
     example_images::import(&cluster.lab, &[1, 2, 3], &["postgres"]).unwrap();
     let mut db = Database {
         cluster: &cluster,
@@ -355,7 +355,10 @@ fn check_move_from_node_with_failing_disk(cluster: &Cluster) {
 
 #[test]
 fn volume_has_one_writer_and_is_never_lost_silently() {
-    let cluster = Cluster::up(2);
+    check_one_writer(Cluster::own(2));
+}
+
+pub fn check_one_writer(cluster: Cluster) {
     cluster.lab.stop_engine(2).unwrap();
     cluster.lab.shrink_engine_disk(2, 200).unwrap();
     cluster.lab.start_engine(2).unwrap();
@@ -427,7 +430,7 @@ fn leave_unused_volume(cluster: &Cluster, name: &str) {
 
 #[test]
 fn removed_volume_is_missing_unless_removed_through_the_agent() {
-    let cluster = Cluster::up(1);
+    let cluster = Cluster::own(1);
 
     leave_unused_volume(&cluster, "deleted");
     let directory = volume_dir(&cluster, 1, "deleted");

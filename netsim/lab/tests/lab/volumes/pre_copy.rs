@@ -1,10 +1,8 @@
-//! Tests and a benchmark of moves that copy most files while the task runs.
+//! Tests of moves that copy most files while the task runs.
 
 use super::{volume_dir, wait_for_text};
 use crate::support::{Cluster, KillOnDrop};
-use netsim_lab::bench::median_and_range;
-use netsim_lab::{address, busybox_image};
-use std::time::Instant;
+use netsim_lab::busybox_image;
 
 /// Creates 64 MiB that stay the same, some files that will change, and each type of file.
 const FILL: &str = r#"long=$(printf %0200d 0); mkdir -p old/$long
@@ -125,7 +123,7 @@ fn check_interrupted_move(cluster: &Cluster, interruption: &str) {
 
 #[test]
 fn move_stops_task_only_for_changed_files() {
-    let cluster = Cluster::up(2);
+    let cluster = Cluster::own(2);
     cluster.run(1, "head -c 1024 /dev/zero | peer volume import data -");
     let dir = volume_dir(&cluster, 1, "data");
     cluster.run(1, &format!("set -e; cd {dir}; {FILL}"));
@@ -167,7 +165,7 @@ fn move_stops_task_only_for_changed_files() {
 
 #[test]
 fn mounts_inside_volume_are_copied_exactly_or_refused() {
-    let cluster = Cluster::up(2);
+    let cluster = Cluster::own(2);
     cluster.run(1, "head -c 1024 /dev/zero | peer volume import data -");
     let dir = volume_dir(&cluster, 1, "data");
 
@@ -203,112 +201,5 @@ fn mounts_inside_volume_are_copied_exactly_or_refused() {
 
     let copy = volume_dir(&cluster, 2, "data");
     cluster.run(2, &format!("grep -x wal {copy}/wal/link"));
-    cluster.tear_down();
-}
-
-/// The durations in one round of the benchmark, in seconds.
-struct Round {
-    tar: f64,
-    whole_move: f64,
-    downtime: f64,
-}
-
-/// Returns the seconds until `tar` has put the directory `source` of node 1 on the disk of node 2.
-fn time_tar_over_tcp(cluster: &Cluster, source: &str) -> f64 {
-    cluster.docker(2, &["volume", "create", "plain"]);
-    let plain = volume_dir(cluster, 2, "plain");
-
-    let receive = format!("busybox nc -l -p 7000 -e tar -C {plain} -xf - && sync -f {plain}");
-    let mut receiver = spawn(cluster, 2, &receive);
-    cluster.wait_until(1, "the receiver listens", || {
-        cluster.run(2, "ss -ltn").contains(":7000 ")
-    });
-
-    let started = Instant::now();
-    cluster.run(
-        1,
-        &format!("cd {source}; tar -c part* >/dev/tcp/{}/7000", address(2)),
-    );
-    assert!(receiver.0.wait().unwrap().success());
-    started.elapsed().as_secs_f64()
-}
-
-/// Moves a new volume whose task appends the time to a file, ten times per second.
-fn measure_round(cluster: &Cluster, name: &str, mebibytes: u32) -> Round {
-    cluster.run(
-        1,
-        &format!("head -c 1024 /dev/zero | peer volume import {name} -"),
-    );
-    let source = volume_dir(cluster, 1, name);
-    cluster.run(
-        1,
-        &format!(
-            "head -c {mebibytes}M /dev/urandom | split -b 16M - {source}/part && sync && \
-             peer service create -d --name {name} --stop-signal KILL --mount src={name},dst=/d {} \
-             sh -c 'while cat /proc/uptime >>/d/times; do sleep 0.1; done'",
-            busybox_image()
-        ),
-    );
-    cluster.wait_container(1, name);
-
-    let tar = time_tar_over_tcp(cluster, &source);
-    wait_until_quiet(cluster, 1, name);
-
-    let started = Instant::now();
-    cluster.run(1, &format!("peer volume move {name} node2"));
-    let whole_move = started.elapsed().as_secs_f64();
-
-    let copy = volume_dir(cluster, 2, name);
-    let times = |node, dir: &str| -> Vec<f64> {
-        let lines = cluster.run(node, &format!("cut -d' ' -f1 {dir}/times"));
-        lines.lines().map(|line| line.parse().unwrap()).collect()
-    };
-    let before = times(1, &source);
-    cluster.wait_until(1, "the task has resumed", || {
-        times(2, &copy).len() > before.len()
-    });
-    let downtime = times(2, &copy)[before.len()] - before.last().unwrap();
-
-    let plain = volume_dir(cluster, 2, "plain");
-    cluster.run(
-        2,
-        &format!("diff -r -x times {plain} {copy} && rm {plain}/* {copy}/part*"),
-    );
-    cluster.run(1, &format!("peer service rm {name} && rm {source}/part*"));
-    Round {
-        tar,
-        whole_move,
-        downtime,
-    }
-}
-
-/// Compares a move with `tar` piped over TCP. Set `PEER_BIN` to an optimized build.
-#[test]
-#[ignore = "a benchmark"]
-fn benchmark_move_against_tar_over_tcp() {
-    let cluster = Cluster::up(2);
-
-    for mebibytes in [256, 1_024] {
-        let mut rounds = Vec::new();
-        for round in 0..5 {
-            rounds.push(measure_round(
-                &cluster,
-                &format!("v{mebibytes}-{round}"),
-                mebibytes,
-            ));
-        }
-
-        let column = |value: fn(&Round) -> f64| median_and_range(rounds.iter().map(value), 2);
-        eprintln!(
-            "{mebibytes} MiB: tar {} s, move {} s, ratio of the speeds {}, downtime {} s, \
-             peak memory of the agents {:?} MiB",
-            column(|round| round.tar),
-            column(|round| round.whole_move),
-            column(|round| round.tar / round.whole_move),
-            column(|round| round.downtime),
-            [1, 2].map(|node| cluster.peak_mebibytes(node)),
-        );
-    }
-
     cluster.tear_down();
 }
