@@ -4,7 +4,8 @@ use crate::machines::{Fixture, REPOSITORY};
 
 /// Returns the installation guide's command that runs the agent in a container.
 fn documented_command() -> String {
-    let page = std::fs::read_to_string(format!("{REPOSITORY}/docs/reference/installation.md")).unwrap();
+    let page =
+        std::fs::read_to_string(format!("{REPOSITORY}/docs/reference/installation.md")).unwrap();
     let command = page
         .split("\n$ ")
         .find(|command| command.starts_with("docker run "));

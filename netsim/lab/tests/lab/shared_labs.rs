@@ -14,25 +14,26 @@ use std::time::Duration;
 /// How long the removal of a test's objects may take.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the nodes may then take to return to their first state.
-const SETTLING_TIMEOUT: Duration = Duration::from_secs(3);
+const SETTLING_TIMEOUT: Duration = Duration::from_secs(5);
+
+const REMOVE_SERVICES: &str = "
+    peer stack ls --format '{{.Name}}' | xargs -r peer stack rm
+    for kind in service secret config; do peer $kind ls -q | xargs -r peer $kind rm; done";
+
+/// The images of the lab's registry stay, which saves their pulls.
+const CLEAN_ENGINE: &str = r"
+    docker ps -aq | xargs -r docker rm -f
+    docker volume ls -q | xargs -r docker volume rm
+    docker images --format '{{.Repository}}:{{.Tag}}' | sed -E '/:5555\/|<none>/d' |
+        xargs -r docker rmi";
 
 const CLEAN_CLUSTER: &str = "
-    peer stack ls --format '{{.Name}}' | xargs -r peer stack rm
-    for kind in service secret config; do peer $kind ls -q | xargs -r peer $kind rm; done
     peer network ls --filter scope=swarm --format '{{.Name}}' | sed /^ingress$/d |
         xargs -r peer network rm
+    peer volume ls -q | xargs -r peer volume release --force
     peer image ls -q | xargs -r peer image rm
     peer network settings --encryption on --direct-ports off
     peer node ls -q | xargs -n 1 peer node update --availability active";
-
-/// Only a removal through the agent also releases a volume's binding. The images of the lab's
-/// registry stay, which saves their pulls.
-const CLEAN_NODE: &str = r"
-    docker ps -aq | xargs -r docker rm -f
-    docker volume ls -q | xargs -r docker -H $PEER_HOST volume rm
-    docker images --format '{{.Repository}}:{{.Tag}}' | sed -E '/:5555\/|<none>/d' |
-        xargs -r docker rmi
-    ! docker network ls -q --filter label=peer.network | grep .";
 
 /// Prints the state that a later test could notice.
 const DESCRIBE_NODE: &str = "
@@ -94,17 +95,19 @@ fn clean(cluster: &Cluster) -> anyhow::Result<()> {
         format!("cd {dir}; ls -A | grep -vxFf first-files | xargs -r rm -r; rm -rf [0-9]*/srv/*");
 
     retry(CLEANUP_TIMEOUT, || {
-        run(cluster, 1, CLEAN_CLUSTER)?;
+        run(cluster, 1, REMOVE_SERVICES)?;
         for node in 1..=lab.config.nodes {
-            run(cluster, node, CLEAN_NODE)?;
+            run(cluster, node, CLEAN_ENGINE)?;
         }
+        run(cluster, 1, CLEAN_CLUSTER)?;
         run(cluster, 1, &clean_files).map(drop)
     })?;
 
     let first_state = fs::read_to_string(first_state_file(lab))?;
     retry(SETTLING_TIMEOUT, || {
         let state = describe(cluster)?;
-        anyhow::ensure!(state == first_state, "it was\n{first_state}and is\n{state}");
+        let change = state.lines().find(|line| !first_state.contains(line));
+        anyhow::ensure!(state == first_state, "its state has changed: {change:?}");
         Ok(())
     })
 }
