@@ -13,6 +13,8 @@
 
 #[path = "../conformance/mod.rs"]
 mod conformance;
+#[path = "../conformance/engine_driver.rs"]
+mod engine_driver;
 mod support;
 
 mod api_load;
