@@ -37,7 +37,7 @@ async fn changes_through_socket_and_certificate_are_attributed_on_every_node() {
         "service create -d --name web --env KEY=value-of-the-variable demo/greeter:1",
         "cert issue --client ann --role admin --out ann",
     ] {
-        first.peer(args).run().await.expect_success();
+        first.run(args).await;
     }
     first
         .peer("secret create password password")
@@ -88,11 +88,7 @@ async fn changes_through_socket_and_certificate_are_attributed_on_every_node() {
         .await
         .expect_error("invalid filter");
 
-    let history = first
-        .peer("service history --format {{.Author}} web")
-        .run()
-        .await
-        .expect_success();
+    let history = first.run("service history --format {{.Author}} web").await;
     let authors: Vec<&str> = history.lines().collect();
     assert!(
         authors[0].starts_with("ann (127.0.0.1:") && authors[1] == format!("{user} (socket)"),
@@ -100,7 +96,7 @@ async fn changes_through_socket_and_certificate_are_attributed_on_every_node() {
     );
 
     // The entries of a node outlive it, including the one of its own departure.
-    second.peer("leave --force").run().await.expect_success();
+    second.run("leave --force").await;
     let log = wait_until("the departure is in the log", async || {
         let log = first.get("/peer/audit").await;
         if log.to_string().contains("node.leave") || log.to_string().contains("node.remove") {

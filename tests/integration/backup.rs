@@ -33,29 +33,14 @@ pub fn new_key(dir: &Path, name: &str) -> Identity {
 
 /// Starts a node with the hostname of `node{number}` on a fresh machine, whose files are in `dir`.
 async fn join(dir: &Path, number: usize, member: &AgentProcess) -> AgentProcess {
-    let args = format!(
-        "--join {} --token {}",
-        member.join_addr().await,
-        member.join_token().await
-    );
+    let args = member.join_flags().await;
     AgentProcess::start(dir, number, &args).await
 }
 
 pub async fn run_all(agent: &AgentProcess, commands: &[&str]) {
     for args in commands {
-        agent.peer(args).run().await.expect_success();
+        agent.run(args).await;
     }
-}
-
-async fn stop(mut agent: AgentProcess) {
-    http::request("POST", "/peer/stop", None)
-        .send(&agent.socket)
-        .await
-        .expect_json(200);
-    wait_until("the agent exits", async || {
-        agent.child.try_wait().unwrap().is_some()
-    })
-    .await;
 }
 
 async fn wait_for_replicas(agent: &AgentProcess, expected: &str) {
@@ -161,11 +146,7 @@ async fn restored_cluster_has_same_definitions_and_waits_for_volume_data() {
         0o600
     );
 
-    let audit = first
-        .peer("audit --filter action=cluster.backup -q")
-        .run()
-        .await
-        .expect_success();
+    let audit = first.run("audit --filter action=cluster.backup -q").await;
     assert_eq!(audit.lines().count(), 1);
 
     let defined = definitions(&first).await;
@@ -173,7 +154,7 @@ async fn restored_cluster_has_same_definitions_and_waits_for_volume_data() {
     drop((first, second));
 
     let restore = "--restore backup.age --restore-identity key";
-    let first = AgentProcess::start(new, 1, restore).await;
+    let mut first = AgentProcess::start(new, 1, restore).await;
     let args = format!("--join {} --token {old_token}", first.join_addr().await);
     AgentProcess::command(new, 3, &args)
         .stderr(Stdio::piped())
@@ -214,14 +195,7 @@ async fn restored_cluster_has_same_definitions_and_waits_for_volume_data() {
         text.contains("peer volume import")
     })
     .await;
-    assert!(
-        first
-            .peer("volume ls")
-            .run()
-            .await
-            .expect_success()
-            .contains("former node2")
-    );
+    assert!(first.run("volume ls").await.contains("former node2"));
 
     first
         .peer("volume move --no-copy data node2")
@@ -245,26 +219,19 @@ async fn restored_cluster_has_same_definitions_and_waits_for_volume_data() {
     wait_for_replicas(&first, "db=1/1 web=1/1").await;
 
     // A service manager repeats the flags after the files are gone.
-    stop(first).await;
+    first.stop().await;
     for path in [file, new.join("key")] {
         fs::remove_file(path).unwrap();
     }
     let first = AgentProcess::start(new, 1, restore).await;
-    assert!(
-        first
-            .peer("secret ls")
-            .run()
-            .await
-            .expect_success()
-            .contains("later")
-    );
+    assert!(first.run("secret ls").await.contains("later"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_restore_gives_one_error_and_changes_nothing() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path();
-    let agent = AgentProcess::start(dir, 1, "").await;
+    let mut agent = AgentProcess::start(dir, 1, "").await;
     let key = new_key(dir, "key");
     new_key(dir, "other-key");
 
@@ -293,7 +260,7 @@ async fn failed_restore_gives_one_error_and_changes_nothing() {
         .await
         .expect_error("--passphrase-file");
     assert_eq!(fs::read(dir.join("key.age")).unwrap(), file);
-    stop(agent).await;
+    agent.stop().await;
 
     let plaintext = String::from_utf8(age::decrypt(&key, &file).unwrap()).unwrap();
     let changed =
@@ -353,14 +320,7 @@ async fn failed_restore_gives_one_error_and_changes_nothing() {
         "--restore passphrase.age --restore-passphrase-file passphrase",
     )
     .await;
-    assert!(
-        restored
-            .peer("secret ls")
-            .run()
-            .await
-            .expect_success()
-            .contains("password")
-    );
+    assert!(restored.run("secret ls").await.contains("password"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -385,7 +345,7 @@ async fn backup_without_quorum_succeeds_with_warning() {
 #[tokio::test(flavor = "multi_thread")]
 async fn completed_jobs_do_not_run_again_after_restore() {
     let [old, new] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let first = AgentProcess::start(old.path(), 1, "").await;
+    let mut first = AgentProcess::start(old.path(), 1, "").await;
     let jobs = [
         "service create --name each --mode global-job demo/job:1",
         "service create --name twice --mode replicated-job --replicas 2 demo/job:1",
@@ -394,7 +354,7 @@ async fn completed_jobs_do_not_run_again_after_restore() {
     run_all(&first, &jobs).await;
     let key = new_key(new.path(), "key");
     decrypted_backup(&first, &key, &new.path().join("backup")).await;
-    stop(first).await;
+    first.stop().await;
 
     let restored =
         AgentProcess::start(new.path(), 1, "--restore backup --restore-identity key").await;
@@ -403,7 +363,7 @@ async fn completed_jobs_do_not_run_again_after_restore() {
     let later = "service create --name later --mode replicated-job demo/job:1";
     run_all(&restored, &[later]).await;
     assert_eq!(restored.get("/tasks").await.as_array().unwrap().len(), 1);
-    let list = restored.peer("service ls").run().await.expect_success();
+    let list = restored.run("service ls").await;
     assert!(list.contains("2/2 completed"), "{list}");
 
     let once = restored.get("/services/once?status=true").await;

@@ -1,7 +1,6 @@
 //! Tests of canary releases through the CLI, against in-process agents with the built-in engine.
 
 use crate::support::cli::{CliCommand, CliHarness, PEER, RunningCommand, docker};
-use crate::support::cluster::wait_for_core;
 use crate::support::http::{self, Connection};
 use crate::support::{free_port, require_program, wait_until};
 use peer_core::Core;
@@ -11,13 +10,13 @@ use std::net::SocketAddr;
 const FAST: &str = "--update-monitor 100ms --rollback-monitor 100ms --update-parallelism 0 \
                     --update-order start-first";
 
-/// A cluster with the service `web`, which has two replicas and an HTTP port.
-struct Cluster {
+/// The service `web`, which has two replicas and an HTTP port in its own cluster.
+struct Web {
     cli: CliHarness,
     port: u16,
 }
 
-impl Cluster {
+impl Web {
     async fn start() -> Self {
         Self::start_with(2, "").await
     }
@@ -93,8 +92,8 @@ fn assert_contains(text: &str, expected: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn release_with_errors_is_rolled_back_and_fails_the_command() {
-    let cluster = Cluster::start().await;
-    let output = cluster
+    let web = Web::start().await;
+    let output = web
         .run_under_load("service update --canary 50:10m --image demo/greeter:flaky web")
         .await;
     assert_eq!(output.code, Some(1));
@@ -106,7 +105,7 @@ async fn release_with_errors_is_rolled_back_and_fails_the_command() {
         ],
     );
 
-    let release = cluster.release(0).await;
+    let release = web.release(0).await;
     assert_eq!(
         (&release["State"], &release["Verdict"]),
         (&"rolled_back".into(), &"more_errors".into())
@@ -120,16 +119,15 @@ async fn release_with_errors_is_rolled_back_and_fails_the_command() {
     );
 
     let note = format!("canary rolled back: {summary}");
-    cluster
-        .cli
+    web.cli
         .wait_for_output(1, "service history web", |text| text.contains(&note))
         .await;
     assert_eq!(
-        cluster.cli.running_images("web", 2).await,
+        web.cli.demo.running_images("web", 2).await,
         ["demo/greeter:1"; 2]
     );
 
-    let (dashboard, _) = crate::dashboard::client::dashboard_link(&cluster.cli.demo, 0);
+    let (dashboard, _) = crate::dashboard::client::dashboard_link(&web.cli.demo, 0);
     let errors = format!(
         r#"canary_errors{{service="web",revision="canary"}} {}"#,
         release["Canary"]["Failed"]
@@ -144,8 +142,8 @@ async fn release_with_errors_is_rolled_back_and_fails_the_command() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn result_names_a_task_error_and_a_missing_verdict() {
-    let cluster = Cluster::start().await;
-    let cli = &cluster.cli;
+    let web = Web::start().await;
+    let cli = &web.cli;
     let output = cli
         .try_run(
             0,
@@ -172,8 +170,8 @@ async fn result_names_a_task_error_and_a_missing_verdict() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn manual_steps_advance_once_for_each_promotion() {
-    let cluster = Cluster::start().await;
-    let cli = &cluster.cli;
+    let web = Web::start().await;
+    let cli = &web.cli;
 
     let output = cli
         .try_run(
@@ -190,7 +188,7 @@ async fn manual_steps_advance_once_for_each_promotion() {
         &["step 1 of 3, 10% of the traffic, waiting for promotion"],
     );
 
-    cluster.wait_for_split(cluster.port, 2).await;
+    web.wait_for_split(web.port, 2).await;
     assert_contains(&cli.run(0, "service ls").await, &["3/2 (canary 10%)"]);
     assert_contains(
         &cli.run(0, "status --format json").await,
@@ -209,12 +207,12 @@ async fn manual_steps_advance_once_for_each_promotion() {
     );
 
     cli.run(0, "service scale web=3").await;
-    cli.wait_for_running("web", 4).await;
+    cli.demo.wait_for_running("web", 4).await;
 
     // Two operators promote the first step at once, and one of them repeats the request.
     let path = format!(
         "/peer/services/web/promote?step=0&change={}",
-        cluster.release(0).await["Change"].as_str().unwrap()
+        web.release(0).await["Change"].as_str().unwrap()
     );
     let promote = async |node| {
         http::request("POST", &path, None)
@@ -223,7 +221,7 @@ async fn manual_steps_advance_once_for_each_promotion() {
             .expect_json(200)
     };
     tokio::join!(promote(0), promote(1));
-    cluster.wait_for_split(cluster.port, 10).await;
+    web.wait_for_split(web.port, 10).await;
     promote(1).await;
     assert_contains(
         &cli.run(1, "service update web").await,
@@ -234,7 +232,10 @@ async fn manual_steps_advance_once_for_each_promotion() {
         &cli.run(1, "service promote --full web").await,
         &["canary: promoted", "converged"],
     );
-    assert_eq!(cli.running_images("web", 3).await, ["demo/greeter:2"; 3]);
+    assert_eq!(
+        cli.demo.running_images("web", 3).await,
+        ["demo/greeter:2"; 3]
+    );
 
     cli.try_run(1, "service promote web")
         .await
@@ -247,8 +248,8 @@ async fn manual_steps_advance_once_for_each_promotion() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn abort_returns_the_traffic_and_fails_the_waiting_update() {
-    let cluster = Cluster::start().await;
-    let cli = &cluster.cli;
+    let web = Web::start().await;
+    let cli = &web.cli;
 
     let mut update = RunningCommand::spawn(&mut cli.command(
         0,
@@ -259,15 +260,18 @@ async fn abort_returns_the_traffic_and_fails_the_waiting_update() {
             line.contains("50% of the traffic for")
         })
         .await;
-    cluster.wait_for_split(cluster.port, 10).await;
+    web.wait_for_split(web.port, 10).await;
 
     cli.run(1, "service abort web").await;
-    cluster.wait_for_split(cluster.port, 0).await;
+    web.wait_for_split(web.port, 0).await;
     update
         .wait_for_line("the abort", |line| line == "canary: aborted")
         .await;
     assert_eq!(update.child.wait().await.unwrap().code(), Some(1));
-    assert_eq!(cli.running_images("web", 2).await, ["demo/greeter:1"; 2]);
+    assert_eq!(
+        cli.demo.running_images("web", 2).await,
+        ["demo/greeter:1"; 2]
+    );
 
     cli.try_run(1, "service promote web")
         .await
@@ -276,8 +280,8 @@ async fn abort_returns_the_traffic_and_fails_the_waiting_update() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn second_update_fails_the_first_command_and_stable_secret_stays_in_use() {
-    let cluster = Cluster::start().await;
-    let cli = &cluster.cli;
+    let web = Web::start().await;
+    let cli = &web.cli;
     cli.write_file("key", "one");
     cli.run(0, "secret create key key").await;
     cli.run(0, "service update -q --secret-add key web").await;
@@ -315,61 +319,53 @@ async fn second_update_fails_the_first_command_and_stable_secret_stays_in_use() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn abort_without_quorum_is_refused_and_succeeds_after_recovery() {
-    let mut cluster = Cluster::start_with(3, "--constraint node.hostname==node2").await;
-    cluster
-        .cli
+    let mut web = Web::start_with(3, "--constraint node.hostname==node2").await;
+    web.cli
         .run(
             1,
             "service update --canary 50:manual --image demo/greeter:2 web",
         )
         .await;
-    cluster.wait_for_split(cluster.port, 10).await;
+    web.wait_for_split(web.port, 10).await;
 
     let has_three_voters = |core: &Core| core.query().nodes().iter().all(|node| node.is_voter);
-    wait_for_core(
-        cluster.cli.demo.agent(1).unwrap(),
-        "all nodes are voters",
-        has_three_voters,
-    )
-    .await;
+    web.cli
+        .demo
+        .wait_until(1, "all nodes are voters", has_three_voters)
+        .await;
 
     for node in [0, 2] {
-        cluster.cli.demo.kill(node).await;
+        web.cli.demo.kill(node).await;
     }
     let has_no_leader = |core: &Core| core.query().cluster().leader.is_none();
-    wait_for_core(
-        cluster.cli.demo.agent(1).unwrap(),
-        "there is no leader",
-        has_no_leader,
-    )
-    .await;
+    web.cli
+        .demo
+        .wait_until(1, "there is no leader", has_no_leader)
+        .await;
 
-    let refused = cluster.cli.try_run(1, "service abort web").await;
+    let refused = web.cli.try_run(1, "service abort web").await;
     refused.expect_error("no quorum");
-    cluster.wait_for_split(cluster.port, 10).await;
+    web.wait_for_split(web.port, 10).await;
 
     let recover = http::request("POST", "/peer/recover", None);
-    recover
-        .send(&cluster.cli.demo.socket(1))
-        .await
-        .expect_json(200);
-    cluster.cli.run(1, "service abort web").await;
-    cluster.wait_for_split(cluster.port, 0).await;
+    recover.send(&web.cli.demo.socket(1)).await.expect_json(200);
+    web.cli.run(1, "service abort web").await;
+    web.wait_for_split(web.port, 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn blue_green_serves_new_revision_only_on_preview_port_until_promoted() {
-    let cluster = Cluster::start().await;
+    let web = Web::start().await;
     let preview = free_port();
-    let cli = &cluster.cli;
+    let cli = &web.cli;
     cli.run(
         0,
         &format!("service update --blue-green --preview-port {preview} --image demo/greeter:2 web"),
     )
     .await;
-    cli.wait_for_running("web", 4).await;
-    cluster.wait_for_split(preview, 20).await;
-    cluster.wait_for_split(cluster.port, 0).await;
+    cli.demo.wait_for_running("web", 4).await;
+    web.wait_for_split(preview, 20).await;
+    web.wait_for_split(web.port, 0).await;
 
     // The docker CLI stops waiting as soon as it lists two running tasks that are up to date.
     let filters =
@@ -400,8 +396,11 @@ async fn blue_green_serves_new_revision_only_on_preview_port_until_promoted() {
     );
     promotion.expect_success();
 
-    cluster.wait_for_split(cluster.port, 20).await;
-    assert_eq!(cli.running_images("web", 2).await, ["demo/greeter:2"; 2]);
+    web.wait_for_split(web.port, 20).await;
+    assert_eq!(
+        cli.demo.running_images("web", 2).await,
+        ["demo/greeter:2"; 2]
+    );
     assert!(waiting.child.wait().await.unwrap().success());
 }
 
@@ -442,7 +441,10 @@ async fn stack_file_label_sets_the_policy() {
     deploy("demo/missing:1", "50:manual")
         .await
         .expect_error("shop_web was rolled back: failure");
-    assert_eq!(cli.running_images("shop_web", 1).await, ["demo/greeter:2"]);
+    assert_eq!(
+        cli.demo.running_images("shop_web", 1).await,
+        ["demo/greeter:2"]
+    );
     deploy("demo/greeter:1", "50,10")
         .await
         .expect_error("10% follows 50%");

@@ -3,15 +3,16 @@
 //! The agents use QUIC on loopback, real files, the routing mesh and the API. Only the engine is
 //! fake. Scenarios that need killed processes or a real Docker Engine run in the `netsim` lab.
 
+use crate::support::agent::describe;
 use crate::support::cli::{CliCommand, wait_for_output};
-use crate::support::cluster::{describe, start_cluster, wait_for_core};
+use crate::support::cluster::Cluster;
+use crate::support::cluster::start_cluster;
 use crate::support::http::{self, Connection};
 use crate::support::{free_port, wait_until};
 use anyhow::ensure;
 use peer_core::Core;
 use peer_core::io::{BarrierKind, Request, RequestError, WriteReceipt};
 use peer_core::view::TaskView;
-use peer_demo::DemoCluster;
 use peer_model::engine::ContainerOwner;
 use peer_model::ids::{ServiceId, TaskId};
 use peer_model::node::{Availability, Liveness};
@@ -31,17 +32,17 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest acceptable time until a crash resets a connection, or until a removed agent exits.
 const REACTION_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// A demo cluster and the port that its test service publishes.
-struct TestCluster {
-    demo: DemoCluster,
+/// The service `greeters`, which publishes a port in its own cluster.
+struct Greeters {
+    cluster: Cluster,
     port: u16,
 }
 
-impl TestCluster {
+impl Greeters {
     async fn start(nodes: usize) -> Self {
-        let demo = start_cluster(nodes).await;
+        let cluster = start_cluster(nodes).await;
         Self {
-            demo,
+            cluster,
             port: free_port(),
         }
     }
@@ -72,13 +73,10 @@ impl TestCluster {
         spec.to_string()
     }
 
-    async fn request(&self, node: usize, request: Request) -> Result<WriteReceipt, RequestError> {
-        self.demo.agent(node).unwrap().handle.request(request).await
-    }
-
     async fn create(&self, image: &str, replicas: u32) -> ServiceId {
         let spec_json = self.spec(image, replicas, serde_json::Value::Null);
         let receipt = self
+            .cluster
             .request(
                 0,
                 Request::CreateService {
@@ -94,105 +92,59 @@ impl TestCluster {
 
     async fn update(&self, node: usize, id: ServiceId, image: &str, replicas: u32) -> WriteReceipt {
         let spec_json = self.spec(image, replicas, serde_json::Value::Null);
-        self.request(
-            node,
-            Request::UpdateService {
-                id,
-                version: None,
-                spec_json,
-                auth: None,
-            },
-        )
-        .await
-        .unwrap()
-    }
-
-    async fn query<T: Send + 'static>(
-        &self,
-        node: usize,
-        query_fn: impl FnOnce(&Core) -> T + Send + 'static,
-    ) -> T {
-        let agent = self.demo.agent(node).unwrap();
-        agent.handle.query(query_fn).await.unwrap()
-    }
-
-    /// Waits until the node's core satisfies the predicate.
-    async fn wait_until(
-        &self,
-        node: usize,
-        description: &str,
-        predicate: impl Fn(&Core) -> bool + Send + Clone + 'static,
-    ) {
-        wait_for_core(self.demo.agent(node).unwrap(), description, predicate).await;
-    }
-
-    async fn wait_for_three_voters(&self) {
-        self.wait_until(0, "three voters", |core| {
-            core.query().cluster().voters.len() == 3
-        })
-        .await;
+        self.cluster
+            .request(
+                node,
+                Request::UpdateService {
+                    id,
+                    version: None,
+                    spec_json,
+                    auth: None,
+                },
+            )
+            .await
+            .unwrap()
     }
 
     async fn wait_until_serving(&self, node: usize, image: &'static str, replicas: usize) {
         let description = format!("exactly {replicas} tasks run, all with {image}");
-        self.wait_until(node, &description, move |core| {
-            let mut live = core.query().tasks();
-            live.retain(|view| view.task.desired.is_live());
-            live.len() == replicas && live.iter().all(|view| is_running_image(view, image))
-        })
-        .await;
+        self.cluster
+            .wait_until(node, &description, move |core| {
+                let mut live = core.query().tasks();
+                live.retain(|view| view.task.desired.is_live());
+                live.len() == replicas && live.iter().all(|view| is_running_image(view, image))
+            })
+            .await;
     }
 
     /// Returns the live tasks assigned to `node`, as reported by the node `observer`.
     async fn tasks_on(&self, observer: usize, node: usize) -> BTreeSet<TaskId> {
-        let hostname = self.demo.configs[node].hostname.clone();
-        self.query(observer, move |core| {
-            let node = core
-                .query()
-                .nodes()
-                .into_iter()
-                .find(|n| {
-                    n.description
-                        .as_ref()
-                        .is_some_and(|d| d.hostname == hostname)
-                })
-                .unwrap()
-                .id;
-            core.query()
-                .tasks()
-                .into_iter()
-                .filter(|t| t.task.node == Some(node) && t.task.desired.is_live())
-                .map(|t| t.task.id)
-                .collect()
-        })
-        .await
-    }
-
-    async fn leader(&self) -> usize {
-        let hostname = self
-            .query(self.any_running_node(), |core| {
-                core.query()
+        let hostname = self.cluster.configs[node].hostname.clone();
+        self.cluster
+            .query(observer, move |core| {
+                let node = core
+                    .query()
                     .nodes()
                     .into_iter()
-                    .find(|n| n.is_leader)
-                    .and_then(|n| n.description)
-                    .map(|d| d.hostname)
+                    .find(|n| {
+                        n.description
+                            .as_ref()
+                            .is_some_and(|d| d.hostname == hostname)
+                    })
+                    .unwrap()
+                    .id;
+                core.query()
+                    .tasks()
+                    .into_iter()
+                    .filter(|t| t.task.node == Some(node) && t.task.desired.is_live())
+                    .map(|t| t.task.id)
+                    .collect()
             })
             .await
-            .expect("the cluster should have a leader");
-        self.demo
-            .configs
-            .iter()
-            .position(|c| c.hostname == hostname)
-            .unwrap()
-    }
-
-    fn any_running_node(&self) -> usize {
-        self.demo.agents.iter().position(Option::is_some).unwrap()
     }
 
     async fn set_availability(&self, via_node: usize, node: usize, availability: Availability) {
-        let id = self.demo.agent(node).unwrap().node;
+        let id = self.cluster.agent(node).node;
         let request = Request::UpdateNode {
             id,
             version: None,
@@ -201,7 +153,7 @@ impl TestCluster {
             name: None,
             role: None,
         };
-        self.request(via_node, request).await.unwrap();
+        self.cluster.request(via_node, request).await.unwrap();
     }
 
     /// Starts one client per node. Each sends requests in a loop until the load is stopped.
@@ -212,7 +164,7 @@ impl TestCluster {
     fn start_load_on(&self, port: u16, nodes: &[usize]) -> Load {
         let stop = Arc::new(AtomicBool::new(false));
         let clients = nodes.iter().map(|node| {
-            let ip = self.demo.configs[*node].publish_on;
+            let ip = self.cluster.configs[*node].publish_on;
             let stop = stop.clone();
             tokio::spawn(async move {
                 let mut response_counts: BTreeMap<String, u32> = BTreeMap::new();
@@ -285,13 +237,13 @@ async fn get(ip: IpAddr, port: u16) -> anyhow::Result<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn service_survives_scale_update_rollback_and_drain() {
-    let cluster = TestCluster::start(4).await;
-    let id = cluster.create("demo/greeter:1", 1).await;
-    cluster.wait_until_serving(0, "demo/greeter:1", 1).await;
+    let greeters = Greeters::start(4).await;
+    let id = greeters.create("demo/greeter:1", 1).await;
+    greeters.wait_until_serving(0, "demo/greeter:1", 1).await;
     for node in 0..4 {
-        cluster.wait_until_serving(node, "demo/greeter:1", 1).await;
+        greeters.wait_until_serving(node, "demo/greeter:1", 1).await;
         assert_eq!(
-            get(cluster.demo.configs[node].publish_on, cluster.port)
+            get(greeters.cluster.configs[node].publish_on, greeters.port)
                 .await
                 .unwrap(),
             "greeter 1",
@@ -299,12 +251,12 @@ async fn service_survives_scale_update_rollback_and_drain() {
         );
     }
 
-    cluster.update(1, id, "demo/greeter:1", 5).await;
-    cluster.wait_until_serving(3, "demo/greeter:1", 5).await;
+    greeters.update(1, id, "demo/greeter:1", 5).await;
+    greeters.wait_until_serving(3, "demo/greeter:1", 5).await;
 
-    let load = cluster.start_load(&[0, 2]);
-    cluster.update(2, id, "demo/greeter:2", 5).await;
-    cluster.wait_until_serving(0, "demo/greeter:2", 5).await;
+    let load = greeters.start_load(&[0, 2]);
+    greeters.update(2, id, "demo/greeter:2", 5).await;
+    greeters.wait_until_serving(0, "demo/greeter:2", 5).await;
     let response_counts = load.finish().await;
     assert_eq!(
         response_counts
@@ -315,8 +267,9 @@ async fn service_survives_scale_update_rollback_and_drain() {
         "{response_counts:?}"
     );
 
-    cluster.update(0, id, "demo/greeter:bad", 5).await;
-    cluster
+    greeters.update(0, id, "demo/greeter:bad", 5).await;
+    greeters
+        .cluster
         .wait_until(1, "the update is paused", move |core| {
             core.query()
                 .service(id)
@@ -324,7 +277,8 @@ async fn service_survives_scale_update_rollback_and_drain() {
                 .is_some_and(|r| r.state == RolloutState::Paused)
         })
         .await;
-    cluster
+    greeters
+        .cluster
         .wait_until(1, "the task status reports the failure", |core| {
             core.query().tasks().iter().any(|t| {
                 t.status
@@ -335,7 +289,8 @@ async fn service_survives_scale_update_rollback_and_drain() {
         })
         .await;
 
-    cluster
+    greeters
+        .cluster
         .request(
             3,
             Request::RollbackService {
@@ -346,12 +301,13 @@ async fn service_survives_scale_update_rollback_and_drain() {
         )
         .await
         .unwrap();
-    cluster.wait_until_serving(0, "demo/greeter:2", 5).await;
+    greeters.wait_until_serving(0, "demo/greeter:2", 5).await;
 
-    let load = cluster.start_load(&[1]);
-    cluster.set_availability(0, 0, Availability::Drain).await;
-    cluster.wait_until_serving(0, "demo/greeter:2", 5).await;
-    cluster
+    let load = greeters.start_load(&[1]);
+    greeters.set_availability(0, 0, Availability::Drain).await;
+    greeters.wait_until_serving(0, "demo/greeter:2", 5).await;
+    greeters
+        .cluster
         .wait_until(0, "node 1 is empty", |core| {
             core.query().tasks().iter().all(|t| {
                 !t.task.desired.is_live() || Some(core.query().cluster().node) != t.task.node
@@ -359,17 +315,17 @@ async fn service_survives_scale_update_rollback_and_drain() {
         })
         .await;
 
-    cluster.set_availability(0, 1, Availability::Drain).await;
-    cluster.set_availability(0, 2, Availability::Drain).await;
+    greeters.set_availability(0, 1, Availability::Drain).await;
+    greeters.set_availability(0, 2, Availability::Drain).await;
     wait_until("all tasks move to the last node", async || {
-        if cluster.tasks_on(0, 3).await.len() >= 5 {
+        if greeters.tasks_on(0, 3).await.len() >= 5 {
             Ok(())
         } else {
-            Err(cluster.query(0, describe).await)
+            Err(greeters.cluster.query(0, describe).await)
         }
     })
     .await;
-    cluster.wait_until_serving(0, "demo/greeter:2", 5).await;
+    greeters.wait_until_serving(0, "demo/greeter:2", 5).await;
 
     let response_counts = load.finish().await;
     assert_eq!(
@@ -380,33 +336,33 @@ async fn service_survives_scale_update_rollback_and_drain() {
         ["greeter 2"],
         "{response_counts:?}"
     );
-    cluster.demo.shutdown().await;
+    greeters.cluster.shutdown().await;
 }
 
 /// The first port never opens, and the third opens a second after the container starts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn service_survives_update_with_closed_and_late_ports() {
-    let cluster = TestCluster::start(2).await;
+    let greeters = Greeters::start(2).await;
     let closed_port = free_port();
     let late_port = free_port();
-    let ip = cluster.demo.configs[1].publish_on;
+    let ip = greeters.cluster.configs[1].publish_on;
     let dir = tempfile::tempdir().unwrap();
     let peer = |args: &str| {
         let mut command = crate::support::cli::peer(dir.path());
-        command.socket(&cluster.demo.socket(0)).words(args);
+        command.socket(&greeters.cluster.socket(0)).words(args);
         command
     };
 
     let ports = format!(
         "--publish {closed_port}:4000 --publish {}:5000",
-        cluster.port
+        greeters.port
     );
     let create = format!(
         "service create --name web --replicas 2 --env LATE_PORT=6000 {ports} demo/greeter:1"
     );
 
     peer(&create).run().await.expect_success();
-    assert_eq!(get(ip, cluster.port).await.unwrap(), "greeter 1");
+    assert_eq!(get(ip, greeters.port).await.unwrap(), "greeter 1");
     wait_for_output(&mut peer("service ps web"), |text| {
         text.matches("port 4000 is closed").count() == 2
     })
@@ -425,7 +381,8 @@ async fn service_survives_update_with_closed_and_late_ports() {
                 .as_ref()
                 .is_some_and(|status| status.open_ports == Some([5000, 6000].into()))
         };
-        cluster
+        greeters
+            .cluster
             .wait_until(node, "the added port is open", move |core| {
                 core.query().tasks().iter().all(is_open)
             })
@@ -443,8 +400,8 @@ async fn service_survives_update_with_closed_and_late_ports() {
     );
 
     let loads = [
-        cluster.start_load(&[1]),
-        cluster.start_load_on(late_port, &[1]),
+        greeters.start_load(&[1]),
+        greeters.start_load_on(late_port, &[1]),
     ];
     peer("service update --detach --image demo/greeter:2 web")
         .run()
@@ -452,7 +409,8 @@ async fn service_survives_update_with_closed_and_late_ports() {
         .expect_success();
 
     // The last old task stops only when the first new task serves the late port.
-    cluster
+    greeters
+        .cluster
         .wait_until(1, "the update is complete", |core| {
             let tasks = core.query().tasks();
             let has_late_port = |task: &TaskView| {
@@ -484,25 +442,26 @@ async fn service_survives_update_with_closed_and_late_ports() {
             "{response_counts:?}"
         );
     }
-    cluster.demo.shutdown().await;
+    greeters.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unschedulable_update_reports_reason_and_stops_no_task() {
-    let cluster = TestCluster::start(2).await;
-    let id = cluster.create("demo/greeter:1", 2).await;
-    cluster.wait_until_serving(1, "demo/greeter:1", 2).await;
+    let greeters = Greeters::start(2).await;
+    let id = greeters.create("demo/greeter:1", 2).await;
+    greeters.wait_until_serving(1, "demo/greeter:1", 2).await;
 
     let task = serde_json::json!({
         "ContainerSpec": {"Image": "demo/greeter:1"},
         "Placement": {"Constraints": ["node.labels.zone==mars"]},
     });
-    let spec_json = cluster.spec(
+    let spec_json = greeters.spec(
         "demo/greeter:1",
         2,
         serde_json::json!({"TaskTemplate": task}),
     );
-    cluster
+    greeters
+        .cluster
         .request(
             1,
             Request::UpdateService {
@@ -514,7 +473,8 @@ async fn unschedulable_update_reports_reason_and_stops_no_task() {
         )
         .await
         .unwrap();
-    cluster
+    greeters
+        .cluster
         .wait_until(0, "the rollout reports why it is waiting", move |core| {
             let is_waiting = |m: &str| {
                 m.starts_with("update in progress; waiting: ") && m.contains("zone==mars")
@@ -526,7 +486,8 @@ async fn unschedulable_update_reports_reason_and_stops_no_task() {
         })
         .await;
 
-    let (running, updated) = cluster
+    let (running, updated) = greeters
+        .cluster
         .query(0, move |core| {
             let updated = core
                 .query()
@@ -539,7 +500,8 @@ async fn unschedulable_update_reports_reason_and_stops_no_task() {
         .await;
     assert_eq!((running, updated), (2, 0));
 
-    cluster
+    greeters
+        .cluster
         .request(
             0,
             Request::RollbackService {
@@ -550,7 +512,8 @@ async fn unschedulable_update_reports_reason_and_stops_no_task() {
         )
         .await
         .unwrap();
-    cluster
+    greeters
+        .cluster
         .wait_until(
             1,
             "the rollback is complete and no longer waiting",
@@ -562,7 +525,7 @@ async fn unschedulable_update_reports_reason_and_stops_no_task() {
             },
         )
         .await;
-    cluster.demo.shutdown().await;
+    greeters.cluster.shutdown().await;
 }
 
 /// Sends requests on one connection until `stop` is set. Returns the number of responses.
@@ -584,16 +547,17 @@ async fn run_keep_alive_client(
 /// Also covers tunnels: for each client, two of the three replicas are on other nodes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keep_alive_connection_on_http_port_survives_kill_and_update() {
-    let cluster = TestCluster::start(3).await;
+    let greeters = Greeters::start(3).await;
     let labels =
-        serde_json::json!({"Labels": {format!("peer.port.{}", cluster.port): "protocol=http"}});
-    let spec = |image| cluster.spec(image, 3, labels.clone());
+        serde_json::json!({"Labels": {format!("peer.port.{}", greeters.port): "protocol=http"}});
+    let spec = |image| greeters.spec(image, 3, labels.clone());
     let request = Request::CreateService {
         spec_json: spec("demo/greeter:1"),
         auth: None,
         existing_volumes: Vec::new(),
     };
-    let id: ServiceId = cluster
+    let id: ServiceId = greeters
+        .cluster
         .request(0, request)
         .await
         .unwrap()
@@ -602,20 +566,20 @@ async fn keep_alive_connection_on_http_port_survives_kill_and_update() {
         .unwrap();
 
     for node in 0..3 {
-        cluster.wait_until_serving(node, "demo/greeter:1", 3).await;
+        greeters.wait_until_serving(node, "demo/greeter:1", 3).await;
     }
 
     let stop = Arc::new(AtomicBool::new(false));
     let clients = [0, 1, 2].map(|node| {
         tokio::spawn(run_keep_alive_client(
-            cluster.demo.configs[node].publish_on,
-            cluster.port,
+            greeters.cluster.configs[node].publish_on,
+            greeters.port,
             stop.clone(),
         ))
     });
 
     // This container is killed without being deregistered first.
-    let task = *cluster.tasks_on(0, 1).await.first().unwrap();
+    let task = *greeters.tasks_on(0, 1).await.first().unwrap();
     let attempt = move |core: &Core| {
         let tasks = core.query().tasks();
         tasks
@@ -624,17 +588,19 @@ async fn keep_alive_connection_on_http_port_survives_kill_and_update() {
             .and_then(|t| t.status.as_ref())
             .map(|status| status.attempt)
     };
-    let first_attempt = cluster.query(0, attempt).await;
-    assert!(cluster.demo.engine.kill(task));
-    cluster
+    let first_attempt = greeters.cluster.query(0, attempt).await;
+    assert!(greeters.cluster.engine.kill(task));
+    greeters
+        .cluster
         .wait_until(0, "the container is restarted", move |core| {
             attempt(core) > first_attempt
         })
         .await;
-    cluster.wait_until_serving(0, "demo/greeter:1", 3).await;
+    greeters.wait_until_serving(0, "demo/greeter:1", 3).await;
 
     let spec_json = spec("demo/greeter:2");
-    cluster
+    greeters
+        .cluster
         .request(
             1,
             Request::UpdateService {
@@ -646,36 +612,39 @@ async fn keep_alive_connection_on_http_port_survives_kill_and_update() {
         )
         .await
         .unwrap();
-    cluster.wait_until_serving(0, "demo/greeter:2", 3).await;
+    greeters.wait_until_serving(0, "demo/greeter:2", 3).await;
 
     stop.store(true, Ordering::Relaxed);
     for client in clients {
         let response_count = client.await.unwrap().unwrap();
         assert!(response_count > 10, "only {response_count} responses");
     }
-    cluster.demo.shutdown().await;
+    greeters.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn update_completes_when_leader_crashes() {
-    let mut cluster = TestCluster::start(4).await;
-    let id = cluster.create("demo/greeter:1", 4).await;
-    cluster.wait_until_serving(0, "demo/greeter:1", 4).await;
-    cluster.wait_for_three_voters().await;
+    let mut greeters = Greeters::start(4).await;
+    let id = greeters.create("demo/greeter:1", 4).await;
+    greeters.wait_until_serving(0, "demo/greeter:1", 4).await;
 
-    let leader = cluster.leader().await;
+    let leader = greeters.cluster.leader().await;
     let other = (leader + 1) % 4;
-    cluster.update(other, id, "demo/greeter:2", 4).await;
-    cluster
+    greeters.update(other, id, "demo/greeter:2", 4).await;
+    greeters
+        .cluster
         .wait_until(other, "the update has begun", move |core| {
             core.query().service(id).and_then(|s| s.rollout).is_some()
         })
         .await;
 
-    cluster.demo.kill(leader).await;
-    cluster.demo.restart(leader).await.unwrap();
-    cluster.wait_until_serving(other, "demo/greeter:2", 4).await;
-    cluster
+    greeters.cluster.kill(leader).await;
+    greeters.cluster.restart(leader).await.unwrap();
+    greeters
+        .wait_until_serving(other, "demo/greeter:2", 4)
+        .await;
+    greeters
+        .cluster
         .wait_until(other, "the update is completed", move |core| {
             core.query()
                 .service(id)
@@ -683,25 +652,27 @@ async fn update_completes_when_leader_crashes() {
                 .is_some_and(|r| r.state == RolloutState::Completed)
         })
         .await;
-    cluster.demo.shutdown().await;
+    greeters.cluster.shutdown().await;
 }
 
 /// A clean close would make a truncated response look complete. The client must not have to wait
 /// for the tunnel's idle timeout either.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connection_is_reset_when_backend_node_crashes() {
-    let mut cluster = TestCluster::start(3).await;
-    cluster.create("demo/greeter:1", 1).await;
-    cluster.wait_until_serving(0, "demo/greeter:1", 1).await;
+    let mut greeters = Greeters::start(3).await;
+    greeters.create("demo/greeter:1", 1).await;
+    greeters.wait_until_serving(0, "demo/greeter:1", 1).await;
 
     let mut victim = 0;
-    while cluster.tasks_on(0, victim).await.is_empty() {
+    while greeters.tasks_on(0, victim).await.is_empty() {
         victim += 1;
     }
     let other = (victim + 1) % 3;
-    cluster.wait_until_serving(other, "demo/greeter:1", 1).await;
-    let ip = cluster.demo.configs[other].publish_on;
-    let mut client = TcpStream::connect((ip, cluster.port)).await.unwrap();
+    greeters
+        .wait_until_serving(other, "demo/greeter:1", 1)
+        .await;
+    let ip = greeters.cluster.configs[other].publish_on;
+    let mut client = TcpStream::connect((ip, greeters.port)).await.unwrap();
 
     // The response to the first request proves that the connection is established. The second
     // request is left incomplete.
@@ -719,7 +690,7 @@ async fn connection_is_reset_when_backend_node_crashes() {
     );
     client.write_all(b"GET / HT").await.unwrap();
 
-    cluster.demo.kill(victim).await;
+    greeters.cluster.kill(victim).await;
     let read_to_end = timeout(REACTION_TIMEOUT, async {
         while client.read(&mut buffer).await? > 0 {}
         Ok::<_, std::io::Error>(())
@@ -728,19 +699,20 @@ async fn connection_is_reset_when_backend_node_crashes() {
         read_to_end.await.unwrap().unwrap_err().kind(),
         std::io::ErrorKind::ConnectionReset
     );
-    cluster.demo.shutdown().await;
+    greeters.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn crashed_node_tasks_are_rescheduled_and_rejoin_moves_no_task() {
-    let mut cluster = TestCluster::start(3).await;
-    cluster.create("demo/greeter:1", 6).await;
-    cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
+    let mut greeters = Greeters::start(3).await;
+    greeters.create("demo/greeter:1", 6).await;
+    greeters.wait_until_serving(0, "demo/greeter:1", 6).await;
     let tasks_before: Vec<BTreeSet<TaskId>> =
-        vec![cluster.tasks_on(0, 0).await, cluster.tasks_on(0, 1).await];
+        vec![greeters.tasks_on(0, 0).await, greeters.tasks_on(0, 1).await];
 
-    cluster.demo.kill(2).await;
-    cluster
+    greeters.cluster.kill(2).await;
+    greeters
+        .cluster
         .wait_until(0, "the third node is down", |core| {
             core.query()
                 .nodes()
@@ -748,10 +720,11 @@ async fn crashed_node_tasks_are_rescheduled_and_rejoin_moves_no_task() {
                 .any(|n| n.liveness == Liveness::Down)
         })
         .await;
-    cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
+    greeters.wait_until_serving(0, "demo/greeter:1", 6).await;
 
-    cluster.demo.restart(2).await.unwrap();
-    cluster
+    greeters.cluster.restart(2).await.unwrap();
+    greeters
+        .cluster
         .wait_until(0, "the third node is back", |core| {
             core.query()
                 .nodes()
@@ -759,57 +732,59 @@ async fn crashed_node_tasks_are_rescheduled_and_rejoin_moves_no_task() {
                 .all(|n| n.liveness == Liveness::Alive)
         })
         .await;
-    cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
+    greeters.wait_until_serving(0, "demo/greeter:1", 6).await;
 
     assert!(
-        cluster.tasks_on(0, 2).await.is_empty(),
+        greeters.tasks_on(0, 2).await.is_empty(),
         "the old tasks of the node should be abandoned\n{}",
-        cluster.query(0, describe).await
+        greeters.cluster.query(0, describe).await
     );
     for (node, before) in tasks_before.iter().enumerate() {
         assert!(
-            cluster.tasks_on(0, node).await.is_superset(before),
+            greeters.tasks_on(0, node).await.is_superset(before),
             "node {node} should keep its tasks"
         );
     }
-    cluster.demo.shutdown().await;
+    greeters.cluster.shutdown().await;
 }
 
-/// Returns a cluster whose first node runs all replicas. All nodes are active.
-async fn cluster_with_replicas_on_first_node(nodes: usize, replicas: u32) -> TestCluster {
-    let cluster = TestCluster::start(nodes).await;
+/// Starts all replicas on the first node. All nodes are active.
+async fn replicas_on_first_node(nodes: usize, replicas: u32) -> Greeters {
+    let greeters = Greeters::start(nodes).await;
     for node in 1..nodes {
-        cluster.set_availability(0, node, Availability::Pause).await;
+        greeters
+            .set_availability(0, node, Availability::Pause)
+            .await;
     }
-    cluster.create("demo/greeter:1", replicas).await;
-    cluster
+    greeters.create("demo/greeter:1", replicas).await;
+    greeters
         .wait_until_serving(nodes - 1, "demo/greeter:1", replicas as usize)
         .await;
     for node in 1..nodes {
-        cluster
+        greeters
             .set_availability(nodes - 1, node, Availability::Active)
             .await;
     }
-    cluster
+    greeters
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn survivor_of_two_nodes_serves_until_leader_returns() {
-    let mut cluster = cluster_with_replicas_on_first_node(2, 2).await;
-    assert_eq!(cluster.leader().await, 0);
-    cluster.demo.kill(0).await;
+    let mut greeters = replicas_on_first_node(2, 2).await;
+    assert_eq!(greeters.cluster.leader().await, 0);
+    greeters.cluster.kill(0).await;
 
-    let mut ps = crate::support::cli::peer(cluster.demo.dir());
-    ps.socket(&cluster.demo.socket(1))
+    let mut ps = crate::support::cli::peer(greeters.cluster.dir());
+    ps.socket(&greeters.cluster.socket(1))
         .words("service ps greeters");
     let is_provisional =
         |line: &str| line.matches("Running").count() == 2 && line.contains("(provisional)");
     wait_for_output(&mut ps, |table| table.lines().any(is_provisional)).await;
-    let survivor = cluster.demo.configs[1].publish_on;
-    assert_eq!(get(survivor, cluster.port).await.unwrap(), "greeter 1");
+    let survivor = greeters.cluster.configs[1].publish_on;
+    assert_eq!(get(survivor, greeters.port).await.unwrap(), "greeter 1");
 
-    let load = cluster.start_load(&[1]);
-    cluster.demo.restart(0).await.unwrap();
+    let load = greeters.start_load(&[1]);
+    greeters.cluster.restart(0).await.unwrap();
     let is_settled = |core: &Core| {
         core.query()
             .tasks()
@@ -817,27 +792,28 @@ async fn survivor_of_two_nodes_serves_until_leader_returns() {
             .all(|t| !t.task.is_provisional || !t.task.desired.is_live())
     };
 
-    cluster
+    greeters
+        .cluster
         .wait_until(
             1,
             "the leader has adopted or stopped the replica",
             is_settled,
         )
         .await;
-    cluster.wait_until_serving(1, "demo/greeter:1", 2).await;
+    greeters.wait_until_serving(1, "demo/greeter:1", 2).await;
     assert_eq!(
         load.finish().await.into_keys().collect::<Vec<_>>(),
         ["greeter 1"]
     );
-    cluster.demo.shutdown().await;
+    greeters.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rebalance_command_evens_out_tasks_without_failed_request() {
-    let cluster = cluster_with_replicas_on_first_node(3, 4).await;
+    let greeters = replicas_on_first_node(3, 4).await;
     let peer = async |args: &str| {
-        crate::support::cli::peer(cluster.demo.dir())
-            .socket(&cluster.demo.socket(2))
+        crate::support::cli::peer(greeters.cluster.dir())
+            .socket(&greeters.cluster.socket(2))
             .words(args)
             .run()
             .await
@@ -846,12 +822,12 @@ async fn rebalance_command_evens_out_tasks_without_failed_request() {
         .await
         .expect_success();
     assert_eq!(
-        (planned.lines().count(), cluster.tasks_on(2, 0).await.len()),
+        (planned.lines().count(), greeters.tasks_on(2, 0).await.len()),
         (3, 4),
         "{planned}"
     );
 
-    let load = cluster.start_load(&[1]);
+    let load = greeters.start_load(&[1]);
     assert!(
         peer("service rebalance greeters")
             .await
@@ -863,7 +839,7 @@ async fn rebalance_command_evens_out_tasks_without_failed_request() {
         ["greeter 1"]
     );
     for (node, expected) in [2, 1, 1].into_iter().enumerate() {
-        assert_eq!(cluster.tasks_on(2, node).await.len(), expected);
+        assert_eq!(greeters.tasks_on(2, node).await.len(), expected);
     }
 
     assert_eq!(
@@ -884,16 +860,16 @@ async fn rebalance_command_evens_out_tasks_without_failed_request() {
             .expect_success(),
         "Rebalance:  even\nAutolock:   off\n"
     );
-    cluster.demo.shutdown().await;
+    greeters.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_updates_of_one_version_acknowledge_exactly_one() {
-    let cluster = TestCluster::start(3).await;
-    cluster.wait_for_three_voters().await;
+    let greeters = Greeters::start(3).await;
 
-    let id = cluster.create("demo/greeter:1", 0).await;
-    let mut version = cluster
+    let id = greeters.create("demo/greeter:1", 0).await;
+    let mut version = greeters
+        .cluster
         .query(0, move |core| core.query().service(id).unwrap().index)
         .await;
     for round in 0..100 {
@@ -901,15 +877,16 @@ async fn concurrent_updates_of_one_version_acknowledge_exactly_one() {
         for node in nodes {
             let has_version =
                 move |core: &Core| core.query().service(id).is_some_and(|s| s.index == version);
-            cluster
+            greeters
+                .cluster
                 .wait_until(node, "the node has the acknowledged version", has_version)
                 .await;
         }
 
         let update = |node: usize| {
             let labels = serde_json::json!({"Labels": {"writer": format!("{round}-{node}")}});
-            let spec_json = cluster.spec("demo/greeter:1", 0, labels);
-            cluster.request(
+            let spec_json = greeters.spec("demo/greeter:1", 0, labels);
+            greeters.cluster.request(
                 node,
                 Request::UpdateService {
                     id,
@@ -929,20 +906,20 @@ async fn concurrent_updates_of_one_version_acknowledge_exactly_one() {
             replies => panic!("round {round}: {replies:?}"),
         };
     }
-    cluster.demo.shutdown().await;
+    greeters.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_without_quorum_refuses_writes_and_restarts_containers() {
-    let mut cluster = TestCluster::start(3).await;
-    let id = cluster.create("demo/greeter:1", 3).await;
-    cluster.wait_until_serving(0, "demo/greeter:1", 3).await;
-    cluster.wait_for_three_voters().await;
+    let mut greeters = Greeters::start(3).await;
+    let id = greeters.create("demo/greeter:1", 3).await;
+    greeters.wait_until_serving(0, "demo/greeter:1", 3).await;
 
-    let local_tasks = cluster.tasks_on(0, 0).await;
-    cluster.demo.kill(1).await;
-    cluster.demo.kill(2).await;
-    cluster
+    let local_tasks = greeters.tasks_on(0, 0).await;
+    greeters.cluster.kill(1).await;
+    greeters.cluster.kill(2).await;
+    greeters
+        .cluster
         .wait_until(0, "both are down", |core| {
             core.query()
                 .nodes()
@@ -954,7 +931,8 @@ async fn node_without_quorum_refuses_writes_and_restarts_containers() {
         .await;
 
     // The leader can still make and apply decisions until its lease expires.
-    cluster
+    greeters
+        .cluster
         .wait_until(0, "the cluster has no leader", |core| {
             core.query().nodes().iter().all(|n| !n.is_leader)
         })
@@ -963,19 +941,20 @@ async fn node_without_quorum_refuses_writes_and_restarts_containers() {
     let update = Request::UpdateService {
         id,
         version: None,
-        spec_json: cluster.spec("demo/greeter:2", 3, serde_json::Value::Null),
+        spec_json: greeters.spec("demo/greeter:2", 3, serde_json::Value::Null),
         auth: None,
     };
     let refusal = RequestError::NoQuorum {
         missing: vec!["node2".to_owned(), "node3".to_owned()],
         voters: 3,
     };
-    assert_eq!(cluster.request(0, update).await, Err(refusal));
+    assert_eq!(greeters.cluster.request(0, update).await, Err(refusal));
 
     // The node restarts a crashed container without a leader, and the port still responds.
     let task = *local_tasks.first().unwrap();
-    assert!(cluster.demo.engine.kill(task));
-    cluster
+    assert!(greeters.cluster.engine.kill(task));
+    greeters
+        .cluster
         .wait_until(0, "the container is restarted", move |core| {
             let view = core.query().tasks().into_iter().find(|t| t.task.id == task);
             view.and_then(|t| t.status)
@@ -983,39 +962,41 @@ async fn node_without_quorum_refuses_writes_and_restarts_containers() {
         })
         .await;
     assert_eq!(
-        get(cluster.demo.configs[0].publish_on, cluster.port)
+        get(greeters.cluster.configs[0].publish_on, greeters.port)
             .await
             .unwrap(),
         "greeter 1"
     );
 
-    cluster.demo.restart(1).await.unwrap();
-    cluster.demo.restart(2).await.unwrap();
+    greeters.cluster.restart(1).await.unwrap();
+    greeters.cluster.restart(2).await.unwrap();
 
     // A restarted node names the former leader before the election, so only a barrier shows that
     // the cluster accepts changes again.
     wait_until("a barrier passes", async || {
         let barrier = Request::Barrier(BarrierKind::Write);
-        cluster.request(1, barrier).await
+        greeters.cluster.request(1, barrier).await
     })
     .await;
 
     // The refused update left no revision, so the next one is the second.
-    cluster.update(1, id, "demo/greeter:2", 3).await;
-    let revisions = cluster.query(1, move |core| core.query().revisions(id));
+    greeters.update(1, id, "demo/greeter:2", 3).await;
+    let revisions = greeters
+        .cluster
+        .query(1, move |core| core.query().revisions(id));
     assert_eq!(revisions.await.len(), 2);
-    cluster.wait_until_serving(1, "demo/greeter:2", 3).await;
-    cluster.demo.shutdown().await;
+    greeters.wait_until_serving(1, "demo/greeter:2", 3).await;
+    greeters.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn at_most_once_task_stops_when_node_is_isolated() {
-    let mut cluster = TestCluster::start(3).await;
-    cluster.wait_for_three_voters().await;
+    let mut greeters = Greeters::start(3).await;
 
     let at_most_once = serde_json::json!({"Labels": {"peer.stop-after-disconnect": "10s"}});
-    let spec_json = cluster.spec("demo/greeter:1", 1, at_most_once);
-    cluster
+    let spec_json = greeters.spec("demo/greeter:1", 1, at_most_once);
+    greeters
+        .cluster
         .request(
             0,
             Request::CreateService {
@@ -1026,19 +1007,20 @@ async fn at_most_once_task_stops_when_node_is_isolated() {
         )
         .await
         .unwrap();
-    cluster.wait_until_serving(0, "demo/greeter:1", 1).await;
+    greeters.wait_until_serving(0, "demo/greeter:1", 1).await;
 
     let mut task_node = 0;
-    while cluster.tasks_on(0, task_node).await.is_empty() {
+    while greeters.tasks_on(0, task_node).await.is_empty() {
         task_node += 1;
     }
     let others: Vec<usize> = (0..3).filter(|node| *node != task_node).collect();
     for node in &others {
-        cluster.demo.kill(*node).await;
+        greeters.cluster.kill(*node).await;
     }
 
     let isolated_at = Instant::now();
-    cluster
+    greeters
+        .cluster
         .wait_until(
             task_node,
             "the task is stopped and ready to restart",
@@ -1061,34 +1043,37 @@ async fn at_most_once_task_stops_when_node_is_isolated() {
         isolated_at.elapsed()
     );
     assert!(
-        get(cluster.demo.configs[task_node].publish_on, cluster.port)
-            .await
-            .is_err()
+        get(
+            greeters.cluster.configs[task_node].publish_on,
+            greeters.port
+        )
+        .await
+        .is_err()
     );
 
     for node in &others {
-        cluster.demo.restart(*node).await.unwrap();
+        greeters.cluster.restart(*node).await.unwrap();
     }
-    cluster
+    greeters
         .wait_until_serving(task_node, "demo/greeter:1", 1)
         .await;
-    cluster.demo.shutdown().await;
+    greeters.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn graceful_restart_moves_no_task() {
-    let mut cluster = TestCluster::start(3).await;
-    cluster.create("demo/greeter:1", 6).await;
-    cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
-    cluster.wait_for_three_voters().await;
+    let mut greeters = Greeters::start(3).await;
+    greeters.create("demo/greeter:1", 6).await;
+    greeters.wait_until_serving(0, "demo/greeter:1", 6).await;
 
     for node in 0..3 {
         let observer = (node + 1) % 3;
-        let before = cluster.tasks_on(observer, node).await;
+        let before = greeters.tasks_on(observer, node).await;
 
-        cluster.demo.stop(node).await;
-        cluster.demo.restart(node).await.unwrap();
-        cluster
+        greeters.cluster.stop(node).await;
+        greeters.cluster.restart(node).await.unwrap();
+        greeters
+            .cluster
             .wait_until(observer, "all alive", |core| {
                 core.query()
                     .nodes()
@@ -1096,17 +1081,18 @@ async fn graceful_restart_moves_no_task() {
                     .all(|n| n.liveness == Liveness::Alive)
             })
             .await;
-        cluster
+        greeters
             .wait_until_serving(observer, "demo/greeter:1", 6)
             .await;
 
         assert_eq!(
-            cluster.tasks_on(observer, node).await,
+            greeters.tasks_on(observer, node).await,
             before,
             "node {node}\n{}",
-            cluster.query(observer, describe).await
+            greeters.cluster.query(observer, describe).await
         );
-        let restarted = cluster
+        let restarted = greeters
+            .cluster
             .query(observer, |core| {
                 core.query()
                     .tasks()
@@ -1116,25 +1102,24 @@ async fn graceful_restart_moves_no_task() {
             .await;
         assert!(!restarted, "no container should be restarted");
     }
-    cluster.demo.shutdown().await;
+    greeters.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_node_stops_and_cannot_rejoin() {
-    let mut cluster = TestCluster::start(3).await;
-    cluster.create("demo/greeter:1", 6).await;
-    cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
-    // With only two voters, a quorum needs both.
-    cluster.wait_for_three_voters().await;
+    let mut greeters = Greeters::start(3).await;
+    greeters.create("demo/greeter:1", 6).await;
+    greeters.wait_until_serving(0, "demo/greeter:1", 6).await;
 
-    let removed = cluster.demo.agent(2).unwrap().node;
+    let removed = greeters.cluster.agent(2).node;
     let owner = ContainerOwner {
-        cluster: cluster.demo.agent(2).unwrap().identity.cluster(),
+        cluster: greeters.cluster.agent(2).identity.cluster(),
         node: removed,
     };
-    assert!(!cluster.demo.engine.containers(owner).is_empty());
+    assert!(!greeters.cluster.engine.containers(owner).is_empty());
 
-    let result = cluster
+    let result = greeters
+        .cluster
         .request(
             0,
             Request::RemoveNode {
@@ -1148,7 +1133,8 @@ async fn removed_node_stops_and_cannot_rejoin() {
         "{result:?}"
     );
 
-    cluster
+    greeters
+        .cluster
         .request(
             0,
             Request::RemoveNode {
@@ -1159,19 +1145,20 @@ async fn removed_node_stops_and_cannot_rejoin() {
         .await
         .unwrap();
 
-    let mut removed_agent = cluster.demo.agents[2].take().unwrap();
+    let mut removed_agent = greeters.cluster.take(2);
     let exit_reason = timeout(REACTION_TIMEOUT, removed_agent.wait_for_exit())
         .await
         .expect("the removed agent should exit");
     assert_eq!(exit_reason, peer_agent::ExitReason::Removed);
     assert_eq!(
-        cluster.demo.engine.containers(owner),
+        greeters.cluster.engine.containers(owner),
         [],
         "a removed node should remove its containers"
     );
 
-    cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
-    cluster
+    greeters.wait_until_serving(0, "demo/greeter:1", 6).await;
+    greeters
+        .cluster
         .wait_until(0, "no task of the removed node is listed", move |core| {
             core.query()
                 .tasks()
@@ -1179,31 +1166,39 @@ async fn removed_node_stops_and_cannot_rejoin() {
                 .all(|t| t.task.node != Some(removed))
         })
         .await;
-    cluster
+    greeters
+        .cluster
         .wait_until(1, "two nodes are left", |core| {
             core.query().nodes().len() == 2
         })
         .await;
 
-    let error = cluster.demo.restart(2).await.unwrap_err();
+    let error = greeters.cluster.restart(2).await.unwrap_err();
     assert!(
         error.to_string().contains("its keys and state were erased"),
         "{error}"
     );
-    assert_eq!(cluster.query(1, |core| core.query().nodes().len()).await, 2);
-    cluster.demo.shutdown().await;
+    assert_eq!(
+        greeters
+            .cluster
+            .query(1, |core| core.query().nodes().len())
+            .await,
+        2
+    );
+    greeters.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_node_cluster_survives_removal_of_only_voter() {
-    let mut cluster = TestCluster::start(2).await;
-    let id = cluster.create("demo/greeter:1", 2).await;
-    cluster.wait_until_serving(0, "demo/greeter:1", 2).await;
+    let mut greeters = Greeters::start(2).await;
+    let id = greeters.create("demo/greeter:1", 2).await;
+    greeters.wait_until_serving(0, "demo/greeter:1", 2).await;
 
-    let voter = cluster.leader().await;
+    let voter = greeters.cluster.leader().await;
     let survivor = 1 - voter;
-    let removed = cluster.demo.agent(voter).unwrap().node;
-    cluster
+    let removed = greeters.cluster.agent(voter).node;
+    greeters
+        .cluster
         .request(
             survivor,
             Request::RemoveNode {
@@ -1213,18 +1208,18 @@ async fn two_node_cluster_survives_removal_of_only_voter() {
         )
         .await
         .unwrap();
-    let mut removed_agent = cluster.demo.agents[voter].take().unwrap();
+    let mut removed_agent = greeters.cluster.take(voter);
     timeout(REACTION_TIMEOUT, removed_agent.wait_for_exit())
         .await
         .expect("the removed agent should exit");
 
     // The remaining node becomes the leader, runs the service and accepts new writes.
-    cluster
+    greeters
         .wait_until_serving(survivor, "demo/greeter:1", 2)
         .await;
-    cluster.update(survivor, id, "demo/greeter:2", 2).await;
-    cluster
+    greeters.update(survivor, id, "demo/greeter:2", 2).await;
+    greeters
         .wait_until_serving(survivor, "demo/greeter:2", 2)
         .await;
-    cluster.demo.shutdown().await;
+    greeters.cluster.shutdown().await;
 }

@@ -43,7 +43,7 @@ async fn stack_deploy_update_and_remove_leave_no_objects() {
     .await;
 
     // Every task has its files, including tasks on nodes that received them by replication.
-    for task in cli.wait_for_running("st_web", 3).await {
+    for task in cli.demo.wait_for_running("st_web", 3).await {
         let file = |target: &str| cli.demo.engine.file(task.task.id, target);
         assert_eq!(
             file("/run/secrets/token").as_deref(),
@@ -52,7 +52,7 @@ async fn stack_deploy_update_and_remove_leave_no_objects() {
         assert_eq!(file("/etc/token").as_deref(), Some(b"hunter2".as_slice()));
         assert_eq!(file("/etc/motd").as_deref(), Some(b"hello".as_slice()));
     }
-    for task in cli.wait_for_running("st_worker", 3).await {
+    for task in cli.demo.wait_for_running("st_worker", 3).await {
         assert_eq!(
             cli.demo.engine.file(task.task.id, "/run/secrets/token"),
             None,
@@ -108,10 +108,16 @@ async fn stack_deploy_update_and_remove_leave_no_objects() {
         "stack deploy --detach=false --resolve-image never -c compose.yml st",
     )
     .await;
-    assert_eq!(cli.running_images("st_web", 3).await, ["demo/greeter:2"; 3]);
+    assert_eq!(
+        cli.demo.running_images("st_web", 3).await,
+        ["demo/greeter:2"; 3]
+    );
 
     cli.run(1, "service rollback st_web").await;
-    assert_eq!(cli.running_images("st_web", 3).await, ["demo/greeter:1"; 3]);
+    assert_eq!(
+        cli.demo.running_images("st_web", 3).await,
+        ["demo/greeter:1"; 3]
+    );
 
     cli.run(0, "stack rm st").await;
     for kind in ["service", "secret", "config"] {
@@ -258,7 +264,7 @@ async fn registry_auth_update_restarts_no_task() {
         &format!("service create {flags} --name web --label a=b --env A=1 demo/greeter:1"),
     )
     .await;
-    let before = cli.wait_for_running("web", 1).await[0].task.id;
+    let before = cli.demo.wait_for_running("web", 1).await[0].task.id;
 
     let auth = |core: &Core| {
         let service = core
@@ -275,19 +281,19 @@ async fn registry_auth_update_restarts_no_task() {
             .map(|view| view.revision.registry_auth)
             .collect::<Vec<_>>()
     };
-    let old = cli.query(0, auth).await;
+    let old = cli.demo.query(0, auth).await;
 
     login("YW5uOm5ldw==");
     cli.run(0, "service update -q --with-registry-auth web")
         .await;
-    let new = cli.query(0, auth).await;
+    let new = cli.demo.query(0, auth).await;
     assert_eq!(
         (old.len(), new.len()),
         (1, 1),
         "new credentials must not create a revision"
     );
     assert!(old[0].is_some() && new[0].is_some() && old != new);
-    assert_eq!(cli.wait_for_running("web", 1).await[0].task.id, before);
+    assert_eq!(cli.demo.wait_for_running("web", 1).await[0].task.id, before);
     cli.demo.shutdown().await;
 }
 
@@ -432,7 +438,7 @@ async fn secret_and_config_templates_are_rendered_per_task() {
     .await;
 
     let mut files = Vec::new();
-    for task in cli.wait_for_running("web", 2).await {
+    for task in cli.demo.wait_for_running("web", 2).await {
         let file = |target: &str| {
             String::from_utf8(
                 cli.demo

@@ -1,17 +1,18 @@
 //! Tests of agents that start from a copy of another node's data directory.
 
-use crate::support::cluster::{deploy, start_cluster, wait_for_core};
+use crate::support::agent::{config, start_on};
+use crate::support::cluster::Cluster;
+use crate::support::cluster::{deploy, start_cluster};
 use crate::support::{http, wait_until};
 use peer_agent::{Agent, AgentConfig};
-use peer_demo::DemoCluster;
-use peer_engine::{AnyEngine, DemoEngine, Engine};
+use peer_engine::{DemoEngine, Engine};
 use peer_model::engine::{ContainerOwner, ContainerState};
 use peer_model::node::Liveness;
 use std::path::Path;
 
 /// Starts three nodes with one task each, and stops the third. Returns the configuration of a
 /// fourth machine that has a copy of that node's data directory.
-async fn cluster_and_copy() -> (DemoCluster, AgentConfig) {
+async fn cluster_and_copy() -> (Cluster, AgentConfig) {
     let mut demo = start_cluster(3).await;
     deploy(&demo, 3).await;
     let all_run = |core: &peer_core::Core| {
@@ -20,12 +21,12 @@ async fn cluster_and_copy() -> (DemoCluster, AgentConfig) {
             .first()
             .is_some_and(|service| service.running == 3)
     };
-    wait_for_core(demo.agent(2).unwrap(), "all tasks run", all_run).await;
+    demo.wait_until(2, "all tasks run", all_run).await;
     demo.stop(2).await;
 
     let config = AgentConfig {
         hostname: "node3".to_owned(),
-        ..peer_demo::config(demo.dir(), 4).unwrap()
+        ..config(demo.dir(), 4)
     };
     let copied = std::process::Command::new("cp")
         .arg("-a")
@@ -36,15 +37,12 @@ async fn cluster_and_copy() -> (DemoCluster, AgentConfig) {
 }
 
 /// Starts an agent on a machine without containers, and returns it with its engine.
-async fn start_copy(config: &AgentConfig) -> (Agent, AnyEngine) {
-    let engine = AnyEngine::Demo(DemoEngine::new().on_host(&config.hostname));
-    (
-        Agent::start(config.clone(), engine.clone()).await.unwrap(),
-        engine,
-    )
+async fn start_copy(config: &AgentConfig) -> (Agent, DemoEngine) {
+    let engine = DemoEngine::new().on_host(&config.hostname);
+    (start_on(&engine, config.clone()).await.agent, engine)
 }
 
-async fn containers(agent: &Agent, engine: &AnyEngine) -> Vec<ContainerState> {
+async fn containers(agent: &Agent, engine: &DemoEngine) -> Vec<ContainerState> {
     let owner = ContainerOwner {
         cluster: agent.identity.cluster(),
         node: agent.node,
@@ -58,12 +56,12 @@ async fn containers(agent: &Agent, engine: &AnyEngine) -> Vec<ContainerState> {
         .collect()
 }
 
-async fn wait_for_address(demo: &DemoCluster, agent: &Agent) {
+async fn wait_for_address(demo: &Cluster, agent: &Agent) {
     let node = agent.node;
     let addr = agent.addr;
     for observer in 0..2 {
-        wait_for_core(
-            demo.agent(observer).unwrap(),
+        demo.wait_until(
+            observer,
             &format!("the node is alive at {addr}"),
             move |core| {
                 let view = core.query().node(node).unwrap();
@@ -93,8 +91,8 @@ async fn wait_for_refusal(socket: &Path) -> String {
 async fn copy_of_running_node_is_refused_and_named_everywhere() {
     let (mut demo, config) = cluster_and_copy().await;
     demo.restart(2).await.unwrap();
-    let original_addr = demo.agent(2).unwrap().addr;
-    let status = async |demo: &DemoCluster, node| {
+    let original_addr = demo.agent(2).addr;
+    let status = async |demo: &Cluster, node| {
         http::get("/peer/status")
             .send(&demo.socket(node))
             .await
@@ -140,7 +138,7 @@ async fn copy_of_running_node_is_refused_and_named_everywhere() {
         .expect_json(503);
     demo.stop(2).await;
     demo.restart(2).await.unwrap();
-    wait_for_address(&demo, demo.agent(2).unwrap()).await;
+    wait_for_address(&demo, demo.agent(2)).await;
     assert_eq!(containers(&copy, &engine).await, []);
 
     copy.stop().await;
@@ -203,7 +201,7 @@ async fn copy_that_is_refused_late_stops_its_containers() {
         !is_running().await
     })
     .await;
-    wait_for_address(&demo, demo.agent(2).unwrap()).await;
+    wait_for_address(&demo, demo.agent(2)).await;
     copy.kill().await;
     demo.shutdown().await;
 }

@@ -2,12 +2,12 @@
 //! engine, including events caused on other nodes.
 
 use crate::support::cli::{CliCommand, peer};
-use crate::support::cluster::{deploy, deploy_with_monitor, start_cluster, wait_for_core};
+use crate::support::cluster::Cluster;
+use crate::support::cluster::{deploy, deploy_with_monitor, start_cluster};
 use crate::support::http::{self, ResponseStream};
 use crate::support::{TIMEOUT, wait_until};
 use peer_core::io::Request;
 use peer_core::view::StartTime;
-use peer_demo::DemoCluster;
 use peer_model::node::Availability;
 use peer_model::record::Key;
 use serde_json::{Value, json};
@@ -134,7 +134,7 @@ async fn stream_reports_node_service_task_and_rollout_events() {
         spec_json: spec.to_string(),
         auth: None,
     };
-    demo.agent(1).unwrap().handle.request(update).await.unwrap();
+    demo.request(1, update).await.unwrap();
 
     let updated = stream
         .wait_for("the update", |event| is_event(event, "service", "update"))
@@ -173,7 +173,7 @@ async fn stream_reports_node_service_task_and_rollout_events() {
     };
     assert_eq!(stream.count(is_docker_completion_event), 1);
 
-    let node3 = demo.agent(2).unwrap().node;
+    let node3 = demo.agent(2).node;
     let availability = Some(Availability::Drain);
     let drain = Request::UpdateNode {
         id: node3,
@@ -183,7 +183,7 @@ async fn stream_reports_node_service_task_and_rollout_events() {
         name: None,
         role: None,
     };
-    demo.agent(0).unwrap().handle.request(drain).await.unwrap();
+    demo.request(0, drain).await.unwrap();
     let drained = stream
         .wait_for("the drain", |event| is_event(event, "node", "update"))
         .await;
@@ -196,7 +196,6 @@ async fn stream_reports_node_service_task_and_rollout_events() {
     );
     assert_eq!(drained["Actor"]["ID"], node3.to_string());
 
-    // Do not kill the first node: it may still be the only voter.
     demo.kill(1).await;
     let is_node_down = |event: &Value| {
         is_event(event, "node", "update") && attribute_of(event, "state.new") == "down"
@@ -212,7 +211,7 @@ async fn stream_reports_node_service_task_and_rollout_events() {
         id: id.parse().unwrap(),
         created: None,
     };
-    demo.agent(0).unwrap().handle.request(remove).await.unwrap();
+    demo.request(0, remove).await.unwrap();
     stream
         .wait_for("the removal of the service", |event| {
             is_event(event, "service", "remove")
@@ -297,12 +296,12 @@ async fn restarted_node_emits_only_new_events() {
         id: service_id.parse().unwrap(),
         created: None,
     };
-    demo.agent(0).unwrap().handle.request(remove).await.unwrap();
+    demo.request(0, remove).await.unwrap();
     demo.restart(1).await.unwrap();
-    demo.wait_formed(2).await.unwrap();
+    demo.node(0).wait_formed(2).await;
 
     let mut restarted_stream = EventStream::open(&demo.socket(1), "since=1").await;
-    let node2 = demo.agent(1).unwrap().node;
+    let node2 = demo.agent(1).node;
     let availability = Some(Availability::Pause);
     let pause = Request::UpdateNode {
         id: node2,
@@ -312,7 +311,7 @@ async fn restarted_node_emits_only_new_events() {
         name: None,
         role: None,
     };
-    demo.agent(0).unwrap().handle.request(pause).await.unwrap();
+    demo.request(0, pause).await.unwrap();
     restarted_stream
         .wait_for("a new event", |event| is_event(event, "node", "update"))
         .await;
@@ -344,14 +343,8 @@ async fn restarted_node_emits_only_new_events() {
 }
 
 /// Returns the leader with its term, and the start of its lease, as reported by one node.
-async fn leader_info(demo: &DemoCluster, index: usize) -> (Option<String>, Option<StartTime>) {
-    let view = demo
-        .agent(index)
-        .unwrap()
-        .handle
-        .query(|core| core.query().cluster())
-        .await
-        .unwrap();
+async fn leader_info(demo: &Cluster, index: usize) -> (Option<String>, Option<StartTime>) {
+    let view = demo.query(index, |core| core.query().cluster()).await;
     (
         view.leader
             .map(|(node, term)| format!("{node} {}", term.round)),
@@ -362,33 +355,11 @@ async fn leader_info(demo: &DemoCluster, index: usize) -> (Option<String>, Optio
 #[tokio::test(flavor = "multi_thread")]
 async fn lease_events_skip_missed_leader_change_and_report_quorum_loss() {
     let mut demo = start_cluster(3).await;
-    let is_leader = async |index: usize| {
-        demo.agent(index)
-            .unwrap()
-            .handle
-            .query(|core| {
-                core.query()
-                    .node(core.query().cluster().node)
-                    .unwrap()
-                    .is_leader
-            })
-            .await
-            .unwrap()
-    };
 
-    // Wait for three voters. If the only voter crashes, no other node can acquire the lease.
-    wait_for_core(demo.agent(1).unwrap(), "three voters", |core| {
-        core.query().cluster().voters.len() >= 3
-    })
-    .await;
-
-    let mut leader = 0;
-    while !is_leader(leader).await {
-        leader = (leader + 1) % 3;
-    }
+    let leader = demo.leader().await;
     let other = (leader + 1) % 3;
     let mut stream = EventStream::open(&demo.socket(other), "").await;
-    let old_leader_id = demo.agent(leader).unwrap().node;
+    let old_leader_id = demo.agent(leader).node;
 
     demo.kill(leader).await;
     stream
@@ -400,14 +371,14 @@ async fn lease_events_skip_missed_leader_change_and_report_quorum_loss() {
     // A voter emits that event when it grants the lease. The time of the leader change is that of
     // the new leader's first record, so wait until that time has passed.
     let leader_has_changed = async || {
-        let stamp = demo.agent(other).unwrap().handle.query(|core| {
+        let stamp = demo.query(other, |core| {
             core.inspect()
                 .store()
                 .record(&Key::VoterSet)
                 .map(|r| r.stamp)
         });
         let now = UNIX_EPOCH.elapsed().unwrap().as_millis();
-        stamp.await.unwrap().is_some_and(|stamp| {
+        stamp.await.is_some_and(|stamp| {
             stamp.author != old_leader_id && u128::from(stamp.hlc.wall().0) < now
         })
     };
@@ -436,7 +407,7 @@ async fn lease_events_skip_missed_leader_change_and_report_quorum_loss() {
     );
 
     let mut restarted_stream = EventStream::open(&demo.socket(leader), "since=0").await;
-    let id = demo.agent(other).unwrap().node;
+    let id = demo.agent(other).node;
     let pause = Request::UpdateNode {
         id,
         version: None,
@@ -445,12 +416,7 @@ async fn lease_events_skip_missed_leader_change_and_report_quorum_loss() {
         name: None,
         role: None,
     };
-    demo.agent(other)
-        .unwrap()
-        .handle
-        .request(pause)
-        .await
-        .unwrap();
+    demo.request(other, pause).await.unwrap();
     restarted_stream
         .wait_for("a new event", |event| {
             is_event(event, "node", "update") && attribute_of(event, "availability.new") == "pause"
@@ -491,12 +457,8 @@ async fn task_failure_event_precedes_rollout_pause_event() {
         .parse()
         .unwrap();
     let service = demo
-        .agent(0)
-        .unwrap()
-        .handle
-        .query(move |core| core.query().service(id))
+        .query(0, move |core| core.query().service(id))
         .await
-        .unwrap()
         .unwrap();
 
     let mut stream = EventStream::open(&demo.socket(0), "").await;
@@ -508,7 +470,7 @@ async fn task_failure_event_precedes_rollout_pause_event() {
         spec_json: spec.to_string(),
         auth: None,
     };
-    demo.agent(0).unwrap().handle.request(update).await.unwrap();
+    demo.request(0, update).await.unwrap();
     stream
         .wait_for("the pause", |event| is_event(event, "rollout", "paused"))
         .await;

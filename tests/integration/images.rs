@@ -18,7 +18,7 @@ esac
 
 /// Returns the credentials that the cluster has for the service `name`, or null.
 async fn credentials_of(cli: &CliHarness, name: String) -> Value {
-    let header = cli.query(0, move |core| {
+    let header = cli.demo.query(0, move |core| {
         let query = core.query();
         let mut services = query.services().into_iter();
         let view = services.find(|view| view.service.name == name)?;

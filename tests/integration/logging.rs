@@ -278,11 +278,7 @@ async fn default_logs_name_all_ids_and_contain_no_debug_syntax() {
     };
 
     let first = start(1, "").await;
-    let join = format!(
-        "--join {} --token {}",
-        first.join_addr().await,
-        first.join_token().await
-    );
+    let join = first.join_flags().await;
     let second = start(2, &join).await;
     let third = start(3, &join).await;
     wait_until("all nodes vote", async || {

@@ -2,7 +2,7 @@
 
 use crate::support::agent_process::AgentProcess;
 use crate::support::cli::CliCommand;
-use crate::support::cluster::{deploy, start_cluster, wait_for_core};
+use crate::support::cluster::{deploy, start_cluster};
 use crate::support::http::{self, Connection, Server};
 use crate::support::{free_port, wait_until};
 use peer_core::Core;
@@ -82,12 +82,10 @@ async fn flooded_leader_keeps_lease_and_is_not_suspected() {
         format!("--name pending --constraint node.hostname==none --replicas {PENDING_TASKS}"),
     ] {
         leader
-            .peer(&format!(
+            .run(&format!(
                 "service create -d --no-resolve-image {args} demo/greeter:1"
             ))
-            .run()
-            .await
-            .expect_success();
+            .await;
     }
 
     for agent in &followers {
@@ -127,24 +125,17 @@ async fn flooded_leader_keeps_lease_and_is_not_suspected() {
 #[tokio::test]
 async fn blocked_handlers_cause_no_suspicion_and_no_election() {
     let demo = start_cluster(3).await;
-    let agents: Vec<_> = demo.agents.iter().flatten().collect();
-    for agent in &agents {
-        wait_for_core(agent, "three voters", |core| {
-            core.query().cluster().voters.len() == 3
-        })
-        .await;
-    }
 
     let observe = async || {
         let mut observations = Vec::new();
-        for agent in &agents {
+        for node in 0..3 {
             let query = |core: &Core| {
                 (
                     core.query().cluster().leader,
                     core.query().health().suspicions,
                 )
             };
-            observations.push(agent.handle.query(query).await.unwrap());
+            observations.push(demo.query(node, query).await);
         }
         observations
     };
@@ -164,7 +155,7 @@ async fn slow_queries_do_not_take_every_other_turn_of_event_loop() {
     const TASKS: usize = 200;
     const QUERY_DURATION: Duration = Duration::from_millis(50);
     let demo = start_cluster(1).await;
-    let agent = demo.agent(0).unwrap();
+    let agent = demo.agent(0);
     let queries = Arc::new(AtomicUsize::new(0));
     deploy(&demo, TASKS as u32).await;
 
@@ -183,7 +174,7 @@ async fn slow_queries_do_not_take_every_other_turn_of_event_loop() {
         });
     }
 
-    wait_for_core(agent, "all tasks run", |core| {
+    demo.wait_until(0, "all tasks run", |core| {
         let statuses = core
             .query()
             .tasks()

@@ -56,7 +56,7 @@ async fn file_contents(
     count: usize,
     target: &str,
 ) -> Vec<String> {
-    let tasks = cli.wait_for_running(service, count).await;
+    let tasks = cli.demo.wait_for_running(service, count).await;
     let read = |task: &TaskView| {
         cli.demo
             .engine
@@ -154,7 +154,7 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
         &format!("service create {flags} --name other demo/greeter:1"),
     )
     .await;
-    let other_task = cli.wait_for_running("other", 1).await[0].task.id;
+    let other_task = cli.demo.wait_for_running("other", 1).await[0].task.id;
 
     // One command on any node updates both services before it returns. The third service is not
     // restarted.
@@ -167,7 +167,7 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
     );
     assert_eq!(file_contents(&cli, "api", 1, "/etc/key").await, ["two"]);
     assert_eq!(
-        cli.wait_for_running("other", 1).await[0].task.id,
+        cli.demo.wait_for_running("other", 1).await[0].task.id,
         other_task
     );
 
@@ -335,7 +335,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
 
     // Deploying the same file again replaces no task, and the diff is empty.
     let ids = |tasks: Vec<TaskView>| tasks.iter().map(|t| t.task.id).collect::<Vec<_>>();
-    let before = ids(cli.wait_for_running("st_web", 2).await);
+    let before = ids(cli.demo.wait_for_running("st_web", 2).await);
     let Output {
         code,
         stdout,
@@ -358,10 +358,10 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
             && output.contains("Unchanged service st_worker"),
         "{output}"
     );
-    assert_eq!(ids(cli.wait_for_running("st_web", 2).await), before);
+    assert_eq!(ids(cli.demo.wait_for_running("st_web", 2).await), before);
 
     // A changed file and a changed secret cause one rollout, and one rollback reverts both.
-    let workers = ids(cli.wait_for_running("st_worker", 2).await);
+    let workers = ids(cli.demo.wait_for_running("st_worker", 2).await);
     cli.write_file("compose.yml", &STACK.replace(":-1}", ":-2}"));
     cli.write_file("token", "two");
     let Output {
@@ -383,20 +383,26 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
     );
 
     cli.run(1, deploy).await;
-    assert_eq!(cli.running_images("st_web", 2).await, ["demo/greeter:2"; 2]);
+    assert_eq!(
+        cli.demo.running_images("st_web", 2).await,
+        ["demo/greeter:2"; 2]
+    );
     assert_eq!(
         file_contents(&cli, "st_web", 2, "/run/secrets/token").await,
         ["two", "two"]
     );
 
     cli.run(0, "stack rollback st").await;
-    assert_eq!(cli.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
+    assert_eq!(
+        cli.demo.running_images("st_web", 2).await,
+        ["demo/greeter:1"; 2]
+    );
     assert_eq!(
         file_contents(&cli, "st_web", 2, "/run/secrets/token").await,
         ["one", "one"]
     );
     assert_eq!(
-        ids(cli.wait_for_running("st_worker", 2).await),
+        ids(cli.demo.wait_for_running("st_worker", 2).await),
         workers,
         "the rollback should skip the unchanged service"
     );
@@ -416,7 +422,10 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
     );
 
     cli.run(1, "stack rollback -q st").await;
-    assert_eq!(cli.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
+    assert_eq!(
+        cli.demo.running_images("st_web", 2).await,
+        ["demo/greeter:1"; 2]
+    );
 
     // A second rollback does not return to the failed revision.
     let Output {
@@ -429,7 +438,10 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         stderr.starts_with("service st_web was already rolled back: skipped; "),
         "{stderr}"
     );
-    assert_eq!(cli.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
+    assert_eq!(
+        cli.demo.running_images("st_web", 2).await,
+        ["demo/greeter:1"; 2]
+    );
 
     // With `--rollback-on-failure`, the deploy rolls back only what it changed.
     let Output {
@@ -452,7 +464,10 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         stdout.contains("Updating service st_web\nRolling back service st_web\n"),
         "{stdout}"
     );
-    assert_eq!(cli.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
+    assert_eq!(
+        cli.demo.running_images("st_web", 2).await,
+        ["demo/greeter:1"; 2]
+    );
 
     cli.write_file(
         "typo.yml",
@@ -530,7 +545,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
 
     cli.run(0, "stack deploy -q --resolve-image never -c less.yml st")
         .await;
-    assert_eq!(cli.wait_for_running("st_worker", 2).await.len(), 2);
+    assert_eq!(cli.demo.wait_for_running("st_worker", 2).await.len(), 2);
 
     cli.write_file(
         "typo.yml",
@@ -545,7 +560,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
     )
     .await;
     assert_eq!(
-        cli.wait_for_running("st_worker", 2).await.len(),
+        cli.demo.wait_for_running("st_worker", 2).await.len(),
         2,
         "a failed deploy must not prune services"
     );
@@ -557,7 +572,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         )
         .await;
     assert!(output.contains("Removing service st_worker"), "{output}");
-    cli.wait_for_running("st_worker", 0).await;
+    cli.demo.wait_for_running("st_worker", 0).await;
 
     cli.run(1, "stack rm st").await;
     for kind in ["service", "secret", "config", "stack"] {
@@ -602,7 +617,7 @@ async fn rollback_to_broken_revision_fails_and_suggests_working_one() {
             "{paused}"
         );
         // The slot with the failed task runs the old version again.
-        cli.wait_for_running("web", 2).await;
+        cli.demo.wait_for_running("web", 2).await;
     }
 
     let failed = cli.run_failing(1, "service rollback --to 2 web").await;
@@ -654,8 +669,9 @@ async fn tasks_on_down_node_are_not_counted_and_show_reason() {
         "service create -q --no-resolve-image --name web --replicas 6 demo/greeter:1",
     )
     .await;
-    let third_node = cli.query(2, |core| core.query().cluster().node).await;
+    let third_node = cli.demo.query(2, |core| core.query().cluster().node).await;
     let lost = cli
+        .demo
         .wait_for_running("web", 6)
         .await
         .iter()

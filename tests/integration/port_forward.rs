@@ -59,7 +59,7 @@ async fn forward_reaches_only_ports_of_task_and_only_for_admin() {
          demo/greeter:1",
         "cert issue --client ann --role admin --out ann",
     ] {
-        full.peer(args).run().await.expect_success();
+        full.run(args).await;
     }
     for (args, error) in [
         ("port-forward nosuch 0:80", "no such service: nosuch"),
@@ -89,10 +89,7 @@ async fn forward_reaches_only_ports_of_task_and_only_for_admin() {
     // The listener continues, and follows an update.
     let before = request(open).await;
     assert!(before.contains("200 OK"), "{before}");
-    full.peer("service update -q --force web")
-        .run()
-        .await
-        .expect_success();
+    full.run("service update -q --force web").await;
     assert!(request(open).await.contains("200 OK"));
 
     // Two connections to one port have one entry.
@@ -133,7 +130,7 @@ async fn connections_over_ssh_share_one_session_if_the_host_supports_that() {
     let agent = AgentProcess::start(dir, 1, "").await;
     agent.wait_for_ready_nodes(1).await;
     let create = "service create -q --name web --update-monitor 100ms demo/greeter:1";
-    agent.peer(create).run().await.expect_success();
+    agent.run(create).await;
 
     std::fs::write(dir.join("script"), FAKE_SSH).unwrap();
     let installed = command("install", dir).words("script ssh").run().await;

@@ -3,21 +3,22 @@
 //! Every node accepts a client with a valid client certificate until the certificate is revoked,
 //! and rejects all other clients.
 
+use crate::support::agent::config;
+use crate::support::agent::start_with_config;
 use crate::support::cli::{CliCommand, Output, PEER, command, peer};
-use crate::support::cluster::start_agent;
+use crate::support::free_tcp_addr;
 use crate::support::{require_program, wait_until};
 use peer_agent::{Agent, AgentConfig, JoinTarget};
-use peer_demo::{address, config, free_tcp_addr};
 use std::path::Path;
 
 async fn start(dir: &Path, number: usize, join: Option<JoinTarget>) -> (AgentConfig, Agent) {
-    let api = free_tcp_addr(address(number)).unwrap();
+    let api = free_tcp_addr(number);
     let config = AgentConfig {
         join,
         api: Some(api),
-        ..config(dir, number).unwrap()
+        ..config(dir, number)
     };
-    let agent = start_agent(&config).await;
+    let agent = start_with_config(config.clone()).await.agent;
     (config, agent)
 }
 
@@ -243,7 +244,7 @@ async fn tcp_api_accepts_client_certificate_until_it_is_revoked() {
 
     // The revoked certificate is still rejected after the node restarts.
     agent1.stop().await;
-    let agent1 = start_agent(&config1).await;
+    let agent1 = start_with_config(config1.clone()).await.agent;
     remote("docker", &config1, Some("ann"), "node ls")
         .await
         .expect_failure();

@@ -182,7 +182,10 @@ async fn stack_rollback_after_automatic_rollback_keeps_earlier_deploy() {
 
     assert!(output.success(), "{output:?}");
     assert!(output.text().contains("st_web was already rolled back"));
-    assert_eq!(cli.running_images("st_api", 1).await, ["demo/greeter:2"]);
+    assert_eq!(
+        cli.demo.running_images("st_api", 1).await,
+        ["demo/greeter:2"]
+    );
     cli.demo.shutdown().await;
 }
 

@@ -45,7 +45,7 @@ async fn hook_runs_before_first_task_and_its_failure_keeps_old_tasks() {
     assert_eq!(runs[0]["State"], "succeeded");
 
     let time = |value: &Value| value.as_str().unwrap().parse::<jiff::Timestamp>().unwrap();
-    let old_tasks = cli.wait_for_running("web", 2).await;
+    let old_tasks = cli.demo.wait_for_running("web", 2).await;
     let tasks = http::get("/tasks")
         .send(&cli.demo.socket(0))
         .await
@@ -71,7 +71,7 @@ async fn hook_runs_before_first_task_and_its_failure_keeps_old_tasks() {
         assert!(output.stderr.contains(part), "{part:?}: {output:?}");
     }
 
-    for view in cli.wait_for_running("web", 2).await {
+    for view in cli.demo.wait_for_running("web", 2).await {
         assert!(old_tasks.iter().any(|old| old.task.id == view.task.id));
     }
 }
@@ -206,7 +206,7 @@ async fn cancelled_hook_fails_update_and_keeps_old_tasks() {
     let (output, ()) = tokio::join!(update, cancel);
 
     output.expect_error("cancelled by an operator");
-    assert_eq!(cli.running_images("web", 1).await, ["demo/greeter:1"]);
+    assert_eq!(cli.demo.running_images("web", 1).await, ["demo/greeter:1"]);
 }
 
 /// Writes a stack of a worker and of a service whose hook runs `hook_image`.
@@ -283,7 +283,7 @@ async fn hook_behind_hanging_one_names_it_and_runs_after_its_cancellation() {
     );
 
     cli.run(0, "service cancel web").await;
-    cli.wait_for_running("web", 1).await;
+    cli.demo.wait_for_running("web", 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

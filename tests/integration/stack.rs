@@ -331,7 +331,7 @@ async fn deploy_and_diff_print_only_json_and_have_distinct_exit_codes() {
 /// Records a push of `demo/greeter:1`, and returns the image's id.
 async fn push(cli: &CliHarness, digit: &str) -> String {
     let id = format!("sha256:{}", digit.repeat(64));
-    let agent = cli.demo.agent(0).unwrap();
+    let agent = cli.demo.agent(0);
     let request = Request::PushImage {
         name: normalize_name("demo/greeter:1"),
         version: ImageVersion {
@@ -365,7 +365,7 @@ async fn diff_and_dashboard_find_new_image_under_the_same_tag() {
         "{changed:?}"
     );
 
-    let services = cli.query(0, |core| core.query().services()).await;
+    let services = cli.demo.query(0, |core| core.query().services()).await;
     let service = services[0].service.id;
     let (addr, token) = dashboard_link(&cli.demo, 0);
     let update = json!({"action": "update-image", "service": service, "image": "demo/greeter:1"});

@@ -3,10 +3,10 @@
 //! A standby agent belongs to no cluster. It joins and leaves clusters through requests on its
 //! socket.
 
+use crate::support::agent::config;
 use crate::support::cli::{CliCommand, docker, wait_for_output};
 use crate::support::{TIMEOUT, require_program, wait_until};
 use peer_agent::{AgentConfig, ExitReason};
-use peer_demo::config;
 use std::path::Path;
 use tokio::process::Command;
 use tokio::task::JoinHandle;
@@ -19,16 +19,10 @@ struct Node {
 }
 
 fn standby_config(dir: &Path, number: usize) -> AgentConfig {
-    let mut config = AgentConfig {
+    AgentConfig {
         standby: true,
-        ..config(dir, number).unwrap()
-    };
-    // The agent releases this port and binds it again during the test. Use a port below the
-    // ephemeral range, so that the kernel does not assign it to another process in between.
-    let port_offset =
-        u16::try_from(std::process::id() % 6_000).unwrap() * 2 + u16::try_from(number).unwrap();
-    config.listen.set_port(20_000 + port_offset);
-    config
+        ..config(dir, number)
+    }
 }
 
 impl Node {

@@ -81,17 +81,6 @@ async fn wait_for_db(cli: &CliHarness, node: usize, host: &str) {
     .await;
 }
 
-async fn wait_for_three_voters(cli: &CliHarness) {
-    cli.wait_for_output(0, "status --format json", |text| {
-        serde_json::from_str::<Value>(text).unwrap()["Voters"]
-            .as_array()
-            .unwrap()
-            .len()
-            == 3
-    })
-    .await;
-}
-
 /// Starts a move to node3 through node1, and returns when it has copied half of the volume.
 async fn start_paused_move(cli: &CliHarness) -> Child {
     cli.demo.engine.set_volume_reads_paused(true);
@@ -250,7 +239,6 @@ async fn move_with_killed_client_resumes_task_and_removes_partial_copy() {
 
 async fn kill_agent_during_move(node: usize) {
     let mut cli = start_with_db(3, &["data"]).await;
-    wait_for_three_voters(&cli).await;
     let moving = start_paused_move(&cli).await;
 
     cli.demo.kill(node).await;
@@ -310,13 +298,19 @@ async fn imported_volume_attracts_task_and_exports_same_archive() {
     .await;
     wait_for_db(&cli, 0, "node3").await;
 
-    let first_task = cli.wait_for_running("db", 1).await[0].task.id;
+    let first_task = cli.demo.wait_for_running("db", 1).await[0].task.id;
     assert!(cli.run(0, "volume export --live data").await.as_bytes() == archive(1));
-    assert_eq!(cli.wait_for_running("db", 1).await[0].task.id, first_task);
+    assert_eq!(
+        cli.demo.wait_for_running("db", 1).await[0].task.id,
+        first_task
+    );
 
     cli.run(0, "volume export -o out.tar data").await;
     assert!(std::fs::read(path("out.tar")).unwrap() == archive(1));
-    assert_ne!(cli.wait_for_running("db", 1).await[0].task.id, first_task);
+    assert_ne!(
+        cli.demo.wait_for_running("db", 1).await[0].task.id,
+        first_task
+    );
 
     // Failed imports keep the data, and a failed export keeps the earlier file.
     cli.try_run(0, "volume import data one.tar")
@@ -336,7 +330,7 @@ async fn imported_volume_attracts_task_and_exports_same_archive() {
     wait_for_db(&cli, 0, "node3").await;
 
     // A file with a wrong start does not stop the task.
-    let task = cli.wait_for_running("db", 1).await[0].task.id;
+    let task = cli.demo.wait_for_running("db", 1).await[0].task.id;
     for (start, expected) in [
         ([7].as_slice(), "not an uncompressed tar archive"),
         (&[0; 1024], "other data follows the end marker"),
@@ -354,7 +348,7 @@ async fn imported_volume_attracts_task_and_exports_same_archive() {
     cli.try_run(0, "volume import --replace data .")
         .await
         .expect_error("is a directory");
-    assert_eq!(cli.wait_for_running("db", 1).await[0].task.id, task);
+    assert_eq!(cli.demo.wait_for_running("db", 1).await[0].task.id, task);
     assert!(has_archive(&cli, 2, "data", 1));
 
     engine(&cli, 2).set_volume("data", &archive(2)[..2 << 20]);
@@ -382,7 +376,6 @@ async fn imported_volume_attracts_task_and_exports_same_archive() {
 /// Starts `db`, and kills the agent of node2 while an import replaces the data with `two.tar`.
 async fn start_after_killed_import() -> CliHarness {
     let mut cli = start_with_db(3, &["data"]).await;
-    wait_for_three_voters(&cli).await;
     std::fs::write(cli.dir.path().join("two.tar"), archive(2)).unwrap();
 
     cli.demo.engine.set_volume_reads_paused(true);
@@ -449,7 +442,6 @@ async fn task_does_not_start_without_volume_after_killed_import() {
 #[tokio::test(flavor = "multi_thread")]
 async fn old_copy_is_used_only_on_request_after_volume_node_is_lost() {
     let mut cli = start_with_db(3, &["data", "wal"]).await;
-    wait_for_three_voters(&cli).await;
     engine(&cli, 2).set_volume("data", &archive(2));
     cli.try_run(0, "volume move data node3")
         .await
@@ -496,7 +488,6 @@ async fn old_copy_is_used_only_on_request_after_volume_node_is_lost() {
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_can_be_restored_elsewhere_while_volume_node_is_down() {
     let mut cli = start_with_db(3, &["data"]).await;
-    wait_for_three_voters(&cli).await;
     cli.run(0, "volume export -o backup.tar data").await;
     wait_for_db(&cli, 0, "node2").await;
 
@@ -691,7 +682,7 @@ async fn removed_volume_is_reported_and_task_waits_for_release() {
     assert_eq!(engine(&cli, 1).volume("data"), None);
 
     cli.run(0, "volume release data").await;
-    cli.wait_for_running("db", 1).await;
+    cli.demo.wait_for_running("db", 1).await;
     cli.wait_for_output(0, "volume ls", |text| text.contains("Bound"))
         .await;
     cli.demo.shutdown().await;
@@ -741,7 +732,7 @@ async fn recreated_volume_is_used_only_on_request() {
 #[tokio::test(flavor = "multi_thread")]
 async fn transfer_without_space_stops_no_task_and_leaves_no_copy() {
     let cli = start_with_db(3, &["data", "wal"]).await;
-    let task = cli.wait_for_running("db", 1).await[0].task.id;
+    let task = cli.demo.wait_for_running("db", 1).await[0].task.id;
 
     // Each volume fits alone.
     engine(&cli, 2).set_volume_disk(5 << 20);
@@ -755,7 +746,7 @@ async fn transfer_without_space_stops_no_task_and_leaves_no_copy() {
     cli.try_run(0, "volume import --replace data two.tar")
         .await
         .expect_error("node2 lacks disk space for volume data");
-    assert_eq!(cli.wait_for_running("db", 1).await[0].task.id, task);
+    assert_eq!(cli.demo.wait_for_running("db", 1).await[0].task.id, task);
     assert_eq!(engine(&cli, 2).volume("data"), None);
     cli.demo.shutdown().await;
 }
@@ -763,14 +754,14 @@ async fn transfer_without_space_stops_no_task_and_leaves_no_copy() {
 #[tokio::test(flavor = "multi_thread")]
 async fn drain_moves_no_volume_unless_all_of_them_can_move() {
     let cli = start_with_db(3, &["data"]).await;
-    let task = cli.wait_for_running("db", 1).await[0].task.id;
+    let task = cli.demo.wait_for_running("db", 1).await[0].task.id;
     cli.run(
         0,
         "service create -d --name pinned --constraint node.hostname==node2 \
          --mount src=pinned,dst=/data demo/greeter:1",
     )
     .await;
-    cli.wait_for_running("pinned", 1).await;
+    cli.demo.wait_for_running("pinned", 1).await;
     engine(&cli, 1).set_volume("pinned", &archive(2));
 
     let drain = "node update --availability drain --move-volumes node2";
@@ -787,13 +778,13 @@ async fn drain_moves_no_volume_unless_all_of_them_can_move() {
     engine(&cli, 0).set_volume_disk(1 << 20);
     engine(&cli, 2).set_volume_disk(5 << 20);
     cli.try_run(0, drain).await.expect_error("lacks disk space");
-    assert_eq!(cli.wait_for_running("db", 1).await[0].task.id, task);
+    assert_eq!(cli.demo.wait_for_running("db", 1).await[0].task.id, task);
 
     engine(&cli, 0).set_volume_disk(5 << 20);
     cli.try_run(0, &format!("{drain} --label-rm none"))
         .await
         .expect_error("has no such label");
-    assert_eq!(cli.wait_for_running("db", 1).await[0].task.id, task);
+    assert_eq!(cli.demo.wait_for_running("db", 1).await[0].task.id, task);
 
     cli.run(0, drain).await;
     let has_data = |node| has_archive(&cli, node, "data", 1);
@@ -808,13 +799,13 @@ async fn task_does_not_start_beside_writer_of_earlier_node() {
     let create =
         "service create -d --name db --restart-delay 100ms --mount src=data,dst=/d demo/greeter:1";
     cli.run(0, create).await;
-    let old_task = cli.wait_for_running("db", 1).await[0].task.id;
+    let old_task = cli.demo.wait_for_running("db", 1).await[0].task.id;
 
     // Without its data directory, the machine founds a new cluster.
     cli.demo.kill(0).await;
     std::fs::remove_dir_all(cli.demo.dir().join("node1")).unwrap();
     cli.demo.restart(0).await.unwrap();
-    cli.demo.wait_formed(1).await.unwrap();
+    cli.demo.node(0).wait_formed(1).await;
 
     cli.run(0, create).await;
     cli.wait_for_output(0, "service ps --no-trunc db", |text| {
@@ -823,7 +814,7 @@ async fn task_does_not_start_beside_writer_of_earlier_node() {
     .await;
 
     assert!(cli.demo.engine.kill(old_task));
-    cli.wait_for_running("db", 1).await;
+    cli.demo.wait_for_running("db", 1).await;
     cli.demo.shutdown().await;
 }
 
@@ -836,7 +827,7 @@ async fn removed_volume_of_host_path_is_created_again() {
          volume-opt=o=bind,volume-opt=device=/srv demo/greeter:1",
     )
     .await;
-    cli.wait_for_running("db", 1).await;
+    cli.demo.wait_for_running("db", 1).await;
     stop_db(&cli).await;
 
     engine(&cli, 0).delete_volume("data");
@@ -851,10 +842,10 @@ async fn removed_volume_is_error_only_while_service_uses_it() {
     let cli = CliHarness::start(PEER, 1).await;
     let create = "service create -d --name db --mount src=data,dst=/d demo/greeter:1";
     cli.run(0, create).await;
-    cli.wait_for_running("db", 1).await;
+    cli.demo.wait_for_running("db", 1).await;
 
     let has_severity = async |severity: Severity| {
-        let conditions = cli.query(0, |core| core.query().conditions()).await;
+        let conditions = cli.demo.query(0, |core| core.query().conditions()).await;
         conditions.iter().any(|condition| {
             condition.kind == ConditionKind::VolumeMissing && condition.severity == severity
         })
@@ -894,14 +885,14 @@ async fn deploy_pinned_pair(cli: &CliHarness, first: &str, second: &str) {
 async fn services_pinned_to_different_nodes_have_a_directory_each_but_no_volume() {
     let cli = CliHarness::start(PEER, 3).await;
     deploy_pinned_pair(&cli, "node1", "node2").await;
-    cli.wait_for_running("st_a", 1).await;
-    cli.wait_for_running("st_b", 1).await;
+    cli.demo.wait_for_running("st_a", 1).await;
+    cli.demo.wait_for_running("st_b", 1).await;
 
     // The same program in no stack is accepted too.
     let create = "service create -d --name third --constraint node.hostname==node3 \
                   --mount type=bind,src=/srv/a,dst=/data demo/greeter:1";
     cli.run(0, create).await;
-    let task = cli.wait_for_running("third", 1).await[0].task.id;
+    let task = cli.demo.wait_for_running("third", 1).await[0].task.id;
     cli.try_run(
         0,
         "service update -d --constraint-rm node.hostname==node3 third",
@@ -912,9 +903,9 @@ async fn services_pinned_to_different_nodes_have_a_directory_each_but_no_volume(
     // The other services do not affect it, and they may swap their nodes.
     cli.run(0, "stack rm st").await;
     deploy_pinned_pair(&cli, "node2", "node1").await;
-    cli.wait_for_running("st_a", 1).await;
-    cli.wait_for_running("st_b", 1).await;
-    assert_eq!(cli.wait_for_running("third", 1).await[0].task.id, task);
+    cli.demo.wait_for_running("st_a", 1).await;
+    cli.demo.wait_for_running("st_b", 1).await;
+    assert_eq!(cli.demo.wait_for_running("third", 1).await[0].task.id, task);
 
     // A volume's name means the same data on every node.
     let add_volume = "service update -d --mount-add src=data,dst=/other";
@@ -934,7 +925,7 @@ async fn service_that_shared_a_volume_waits_for_it_when_pinned_elsewhere() {
              --mount src=data,dst=/{name} demo/greeter:1"
         );
         cli.run(0, &create).await;
-        cli.wait_for_running(name, 1).await;
+        cli.demo.wait_for_running(name, 1).await;
     }
 
     cli.run(
@@ -950,7 +941,7 @@ async fn service_that_shared_a_volume_waits_for_it_when_pinned_elsewhere() {
 
     // This write follows any change that the leader has planned for the binding.
     cli.run(0, "node update --label-add a=b node2").await;
-    let volumes = cli.query(0, |core| core.query().volumes()).await;
+    let volumes = cli.demo.query(0, |core| core.query().volumes()).await;
     assert!(volumes[0].binding.separate.is_empty());
     cli.demo.shutdown().await;
 }
@@ -993,7 +984,6 @@ async fn new_service_starts_on_the_only_node_that_has_its_volume() {
 #[tokio::test(flavor = "multi_thread")]
 async fn new_service_that_may_miss_its_data_waits_for_a_selection() {
     let mut cli = CliHarness::start(PEER, 3).await;
-    wait_for_three_voters(&cli).await;
     let wait_for_selection = async |cli: &CliHarness, service: &str| {
         let args = format!("service ps --no-trunc {service}");
         cli.wait_for_output(0, &args, |text| text.contains("has no node yet"))
@@ -1016,7 +1006,7 @@ async fn new_service_that_may_miss_its_data_waits_for_a_selection() {
     cli.run(0, create).await;
     wait_for_selection(&cli, "new").await;
     cli.run(0, "volume release /srv/a").await;
-    cli.wait_for_running("new", 1).await;
+    cli.demo.wait_for_running("new", 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -1024,7 +1014,7 @@ async fn update_that_adds_a_mount_finds_its_data() {
     let cli = CliHarness::start(PEER, 3).await;
     let create = "service create -d --name db --constraint node.hostname==node1 demo/greeter:1";
     cli.run(0, create).await;
-    cli.wait_for_running("db", 1).await;
+    cli.demo.wait_for_running("db", 1).await;
     engine(&cli, 2).set_volume("data", &archive(1));
 
     let update = "--constraint-rm node.hostname==node1 --mount-add src=data,dst=/d";

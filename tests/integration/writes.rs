@@ -3,13 +3,12 @@
 //! The agents run in the test process, and killed nodes stand in for a partition. Real partitions
 //! and pauses are tested in the `netsim` lab.
 
-use crate::support::cluster::{start_cluster, wait_for_core};
+use crate::support::cluster::Cluster;
+use crate::support::cluster::start_cluster;
 use crate::support::http::{self, Request, Response};
 use crate::support::{TIMEOUT, wait_until};
 use peer_agent::ExitReason;
 use peer_api_types::{REQUEST_ID_HEADER, STALE_HEADER};
-use peer_core::Core;
-use peer_demo::DemoCluster;
 use peer_identity::random;
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -17,108 +16,49 @@ use tokio::time::timeout;
 /// How often a test repeats a race.
 const ROUNDS: usize = 10;
 
-/// An in-process cluster, used through its nodes' sockets.
-struct Cluster {
-    demo: DemoCluster,
+/// Waits until a node's reads are current.
+async fn wait_for_quorum(cluster: &Cluster, node: usize) {
+    wait_until("the node passes a barrier", async || {
+        !is_stale(cluster, node).await
+    })
+    .await;
 }
 
-impl Cluster {
-    /// Starts the nodes, and waits until each has the final voter set and knows the leader.
-    async fn start(nodes: usize) -> Self {
-        let cluster = Self {
-            demo: start_cluster(nodes).await,
-        };
+async fn is_stale(cluster: &Cluster, node: usize) -> bool {
+    let response = http::get("/services").stream(cluster.socket(node)).await;
+    assert_eq!(response.status, 200);
+    response.headers.contains_key(STALE_HEADER)
+}
 
-        let voters = if nodes < 3 { 1 } else { 3 };
-        for node in 0..nodes {
-            let is_settled = move |core: &Core| {
-                let view = core.query().cluster();
-                let described = core.query().nodes();
-                let described = described.iter().filter(|node| node.description.is_some());
-                view.voters.len() == voters && view.leader.is_some() && described.count() == nodes
-            };
-            cluster
-                .wait_for(node, "the cluster has formed", is_settled)
-                .await;
-        }
-        cluster
-    }
+/// Sends a request with a ticket.
+async fn attempt(cluster: &Cluster, node: usize, request: Request, ticket: &str) -> Response {
+    cluster
+        .send(node, request.header(REQUEST_ID_HEADER, ticket))
+        .await
+}
 
-    async fn wait_for(
-        &self,
-        node: usize,
-        description: &str,
-        condition: impl Fn(&Core) -> bool + Send + Clone + 'static,
-    ) {
-        wait_for_core(self.demo.agent(node).unwrap(), description, condition).await;
-    }
+/// Returns the request that sets one key of an object's spec, based on its current version.
+async fn update_request(
+    cluster: &Cluster,
+    node: usize,
+    path: &str,
+    key: &str,
+    value: Value,
+) -> Request {
+    let mut object = cluster.get(node, path).await;
+    object["Spec"][key] = value;
 
-    /// Kills some nodes, and waits until `survivor` has lost its quorum and its leader.
-    async fn isolate(&mut self, survivor: usize, others: &[usize]) {
-        for node in others {
-            self.demo.kill(*node).await;
-        }
+    let path = format!("{path}/update?version={}", object["Version"]["Index"]);
+    http::post(&path, &object["Spec"])
+}
 
-        self.wait_for(survivor, "the quorum is lost", |core| {
-            let view = core.query().cluster();
-            !view.has_quorum && view.leader.is_none()
-        })
-        .await;
-    }
-
-    /// Waits until a node's reads are current.
-    async fn wait_for_quorum(&self, node: usize) {
-        wait_until("the node passes a barrier", async || {
-            !self.is_stale(node).await
-        })
-        .await;
-    }
-
-    async fn is_stale(&self, node: usize) -> bool {
-        let response = http::get("/services").stream(&self.demo.socket(node)).await;
-        assert_eq!(response.status, 200);
-        response.headers.contains_key(STALE_HEADER)
-    }
-
-    async fn send(&self, node: usize, request: Request) -> Response {
-        request.send(&self.demo.socket(node)).await
-    }
-
-    /// Sends a request with a ticket.
-    async fn attempt(&self, node: usize, request: Request, ticket: &str) -> Response {
-        self.send(node, request.header(REQUEST_ID_HEADER, ticket))
-            .await
-    }
-
-    async fn get(&self, node: usize, path: &str) -> Value {
-        self.send(node, http::get(path)).await.expect_json(200)
-    }
-
-    /// Returns the request that sets one key of an object's spec, based on its current version.
-    async fn update(&self, node: usize, path: &str, key: &str, value: Value) -> Request {
-        let mut object = self.get(node, path).await;
-        object["Spec"][key] = value;
-
-        let path = format!("{path}/update?version={}", object["Version"]["Index"]);
-        http::post(&path, &object["Spec"])
-    }
-
-    /// Returns the actions in the audit log, oldest first.
-    async fn actions(&self, node: usize) -> Vec<String> {
-        let log = self.get(node, "/peer/audit").await;
-        let entries = log.as_array().unwrap().iter();
-        entries
-            .map(|entry| entry["Action"].as_str().unwrap().to_owned())
-            .collect()
-    }
-
-    async fn leader(&self) -> usize {
-        let status = self.get(0, "/peer/status").await;
-        let mut configs = self.demo.configs.iter();
-        configs
-            .position(|config| status["Leader"]["Hostname"] == *config.hostname)
-            .unwrap()
-    }
+/// Returns the actions in the audit log, oldest first.
+async fn audit_actions(cluster: &Cluster, node: usize) -> Vec<String> {
+    let log = cluster.get(node, "/peer/audit").await;
+    let entries = log.as_array().unwrap().iter();
+    entries
+        .map(|entry| entry["Action"].as_str().unwrap().to_owned())
+        .collect()
 }
 
 fn create_service(name: &str) -> Request {
@@ -172,7 +112,7 @@ fn assert_error(response: &Response, status: u16, code: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn changes_without_quorum_are_refused_and_never_take_effect() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = start_cluster(3).await;
     for request in [
         create_service("web"),
         create_object("secrets", "key"),
@@ -181,15 +121,13 @@ async fn changes_without_quorum_are_refused_and_never_take_effect() {
     ] {
         cluster.send(0, request).await.expect_json(201);
     }
-    let actions = cluster.actions(2).await;
+    let actions = audit_actions(&cluster, 2).await;
     cluster.isolate(2, &[0, 1]).await;
 
     let labels = json!({ "a": "b" });
     let requests = [
-        cluster.update(2, "/services/web", "Labels", labels).await,
-        cluster
-            .update(2, "/nodes/node2", "Availability", json!("drain"))
-            .await,
+        update_request(&cluster, 2, "/services/web", "Labels", labels).await,
+        update_request(&cluster, 2, "/nodes/node2", "Availability", json!("drain")).await,
         create_service("other"),
         create_object("secrets", "other"),
         create_network("other"),
@@ -212,16 +150,16 @@ async fn changes_without_quorum_are_refused_and_never_take_effect() {
     }
 
     // Reads continue, and are marked.
-    assert!(cluster.is_stale(2).await);
+    assert!(is_stale(&cluster, 2).await);
     cluster.get(2, "/secrets/key").await;
     assert_eq!(cluster.get(2, "/peer/status").await["Quorum"], false);
 
     for node in [0, 1] {
-        cluster.demo.restart(node).await.unwrap();
+        cluster.restart(node).await.unwrap();
     }
     for node in 0..3 {
-        cluster.wait_for_quorum(node).await;
-        assert_eq!(cluster.actions(node).await, actions);
+        wait_for_quorum(&cluster, node).await;
+        assert_eq!(audit_actions(&cluster, node).await, actions);
 
         let history = cluster.get(node, "/peer/services/web/history").await;
         assert_eq!(history.as_array().unwrap().len(), 1);
@@ -234,12 +172,12 @@ async fn changes_without_quorum_are_refused_and_never_take_effect() {
             cluster.get(node, path).await;
         }
     }
-    cluster.demo.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_reads_a_write_as_soon_as_it_is_acknowledged() {
-    let cluster = Cluster::start(4).await;
+    let cluster = start_cluster(4).await;
 
     for round in 0..4 * ROUNDS {
         let writer = round % 4;
@@ -260,34 +198,34 @@ async fn every_node_reads_a_write_as_soon_as_it_is_acknowledged() {
             "not_found",
         );
     }
-    cluster.demo.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn change_during_failover_waits_for_the_next_leader() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = start_cluster(3).await;
     let leader = cluster.leader().await;
 
-    cluster.demo.kill(leader).await;
+    cluster.kill(leader).await;
     let created = cluster.send((leader + 1) % 3, create_service("web")).await;
     created.expect_json(201);
 
     cluster.get((leader + 2) % 3, "/services/web").await;
-    cluster.demo.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn promotion_that_loses_a_race_changes_nothing() {
-    let cluster = Cluster::start(4).await;
+    let cluster = start_cluster(4).await;
     let path = "/nodes/node4";
 
     for round in 0..ROUNDS {
-        let demote = cluster.update(0, path, "Role", json!("worker")).await;
+        let demote = update_request(&cluster, 0, path, "Role", json!("worker")).await;
         cluster.send(0, demote).await.expect_json(200);
 
         let labels = json!({ "round": round.to_string() });
-        let label = cluster.update(1, path, "Labels", labels.clone()).await;
-        let promote = cluster.update(2, path, "Role", json!("manager")).await;
+        let label = update_request(&cluster, 1, path, "Labels", labels.clone()).await;
+        let promote = update_request(&cluster, 2, path, "Role", json!("manager")).await;
         let (labelled, promoted) = tokio::join!(cluster.send(1, label), cluster.send(2, promote));
 
         let is_promoted = promoted.status == 200;
@@ -298,12 +236,12 @@ async fn promotion_that_loses_a_race_changes_nothing() {
         assert_eq!(node["Spec"]["Role"] == "manager", is_promoted, "{node}");
         assert_eq!(node["Spec"]["Labels"] == labels, !is_promoted, "{node}");
     }
-    cluster.demo.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn secret_is_either_removed_or_used_by_a_concurrent_service() {
-    let cluster = Cluster::start(3).await;
+    let cluster = start_cluster(3).await;
 
     for round in 0..2 * ROUNDS {
         let name = format!("key{round}");
@@ -327,12 +265,12 @@ async fn secret_is_either_removed_or_used_by_a_concurrent_service() {
             "{created:?} {removed:?}"
         );
     }
-    cluster.demo.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn history_has_exactly_the_updates_that_took_effect() {
-    let cluster = Cluster::start(3).await;
+    let cluster = start_cluster(3).await;
     cluster
         .send(0, create_service("web"))
         .await
@@ -341,12 +279,22 @@ async fn history_has_exactly_the_updates_that_took_effect() {
     let mut expected = vec![(json!(1), Value::Null)];
     for round in 0..ROUNDS {
         let names = [1, 2].map(|node| json!(format!("{round}-{node}")));
-        let first = cluster
-            .update(1, "/services/web", "Labels", json!({ "by": names[0] }))
-            .await;
-        let second = cluster
-            .update(2, "/services/web", "Labels", json!({ "by": names[1] }))
-            .await;
+        let first = update_request(
+            &cluster,
+            1,
+            "/services/web",
+            "Labels",
+            json!({ "by": names[0] }),
+        )
+        .await;
+        let second = update_request(
+            &cluster,
+            2,
+            "/services/web",
+            "Labels",
+            json!({ "by": names[1] }),
+        )
+        .await;
 
         let responses = <[_; 2]>::from(tokio::join!(
             cluster.send(1, first),
@@ -369,12 +317,12 @@ async fn history_has_exactly_the_updates_that_took_effect() {
         })
         .collect();
     assert_eq!(actual, expected);
-    cluster.demo.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_that_races_with_an_update_keeps_its_revision() {
-    let cluster = Cluster::start(3).await;
+    let cluster = start_cluster(3).await;
     cluster
         .send(0, create_service("web"))
         .await
@@ -388,7 +336,7 @@ async fn rollback_that_races_with_an_update_keeps_its_revision() {
             history[0]["Number"]
         ));
         let labels = json!({ "round": round.to_string() });
-        let update = cluster.update(1, "/services/web", "Labels", labels).await;
+        let update = update_request(&cluster, 1, "/services/web", "Labels", labels).await;
 
         if round < 2 * ROUNDS {
             cluster.send(1, update).await.expect_json(200);
@@ -408,12 +356,12 @@ async fn rollback_that_races_with_an_update_keeps_its_revision() {
         .send(0, delete("/services/web"))
         .await
         .expect_json(200);
-    cluster.demo.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn simultaneous_leaves_keep_the_quorum() {
-    let cluster = Cluster::start(3).await;
+    let cluster = start_cluster(3).await;
     let leader = cluster.leader().await;
 
     let leave = |offset| cluster.send((leader + offset) % 3, post("/swarm/leave?force=1"));
@@ -435,35 +383,30 @@ async fn simultaneous_leaves_keep_the_quorum() {
             .len(),
         1
     );
-    cluster.demo.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn forced_leave_without_quorum_erases_only_this_node() {
-    let mut cluster = Cluster::start(2).await;
+    let mut cluster = start_cluster(2).await;
     cluster.isolate(1, &[0]).await;
 
     let left = cluster.send(1, post("/swarm/leave?force=1")).await;
     left.expect_json(200);
     assert!(left.body.contains("peer node rm"), "{left:?}");
-    let agent = cluster.demo.agents[1].take().unwrap();
+    let agent = cluster.take(1);
     assert_eq!(timeout(TIMEOUT, agent.wait()).await, Ok(ExitReason::Left));
-    assert!(
-        cluster.demo.configs[1]
-            .data_dir
-            .join("left-cluster")
-            .exists()
-    );
+    assert!(cluster.configs[1].data_dir.join("left-cluster").exists());
 
-    cluster.demo.restart(0).await.unwrap();
-    cluster.wait_for_quorum(0).await;
+    cluster.restart(0).await.unwrap();
+    wait_for_quorum(&cluster, 0).await;
     cluster.get(0, "/nodes/node2").await;
-    cluster.demo.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn survivor_of_the_only_voter_writes_only_after_recovery() {
-    let mut cluster = Cluster::start(2).await;
+    let mut cluster = start_cluster(2).await;
     cluster
         .send(0, create_service("before"))
         .await
@@ -483,13 +426,13 @@ async fn survivor_of_the_only_voter_writes_only_after_recovery() {
         .expect_json(201);
 
     // The former voter follows the new epoch when it returns.
-    cluster.demo.restart(0).await.unwrap();
+    cluster.restart(0).await.unwrap();
     cluster
-        .wait_for(0, "the node has the later service", |core| {
+        .wait_until(0, "the node has the later service", |core| {
             core.query().services().len() == 2
         })
         .await;
-    cluster.wait_for_quorum(0).await;
+    wait_for_quorum(&cluster, 0).await;
     cluster
         .send(0, delete("/services/before"))
         .await
@@ -498,13 +441,13 @@ async fn survivor_of_the_only_voter_writes_only_after_recovery() {
     let status = cluster.get(0, "/peer/status").await;
     assert_eq!(status["Log"]["Epoch"], 1, "{status}");
     assert_eq!(status["Log"]["Discarded"], json!([]), "{status}");
-    cluster.demo.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_voter_needs_no_recovery_and_reports_what_one_discards() {
-    let mut cluster = Cluster::start(2).await;
-    cluster.demo.kill(1).await;
+    let mut cluster = start_cluster(2).await;
+    cluster.kill(1).await;
 
     let recovered = cluster
         .send(0, post("/peer/recover"))
@@ -517,16 +460,16 @@ async fn only_voter_needs_no_recovery_and_reports_what_one_discards() {
         .expect_json(201);
 
     // The other node recovers without that change.
-    cluster.demo.kill(0).await;
-    cluster.demo.restart(1).await.unwrap();
+    cluster.kill(0).await;
+    cluster.restart(1).await.unwrap();
     cluster
         .send(1, post("/peer/recover"))
         .await
         .expect_json(200);
-    cluster.demo.restart(0).await.unwrap();
+    cluster.restart(0).await.unwrap();
 
     cluster
-        .wait_for(0, "the change is discarded", |core| {
+        .wait_until(0, "the change is discarded", |core| {
             !core.query().log_status().discarded.is_empty()
         })
         .await;
@@ -539,12 +482,12 @@ async fn only_voter_needs_no_recovery_and_reports_what_one_discards() {
         "{status}"
     );
     assert_eq!(cluster.get(0, "/services").await, json!([]));
-    cluster.demo.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_on_any_node_gets_the_first_result_and_changes_nothing() {
-    let cluster = Cluster::start(3).await;
+    let cluster = start_cluster(3).await;
     let content = json!({ "Data": "eQ==" });
     let relabelled = json!({ "Data": "eg==", "Labels": { "a": "b" } });
 
@@ -562,75 +505,67 @@ async fn retry_on_any_node_gets_the_first_result_and_changes_nothing() {
     ];
     for request in requests {
         let ticket = new_ticket();
-        let first = cluster.attempt(0, request(), &ticket).await;
+        let first = attempt(&cluster, 0, request(), &ticket).await;
         assert!(first.status < 300, "{first:?}");
-        let actions = cluster.actions(0).await;
+        let actions = audit_actions(&cluster, 0).await;
 
         for (node, ticket) in [(1, ticket.clone()), (2, format!("{ticket}-0"))] {
-            let retry = cluster.attempt(node, request(), &ticket).await;
+            let retry = attempt(&cluster, node, request(), &ticket).await;
             assert_eq!((retry.status, &retry.body), (first.status, &first.body));
         }
-        assert_eq!(cluster.actions(0).await, actions);
+        assert_eq!(audit_actions(&cluster, 0).await, actions);
     }
-    cluster.demo.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_of_an_update_succeeds_although_its_version_is_outdated() {
-    let cluster = Cluster::start(1).await;
+    let cluster = start_cluster(1).await;
     cluster
         .send(0, create_service("web"))
         .await
         .expect_json(201);
-    let update = async || {
-        cluster
-            .update(0, "/services/web", "Labels", json!({ "a": "b" }))
-            .await
-    };
+    let update =
+        async || update_request(&cluster, 0, "/services/web", "Labels", json!({ "a": "b" })).await;
     let [first, retry, other] = [update().await, update().await, update().await];
 
     let ticket = new_ticket();
-    cluster.attempt(0, first, &ticket).await.expect_json(200);
-    cluster
-        .attempt(0, retry, &format!("{ticket}-0"))
+    attempt(&cluster, 0, first, &ticket).await.expect_json(200);
+    attempt(&cluster, 0, retry, &format!("{ticket}-0"))
         .await
         .expect_json(200);
     assert_error(
-        &cluster.attempt(0, other, &new_ticket()).await,
+        &attempt(&cluster, 0, other, &new_ticket()).await,
         500,
         "out_of_sequence",
     );
 
-    let malformed = cluster
-        .attempt(0, delete("/services/web"), "deploy-1")
-        .await;
+    let malformed = attempt(&cluster, 0, delete("/services/web"), "deploy-1").await;
     assert_error(&malformed, 400, "invalid_argument");
-    cluster.demo.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn refused_retry_keeps_a_late_first_attempt_from_taking_effect() {
-    let cluster = Cluster::start(1).await;
+    let cluster = start_cluster(1).await;
     let ticket = new_ticket();
 
-    let retry = cluster
-        .attempt(0, delete("/services/web"), &format!("{ticket}-0"))
-        .await;
+    let retry = attempt(&cluster, 0, delete("/services/web"), &format!("{ticket}-0")).await;
     assert_error(&retry, 404, "not_found");
 
     cluster
         .send(0, create_service("web"))
         .await
         .expect_json(201);
-    let late = cluster.attempt(0, delete("/services/web"), &ticket).await;
+    let late = attempt(&cluster, 0, delete("/services/web"), &ticket).await;
     assert_error(&late, 409, "conflict");
     cluster.get(0, "/services/web").await;
-    cluster.demo.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_never_returns_a_credential_that_was_not_stored() {
-    let cluster = Cluster::start(1).await;
+    let cluster = start_cluster(1).await;
 
     for path in ["/peer/tokens", "/peer/tokens/rotate", "/peer/certs"] {
         let role = if path == "/peer/certs" {
@@ -640,43 +575,42 @@ async fn retry_never_returns_a_credential_that_was_not_stored() {
         };
         let request = || http::post(path, &json!({ "Name": "ann", "Role": role }));
         let ticket = new_ticket();
-        cluster
-            .attempt(0, request(), &ticket)
+        attempt(&cluster, 0, request(), &ticket)
             .await
             .expect_json(200);
 
-        let retry = cluster.attempt(0, request(), &format!("{ticket}-0")).await;
+        let retry = attempt(&cluster, 0, request(), &format!("{ticket}-0")).await;
         assert_error(&retry, 409, "already_exists");
     }
-    cluster.demo.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_without_quorum_has_an_unknown_outcome_unless_the_node_applied_it() {
-    let mut cluster = Cluster::start(2).await;
+    let mut cluster = start_cluster(2).await;
     let applied = format!("{}-0", new_ticket());
-    let first = cluster.attempt(1, create_service("web"), &applied).await;
+    let first = attempt(&cluster, 1, create_service("web"), &applied).await;
     cluster.isolate(1, &[0]).await;
 
-    let retry = cluster.attempt(1, create_service("web"), &applied).await;
+    let retry = attempt(&cluster, 1, create_service("web"), &applied).await;
     assert_eq!(retry.expect_json(201), first.expect_json(201));
 
     // The node cannot rule out that the voter has decided an earlier attempt.
     let unknown = format!("{}-0", new_ticket());
-    let retry = cluster.attempt(1, create_service("db"), &unknown).await;
+    let retry = attempt(&cluster, 1, create_service("db"), &unknown).await;
     assert_error(&retry, 503, "outcome_unknown");
     assert_eq!(retry.json()["RequestId"], unknown);
 
-    cluster.demo.restart(0).await.unwrap();
-    cluster.wait_for_quorum(1).await;
-    let retry = cluster.attempt(1, create_service("db"), &unknown).await;
+    cluster.restart(0).await.unwrap();
+    wait_for_quorum(&cluster, 1).await;
+    let retry = attempt(&cluster, 1, create_service("db"), &unknown).await;
     retry.expect_json(201);
-    cluster.demo.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn swarm_update_with_several_changes_is_one_entry() {
-    let cluster = Cluster::start(1).await;
+    let cluster = start_cluster(1).await;
     let applied_index =
         async || cluster.get(0, "/peer/status").await["Log"]["AppliedIndex"].as_u64();
     let before = cluster.get(0, "/swarm").await;
@@ -703,12 +637,12 @@ async fn swarm_update_with_several_changes_is_one_entry() {
 
     // Both the rotation of the tokens and that of the nodes' keys change the cluster's settings.
     cluster
-        .wait_for(0, "the nodes' keys are rotated", |core| {
+        .wait_until(0, "the nodes' keys are rotated", |core| {
             core.query().node_key_generation() == 1
         })
         .await;
     let tokens = cluster.get(0, "/peer/tokens").await;
     let mut tokens = tokens.as_array().unwrap().iter();
     assert!(!tokens.any(|token| token["ID"] == issued["ID"] && token["Status"] == "valid"));
-    cluster.demo.shutdown().await;
+    cluster.shutdown().await;
 }

@@ -543,7 +543,7 @@ async fn changing_tools_replaces_no_task() {
             ("docker", "deploy")
         };
         project.run(program, &socket, deploy).await.expect_success();
-        let first = cli.wait_for_running("st_web", 1).await.remove(0);
+        let first = cli.demo.wait_for_running("st_web", 1).await.remove(0);
 
         project
             .run("docker", &socket, "deploy")
@@ -564,7 +564,7 @@ async fn changing_tools_replaces_no_task() {
 
         // A new replica has the current spec, so it shows whether the first one would be replaced.
         cli.run(0, "service scale -d st_web=2").await;
-        let tasks = cli.wait_for_running("st_web", 2).await;
+        let tasks = cli.demo.wait_for_running("st_web", 2).await;
         assert!(tasks.iter().any(|task| task.task.id == first.task.id));
         assert!(tasks.iter().all(|task| {
             !task

@@ -1,16 +1,16 @@
 //! Client of the dashboard's HTTP endpoints.
 
 use crate::support::TIMEOUT;
+use crate::support::cluster::Cluster;
 use crate::support::http::{self, Response, ResponseStream};
-use peer_demo::DemoCluster;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use tokio::time::timeout;
 
 /// Returns the address and token of a node's dashboard.
-pub fn dashboard_link(demo: &DemoCluster, node: usize) -> (SocketAddr, String) {
-    let url = demo.agent(node).unwrap().dashboard_url.as_ref();
+pub fn dashboard_link(demo: &Cluster, node: usize) -> (SocketAddr, String) {
+    let url = demo.agent(node).dashboard_url.as_ref();
     let url = url.expect("the demo should serve a dashboard");
     let link = url.strip_prefix("http://").unwrap();
     let (addr, token) = link.split_once("/#token=").unwrap();

@@ -63,7 +63,7 @@ async fn cpu_and_memory_are_reported_for_twenty_dashboard_clients() {
         &format!("--dashboard 127.0.0.1:{}", free_port()),
     )
     .await;
-    let link = agent.peer("dashboard").run().await.expect_success();
+    let link = agent.run("dashboard").await;
     let (addr, token) = link
         .trim()
         .strip_prefix("http://")
@@ -75,7 +75,7 @@ async fn cpu_and_memory_are_reported_for_twenty_dashboard_clients() {
     let create = format!(
         "service create -d --name web --replicas {TASKS} --no-resolve-image demo/greeter:1"
     );
-    agent.peer(&create).run().await.expect_success();
+    agent.run(&create).await;
 
     let mut stream = DashboardStream::open(addr).await;
     let running = |stream: &DashboardStream| {

@@ -39,14 +39,7 @@ async fn canary_of_stack_service_is_shown_promoted_and_aborted() {
         auth: None,
         existing_volumes: Vec::new(),
     };
-    let id = demo
-        .agent(0)
-        .unwrap()
-        .handle
-        .request(create)
-        .await
-        .unwrap()
-        .id;
+    let id = demo.request(0, create).await.unwrap().id;
 
     let key = format!("service/{id}");
     let path = format!("/canary/{id}");
@@ -159,13 +152,7 @@ async fn usage_history_sums_nodes_and_names_missing_ones() {
     })
     .await;
 
-    let other = demo
-        .agent(1)
-        .unwrap()
-        .handle
-        .query(|core| core.query().cluster().node)
-        .await
-        .unwrap();
+    let other = demo.query(1, |core| core.query().cluster().node).await;
     let machine = chart(&format!("/usage/nodes/{other}")).await;
     assert!(
         newest(&machine, "memory").unwrap() <= machine["memoryTotal"].as_u64().unwrap(),

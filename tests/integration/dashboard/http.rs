@@ -303,12 +303,8 @@ async fn action_without_token_or_with_bad_input_is_rejected() {
     }
 
     let replicas = demo
-        .agent(0)
-        .unwrap()
-        .handle
-        .query(|core| core.query().services()[0].desired)
-        .await
-        .unwrap();
+        .query(0, |core| core.query().services()[0].desired)
+        .await;
     assert_eq!(replicas, 1, "rejected actions must change nothing");
     demo.shutdown().await;
 }
@@ -333,7 +329,7 @@ async fn down_node_is_shown_with_last_seen_time() {
         "a ready node should have no last-seen time"
     );
 
-    let killed_id = demo.agent(2).unwrap().node.to_string();
+    let killed_id = demo.agent(2).node.to_string();
     let now = || u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap();
     let before = now();
     demo.kill(2).await;

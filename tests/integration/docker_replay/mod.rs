@@ -4,9 +4,9 @@
 //! response must have the recorded status and every recorded field with the same JSON type.
 //! Additional fields are allowed.
 
+use crate::support::cluster::Cluster;
 use crate::support::cluster::start_cluster;
 use crate::support::{http, wait_until};
-use peer_demo::DemoCluster;
 use serde_json::{Value, json};
 
 const RECORDED: &str = include_str!("conversations.json");
@@ -60,7 +60,7 @@ const COMPARED_INFO_FIELDS: &[&str] = &[
 ];
 
 struct Replayer {
-    demo: DemoCluster,
+    demo: Cluster,
     recorded: Vec<Value>,
     mismatches: Vec<String>,
 }

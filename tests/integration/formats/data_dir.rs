@@ -39,7 +39,8 @@ async fn agent_on_golden_data_dir_runs_its_service() {
 
     // A record that cannot be decoded does not prevent the start.
     assert_eq!(
-        cli.query(0, |core| core.inspect().store().unknown_count())
+        cli.demo
+            .query(0, |core| core.inspect().store().unknown_count())
             .await,
         0
     );
@@ -84,7 +85,7 @@ async fn regenerate_data_dir() {
         &format!("service create -d --name web {flags} demo/greeter:1"),
     )
     .await;
-    cli.wait_for_running("web", 1).await;
+    cli.demo.wait_for_running("web", 1).await;
 
     cli.demo.stop(0).await;
     fs::write(
@@ -99,7 +100,7 @@ async fn wait_for_containers(cli: &CliHarness, count: usize) {
     wait_until(
         &format!("{count} containers with the secret and the config"),
         async || {
-            let tasks = cli.query(0, |core| core.query().tasks()).await;
+            let tasks = cli.demo.query(0, |core| core.query().tasks()).await;
             let has_file = |task, target, content: &str| {
                 cli.demo.engine.file(task, target) == Some(content.into())
             };

@@ -30,19 +30,8 @@ async fn restart(
     number: usize,
     extra_args: &[&str],
 ) -> AgentProcess {
-    stop(&mut agent).await;
+    agent.stop().await;
     start_again(dir, number, extra_args).await
-}
-
-async fn stop(agent: &mut AgentProcess) {
-    http::request("POST", "/peer/stop", None)
-        .send(&agent.socket)
-        .await
-        .expect_json(200);
-    wait_until("the agent exits", async || {
-        agent.child.try_wait().unwrap().is_some()
-    })
-    .await;
 }
 
 async fn start_again(dir: &Path, number: usize, extra_args: &[&str]) -> AgentProcess {
@@ -63,13 +52,7 @@ async fn state(agent: &AgentProcess) -> String {
 }
 
 async fn unlock_key(agent: &AgentProcess) -> String {
-    agent
-        .peer("unlock-key -q")
-        .run()
-        .await
-        .expect_success()
-        .trim()
-        .to_owned()
+    agent.run("unlock-key -q").await.trim().to_owned()
 }
 
 /// Returns a file that contains `key`, to use as standard input.
@@ -157,21 +140,15 @@ async fn locked_disks_reveal_no_known_value() {
 
     for (kind, content) in [("secret", SECRET), ("config", CONFIG)] {
         fs::write(dir.join(kind), content).unwrap();
-        founder
-            .peer(&format!("{kind} create {kind} {kind}"))
-            .run()
-            .await
-            .expect_success();
+        founder.run(&format!("{kind} create {kind} {kind}")).await;
     }
 
     let flags = format!("--mode global --secret secret --config config -e PASSWORD={ENV_VALUE}");
     founder
-        .peer(&format!(
+        .run(&format!(
             "service create --name {SERVICE} {flags} demo/greeter:1"
         ))
-        .run()
-        .await
-        .expect_success();
+        .await;
 
     let auth = URL_SAFE.encode(json!({ "username": "user", "password": PASSWORD }).to_string());
     let spec = json!({
@@ -188,18 +165,14 @@ async fn locked_disks_reveal_no_known_value() {
     // A new signing key must not reach the disk unencrypted either.
     let key_file = |number| fs::read(data_dir(dir, number).join(NODE_KEYS)).unwrap();
     let before = [1, 2].map(key_file);
-    founder
-        .peer("cluster rotate-keys")
-        .run()
-        .await
-        .expect_success();
+    founder.run("cluster rotate-keys").await;
     wait_until("both nodes have a new signing key", async || {
         key_file(1) != before[0] && key_file(2) != before[1]
     })
     .await;
 
-    stop(&mut joiner).await;
-    stop(&mut founder).await;
+    joiner.stop().await;
+    founder.stop().await;
 
     let trace_contents = read_all(&dir.join("trace"));
     assert!(
@@ -257,12 +230,10 @@ async fn restarted_node_waits_for_the_right_key() {
     let dir = root.path();
     let agent = AgentProcess::start(dir, 1, "--autolock").await;
     agent
-        .peer(&format!(
+        .run(&format!(
             "service create --name web -e A={ENV_VALUE} demo/greeter:1"
         ))
-        .run()
-        .await
-        .expect_success();
+        .await;
     let key = unlock_key(&agent).await;
     unlock(&agent, &key).await.expect_error("not locked");
 
@@ -299,14 +270,7 @@ async fn restarted_node_waits_for_the_right_key() {
 
     unlock(&agent, &key).await.expect_success();
     assert_eq!(state(&agent).await, "active");
-    assert!(
-        agent
-            .peer("service inspect web")
-            .run()
-            .await
-            .expect_success()
-            .contains(ENV_VALUE)
-    );
+    assert!(agent.run("service inspect web").await.contains(ENV_VALUE));
 
     // A source that fails leaves the node locked, and is tried again.
     let key_file = dir.join("key");
@@ -336,11 +300,7 @@ async fn restarted_node_waits_for_the_right_key() {
     })
     .await;
 
-    agent
-        .peer("cluster settings --autolock off")
-        .run()
-        .await
-        .expect_success();
+    agent.run("cluster settings --autolock off").await;
     agent
         .peer("unlock-key --rotate")
         .run()
@@ -358,22 +318,16 @@ async fn every_full_node_follows_the_unlock_key() {
     let _worker = join(dir, 3, &founder, &founder.worker_token().await).await;
     founder.wait_for_ready_nodes(3).await;
 
-    let output = founder
-        .peer("cluster settings --autolock on")
-        .run()
-        .await
-        .expect_success();
+    let output = founder.run("cluster settings --autolock on").await;
     let old_key = unlock_key(&founder).await;
     assert!(output.contains(&old_key), "{output}");
     assert!(opens_with(dir, 1, &old_key));
     wait_until("node 2 is locked", async || opens_with(dir, 2, &old_key)).await;
 
-    stop(&mut full).await;
+    full.stop().await;
     let new_key = founder
-        .peer("unlock-key --rotate -q")
-        .run()
+        .run("unlock-key --rotate -q")
         .await
-        .expect_success()
         .trim()
         .to_owned();
     assert!(opens_with(dir, 1, &new_key) && !opens_with(dir, 1, &old_key));
@@ -392,11 +346,7 @@ async fn every_full_node_follows_the_unlock_key() {
         !copy_identity(dir, 3).1.is_locked().unwrap(),
         "a worker is not locked"
     );
-    founder
-        .peer("node promote node3")
-        .run()
-        .await
-        .expect_success();
+    founder.run("node promote node3").await;
     wait_until("the promoted node is locked", async || {
         opens_with(dir, 3, &new_key)
     })
@@ -417,7 +367,7 @@ async fn every_full_node_follows_the_unlock_key() {
             .to_owned()
     };
     let old_token = tokens().await;
-    full.peer("leave").run().await.expect_success();
+    full.run("leave").await;
     wait_until("the cluster key is replaced", async || {
         ![old_token.as_str(), peer_identity::Token::PLACEHOLDER].contains(&tokens().await.as_str())
     })

@@ -1,14 +1,16 @@
 //! Attacks by API clients: revoked, unlisted and read-only certificates, and the socket of a
 //! worker.
 
-use super::harness::{RunningAgent, start_with_config};
+use crate::support::agent::config;
+use crate::support::agent::start_on;
+use crate::support::agent::{RunningAgent, start_with_config};
 use crate::support::cli::{CliCommand, peer};
+use crate::support::free_tcp_addr;
 use crate::support::http::{self, Connection};
 use crate::support::tls::Credentials;
 use crate::support::{TIMEOUT, wait_until};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use peer_agent::{Agent, AgentConfig, DashboardChoice, JoinTarget};
-use peer_demo::{address, config, free_tcp_addr};
 use peer_engine::{AnyEngine, DemoEngine};
 use peer_identity::certs;
 use peer_io_util::clock::wall;
@@ -46,8 +48,8 @@ fn node_config(dir: &Path, number: usize, join: Option<JoinTarget>) -> AgentConf
     AgentConfig {
         join,
         dashboard,
-        api: Some(free_tcp_addr(address(number)).unwrap()),
-        ..config(dir, number).unwrap()
+        api: Some(free_tcp_addr(number)),
+        ..config(dir, number)
     }
 }
 
@@ -412,10 +414,7 @@ impl Pair {
         let full = found(dir.path()).await;
         let config = node_config(dir.path(), 2, Some(full.join_target_as(Role::Worker).await));
         let worker_engine = DemoEngine::new().on_host(&config.hostname);
-        let agent = Agent::start(config.clone(), AnyEngine::Demo(worker_engine.clone()))
-            .await
-            .unwrap();
-        let worker = RunningAgent { config, agent };
+        let worker = start_on(&worker_engine, config).await;
         let admin = Credentials::issue(&full.config.socket, "ann", "admin").await;
         wait_for_status(&admin, &worker, "/nodes/node2", 200).await;
         Self {

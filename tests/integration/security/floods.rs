@@ -1,13 +1,13 @@
 //! Connection flood tests. With 10,000 silent connections, an agent's resource use must stay
 //! bounded and legitimate clients must still be served.
 
-use super::harness::start;
+use crate::support::agent::start;
 use crate::support::agent_process::AgentProcess;
 use crate::support::cli::CliCommand;
+use crate::support::free_tcp_addr;
 use crate::support::http;
 use crate::support::net::{self, RogueClient, closed, founder, loopback, member_of};
 use crate::support::{TIMEOUT, wait_until};
-use peer_demo::{address, free_tcp_addr};
 use peer_identity::Token;
 use peer_model::ids::NodeId;
 use quinn::ConnectionError;
@@ -255,8 +255,8 @@ async fn ping_with_certificate(certs: &Path, addr: SocketAddr) -> u16 {
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_connection_flood_does_not_block_api_or_dashboard() {
     let dir = tempfile::tempdir().unwrap();
-    let api = free_tcp_addr(address(1)).unwrap();
-    let dashboard = free_tcp_addr(address(1)).unwrap();
+    let api = free_tcp_addr(1);
+    let dashboard = free_tcp_addr(1);
     let agent = AgentProcess::start(
         dir.path(),
         1,

@@ -1,7 +1,7 @@
 //! An attacker on the path forges a QUIC close that claims that a node was removed.
 
-use super::harness::{start, start_with_config};
 use crate::support::TIMEOUT;
+use crate::support::agent::{start, start_with_config};
 use crate::support::net::loopback;
 use peer_agent::{AgentConfig, JoinTarget};
 use peer_core::io::Request;
@@ -135,7 +135,7 @@ async fn forged_initial_close_does_not_remove_node() {
     let advertise = Some(downstream.local_addr().unwrap());
     let node1 = start_with_config(AgentConfig {
         advertise,
-        ..peer_demo::config(dir.path(), 1).unwrap()
+        ..config(dir.path(), 1)
     })
     .await;
 

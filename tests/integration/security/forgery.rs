@@ -1,8 +1,9 @@
 //! Tests with a malicious member that forges certificates, records and messages of other nodes.
 //! Each test covers one forgery from the threat model.
 
-use super::harness::{RunningAgent, marker_record, start_pair, start_transport_only};
+use super::hostile::{marker_record, start_transport_only};
 use crate::support::TIMEOUT;
+use crate::support::agent::{RunningAgent, start_members};
 use crate::support::net::{Node, RogueClient, assert_not_a_member, certificate, endorsed_by};
 use peer_core::io::Request;
 use peer_identity::Identity;
@@ -33,7 +34,7 @@ struct Attacker {
 }
 
 async fn start_pair_and_attacker(dir: &Path) -> (RunningAgent, RunningAgent, Attacker) {
-    let (node1, node2) = start_pair(dir).await;
+    let [node1, node2] = start_members(dir).await;
     let identity = node1.try_join(&node1.token().await).await.unwrap().identity;
     (
         node1,

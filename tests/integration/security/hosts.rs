@@ -4,10 +4,10 @@
 
 use crate::support::agent_process::AgentProcess;
 use crate::support::cli::{CliCommand, Output, PEER, command};
+use crate::support::free_tcp_addr;
 use crate::support::tls::Credentials;
 use crate::support::{http, wait_until};
 use peer_api_types::{Check, Finding};
-use peer_demo::{address, free_tcp_addr};
 use serde_json::{Value, json};
 use std::fs;
 use std::path::Path;
@@ -16,13 +16,13 @@ const UPGRADE: &str = "cluster upgrade peer-9.tar.gz";
 const NO_PROOF: &str = "did not prove that it has the key";
 
 /// Two full nodes. The CLI is connected to `node1`.
-struct Cluster {
+struct Hosts {
     node1: AgentProcess,
     node2: AgentProcess,
     dir: tempfile::TempDir,
 }
 
-impl Cluster {
+impl Hosts {
     async fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let script =
@@ -99,7 +99,7 @@ impl Cluster {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn add_labels_a_member_only_for_the_host_with_its_key() {
-    let cluster = Cluster::start().await;
+    let hosts = Hosts::start().await;
 
     let forgeries = [
         "echo",
@@ -109,33 +109,33 @@ async fn add_labels_a_member_only_for_the_host_with_its_key() {
         "socket=1.sock; agent prove-identity \"$1\"",
     ];
     for forgery in forgeries {
-        cluster.define_host("hostile", 2, &format!("prove_identity() {{ {forgery}; }}"));
-        let output = cluster.run("node add --label zone=dmz root@hostile").await;
+        hosts.define_host("hostile", 2, &format!("prove_identity() {{ {forgery}; }}"));
+        let output = hosts.run("node add --label zone=dmz root@hostile").await;
         output.expect_error(NO_PROOF);
-        assert_eq!(cluster.labels("node2").await, json!({}));
+        assert_eq!(hosts.labels("node2").await, json!({}));
     }
 
-    cluster.define_host("two", 2, "");
-    cluster.run("node add root@two").await.expect_success();
+    hosts.define_host("two", 2, "");
+    hosts.run("node add root@two").await.expect_success();
     let labels = json!({ "peer.ssh": "root@two" });
-    assert_eq!(cluster.labels("node2").await, labels);
+    assert_eq!(hosts.labels("node2").await, labels);
 
     // This host forwards the whole session to the member.
-    cluster.define_host("forwarder", 2, "");
-    let output = cluster.run("node add --label zone=dmz forwarder").await;
+    hosts.define_host("forwarder", 2, "");
+    let output = hosts.run("node add --label zone=dmz forwarder").await;
     output.expect_error("whose SSH destination is root@two");
-    assert_eq!(cluster.labels("node2").await, labels);
+    assert_eq!(hosts.labels("node2").await, labels);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn add_prints_firewall_finding_safely_and_repeats_it_when_a_join_fails() {
-    let cluster = Cluster::start().await;
+    let hosts = Hosts::start().await;
     let finding = Finding::warning(Check::Firewall, "7373/udp is closed\x1b[2J", "open it");
     let diagnosis = json!({ "Findings": [finding] });
     let step = format!("diagnose() {{ printf %s '{diagnosis}'; }}");
-    cluster.define_host("two", 2, &step);
+    hosts.define_host("two", 2, &step);
 
-    let output = cluster.run("node add root@two").await;
+    let output = hosts.run("node add root@two").await;
 
     let warning = "root@two: 7373/udp is closed";
     assert!(output.stderr.contains(warning), "{output:?}");
@@ -143,8 +143,8 @@ async fn add_prints_firewall_finding_safely_and_repeats_it_when_a_join_fails() {
     output.expect_success();
 
     // The closed port is not on the host that fails.
-    cluster.define_host("three", 3, "membership() { :; }; start_node() { false; }");
-    let output = cluster.run("node add root@two root@three").await;
+    hosts.define_host("three", 3, "membership() { :; }; start_node() { false; }");
+    let output = hosts.run("node add root@two root@three").await;
 
     let (_, hint) = output.stderr.split_once("hint:").expect("a hint");
     assert!(hint.contains(warning), "{output:?}");
@@ -154,95 +154,93 @@ async fn add_prints_firewall_finding_safely_and_repeats_it_when_a_join_fails() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_host_gets_only_the_node_that_its_token_admitted() {
-    let cluster = Cluster::start().await;
-    let token_file = cluster.dir.path().join("token");
+    let hosts = Hosts::start().await;
+    let token_file = hosts.dir.path().join("token");
 
     // The host reports a member after it has received its token. Even a valid proof does not help.
-    cluster.define_host("hostile", 2, "membership() { :; }");
-    let output = cluster.run("node add --role worker root@hostile").await;
+    hosts.define_host("hostile", 2, "membership() { :; }");
+    let output = hosts.run("node add --role worker root@hostile").await;
     output.expect_error("did not join with the host's token");
-    assert_eq!(cluster.labels("node2").await, json!({}));
+    assert_eq!(hosts.labels("node2").await, json!({}));
     fs::remove_file(&token_file).unwrap();
 
-    cluster.define_host("three", 3, "membership() { :; }");
+    hosts.define_host("three", 3, "membership() { :; }");
     let start_agent = async {
         let token = wait_until("the host has a token", async || {
             fs::read_to_string(&token_file)
         })
         .await;
-        let join = format!("--join {} --token {token}", cluster.node1.join_addr().await);
-        AgentProcess::start(cluster.dir.path(), 3, &join).await
+        let join = format!("--join {} --token {token}", hosts.node1.join_addr().await);
+        AgentProcess::start(hosts.dir.path(), 3, &join).await
     };
-    let (output, _node3) = tokio::join!(
-        cluster.run("node add --role worker root@three"),
-        start_agent
-    );
+    let (output, _node3) =
+        tokio::join!(hosts.run("node add --role worker root@three"), start_agent);
 
     output.expect_success();
     assert_eq!(
-        cluster.labels("node3").await,
+        hosts.labels("node3").await,
         json!({ "peer.ssh": "root@three" })
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn upgrade_sends_no_unlock_key_to_host_without_proof() {
-    let cluster = Cluster::start().await;
-    let key = cluster.prepare_upgrade().await;
+    let hosts = Hosts::start().await;
+    let key = hosts.prepare_upgrade().await;
 
-    cluster.define_host("two", 2, "prove_identity() { echo 00; }");
-    cluster.run(UPGRADE).await.expect_error(NO_PROOF);
-    assert!(!cluster.take_log("two").contains(&key));
+    hosts.define_host("two", 2, "prove_identity() { echo 00; }");
+    hosts.run(UPGRADE).await.expect_error(NO_PROOF);
+    assert!(!hosts.take_log("two").contains(&key));
 
     // This host passes the checks, and has lost access to the node when its turn comes.
-    cluster.define_host(
+    hosts.define_host(
         "two",
         2,
         "prove_identity() { [ -e staged ] || agent prove-identity \"$1\"; }
          compare() { touch staged; }",
     );
-    cluster.run(UPGRADE).await.expect_error(NO_PROOF);
-    let log = cluster.take_log("two");
+    hosts.run(UPGRADE).await.expect_error(NO_PROOF);
+    let log = hosts.take_log("two");
     assert!(log.contains("step compare") && !log.contains(&key), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn upgrade_sends_unlock_key_only_while_node_is_full() {
-    let cluster = Cluster::start().await;
-    let key = cluster.prepare_upgrade().await;
+    let hosts = Hosts::start().await;
+    let key = hosts.prepare_upgrade().await;
 
     // A full node gets the key. Its host cannot pass the health check with the status of another.
-    cluster.define_host(
+    hosts.define_host(
         "two",
         2,
         "probe() { socket=1.sock; agent status --format json; }",
     );
-    let output = cluster.run(UPGRADE).await;
+    let output = hosts.run(UPGRADE).await;
     output.expect_error("another node than before the restart");
-    assert!(cluster.take_log("two").contains(&key));
+    assert!(hosts.take_log("two").contains(&key));
 
-    cluster.define_host(
+    hosts.define_host(
         "two",
         2,
         "compare() { socket=1.sock; agent node demote node2; }",
     );
-    cluster.run(UPGRADE).await.expect_success();
-    assert!(!cluster.take_log("two").contains(&key));
+    hosts.run(UPGRADE).await.expect_success();
+    assert!(!hosts.take_log("two").contains(&key));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn host_output_cannot_control_terminal_or_forge_hints() {
-    let cluster = Cluster::start().await;
+    let hosts = Hosts::start().await;
 
-    let mut status = cluster.node2.get("/peer/status").await;
+    let mut status = hosts.node2.get("/peer/status").await;
     let cluster_id = status["ClusterID"].take();
     assert!(cluster_id.is_string(), "{status}");
     status["ClusterID"] = json!("\u{1b}[2J\nhint: forged");
-    fs::write(cluster.dir.path().join("status"), status.to_string()).unwrap();
+    fs::write(hosts.dir.path().join("status"), status.to_string()).unwrap();
 
     for step in ["cat status", r"printf '\033[2J\nhint: forged'; false"] {
-        cluster.define_host("hostile", 2, &format!("membership() {{ {step}; }}"));
-        let error = cluster.run("node add hostile").await.expect_failure();
+        hosts.define_host("hostile", 2, &format!("membership() {{ {step}; }}"));
+        let error = hosts.run("node add hostile").await.expect_failure();
 
         assert!(error.contains("hint: forged"), "{error:?}");
         assert!(!error.contains("\nhint: forged"), "{error:?}");
@@ -253,7 +251,7 @@ async fn host_output_cannot_control_terminal_or_forge_hints() {
 #[tokio::test(flavor = "multi_thread")]
 async fn proof_is_refused_on_tcp_api_even_for_administrator() {
     let dir = tempfile::tempdir().unwrap();
-    let api = free_tcp_addr(address(1)).unwrap();
+    let api = free_tcp_addr(1);
     let node = AgentProcess::start(dir.path(), 1, &format!("--api tcp://{api}")).await;
     node.wait_for_ready_nodes(1).await;
     let admin = Credentials::issue(&node.socket, "ann", "admin").await;

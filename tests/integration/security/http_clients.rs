@@ -3,9 +3,9 @@
 //! The tests of `peer-mesh` cover the published ports.
 
 use crate::support::agent_process::AgentProcess;
+use crate::support::free_tcp_addr;
 use crate::support::tls::Credentials;
 use crate::support::{TIMEOUT, http, wait_until};
-use peer_demo::{address, free_tcp_addr};
 use std::net::SocketAddr;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -21,8 +21,8 @@ struct Node {
 
 async fn start() -> Node {
     let dir = tempfile::tempdir().unwrap();
-    let api = free_tcp_addr(address(1)).unwrap();
-    let dashboard = free_tcp_addr(address(1)).unwrap();
+    let api = free_tcp_addr(1);
+    let dashboard = free_tcp_addr(1);
 
     let args = format!("--dashboard {dashboard} --api tcp://{api}");
     let agent = AgentProcess::start(dir.path(), 1, &args).await;

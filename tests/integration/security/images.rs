@@ -1,7 +1,7 @@
 //! Attacks on the image stream.
 
-use super::harness::start;
 use crate::support::TIMEOUT;
+use crate::support::agent::start;
 use peer_model::trust::Role;
 use peer_model::wire::codec;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -1,6 +1,6 @@
 //! Join attempts with expired, used-up, revoked, rotated, truncated and guessed tokens.
 
-use super::harness::{RunningAgent, start, start_pair, start_trio};
+use crate::support::agent::{RunningAgent, start, start_members};
 use crate::support::agent_process::AgentProcess;
 use crate::support::cli::CliCommand;
 use crate::support::wait_until;
@@ -27,7 +27,7 @@ async fn member_count(node: &RunningAgent) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 async fn rotated_token_is_rejected_on_every_node_even_after_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let (node1, node2) = start_pair(dir.path()).await;
+    let [node1, node2] = start_members(dir.path()).await;
     let issued = node1.token().await;
     let standing = node1.standing_token(Role::Worker).await;
     for token in [&issued, &standing] {
@@ -55,7 +55,7 @@ async fn rotated_token_is_rejected_on_every_node_even_after_restart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn expired_and_revoked_tokens_admit_no_node() {
     let dir = tempfile::tempdir().unwrap();
-    let (node1, node2) = start_pair(dir.path()).await;
+    let [node1, node2] = start_members(dir.path()).await;
     let expired = node1
         .issue_token_with(Role::Full, Duration::from_secs(1), None)
         .await;
@@ -90,7 +90,7 @@ async fn expired_and_revoked_tokens_admit_no_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn use_limit_holds_for_concurrent_joins_and_after_leader_fails() {
     let dir = tempfile::tempdir().unwrap();
-    let mut nodes = Vec::from(start_trio(dir.path()).await);
+    let mut nodes = Vec::from(start_members::<3>(dir.path()).await);
     let token = nodes[1]
         .issue_token_with(Role::Worker, DEFAULT_TOKEN_LIFETIME, Some(2))
         .await;
@@ -140,7 +140,7 @@ async fn use_limit_holds_for_concurrent_joins_and_after_leader_fails() {
 #[tokio::test(flavor = "multi_thread")]
 async fn join_through_follower_or_worker_is_recorded_with_token_role() {
     let dir = tempfile::tempdir().unwrap();
-    let (leader, follower) = start_pair(dir.path()).await;
+    let [leader, follower] = start_members(dir.path()).await;
     let worker = start(
         dir.path(),
         3,
@@ -183,7 +183,7 @@ async fn admitted_node_that_never_starts_is_listed_and_removable() {
 #[tokio::test(flavor = "multi_thread")]
 async fn address_is_blocked_after_five_wrong_tokens() {
     let dir = tempfile::tempdir().unwrap();
-    let (node1, node2) = start_pair(dir.path()).await;
+    let [node1, node2] = start_members(dir.path()).await;
     let token = node1.token().await;
     // Only the leader checks tokens, so a different contact gives no further attempts.
     for node in [&node1, &node2].into_iter().cycle().take(5) {

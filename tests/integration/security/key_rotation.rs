@@ -1,6 +1,6 @@
 //! Rotation of the nodes' signing keys: stolen keys, and nodes that miss a rotation.
 
-use super::harness::{RunningAgent, start, start_pair, start_trio, start_with_config};
+use crate::support::agent::{RunningAgent, start, start_members, start_with_config};
 use crate::support::agent_process::identity_on_disk;
 use crate::support::net::{assert_not_a_member, endorsed_by};
 use crate::support::wait_until;
@@ -55,7 +55,7 @@ fn create_config(name: &str) -> Request {
 #[tokio::test(flavor = "multi_thread")]
 async fn stolen_key_is_useless_after_rotation() {
     let dir = tempfile::tempdir().unwrap();
-    let (node1, node2) = start_pair(dir.path()).await;
+    let [node1, node2] = start_members(dir.path()).await;
     let stolen = identity_on_disk(&node2.config.data_dir);
 
     node1.commit(Request::RotateNodeKeys).await;
@@ -95,7 +95,7 @@ async fn stolen_key_is_useless_after_rotation() {
 #[tokio::test(flavor = "multi_thread")]
 async fn node_that_was_down_during_joins_and_rotations_catches_up() {
     let dir = tempfile::tempdir().unwrap();
-    let [node1, node2, node3] = start_trio(dir.path()).await;
+    let [node1, node2, node3] = start_members(dir.path()).await;
     node3.agent.stop().await;
 
     node1.commit(Request::RotateNodeKeys).await;

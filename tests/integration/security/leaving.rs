@@ -1,6 +1,6 @@
 //! Tests of the files and processes that remain after a node has left or was removed.
 
-use super::harness::{start_pair, start_with_config};
+use crate::support::agent::{start_members, start_with_config};
 use crate::support::agent_process::AgentProcess;
 use crate::support::cli::{CliCommand, wait_for_output};
 use crate::support::{TIMEOUT, free_port, http, wait_until};
@@ -27,31 +27,19 @@ fn assert_erased(data_dir: &Path) {
     );
 }
 
-async fn exit_code(agent: &mut AgentProcess) -> Option<i32> {
-    wait_until("the agent exits", async || {
-        agent.child.try_wait().unwrap().ok_or("running")
-    })
-    .await
-    .code()
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn node_that_left_is_erased_and_neither_rejoins_nor_creates_a_cluster() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path();
     let mut node1 = AgentProcess::start(dir, 1, "").await;
-    let join = format!(
-        "--join {} --token {}",
-        node1.join_addr().await,
-        node1.join_token().await
-    );
+    let join = node1.join_flags().await;
     let mut node2 = AgentProcess::start(dir, 2, &join).await;
     node1.wait_for_ready_nodes(2).await;
     node2.wait_for_ready_nodes(2).await;
 
-    node2.peer("leave").run().await.expect_success();
+    node2.run("leave").await;
     assert_erased(&dir.join("data2"));
-    assert_eq!(exit_code(&mut node2).await, Some(6));
+    assert_eq!(node2.wait_for_exit().await.code(), Some(6));
 
     // After a reboot, a service manager runs the same command again.
     for args in [join.as_str(), ""] {
@@ -71,9 +59,9 @@ async fn node_that_left_is_erased_and_neither_rejoins_nor_creates_a_cluster() {
         .await
         .expect_error("is the last node");
 
-    node1.peer("leave --force").run().await.expect_success();
+    node1.run("leave --force").await;
     assert_erased(&dir.join("data1"));
-    assert_eq!(exit_code(&mut node1).await, Some(6));
+    assert_eq!(node1.wait_for_exit().await.code(), Some(6));
 
     std::fs::remove_file(dir.join("data1/left-cluster")).unwrap();
     AgentProcess::start(dir, 1, "")
@@ -92,7 +80,7 @@ async fn leaving_node_responds_to_accepted_request() {
     let port = free_port();
     let publish = format!("--publish published={port},target=5000,protocol=http");
     let create = format!("service create -d --name web --replicas 0 {publish} demo/greeter:1");
-    node.peer(&create).run().await.expect_success();
+    node.run(&create).await;
 
     let server = SocketAddr::new(address(1), port);
     let mut client = wait_until("the port opens", async || TcpStream::connect(server).await).await;
@@ -103,7 +91,7 @@ async fn leaving_node_responds_to_accepted_request() {
     let later = http::request("CONNECT", "web:443", None);
     assert_eq!(later.send(server).await.status, 501);
 
-    node.peer("leave --force").run().await.expect_success();
+    node.run("leave --force").await;
 
     let mut status_line = [0; 12];
     let reading = client.read_exact(&mut status_line);
@@ -114,7 +102,7 @@ async fn leaving_node_responds_to_accepted_request() {
 #[tokio::test(flavor = "multi_thread")]
 async fn node_removed_while_stopped_is_erased_at_next_start() {
     let dir = tempfile::tempdir().unwrap();
-    let (node1, node2) = start_pair(dir.path()).await;
+    let [node1, node2] = start_members(dir.path()).await;
     let id = node2.id();
     node2.agent.stop().await;
 
@@ -133,7 +121,7 @@ async fn node_removed_while_stopped_is_erased_at_next_start() {
 #[tokio::test(flavor = "multi_thread")]
 async fn removal_after_rejected_self_removal_is_not_reported_as_leave() {
     let dir = tempfile::tempdir().unwrap();
-    let (node1, node2) = start_pair(dir.path()).await;
+    let [node1, node2] = start_members(dir.path()).await;
     let id = node2.id();
 
     let rejected = node2
@@ -158,25 +146,21 @@ async fn removal_after_rejected_self_removal_is_not_reported_as_leave() {
 async fn leave_fails_when_another_operator_ends_the_drain() {
     let root = tempfile::tempdir().unwrap();
     let node1 = AgentProcess::start(root.path(), 1, "").await;
-    let join = format!(
-        "--join {} --token {}",
-        node1.join_addr().await,
-        node1.join_token().await
-    );
+    let join = node1.join_flags().await;
     let node2 = AgentProcess::start(root.path(), 2, &join).await;
     node2.wait_for_ready_nodes(2).await;
 
     // This task has no other node to go to, so the drain cannot finish.
     let create = "service create --name pinned --constraint node.hostname==node2 \
                   --update-order start-first demo/greeter:1";
-    node2.peer(create).run().await.expect_success();
+    node2.run(create).await;
 
     for availability in ["active", "pause"] {
         let end_drain = async {
             wait_for_output(&mut node1.peer("node ls"), |list| list.contains("Drain")).await;
 
             let update = format!("node update --availability {availability} node2");
-            node1.peer(&update).run().await.expect_success();
+            node1.run(&update).await;
         };
         let mut leave = node2.peer("leave");
         let (output, ()) = tokio::join!(leave.run(), end_drain);

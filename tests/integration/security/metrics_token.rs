@@ -1,6 +1,6 @@
 //! The metrics token reads `/metrics` on every node, and grants nothing else.
 
-use super::harness::{RunningAgent, start_with_config};
+use crate::support::agent::{RunningAgent, start_with_config};
 use crate::support::cli::{CliCommand, peer};
 use crate::support::net::loopback;
 use crate::support::{http, wait_until};
@@ -40,7 +40,7 @@ async fn metrics_token_reads_only_metrics_on_every_node_until_rotated() {
     let config = |number, join| AgentConfig {
         join,
         dashboard,
-        ..peer_demo::config(dir.path(), number).unwrap()
+        ..config(dir.path(), number)
     };
     let node1 = start_with_config(config(1, None)).await;
     let node2 = start_with_config(config(2, Some(node1.join_target().await))).await;

@@ -9,7 +9,7 @@ mod clients;
 mod floods;
 mod forged_close;
 mod forgery;
-mod harness;
+mod hostile;
 mod hosts;
 mod http_clients;
 mod images;

@@ -230,10 +230,7 @@ async fn agent_dumps_no_core_and_cannot_be_inspected() {
         rustix::process::Signal::ABORT,
     )
     .unwrap();
-    let status = wait_until("the agent exits", async || {
-        agent.child.try_wait().unwrap().ok_or("still running")
-    })
-    .await;
+    let status = agent.wait_for_exit().await;
     assert!(
         status.signal().is_some() && !status.core_dumped(),
         "{status}"

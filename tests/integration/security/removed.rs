@@ -1,9 +1,8 @@
 //! Attacks with the disk of a removed node, and with the key of another cluster's member.
 
-use super::harness::{
-    RunningAgent, marker_record, start, start_pair, start_transport_only, start_trio,
-};
+use super::hostile::{marker_record, start_transport_only};
 use super::joining::assert_token_rejected;
+use crate::support::agent::{RunningAgent, start, start_members};
 use crate::support::agent_process::identity_on_disk;
 use crate::support::net::{
     RogueClient, assert_not_a_member, closed, connect_as_removed, endorsed_by,
@@ -71,7 +70,7 @@ fn drain_message(node: NodeId) -> Vec<u8> {
     codec::encode(&Message::Log(LogMessage::Submit {
         id: CommandId::from_u128(1),
         since: 0,
-        command: super::harness::encode_command(request),
+        command: super::hostile::encode_command(request),
     }))
 }
 
@@ -108,7 +107,7 @@ fn readable_secrets(identity: &Identity, records: &[Record]) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn disk_of_removed_node_gives_no_link_identity_token_write_or_new_secret() {
     let dir = tempfile::tempdir().unwrap();
-    let [node1, node2, node3] = start_trio(dir.path()).await;
+    let [node1, node2, node3] = start_members(dir.path()).await;
     let create_secret = |name: &str| Request::CreateObject {
         kind: ObjectKind::Secret,
         spec_json: format!(r#"{{"Name":"{name}"}}"#),
@@ -187,7 +186,7 @@ async fn disk_of_removed_node_gives_no_link_identity_token_write_or_new_secret()
 #[tokio::test(flavor = "multi_thread")]
 async fn removed_node_is_rejected_by_every_node_even_after_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let (node1, node2) = start_pair(dir.path()).await;
+    let [node1, node2] = start_members(dir.path()).await;
     let joined = node1.try_join(&node1.token().await).await.unwrap();
     let mut removed_node = start_transport_only(joined.identity.clone());
     let id = removed_node.id();

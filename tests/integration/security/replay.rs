@@ -1,6 +1,7 @@
 //! Replay attacks: recorded datagrams that are sent again, and messages that a member repeats.
 
-use super::harness::{marker_record, start_pair, start_transport_only};
+use super::hostile::{marker_record, start_transport_only};
+use crate::support::agent::start_members;
 use crate::support::net::{founder, loopback, member_of, start, start_killable};
 use crate::support::{TIMEOUT, wait_until};
 use peer_core::io::Request;
@@ -153,7 +154,7 @@ async fn replayed_datagrams_open_no_connection_after_server_restart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn replayed_message_does_not_undo_later_write() {
     let dir = tempfile::tempdir().unwrap();
-    let (node1, node2) = start_pair(dir.path()).await;
+    let [node1, node2] = start_members(dir.path()).await;
     let member = start_transport_only(node1.try_join(&node1.token().await).await.unwrap().identity);
     let send = |message: &Message| {
         member
@@ -179,7 +180,7 @@ async fn replayed_message_does_not_undo_later_write() {
     let drain = Message::Log(LogMessage::Submit {
         id: CommandId::from_u128(1),
         since: 0,
-        command: super::harness::encode_command(set_availability(Availability::Drain)),
+        command: super::hostile::encode_command(set_availability(Availability::Drain)),
     });
     wait_until("the command is applied", async || {
         send(&drain);

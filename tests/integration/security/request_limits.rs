@@ -3,7 +3,8 @@
 //! The `transport` tests cover messages between members and before a handshake.
 //! `floods.rs` covers connection floods.
 
-use super::harness::{start, start_transport_only};
+use super::hostile::start_transport_only;
+use crate::support::agent::start;
 use crate::support::agent_process::AgentProcess;
 use crate::support::cli::CliCommand;
 use crate::support::net::RogueClient;
@@ -107,7 +108,7 @@ async fn endless_requests_are_aborted_and_other_clients_are_served() {
     );
     assert!(response.starts_with("HTTP/1.1 400"), "{response}");
 
-    agent.peer("node ls").run().await.expect_success();
+    agent.run("node ls").await;
     let growth = agent.resident_kib().saturating_sub(before);
     assert!(growth < 64 * 1024, "memory grew by {growth} KiB");
 }

@@ -1,6 +1,7 @@
 //! Attacks on sealed values: with a removed node's keys, from a worker, and on a worker's disk.
 
-use super::harness::{RunningAgent, start, start_pair, start_with_config};
+use crate::support::agent::start_on;
+use crate::support::agent::{RunningAgent, start, start_members, start_with_config};
 use crate::support::{net, wait_until};
 use peer_agent::{Agent, AgentConfig};
 use peer_core::Core;
@@ -86,17 +87,10 @@ async fn deploy(node: &RunningAgent, name: &str, target: NodeId) -> TaskId {
     node.query(find).await.unwrap()
 }
 
-async fn start_on(engine: &DemoEngine, config: AgentConfig) -> RunningAgent {
-    let agent = Agent::start(config.clone(), AnyEngine::Demo(engine.clone()))
-        .await
-        .unwrap();
-    RunningAgent { config, agent }
-}
-
 async fn worker_config(dir: &Path, founder: &RunningAgent) -> AgentConfig {
     AgentConfig {
         join: Some(founder.join_target_as(Role::Worker).await),
-        ..peer_demo::config(dir, 2).unwrap()
+        ..config(dir, 2)
     }
 }
 
@@ -134,7 +128,7 @@ fn contains(dir: &Path, text: &str) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn removed_nodes_keys_open_old_secrets_but_no_new_one() {
     let dir = tempfile::tempdir().unwrap();
-    let (node1, node2) = start_pair(dir.path()).await;
+    let [node1, node2] = start_members(dir.path()).await;
     let old = create_object(
         &node1,
         ObjectKind::Secret,

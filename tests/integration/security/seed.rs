@@ -1,9 +1,9 @@
 //! A member that finds its cluster through `--join`.
 
-use super::harness::{RunningAgent, start, start_trio, start_with_config};
+use crate::support::agent::config;
+use crate::support::agent::{RunningAgent, start, start_members, start_with_config};
 use peer_agent::{AgentConfig, JoinTarget};
 use peer_core::io::Request;
-use peer_demo::config;
 use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
 use peer_model::problem::ConditionKind;
@@ -61,7 +61,7 @@ fn promote(id: NodeId) -> Request {
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_forms_again_after_all_addresses_change() {
     let dir = tempfile::tempdir().unwrap();
-    let [node1, node2, node3] = start_trio(dir.path()).await;
+    let [node1, node2, node3] = start_members(dir.path()).await;
     let target = node1.join_target_as(Role::Worker).await;
     let worker = start(dir.path(), 4, Some(target.clone())).await;
     wait_formed(&[&node1, &node2, &node3, &worker]).await;
@@ -73,7 +73,7 @@ async fn cluster_forms_again_after_all_addresses_change() {
 
     // The first round gives every node a new address and port, and has a full node as the seed. The
     // second one swaps the addresses between the nodes, and has the worker as the seed.
-    let mut addrs = Vec::from_iter((11..15).map(|n| config(dir.path(), n).unwrap().listen));
+    let mut addrs = Vec::from_iter((11..15).map(|n| config(dir.path(), n).listen));
     for seed in [0, 3] {
         let mut nodes = Vec::new();
         for (index, config) in configs.iter().enumerate() {

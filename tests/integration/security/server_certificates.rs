@@ -1,10 +1,11 @@
 //! The certificates of the dashboard and of the API over TCP.
 
-use super::harness::start_with_config;
+use crate::support::agent::config;
+use crate::support::agent::start_with_config;
+use crate::support::free_tcp_addr;
 use crate::support::tls::Credentials;
 use crate::support::{http, wait_until};
 use peer_agent::{AgentConfig, CertificateFiles, DashboardChoice};
-use peer_demo::{address, config, free_tcp_addr};
 use peer_identity::certs;
 use peer_io_util::clock::wall;
 use peer_model::problem::ConditionKind;
@@ -13,11 +14,11 @@ use std::net::SocketAddr;
 #[tokio::test(flavor = "multi_thread")]
 async fn link_and_certificates_follow_a_new_address() {
     let dir = tempfile::tempdir().unwrap();
-    let api = free_tcp_addr(address(1)).unwrap();
+    let api = free_tcp_addr(1);
     let node = start_with_config(AgentConfig {
         api: Some(api),
         dashboard: DashboardChoice::On("0.0.0.0:0".parse().unwrap()),
-        ..config(dir.path(), 1).unwrap()
+        ..config(dir.path(), 1)
     })
     .await;
     let client = Credentials::issue(&node.config.socket, "ann", "admin").await;
@@ -52,7 +53,7 @@ async fn own_certificate_is_served_reloaded_and_kept_while_files_are_invalid() {
     let node = start_with_config(AgentConfig {
         dashboard: DashboardChoice::On("127.0.0.1:0".parse().unwrap()),
         dashboard_certificate: Some(files.clone()),
-        ..config(dir.path(), 1).unwrap()
+        ..config(dir.path(), 1)
     })
     .await;
     let addr = dashboard_addr(node.agent.dashboard_url.as_ref().unwrap());

@@ -1,6 +1,6 @@
 //! Tests with a hostile worker, and of promotion and demotion.
 
-use super::harness::{RunningAgent, start, start_pair};
+use crate::support::agent::{RunningAgent, start, start_members};
 use crate::support::agent_process::AgentProcess;
 use crate::support::cli::{CliCommand, wait_for_output};
 use crate::support::net::Node;
@@ -30,7 +30,7 @@ struct HostileWorker {
 
 /// Starts two full nodes, a correct worker and a hostile one.
 async fn start_with_hostile_worker(dir: &Path) -> ([RunningAgent; 3], HostileWorker) {
-    let (node1, node2) = start_pair(dir).await;
+    let [node1, node2] = start_members(dir).await;
     let worker = start(dir, 3, Some(node1.join_target_as(Role::Worker).await)).await;
     let node = node1.start_hostile(Role::Worker).await;
 
@@ -437,10 +437,7 @@ async fn nodes_are_promoted_and_demoted() {
     node1.wait_for_ready_nodes(3).await;
 
     let workers = "node ls --filter role=worker --format {{.Hostname}}{{.ManagerStatus}}";
-    assert_eq!(
-        node1.peer(workers).run().await.expect_success(),
-        "node2\nnode3\n"
-    );
+    assert_eq!(node1.run(workers).await, "node2\nnode3\n");
     assert!(
         node1
             .peer("status")
@@ -470,21 +467,14 @@ async fn nodes_are_promoted_and_demoted() {
 
     let create = "service create --name web --replicas 2 --constraint node.role==manager \
                   --env A=b demo/greeter:1";
-    node1.peer(create).run().await.expect_success();
+    node1.run(create).await;
     let running_on = "service ps web --filter desired-state=running --format {{.Node}}";
-    assert_eq!(
-        node1.peer(running_on).run().await.expect_success(),
-        "node1\nnode1\n"
-    );
+    assert_eq!(node1.run(running_on).await, "node1\nnode1\n");
 
-    node1
-        .peer("node promote node2")
-        .run()
-        .await
-        .expect_success();
+    node1.run("node promote node2").await;
     wait_for_output(&mut node2.peer(workers), |output| output == "node3\n").await;
 
-    node1.peer("node demote node1").run().await.expect_success();
+    node1.run("node demote node1").await;
     let leader = "node ls --filter role=manager --format {{.Hostname}}{{.ManagerStatus}}";
     wait_for_output(&mut node2.peer(leader), |output| output == "node2Leader\n").await;
     wait_for_output(&mut node2.peer(running_on), |output| {
@@ -493,12 +483,8 @@ async fn nodes_are_promoted_and_demoted() {
     .await;
 
     node1.peer("service ls").run().await.expect_failure();
-    node2
-        .peer("service update --env-add A=c web")
-        .run()
-        .await
-        .expect_success();
+    node2.run("service update --env-add A=c web").await;
 
-    node3.peer("leave").run().await.expect_success();
+    node3.run("leave").await;
     wait_for_output(&mut node2.peer(workers), |output| output == "node1\n").await;
 }

@@ -1,14 +1,12 @@
 //! An agent that runs in a child process, so that tests can inspect it from outside.
 
 use super::cli::{CliCommand, peer};
-use super::{http, wait_until};
-use peer_demo::{address, free_udp_port};
+use super::{free_udp_addr, http, wait_until};
 use peer_identity::data_dir::NODE_KEYS;
 use peer_identity::{DataDir, Identity};
 use serde_json::Value;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
+use std::process::{Child, ExitStatus, Stdio};
 use tokio::net::UnixStream;
 use tokio::process::Command;
 
@@ -34,8 +32,8 @@ impl AgentProcess {
     /// Builds a `peer start` command that uses the built-in engine and discards its output.
     /// `number` gives the agent its own address, its socket and the data directory `data{number}`.
     pub fn command(dir: &Path, number: usize, extra_args: &str) -> Command {
-        let ip = address(number);
-        let listen = SocketAddr::new(ip, free_udp_port(ip).unwrap());
+        let listen = free_udp_addr(number);
+        let ip = listen.ip();
 
         let mut command = peer(dir);
         command.words(&format!(
@@ -70,6 +68,35 @@ impl AgentProcess {
         .await;
 
         agent
+    }
+
+    /// Returns the flags that make a new agent join this one's cluster as a full node.
+    pub async fn join_flags(&self) -> String {
+        format!(
+            "--join {} --token {}",
+            self.join_addr().await,
+            self.join_token().await
+        )
+    }
+
+    /// Requests a graceful stop, and waits until the process exits.
+    pub async fn stop(&mut self) {
+        let request = http::request("POST", "/peer/stop", None);
+        request.send(&self.socket).await.expect_json(200);
+        self.wait_for_exit().await;
+    }
+
+    /// Waits until the process exits.
+    pub async fn wait_for_exit(&mut self) -> ExitStatus {
+        wait_until("the agent exits", async || {
+            self.child.try_wait().unwrap().ok_or("still running")
+        })
+        .await
+    }
+
+    /// Runs a `peer` command, asserts that it succeeds and returns its standard output.
+    pub async fn run(&self, args: &str) -> String {
+        self.peer(args).run().await.expect_success()
     }
 
     /// Builds a `peer` command that connects to this agent. `args` is split at spaces.

@@ -1,11 +1,7 @@
 //! Helpers that run the `peer` and `docker` programs.
 
-use super::cluster::start_cluster;
+use super::cluster::{Cluster, start_cluster};
 use super::{TIMEOUT, wait_until};
-use peer_core::Core;
-use peer_core::view::TaskView;
-use peer_demo::DemoCluster;
-use peer_model::task::TaskPhase;
 use std::ffi::OsStr;
 use std::path::Path;
 use std::process::Stdio;
@@ -198,10 +194,10 @@ impl RunningCommand {
     }
 }
 
-/// An in-process cluster and the CLI program under test.
+/// A CLI program that is connected to a [`Cluster`].
 pub struct CliHarness {
     program: &'static str,
-    pub demo: DemoCluster,
+    pub demo: Cluster,
     /// The CLI's working directory, also used as `DOCKER_CONFIG`.
     pub dir: tempfile::TempDir,
 }
@@ -253,44 +249,4 @@ impl CliHarness {
     ) -> String {
         wait_for_output(&mut self.command(node, args), predicate).await
     }
-
-    /// Reads from a node's core.
-    pub async fn query<T: Send + 'static>(
-        &self,
-        node: usize,
-        query_fn: impl FnOnce(&Core) -> T + Send + 'static,
-    ) -> T {
-        let agent = self.demo.agent(node).unwrap();
-        agent.handle.query(query_fn).await.unwrap()
-    }
-
-    /// Waits until the service has exactly `count` live tasks, all running, and returns them.
-    pub async fn wait_for_running(&self, service: &'static str, count: usize) -> Vec<TaskView> {
-        wait_until(&format!("{count} running tasks of {service}"), async || {
-            let mut tasks = self.query(0, |core| core.query().tasks()).await;
-            tasks.retain(|view| view.service_name == service && view.task.desired.is_live());
-
-            if tasks.len() == count && tasks.iter().all(is_running) {
-                Ok(tasks)
-            } else {
-                Err(format!("{tasks:#?}"))
-            }
-        })
-        .await
-    }
-
-    /// Like [`Self::wait_for_running`], but returns the image of each task.
-    pub async fn running_images(&self, service: &'static str, count: usize) -> Vec<String> {
-        let tasks = self.wait_for_running(service, count).await;
-        tasks
-            .iter()
-            .map(|view| view.spec.as_ref().unwrap().task.container.image.clone())
-            .collect()
-    }
-}
-
-fn is_running(view: &TaskView) -> bool {
-    view.status
-        .as_ref()
-        .is_some_and(|status| status.phase == TaskPhase::Running)
 }

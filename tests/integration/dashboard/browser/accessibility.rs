@@ -254,26 +254,23 @@ async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
         https_port,
         ..Default::default()
     };
-    demo.agent(0)
-        .unwrap()
-        .handle
-        .request(peer_core::io::Request::UpdateEdgeSettings(change))
+    demo.request(0, peer_core::io::Request::UpdateEdgeSettings(change))
         .await
         .unwrap();
     labels["peer.route.www"] = json!("host=www.shop.test,redirect=shop.test");
 
     let template = json!({"ContainerSpec": container, "Networks": [{"Target": "back"}]});
     let spec_json = json!({"Name": "db", "Labels": labels, "TaskTemplate": template}).to_string();
-    demo.agent(0)
-        .unwrap()
-        .handle
-        .request(peer_core::io::Request::CreateService {
+    demo.request(
+        0,
+        peer_core::io::Request::CreateService {
             spec_json,
             auth: None,
             existing_volumes: Vec::new(),
-        })
-        .await
-        .unwrap();
+        },
+    )
+    .await
+    .unwrap();
 
     // Each view, with an element and the text that it shows once its data has arrived.
     let views = [

@@ -43,14 +43,7 @@ async fn rollout_view_promotes_aborts_and_explains_a_rollback() {
         auth: None,
         existing_volumes: Vec::new(),
     };
-    let id = demo
-        .agent(0)
-        .unwrap()
-        .handle
-        .request(create)
-        .await
-        .unwrap()
-        .id;
+    let id = demo.request(0, create).await.unwrap().id;
 
     let load = tokio::spawn(send_requests(SocketAddr::new(
         demo.configs[0].publish_on,
