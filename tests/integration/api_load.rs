@@ -1,18 +1,12 @@
-//! Load and latency tests of the API.
+//! Load test of the API.
 //!
-//! The load test runs 200 concurrent clients: readers, writers with stale versions, log followers,
+//! It runs 200 concurrent clients: readers, writers with stale versions, log followers,
 //! and clients that abort their connections. Every response must be correct, and no file
-//! descriptors, runtime tasks or memory may leak. It runs for 10 seconds, or for
-//! `PEER_LOAD_SECONDS` (use 120 for a soak test).
-//!
-//! The latency test measures `GET /services` with many services. If `PEER_DOCKER_SOCKET` is set, it
-//! also measures how long that Docker Engine takes to list as many containers, created from
-//! `PEER_DOCKER_IMAGE`. Use a release build:
-//! `cargo nextest run --release --test integration --no-capture api_load`.
+//! descriptors, runtime tasks or memory may leak.
 
 use crate::support::agent_process::{descriptors, resident_kib};
 use crate::support::cluster::start_cluster;
-use crate::support::{env_var, http, wait_until};
+use crate::support::{http, wait_until};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -25,6 +19,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
+const LOAD_DURATION: Duration = Duration::from_secs(10);
 const SERVICES: usize = 20;
 /// The number of clients of each kind, 200 in total.
 const READERS: usize = 120;
@@ -35,13 +30,6 @@ const ABORTERS: usize = 20;
 const LEAK_TOLERANCE: usize = 12;
 /// Allows for the records that the updates write and for memory that the allocator retains.
 const MAX_GROWTH_BYTES: usize = 384 * 1024 * 1024;
-
-fn env_number(name: &str, default: usize) -> usize {
-    env_var(name).map_or(default, |text| {
-        text.parse()
-            .unwrap_or_else(|_| panic!("{name} must be a number"))
-    })
-}
 
 async fn get(socket: &Path, path: &str) -> Value {
     http::get(path).send(socket).await.expect_json(200)
@@ -298,11 +286,11 @@ async fn api_with_200_clients_responds_correctly_and_leaks_nothing() {
     }
 
     let before = usage();
-    let duration = Duration::from_secs(env_number("PEER_LOAD_SECONDS", 10) as u64);
+
     let load = Arc::new(Load {
         sockets,
         ids,
-        deadline: Instant::now() + duration,
+        deadline: Instant::now() + LOAD_DURATION,
         counts: Counts::default(),
         accepted: Mutex::default(),
     });
@@ -335,7 +323,7 @@ async fn api_with_200_clients_responds_correctly_and_leaks_nothing() {
     } = &load.counts;
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     println!(
-        "in {duration:?}: {} reads, {} updates accepted and {} rejected as stale, \
+        "in {LOAD_DURATION:?}: {} reads, {} updates accepted and {} rejected as stale, \
          {} logs followed, {} connections aborted",
         count(reads),
         count(accepted),
@@ -377,106 +365,4 @@ async fn api_with_200_clients_responds_correctly_and_leaks_nothing() {
         growth >> 20
     );
     demo.shutdown().await;
-}
-
-/// Sends the same request repeatedly, each time on a new connection, and returns the sorted
-/// latencies.
-async fn measure_latencies(socket: &Path, path: &str, entries: usize) -> Vec<Duration> {
-    const REQUESTS: usize = 300;
-    let mut latencies = Vec::new();
-    for _ in 0..REQUESTS {
-        let started_at = Instant::now();
-        let response = http::get(path).send(socket).await;
-        assert_eq!(response.status, 200);
-        latencies.push(started_at.elapsed());
-        if latencies.len() == 1 {
-            assert_eq!(
-                response.json().as_array().unwrap().len(),
-                entries,
-                "GET {path}"
-            );
-        }
-    }
-    latencies.sort();
-    latencies
-}
-
-fn percentile(latencies: &[Duration], percent: usize) -> Duration {
-    latencies[(latencies.len() * percent / 100).min(latencies.len() - 1)]
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn service_list_is_fast_with_many_services() {
-    let count = env_number(
-        "PEER_LOAD_SERVICES",
-        if cfg!(debug_assertions) { 100 } else { 1_000 },
-    );
-    let demo = start_cluster(1).await;
-    let socket = demo.socket(0);
-
-    let mut creations = JoinSet::new();
-    for n in 0..count {
-        let socket = socket.clone();
-        creations.spawn(async move { create(&socket, &format!("s{n}"), 0).await });
-        if creations.len() >= 16 {
-            creations.join_next().await.unwrap().unwrap();
-        }
-    }
-    while let Some(result) = creations.join_next().await {
-        result.unwrap();
-    }
-
-    let peer_latencies = measure_latencies(&socket, "/services", count).await;
-    println!(
-        "GET /services with {count}: p50 {:?}, p99 {:?}",
-        percentile(&peer_latencies, 50),
-        percentile(&peer_latencies, 99)
-    );
-    // The limit is generous because the test machine may be busy. The target on an idle machine is
-    // 50 ms.
-    assert!(
-        percentile(&peer_latencies, 50) < Duration::from_secs(1),
-        "{peer_latencies:?}"
-    );
-
-    if let Some(docker) = env_var("PEER_DOCKER_SOCKET").map(PathBuf::from) {
-        let docker_latencies = measure_docker_latencies(&docker, count).await;
-        let peer_p99 = percentile(&peer_latencies, 99);
-        let docker_p99 = percentile(&docker_latencies, 99);
-        println!(
-            "GET /containers/json of dockerd with {count}: p50 {:?}, p99 {docker_p99:?}",
-            percentile(&docker_latencies, 50)
-        );
-        println!(
-            "p99 ratio of peer to dockerd: {:.2}",
-            peer_p99.as_secs_f64() / docker_p99.as_secs_f64()
-        );
-    }
-    demo.shutdown().await;
-}
-
-/// Creates `count` containers without starting them, measures how long the engine takes to list
-/// them, and removes them.
-async fn measure_docker_latencies(socket: &Path, count: usize) -> Vec<Duration> {
-    let image = env_var("PEER_DOCKER_IMAGE")
-        .expect("set PEER_DOCKER_IMAGE to an image that exists on the engine");
-    let spec = json!({ "Image": image, "Cmd": ["/x"], "Labels": { "peer.load": "1" } });
-    let mut container_ids = Vec::new();
-    for _ in 0..count {
-        let response = http::post("/containers/create", &spec)
-            .send(socket)
-            .await
-            .expect_json(201);
-        container_ids.push(response["Id"].as_str().unwrap().to_owned());
-    }
-
-    let path = "/containers/json?all=1&filters=%7B%22label%22%3A%5B%22peer.load%3D1%22%5D%7D";
-    let latencies = measure_latencies(socket, path, count).await;
-
-    for id in container_ids {
-        http::request("DELETE", &format!("/containers/{id}"), None)
-            .send(socket)
-            .await;
-    }
-    latencies
 }

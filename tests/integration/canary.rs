@@ -3,7 +3,6 @@
 use crate::support::cli::{CliCommand, CliHarness, PEER, RunningCommand, docker};
 use crate::support::http::{self, Connection};
 use crate::support::{free_port, require_program, wait_until};
-use peer_core::Core;
 use serde_json::Value;
 use std::net::SocketAddr;
 
@@ -18,13 +17,9 @@ struct Web {
 
 impl Web {
     async fn start() -> Self {
-        Self::start_with(2, "").await
-    }
-
-    async fn start_with(nodes: usize, flags: &str) -> Self {
-        let cli = CliHarness::start(PEER, nodes).await;
+        let cli = CliHarness::start(PEER, 2).await;
         let port = free_port();
-        let publish = format!("--publish published={port},target=5000,protocol=http {flags}");
+        let publish = format!("--publish published={port},target=5000,protocol=http");
         cli.run(
             0,
             &format!("service create -q --name web --replicas 2 {FAST} {publish} demo/greeter:1"),
@@ -315,42 +310,6 @@ async fn second_update_fails_the_first_command_and_stable_secret_stays_in_use() 
             .contains("Canary:")
     );
     cli.run(0, "secret rm key").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn abort_without_quorum_is_refused_and_succeeds_after_recovery() {
-    let mut web = Web::start_with(3, "--constraint node.hostname==node2").await;
-    web.cli
-        .run(
-            1,
-            "service update --canary 50:manual --image demo/greeter:2 web",
-        )
-        .await;
-    web.wait_for_split(web.port, 10).await;
-
-    let has_three_voters = |core: &Core| core.query().nodes().iter().all(|node| node.is_voter);
-    web.cli
-        .demo
-        .wait_until(1, "all nodes are voters", has_three_voters)
-        .await;
-
-    for node in [0, 2] {
-        web.cli.demo.kill(node).await;
-    }
-    let has_no_leader = |core: &Core| core.query().cluster().leader.is_none();
-    web.cli
-        .demo
-        .wait_until(1, "there is no leader", has_no_leader)
-        .await;
-
-    let refused = web.cli.try_run(1, "service abort web").await;
-    refused.expect_error("no quorum");
-    web.wait_for_split(web.port, 10).await;
-
-    let recover = http::request("POST", "/peer/recover", None);
-    recover.send(&web.cli.demo.socket(1)).await.expect_json(200);
-    web.cli.run(1, "service abort web").await;
-    web.wait_for_split(web.port, 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

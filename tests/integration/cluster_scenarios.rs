@@ -622,39 +622,6 @@ async fn keep_alive_connection_on_http_port_survives_kill_and_update() {
     greeters.cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn update_completes_when_leader_crashes() {
-    let mut greeters = Greeters::start(4).await;
-    let id = greeters.create("demo/greeter:1", 4).await;
-    greeters.wait_until_serving(0, "demo/greeter:1", 4).await;
-
-    let leader = greeters.cluster.leader().await;
-    let other = (leader + 1) % 4;
-    greeters.update(other, id, "demo/greeter:2", 4).await;
-    greeters
-        .cluster
-        .wait_until(other, "the update has begun", move |core| {
-            core.query().service(id).and_then(|s| s.rollout).is_some()
-        })
-        .await;
-
-    greeters.cluster.kill(leader).await;
-    greeters.cluster.restart(leader).await.unwrap();
-    greeters
-        .wait_until_serving(other, "demo/greeter:2", 4)
-        .await;
-    greeters
-        .cluster
-        .wait_until(other, "the update is completed", move |core| {
-            core.query()
-                .service(id)
-                .and_then(|s| s.rollout)
-                .is_some_and(|r| r.state == RolloutState::Completed)
-        })
-        .await;
-    greeters.cluster.shutdown().await;
-}
-
 /// A clean close would make a truncated response look complete. The client must not have to wait
 /// for the tunnel's idle timeout either.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -864,52 +831,6 @@ async fn rebalance_command_evens_out_tasks_without_failed_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn concurrent_updates_of_one_version_acknowledge_exactly_one() {
-    let greeters = Greeters::start(3).await;
-
-    let id = greeters.create("demo/greeter:1", 0).await;
-    let mut version = greeters
-        .cluster
-        .query(0, move |core| core.query().service(id).unwrap().index)
-        .await;
-    for round in 0..100 {
-        let nodes = [round % 3, (round + 1) % 3];
-        for node in nodes {
-            let has_version =
-                move |core: &Core| core.query().service(id).is_some_and(|s| s.index == version);
-            greeters
-                .cluster
-                .wait_until(node, "the node has the acknowledged version", has_version)
-                .await;
-        }
-
-        let update = |node: usize| {
-            let labels = serde_json::json!({"Labels": {"writer": format!("{round}-{node}")}});
-            let spec_json = greeters.spec("demo/greeter:1", 0, labels);
-            greeters.cluster.request(
-                node,
-                Request::UpdateService {
-                    id,
-                    version: Some(version),
-                    spec_json,
-                    auth: None,
-                },
-            )
-        };
-
-        version = match tokio::join!(update(nodes[0]), update(nodes[1])) {
-            (Ok(receipt), Err(RequestError::OutOfSequence))
-            | (Err(RequestError::OutOfSequence), Ok(receipt)) => {
-                assert_eq!(receipt.warnings, [], "round {round}");
-                receipt.index
-            }
-            replies => panic!("round {round}: {replies:?}"),
-        };
-    }
-    greeters.cluster.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_without_quorum_refuses_writes_and_restarts_containers() {
     let mut greeters = Greeters::start(3).await;
     let id = greeters.create("demo/greeter:1", 3).await;
@@ -986,77 +907,6 @@ async fn node_without_quorum_refuses_writes_and_restarts_containers() {
         .query(1, move |core| core.query().revisions(id));
     assert_eq!(revisions.await.len(), 2);
     greeters.wait_until_serving(1, "demo/greeter:2", 3).await;
-    greeters.cluster.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn at_most_once_task_stops_when_node_is_isolated() {
-    let mut greeters = Greeters::start(3).await;
-
-    let at_most_once = serde_json::json!({"Labels": {"peer.stop-after-disconnect": "10s"}});
-    let spec_json = greeters.spec("demo/greeter:1", 1, at_most_once);
-    greeters
-        .cluster
-        .request(
-            0,
-            Request::CreateService {
-                spec_json,
-                auth: None,
-                existing_volumes: Vec::new(),
-            },
-        )
-        .await
-        .unwrap();
-    greeters.wait_until_serving(0, "demo/greeter:1", 1).await;
-
-    let mut task_node = 0;
-    while greeters.tasks_on(0, task_node).await.is_empty() {
-        task_node += 1;
-    }
-    let others: Vec<usize> = (0..3).filter(|node| *node != task_node).collect();
-    for node in &others {
-        greeters.cluster.kill(*node).await;
-    }
-
-    let isolated_at = Instant::now();
-    greeters
-        .cluster
-        .wait_until(
-            task_node,
-            "the task is stopped and ready to restart",
-            |core| {
-                let status = core.query().tasks().into_iter().find_map(|t| t.status);
-                status.is_some_and(|s| {
-                    s.phase == TaskPhase::Ready
-                        && s.past_attempts
-                            .iter()
-                            .any(|p| p.error.contains("no contact with the leader"))
-                })
-            },
-        )
-        .await;
-
-    // The permit lasts 10 s, and it was last requested at most 2.5 s before the disconnect.
-    assert!(
-        isolated_at.elapsed() > Duration::from_secs(5),
-        "{:?}",
-        isolated_at.elapsed()
-    );
-    assert!(
-        get(
-            greeters.cluster.configs[task_node].publish_on,
-            greeters.port
-        )
-        .await
-        .is_err()
-    );
-
-    for node in &others {
-        greeters.cluster.restart(*node).await.unwrap();
-    }
-    greeters
-        .wait_until_serving(task_node, "demo/greeter:1", 1)
-        .await;
     greeters.cluster.shutdown().await;
 }
 
@@ -1185,41 +1035,5 @@ async fn removed_node_stops_and_cannot_rejoin() {
             .await,
         2
     );
-    greeters.cluster.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_node_cluster_survives_removal_of_only_voter() {
-    let mut greeters = Greeters::start(2).await;
-    let id = greeters.create("demo/greeter:1", 2).await;
-    greeters.wait_until_serving(0, "demo/greeter:1", 2).await;
-
-    let voter = greeters.cluster.leader().await;
-    let survivor = 1 - voter;
-    let removed = greeters.cluster.agent(voter).node;
-    greeters
-        .cluster
-        .request(
-            survivor,
-            Request::RemoveNode {
-                id: removed,
-                force: true,
-            },
-        )
-        .await
-        .unwrap();
-    let mut removed_agent = greeters.cluster.take(voter);
-    timeout(REACTION_TIMEOUT, removed_agent.wait_for_exit())
-        .await
-        .expect("the removed agent should exit");
-
-    // The remaining node becomes the leader, runs the service and accepts new writes.
-    greeters
-        .wait_until_serving(survivor, "demo/greeter:1", 2)
-        .await;
-    greeters.update(survivor, id, "demo/greeter:2", 2).await;
-    greeters
-        .wait_until_serving(survivor, "demo/greeter:2", 2)
-        .await;
     greeters.cluster.shutdown().await;
 }

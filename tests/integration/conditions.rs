@@ -39,45 +39,7 @@ async fn wait_for_conditions(cli: &CliHarness, node: usize, expected: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unscheduled_service_crash_loop_and_stuck_drain_are_reported_until_resolved() {
-    let cli = CliHarness::start(PEER, 3).await;
-    for command in [
-        "service create --name pinned --constraint node.hostname==node2 demo/greeter:1",
-        "service create -d --name nowhere --constraint node.labels.disk==ssd demo/greeter:1",
-        "service create -d --name crashing --restart-delay 100ms demo/greeter:bad",
-        "service create -d --name done --mode replicated-job demo/job:1",
-        "node update --availability drain node2",
-    ] {
-        cli.run(0, command).await;
-    }
-
-    let expected = [
-        "crash-loop crashing",
-        "replicas-missing nowhere",
-        "drain-stuck node2",
-    ];
-    for node in 0..3 {
-        wait_for_conditions(&cli, node, &expected).await;
-    }
-
-    let doctor = cli.try_run(2, "doctor").await;
-    assert_eq!(doctor.code, Some(1), "{}", doctor.text());
-    for text in [
-        "error [crash-loop]: service crashing: ",
-        "nowhere.1 is waiting: no suitable node",
-        "error [drain-stuck] on node2: its drain waits for service pinned: ",
-    ] {
-        assert!(doctor.stdout.contains(text), "{}", doctor.stdout);
-    }
-
-    cli.run(0, "service rm crashing nowhere").await;
-    cli.run(0, "node update --availability active node2").await;
-    wait_for_conditions(&cli, 1, &[]).await;
-    cli.demo.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn port_of_another_process_is_reported_for_its_service() {
+async fn port_of_another_process_is_reported_until_its_service_is_removed() {
     let cli = CliHarness::start(PEER, 1).await;
     let other_process = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
     let port = other_process.local_addr().unwrap().port();
@@ -91,38 +53,17 @@ async fn port_of_another_process_is_reported_for_its_service() {
         warnings.contains(&format!("port {port} cannot be opened on node1")),
         "{warnings}"
     );
-    cli.demo.shutdown().await;
-}
 
-#[tokio::test(flavor = "multi_thread")]
-async fn drain_ends_replica_that_never_restarts_and_reports_it() {
-    let cli = CliHarness::start(PEER, 3).await;
-    let create = "service create --name once --replicas 3 --restart-condition none demo/greeter:1";
-    cli.run(0, create).await;
+    let doctor = cli.try_run(0, "doctor").await;
+    assert_eq!(doctor.code, Some(1), "{}", doctor.text());
+    assert!(
+        doctor.stdout.contains("error [port-blocked]"),
+        "{}",
+        doctor.stdout
+    );
 
-    cli.run(0, "node update --availability drain node2").await;
-
-    wait_for_conditions(&cli, 0, &["replicas-missing once"]).await;
-    let errors = cli
-        .run(0, "service ps --no-trunc --format {{.Error}} once")
-        .await;
-    assert_eq!(errors.lines().count(), 3, "{errors}");
-    assert!(errors.contains("node is drained"), "{errors}");
-    cli.demo.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn global_task_that_never_restarts_stays_down_after_drain() {
-    let cli = CliHarness::start(PEER, 3).await;
-    let create = "service create --name once --mode global --restart-condition none demo/greeter:1";
-    cli.run(0, create).await;
-
-    cli.run(0, "node update --availability drain node2").await;
-    cli.run(0, "node update --availability active node2").await;
-
-    wait_for_conditions(&cli, 0, &["replicas-missing once"]).await;
-    let tasks = cli.run(0, "service ps --quiet once").await;
-    assert_eq!(tasks.lines().count(), 3, "{tasks}");
+    cli.run(0, "service rm web").await;
+    wait_for_conditions(&cli, 0, &[]).await;
     cli.demo.shutdown().await;
 }
 

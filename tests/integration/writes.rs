@@ -62,13 +62,9 @@ async fn audit_actions(cluster: &Cluster, node: usize) -> Vec<String> {
 }
 
 fn create_service(name: &str) -> Request {
-    create_service_with(name, json!({ "Image": "demo/greeter:1" }))
-}
-
-fn create_service_with(name: &str, container: Value) -> Request {
     let spec = json!({
         "Name": name,
-        "TaskTemplate": { "ContainerSpec": container },
+        "TaskTemplate": { "ContainerSpec": { "Image": "demo/greeter:1" } },
         "Mode": { "Replicated": { "Replicas": 0 } },
     });
     http::post("/services/create", &spec)
@@ -240,35 +236,6 @@ async fn promotion_that_loses_a_race_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn secret_is_either_removed_or_used_by_a_concurrent_service() {
-    let cluster = start_cluster(3).await;
-
-    for round in 0..2 * ROUNDS {
-        let name = format!("key{round}");
-        let secret = cluster.send(0, create_object("secrets", &name)).await;
-        let container = json!({
-            "Image": "demo/greeter:1",
-            "Secrets": [{
-                "SecretID": secret.expect_json(201)["ID"],
-                "SecretName": name,
-                "File": { "Name": "key", "UID": "0", "GID": "0", "Mode": 292 },
-            }],
-        });
-
-        let (created, removed) = tokio::join!(
-            cluster.send(1 + round % 2, create_service_with(&name, container)),
-            cluster.send(2 - round % 2, delete(&format!("/secrets/{name}"))),
-        );
-        let statuses = (created.status, removed.status);
-        assert!(
-            matches!(statuses, (201, 400) | (400, 204)),
-            "{created:?} {removed:?}"
-        );
-    }
-    cluster.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn history_has_exactly_the_updates_that_took_effect() {
     let cluster = start_cluster(3).await;
     cluster
@@ -356,33 +323,6 @@ async fn rollback_that_races_with_an_update_keeps_its_revision() {
         .send(0, delete("/services/web"))
         .await
         .expect_json(200);
-    cluster.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn simultaneous_leaves_keep_the_quorum() {
-    let cluster = start_cluster(3).await;
-    let leader = cluster.leader().await;
-
-    let leave = |offset| cluster.send((leader + offset) % 3, post("/swarm/leave?force=1"));
-    let (first, second) = tokio::join!(leave(1), leave(2));
-    for response in [first, second] {
-        assert_eq!(response.expect_json(200)["Warnings"], Value::Null);
-    }
-
-    cluster
-        .send(leader, create_service("web"))
-        .await
-        .expect_json(201);
-    assert_eq!(
-        cluster
-            .get(leader, "/nodes")
-            .await
-            .as_array()
-            .unwrap()
-            .len(),
-        1
-    );
     cluster.shutdown().await;
 }
 

@@ -2,7 +2,6 @@
 
 mod browser;
 pub mod client;
-mod cost;
 mod details;
 mod http;
 mod webdriver;

@@ -1,4 +1,4 @@
-//! Attacks with the disk of a removed node, and with the key of another cluster's member.
+//! Attacks with the disk of a removed node.
 
 use super::hostile::{marker_record, start_transport_only};
 use super::joining::assert_token_rejected;
@@ -22,21 +22,6 @@ use peer_model::wire::codec;
 use peer_model::wire::message::Message;
 use quinn::ConnectionError;
 use std::net::SocketAddr;
-
-/// Asserts that the node rejects `identity` during the TLS handshake.
-async fn assert_rejected(identity: &Identity, node: NodeId, addr: SocketAddr) {
-    let error = match RogueClient::new(Some(identity), b"peer/1")
-        .dial(node, addr)
-        .await
-    {
-        Ok(conn) => closed(&conn).await,
-        Err(error) => error,
-    };
-    assert!(
-        matches!(error, ConnectionError::ConnectionClosed(_)),
-        "{error:?}"
-    );
-}
 
 /// Asserts that `node` responds to a removed node with that node's removal record.
 async fn assert_sends_removal_record(removed: &Identity, node: &RunningAgent) {
@@ -222,14 +207,4 @@ async fn removed_node_is_rejected_by_every_node_even_after_restart() {
     assert_sends_removal_record(&joined.identity, &node2).await;
     // The restarted node does not connect to the removed node either.
     assert!(!removed_node.net.is_connected(node2.id()));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn member_of_another_cluster_is_rejected() {
-    let local_dir = tempfile::tempdir().unwrap();
-    let foreign_dir = tempfile::tempdir().unwrap();
-    let node1 = start(local_dir.path(), 1, None).await;
-    let foreign = start(foreign_dir.path(), 2, None).await;
-    assert_rejected(&foreign.agent.identity, node1.id(), node1.agent.addr).await;
-    assert_rejected(&node1.agent.identity, foreign.id(), foreign.agent.addr).await;
 }

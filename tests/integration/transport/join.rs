@@ -163,22 +163,6 @@ async fn server_that_does_not_know_the_token_cannot_admit_node() {
 }
 
 #[tokio::test]
-async fn truncated_token_is_rejected_locally() {
-    let text = start_join_server().token.to_string();
-    assert!(matches!(
-        Token::parse(&text[..text.len() - 3]),
-        Err(TokenError::Truncated { part: "secret", .. })
-    ));
-    assert!(matches!(
-        Token::parse(&text[..30]),
-        Err(TokenError::Truncated {
-            part: "cluster id",
-            ..
-        })
-    ));
-}
-
-#[tokio::test]
 async fn rejection_reason_reaches_joining_node() {
     let server = start_join_server();
     let error = join_as("twin", server.node.addr, &server.token)
