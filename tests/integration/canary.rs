@@ -2,7 +2,7 @@
 
 use crate::support::cli::{CliCommand, CliHarness, PEER, RunningCommand, docker};
 use crate::support::http::{self, Connection};
-use crate::support::{free_port, require_program, wait_until};
+use crate::support::{free_port, wait_until};
 use serde_json::Value;
 use std::net::SocketAddr;
 
@@ -326,27 +326,6 @@ async fn blue_green_serves_new_revision_only_on_preview_port_until_promoted() {
     web.wait_for_split(preview, 20).await;
     web.wait_for_split(web.port, 0).await;
 
-    // The docker CLI stops waiting as soon as it lists two running tasks that are up to date.
-    let filters =
-        peer_api_types::percent_encode(r#"{"_up-to-date":{"true":true},"service":{"web":true}}"#);
-    let tasks = http::get(&format!("/tasks?filters={filters}"))
-        .send(&cli.demo.socket(0))
-        .await
-        .expect_json(200);
-    assert_eq!(tasks.as_array().unwrap().len(), 1);
-
-    require_program("docker");
-    let mut waiting = RunningCommand::spawn(
-        docker(cli.dir.path())
-            .socket(&cli.demo.socket(0))
-            .words("service update web"),
-    );
-    waiting
-        .wait_for_line("the held progress", |line| {
-            line.contains("1 out of 2 tasks")
-        })
-        .await;
-
     let promotion = cli.try_run(0, "service promote web").await;
     assert!(
         promotion.stderr.contains("is not analyzed"),
@@ -360,6 +339,37 @@ async fn blue_green_serves_new_revision_only_on_preview_port_until_promoted() {
         cli.demo.running_images("web", 2).await,
         ["demo/greeter:2"; 2]
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn docker_cli_waits_until_blue_green_release_is_promoted() {
+    let web = Web::start().await;
+    let cli = &web.cli;
+    cli.run(0, "service update --blue-green --image demo/greeter:2 web")
+        .await;
+    cli.demo.wait_for_running("web", 4).await;
+
+    // The docker CLI stops waiting as soon as it lists two running tasks that are up to date.
+    let filters =
+        peer_api_types::percent_encode(r#"{"_up-to-date":{"true":true},"service":{"web":true}}"#);
+    let tasks = http::get(&format!("/tasks?filters={filters}"))
+        .send(&cli.demo.socket(0))
+        .await
+        .expect_json(200);
+    assert_eq!(tasks.as_array().unwrap().len(), 1);
+
+    let mut waiting = RunningCommand::spawn(
+        docker(cli.dir.path())
+            .socket(&cli.demo.socket(0))
+            .words("service update web"),
+    );
+    waiting
+        .wait_for_line("the held progress", |line| {
+            line.contains("1 out of 2 tasks")
+        })
+        .await;
+
+    cli.run(0, "service promote web").await;
     assert!(waiting.child.wait().await.unwrap().success());
 }
 

@@ -1,10 +1,10 @@
 //! Integration tests of `peer`: real agents, sockets and files, and the real binary.
 //!
-//! Run them with `cargo nextest run --test integration`. Some tests measure their own process, so
-//! plain `cargo test` needs `--test-threads 1`.
+//! `scripts/test` runs most of them, and `scripts/test host` those that need root or a third-party
+//! program. A test fails without what it needs, and its path names that: `as_root`, `docker_cli`,
+//! `promtool`, `browser` or `clients`. `.config/nextest.toml` selects the tests by these words.
 //!
-//! Some tests need root, `docker`, `chromedriver`, `promtool`, axe-core or Python packages.
-//! Without them they fail. `scripts/test` installs what it can, and reports the rest as skipped.
+//! Some tests measure their own process, so plain `cargo test` needs `--test-threads 1`.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

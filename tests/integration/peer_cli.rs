@@ -1,52 +1,12 @@
 //! Tests of `peer secret`, `peer config` and `peer stack` against in-process agents with the
 //! built-in engine.
-//!
-//! If the Docker CLI is installed, the tests also compare the output with Docker's.
 
 use crate::support::cli::{CliCommand, CliHarness, Output, PEER, command, docker};
-use crate::support::{require_program, wait_until};
+use crate::support::wait_until;
 use peer_core::view::TaskView;
 
 async fn start(nodes: usize) -> CliHarness {
     CliHarness::start(PEER, nodes).await
-}
-
-/// Asserts that `peer` and `docker` print the same output, optionally with a `--format` value.
-async fn assert_matches_docker(cli: &CliHarness, args: &str, format: Option<&str>) {
-    require_program("docker");
-    let format_args: Vec<&str> = format
-        .into_iter()
-        .flat_map(|format| ["--format", format])
-        .collect();
-    let run_docker = async || {
-        docker(cli.dir.path())
-            .socket(&cli.demo.socket(0))
-            .words(args)
-            .args(&format_args)
-            .run()
-            .await
-            .stdout
-    };
-
-    let mut expected = run_docker().await;
-    loop {
-        let actual = cli
-            .command(0, args)
-            .args(&format_args)
-            .run()
-            .await
-            .expect_success();
-        if actual == expected {
-            return;
-        }
-
-        // Ages such as "1 second ago" can change between two commands. Only that excuses a
-        // difference.
-        let earlier = std::mem::replace(&mut expected, run_docker().await);
-        if earlier == expected {
-            assert_eq!(actual, expected, "{args} {format_args:?}");
-        }
-    }
 }
 
 /// Returns the content of the file `target` in each running task of the service.
@@ -70,7 +30,7 @@ async fn file_contents(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn secrets_and_configs_match_docker_output_and_support_update() {
+async fn update_of_secret_or_config_reaches_only_its_services() {
     let cli = start(2).await;
     cli.write_file("token", "one");
     cli.write_file("motd", "hello\n");
@@ -85,47 +45,6 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
     assert_eq!(duplicate_error, expected);
 
     cli.run(1, "config create motd motd").await;
-    for args in [
-        "secret ls",
-        "config ls",
-        "secret inspect --pretty token",
-        "config inspect --pretty motd",
-        "secret inspect token",
-        "secret ls --filter name=to -q",
-        "config ls --format {{.Name}}",
-    ] {
-        assert_matches_docker(&cli, args, None).await;
-    }
-
-    for (args, format) in [
-        ("secret ls", r"table {{.ID}}\t{{.Name}}"),
-        ("config ls", r"table {{.Name}}\t{{.ID}}"),
-        ("service ls", r"table {{.Name}}\t{{.Mode}}\t{{.Replicas}}"),
-        (
-            "node ls",
-            r"table {{.Hostname}}\t{{.ManagerStatus}}\t{{.Status}}",
-        ),
-        (
-            "node ls",
-            concat!(
-                r#"{{lower .Hostname}}|{{json .Status}}|{{printf "%-8s" .Availability}}|"#,
-                r#"{{if eq .Status "Ready"}}up{{end}}"#
-            ),
-        ),
-        (
-            "secret ls",
-            r#"{{.Name | upper}}: {{len .ID}}{{if .Labels}}, {{.Label "tier"}}{{end}}"#,
-        ),
-        (
-            "secret inspect token",
-            concat!(
-                "{{range $k, $v := .Spec.Labels}}{{$k}}={{$v}} {{end}}",
-                r#"{{.Spec.Labels}} {{index .Spec.Labels "no"}}"#
-            ),
-        ),
-    ] {
-        assert_matches_docker(&cli, args, Some(format)).await;
-    }
 
     assert!(
         cli.run_failing(0, "secret inspect nothing")
@@ -323,9 +242,6 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         ["hello", "hello"]
     );
 
-    for args in ["stack ls", "stack services st", "stack services -q st"] {
-        assert_matches_docker(&cli, args, None).await;
-    }
     assert!(cli.run(1, "stack ps st").await.contains("st_web.2"));
     assert!(
         cli.run_failing(1, "stack ps other")
@@ -786,4 +702,100 @@ async fn shell_completion_offers_existing_names() {
     let nodes = completions(&cli, 1, "peer node inspect ").await;
     let listed = cli.run(0, "node ls --format {{.Hostname}}").await;
     assert_eq!(nodes, listed.lines().collect::<Vec<_>>());
+}
+
+/// Asserts that `peer` and `docker` print the same output, optionally with a `--format` value.
+async fn assert_matches_docker(cli: &CliHarness, args: &str, format: Option<&str>) {
+    let format_args: Vec<&str> = format
+        .into_iter()
+        .flat_map(|format| ["--format", format])
+        .collect();
+    let run_docker = async || {
+        docker(cli.dir.path())
+            .socket(&cli.demo.socket(0))
+            .words(args)
+            .args(&format_args)
+            .run()
+            .await
+            .stdout
+    };
+
+    let mut expected = run_docker().await;
+    loop {
+        let actual = cli
+            .command(0, args)
+            .args(&format_args)
+            .run()
+            .await
+            .expect_success();
+        if actual == expected {
+            return;
+        }
+
+        // Ages such as "1 second ago" can change between two commands. Only that excuses a
+        // difference.
+        let earlier = std::mem::replace(&mut expected, run_docker().await);
+        if earlier == expected {
+            assert_eq!(actual, expected, "{args} {format_args:?}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn docker_cli_and_peer_print_the_same_lists_and_objects() {
+    let cli = start(2).await;
+    cli.write_file("compose.yml", STACK);
+    cli.write_file("token", "one");
+    cli.write_file("motd", "hello\n");
+    cli.run(0, "secret create --label tier=front token token")
+        .await;
+    cli.run(0, "config create motd motd").await;
+    cli.run(0, "stack deploy --resolve-image never -c compose.yml st")
+        .await;
+
+    for args in [
+        "secret ls",
+        "config ls",
+        "secret inspect --pretty token",
+        "config inspect --pretty motd",
+        "secret inspect token",
+        "secret ls --filter name=to -q",
+        "config ls --format {{.Name}}",
+        "stack ls",
+        "stack services st",
+        "stack services -q st",
+    ] {
+        assert_matches_docker(&cli, args, None).await;
+    }
+
+    for (args, format) in [
+        ("secret ls", r"table {{.ID}}\t{{.Name}}"),
+        ("config ls", r"table {{.Name}}\t{{.ID}}"),
+        ("service ls", r"table {{.Name}}\t{{.Mode}}\t{{.Replicas}}"),
+        (
+            "node ls",
+            r"table {{.Hostname}}\t{{.ManagerStatus}}\t{{.Status}}",
+        ),
+        (
+            "node ls",
+            concat!(
+                r#"{{lower .Hostname}}|{{json .Status}}|{{printf "%-8s" .Availability}}|"#,
+                r#"{{if eq .Status "Ready"}}up{{end}}"#
+            ),
+        ),
+        (
+            "secret ls",
+            r#"{{.Name | upper}}: {{len .ID}}{{if .Labels}}, {{.Label "tier"}}{{end}}"#,
+        ),
+        (
+            "secret inspect token",
+            concat!(
+                "{{range $k, $v := .Spec.Labels}}{{$k}}={{$v}} {{end}}",
+                r#"{{.Spec.Labels}} {{index .Spec.Labels "no"}}"#
+            ),
+        ),
+    ] {
+        assert_matches_docker(&cli, args, Some(format)).await;
+    }
+    cli.demo.shutdown().await;
 }

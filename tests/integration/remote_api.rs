@@ -23,7 +23,7 @@ async fn start(dir: &Path, number: usize, join: Option<JoinTarget>) -> (AgentCon
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tcp_api_accepts_client_certificate_until_it_is_revoked() {
+async fn docker_cli_and_peer_use_client_certificate_until_it_is_revoked() {
     require_program("docker");
     let dir = tempfile::tempdir().unwrap();
     let (config1, agent1) = start(dir.path(), 1, None).await;

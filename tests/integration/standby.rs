@@ -87,7 +87,7 @@ fn parse_join_command(text: &str) -> (String, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn standby_node_joins_and_leaves_through_docker_cli() {
+async fn docker_cli_makes_standby_node_join_and_leave() {
     require_program("docker");
     let dir = tempfile::tempdir().unwrap();
     let node1 = Node::start(standby_config(dir.path(), 1)).await;

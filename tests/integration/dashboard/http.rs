@@ -3,9 +3,11 @@
 //! Rendering is tested separately in a real browser.
 
 use super::client::{DashboardStream, dashboard_link, post_action};
+use crate::support::agent::{RunningAgent, config, start_with_config};
 use crate::support::cli::{CliCommand, command};
 use crate::support::cluster::{deploy, deploy_with_monitor, start_cluster};
-use crate::support::{TIMEOUT, http, require_env_var};
+use crate::support::{TIMEOUT, free_tcp_addr, http, require_env_var};
+use peer_agent::{AgentConfig, DashboardChoice};
 use serde_json::{Value, json};
 
 fn running_tasks(stream: &DashboardStream, tag: &str) -> usize {
@@ -650,7 +652,17 @@ async fn grafana_dashboard_and_alerts_query_only_exported_metrics() {
     let dashboard: Value = serde_json::from_str(&dashboard).unwrap();
     assert!(dashboard["panels"].as_array().unwrap().len() > 20);
 
+    demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn promtool_accepts_metrics_and_alert_rules() {
     let promtool = require_env_var("PROMTOOL");
+    let demo = start_cluster(1).await;
+    let (addr, _) = dashboard_link(&demo, 0);
+    let text = to_prometheus_format(&http::get("/metrics").send(addr).await.body);
+
+    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy");
     command(&promtool, &root)
         .words("check rules prometheus/peer.rules.yml")
         .run()
@@ -667,4 +679,28 @@ async fn grafana_dashboard_and_alerts_query_only_exported_metrics() {
         .await
         .expect_success();
     demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn default_dashboard_keeps_its_saved_port_after_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = AgentConfig {
+        dashboard: DashboardChoice::Default,
+        ..config(dir.path(), 1)
+    };
+    let file = config.data_dir.join("dashboard-addr");
+    let serves_on = |node: &RunningAgent, addr: &str| {
+        let url = node.agent.dashboard_url.as_ref().unwrap();
+        url.starts_with(&format!("http://{addr}/"))
+    };
+
+    let node = start_with_config(config).await;
+    assert!(serves_on(&node, &std::fs::read_to_string(&file).unwrap()));
+
+    // Another test could take the first port during the restart.
+    let reserved = free_tcp_addr(1).to_string();
+    std::fs::write(&file, &reserved).unwrap();
+    let node = node.restart().await;
+    assert!(serves_on(&node, &reserved));
+    node.agent.kill().await;
 }

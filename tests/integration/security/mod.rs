@@ -4,6 +4,7 @@
 //! outcome of the attack, and that legitimate clients are still served.
 #![cfg(target_os = "linux")]
 
+mod as_root;
 mod autolock;
 mod clients;
 mod floods;

@@ -1,7 +1,7 @@
 //! Helpers that run the `peer` and `docker` programs.
 
 use super::cluster::{Cluster, start_cluster};
-use super::{TIMEOUT, wait_until};
+use super::{TIMEOUT, require_program, wait_until};
 use std::ffi::OsStr;
 use std::path::Path;
 use std::process::Stdio;
@@ -36,6 +36,7 @@ pub fn peer(dir: &Path) -> Command {
 
 /// Builds a `docker` [`command`].
 pub fn docker(dir: &Path) -> Command {
+    require_program("docker");
     command("docker", dir)
 }
 

@@ -1,5 +1,4 @@
-//! Tests that run the unmodified docker CLI against the API. They are skipped if the CLI is not
-//! installed.
+//! Tests that run the unmodified docker CLI against the API. They fail without it.
 
 use super::Server;
 use std::process::Output;
