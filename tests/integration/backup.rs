@@ -9,6 +9,7 @@ use crate::support::cli::{CliCommand, wait_for_output};
 use crate::support::{http, wait_until};
 use age::secrecy::ExposeSecret;
 use age::x25519::Identity;
+use peer_api_types::REQUEST_ID_HEADER;
 use peer_model::ids::CommandId;
 use serde_json::{Value, json};
 use std::fs;
@@ -113,7 +114,7 @@ async fn restored_cluster_has_same_definitions_and_waits_for_volume_data() {
             "network create -d overlay front",
             "cluster settings --rebalance off",
             "node update --label-add disk=ssd node2",
-            &format!("service create -d --name web {web}"),
+            &format!("service create -d --name web --update-monitor 100ms {web}"),
             "service update -d --image demo/greeter:2 web",
             "service create -d --name db --constraint node.labels.disk==ssd \
              --mount src=data,dst=/data demo/greeter:1",
@@ -172,8 +173,10 @@ async fn restored_cluster_has_same_definitions_and_waits_for_volume_data() {
     wait_for_replicas(&second, "db=0/1 web=1/1").await;
 
     // The original cluster may have applied this command.
-    let retry = format!("--request-id {}-5 service rm web", CommandId::from_u128(1));
-    assert_eq!(second.peer(&retry).run().await.code, Some(5));
+    let ticket = format!("{}-5", CommandId::from_u128(1));
+    let retry = http::request("DELETE", "/services/web", None).header(REQUEST_ID_HEADER, &ticket);
+    let refusal = retry.send(&second.socket).await.expect_json(503);
+    assert_eq!(refusal["PeerCode"], "outcome_unknown");
 
     assert_eq!(definitions(&second).await, defined);
     assert_eq!(

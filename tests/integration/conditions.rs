@@ -115,8 +115,11 @@ async fn monitors_of_heartbeats_get_no_success_while_an_alert_fires() {
         let add = format!("alert add {name} --for 1s --heartbeat 1s --url {server}{path}");
         cli.run(0, &add).await;
     }
-    let create = "service create -d --name web --constraint node.labels.a==b demo/greeter:1";
-    cli.run(0, create).await;
+    // A blocked port has no grace period before it becomes an alert.
+    let other_process = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
+    let port = other_process.local_addr().unwrap().port();
+    let create = format!("service create -d --name web --publish {port}:5000 demo/greeter:1");
+    cli.run(0, &create).await;
 
     let failure = format!("{CHECK}/fail ");
     let success = format!("{CHECK} ");

@@ -19,7 +19,8 @@ services:
     secrets: [token, {source: token, target: /etc/token, uid: '5', mode: 0400}]
     configs: [{source: motd, target: /etc/motd}]
     volumes: ['data:/data']
-    deploy: {replicas: 3, labels: {peer.stateless: 'true'}, update_config: {monitor: 100ms, order: start-first}}
+    deploy: {replicas: 3, labels: {peer.stateless: 'true'}, update_config: {monitor: 100ms, order: start-first},
+             rollback_config: {monitor: 100ms}}
   worker:
     image: demo/greeter:1
     networks: [front, back]

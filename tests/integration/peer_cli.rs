@@ -52,7 +52,7 @@ async fn update_of_secret_or_config_reaches_only_its_services() {
             .contains("no such secret: nothing")
     );
 
-    let flags = "-q --update-monitor 100ms --update-order start-first";
+    let flags = "-q --update-monitor 100ms --rollback-monitor 100ms --update-order start-first";
     cli.run(
         0,
         &format!(
@@ -183,7 +183,8 @@ services:
     secrets: [token]
     configs: [{source: motd, target: /etc/motd}]
     volumes: ['data:/data']
-    deploy: {replicas: 2, labels: {peer.stateless: 'true'}, update_config: {monitor: 100ms, order: start-first}}
+    deploy: {replicas: 2, labels: {peer.stateless: 'true'}, update_config: {monitor: 100ms, order: start-first},
+             rollback_config: {monitor: 100ms}}
   worker:
     image: demo/greeter:1
     build: ./worker
@@ -582,7 +583,7 @@ async fn tasks_on_down_node_are_not_counted_and_show_reason() {
     let mut cli = start(3).await;
     cli.run(
         0,
-        "service create -q --no-resolve-image --name web --replicas 6 demo/greeter:1",
+        "service create -d --no-resolve-image --name web --replicas 6 demo/greeter:1",
     )
     .await;
     let third_node = cli.demo.query(2, |core| core.query().cluster().node).await;

@@ -182,10 +182,15 @@ async fn start_single_node(dir: &Path, site: &Site) -> AgentProcess {
 
 /// Returns a service of a Compose file that runs the greeter with this tag.
 fn stack_service(tag: &str, greeting: &str, has_route: bool) -> Value {
+    // A broken image must fail within the monitor period, also on a busy machine.
+    let monitor = if tag == "bad" { "30s" } else { "100ms" };
     let mut service = json!({
         "image": format!("demo/greeter:{tag}"),
         "environment": {"GREETING": greeting},
-        "deploy": {"restart_policy": {"max_attempts": 1, "delay": "10ms"}},
+        "deploy": {
+            "restart_policy": {"max_attempts": 1, "delay": "10ms"},
+            "update_config": {"monitor": monitor},
+        },
     });
 
     if has_route {

@@ -8,7 +8,7 @@ use peer_model::time::WallTime;
 use serde_json::{Value, json};
 
 /// The keys of a service that converges quickly.
-const QUICK: &str = "deploy: {update_config: {monitor: 100ms}}";
+const QUICK: &str = "deploy: {update_config: {monitor: 100ms}, rollback_config: {monitor: 100ms}}";
 /// The keys of a service that never becomes healthy, and never fails.
 const NEVER_HEALTHY: &str =
     "image: 'demo/greeter:sick', healthcheck: {test: x, start_period: 1h, interval: 1h}";
@@ -273,14 +273,17 @@ async fn failed_rename_reports_that_pruned_service_is_not_restored() {
 #[tokio::test(flavor = "multi_thread")]
 async fn renamed_service_with_port_is_refused_before_any_change() {
     let cli = CliHarness::start(PEER, 1).await;
-    let server = |name: &str| [format!("{name}: {{{UNPLACED}, ports: ['18473:80']}}")];
+    let port = crate::support::free_port();
+    let server = |name: &str| [format!("{name}: {{{UNPLACED}, ports: ['{port}:80']}}")];
     deploy(&cli, "st", "--detach", &server("web"))
         .await
         .expect_success();
 
     let refused = deploy(&cli, "st", "--detach", &server("front")).await;
     assert!(refused.stdout.is_empty(), "{refused:?}");
-    refused.expect_error("Nothing was changed.\nerror: service st_front needs port 18473/tcp");
+    refused.expect_error(&format!(
+        "Nothing was changed.\nerror: service st_front needs port {port}/tcp"
+    ));
 
     let diff = cli.try_run(0, "stack diff -c c.yml st").await;
     assert!(

@@ -146,7 +146,7 @@ async fn locked_disks_reveal_no_known_value() {
     let flags = format!("--mode global --secret secret --config config -e PASSWORD={ENV_VALUE}");
     founder
         .run(&format!(
-            "service create --name {SERVICE} {flags} demo/greeter:1"
+            "service create --name {SERVICE} --update-monitor 100ms {flags} demo/greeter:1"
         ))
         .await;
 
@@ -231,7 +231,7 @@ async fn restarted_node_waits_for_the_right_key() {
     let agent = AgentProcess::start(dir, 1, "--autolock").await;
     agent
         .run(&format!(
-            "service create --name web -e A={ENV_VALUE} demo/greeter:1"
+            "service create --name web --update-monitor 100ms -e A={ENV_VALUE} demo/greeter:1"
         ))
         .await;
     let key = unlock_key(&agent).await;

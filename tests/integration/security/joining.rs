@@ -169,15 +169,19 @@ async fn join_through_follower_or_worker_is_recorded_with_token_role() {
 async fn admitted_node_that_never_starts_is_listed_and_removable() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), 1, None).await;
+    let mut ids = Vec::new();
     for role in [Role::Full, Role::Worker] {
-        let id = node.join_as(role).await.node();
+        ids.push(node.join_as(role).await.node());
+    }
+
+    for id in ids {
         node.wait_until("the node is listed", move |core| {
             core.query().nodes().iter().any(|node| node.id == id)
         })
         .await;
         node.commit(Request::RemoveNode { id, force: true }).await;
-        assert_eq!(member_count(&node).await, 1);
     }
+    assert_eq!(member_count(&node).await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

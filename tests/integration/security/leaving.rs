@@ -152,7 +152,7 @@ async fn leave_fails_when_another_operator_ends_the_drain() {
 
     // This task has no other node to go to, so the drain cannot finish.
     let create = "service create --name pinned --constraint node.hostname==node2 \
-                  --update-order start-first demo/greeter:1";
+                  --update-monitor 100ms --update-order start-first demo/greeter:1";
     node2.run(create).await;
 
     for availability in ["active", "pause"] {

@@ -7,7 +7,7 @@ use super::hostile::start_transport_only;
 use crate::support::agent::start;
 use crate::support::agent_process::AgentProcess;
 use crate::support::cli::CliCommand;
-use crate::support::net::RogueClient;
+use crate::support::net::{NodeRuntime, RogueClient};
 use crate::support::{TIMEOUT, wait_until};
 use peer_model::wire::codec;
 use peer_model::wire::message::Message;
@@ -113,28 +113,75 @@ async fn endless_requests_are_aborted_and_other_clients_are_served() {
     assert!(growth < 64 * 1024, "memory grew by {growth} KiB");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn invalid_tunnels_are_closed_and_block_no_messages() {
-    let dir = tempfile::tempdir().unwrap();
-    let node = start(dir.path(), 1, None).await;
-    let identity = node.try_join(&node.token().await).await.unwrap().identity;
-    let conn = RogueClient::new(Some(&identity), b"peer/1")
-        .dial_as_member(node.id(), node.agent.addr)
-        .await;
+/// A stream of a kind, which the client keeps open.
+struct OpenStream {
+    kind: u8,
+    _send: quinn::SendStream,
+    recv: quinn::RecvStream,
+}
 
+/// Opens streams of every kind, each without a valid header.
+async fn open_invalid_streams(conn: &quinn::Connection) -> Vec<OpenStream> {
     let mut streams = Vec::new();
     for kind in 0..=255u8 {
         // This stream never sends a header. QUIC opens it on the agent as soon as a later stream
         // sends data.
         let (send, recv) = conn.open_bi().await.unwrap();
-        streams.push((kind, send, recv));
+        streams.push(OpenStream {
+            kind,
+            _send: send,
+            recv,
+        });
         for rest in [&b""[..], &[0xff; 3], &[0xff; 4_000]] {
             let (mut send, recv) = conn.open_bi().await.unwrap();
             send.write_all(&[&[kind], rest].concat()).await.unwrap();
             // Keep the stream open, because the agent must close it.
-            streams.push((kind, send, recv));
+            streams.push(OpenStream {
+                kind,
+                _send: send,
+                recv,
+            });
         }
     }
+
+    streams
+}
+
+/// Waits until the agent closes the stream.
+async fn assert_closed(mut stream: OpenStream) {
+    let kind = stream.kind;
+    let result = timeout(TIMEOUT, stream.recv.read_to_end(1_000))
+        .await
+        .unwrap_or_else(|_| panic!("the agent never closed a stream of kind {kind}"));
+
+    // Some streams get a short error response, such as "no such replica" or "no such task".
+    assert!(
+        result.is_err() || result.is_ok_and(|bytes| bytes.len() < 200),
+        "kind {kind}"
+    );
+}
+
+/// The agent's handlers run on this test's runtime, whose clock the test advances. The client has
+/// its own runtime, so that its connection does not time out.
+#[tokio::test]
+async fn invalid_tunnels_are_closed_and_block_no_messages() {
+    /// Longer than the longest timeout of a handler.
+    const SKIPPED_TIME: Duration = Duration::from_secs(61);
+
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), 1, None).await;
+    let identity = node.try_join(&node.token().await).await.unwrap().identity;
+    let id = node.id();
+    let addr = node.agent.addr;
+
+    let client = NodeRuntime::new();
+    let opening = client.spawn(async move {
+        let rogue = RogueClient::new(Some(&identity), b"peer/1");
+        let conn = rogue.dial_as_member(id, addr).await;
+        let streams = open_invalid_streams(&conn).await;
+        (conn, streams)
+    });
+    let (conn, mut streams) = opening.await.unwrap();
 
     // The open streams must not block messages from other members.
     let other = start_transport_only(node.try_join(&node.token().await).await.unwrap().identity);
@@ -160,22 +207,15 @@ async fn invalid_tunnels_are_closed_and_block_no_messages() {
         rejected_before
     );
 
-    for (kind, _send, mut recv) in streams {
-        let read = timeout(TIMEOUT, recv.read_to_end(1_000));
-        let result = read
-            .await
-            .unwrap_or_else(|_| panic!("the agent never closed a stream of kind {kind}"));
-        // Some streams get a short error response, such as "no such replica" or "no such task".
-        assert!(
-            result.is_err() || result.is_ok_and(|bytes| bytes.len() < 200),
-            "kind {kind}"
-        );
-    }
+    // When the last silent stream has timed out, the streams before it are in their handlers.
+    let last_silent = streams.remove(streams.len() - 4);
+    client.spawn(assert_closed(last_silent)).await.unwrap();
+    tokio::time::pause();
+    tokio::time::advance(SKIPPED_TIME).await;
+    tokio::time::resume();
 
-    assert!(
-        timeout(Duration::from_millis(1), conn.closed())
-            .await
-            .is_err(),
-        "the connection must stay open"
-    );
+    for stream in streams {
+        client.spawn(assert_closed(stream)).await.unwrap();
+    }
+    assert_eq!(conn.close_reason(), None, "the connection must stay open");
 }

@@ -466,7 +466,7 @@ async fn nodes_are_promoted_and_demoted() {
         .expect_failure();
 
     let create = "service create --name web --replicas 2 --constraint node.role==manager \
-                  --env A=b demo/greeter:1";
+                  --update-monitor 100ms --env A=b demo/greeter:1";
     node1.run(create).await;
     let running_on = "service ps web --filter desired-state=running --format {{.Node}}";
     assert_eq!(node1.run(running_on).await, "node1\nnode1\n");

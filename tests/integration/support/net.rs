@@ -225,6 +225,21 @@ impl Node {
 pub struct NodeRuntime(Option<tokio::runtime::Runtime>);
 
 impl NodeRuntime {
+    pub fn new() -> Self {
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        Self(Some(
+            builder.worker_threads(1).enable_all().build().unwrap(),
+        ))
+    }
+
+    /// Runs a future on this runtime.
+    pub fn spawn<T: Send + 'static>(
+        &self,
+        future: impl Future<Output = T> + Send + 'static,
+    ) -> tokio::task::JoinHandle<T> {
+        self.0.as_ref().unwrap().spawn(future)
+    }
+
     /// Enters the runtime. Tasks that are spawned while the guard exists are killed with this node.
     pub fn enter(&self) -> tokio::runtime::EnterGuard<'_> {
         self.0.as_ref().unwrap().enter()
@@ -239,11 +254,7 @@ impl Drop for NodeRuntime {
 
 /// Starts a node on its own runtime. Drop both values to simulate a crash.
 pub fn start_killable(identity: &Arc<Identity>, listen: SocketAddr) -> (NodeRuntime, Node) {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(1)
-        .enable_all()
-        .build()
-        .unwrap();
+    let runtime = NodeRuntime::new();
 
     // The previous runtime may take a moment to release the socket.
     let (net, events) = wait_until_blocking("the port is free", || {
@@ -258,7 +269,7 @@ pub fn start_killable(identity: &Arc<Identity>, listen: SocketAddr) -> (NodeRunt
         identity: identity.clone(),
         addr,
     };
-    (NodeRuntime(Some(runtime)), node)
+    (runtime, node)
 }
 
 /// The removal record in [`ban_of`].

@@ -108,7 +108,7 @@ async fn oversized_message_is_not_sent() {
 
 #[tokio::test]
 async fn simultaneous_dial_loses_no_message_and_keeps_one_connection() {
-    for _ in 0..5 {
+    let race = async || {
         let (mut a, mut b) = pair();
         for n in 0..20 {
             a.send(&b, &n.to_string(), n % 2 == 0);
@@ -140,7 +140,9 @@ async fn simultaneous_dial_loses_no_message_and_keeps_one_connection() {
         // The remaining link works, and closing the duplicate did not emit `LinkLost`.
         b.assert_receives_only_from(&a).await;
         a.assert_receives_only_from(&b).await;
-    }
+    };
+
+    futures_util::future::join_all((0..5).map(|_| race())).await;
 }
 
 #[tokio::test]
