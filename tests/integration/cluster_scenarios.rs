@@ -5,8 +5,7 @@
 
 use crate::support::agent::describe;
 use crate::support::cli::{CliCommand, wait_for_output};
-use crate::support::cluster::Cluster;
-use crate::support::cluster::start_cluster;
+use crate::support::cluster::{Cluster, start_cluster};
 use crate::support::http::{self, Connection};
 use crate::support::{free_port, wait_until};
 use anyhow::ensure;

@@ -1,8 +1,7 @@
 //! Tests of agents that start from a copy of another node's data directory.
 
 use crate::support::agent::{config, start_on};
-use crate::support::cluster::Cluster;
-use crate::support::cluster::{deploy, start_cluster};
+use crate::support::cluster::{Cluster, deploy, start_cluster};
 use crate::support::{http, wait_until};
 use peer_agent::{Agent, AgentConfig};
 use peer_engine::{DemoEngine, Engine};

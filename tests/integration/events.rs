@@ -2,8 +2,7 @@
 //! engine, including events caused on other nodes.
 
 use crate::support::cli::{CliCommand, peer};
-use crate::support::cluster::Cluster;
-use crate::support::cluster::{deploy, deploy_with_monitor, start_cluster};
+use crate::support::cluster::{Cluster, deploy, deploy_with_monitor, start_cluster};
 use crate::support::http::{self, ResponseStream};
 use crate::support::{TIMEOUT, wait_until};
 use peer_core::io::Request;

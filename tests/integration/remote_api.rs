@@ -3,11 +3,9 @@
 //! Every node accepts a client with a valid client certificate until the certificate is revoked,
 //! and rejects all other clients.
 
-use crate::support::agent::config;
-use crate::support::agent::start_with_config;
+use crate::support::agent::{config, start_with_config};
 use crate::support::cli::{CliCommand, Output, PEER, command, peer};
-use crate::support::free_tcp_addr;
-use crate::support::{require_program, wait_until};
+use crate::support::{free_tcp_addr, require_program, wait_until};
 use peer_agent::{Agent, AgentConfig, JoinTarget};
 use std::path::Path;
 

@@ -3,8 +3,7 @@
 //! The agents run in the test process, and killed nodes stand in for a partition. Real partitions
 //! and pauses are tested in the `netsim` lab.
 
-use crate::support::cluster::Cluster;
-use crate::support::cluster::start_cluster;
+use crate::support::cluster::{Cluster, start_cluster};
 use crate::support::http::{self, Request, Response};
 use crate::support::{TIMEOUT, wait_until};
 use peer_agent::ExitReason;

@@ -4,8 +4,7 @@
 //! response must have the recorded status and every recorded field with the same JSON type.
 //! Additional fields are allowed.
 
-use crate::support::cluster::Cluster;
-use crate::support::cluster::start_cluster;
+use crate::support::cluster::{Cluster, start_cluster};
 use crate::support::{http, wait_until};
 use serde_json::{Value, json};
 

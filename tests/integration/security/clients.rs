@@ -1,14 +1,11 @@
 //! Attacks by API clients: revoked, unlisted and read-only certificates, and the socket of a
 //! worker.
 
-use crate::support::agent::config;
-use crate::support::agent::start_on;
-use crate::support::agent::{RunningAgent, start_with_config};
+use crate::support::agent::{RunningAgent, config, start_on, start_with_config};
 use crate::support::cli::{CliCommand, peer};
-use crate::support::free_tcp_addr;
 use crate::support::http::{self, Connection};
 use crate::support::tls::Credentials;
-use crate::support::{TIMEOUT, wait_until};
+use crate::support::{TIMEOUT, free_tcp_addr, wait_until};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use peer_agent::{Agent, AgentConfig, DashboardChoice, JoinTarget};
 use peer_engine::{AnyEngine, DemoEngine};

@@ -4,10 +4,8 @@
 use crate::support::agent::start;
 use crate::support::agent_process::AgentProcess;
 use crate::support::cli::CliCommand;
-use crate::support::free_tcp_addr;
-use crate::support::http;
 use crate::support::net::{self, RogueClient, closed, founder, loopback, member_of};
-use crate::support::{TIMEOUT, wait_until};
+use crate::support::{TIMEOUT, free_tcp_addr, http, wait_until};
 use peer_identity::Token;
 use peer_model::ids::NodeId;
 use quinn::ConnectionError;

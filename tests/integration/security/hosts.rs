@@ -4,9 +4,8 @@
 
 use crate::support::agent_process::AgentProcess;
 use crate::support::cli::{CliCommand, Output, PEER, command};
-use crate::support::free_tcp_addr;
 use crate::support::tls::Credentials;
-use crate::support::{http, wait_until};
+use crate::support::{free_tcp_addr, http, wait_until};
 use peer_api_types::{Check, Finding};
 use serde_json::{Value, json};
 use std::fs;

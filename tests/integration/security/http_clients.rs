@@ -3,9 +3,8 @@
 //! The tests of `peer-mesh` cover the published ports.
 
 use crate::support::agent_process::AgentProcess;
-use crate::support::free_tcp_addr;
 use crate::support::tls::Credentials;
-use crate::support::{TIMEOUT, http, wait_until};
+use crate::support::{TIMEOUT, free_tcp_addr, http, wait_until};
 use std::net::SocketAddr;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};

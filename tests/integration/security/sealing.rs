@@ -1,7 +1,6 @@
 //! Attacks on sealed values: with a removed node's keys, from a worker, and on a worker's disk.
 
-use crate::support::agent::start_on;
-use crate::support::agent::{RunningAgent, start, start_members, start_with_config};
+use crate::support::agent::{RunningAgent, start, start_members, start_on, start_with_config};
 use crate::support::{net, wait_until};
 use peer_agent::{Agent, AgentConfig};
 use peer_core::Core;

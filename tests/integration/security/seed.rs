@@ -1,7 +1,6 @@
 //! A member that finds its cluster through `--join`.
 
-use crate::support::agent::config;
-use crate::support::agent::{RunningAgent, start, start_members, start_with_config};
+use crate::support::agent::{RunningAgent, config, start, start_members, start_with_config};
 use peer_agent::{AgentConfig, JoinTarget};
 use peer_core::io::Request;
 use peer_model::ids::NodeId;

@@ -1,10 +1,8 @@
 //! The certificates of the dashboard and of the API over TCP.
 
-use crate::support::agent::config;
-use crate::support::agent::start_with_config;
-use crate::support::free_tcp_addr;
+use crate::support::agent::{config, start_with_config};
 use crate::support::tls::Credentials;
-use crate::support::{http, wait_until};
+use crate::support::{free_tcp_addr, http, wait_until};
 use peer_agent::{AgentConfig, CertificateFiles, DashboardChoice};
 use peer_identity::certs;
 use peer_io_util::clock::wall;
