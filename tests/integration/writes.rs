@@ -24,7 +24,7 @@ async fn wait_for_quorum(cluster: &Cluster, node: usize) {
 }
 
 async fn is_stale(cluster: &Cluster, node: usize) -> bool {
-    let response = http::get("/services").stream(cluster.socket(node)).await;
+    let response = http::get("/services").stream(&cluster.socket(node)).await;
     assert_eq!(response.status, 200);
     response.headers.contains_key(STALE_HEADER)
 }
