@@ -6,7 +6,7 @@
 
 use crate::support::agent_process::AgentProcess;
 use crate::support::cli::{CliCommand, wait_for_output};
-use crate::support::{http, wait_until};
+use crate::support::http;
 use age::secrecy::ExposeSecret;
 use age::x25519::Identity;
 use peer_api_types::REQUEST_ID_HEADER;

@@ -1,7 +1,6 @@
 //! Tests that load on an agent does not look like a failure of its node.
 
 use crate::support::agent_process::AgentProcess;
-use crate::support::cli::CliCommand;
 use crate::support::cluster::{deploy, start_cluster};
 use crate::support::http::{self, Connection, Server};
 use crate::support::{free_port, wait_until};

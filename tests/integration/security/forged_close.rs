@@ -1,7 +1,7 @@
 //! An attacker on the path forges a QUIC close that claims that a node was removed.
 
 use crate::support::TIMEOUT;
-use crate::support::agent::{start, start_with_config};
+use crate::support::agent::{config, start, start_with_config};
 use crate::support::net::loopback;
 use peer_agent::{AgentConfig, JoinTarget};
 use peer_core::io::Request;

@@ -1,6 +1,6 @@
 //! The metrics token reads `/metrics` on every node, and grants nothing else.
 
-use crate::support::agent::{RunningAgent, start_with_config};
+use crate::support::agent::{RunningAgent, config, start_with_config};
 use crate::support::cli::{CliCommand, peer};
 use crate::support::net::loopback;
 use crate::support::{http, wait_until};

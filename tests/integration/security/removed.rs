@@ -2,7 +2,7 @@
 
 use super::hostile::{marker_record, start_transport_only};
 use super::joining::assert_token_rejected;
-use crate::support::agent::{RunningAgent, start, start_members};
+use crate::support::agent::{RunningAgent, start_members};
 use crate::support::agent_process::identity_on_disk;
 use crate::support::net::{
     RogueClient, assert_not_a_member, closed, connect_as_removed, endorsed_by,
@@ -20,8 +20,6 @@ use peer_model::record::{Hlc, Key, LogId, Record, Value};
 use peer_model::trust::Role;
 use peer_model::wire::codec;
 use peer_model::wire::message::Message;
-use quinn::ConnectionError;
-use std::net::SocketAddr;
 
 /// Asserts that `node` responds to a removed node with that node's removal record.
 async fn assert_sends_removal_record(removed: &Identity, node: &RunningAgent) {

@@ -6,7 +6,6 @@
 use super::hostile::start_transport_only;
 use crate::support::agent::start;
 use crate::support::agent_process::AgentProcess;
-use crate::support::cli::CliCommand;
 use crate::support::net::{NodeRuntime, RogueClient};
 use crate::support::{TIMEOUT, wait_until};
 use peer_model::wire::codec;

@@ -1,11 +1,13 @@
 //! Attacks on sealed values: with a removed node's keys, from a worker, and on a worker's disk.
 
-use crate::support::agent::{RunningAgent, start, start_members, start_on, start_with_config};
+use crate::support::agent::{
+    RunningAgent, config, start, start_members, start_on, start_with_config,
+};
 use crate::support::{net, wait_until};
-use peer_agent::{Agent, AgentConfig};
+use peer_agent::AgentConfig;
 use peer_core::Core;
 use peer_core::io::Request;
-use peer_engine::{AnyEngine, DemoEngine};
+use peer_engine::DemoEngine;
 use peer_model::engine::{ContainerOwner, ContainerState};
 use peer_model::ids::{NodeId, ObjectId, TaskId};
 use peer_model::object::ObjectKind;

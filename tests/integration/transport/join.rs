@@ -2,7 +2,7 @@
 
 use crate::support::TIMEOUT;
 use crate::support::net::*;
-use peer_identity::{DataDir, Token, TokenError};
+use peer_identity::{DataDir, Token};
 use peer_io_util::clock::wall;
 use peer_model::ids::NodeId;
 use peer_model::trust::Role;
