@@ -811,57 +811,6 @@ proptest! {
     }
 }
 
-fn thousand_nodes() -> BTreeMap<NodeId, NodeInfo> {
-    cluster(1_000, |n, node| {
-        drop(node.spec.labels.insert("zone".into(), (n % 3).to_string()))
-    })
-}
-
-fn place_five_thousand(spec: &ServiceSpec) {
-    let nodes = thousand_nodes();
-    let counts = place_tasks(
-        &mut Scheduler::new(&nodes),
-        &placement_request(service(1), spec),
-        5_000,
-    );
-    assert!(counts.len() == 1_000 && counts.values().all(|n| (4..=6).contains(n)));
-}
-
-// Benchmarks at the target cluster size. Run them in release mode with `--run-ignored all`.
-
-#[test]
-#[ignore = "large: for timing"]
-fn benchmark_five_thousand_plain_tasks_on_a_thousand_nodes() {
-    place_five_thousand(&spec());
-}
-
-#[test]
-#[ignore = "large: for timing"]
-fn benchmark_five_thousand_constrained_tasks_on_a_thousand_nodes() {
-    place_five_thousand(&spec_with(
-        json!({"Resources": {"Reservations": {"MemoryBytes": GIB / 4}}, "Placement": {
-            "Constraints": ["node.platform.os==linux", "node.labels.zone!=x"],
-            "Platforms": [{"OS": "linux", "Architecture": "amd64"}],
-            "Preferences": [{"Spread": {"SpreadDescriptor": "node.labels.zone"}}]}}),
-        json!([]),
-    ));
-}
-
-#[test]
-#[ignore = "large: for timing"]
-fn benchmark_five_thousand_rejections_on_a_thousand_nodes() {
-    let nodes = thousand_nodes();
-    let spec = with_placement(json!({"Constraints": ["node.labels.zone==nowhere"]}));
-    let scheduler = Scheduler::new(&nodes);
-    for _ in 0..5_000 {
-        assert!(
-            scheduler
-                .select_node(&placement_request(service(1), &spec))
-                .is_err()
-        );
-    }
-}
-
 /// Regression: an update evicted an unrelated task because the old task and its waiting replacement
 /// were both counted.
 #[test]

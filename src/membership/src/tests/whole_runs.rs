@@ -1,4 +1,4 @@
-//! Random faults, reproducibility of a run, and a benchmark.
+//! Random faults, and reproducibility of a run.
 
 use super::*;
 
@@ -56,44 +56,4 @@ fn same_seed_gives_same_run() {
         (sim.packets, reports)
     };
     assert_eq!(run(5), run(5));
-}
-
-/// Measures cluster sizes that are too slow for a debug build.
-#[test]
-#[ignore = "benchmark; run it in a release build"]
-fn benchmark_large_clusters() {
-    let mut sim = Sim::new(300, 1);
-    let start = sim.now;
-    assert!(sim.run_until(5 * SEC, Sim::all_alive));
-    println!(
-        "300 nodes joined in {:?}, {} messages",
-        sim.now.since(start),
-        sim.packets
-    );
-    let mut sim = Sim::joined(100, 1);
-    (50..100).for_each(|i| sim.side[i] = 1);
-    sim.run(60 * SEC);
-    sim.side.fill(0);
-    let start = sim.now;
-    assert!(sim.run_until(30 * SEC, Sim::all_alive));
-    println!(
-        "50|50 healed in {:?}, {} rejoins",
-        sim.now.since(start),
-        rejoins(&sim, 0..100)
-    );
-    let before = sim.packets;
-    sim.run(10 * SEC);
-    println!(
-        "idle: {} messages per node per second",
-        (sim.packets - before) as f64 / 1_000.0
-    );
-    sim.crash(0);
-    let start = sim.now;
-    assert!(sim.run_until(30 * SEC, |sim| {
-        (1..100).all(|observer| sim.liveness(observer, 0) == Some(Liveness::Down))
-    }));
-    println!(
-        "a crash of one of 100 seen by all in {:?}",
-        sim.now.since(start)
-    );
 }

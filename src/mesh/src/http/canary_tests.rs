@@ -1,4 +1,4 @@
-//! Tests of HTTP-aware ports that have a split, and a benchmark of their counters.
+//! Tests of HTTP-aware ports that have a split.
 
 use super::tests::{Client, http_table, request, start_closing_server, table_with_protocol};
 use crate::tests::{LOCALHOST, Mesh, free_port, with_split, within};
@@ -14,7 +14,6 @@ use peer_model::spec::AppProtocol;
 use peer_model::traffic::TrafficCounts;
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -315,105 +314,4 @@ async fn plain_connection_is_unfinished_after_reset_or_without_response() {
         let counts = counts_of(AppProtocol::Tcp, response, ending).await;
         assert_eq!(counts.unfinished, expected, "{response:?} {ending:?}");
     }
-}
-
-/// Sends requests on all `connections` for `duration`, and returns the requests per second.
-async fn measure_throughput(connections: &mut [TcpStream], duration: Duration) -> f64 {
-    let started = Instant::now();
-    let exchanges = connections.iter_mut().map(|connection| async move {
-        let mut buffer = [0; 512];
-        let mut requests = 0.0;
-        while started.elapsed() < duration {
-            connection
-                .write_all(b"GET / HTTP/1.1\r\nhost: shop\r\n\r\n")
-                .await
-                .unwrap();
-            // The response fits in one segment.
-            let count = connection.read(&mut buffer).await.unwrap();
-            assert!(
-                buffer[..count].starts_with(b"HTTP/1.1 200") && buffer[..count].ends_with(b"hello")
-            );
-            requests += 1.0;
-        }
-        requests
-    });
-    let requests: f64 = futures_util::future::join_all(exchanges)
-        .await
-        .into_iter()
-        .sum();
-    requests / started.elapsed().as_secs_f64()
-}
-
-/// Starts a replica that does as little work as possible, so that the proxy limits the throughput.
-async fn minimal_replica() -> u16 {
-    let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    tokio::spawn(async move {
-        while let Ok((mut stream, _)) = listener.accept().await {
-            tokio::spawn(async move {
-                let mut buffer = [0; 512];
-                while let Ok(1..) = stream.read(&mut buffer).await {
-                    let _ = stream
-                        .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nhello")
-                        .await;
-                }
-            });
-        }
-    });
-    port
-}
-
-/// The proxy has one thread, and the clients and replicas share another. Short measurements with and
-/// without a split alternate on one port, so that other load on the machine affects both alike.
-#[test]
-#[ignore = "a benchmark: run it with --release --ignored --nocapture"]
-#[allow(
-    clippy::print_stdout,
-    reason = "the figures are the benchmark's result"
-)]
-fn benchmark_throughput_with_and_without_counting() {
-    const CONNECTIONS: usize = 32;
-    const DURATION: Duration = Duration::from_millis(100);
-    const PAIRS: usize = 201;
-    let proxy = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(1)
-        .enable_all()
-        .build()
-        .unwrap();
-    let mut mesh = proxy.block_on(async { Mesh::start() });
-    let load = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
-    let pairs = load.block_on(async {
-        let port = free_port();
-        let targets = [minimal_replica().await, minimal_replica().await];
-        let tables = [
-            http_table(port, &targets),
-            with_split(http_table(port, &targets), 1, 50),
-        ];
-        mesh.activate(0, tables[0].clone()).await;
-        let connect = (0..CONNECTIONS).map(|_| TcpStream::connect((LOCALHOST, port)));
-        let mut connections = futures_util::future::try_join_all(connect).await.unwrap();
-        let mut pairs = [[0.0; 2]; PAIRS];
-        for n in 0..2 * PAIRS {
-            // The order within a pair alternates.
-            let index = (n + n / 2) % 2;
-            mesh.activate(n as u64 + 1, tables[index].clone()).await;
-            pairs[n / 2][index] = measure_throughput(&mut connections, DURATION).await;
-        }
-        pairs
-    });
-    let quartiles = |value: fn([f64; 2]) -> f64| {
-        let mut values = pairs.map(value);
-        values.sort_by(f64::total_cmp);
-        [1, 2, 3].map(|quarter| values[PAIRS * quarter / 4])
-    };
-    let [_, plain, _] = quartiles(|pair| pair[0]);
-    let [_, counted, _] = quartiles(|pair| pair[1]);
-    let [low, median, high] = quartiles(|[plain, counted]| 100.0 * (1.0 - counted / plain));
-    println!(
-        "without a split: {plain:.0} requests/s; with a split and counting: {counted:.0} requests/s"
-    );
-    println!("cost: {median:.1} % (median of {PAIRS} pairs; quartiles {low:.1} % and {high:.1} %)");
 }

@@ -564,4 +564,32 @@ mod tests {
             assert!(!rules.contains(construct), "{construct} in {rules}");
         }
     }
+
+    #[test]
+    fn change_of_one_virtual_ip_leaves_the_others_loaded() {
+        let changed = Ipv4Addr::new(10, 0, 1, 1);
+        let unchanged = Ipv4Addr::new(10, 0, 2, 1);
+        let backends = [Ipv4Addr::new(10, 0, 3, 1), Ipv4Addr::new(10, 0, 3, 2)];
+        let creation = |address| VirtualIpChange {
+            address,
+            old: None,
+            new: Some(&backends),
+            split: None,
+            is_waiting: false,
+        };
+
+        let mut balancer = Balancer::default();
+        let script = balancer.update(&[creation(changed), creation(unchanged)]);
+        assert!(script.contains(&unchanged.to_string()), "{script}");
+
+        let script = balancer.update(&[VirtualIpChange {
+            old: Some(&backends),
+            new: Some(&backends[..1]),
+            ..creation(changed)
+        }]);
+        assert!(script.contains(&changed.to_string()), "{script}");
+        for reload in [&unchanged.to_string(), "flush", "delete table"] {
+            assert!(!script.contains(reload), "{script}");
+        }
+    }
 }

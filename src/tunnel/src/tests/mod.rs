@@ -1,9 +1,8 @@
 //! Tests with real devices in network namespaces. They need root.
 //!
-//! The tests of the kernel's WireGuard are ignored by default. `scripts/test-kernel-wireguard` runs
-//! them in a virtual machine.
+//! The tests of the kernel's WireGuard are ignored by default. `scripts/test vm` runs them in a
+//! virtual machine.
 
-mod benchmark;
 mod testbed;
 
 use crate::TunnelChanges;
