@@ -1,8 +1,8 @@
 //! The cluster with which every test starts.
 //!
-//! The first test of a run installs peer as the README describes, deploys `files/stack.yml` as the
-//! stack `shop`, and takes a snapshot of the machines. Every test then resumes that snapshot, so no
-//! test depends on another. The nodes differ, to cover more systems:
+//! A test that finds no snapshot from its run installs peer from the release files, deploys
+//! `files/stack.yml` as the stack `shop`, and takes one. Every test then resumes that snapshot, so
+//! no test depends on another. The nodes differ, to cover more systems:
 //!
 //! | Node | Installed by | Image store | WireGuard |
 //! |---|---|---|---|
@@ -30,18 +30,15 @@ const BLOCK_KERNEL_WIREGUARD: &str = "echo 'install wireguard /bin/false' >/etc/
 pub fn start() -> Machines {
     let machines = Machines::new();
 
-    let has_started = machines.dir.join("set-up-started");
-    let has_finished = machines.dir.join("set-up-finished");
-    if !has_started.exists() {
-        fs::write(has_started, "").unwrap();
+    let has_snapshot = machines.dir.join("has-snapshot");
+    if !has_snapshot.exists() {
+        // The set-up of an earlier test may have failed halfway.
+        run_on_host(&format!("rm -rf '{}'/*", machines.dir.display()));
+
         set_up(&machines);
         save_snapshot(&machines);
-        fs::write(&has_finished, "").unwrap();
+        fs::write(has_snapshot, "").unwrap();
     }
-    assert!(
-        has_finished.exists(),
-        "the set-up failed in an earlier test"
-    );
 
     resume_snapshot(&machines);
     machines
@@ -95,16 +92,22 @@ fn install(machines: &Machines, node: usize, release: &Path) {
     machines.run(node, script);
 }
 
-/// Returns the binary under test.
+/// Returns the binary under test: `PEER_BIN`, or the `sim` build. An emulated machine is too slow
+/// for a debug build.
 pub fn peer_binary() -> PathBuf {
-    std::env::var_os("PEER_BIN").unwrap().into()
+    let sim_build = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("sim/peer");
+    let binary = std::env::var_os("PEER_BIN").map_or(sim_build, PathBuf::from);
+
+    let path = binary.display();
+    assert!(binary.exists(), "`scripts/test vm` builds {path}");
+    binary
 }
 
 /// Builds the release files for `binary` in the host's directory `name`, and returns its path.
 pub fn package(machines: &Machines, binary: &Path, name: &str) -> PathBuf {
     let release = machines.dir.join(name);
     run_on_host(&format!(
-        "scripts/release --no-image --binary '{}' --out '{}'",
+        "rm -rf '{1}'; scripts/release --no-image --binary '{0}' --out '{1}'",
         binary.display(),
         release.display()
     ));

@@ -8,6 +8,7 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::Ipv4Addr;
 use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::Mutex;
@@ -17,6 +18,8 @@ use std::time::{Duration, Instant};
 pub const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 pub const NODES: [usize; 3] = [1, 2, 3];
 
+/// The directory that `scripts/vm isolate` mounts.
+const RUN_DIR: &str = "/run/vm";
 /// How long a command or a wait may take.
 const TIMEOUT: Duration = Duration::from_secs(900);
 /// Each check takes CPU time from an emulated machine.
@@ -60,7 +63,7 @@ pub fn stdout(output: &Output) -> String {
 
 /// The machines. Dropping this cuts their power.
 pub struct Machines {
-    /// Has a directory for each machine. It outlives the test.
+    /// Has a directory for each machine. All tests of one run share it, and take turns.
     pub dir: PathBuf,
     /// The directory of the image, which has the SSH keys.
     image: PathBuf,
@@ -70,12 +73,15 @@ pub struct Machines {
 }
 
 impl Machines {
-    /// Returns machines that are off.
+    /// Returns machines that are off. A test must call this first, because the test starts again
+    /// if it is not yet in the machines' network.
     pub fn new() -> Self {
-        let dir = std::env::var_os("PEER_TEST_VM_DIR").expect("run `scripts/test vm`");
+        if std::env::var_os("PEER_TEST_VM_ISOLATED").is_none() {
+            restart_in_own_network();
+        }
 
         Self {
-            dir: dir.into(),
+            dir: RUN_DIR.into(),
             image: run_on_host("scripts/vm build").into(),
             emulators: Mutex::default(),
             started_at: Instant::now(),
@@ -278,6 +284,19 @@ impl Drop for Machines {
         }
         self.cut_power(&nodes);
     }
+}
+
+/// Replaces this process with the same test under `scripts/vm isolate`. nextest runs one test in each
+/// process, so no other test is affected.
+fn restart_in_own_network() -> ! {
+    let run = std::env::var("NEXTEST_RUN_ID").expect("run this test with `scripts/test vm`");
+
+    let error = Command::new(format!("{REPOSITORY}/scripts/vm"))
+        .args(["isolate", &run])
+        .arg(std::env::current_exe().unwrap())
+        .args(std::env::args_os().skip(1))
+        .exec();
+    panic!("cannot run scripts/vm: {error}");
 }
 
 /// Returns what the monitor prints before its next prompt.

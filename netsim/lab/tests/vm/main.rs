@@ -1,6 +1,8 @@
 //! Tests on three virtual machines with a stock kernel, systemd, a current Docker and ufw.
 //!
-//! Run them with `scripts/test vm`, which provides the machines' network and an optimized `peer`.
+//! Run them with `scripts/test vm`, or one of them with `scripts/test vm FILTER`. Each test has
+//! its own network and pid namespaces, and none depends on another.
+//!
 //! The machines may be emulated and slow, so a test waits for conditions and asserts no times.
 
 #![allow(
