@@ -294,7 +294,7 @@ impl Lab {
     }
 
     /// Returns the pids of the node's agent and network daemon, if they are running.
-    pub(super) fn peer_pids(&self, node: usize) -> Vec<u32> {
+    pub fn peer_pids(&self, node: usize) -> Vec<u32> {
         let agent = running_pid(&self.agent_pid_file(node));
         let daemon = self.network_daemon_pid(node);
         [agent, daemon].into_iter().flatten().collect()

@@ -3,23 +3,16 @@
 //! The arguments come first, and their doc comments are the help text. [`run`] dispatches to one
 //! function per command.
 
-use super::bench::{self, BenchConfig};
 use super::chaos::{self, ChaosConfig};
 use super::consistency::{self, ConsistencyConfig};
 use super::faults::{self, FaultsConfig, Scenario};
-use super::http_bench;
 use super::load::faults::{self as mesh_faults, Fault};
 use super::load::scenarios::{self, LoadScenario, ScenarioConfig};
 use super::load::{self, Load, LoadConfig, Mode};
 use super::machines::{self, Machines};
-use super::mesh_bench::{self, MeshBenchConfig};
-use super::network_bench;
-use super::scale::{self, Benchmark, ScaleConfig};
 use super::soak::{self, SoakConfig};
-use super::swarm_bench::{self, SwarmBenchConfig};
 use super::{Lab, LabConfig, address, image};
 use anyhow::{Context, Result, bail, ensure};
-use clap::builder::{PossibleValuesParser, RangedU64ValueParser};
 use clap::{Parser, Subcommand, ValueEnum};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -115,12 +108,6 @@ pub enum LabCommand {
     Heal,
     /// Stop the lab and remove everything that it created
     Down,
-    /// Measure service creation and idle overhead, or compare with Docker Swarm (starts its own
-    /// lab)
-    Bench(BenchArgs),
-    /// Measure many real agents on loopback with the built-in engine (needs neither root nor
-    /// Docker)
-    Scale(ScaleArgs),
     /// Send load to a published port of the running lab, and classify failed requests
     Load(LoadArgs),
     /// Run routine operations under load and check that no request fails (starts its own lab)
@@ -128,14 +115,6 @@ pub enum LabCommand {
     /// Fail a replica, a node and an agent under load; report how many requests fail and for how
     /// long (starts its own lab)
     MeshFaults(MeshFaultsArgs),
-    /// Compare a published port with a direct connection and with Docker's own port (starts its own
-    /// labs; needs ab and wrk)
-    MeshBench(MeshBenchArgs),
-    /// Compare a route with nginx, HAProxy, Traefik and Caddy (starts its own lab; needs wrk, nginx
-    /// and haproxy)
-    HttpBench(ThroughputBenchArgs),
-    /// Compare the cluster network, plain and encrypted, with Swarm's overlay (starts its own lab)
-    NetworkBench(ThroughputBenchArgs),
     /// Inject random faults under load, heal them, and check the simulator's invariants (starts its
     /// own lab)
     Chaos(ChaosArgs),
@@ -178,87 +157,6 @@ pub struct ExecArgs {
     /// Command and arguments
     #[arg(trailing_var_arg = true, required = true)]
     command: Vec<String>,
-}
-
-/// Arguments of `lab bench`.
-#[derive(Debug, clap::Args)]
-pub struct BenchArgs {
-    /// Compare with another orchestrator on the same engines; writes benchmarks.md and
-    /// benchmarks.json
-    #[arg(long, value_enum, conflicts_with_all = ["nodes", "replicas", "idle", "json"])]
-    against: Option<Competitor>,
-    /// With --against: steps to run (default: all); other rows keep their previous results
-    #[arg(
-        long,
-        requires = "against",
-        value_delimiter = ',',
-        value_parser = PossibleValuesParser::new(swarm_bench::step_names())
-    )]
-    steps: Vec<String>,
-    /// With --against: directory of benchmarks.md and benchmarks.json
-    #[arg(long, requires = "against", default_value = "docs")]
-    docs: PathBuf,
-    /// Number of nodes
-    #[arg(long, default_value_t = 3)]
-    nodes: usize,
-    /// Replicas of the created service
-    #[arg(long, default_value_t = 5)]
-    replicas: usize,
-    /// Number of measured rounds
-    #[arg(long, default_value_t = 7)]
-    rounds: usize,
-    /// Duration of the idle measurement, in seconds
-    #[arg(long, default_value_t = 60)]
-    idle: u64,
-    /// Path of the peer binary (default: next to this program)
-    #[arg(long, env = "PEER_BIN")]
-    peer: Option<PathBuf>,
-    /// Also write the results to this JSON file
-    #[arg(long)]
-    json: Option<PathBuf>,
-}
-
-/// Arguments of `lab scale`.
-#[derive(Debug, clap::Args)]
-pub struct ScaleArgs {
-    /// Benchmarks to run (default: all; crash includes idle)
-    #[arg(value_enum)]
-    benchmarks: Vec<Benchmark>,
-    /// Sizes of the updated service
-    #[arg(long, value_delimiter = ',', default_value = "250,500,1000,4000,10000")]
-    tasks: Vec<usize>,
-    /// Numbers of tasks on the drained node
-    #[arg(long, value_delimiter = ',', default_value = "1000")]
-    drained_tasks: Vec<usize>,
-    /// Numbers of small services
-    #[arg(long, value_delimiter = ',', default_value = "2000")]
-    services: Vec<usize>,
-    /// Cluster sizes for idle and crash
-    #[arg(
-        long,
-        value_delimiter = ',',
-        default_value = "5,25,50,100,250",
-        value_parser = RangedU64ValueParser::<usize>::new().range(3..=1_000)
-    )]
-    nodes: Vec<usize>,
-    /// Seconds for which a new cluster settles, and for which it is then measured
-    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..))]
-    idle: u64,
-    /// Seconds after which a row is reported as not finished
-    #[arg(long, default_value_t = 200)]
-    time_limit: u64,
-    /// Do not compare the results with the simulator's
-    #[arg(long)]
-    no_simulation: bool,
-    /// Path of the peer binary (default: next to this program)
-    #[arg(long, env = "PEER_BIN")]
-    peer: Option<PathBuf>,
-    /// Keep the agents' logs in this directory
-    #[arg(long)]
-    logs: Option<PathBuf>,
-    /// Also write the results to this JSON file
-    #[arg(long)]
-    json: Option<PathBuf>,
 }
 
 /// Arguments of `lab load`.
@@ -335,54 +233,6 @@ pub struct MeshFaultsArgs {
     /// Pause after each response, in milliseconds
     #[arg(long, default_value_t = 5)]
     think_time: u64,
-    /// Path of the peer binary (default: next to this program)
-    #[arg(long, env = "PEER_BIN")]
-    peer: Option<PathBuf>,
-}
-
-/// Arguments of `lab mesh-bench`.
-#[derive(Debug, clap::Args)]
-pub struct MeshBenchArgs {
-    /// Data planes to measure, in order
-    #[arg(
-        long,
-        value_delimiter = ',',
-        default_value = "kernel,userspace",
-        value_parser = ["kernel", "userspace"]
-    )]
-    mesh: Vec<String>,
-    /// Encryption of the cluster network
-    #[arg(long, default_value = "off", value_parser = ["on", "off"])]
-    encryption: String,
-    /// Forward published ports directly between the nodes (needs --encryption off)
-    #[arg(long, default_value = "off", value_parser = ["on", "off"])]
-    direct_ports: String,
-    /// Number of measured rounds
-    #[arg(long, default_value_t = 5)]
-    rounds: usize,
-    /// Requests per measurement with new connections
-    #[arg(long, default_value_t = 20_000)]
-    requests: u64,
-    /// Duration of each keep-alive and bulk measurement
-    #[arg(long, default_value_t = 5)]
-    seconds: u64,
-    /// Path of the peer binary (default: next to this program)
-    #[arg(long, env = "PEER_BIN")]
-    peer: Option<PathBuf>,
-    /// Also write all rounds to this JSON file
-    #[arg(long)]
-    json: Option<PathBuf>,
-}
-
-/// Arguments of `lab http-bench` and `lab network-bench`.
-#[derive(Debug, clap::Args)]
-pub struct ThroughputBenchArgs {
-    /// Number of measured rounds
-    #[arg(long, default_value_t = 5)]
-    rounds: usize,
-    /// Duration of each throughput measurement
-    #[arg(long, default_value_t = 3)]
-    seconds: u64,
     /// Path of the peer binary (default: next to this program)
     #[arg(long, env = "PEER_BIN")]
     peer: Option<PathBuf>,
@@ -468,13 +318,6 @@ pub struct ConsistencyArgs {
     out: PathBuf,
 }
 
-/// An orchestrator to compare peer with.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Competitor {
-    /// Docker Swarm
-    Swarm,
-}
-
 /// Runs a `lab` command.
 pub fn run(Cli { dir, command }: Cli) -> Result<()> {
     match command {
@@ -500,17 +343,9 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         LabCommand::Cut { a, b } => attach(dir, &[a, b])?.cut(a, b),
         LabCommand::Heal => Lab::attach(dir)?.heal(),
 
-        // Tests and benchmarks that start their own clusters.
-        LabCommand::Bench(args) => match args.against {
-            Some(Competitor::Swarm) => run_swarm_bench(dir, args),
-            None => run_bench(dir, args),
-        },
-        LabCommand::Scale(args) => run_scale(&dir, args),
+        // Tests that start their own clusters.
         LabCommand::Scenarios(args) => run_scenarios(dir, args),
         LabCommand::MeshFaults(args) => run_mesh_faults(dir, args),
-        LabCommand::MeshBench(args) => run_mesh_bench(&dir, args),
-        LabCommand::HttpBench(args) => run_http_bench(dir, args),
-        LabCommand::NetworkBench(args) => run_network_bench(dir, args),
         LabCommand::Chaos(args) => run_chaos(dir, args),
         LabCommand::Soak(args) => run_soak(dir, args),
         LabCommand::Faults(args) => run_faults(dir, args),
@@ -720,60 +555,6 @@ fn run_link(dir: PathBuf, node: usize, state: &str) -> Result<()> {
     lab.set_link(node, up)
 }
 
-fn run_swarm_bench(dir: PathBuf, args: BenchArgs) -> Result<()> {
-    swarm_bench::run(&SwarmBenchConfig {
-        dir,
-        peer: peer_binary(args.peer)?,
-        rounds: args.rounds,
-        steps: args.steps,
-        docs: args.docs,
-    })
-}
-
-fn run_bench(dir: PathBuf, args: BenchArgs) -> Result<()> {
-    let report = bench::run(BenchConfig {
-        dir,
-        peer: peer_binary(args.peer)?,
-        nodes: args.nodes,
-        replicas: args.replicas,
-        rounds: args.rounds,
-        idle: Duration::from_secs(args.idle),
-    })?;
-
-    print!("{}", report.table());
-    if let Some(path) = args.json {
-        write_json(&path, &report.json())?;
-    }
-    Ok(())
-}
-
-/// Runs the scale benchmark. Its directory is beside `dir`, so that a lab can exist at the same
-/// time.
-fn run_scale(dir: &Path, args: ScaleArgs) -> Result<()> {
-    let report = scale::run(&ScaleConfig {
-        dir: format!("{}-scale-{}", dir.display(), std::process::id()).into(),
-        peer: std::path::absolute(peer_binary(args.peer)?)?,
-        benchmarks: selected_or_all(args.benchmarks, Benchmark::value_variants()),
-        tasks: args.tasks,
-        drained_tasks: args.drained_tasks,
-        services: args.services,
-        nodes: args.nodes,
-        idle: Duration::from_secs(args.idle),
-        time_limit: Duration::from_secs(args.time_limit),
-        simulate: !args.no_simulation,
-        logs: args.logs,
-    });
-
-    print!("{}", report.markdown());
-    if let Some(path) = args.json {
-        write_json(&path, &report)?;
-    }
-
-    let unfinished = report.unfinished();
-    ensure!(unfinished == 0, "{unfinished} rows were not finished");
-    Ok(())
-}
-
 fn run_scenarios(dir: PathBuf, args: ScenariosArgs) -> Result<()> {
     let nodes = args.nodes;
     ensure!(nodes >= 2, "--nodes {nodes}: must be at least 2");
@@ -831,45 +612,6 @@ fn run_mesh_faults(dir: PathBuf, args: MeshFaultsArgs) -> Result<()> {
         "requests failed too late after the fault in {missed} of {} loads",
         results.len()
     );
-    Ok(())
-}
-
-fn run_mesh_bench(dir: &Path, args: MeshBenchArgs) -> Result<()> {
-    let peer = peer_binary(args.peer)?;
-
-    let mut reports = Vec::new();
-    for mesh in args.mesh {
-        let report = mesh_bench::run(MeshBenchConfig {
-            dir: dir.to_owned(),
-            peer: peer.clone(),
-            mesh,
-            encryption: args.encryption.clone(),
-            direct_ports: args.direct_ports.clone(),
-            rounds: args.rounds,
-            requests: args.requests,
-            seconds: args.seconds,
-        })?;
-        println!("{}", report.table());
-        reports.push(report.json());
-    }
-
-    if let Some(path) = args.json {
-        write_json(&path, &reports)?;
-    }
-    Ok(())
-}
-
-fn run_http_bench(dir: PathBuf, args: ThroughputBenchArgs) -> Result<()> {
-    let peer = peer_binary(args.peer)?;
-    let report = http_bench::run(dir, peer, args.rounds, args.seconds)?;
-    print!("{report}");
-    Ok(())
-}
-
-fn run_network_bench(dir: PathBuf, args: ThroughputBenchArgs) -> Result<()> {
-    let peer = peer_binary(args.peer)?;
-    let report = network_bench::run(dir, peer, args.rounds, args.seconds)?;
-    print!("{report}");
     Ok(())
 }
 
@@ -979,11 +721,6 @@ fn selected_or_all<T: Clone>(selected: Vec<T>, all: &[T]) -> Vec<T> {
     } else {
         selected
     }
-}
-
-fn write_json(path: &Path, value: &impl serde::Serialize) -> Result<()> {
-    let text = serde_json::to_string_pretty(value)? + "\n";
-    std::fs::write(path, text).with_context(|| path.display().to_string())
 }
 
 /// Returns the given `peer` binary, or by default the one next to this program. Fails if it does

@@ -143,7 +143,7 @@ impl Lab {
 
     /// Returns the CPU seconds that a node's engine, containers and agent have used since the lab
     /// started, or `None` without CPU accounting.
-    pub(super) fn cpu_s(&self, node: usize) -> Option<f64> {
+    pub fn cpu_s(&self, node: usize) -> Option<f64> {
         let nanoseconds = fs::read_to_string(self.cpu_group(node).join("cpuacct.usage")).ok()?;
         Some(nanoseconds.trim().parse::<f64>().ok()? / 1e9)
     }
@@ -248,7 +248,8 @@ impl Lab {
         fs::rename(&from, to).with_context(|| from.display().to_string())
     }
 
-    pub(super) fn is_engine_running(&self, node: usize) -> bool {
+    /// Returns true if the node's engine is running.
+    pub fn is_engine_running(&self, node: usize) -> bool {
         running_pid(&self.engine_pid_file(node)).is_some()
     }
 

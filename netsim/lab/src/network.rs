@@ -130,7 +130,7 @@ impl Lab {
     }
 
     /// Returns the total bytes sent and received on a node's link.
-    pub(super) fn link_bytes(&self, node: usize) -> Result<u64> {
+    pub fn link_bytes(&self, node: usize) -> Result<u64> {
         // `/sys/class/net` shows the host's links, and not those of the lab.
         let table = std::fs::read_to_string("/proc/thread-self/net/dev")?;
         let prefix = format!("{}:", veth_name(node));

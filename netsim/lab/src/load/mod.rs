@@ -102,7 +102,7 @@ pub(crate) fn target(node: usize, port: u16) -> Result<SocketAddr> {
 }
 
 /// Returns the address of a published port on each of `nodes`.
-pub(crate) fn targets(nodes: &[usize], port: u16) -> Result<Vec<SocketAddr>> {
+pub fn targets(nodes: &[usize], port: u16) -> Result<Vec<SocketAddr>> {
     nodes.iter().map(|node| target(*node, port)).collect()
 }
 

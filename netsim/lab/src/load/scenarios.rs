@@ -462,7 +462,7 @@ fn restart(lab: &Lab, node: usize) -> Result<()> {
 }
 
 /// Waits until `api_node` sees all nodes as ready.
-pub(crate) fn wait_ready(lab: &Lab, api_node: usize) -> Result<()> {
+pub fn wait_ready(lab: &Lab, api_node: usize) -> Result<()> {
     wait_until("all nodes are ready", TIMEOUT, || {
         let listed = lab.peer_ok(api_node, &["node", "ls"]);
         listed.is_ok_and(|table| table.matches(" Ready ").count() == lab.config.nodes)
@@ -490,7 +490,8 @@ fn leader_node(lab: &Lab) -> Result<usize> {
         .context("the cluster has no leader")
 }
 
-pub(crate) fn is_userspace(lab: &Lab) -> Result<bool> {
+/// Returns true if the lab's mesh uses the userspace data plane.
+pub fn is_userspace(lab: &Lab) -> Result<bool> {
     Ok(request_json(&lab.socket(1), "GET", "/peer/mesh", None)?["DataPlane"] == "userspace")
 }
 
