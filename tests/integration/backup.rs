@@ -114,8 +114,8 @@ async fn restored_cluster_has_same_definitions_and_waits_for_volume_data() {
             "network create -d overlay front",
             "cluster settings --rebalance off",
             "node update --label-add disk=ssd node2",
-            &format!("service create -d --name web --update-monitor 100ms {web}"),
-            "service update -d --image demo/greeter:2 web",
+            &format!("service create -d --name web --update-monitor 1h {web}"),
+            "service update -d --update-monitor 100ms --image demo/greeter:2 web",
             "service create -d --name db --constraint node.labels.disk==ssd \
              --mount src=data,dst=/data demo/greeter:1",
         ],

@@ -123,9 +123,17 @@ async fn monitors_of_heartbeats_get_no_success_while_an_alert_fires() {
 
     let failure = format!("{CHECK}/fail ");
     let success = format!("{CHECK} ");
-    wait_until("the check fails", async || count(&failure) >= 2).await;
+    // Each receiver starts its incident by itself.
+    cli.demo
+        .wait_until(0, "both receivers have the incident", |core| {
+            let receivers = core.query().receivers();
+            let mut incidents = receivers.values().map(|receiver| &receiver.incidents);
+            incidents.all(|list| list.iter().any(|incident| incident.is_sent))
+        })
+        .await;
+    let failures = count(&failure);
     let before = [count(&success), count("/other")];
-    wait_until("it keeps failing", async || count(&failure) >= 5).await;
+    wait_until("it keeps failing", async || count(&failure) >= failures + 3).await;
     assert_eq!([count(&success), count("/other")], before);
 
     cli.run(0, "service rm web").await;
