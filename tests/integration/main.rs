@@ -43,6 +43,7 @@ mod overload;
 mod peer_cli;
 mod port_forward;
 mod queue;
+mod reference;
 mod remote_api;
 mod rollouts;
 mod routes;

@@ -1,7 +1,7 @@
 //! The pages of the differences from Docker Swarm and from Docker Compose.
 
-use crate::page::{Page, code};
-use crate::source::{read_toml, toml_tables, toml_text};
+use super::page::{Page, code};
+use super::source::{read_toml, toml_tables, toml_text};
 use std::collections::BTreeSet;
 
 const SWARM: &str = "tests/differences.toml";

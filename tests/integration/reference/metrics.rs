@@ -1,23 +1,16 @@
 //! The page of metrics, from a scrape of a real agent.
 
-use crate::page::{Page, code};
-use peer_demo::DemoCluster;
+use super::page::{Page, code};
+use crate::support::cluster::start_cluster;
+use crate::support::http;
 use std::collections::BTreeMap;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use std::net::SocketAddr;
 
 async fn scrape() -> String {
-    let demo = DemoCluster::start(1).await.unwrap();
-    demo.wait_formed(1).await.unwrap();
-
-    let url = demo.agent(0).unwrap().dashboard_url.clone().unwrap();
-    let address = url.split('/').nth(2).unwrap();
-    let request = format!("GET /metrics HTTP/1.0\r\nHost: {address}\r\n\r\n");
-
-    let mut stream = TcpStream::connect(address).await.unwrap();
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).await.unwrap();
+    let demo = start_cluster(1).await;
+    let url = demo.agent(0).dashboard_url.clone().unwrap();
+    let address: SocketAddr = url.split('/').nth(2).unwrap().parse().unwrap();
+    let response = http::get("/metrics").send(address).await.body;
 
     demo.shutdown().await;
     assert!(response.ends_with("# EOF\n"), "{response}");

@@ -3,9 +3,9 @@
 //! A comment may end with a default. The product's parser must confirm it: setting that value gives
 //! the same result as setting none.
 
-use crate::constants::{self, Constant};
-use crate::page::{Page, code};
-use crate::source::{self, Item};
+use super::constants::{self, Constant};
+use super::page::{Page, code};
+use super::source::{self, Item};
 use peer_model::spec::{self, PortLabel, Route, ServiceSpec};
 use serde_json::json;
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! The pages of conditions and of alerts.
 
-use crate::page::{Page, code};
-use crate::source;
+use super::page::{Page, code};
+use super::source;
 use peer_api_types::{Condition, ConditionKind, Severity, Subject};
 use peer_model::alert::Alert;
 use std::collections::BTreeMap;

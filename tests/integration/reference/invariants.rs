@@ -1,7 +1,7 @@
 //! The page of the invariants that the simulator and the lab check.
 
-use crate::page::{Page, code};
-use crate::source::{self, read_toml, toml_tables, toml_text};
+use super::page::{Page, code};
+use super::source::{self, read_toml, toml_tables, toml_text};
 use std::collections::BTreeSet;
 
 const SOURCE: &str = "netsim/invariants.toml";

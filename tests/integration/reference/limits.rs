@@ -1,8 +1,8 @@
 //! The page of limits. Its template cites those that are private to one crate.
 
-use crate::constants;
-use crate::page::Page;
-use crate::source::first_sentence;
+use super::constants;
+use super::page::Page;
+use super::source::first_sentence;
 
 const SOURCE: &str = "src/model/src/limits.rs";
 const OMITTED_SECTION: &str = "Internal";

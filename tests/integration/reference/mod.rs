@@ -1,16 +1,11 @@
 //! Generators of the look-up pages in `docs/`, and the check of all links to documents.
 //!
 //! Each page has a test that fails if the page is out of date. To write the pages, run
-//! `INSTA_UPDATE=always cargo test --test reference`. The page of Compose keys has its test in
+//! `INSTA_UPDATE=always scripts/test quick reference::`. The page of Compose keys has its test in
 //! `peer-compose`, because its table is private.
 //!
 //! A page's prose is in `templates`. Its rows come from declarations and their comments, which
 //! `source` reads as text, so that the program does not carry them.
-#![allow(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    reason = "the tests read files and use sockets"
-)]
 
 mod cli;
 mod conditions;

@@ -1,6 +1,6 @@
 //! Checks that every reference to a document leads somewhere.
 
-use crate::source::{files, read, root};
+use super::source::{files, read, root};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 

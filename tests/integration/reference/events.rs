@@ -1,7 +1,7 @@
 //! The page of events.
 
-use crate::page::{Page, code, code_spans};
-use crate::source;
+use super::page::{Page, code, code_spans};
+use super::source;
 use peer_api_types::{RunState, UpdateState};
 use peer_model::canary::{CanaryOutcome, STEP_ACTION};
 use std::collections::BTreeSet;

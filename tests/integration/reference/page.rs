@@ -1,6 +1,6 @@
 //! Pages that consist of a template and generated parts.
 
-use crate::{constants, source};
+use super::{constants, source};
 use std::collections::BTreeMap;
 
 /// The generated parts of one page. A line `{{NAME}}` of its template stands for the part `NAME`.
@@ -24,7 +24,7 @@ impl Page {
     /// Fills in the template of the page at `path`, and compares the result with that page.
     pub fn check(mut self, path: &str, sources: &str) {
         let (_, name) = path.rsplit_once('/').unwrap();
-        let template = format!("tests/reference/templates/{name}.in");
+        let template = format!("tests/integration/reference/templates/{name}.in");
 
         let mut text = String::new();
         for line in source::read(&template).lines() {

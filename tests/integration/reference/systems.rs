@@ -1,7 +1,7 @@
 //! The page of tested systems, from the list with which `peer doctor` compares a machine.
 
-use crate::page::Page;
-use crate::source;
+use super::page::Page;
+use super::source;
 
 const SOURCE: &str = "src/api/src/doctor/systems.rs";
 

@@ -3,7 +3,7 @@
 //! A template or a comment cites a constant in backticks, with as much of its module's path as makes
 //! it unique, but with at least one part: `limits::MAX_REPLICAS`. The page shows the value.
 
-use crate::source::{self, Item};
+use super::source::{self, Item};
 use std::sync::LazyLock;
 
 const TIME_UNITS: [(u64, &str); 3] = [(86_400, "day"), (3_600, "hour"), (60, "minute")];
