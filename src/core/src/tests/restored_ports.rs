@@ -69,11 +69,19 @@ impl Web {
     fn run(&mut self, engine: &mut Engine) {
         for _ in 0..50 {
             for (op, operation) in std::mem::take(&mut self.node.ops) {
-                self.node.handle(engine.execute(op, operation));
-                self.node.handle(engine.listing());
+                self.report(engine.execute(op, operation));
+                self.report(engine.listing());
             }
             self.node.advance(Duration::from_millis(100));
         }
+    }
+
+    /// Handles an engine's event after the planner's cooldown, so that it causes a plan at once.
+    fn report(&mut self, event: Event) {
+        // The first step may run a plan that was due, which starts another cooldown.
+        self.node.advance(Duration::from_millis(10));
+        self.node.advance(Duration::from_millis(10));
+        self.node.handle(event);
     }
 
     fn canary(&self) -> Option<&Canary> {
