@@ -94,38 +94,6 @@ pub struct Measurement {
     pub text: String,
 }
 
-/// The simulator's figures for the quantities that `lab scale` measures on real agents.
-#[derive(Debug, Clone)]
-pub struct Estimate {
-    /// Seconds from a simultaneous join until every node considers all others alive.
-    pub form_secs: f64,
-    /// Memory of one core, including its simulated disk.
-    pub memory_mib: f64,
-    /// Message bytes that an idle node sends per second.
-    pub idle_bytes_per_sec: f64,
-    /// Times from a crash until another node marks the node as down.
-    pub detection: Durations,
-}
-
-/// Simulates a cluster without packet loss: a simultaneous join, an idle period and `crashes`
-/// crashes.
-pub fn estimate(nodes: usize, crashes: usize) -> Estimate {
-    let baseline = resident_bytes();
-    let (mut cluster, form_secs, _) = BenchCluster::join(nodes, 1);
-    cluster.run(20_000_000);
-
-    let idle_bytes_per_sec = cluster.measure_idle_traffic(20).bytes;
-    let memory_mib = mib(memory_per_node(&cluster, nodes, baseline));
-    let (detection, _) = cluster.measure_crash_detection(crashes);
-
-    Estimate {
-        form_secs,
-        memory_mib,
-        idle_bytes_per_sec,
-        detection,
-    }
-}
-
 /// Returns the bytes of memory per node, given the resident memory before the cluster was created.
 fn memory_per_node(cluster: &BenchCluster, nodes: usize, baseline: u64) -> u64 {
     // The simulated cores share equal records. A real node has its own copy, so add its size.
