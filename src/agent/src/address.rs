@@ -34,6 +34,7 @@ pub(super) struct Host;
 impl Interfaces for Host {
     fn has(&self, ip: IpAddr) -> bool {
         // Other errors, such as a lack of descriptors, are no evidence that the address is gone.
+        // With `net.ipv4.ip_nonlocal_bind=1` every bind succeeds, so a loss is not detected.
         !UdpSocket::bind((ip, 0))
             .is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
     }

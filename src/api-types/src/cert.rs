@@ -28,7 +28,7 @@ pub struct ClientCert {
 pub struct IssueCertRequest {
     /// The name of the client: at most 40 lowercase letters, digits and hyphens.
     pub name: String,
-    /// `read` or `admin`. The default is `admin`.
+    /// `read` or `admin`. A request without it is refused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<String>,
 }

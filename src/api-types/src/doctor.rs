@@ -6,6 +6,8 @@ use crate::serde_support::string_enum;
 use crate::{Condition, SubjectKind};
 
 /// The response of `GET /peer/doctor`.
+///
+/// The agent adds `Notes`: findings with the severity `info`, which are not problems.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Diagnosis {

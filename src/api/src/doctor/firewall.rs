@@ -4,7 +4,8 @@ use peer_api_types::{Check, Finding};
 use peer_mesh::firewall::{Firewall, Port, Sender};
 use std::net::IpAddr;
 
-/// Reads this machine's rules for packets to `ip`.
+/// Reads this machine's rules for packets to `ip`. With firewalld, only the zone of one interface
+/// is evaluated, so a port that is closed on another interface is not reported.
 pub async fn read(ip: IpAddr) -> Firewall {
     let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
     Firewall::read(ip, peer_netd::uplink(&routes)).await
