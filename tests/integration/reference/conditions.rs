@@ -6,7 +6,7 @@ use peer_api_types::{Condition, ConditionKind, Severity, Subject};
 use peer_model::alert::Alert;
 use std::collections::BTreeMap;
 
-const SOURCE: &str = "src/api-types/src/condition.rs";
+const SOURCE: &str = "src/types/api-types/src/condition.rs";
 
 /// A variant of [`ConditionKind`], with what its comment states.
 struct Kind {
@@ -107,5 +107,5 @@ fn page_of_alerts_is_current() {
         page.push_row("alerts", &[&code(&alert), &causes.join(", ")]);
     }
 
-    page.check("docs/reference/alerts.md", "src/model/src/alert.rs");
+    page.check("docs/reference/alerts.md", "src/types/model/src/alert.rs");
 }

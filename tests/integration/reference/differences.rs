@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 const SWARM: &str = "tests/differences.toml";
 const FLAGS: &str = "tests/docker-cli/flags.toml";
-const COMPOSE: &str = "src/compose/src/oracle/differences.toml";
+const COMPOSE: &str = "src/interface/compose/src/oracle/differences.toml";
 
 #[test]
 fn page_for_swarm_is_current() {

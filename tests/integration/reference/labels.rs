@@ -11,7 +11,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 
 const PREFIX: &str = "peer.";
-const SPEC: &str = "src/model/src/spec";
+const SPEC: &str = "src/types/model/src/spec";
 
 /// Returns the key of the label that a constant declares, if it declares one.
 fn key_of(constant: &Constant) -> Option<&str> {

@@ -4,7 +4,7 @@ use super::constants;
 use super::page::Page;
 use super::source::first_sentence;
 
-const SOURCE: &str = "src/model/src/limits.rs";
+const SOURCE: &str = "src/types/model/src/limits.rs";
 const OMITTED_SECTION: &str = "Internal";
 
 #[test]

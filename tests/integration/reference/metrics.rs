@@ -61,5 +61,8 @@ async fn page_is_current() {
         );
     }
 
-    page.check("docs/reference/metrics.md", "src/dashboard/src/metrics");
+    page.check(
+        "docs/reference/metrics.md",
+        "src/interface/dashboard/src/metrics",
+    );
 }

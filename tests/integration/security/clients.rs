@@ -81,7 +81,7 @@ async fn wait_for_status(
 
 /// Returns the path of every route in the API's source code, with `x` for each parameter.
 fn agent_routes() -> BTreeSet<String> {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/api/src");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/interface/api/src");
     let handlers = std::fs::read_dir(source.join("handlers"))
         .unwrap()
         .map(|entry| entry.unwrap().path());

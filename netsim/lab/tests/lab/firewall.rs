@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 /// These rules allow 9000/tcp, and none of the other ports in this file.
-const UFW: &str = include_str!("../../../../src/mesh/src/firewall/ufw.txt");
+const UFW: &str = include_str!("../../../../src/dataplane/mesh/src/firewall/ufw.txt");
 
 fn is_open(port: u16) -> bool {
     TcpStream::connect_timeout(&port_address(1, port), Duration::from_secs(1)).is_ok()

@@ -187,7 +187,7 @@ fn fake_task(index: usize, phase: &str) -> Value {
 fn asset_response(path: &str) -> String {
     let path = if path == "/" { "/index.html" } else { path };
     let Ok(text) = std::fs::read_to_string(format!(
-        "{}/src/dashboard/src/assets{path}",
+        "{}/src/interface/dashboard/src/assets{path}",
         env!("CARGO_MANIFEST_DIR")
     )) else {
         return "HTTP/1.1 404 Not Found\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"

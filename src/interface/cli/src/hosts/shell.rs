@@ -23,8 +23,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 const SCRIPT: &str = include_str!("host.sh");
-const INSTALLER: &str = include_str!("../../../../deploy/install.sh");
-const UNIT: &str = include_str!("../../../../deploy/peer.service");
+const INSTALLER: &str = include_str!("../../../../../deploy/install.sh");
+const UNIT: &str = include_str!("../../../../../deploy/peer.service");
 
 /// Runs the command in `$0` as root. In `sh -c AS_ROOT COMMAND`, `$0` is `COMMAND`.
 const AS_ROOT: &str = r#"[ "$(id -u)" = 0 ] || exec sudo -n sh -c "$0"; eval "$0""#;

@@ -69,7 +69,7 @@ fn render() -> String {
 fn page_matches_table() {
     peer_golden::check_page(
         "docs/reference/compose-keys.md",
-        "src/compose/src/keys/table.rs",
+        "src/interface/compose/src/keys/table.rs",
         &render(),
     );
 }

@@ -32,9 +32,9 @@ fn assert_fully_typed(spec: &ServiceSpec) {
 #[test]
 fn recorded_specs_round_trip() {
     for text in [
-        include_str!("../../cli/src/fixtures/create_publish.json"),
-        include_str!("../../cli/src/fixtures/create_rich.json"),
-        include_str!("../../cli/src/fixtures/update_after.json"),
+        include_str!("../../../interface/cli/src/fixtures/create_publish.json"),
+        include_str!("../../../interface/cli/src/fixtures/create_rich.json"),
+        include_str!("../../../interface/cli/src/fixtures/update_after.json"),
         include_str!("../../model/src/spec/testdata/create.json"),
         include_str!("../../model/src/spec/testdata/create-rich.json"),
         include_str!("../../model/src/spec/testdata/update-options.json"),
@@ -57,16 +57,17 @@ fn recorded_specs_round_trip() {
 
 #[test]
 fn recorded_services_round_trip() {
-    let mut services: Vec<Service> =
-        round_trip(include_str!("../../cli/src/fixtures/services_two.json"));
+    let mut services: Vec<Service> = round_trip(include_str!(
+        "../../../interface/cli/src/fixtures/services_two.json"
+    ));
     services.push(round_trip(include_str!(
-        "../../cli/src/fixtures/service_greeters.json"
+        "../../../interface/cli/src/fixtures/service_greeters.json"
     )));
     services.push(round_trip(include_str!(
-        "../../cli/src/fixtures/service_updated.json"
+        "../../../interface/cli/src/fixtures/service_updated.json"
     )));
     services.push(round_trip(include_str!(
-        "../../cli/src/fixtures/update_before.json"
+        "../../../interface/cli/src/fixtures/update_before.json"
     )));
     for service in &services {
         assert!(service.extra.is_empty());
@@ -77,9 +78,9 @@ fn recorded_services_round_trip() {
 #[test]
 fn recorded_tasks_round_trip() {
     for text in [
-        include_str!("../../cli/src/fixtures/tasks_five.json"),
-        include_str!("../../cli/src/fixtures/tasks_on_node.json"),
-        include_str!("../../cli/src/fixtures/tasks_rich.json"),
+        include_str!("../../../interface/cli/src/fixtures/tasks_five.json"),
+        include_str!("../../../interface/cli/src/fixtures/tasks_on_node.json"),
+        include_str!("../../../interface/cli/src/fixtures/tasks_rich.json"),
     ] {
         for task in round_trip::<Vec<Task>>(text) {
             assert!(task.status.state.rank() > 0 && !task.spec.image().is_empty());
@@ -89,8 +90,12 @@ fn recorded_tasks_round_trip() {
 
 #[test]
 fn recorded_nodes_round_trip() {
-    round_trip::<Vec<Node>>(include_str!("../../cli/src/fixtures/nodes.json"));
-    let node: Node = round_trip(include_str!("../../cli/src/fixtures/node_self.json"));
+    round_trip::<Vec<Node>>(include_str!(
+        "../../../interface/cli/src/fixtures/nodes.json"
+    ));
+    let node: Node = round_trip(include_str!(
+        "../../../interface/cli/src/fixtures/node_self.json"
+    ));
     assert!(node.is_leader());
     assert_eq!(node.hostname(), "node1");
 }

@@ -1,7 +1,7 @@
 //! The disk conformance suite (`tests/conformance/disk.rs`), run on redb over a fake block device
 //! that tears unsynced writes. The simulator's disk passes the same suite.
 
-#[path = "../../../tests/conformance/disk.rs"]
+#[path = "../../../../tests/conformance/disk.rs"]
 mod suite;
 
 use super::crash::{FakeBlockDevice, formatted, next, start};

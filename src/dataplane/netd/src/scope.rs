@@ -132,7 +132,7 @@ mod tests {
         assert!(call.contains(" peer-net-42.scope fail 5 "), "{call}");
         assert!(call.contains(" PIDs au 1 42 "), "{call}");
 
-        let unit = include_str!("../../../deploy/peer.service");
+        let unit = include_str!("../../../../deploy/peer.service");
         assert!(unit.contains(&format!("\nCPUWeight={CPU_WEIGHT}\n")));
     }
 }
