@@ -3,7 +3,7 @@
 use crate::invariants::Violation;
 use crate::model_check::properties::MAJORITIES_INTERSECT;
 use crate::model_check::state::format_term;
-use peer_log::Outcome;
+use peer_command_log::Outcome;
 use peer_model::command_log::{Entry, LeaderTerm, LogPosition};
 use peer_model::ids::{CommandId, NodeId};
 use peer_model::invariants::majorities_intersect;

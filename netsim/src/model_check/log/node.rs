@@ -5,9 +5,9 @@ use super::history::{Goal, History};
 use crate::hash::Hash as Digest;
 use crate::model_check::scenarios::initial_voter_set;
 use crate::model_check::state::{index, node_id};
+use peer_command_log::{Log, Writes};
 use peer_core::consensus;
 use peer_lease::{DurableState, Lease, ReconfigTimeouts, Timing};
-use peer_log::{Log, Writes};
 use peer_model::command_log::{Entry, LogMessage};
 use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
@@ -314,8 +314,8 @@ impl Node {
         }
     }
 
-    fn process_log_output(&mut self, output: peer_log::Output, env: &mut Environment) {
-        use peer_log::Output;
+    fn process_log_output(&mut self, output: peer_command_log::Output, env: &mut Environment) {
+        use peer_command_log::Output;
 
         match output {
             Output::Persist(writes) => self.write_log(writes),

@@ -146,7 +146,7 @@ fn state_size(world: &World) -> StateSize {
             .to_map()
             .iter()
             .filter(|(key, _)| !matches!(key_on_disk(key), Some(Key::Audit(_))))
-            .filter(|(key, _)| !key.starts_with(peer_log::REPLY_PREFIX))
+            .filter(|(key, _)| !key.starts_with(peer_command_log::REPLY_PREFIX))
             .map(|(key, value)| key.len() + value.len())
             .sum();
 

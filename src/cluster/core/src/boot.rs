@@ -25,9 +25,9 @@ use crate::routing::{Deregistrations, Routes};
 use crate::shutdown::Shutdown;
 use crate::tls::CertificatePublisher;
 use crate::{Core, disk, entries};
+use peer_command_log::Log;
 use peer_executor::Executor;
 use peer_lease::{DurableState, Lease};
-use peer_log::Log;
 use peer_membership::Membership;
 use peer_model::audit::{Actor, AuditEntry};
 use peer_model::engine::ContainerOwner;
@@ -55,7 +55,7 @@ pub enum BootError {
     Store(#[from] peer_store::LoadError),
     /// The command log could not be loaded.
     #[error("cannot read the stored command log: {0}")]
-    Log(#[from] peer_log::LoadError),
+    Log(#[from] peer_command_log::LoadError),
     /// A persisted value outside the store could not be decoded.
     #[error("cannot read the stored {name}: {reason}")]
     Value {
@@ -299,7 +299,7 @@ impl Core {
 
         let mut all_writes = Writes::new();
         while let Some(output) = log.poll_output() {
-            if let peer_log::Output::Apply { entry, writes } = output {
+            if let peer_command_log::Output::Apply { entry, writes } = output {
                 all_writes.extend(writes);
                 all_writes.extend(store.apply_ordered(entries::decode_changes(&entry)));
             }

@@ -13,8 +13,8 @@
 //!
 //! The core and the model checker both use these functions.
 
+use peer_command_log::{Election, Leadership, Log};
 use peer_lease::{Lease, LogState};
-use peer_log::{Election, Leadership, Log};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::time::MonoTime;

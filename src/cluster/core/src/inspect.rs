@@ -70,7 +70,7 @@ impl<'a> Inspector<'a> {
     }
 
     /// Returns this node's command log.
-    pub fn log(self) -> &'a peer_log::Log {
+    pub fn log(self) -> &'a peer_command_log::Log {
         &self.core.cluster.log
     }
 
@@ -173,7 +173,7 @@ pub fn last_log_position<'a>(
         .collect();
 
     // The node's id and the seed do not affect what is loaded.
-    let log = peer_log::Log::load(NodeId::from_u128(0), 0, &values).ok()?;
+    let log = peer_command_log::Log::load(NodeId::from_u128(0), 0, &values).ok()?;
     Some(log.last())
 }
 

@@ -135,7 +135,7 @@ impl Core {
         let mut progressed = false;
         let mut first_applied = None;
         while let Some(output) = self.cluster.log.poll_output() {
-            if let peer_log::Output::Apply { entry, .. } = &output {
+            if let peer_command_log::Output::Apply { entry, .. } = &output {
                 first_applied.get_or_insert(entry.position.index);
             }
             self.on_log(output, now);
@@ -150,8 +150,8 @@ impl Core {
     }
 
     /// Handles an output of the command log.
-    fn on_log(&mut self, output: peer_log::Output, now: Now) {
-        use peer_log::Output;
+    fn on_log(&mut self, output: peer_command_log::Output, now: Now) {
+        use peer_command_log::Output;
 
         let Self {
             cluster,

@@ -8,7 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use peer_api_types::{BackupRequest, BackupResponse, ClusterBackupPolicy, UpdateResponse};
-use peer_backup::{DecryptionKey, Recipient};
+use peer_cluster_backup::{DecryptionKey, Recipient};
 use peer_model::backup::Backup;
 use peer_model::limits::MAX_BACKUP_BYTES;
 use peer_model::repository::{BackupSuccess, RepositoryAccess, Stored, Target};
@@ -148,7 +148,7 @@ async fn back_up_to_file(
 
     let mut content = STANDARD.decode(&response.data).map_err(invalid_backup)?;
     if let Some((key, passphrase)) = key_and_passphrase {
-        content = peer_backup::protect_with_passphrase(&content, &key, passphrase)
+        content = peer_cluster_backup::protect_with_passphrase(&content, &key, passphrase)
             .map_err(invalid_backup)?;
     }
     replace_file(temporary, &content, output, directory).map_err(output_error)?;
@@ -263,12 +263,12 @@ impl RestoreArgs {
         let restore_error = |error| file_error("--restore", path, error);
         let file = read_file("--restore", path, MAX_BACKUP_BYTES)?;
 
-        let key = if peer_backup::needs_passphrase(&file).map_err(restore_error)? {
+        let key = if peer_cluster_backup::needs_passphrase(&file).map_err(restore_error)? {
             self.key_from_passphrase(path)?
         } else {
             self.key_from_identity(path)?
         };
-        peer_backup::decrypt(&file, &key).map_err(restore_error)
+        peer_cluster_backup::decrypt(&file, &key).map_err(restore_error)
     }
 
     /// Returns the key for the `backup` that is encrypted with a passphrase.
@@ -318,11 +318,11 @@ async fn download_backup(access: RepositoryAccess, id: Option<&str>) -> Result<B
     while let Some(part) = download.next().await.map_err(repository_error)? {
         plaintext.extend_from_slice(&part);
         if plaintext.len() > MAX_BACKUP_BYTES {
-            return Err(repository_error(peer_backup::BackupError::TooLarge));
+            return Err(repository_error(peer_cluster_backup::BackupError::TooLarge));
         }
     }
 
-    let mut backup = peer_backup::decode(&plaintext).map_err(repository_error)?;
+    let mut backup = peer_cluster_backup::decode(&plaintext).map_err(repository_error)?;
     record_as_last_backup(&mut backup, snapshot, &location);
     Ok(backup)
 }

@@ -1,6 +1,6 @@
 //! The contents of a backup: everything that operators have defined, in plaintext.
 //!
-//! `peer-backup` encodes a [`Backup`] as JSON and encrypts it. The names of the fields are
+//! `peer-cluster-backup` encodes a [`Backup`] as JSON and encrypts it. The names of the fields are
 //! therefore part of the file format. `Debug` output contains no specs and no contents.
 //!
 //! A *former node* is a node of the cluster that the backup was made from. The restored cluster has

@@ -43,8 +43,8 @@ pub use roster::RosterPublisher;
 pub use specs::SpecCache;
 
 use crate::consensus;
+use peer_command_log::Log;
 use peer_lease::Lease;
-use peer_log::Log;
 use peer_membership::HeartbeatPeers;
 use peer_model::command_log::LogMessage;
 use peer_model::disk::DiskSpace;

@@ -21,7 +21,7 @@ use crate::io::{
 };
 use crate::outbox::Outbox;
 use crate::routing::Routes;
-use peer_log::Outcome;
+use peer_command_log::Outcome;
 use peer_model::ids::CommandId;
 use peer_model::limits::{COMMIT_TIMEOUT, DISK_TIMEOUT, READ_BARRIER_TIMEOUT};
 use peer_model::time::{MonoTime, Now};

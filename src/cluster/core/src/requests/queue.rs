@@ -19,7 +19,7 @@ use crate::io::{PersistId, QueueError, Reply, Request, RequestError, Warning, Wa
 use crate::outbox::Outbox;
 use crate::ticket::{self, Fingerprint};
 use peer_api_types::{QueueState, QueuedRequest};
-use peer_log::Outcome;
+use peer_command_log::Outcome;
 use peer_model::ids::{CommandId, ObjectId, ServiceId};
 use peer_model::limits::{
     MAX_ERROR_CHARS, MAX_MESSAGE_BYTES, MAX_QUEUE_BYTES, MAX_QUEUED_REQUESTS, QUEUE_LIFETIME,

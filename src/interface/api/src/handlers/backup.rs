@@ -6,7 +6,7 @@ use crate::{Api, consistency};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{BackupRequest, BackupResponse, Warning, WarningCode, Warnings};
-use peer_backup::{BackupError, Recipient};
+use peer_cluster_backup::{BackupError, Recipient};
 use peer_core::io::Request;
 
 const NO_QUORUM: &str = "the cluster has no quorum, so the backup shows only this node's state: it \
@@ -21,7 +21,7 @@ pub async fn create(api: &Api, call: &ParsedRequest) -> ApiResult {
         .iter()
         .map(|text| text.parse().map_err(invalid))
         .collect::<Result<_, _>>()?;
-    peer_backup::check_recipients(&recipients).map_err(invalid)?;
+    peer_cluster_backup::check_recipients(&recipients).map_err(invalid)?;
 
     // The audit entry comes first, so that no client gets a backup without one.
     api.backend.request(Request::RecordBackup).await?;
@@ -35,7 +35,7 @@ pub async fn create(api: &Api, call: &ParsedRequest) -> ApiResult {
     let summary = backup.summary();
 
     let encrypting = tokio::task::spawn_blocking(move || {
-        peer_backup::encrypt(&backup, &recipients).map(|file| STANDARD.encode(file))
+        peer_cluster_backup::encrypt(&backup, &recipients).map(|file| STANDARD.encode(file))
     });
     let encrypted = encrypting
         .await

@@ -13,7 +13,7 @@
 //! - `peer-lease`: a candidate collects *promises* for its *ballot*, and then *proposes* itself. A
 //!   voter that accepts issues a time-limited *grant*. After a restart, a voter *recovers* its
 //!   promises from the others.
-//! - `peer-log`: the *command log* has the leader's decisions of operators' requests.
+//! - `peer-command-log`: the *command log* has the leader's decisions of operators' requests.
 //!
 //! The [crate's documentation](crate#terms) defines *log*, *committed*, *at-most-once*, *run
 //! permit*, *data key* and *canary release*.

@@ -57,7 +57,7 @@ enum OperationError {
     #[error(transparent)]
     Request(#[from] RequestError),
     #[error(transparent)]
-    Encoding(#[from] peer_backup::BackupError),
+    Encoding(#[from] peer_cluster_backup::BackupError),
 }
 
 impl OperationError {
@@ -324,9 +324,9 @@ impl<'a> OperationRun<'a> {
     }
 
     async fn write_cluster(&self, uploads: &mut [Upload]) -> Result<(), OperationError> {
-        let plaintext = peer_backup::encode(&self.api.backend.backup().await?)?;
+        let plaintext = peer_cluster_backup::encode(&self.api.backend.backup().await?)?;
         if plaintext.len() > MAX_BACKUP_BYTES {
-            return Err(peer_backup::BackupError::TooLarge.into());
+            return Err(peer_cluster_backup::BackupError::TooLarge.into());
         }
 
         for upload in uploads {
