@@ -14,6 +14,7 @@ use super::load_balancer::LoadBalancer;
 use super::traffic::TaskCounters;
 use super::view::{MeshView, PortTotals, PortView, ReplicaState, ReplicaView};
 use arc_swap::{ArcSwap, Guard};
+use parking_lot::{Mutex, MutexGuard};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::PortOptions;
 use peer_model::tls::CertificateTable;
@@ -21,8 +22,8 @@ use peer_routing::{Backend, BackendAddress, Backends, Frontend, Port, RouteTable
 use slab::Slab;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
@@ -142,7 +143,7 @@ impl RoutingState {
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
         // No code panics while it holds the lock. If it did, the counters would at worst be stale.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     fn now_ms(&self) -> u64 {

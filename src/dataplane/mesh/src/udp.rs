@@ -13,14 +13,15 @@ use super::routing::{DRAIN_IDLE_TIME, RoutingState, Selection, TrackedConnection
 use super::stream::MeshStream;
 use super::tunnel::TunnelKind;
 use super::udp_framing::{self, MAX_DATAGRAM_BYTES, REPLIED_TIMEOUT, UNREPLIED_TIMEOUT};
+use parking_lot::{Mutex, MutexGuard};
 use peer_routing::{Backend, BackendAddress, Port};
 use quinn::udp::{RecvMeta, Transmit, UdpSockRef, UdpSocketState};
 use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
@@ -84,17 +85,11 @@ struct FlowSlot {
 
 impl FlowSlot {
     fn touch(&self) {
-        *self
-            .last_active
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.last_active.lock() = Instant::now();
     }
 
     fn idle_time(&self) -> Duration {
-        self.last_active
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .elapsed()
+        self.last_active.lock().elapsed()
     }
 }
 
@@ -117,7 +112,7 @@ impl FlowLimits {
     /// Allocates a slot for a new flow, and evicts idle flows if necessary. Returns `None` if no
     /// flow can be evicted.
     fn allocate_slot(&self) -> Option<Arc<FlowSlot>> {
-        let mut flows = self.flows.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut flows = self.flows.lock();
         if flows.is_full() {
             let since_failed_scan = flows.full_at.map(|at| at.elapsed());
             if since_failed_scan.is_some_and(|elapsed| elapsed < EVICTION_RETRY_DELAY) {
@@ -145,11 +140,7 @@ impl FlowLimits {
     }
 
     fn release_slot(&self, slot: &FlowSlot) {
-        self.flows
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .slots
-            .remove(&slot.id);
+        self.flows.lock().slots.remove(&slot.id);
     }
 
     /// Copies `datagram` for queueing. Returns `None` if it would exceed the port's or the node's
@@ -685,9 +676,7 @@ impl Flow<'_> {
     }
 
     fn last_sent(&self) -> MutexGuard<'_, Option<Vec<u8>>> {
-        self.last_sent
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.last_sent.lock()
     }
 }
 

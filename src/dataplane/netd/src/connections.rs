@@ -16,6 +16,7 @@
 
 use crate::protocol::Reporter;
 use crate::{SharedTable, probe, read};
+use parking_lot::Mutex;
 use peer_io_util::task;
 use peer_linux::conntrack::{
     self, ConnectionState, ConntrackDump, ConntrackEntry, EntryFilter, Timeouts,
@@ -31,7 +32,7 @@ use peer_network::table::Target;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
@@ -393,10 +394,7 @@ impl Poller {
         work: impl FnOnce(&mut Netlink) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let netlink = self.netlink.clone();
-        tokio::task::spawn_blocking(move || {
-            work(&mut netlink.lock().unwrap_or_else(PoisonError::into_inner))
-        })
-        .await?
+        tokio::task::spawn_blocking(move || work(&mut netlink.lock())).await?
     }
 }
 

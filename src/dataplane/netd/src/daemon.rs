@@ -31,7 +31,7 @@ use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, watch};
@@ -436,7 +436,7 @@ impl Daemon {
         }
 
         // No changes need to be recorded, because a new router compares everything with the table.
-        *self.table.write().unwrap_or_else(PoisonError::into_inner) = table;
+        *self.table.write() = table;
         self.has_table = true;
         self.peers_changed = true;
         self.unapplied_version = Some(version);
@@ -461,7 +461,7 @@ impl Daemon {
     /// Applies `changes` to the table, and records them for the router. Returns the addresses that
     /// were removed from a DNS name, except those of virtual IPs.
     fn apply_changes(&mut self, changes: Vec<Change>) -> BTreeSet<Ipv4Addr> {
-        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.write();
         let mut withdrawn = BTreeSet::new();
 
         for change in changes {

@@ -74,8 +74,9 @@ pub use router::check_support;
 #[cfg(target_os = "linux")]
 pub use scope::runs_in_agent_unit;
 
+use parking_lot::{RwLock, RwLockReadGuard};
 use peer_network::NetworkTable;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 use std::{fmt, io};
 
 /// Returns whether this machine has one route that covers all of `prefix`, other than the default
@@ -93,7 +94,7 @@ pub fn is_routed(prefix: peer_model::network::Ipv4Net) -> bool {
 type SharedTable = Arc<RwLock<NetworkTable>>;
 
 fn read(table: &SharedTable) -> RwLockReadGuard<'_, NetworkTable> {
-    table.read().unwrap_or_else(PoisonError::into_inner)
+    table.read()
 }
 
 /// Adds the operation that failed to an I/O error.

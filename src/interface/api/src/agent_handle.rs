@@ -1,5 +1,6 @@
 //! Channel handle to the agent loop, for write requests and read-only queries.
 
+use parking_lot::Mutex;
 use peer_core::Core;
 use peer_core::io::{Fingerprint, Reply, Request, RequestError, RequestOptions, Ticket};
 use peer_identity::random;
@@ -9,7 +10,7 @@ use std::any::Any;
 use std::cell::Cell;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Span;
@@ -104,13 +105,13 @@ impl AgentCondition {
     /// Publishes the node's new advertised address.
     pub fn set_changed_address(&self, ip: IpAddr) {
         let address = &self.changed_address;
-        *address.lock().unwrap_or_else(PoisonError::into_inner) = Some(ip);
+        *address.lock() = Some(ip);
     }
 
     /// Returns the advertised address, if it has changed since the agent started.
     pub fn changed_address(&self) -> Option<IpAddr> {
         let address = &self.changed_address;
-        *address.lock().unwrap_or_else(PoisonError::into_inner)
+        *address.lock()
     }
 
     /// Publishes whether this node is a worker.

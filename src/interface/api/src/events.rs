@@ -7,10 +7,11 @@
 //! receives the number of events that it missed. A listener that starts at an evicted event is
 //! notified too.
 
+use parking_lot::{Mutex, MutexGuard};
 use peer_api_types::{Actor, Event, Scope, StringMap};
 use peer_core::cluster_events::ClusterEvent;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::watch;
 
 /// Number of events retained. Each takes about 400 bytes.
@@ -209,7 +210,7 @@ impl EventLog {
     }
 
     fn lock(&self) -> MutexGuard<'_, EventBuffer> {
-        self.0.buffer.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.buffer.lock()
     }
 }
 

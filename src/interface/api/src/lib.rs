@@ -204,7 +204,7 @@ pub struct Api {
     /// The reads of containers that already have an audit entry.
     pub(crate) recent_reads: RecentReads,
     /// Limits the warnings about refused requests.
-    pub(crate) refusal_log: std::sync::Mutex<peer_io_util::log_throttle::LogThrottle>,
+    pub(crate) refusal_log: parking_lot::Mutex<peer_io_util::log_throttle::LogThrottle>,
     pub(crate) stop: CancellationToken,
 }
 

@@ -11,11 +11,11 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use futures_util::{FutureExt, StreamExt, future, stream};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use parking_lot::{Mutex, MutexGuard};
 use peer_api_types::{SystemInfo, SystemVersion};
 use peer_io_util::task;
 use peer_model::limits::MAX_API_BODY_BYTES;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -133,9 +133,7 @@ impl EngineProxy {
 
     /// Returns the engine's last known description.
     pub fn description(&self) -> MutexGuard<'_, EngineDescription> {
-        self.description
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.description.lock()
     }
 
     /// Pings the engine and returns the response headers, or `None` on an error or a timeout.

@@ -16,7 +16,7 @@ use rustls::{DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureSc
 use serde::{Deserialize, Serialize};
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -173,7 +173,7 @@ pub struct DashboardTls {
     names: ServerNames,
     current: Mutex<Option<Current>>,
     /// The operator's certificate, as it was last valid.
-    own: std::sync::Mutex<Option<Arc<ServerConfig>>>,
+    own: parking_lot::Mutex<Option<Arc<ServerConfig>>>,
     files: Option<CertificateFiles>,
 }
 
@@ -205,7 +205,7 @@ impl DashboardTls {
             agent,
             relay,
             current: Mutex::default(),
-            own: std::sync::Mutex::default(),
+            own: parking_lot::Mutex::default(),
             files,
         }
     }
@@ -235,7 +235,7 @@ impl DashboardTls {
 
         let mut problem = None;
         match loaded {
-            Ok(config) => *self.own.lock().unwrap_or_else(PoisonError::into_inner) = Some(config),
+            Ok(config) => *self.own.lock() = Some(config),
             Err(error) => {
                 problem = Some(NodeProblem::warning(
                     ConditionKind::CertificateInvalid,
@@ -252,11 +252,7 @@ impl DashboardTls {
     /// Returns the configuration for a new connection. The certificate is self-signed until one
     /// from the CA is available.
     pub async fn config(&self) -> anyhow::Result<Arc<ServerConfig>> {
-        let own = self
-            .own
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let own = self.own.lock().clone();
         if let Some(config) = own {
             return Ok(config);
         }

@@ -22,6 +22,7 @@ use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use peer_identity::certs::{self, ClientIdentity};
 use peer_io_util::accept_loop;
 use peer_io_util::conn_limit::{ConnectionLimiter, ConnectionSlot};
@@ -35,7 +36,7 @@ use peer_transport::{RecvStream, SendStream};
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -307,11 +308,7 @@ impl TlsServer {
     }
 
     fn log_rejection(&self, source: Source, reason: impl Display) {
-        let is_due = self
-            .log_throttle
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .allow(Instant::now());
+        let is_due = self.log_throttle.lock().allow(Instant::now());
         if is_due {
             tracing::info!(from = %source, "rejected an API connection: {reason}");
         }

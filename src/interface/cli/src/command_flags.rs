@@ -8,8 +8,8 @@ use crate::error::CliError;
 use crate::{global_flag, innermost, is_global_flag};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches};
+use parking_lot::Mutex;
 use peer_model::ticket::Ticket;
-use std::sync::Mutex;
 
 const QUEUE_ARG: &str = "queue";
 const REQUEST_ID_ARG: &str = "request-id";

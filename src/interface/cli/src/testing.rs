@@ -7,6 +7,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use peer_api_types::{
     ErrorBody, ErrorCode, LOG_INDEX_HEADER, QUEUE_HEADER, REQUEST_ID_HEADER, ResourceKind,
     STALE_HEADER,
@@ -15,7 +16,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::io::Write;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tokio::net::UnixListener;
 
 /// An HTTP request that the fake agent received.
@@ -81,7 +82,7 @@ impl FakeAgent {
 
     /// Returns the requests received so far, in order, for example "GET /services".
     pub fn requests(&self) -> Vec<String> {
-        self.log.lock().unwrap().clone()
+        self.log.lock().clone()
     }
 }
 
@@ -118,9 +119,8 @@ async fn respond<F: FnMut(FakeRequest) -> (u16, Value)>(
         body: serde_json::from_slice(&bytes).unwrap_or(Value::Null),
     };
     log.lock()
-        .unwrap()
         .push(format!("{} {}", received.method, received.path));
-    let (status, value) = (handler.lock().unwrap())(received);
+    let (status, value) = (handler.lock())(received);
     if status == HANG_UP {
         return Err("the test closes the connection".into());
     }
@@ -201,7 +201,7 @@ pub struct Buffer(Arc<Mutex<Vec<u8>>>);
 
 impl Write for Buffer {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.0.lock().unwrap().extend_from_slice(bytes);
+        self.0.lock().extend_from_slice(bytes);
         Ok(bytes.len())
     }
     fn flush(&mut self) -> std::io::Result<()> {
@@ -211,7 +211,7 @@ impl Write for Buffer {
 
 impl Buffer {
     pub fn text(&self) -> String {
-        String::from_utf8(self.0.lock().unwrap().clone()).unwrap()
+        String::from_utf8(self.0.lock().clone()).unwrap()
     }
 }
 

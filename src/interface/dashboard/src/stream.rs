@@ -21,7 +21,7 @@ use peer_model::ids::{NodeId, TaskId};
 use peer_model::node::Liveness;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, Notify, broadcast};
 use tokio_util::sync::CancellationToken;
@@ -59,7 +59,7 @@ pub struct Broadcaster {
     events: EventLog,
     state: Arc<Mutex<PollState>>,
     /// The results of the latest usage poll.
-    usage: Arc<std::sync::Mutex<BTreeMap<NodeId, Usage>>>,
+    usage: Arc<parking_lot::Mutex<BTreeMap<NodeId, Usage>>>,
     /// Notified when a client connects.
     client_connected: Arc<Notify>,
     changes: broadcast::Sender<Arc<str>>,
@@ -202,7 +202,7 @@ impl Broadcaster {
                 .collect()
                 .await;
 
-            *self.usage.lock().unwrap_or_else(PoisonError::into_inner) = round;
+            *self.usage.lock() = round;
             tokio::time::sleep(USAGE_POLL_INTERVAL).await;
         }
     }
@@ -225,10 +225,7 @@ impl Broadcaster {
                 state.snapshot.apply(update)
             }
             None => {
-                let mut current = DashboardSnapshot::build(
-                    &changes.snapshot,
-                    &self.usage.lock().unwrap_or_else(PoisonError::into_inner),
-                );
+                let mut current = DashboardSnapshot::build(&changes.snapshot, &self.usage.lock());
                 current.add_runs(&changes.runs);
 
                 let delta = current.diff(&state.snapshot);

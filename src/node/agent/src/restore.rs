@@ -6,6 +6,7 @@
 //! starts as an empty cluster.
 
 use crate::StartError;
+use parking_lot::Mutex;
 use peer_core::io::FirstBoot;
 use peer_identity::DataDir;
 use peer_identity::data_dir::{BOOTSTRAP, RESTORED_FROM};
@@ -16,7 +17,7 @@ use peer_model::network::NetworkSettingsChange;
 use peer_model::record::{Key, Value};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// A validated backup that the first start will restore.
 #[derive(Clone)]
@@ -133,10 +134,7 @@ pub(super) fn add_records(
         .into());
     };
 
-    let mut values = restore
-        .values
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner);
+    let mut values = restore.values.lock();
     first_boot.initial_values.append(&mut values);
     tracing::info!("restoring {}", restore.summary);
     if first_boot

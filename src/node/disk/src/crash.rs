@@ -5,6 +5,7 @@
 //! be partially applied.
 
 use super::{Disk, DiskEvent, Opener, ReopenMode, Writes, builder, initialize, read};
+use parking_lot::{Mutex, MutexGuard};
 use peer_model::ids::PersistId;
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
@@ -12,8 +13,8 @@ use redb::{Database, StorageBackend};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 const SECTOR: usize = 512;
@@ -35,7 +36,7 @@ pub(super) struct FakeBlockDevice(Arc<Mutex<DeviceState>>);
 
 impl FakeBlockDevice {
     fn state(&self) -> MutexGuard<'_, DeviceState> {
-        self.0.lock().unwrap()
+        self.0.lock()
     }
 
     /// Opens a database on this device.

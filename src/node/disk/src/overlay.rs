@@ -3,13 +3,13 @@
 //! redb repairs a file when it opens it. With this view, the file can be repaired and validated
 //! before anything on disk is modified.
 
+use parking_lot::{Mutex, MutexGuard};
 use redb::StorageBackend;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 const PAGE_SIZE: u64 = 4_096;
 
@@ -51,7 +51,7 @@ impl Overlay {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns a copy of a page. Bytes that were not written and are not in the file are zero.

@@ -6,10 +6,11 @@
 
 use super::Engine;
 use super::watch::Watcher;
+use parking_lot::Mutex as StdMutex;
 use peer_io_util::task;
 use peer_model::engine::{ContainerOwner, EngineEvent, EngineOp, OpError, OpId};
 use peer_model::limits::{CREATE_TIMEOUT, PULL_TIMEOUT, START_TIMEOUT};
-use std::sync::{Arc, Mutex as StdMutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, Notify, Semaphore, mpsc};
 use tokio::task::JoinSet;
@@ -115,18 +116,12 @@ impl<E: Engine> Shared<E> {
     /// Returns why the engine is unreachable, or `None` if the watcher considers the engine
     /// reachable.
     pub fn down_reason(&self) -> Option<String> {
-        self.down_reason
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.down_reason.lock().clone()
     }
 
     /// Marks the engine as unreachable, or as reachable if `reason` is `None`.
     pub fn set_down(&self, reason: Option<String>) {
-        *self
-            .down_reason
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = reason;
+        *self.down_reason.lock() = reason;
     }
 
     /// Executes an operation within its time limit. Fails at once if the engine is unreachable.

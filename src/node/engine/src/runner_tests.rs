@@ -2,13 +2,14 @@
 
 use super::{ChangeStream, Engine, EngineHandle, LiveRestoreStream, spawn};
 use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
 use peer_model::engine::{
     ContainerOwner, ContainerState, EngineEvent, EngineInfo, EngineOp, ObservedContainer, OpError,
     OpId,
 };
 use peer_model::ids::{ClusterId, NodeId, TaskId};
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -62,7 +63,7 @@ impl FakeEngine {
     }
 
     fn list_count(&self) -> usize {
-        self.list_times.lock().unwrap().len()
+        self.list_times.lock().len()
     }
 }
 
@@ -73,7 +74,7 @@ impl Engine for FakeEngine {
 
     async fn info(&self) -> Result<EngineInfo, OpError> {
         self.check_reachable().await?;
-        let latency = *self.info_latency.lock().unwrap();
+        let latency = *self.info_latency.lock();
         sleep(latency).await;
         Ok(EngineInfo::default())
     }
@@ -82,7 +83,7 @@ impl Engine for FakeEngine {
         self.check_reachable().await?;
         match op {
             EngineOp::Start { name } => {
-                self.names.lock().unwrap().insert(name);
+                self.names.lock().insert(name);
             }
             EngineOp::Stop { grace, .. } => sleep(grace).await,
             EngineOp::Probe { .. } => {
@@ -97,9 +98,9 @@ impl Engine for FakeEngine {
 
     async fn list(&self, _: ContainerOwner) -> Result<Vec<ObservedContainer>, OpError> {
         self.check_reachable().await?;
-        self.list_times.lock().unwrap().push(Instant::now());
-        let names = self.names.lock().unwrap().clone();
-        let latency = *self.list_latency.lock().unwrap();
+        self.list_times.lock().push(Instant::now());
+        let names = self.names.lock().clone();
+        let latency = *self.list_latency.lock();
         sleep(latency).await;
         self.check_reachable().await?;
         Ok(names.into_iter().map(observed).collect())
@@ -283,7 +284,7 @@ async fn engine_that_slows_down_gradually_stays_reachable() {
     let mut harness = Harness::new();
     harness.expect_up().await;
     for secs in [3, 9, 20] {
-        *harness.engine.list_latency.lock().unwrap() = Duration::from_secs(secs);
+        *harness.engine.list_latency.lock() = Duration::from_secs(secs);
         assert!(
             matches!(harness.next().await, EngineEvent::Changed(_)),
             "a list takes {secs} s"
@@ -317,8 +318,8 @@ async fn engine_down_at_startup_is_reported_unreachable() {
 async fn engine_that_is_slow_at_startup_is_reachable() {
     for (info_secs, list_secs) in [(3, 0), (0, 7), (30, 30)] {
         let engine = FakeEngine::new();
-        *engine.info_latency.lock().unwrap() = Duration::from_secs(info_secs);
-        *engine.list_latency.lock().unwrap() = Duration::from_secs(list_secs);
+        *engine.info_latency.lock() = Duration::from_secs(info_secs);
+        *engine.list_latency.lock() = Duration::from_secs(list_secs);
 
         Harness::with_engine(engine).expect_up().await;
     }
@@ -351,7 +352,7 @@ async fn engine_that_hangs_at_startup_is_reported_unreachable() {
 #[tokio::test(start_paused = true)]
 async fn engine_that_responds_only_to_pings_at_startup_is_reported_unreachable() {
     let engine = FakeEngine::new();
-    *engine.info_latency.lock().unwrap() = Duration::from_secs(3_600);
+    *engine.info_latency.lock() = Duration::from_secs(3_600);
     let mut harness = Harness::with_engine(engine);
 
     let reason = harness.expect_unreachable().await;
@@ -364,7 +365,7 @@ async fn engine_that_slows_down_suddenly_becomes_reachable_again() {
     let mut harness = Harness::new();
     harness.expect_up().await;
 
-    *harness.engine.list_latency.lock().unwrap() = Duration::from_secs(7);
+    *harness.engine.list_latency.lock() = Duration::from_secs(7);
     harness.expect_unreachable().await;
 
     harness.expect_up().await;
@@ -377,12 +378,12 @@ async fn slow_list_extends_timeout_even_if_it_is_stale() {
     harness.expect_up().await;
     let started_at = Instant::now();
 
-    *harness.engine.list_latency.lock().unwrap() = Duration::from_secs(4);
+    *harness.engine.list_latency.lock() = Duration::from_secs(4);
     harness.engine.notify_change();
     sleep(Duration::from_secs(1)).await;
 
     // The start makes the running list stale, and the next list exceeds the usual timeout.
-    *harness.engine.list_latency.lock().unwrap() = Duration::from_secs(7);
+    *harness.engine.list_latency.lock() = Duration::from_secs(7);
     harness.handle.submit(OpId(1), start("web"));
     harness.wait_for_result(1).await.unwrap();
 
@@ -443,7 +444,7 @@ async fn watcher_lists_periodically_without_events() {
 async fn stale_list_is_not_delivered() {
     let mut harness = Harness::new();
     harness.expect_up().await;
-    *harness.engine.list_latency.lock().unwrap() = Duration::from_millis(50);
+    *harness.engine.list_latency.lock() = Duration::from_millis(50);
     let mut done: BTreeSet<String> = BTreeSet::new();
     let mut delivered = 0;
     let mut listed = std::collections::BTreeMap::new();

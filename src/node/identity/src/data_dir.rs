@@ -8,6 +8,7 @@
 
 use super::Identity;
 use super::key_file::{KeyFile, Keys};
+use parking_lot::{Mutex, MutexGuard};
 use peer_crypto::{UnlockError, UnlockKey};
 use peer_model::ids::{ClusterId, NodeId};
 use peer_model::wire::codec;
@@ -18,7 +19,6 @@ use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -318,7 +318,7 @@ impl DataDir {
     }
 
     fn keys(&self) -> MutexGuard<'_, Keys> {
-        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
+        self.keys.lock()
     }
 
     fn read_key_file(&self) -> Result<KeyFile, DataDirError> {

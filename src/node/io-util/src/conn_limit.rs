@@ -4,9 +4,10 @@
 //! oldest connection. A legitimate client authenticates within milliseconds. A flood of silent
 //! connections therefore evicts only its own.
 
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 /// A source with at least this many slots can have connections evicted. When a whole cluster starts
@@ -83,7 +84,7 @@ impl ConnectionLimiter {
     }
 
     fn slots(&self) -> MutexGuard<'_, SlotTable> {
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+        self.slots.lock()
     }
 }
 

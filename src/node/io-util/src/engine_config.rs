@@ -4,12 +4,12 @@
 //! process `dockerd` of root in the caller's network namespace. If no such process is visible, only
 //! the default configuration file is read.
 
+use parking_lot::Mutex;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 const DEFAULT_CONFIG_FILE: &str = "/etc/docker/daemon.json";
@@ -181,7 +181,7 @@ struct Search {
 /// Returns the engine's directory in `/proc`.
 fn engine_process() -> Option<PathBuf> {
     static LAST_SEARCH: Mutex<Option<Search>> = Mutex::new(None);
-    let mut last = LAST_SEARCH.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut last = LAST_SEARCH.lock();
 
     if let Some(search) = &*last {
         match &search.process {

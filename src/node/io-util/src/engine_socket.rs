@@ -11,12 +11,12 @@
 //! systems start the engine only on demand. They are also allowed if `/proc` does not show the
 //! descriptors of other users.
 
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The minimum time between two searches for an engine that is not running.
@@ -50,7 +50,7 @@ pub fn check(path: &Path) -> io::Result<()> {
 }
 
 fn sockets() -> MutexGuard<'static, BTreeMap<PathBuf, Socket>> {
-    SOCKETS.lock().unwrap_or_else(PoisonError::into_inner)
+    SOCKETS.lock()
 }
 
 /// Distinguishes the successive files at one path.

@@ -4,10 +4,10 @@
 //! names here, and the logger adds them to each formatted line. Like the logger, the table belongs
 //! to the whole process.
 
+use parking_lot::RwLock;
 use peer_model::ids::ID_TEXT_LEN;
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::sync::{PoisonError, RwLock};
 
 /// Longer names are truncated.
 const MAX_NAME_CHARS: usize = 80;
@@ -25,11 +25,7 @@ static NAMES: RwLock<NameTable> = RwLock::new(NameTable {
 
 /// Registers the name of an id.
 pub fn insert(id: impl Display, name: &str) {
-    NAMES
-        .write()
-        .unwrap_or_else(PoisonError::into_inner)
-        .current
-        .insert(id.to_string(), sanitize(name));
+    NAMES.write().current.insert(id.to_string(), sanitize(name));
 }
 
 /// Registers all current names, and drops those that were not registered since the previous
@@ -40,7 +36,7 @@ pub fn refresh(names: Vec<(String, String)>) {
         .map(|(id, name)| (id, sanitize(&name)))
         .collect();
 
-    let mut table = NAMES.write().unwrap_or_else(PoisonError::into_inner);
+    let mut table = NAMES.write();
     table.previous = std::mem::replace(&mut table.current, names);
 }
 
@@ -82,7 +78,7 @@ fn lookup(word: &str) -> Option<String> {
         return None;
     }
 
-    let table = NAMES.read().unwrap_or_else(PoisonError::into_inner);
+    let table = NAMES.read();
     table
         .current
         .get(word)

@@ -3,9 +3,10 @@
 //! The agent's loop passes the changes to the core within two seconds. The core logs them and
 //! writes them to the node's description, so that every node shows them as conditions.
 
+use parking_lot::{Mutex, MutexGuard};
 use peer_model::problem::{ConditionKind, NodeProblem};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// The latest report for each kind of problem.
 pub type ProblemReports = BTreeMap<ConditionKind, Vec<NodeProblem>>;
@@ -31,6 +32,6 @@ impl ProblemReporter {
     }
 
     fn lock(&self) -> MutexGuard<'_, ProblemReports> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 }

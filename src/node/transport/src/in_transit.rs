@@ -8,7 +8,8 @@
 //! To the core, a dropped copy is a lost message, which its protocols must tolerate anyway.
 
 use bytes::Bytes;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::{Arc, Weak};
 
 /// Smaller messages are always sent, because they cause no resends: this size takes 0.13 s at
 /// 1 Mbit/s, which is less than the delay before the first one.
@@ -46,6 +47,6 @@ impl InTransit {
     }
 
     fn messages(&self) -> MutexGuard<'_, Vec<Weak<Bytes>>> {
-        self.messages.lock().unwrap_or_else(PoisonError::into_inner)
+        self.messages.lock()
     }
 }

@@ -11,12 +11,13 @@ use super::join_client::{
 use super::join_rate_limit::JoinRateLimiter;
 use super::state::NetState;
 use super::{JoinApproval, JoinAttempt, JoinRejection, tls};
+use parking_lot::MutexGuard;
 use peer_identity::{Enrollment, node_id_from_key};
 use peer_io_util::conn_limit::ConnectionSlot;
 use peer_model::wire::codec;
 use quinn::{Connection, SendStream};
 use std::net::SocketAddr;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::time::{Instant, timeout};
 
 /// Serves one join connection and then closes it.
@@ -243,8 +244,5 @@ fn is_valid_hostname(hostname: &str) -> bool {
 }
 
 fn rate_limiter(state: &NetState) -> MutexGuard<'_, JoinRateLimiter> {
-    state
-        .join_rate_limiter
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
+    state.join_rate_limiter.lock()
 }

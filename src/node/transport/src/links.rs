@@ -20,13 +20,14 @@ use super::duplicates::Instance;
 use super::in_transit::InTransit;
 use super::send_buffer::SendBuffer;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use peer_identity::Credential;
 use peer_model::ids::NodeId;
 use quinn::Connection;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
@@ -110,10 +111,7 @@ impl Link {
 
     /// Records that the link was just used.
     pub fn touch(&self) {
-        *self
-            .last_used
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.last_used.lock() = Instant::now();
     }
 
     /// Returns the number of messages in transit plus the number of open tunnels.
@@ -159,10 +157,7 @@ impl Link {
             return false;
         }
 
-        let last_used = *self
-            .last_used
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let last_used = *self.last_used.lock();
         last_used.elapsed() >= duration
     }
 

@@ -8,9 +8,9 @@
 //! whenever a write finds room. Busy streams thus take turns, and a stream that writes little does
 //! not wait. The scheduler of FQ-CoDel (RFC 8290) has the same two properties.
 
+use parking_lot::Mutex;
 use quinn::Connection;
 use std::io;
-use std::sync::{Mutex, PoisonError};
 use std::task::{Poll, ready};
 
 /// The amount of unacknowledged data at which the buffer is full.
@@ -61,7 +61,7 @@ impl SendBuffer {
         length: usize,
         mut write_prefix: impl FnMut(usize) -> Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
-        let mut round = self.round.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut round = self.round.lock();
 
         // If this is pending, quinn wakes the task when there is room.
         if let Poll::Ready(count) = write_prefix(length)? {

@@ -9,6 +9,7 @@ use super::links::{Link, LinkUse, OutgoingMessage, Peer, PeerTable};
 use super::tls::{self, TlsError};
 use super::{JoinService, NetEvent, Refusal, Timing, dial, quic_config, recv};
 use crate::join_rate_limit::JoinRateLimiter;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use peer_identity::{Credential, Identity, Roster, Untrusted};
 use peer_io_util::conn_limit::ConnectionLimiter;
 use peer_io_util::log_throttle::LogThrottle;
@@ -18,7 +19,7 @@ use peer_model::wire::version::VersionRange;
 use quinn::{Connection, Endpoint, VarInt};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -186,18 +187,12 @@ impl NetState {
 
     /// Returns the current credentials.
     pub fn credentials(&self) -> Credentials {
-        self.credentials
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.credentials.read().clone()
     }
 
     /// Replaces the credentials for future connections.
     pub fn set_credentials(&self, credentials: Credentials) {
-        *self
-            .credentials
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = credentials;
+        *self.credentials.write() = credentials;
     }
 
     /// Returns the members and the removed nodes.
@@ -252,24 +247,17 @@ impl NetState {
     }
 
     fn peer_table(&self) -> MutexGuard<'_, PeerTable> {
-        self.peer_table
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.peer_table.lock()
     }
 
     /// Returns the refused agents that this node has seen.
     pub fn duplicates(&self) -> MutexGuard<'_, DuplicateTable> {
-        self.duplicates
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.duplicates.lock()
     }
 
     /// Logs a rejected connection as a warning, or at debug level if there were too many recently.
     pub fn log_rejection(&self, from: SocketAddr, reason: &str) {
-        let mut log_throttle = self
-            .log_throttle
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut log_throttle = self.log_throttle.lock();
 
         if log_throttle.allow(Instant::now()) {
             tracing::warn!(%from, "rejected a connection: {reason}");

@@ -11,11 +11,12 @@
 //! has connections can still evict every connection that is newer than its own.
 
 use crate::http::{ConnectionUsage, UsageSummary};
+use parking_lot::{Mutex, MutexGuard};
 use peer_io_util::conn_limit::source_network;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::time::Instant;
 
 /// Maximum number of connections from one IPv4 address or IPv6 /64.
@@ -94,7 +95,7 @@ pub struct Admission {
 
 impl Admissions {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Adds a new connection.

@@ -5,6 +5,7 @@ use super::*;
 use crate::tests::{LOCALHOST, Mesh, free_port, replica, round_trip, table, within};
 use crate::{DataPlane, TunnelFuture};
 use futures_util::FutureExt;
+use parking_lot::Mutex;
 use peer_model::host::HostName;
 use peer_model::ids::NodeId;
 use peer_model::time::WallTime;
@@ -17,7 +18,6 @@ use rustls::{
 };
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -301,7 +301,7 @@ impl io::Write for LogWriter {
 async fn unexpected_proxy_header_is_in_the_access_log() {
     // The access log has its own thread, so the subscriber must be global.
     let (sender, mut lines) = mpsc::unbounded_channel();
-    let writer = Mutex::new(LogWriter(sender));
+    let writer = move || LogWriter(sender.clone());
     tracing_subscriber::fmt().with_writer(writer).init();
 
     let mut node = Node::start("127.0.0.0/8").await;
@@ -523,7 +523,7 @@ struct UnreachableNodes(Mutex<BTreeSet<NodeId>>);
 
 impl TunnelOpener for UnreachableNodes {
     fn open(&self, to: NodeId, _: SocketAddr) -> TunnelFuture {
-        self.0.lock().unwrap().insert(to);
+        self.0.lock().insert(to);
         Box::pin(async { Err(io::ErrorKind::HostUnreachable.into()) })
     }
 }
@@ -539,7 +539,7 @@ async fn relay_tries_three_different_nodes() {
 
     let nodes = UnreachableNodes::default();
     assert!(relay::connect(&nodes, &relays, client).await.is_none());
-    assert_eq!(nodes.0.lock().unwrap().len(), 3);
+    assert_eq!(nodes.0.lock().len(), 3);
 }
 
 #[tokio::test]

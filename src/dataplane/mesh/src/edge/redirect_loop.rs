@@ -3,11 +3,11 @@
 //! Any client can send the header that indicates a loop. A route is therefore reported only if it
 //! has forwarded no HTTPS request lately.
 
+use parking_lot::Mutex;
 use peer_model::problem::{ConditionKind, NodeProblem, Subject};
 use peer_routing::ServedRoute;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -50,10 +50,7 @@ impl LoopDetector {
 
     /// Records that a request from `sender` would have looped.
     pub fn record_loop(&self, sender: IpAddr, now: Instant) {
-        let mut last = self
-            .last_loop
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last_loop.lock();
         let ongoing = last.filter(|last| now < last.until);
         *last = Some(Loop {
             sender: ongoing.map_or(sender.to_canonical(), |ongoing| ongoing.sender),
@@ -67,10 +64,7 @@ impl LoopDetector {
             return None;
         }
 
-        let last = *self
-            .last_loop
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let last = *self.last_loop.lock();
         last.filter(|last| now < last.until).map(|last| last.sender)
     }
 

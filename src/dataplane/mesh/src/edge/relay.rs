@@ -11,6 +11,7 @@ use super::proxy_header::ClientAddresses;
 use crate::copy::ABORT_TIMEOUT;
 use crate::http::{ConnectionUsage, RawStream, STALL_TIMEOUT, StreamBuffers, TUNNEL_WINDOW_BYTES};
 use crate::tunnel::{TUNNEL_TIMEOUT, TunnelOpener};
+use parking_lot::Mutex;
 use peer_model::ids::NodeId;
 use peer_model::limits::DRAIN_IDLE_TIME;
 use peer_transport::stream::{FrameLimits, StreamKind, read_message, write_message};
@@ -22,7 +23,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
@@ -167,11 +167,11 @@ struct LastTraffic(Mutex<Instant>);
 
 impl LastTraffic {
     fn touch(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.0.lock() = Instant::now();
     }
 
     fn idle_at(&self) -> Instant {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) + DRAIN_IDLE_TIME
+        *self.0.lock() + DRAIN_IDLE_TIME
     }
 
     async fn wait_until_idle(&self) {

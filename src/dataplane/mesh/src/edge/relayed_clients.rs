@@ -5,9 +5,9 @@
 //! Invariant: a worker can close only the connections that it relays itself.
 
 use super::proxy_header::ClientAddresses;
+use parking_lot::{Mutex, MutexGuard};
 use peer_model::ids::NodeId;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio_util::sync::CancellationToken;
 
 /// Identifies a relayed connection.
@@ -35,7 +35,7 @@ pub struct Registration<'a> {
 
 impl RelayedClients {
     fn lock(&self) -> MutexGuard<'_, StopTokens> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Makes [`Self::close`] cancel `stop`.

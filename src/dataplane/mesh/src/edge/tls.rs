@@ -8,6 +8,7 @@
 
 use super::Entrance;
 use crate::http::{ClientStream, RawStream, StreamBuffers, TUNNEL_WINDOW_BYTES};
+use parking_lot::{Mutex, MutexGuard};
 use peer_model::host::HostName;
 use peer_model::tls::{CertificateTable, UnsealedCertificate};
 use rustls::ServerConfig;
@@ -20,7 +21,7 @@ use std::future::poll_fn;
 use std::io;
 use std::num::NonZero;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::Semaphore;
@@ -180,9 +181,7 @@ impl TlsServer {
     }
 
     fn lock(&self) -> MutexGuard<'_, Certificates> {
-        self.certificates
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.certificates.lock()
     }
 
     /// Uses `table` for new connections. Certificates that remain are not parsed again.

@@ -8,10 +8,11 @@
 use super::early_response::ReadBeforeFailure;
 use crate::stream::MeshStream;
 use futures_util::task::AtomicWaker;
+use parking_lot::{Mutex, MutexGuard};
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -65,7 +66,7 @@ pub struct ReplicaEnd(Arc<Mutex<ReplicaState>>);
 
 impl ReplicaEnd {
     fn lock(&self) -> MutexGuard<'_, ReplicaState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Makes the FIN of `client` follow its request. Call this before the request is sent.

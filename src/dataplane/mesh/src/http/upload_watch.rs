@@ -4,7 +4,7 @@
 //! with HTTP/2, that the body has failed. Both would otherwise look like faults of the replica.
 
 use super::metered::UploadError;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 use std::task::Poll;
 use tokio::time::Instant;
 
@@ -30,7 +30,7 @@ pub struct UploadWatch(Mutex<UploadStatus>);
 
 impl UploadWatch {
     fn lock(&self) -> MutexGuard<'_, UploadStatus> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the current status.

@@ -27,11 +27,12 @@ use super::{CONNECTION_WINDOW, MAX_HEAD_BYTES, MAX_STREAMS};
 use crate::routing::RoutingState;
 use hyper::body::Body;
 use hyper::{Request, Version};
+use parking_lot::{Mutex, MutexGuard};
 use peer_routing::Port;
 use queue::RequestQueue;
 use request::RequestState;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
@@ -364,7 +365,7 @@ impl ConnectionUsage {
     }
 
     fn lock(&self) -> MutexGuard<'_, ConnectionState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Applies `change`, updates the charge, and starts the periodic checks.

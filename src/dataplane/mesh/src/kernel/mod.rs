@@ -63,7 +63,7 @@ use rules::Rules;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -77,7 +77,7 @@ pub struct KernelDataPlane {
     tables: watch::Sender<(u64, Arc<RouteTable>)>,
     drains: mpsc::UnboundedSender<DrainRequest>,
     writer: Arc<RuleWriter>,
-    backends_by_port: Arc<std::sync::Mutex<BackendsByPort>>,
+    backends_by_port: Arc<parking_lot::Mutex<BackendsByPort>>,
     target_index: watch::Receiver<TargetIndex>,
 }
 
@@ -210,10 +210,7 @@ impl DataPlane for KernelDataPlane {
         self.target_index.borrow().normalize(&mut entries);
 
         let blocked_ranges = ranges::unreachable(&self.userspace.routing().table());
-        let mut backends_by_port = self
-            .backends_by_port
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut backends_by_port = self.backends_by_port.lock();
         view::merge(
             self.userspace.view(),
             &mut backends_by_port,

@@ -32,6 +32,7 @@ use super::{BackendsByPort, DrainRequest, RuleWriter};
 use crate::routing::RoutingState;
 use crate::swarm_flows::SwarmFlows;
 use crate::{MeshEventSender, UserspaceDataPlane};
+use parking_lot::Mutex;
 use peer_io_util::clock::aligned_interval;
 use peer_linux::conntrack::{ConnectionState, ConntrackEntry, EntryFilter, Timeouts};
 use peer_linux::netlink::Netlink;
@@ -41,7 +42,7 @@ use peer_model::spec::Protocol;
 use peer_routing::{Backend, MeshEvent, Port, RouteTable};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddrV4};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
@@ -559,10 +560,7 @@ impl Reconciler {
 
     /// Adds the current backends of the ports in `rules` to `backends_by_port`.
     fn record_backends(&self, rules: &Rules) {
-        let mut backends_by_port = self
-            .backends_by_port
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut backends_by_port = self.backends_by_port.lock();
         backends_by_port.retain(|port, _| self.table.ports.contains_key(port));
 
         for port in rules.ports.keys() {

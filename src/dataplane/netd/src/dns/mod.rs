@@ -21,6 +21,7 @@ use crate::Context;
 use backlog::Backlog;
 use hickory_proto::op::ResponseCode;
 use message::{Protocol, Request, read_frame, write_frame};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use peer_io_util::accept_loop::accept;
 use peer_io_util::conn_limit::ConnectionLimiter;
 use peer_io_util::engine_config::EngineDns;
@@ -37,8 +38,8 @@ use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::{Instant, sleep, timeout};
@@ -318,17 +319,15 @@ impl Resolver {
     }
 
     fn table(&self) -> RwLockReadGuard<'_, NetworkTable> {
-        self.table.read().unwrap_or_else(PoisonError::into_inner)
+        self.table.read()
     }
 
     fn recent(&self) -> MutexGuard<'_, RecentAnswers> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
+        self.recent.lock()
     }
 
     fn ambiguous_names(&self) -> MutexGuard<'_, BTreeMap<AmbiguousName, Instant>> {
-        self.ambiguous_names
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.ambiguous_names.lock()
     }
 
     /// Records a query for an ambiguous name, unless too many others are recorded.

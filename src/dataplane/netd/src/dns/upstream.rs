@@ -11,11 +11,11 @@ use super::message::{Protocol, Request, read_frame, write_frame};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use hickory_proto::op::ResponseCode;
+use parking_lot::Mutex;
 use peer_io_util::engine_config::EngineDns;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant, interval, sleep, sleep_until};
@@ -99,7 +99,7 @@ impl Upstream {
 
     /// Returns the servers, and reads the file again if the cached ones are too old.
     fn servers(&self) -> Vec<SocketAddr> {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         let now = Instant::now();
         if let Some(cached) = &*cache
             && now < cached.read_at + RELOAD_INTERVAL

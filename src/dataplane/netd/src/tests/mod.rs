@@ -630,7 +630,7 @@ fn restarts_of_agent_and_daemon_fail_no_query_or_request() {
     let connection = client.connect(service, DEADLINE).unwrap();
     let is_done = AtomicBool::new(false);
     let rounds = AtomicUsize::new(0);
-    let query_in_flight = std::sync::Mutex::new(());
+    let query_in_flight = parking_lot::Mutex::new(());
     let expect_progress = || {
         let start = rounds.load(Ordering::Relaxed);
         wait_until("the client makes progress", || {
@@ -660,7 +660,7 @@ fn restarts_of_agent_and_daemon_fail_no_query_or_request() {
 
             // A query that the daemon has already read dies with it, and this client never repeats
             // one. Those that arrive afterwards must be answered.
-            let between_queries = query_in_flight.lock().unwrap();
+            let between_queries = query_in_flight.lock();
             a.halt_daemon(signal);
             drop(between_queries);
 
@@ -681,7 +681,7 @@ fn restarts_of_agent_and_daemon_fail_no_query_or_request() {
         expect_progress();
         assert_eq!(a.daemon(), daemon);
 
-        let between_queries = query_in_flight.lock().unwrap();
+        let between_queries = query_in_flight.lock();
         a.resend_table();
         drop(between_queries);
         expect_progress();
@@ -690,7 +690,7 @@ fn restarts_of_agent_and_daemon_fail_no_query_or_request() {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !is_done.load(Ordering::Relaxed) {
-                let in_flight = query_in_flight.lock().unwrap();
+                let in_flight = query_in_flight.lock();
                 assert_eq!(client.resolve("web"), ["10.1.0.100"]);
                 drop(in_flight);
 

@@ -11,6 +11,7 @@ mod socket;
 
 use crate::link::{Links, MAX_SEGMENTS};
 use crate::{DEVICE, DesiredState, TunnelConfig, canonical, context};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use peer_model::network::NETWORK_MTU;
 use protocol::{Datagrams, Protocol};
 use quinn_udp::RecvMeta;
@@ -20,8 +21,8 @@ use rustix::io::Errno;
 use socket::Socket;
 use std::io::{self, IoSliceMut};
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tun_rs::{DeviceBuilder, ExpandBuffer, GROTable, SyncDevice, VIRTIO_NET_HDR_LEN};
@@ -183,7 +184,7 @@ impl Drop for UserspaceWireGuard {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, Protocol> {
-        self.protocol.lock().unwrap_or_else(PoisonError::into_inner)
+        self.protocol.lock()
     }
 
     fn is_running(&self) -> bool {
@@ -311,14 +312,10 @@ impl Shared {
 
             // Sleep until timers are needed, and then for one interval. Stopping ends both waits.
             let is_idle = |protocol: &mut Protocol| self.is_running() && !protocol.needs_timers();
-            let protocol = self
-                .timers_needed
-                .wait_while(self.lock(), is_idle)
-                .unwrap_or_else(PoisonError::into_inner);
-            drop(
-                self.timers_needed
-                    .wait_timeout_while(protocol, TIMER_INTERVAL, |_| self.is_running()),
-            );
+            let mut protocol = self.lock();
+            self.timers_needed.wait_while(&mut protocol, is_idle);
+            self.timers_needed
+                .wait_while_for(&mut protocol, |_| self.is_running(), TIMER_INTERVAL);
         }
 
         Ok(())

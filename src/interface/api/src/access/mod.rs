@@ -18,7 +18,7 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use peer_model::access::ClientRole;
 use peer_model::audit::Actor;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use tokio::time::Instant;
 
 /// Docker's exact text. Scripts match on it.
@@ -112,11 +112,7 @@ async fn admit<'a>(
 /// Logs a refused request. Repeated refusals are logged only at the debug level.
 fn log_refusal(api: &Api, Actor { client, source }: &Actor, error: &ApiError) {
     let status = error.status.as_u16();
-    let is_due = api
-        .refusal_log
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .allow(Instant::now());
+    let is_due = api.refusal_log.lock().allow(Instant::now());
 
     if is_due {
         tracing::warn!(client, source, status, "refused an API request");

@@ -13,10 +13,11 @@ use crate::request;
 use crate::response::ApiError;
 use axum::body::Body;
 use axum::extract::Query;
+use parking_lot::{Mutex, MutexGuard};
 use peer_core::io::{ContainerAccess, Request};
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -35,7 +36,7 @@ pub struct RecentReads(Arc<Mutex<BTreeMap<ReadKey, Instant>>>);
 
 impl RecentReads {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<ReadKey, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn contains(&self, key: &ReadKey) -> bool {

@@ -30,6 +30,7 @@ pub(crate) use push::PushSource;
 pub use resolver::ImageResolver;
 
 use crate::agent_handle::AgentHandle;
+use parking_lot::{Mutex, MutexGuard};
 use peer_core::Query;
 use peer_core::view::NodeView;
 use peer_engine::DockerEngine;
@@ -41,7 +42,7 @@ use peer_model::trust::Role;
 use peer_transport::Net;
 use protocol::Peer;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 /// Serves this node's images, and gets images from other nodes.
@@ -88,9 +89,7 @@ impl ImageService {
     }
 
     fn copied_tags(&self) -> MutexGuard<'_, BTreeMap<String, ImageDetails>> {
-        self.copied_tags
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.copied_tags.lock()
     }
 }
 

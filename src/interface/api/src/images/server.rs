@@ -8,6 +8,7 @@ use super::protocol::{
     send_part, transfer_timeout,
 };
 use futures_util::TryStreamExt;
+use parking_lot::{Mutex, MutexGuard};
 use peer_engine::DockerEngine;
 use peer_engine::images::ImageError;
 use peer_model::ids::NodeId;
@@ -15,7 +16,6 @@ use peer_model::image::ImageRef;
 use peer_transport::stream::Server;
 use peer_transport::{RecvStream, SendStream};
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -50,7 +50,7 @@ struct ReadPermit<'a> {
 
 impl Limits {
     fn lock_readers(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
-        self.readers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.readers.lock()
     }
 
     /// Returns a permit, unless too many nodes are reading or `node` already has one.

@@ -79,7 +79,7 @@ async fn start(local_engine: Option<PathBuf>) -> Server {
     let listener = UnixListener::bind(server.dir.path().join("node2.sock")).unwrap();
     tokio::spawn(axum::serve(listener, axum::Router::new().fallback(node2_engine)).into_future());
     {
-        let mut state = server.agent.state.lock().unwrap();
+        let mut state = server.agent.state.lock();
         let status = state.tasks[1].status.as_mut().unwrap();
         let error = String::new();
         let container_id = Some(PAST.to_owned());
@@ -159,7 +159,7 @@ async fn references_select_the_container_of_a_task() {
         "docker inspect must go on to the task"
     );
 
-    server.agent.state.lock().unwrap().tasks[1].service_name = "web.1".to_owned();
+    server.agent.state.lock().tasks[1].service_name = "web.1".to_owned();
     assert_eq!(resolve(&server, "web.1.2").await.as_deref(), Some(CURRENT));
     assert_eq!(
         server
@@ -171,9 +171,9 @@ async fn references_select_the_container_of_a_task() {
         Some("GET"),
         "a service's name"
     );
-    server.agent.state.lock().unwrap().tasks[1].service_name = "web".to_owned();
+    server.agent.state.lock().tasks[1].service_name = "web".to_owned();
 
-    server.agent.state.lock().unwrap().tasks[1].task.slot = Slot::Node(views::node_id(2));
+    server.agent.state.lock().tasks[1].task.slot = Slot::Node(views::node_id(2));
     for node in ["node2".to_owned(), views::node_id(2).to_string()] {
         assert_eq!(
             resolve(&server, &format!("web.{node}")).await.as_deref(),
@@ -198,7 +198,7 @@ async fn local_container_takes_precedence_over_a_task() {
     let server = start(Some(engine)).await;
     assert_eq!(resolve(&server, "web.2").await.as_deref(), Some("local"));
     assert!(
-        server.agent.requests.lock().unwrap().is_empty(),
+        server.agent.requests.lock().is_empty(),
         "only the containers of tasks are audited"
     );
     server.stop().await;
@@ -221,7 +221,7 @@ async fn audit_has_program_and_path_but_no_arguments() {
         .await;
 
     let mut details = Vec::new();
-    for request in server.agent.requests.lock().unwrap().iter() {
+    for request in server.agent.requests.lock().iter() {
         if let CoreRequest::RecordContainerAccess { detail, .. } = request {
             details.push(detail.clone());
         }
@@ -264,9 +264,9 @@ async fn every_exec_is_audited_and_repeated_reads_once() {
         slot: "web.2".to_owned(),
         detail: String::new(),
     });
-    assert_eq!(*server.agent.requests.lock().unwrap(), expected);
+    assert_eq!(*server.agent.requests.lock(), expected);
 
-    *server.agent.next_reply.lock().unwrap() = Some(Err(RequestError::DiskFailing {
+    *server.agent.next_reply.lock() = Some(Err(RequestError::DiskFailing {
         reason: "full".to_owned(),
     }));
     assert!(
@@ -310,7 +310,7 @@ async fn attach_keeps_upgrade_and_is_audited() {
         slot: "web.2".to_owned(),
         detail: String::new(),
     };
-    assert_eq!(*server.agent.requests.lock().unwrap(), [expected]);
+    assert_eq!(*server.agent.requests.lock(), [expected]);
     server.stop().await;
 }
 
@@ -322,7 +322,7 @@ async fn unavailable_node_is_named_in_the_error() {
         message.contains("db.1 is on node node3") && message.contains("without a response"),
         "{message}"
     );
-    server.agent.state.lock().unwrap().nodes[1].liveness = Liveness::Down;
+    server.agent.state.lock().nodes[1].liveness = Liveness::Down;
     assert!(
         server
             .get("/containers/web.2/logs")
@@ -359,7 +359,7 @@ async fn hostile_node_gets_no_credentials_and_cannot_redirect() {
     );
 
     let forged = Some(format!("{CURRENT}/logs?"));
-    server.agent.state.lock().unwrap().tasks[1]
+    server.agent.state.lock().tasks[1]
         .status
         .as_mut()
         .unwrap()

@@ -216,7 +216,7 @@ async fn service_commands_work() {
 async fn service_ps_lists_past_attempts_below_task() {
     use peer_model::task::{PastAttempt, TaskPhase};
     let server = start().await;
-    if let Some(status) = &mut server.agent.state.lock().unwrap().tasks[0].status {
+    if let Some(status) = &mut server.agent.state.lock().tasks[0].status {
         status.past_attempts = vec![PastAttempt {
             attempt: 0,
             phase: TaskPhase::Failed,
@@ -334,7 +334,7 @@ async fn secret_and_config_commands_work() {
     assert!(!server.run("secret inspect token").await.contains("Data"));
     {
         // The content is passed only in `data`, which the core seals.
-        let objects = server.agent.objects.lock().unwrap();
+        let objects = server.agent.objects.lock();
         let secret = objects
             .iter()
             .find(|view| view.object.kind == ObjectKind::Secret)

@@ -3,6 +3,7 @@
 use super::views;
 use crate::backend::{Backend, HttpsSnapshot, Selection, Snapshot, SnapshotScope};
 use futures_util::future::{BoxFuture, ready};
+use parking_lot::Mutex;
 use peer_api_types::{CanaryStatus, RunList};
 use peer_core::io::{Fingerprint, Reply, Request, RequestError, ResourceKind, WriteReceipt};
 use peer_core::view::{ObjectView, RevisionView, ServiceView};
@@ -19,7 +20,7 @@ use peer_model::time::WallTime;
 use peer_model::trust::{JoinToken, Role, TokenState};
 use peer_network::table::Address;
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 pub struct FakeAgent {
     pub state: Mutex<Snapshot>,
@@ -45,7 +46,6 @@ impl FakeAgent {
     pub fn last_request(&self) -> Request {
         self.requests
             .lock()
-            .unwrap()
             .last()
             .cloned()
             .expect("the agent received a request")
@@ -60,7 +60,7 @@ impl FakeAgent {
             return replies.pop().expect("a batch has parts");
         }
 
-        let state = &mut *self.state.lock().unwrap();
+        let state = &mut *self.state.lock();
         let accept = |id: String, index: Hlc| {
             Ok(WriteReceipt {
                 id,
@@ -119,7 +119,7 @@ impl FakeAgent {
                 data,
             } => {
                 let view = views::object(kind, &spec_json, &data);
-                let mut objects = self.objects.lock().unwrap();
+                let mut objects = self.objects.lock();
                 if objects
                     .iter()
                     .any(|known| known.object.id == view.object.id)
@@ -135,7 +135,7 @@ impl FakeAgent {
                 version,
                 spec_json,
             } => {
-                let mut objects = self.objects.lock().unwrap();
+                let mut objects = self.objects.lock();
                 let view = objects
                     .iter_mut()
                     .find(|view| view.object.id == id && view.object.kind == kind)
@@ -160,10 +160,7 @@ impl FakeAgent {
                         services: vec![user.service.name.clone()],
                     });
                 }
-                self.objects
-                    .lock()
-                    .unwrap()
-                    .retain(|view| view.object.id != id);
+                self.objects.lock().retain(|view| view.object.id != id);
                 accept(id.to_string(), Hlc(0))
             }
             Request::UpdateNode {
@@ -207,7 +204,7 @@ impl FakeAgent {
             Request::AddClientCertificate { name, certificate } => {
                 let created = views::NOW;
                 let updated = views::NOW;
-                self.clients.lock().unwrap().push(ApiClient {
+                self.clients.lock().push(ApiClient {
                     name,
                     certificates: vec![certificate],
                     created,
@@ -216,10 +213,7 @@ impl FakeAgent {
                 accept(String::new(), Hlc(0))
             }
             Request::RevokeClient { name } => {
-                self.clients
-                    .lock()
-                    .unwrap()
-                    .retain(|client| client.name != name);
+                self.clients.lock().retain(|client| client.name != name);
                 accept(name, Hlc(0))
             }
             Request::SetApiCa { ca, .. } => {
@@ -335,7 +329,7 @@ impl Backend for FakeAgent {
         scope: SnapshotScope,
         _: Selection,
     ) -> BoxFuture<'_, Result<Snapshot, RequestError>> {
-        let mut snapshot = self.state.lock().unwrap().clone();
+        let mut snapshot = self.state.lock().clone();
         // Clear the lists that were not requested, so that a handler cannot rely on them.
         if !scope.services {
             snapshot.services.clear();
@@ -346,7 +340,7 @@ impl Backend for FakeAgent {
         if !scope.nodes {
             snapshot.nodes.clear();
         }
-        let objects = self.objects.lock().unwrap();
+        let objects = self.objects.lock();
         let networks = objects
             .iter()
             .filter(|view| view.object.kind == ObjectKind::Network);
@@ -365,7 +359,7 @@ impl Backend for FakeAgent {
         &self,
         service: ServiceId,
     ) -> BoxFuture<'_, Result<Vec<RevisionView>, RequestError>> {
-        let state = self.state.lock().unwrap();
+        let state = self.state.lock();
         let view = state
             .services
             .iter()
@@ -415,7 +409,7 @@ impl Backend for FakeAgent {
     }
 
     fn objects(&self, kind: ObjectKind) -> BoxFuture<'_, Result<Vec<ObjectView>, RequestError>> {
-        let objects = self.objects.lock().unwrap();
+        let objects = self.objects.lock();
         let views = objects
             .iter()
             .filter(|view| view.object.kind == kind)
@@ -428,7 +422,7 @@ impl Backend for FakeAgent {
         &self,
         name: Option<String>,
     ) -> BoxFuture<'_, Result<Vec<ApiClient>, RequestError>> {
-        let mut clients = self.clients.lock().unwrap().clone();
+        let mut clients = self.clients.lock().clone();
         clients.retain(|client| name.as_ref().is_none_or(|name| client.name == *name));
         Box::pin(ready(Ok(clients)))
     }
@@ -487,15 +481,7 @@ impl Backend for FakeAgent {
     ) -> BoxFuture<'_, Result<Option<peer_crypto::TokenSecret>, RequestError>> {
         let is_rotation = |request: &&Request| matches!(request, Request::UpdateSwarm { rotate_tokens, .. } if rotate_tokens.contains(&role));
         let mut secret = [role as u8; 16];
-        secret[15] = u8::try_from(
-            self.requests
-                .lock()
-                .unwrap()
-                .iter()
-                .filter(is_rotation)
-                .count(),
-        )
-        .unwrap();
+        secret[15] = u8::try_from(self.requests.lock().iter().filter(is_rotation).count()).unwrap();
         Box::pin(ready(Ok(Some(peer_crypto::TokenSecret(secret)))))
     }
 
@@ -512,8 +498,8 @@ impl Backend for FakeAgent {
             return Box::pin(ready(self.apply(request)));
         }
 
-        self.requests.lock().unwrap().push(request.clone());
-        let scripted = self.next_reply.lock().unwrap().take();
+        self.requests.lock().push(request.clone());
+        let scripted = self.next_reply.lock().take();
         Box::pin(ready(scripted.unwrap_or_else(|| self.apply(request))))
     }
 }

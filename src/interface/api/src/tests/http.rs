@@ -166,7 +166,7 @@ async fn service_status_is_included_only_on_request() {
 async fn up_to_date_filter_hides_replacement_blocked_by_drain() {
     let server = Server::start(None).await;
     let old = {
-        let mut state = server.agent.state.lock().unwrap();
+        let mut state = server.agent.state.lock();
         let old = state.tasks[0].clone();
         let mut replacement = old.clone();
         replacement.task = Task {
@@ -198,14 +198,7 @@ async fn up_to_date_filter_hides_replacement_blocked_by_drain() {
         "the replacement is listed while the node is not drained"
     );
     let drain = |node: &mut NodeView| node.spec.availability = Availability::Drain;
-    server
-        .agent
-        .state
-        .lock()
-        .unwrap()
-        .nodes
-        .iter_mut()
-        .for_each(drain);
+    server.agent.state.lock().nodes.iter_mut().for_each(drain);
     let remaining = ids().await;
     assert!(
         remaining.len() == 3 && remaining.contains(&old.id.to_string()),
@@ -217,7 +210,7 @@ async fn up_to_date_filter_hides_replacement_blocked_by_drain() {
 #[tokio::test]
 async fn task_list_applies_docker_filters() {
     let server = Server::start(None).await;
-    server.agent.state.lock().unwrap().tasks[1].up_to_date = false;
+    server.agent.state.lock().tasks[1].up_to_date = false;
     let web = views::service("web", 2).service.public_id().to_string();
     let count = async |filter: Value| {
         let response = server
@@ -321,7 +314,7 @@ async fn malformed_requests_do_not_reach_agent() {
         .call("POST", "/services/web/update?version=x", "{}")
         .await;
     assert_eq!(version.status, StatusCode::BAD_REQUEST);
-    assert!(server.agent.requests.lock().unwrap().is_empty());
+    assert!(server.agent.requests.lock().is_empty());
     server.stop().await;
 }
 
@@ -440,13 +433,13 @@ async fn agent_errors_and_warnings_reach_client() {
             json!({ "message": "the agent is stopping", "PeerCode": "unavailable" }),
         ),
     ] {
-        *server.agent.next_reply.lock().unwrap() = Some(Err(error));
+        *server.agent.next_reply.lock() = Some(Err(error));
         let response = server.call("DELETE", "/services/web", Body::empty()).await;
         assert_eq!((response.status, response.json()), (status, body));
     }
     let text = "a warning of the core";
     let warnings = vec![Warning::new(WarningCode::General, text)];
-    *server.agent.next_reply.lock().unwrap() = Some(Ok(WriteReceipt {
+    *server.agent.next_reply.lock() = Some(Ok(WriteReceipt {
         id: "x".to_owned(),
         index: Hlc(1),
         revision: None,

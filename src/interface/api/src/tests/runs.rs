@@ -24,7 +24,7 @@ fn reply_with_id(server: &Server, id: &str) {
         revision: None,
         warnings: Vec::new(),
     };
-    *server.agent.next_reply.lock().unwrap() = Some(Ok(receipt));
+    *server.agent.next_reply.lock() = Some(Ok(receipt));
 }
 
 #[tokio::test]
@@ -71,7 +71,7 @@ async fn invalid_image_or_signal_sends_no_request() {
         assert_eq!(response.status, StatusCode::BAD_REQUEST, "{body}");
     }
 
-    assert!(server.agent.requests.lock().unwrap().is_empty());
+    assert!(server.agent.requests.lock().is_empty());
     server.stop().await;
 }
 
@@ -108,7 +108,7 @@ async fn owned_job_is_listed_only_by_whole_name_or_id() {
     let mut job = views::service("web.run-1", 1);
     job.service.owner = Some(views::service("web", 1).service.id);
     let id = job.service.public_id().to_string();
-    server.agent.state.lock().unwrap().services = vec![job];
+    server.agent.state.lock().services = vec![job];
 
     for (filter, count) in [
         (json!({}), 0),
@@ -146,13 +146,13 @@ async fn job_iteration_matches_only_tasks_of_current_run() {
             Duration::ZERO,
         )
     });
-    server.agent.state.lock().unwrap().services = vec![job.clone()];
+    server.agent.state.lock().services = vec![job.clone()];
     let service = server.get("/services/report").await.json();
 
     for (number, is_current) in [(1, false), (2, true)] {
         let mut view = views::task(&job, 1, 1, views::node_id(1));
         view.task.run = Some(number);
-        server.agent.state.lock().unwrap().tasks = vec![view];
+        server.agent.state.lock().tasks = vec![view];
 
         let tasks = server.get("/tasks").await.json();
         let is_same = tasks[0]["JobIteration"] == service["JobStatus"]["JobIteration"];

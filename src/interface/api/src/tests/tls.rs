@@ -113,7 +113,7 @@ async fn invalid_setting_names_its_field_and_changes_nothing() {
 
     let misspelled = change_settings(&server, &json!({ "Email": "a@b" })).await;
     assert_eq!(misspelled.status, StatusCode::BAD_REQUEST);
-    assert!(server.agent.requests.lock().unwrap().is_empty());
+    assert!(server.agent.requests.lock().is_empty());
     server.stop().await;
 }
 
@@ -127,7 +127,7 @@ async fn certificate_is_submitted_only_with_its_own_key() {
     let body = json!({ "Chain": site.chain_pem, "Key": issue().key_pem });
     let response = server.call("PUT", path, body.to_string()).await;
     assert_eq!(response.json()["PeerField"], "Key");
-    assert!(server.agent.requests.lock().unwrap().is_empty());
+    assert!(server.agent.requests.lock().is_empty());
 
     let body = json!({ "Chain": site.chain_pem, "Key": site.key_pem });
     let response = server.call("PUT", path, body.to_string()).await;
@@ -145,7 +145,7 @@ async fn certificate_is_submitted_only_with_its_own_key() {
 async fn removal_of_unknown_certificate_is_not_found() {
     let server = Server::start(None).await;
     let error = RequestError::not_found(ResourceKind::Certificate, "*.example.com");
-    *server.agent.next_reply.lock().unwrap() = Some(Err(error));
+    *server.agent.next_reply.lock() = Some(Err(error));
 
     let path = "/peer/tls/certificates/%2A.example.com";
     let response = server.call("DELETE", path, "").await;

@@ -20,7 +20,7 @@ async fn responses_have_all_fields_visualizer_reads() {
     let server = Server::start(None).await;
     // Add a task without a container. A missing `ContainerStatus` used to crash the visualizer.
     {
-        let mut state = server.agent.state.lock().unwrap();
+        let mut state = server.agent.state.lock();
         let mut waiting = views::task(&state.services[0].clone(), 9, 77, views::node_id(1));
         waiting.task.node = None;
         waiting.status = None;

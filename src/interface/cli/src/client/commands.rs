@@ -5,12 +5,12 @@
 
 use super::{ApiError, ApiResult};
 use crate::error::CliError;
+use parking_lot::Mutex;
 use peer_api_types::ErrorCode;
 use peer_model::ids::CommandId;
 use peer_model::ticket::Ticket;
 use ring::digest::{Context, SHA256};
 use ring::rand::{SecureRandom, SystemRandom};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How long a command is retried after its first attempt without a result. It covers the election
@@ -132,14 +132,11 @@ impl CommandPolicy {
 
     /// Returns the value of `--request-id`, unless a command has already been sent with it.
     pub(super) fn unsent_id(&self) -> Option<Ticket> {
-        *self.given_id.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.given_id.lock()
     }
 
     fn take_given_id(&self) -> Option<Ticket> {
-        self.given_id
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take()
+        self.given_id.lock().take()
     }
 
     /// Returns the error for a command whose last attempt failed with `last_error`.
@@ -221,7 +218,7 @@ mod tests {
         let received = ids.clone();
         let agent = FakeAgent::start(move |request: FakeRequest| {
             let id = request.request_id.unwrap_or_default();
-            let mut received = received.lock().unwrap();
+            let mut received = received.lock();
             received.push(id.clone());
             respond(received.len(), &id)
         });
@@ -253,7 +250,7 @@ mod tests {
         remove_web(&client).await.unwrap();
         remove_web(&client).await.unwrap();
 
-        let ids = ids.lock().unwrap();
+        let ids = ids.lock();
         assert_eq!(ids[1], format!("{}-41", ids[0]));
         assert!(!ids[2].starts_with(&ids[0]), "{ids:?}");
         assert!(err.text().contains(&ids[1]), "{}", err.text());
@@ -268,7 +265,7 @@ mod tests {
 
         remove_web(&agent.client()).await.unwrap();
 
-        let ids = ids.lock().unwrap();
+        let ids = ids.lock();
         assert_eq!(ids[1], format!("{}-{PING_LOG_INDEX}", ids[0]));
     }
 
@@ -285,7 +282,7 @@ mod tests {
         client.get_text("/services/web").await.unwrap();
         remove_web(&client).await.unwrap();
 
-        let ids = ids.lock().unwrap();
+        let ids = ids.lock();
         let retry = format!("{}-9000", ids[1]);
         assert_eq!(ids[2..], [retry.as_str(); 2]);
     }
@@ -304,7 +301,7 @@ mod tests {
 
         remove_web(&client).await.unwrap();
 
-        assert_eq!(ids.lock().unwrap()[1], format!("{given}-0"));
+        assert_eq!(ids.lock()[1], format!("{given}-0"));
     }
 
     #[tokio::test]
@@ -314,7 +311,7 @@ mod tests {
         let error = remove_web(&agent.client()).await.unwrap_err();
 
         assert_eq!(error.code(), 1);
-        assert_eq!(ids.lock().unwrap().len(), 1);
+        assert_eq!(ids.lock().len(), 1);
     }
 
     #[tokio::test]
@@ -331,7 +328,7 @@ mod tests {
 
         let error = remove_web(&client).await.unwrap_err();
 
-        let flag = format!("--request-id {}-7", ids.lock().unwrap()[0]);
+        let flag = format!("--request-id {}-7", ids.lock()[0]);
         assert_eq!(error.code(), 5);
         assert!(error.hint_text().unwrap().ends_with(&flag), "{error:?}");
     }
@@ -349,7 +346,7 @@ mod tests {
         remove_web(&client).await.unwrap();
         remove_web(&client).await.unwrap();
 
-        let ids = ids.lock().unwrap();
+        let ids = ids.lock();
         assert_eq!(ids[..2], ["", given.as_str()]);
         assert!(!ids[2].contains('-'), "{ids:?}");
     }

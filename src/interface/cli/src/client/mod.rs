@@ -27,6 +27,7 @@ use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderMap, HeaderValue, TE, 
 use hyper::upgrade::Upgraded;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use parking_lot::{Mutex, MutexGuard};
 use peer_api_types::{
     ErrorBody, INTENT_HEADER, LOG_INDEX_HEADER, QUEUE_HEADER, REQUEST_ID_HEADER, STALE_HEADER,
     percent_encode,
@@ -37,7 +38,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use socket::discover_socket;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
@@ -202,14 +203,12 @@ impl Client {
     }
 
     fn lock_stale_since(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.stale_since
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.stale_since.lock()
     }
 
     fn notify(&self, print: impl FnOnce(&mut Console)) {
         if let Some(console) = &self.notices {
-            print(&mut console.lock().unwrap_or_else(PoisonError::into_inner));
+            print(&mut console.lock());
         }
     }
 
@@ -355,9 +354,7 @@ impl Client {
     }
 
     fn lock_log_index(&self) -> MutexGuard<'_, Option<u64>> {
-        self.log_index
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.log_index.lock()
     }
 
     /// Sends a GET request and returns the body as a stream. Only the response headers have a

@@ -1,9 +1,10 @@
 //! Tests of `peer tls` against a fake agent.
 
 use crate::testing::{FakeAgent, error_response, from_json, run_command};
+use parking_lot::Mutex;
 use peer_api_types::{ErrorBody, ErrorCode, TlsCertificate, TlsSettings, TlsSettingsUpdate};
 use serde_json::{Value, json};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 /// Starts an agent that has the settings of a cluster with ACME. Also returns the last body sent.
 fn settings_agent() -> (FakeAgent, Arc<Mutex<Value>>) {
@@ -19,7 +20,7 @@ fn settings_agent() -> (FakeAgent, Arc<Mutex<Value>>) {
         if request.method == "GET" {
             return (200, json!(settings));
         }
-        *received.lock().unwrap() = request.body;
+        *received.lock() = request.body;
         (200, json!({}))
     });
     (agent, body)
@@ -69,7 +70,7 @@ async fn settings_sends_only_given_flags_and_mentions_terms() {
         access_log: Some(false),
         ..TlsSettingsUpdate::default()
     };
-    let sent: TlsSettingsUpdate = from_json(body.lock().unwrap().clone());
+    let sent: TlsSettingsUpdate = from_json(body.lock().clone());
     assert_eq!(json!(sent), json!(expected));
 }
 

@@ -3,6 +3,7 @@
 //! All label values are constants in the code, so the number of series is bounded.
 
 use super::scrape::Scrape;
+use parking_lot::{Mutex, MutexGuard};
 use peer_core::cluster_events::{ClusterEvent, ClusterEventKind};
 use peer_core::io::{Reply, RequestError, RequestId};
 use peer_model::canary::CanaryOutcome;
@@ -12,7 +13,6 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 /// Bucket bounds in seconds. Most engine calls take milliseconds, but a pull can take minutes.
@@ -231,7 +231,7 @@ impl MetricsRecorder {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 fn call_name(operation: &EngineOp) -> &'static str {

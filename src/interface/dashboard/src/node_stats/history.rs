@@ -6,13 +6,14 @@
 
 use super::Usage;
 use super::machine::UsageSampler;
+use parking_lot::{Mutex, MutexGuard};
 use peer_api::agent_handle::AgentHandle;
 use peer_engine::AnyEngine;
 use peer_engine::usage::ContainerUsage;
 use peer_model::ids::{NodeId, PublicId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -254,7 +255,7 @@ impl HistoryRecorder {
     }
 
     fn series(&self) -> MutexGuard<'_, Series> {
-        self.series.lock().unwrap_or_else(PoisonError::into_inner)
+        self.series.lock()
     }
 }
 

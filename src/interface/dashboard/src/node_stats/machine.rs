@@ -4,7 +4,7 @@
 //! totals. On systems without them, no values are available.
 
 use super::{Usage, Utilization};
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
 /// Shortest interval over which CPU usage is meaningful. An earlier call returns the previous
@@ -34,11 +34,7 @@ struct CpuTimes {
 impl UsageSampler {
     pub(super) fn usage(&self) -> Usage {
         let read = |path: &str| std::fs::read_to_string(path).ok();
-        let cpu = self
-            .0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .cpu(|| parse_cpu_times(&read("/proc/stat")?));
+        let cpu = self.0.lock().cpu(|| parse_cpu_times(&read("/proc/stat")?));
 
         Usage {
             cpu,

@@ -144,7 +144,7 @@ async fn ca_without_key_change_gets_new_account_and_deactivates_old_one() {
         if is_listed {
             ca.script("/key-change", 501, &[], "");
         } else {
-            ca.exchanges.lock().unwrap().lacks_key_change = true;
+            ca.exchanges.lock().lacks_key_change = true;
         }
         ca.script("/account", 200, &[], VALID);
         ca.script("/new-account", 201, &[("location", "@/second")], "{}");

@@ -28,7 +28,7 @@ async fn client_trusts_ca_file_and_names_itself() {
     let ca = FakeCa::start().await;
     get_directory(&ca.server(), no_proxy()).await.unwrap();
 
-    let user_agent = ca.exchanges.lock().unwrap().user_agent.clone().unwrap();
+    let user_agent = ca.exchanges.lock().user_agent.clone().unwrap();
     assert!(user_agent.as_bytes().starts_with(b"peer/"));
 }
 

@@ -8,6 +8,7 @@ use crate::order::Attempt;
 use crate::{Cluster, Issuer, SubmitError, renewal};
 use futures_util::future::BoxFuture;
 use hyper_util::client::proxy::matcher::Matcher;
+use parking_lot::Mutex;
 use peer_model::host::HostName;
 use peer_model::record::Term;
 use peer_model::time::WallTime;
@@ -16,7 +17,7 @@ use peer_model::tls::{
     FailureKind, JobTicket, OrderJob, RenewalInfoJob, RenewalWindow, SecretText, UnsealedOrder,
 };
 use rcgen::{CertificateParams, KeyPair};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -32,7 +33,7 @@ struct FakeCluster {
 
 impl Cluster for FakeCluster {
     fn submit(&self, report: AcmeReport) -> BoxFuture<'_, Result<(), SubmitError>> {
-        self.reports.lock().unwrap().push(report);
+        self.reports.lock().push(report);
         Box::pin(std::future::ready(self.reply.clone()))
     }
 }
@@ -56,7 +57,7 @@ pub(super) async fn run_sets(
     let ended = tokio::time::timeout(Duration::from_secs(60), issuer.tasks.wait());
     ended.await.unwrap();
 
-    cluster.reports.lock().unwrap().clone()
+    cluster.reports.lock().clone()
 }
 
 pub(super) async fn run(job: AcmeJob) -> Vec<AcmeReport> {
@@ -268,7 +269,7 @@ impl Cluster for EndingTerm {
             self.cancel.cancel();
             tokio::task::yield_now().await;
 
-            self.reports.lock().unwrap().push(report);
+            self.reports.lock().push(report);
             Ok(())
         })
     }
@@ -288,7 +289,7 @@ async fn retry_after_is_reported_after_the_term_has_ended() {
 
     Box::pin(runner.run(AcmeJob::Order(Box::new(order_job(&ca))))).await;
 
-    let reports = cluster.reports.lock().unwrap().clone();
+    let reports = cluster.reports.lock().clone();
     let [AcmeReport::OrderFailed { failure, .. }] = reports.as_slice() else {
         panic!("{reports:?}");
     };

@@ -10,12 +10,13 @@ use hyper::header::HeaderValue;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use peer_model::tls::AcmeServer;
 use rustls::ServerConfig;
 use rustls_pki_types::PrivateKeyDer;
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
@@ -83,7 +84,7 @@ impl FakeCa {
         http_body_util::BodyExt::collect(body).await.unwrap();
 
         let path = head.uri.path();
-        let mut exchanges = self.exchanges.lock().unwrap();
+        let mut exchanges = self.exchanges.lock();
         exchanges.user_agent = head.headers.get("user-agent").cloned();
         if !matches!(path, "/directory" | "/nonce") {
             exchanges.paths.push(path.to_owned());
@@ -119,7 +120,7 @@ impl FakeCa {
 
     fn script(&self, path: &str, status: u16, headers: &[(&str, &str)], body: &str) {
         let response = self.response(status, headers, body);
-        let mut exchanges = self.exchanges.lock().unwrap();
+        let mut exchanges = self.exchanges.lock();
         let queue = exchanges.responses.entry(path.to_owned()).or_default();
         queue.push_back(response);
     }
@@ -131,7 +132,7 @@ impl FakeCa {
 
     /// Returns the paths of the requests so far, except for the directory and nonces.
     fn paths(&self) -> Vec<String> {
-        self.exchanges.lock().unwrap().paths.clone()
+        self.exchanges.lock().paths.clone()
     }
 
     fn server(&self) -> AcmeServer {

@@ -7,6 +7,7 @@ use crate::usage::ContainerUsage;
 use crate::volumes::VolumeUser;
 use crate::{not_owned_error, refused};
 use futures_util::future::join;
+use parking_lot::Mutex;
 use peer_io_util::task;
 use peer_model::engine::{
     ContainerOwner, ContainerPlan, ContainerState, Health, ObservedContainer, OpError,
@@ -18,7 +19,7 @@ use peer_model::time::WallTime;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -125,10 +126,7 @@ impl ContainerStore {
     }
 
     fn with_containers<T>(&self, f: impl FnOnce(&mut BTreeMap<String, Container>) -> T) -> T {
-        f(&mut self
-            .containers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner))
+        f(&mut self.containers.lock())
     }
 
     fn notify_changed(&self) {
@@ -312,10 +310,7 @@ impl ContainerStore {
 
     /// Returns the next address in 127.77.0.0/16 that does not end in 0 or 255.
     fn next_address(&self) -> IpAddr {
-        let mut last = self
-            .last_address
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last_address.lock();
         loop {
             *last = last.wrapping_add(1);
             let [high, low] = last.to_be_bytes();

@@ -1,9 +1,9 @@
 //! In-memory log of a demo container. Only the most recent lines are kept.
 
 use crate::logs::{LogItem, LogLine, LogRequest};
+use parking_lot::Mutex;
 use peer_model::ids::TaskId;
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::sync::{mpsc, watch};
 
@@ -49,7 +49,7 @@ impl ContainerLog {
         };
 
         {
-            let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut lines = self.lines.lock();
             lines.retained.push_back(line);
             if lines.retained.len() > MAX_LINES {
                 lines.retained.pop_front();
@@ -69,7 +69,7 @@ impl ContainerLog {
     /// Returns the lines from index `from` onwards that match `query`, and the index of the next
     /// line.
     fn since(&self, from: u64, query: &LogRequest) -> (Vec<LogLine>, u64) {
-        let lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let lines = self.lines.lock();
         let skip = usize::try_from(from.saturating_sub(lines.discarded)).unwrap_or(usize::MAX);
 
         let selected = lines

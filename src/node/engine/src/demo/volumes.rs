@@ -5,12 +5,12 @@ use crate::refused;
 use crate::volumes::{ArchiveStream, CopyState, Identity, LocalVolume, Survey, VolumeSettings};
 use futures_util::{StreamExt, stream};
 use hyper::body::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use peer_model::disk::DiskSpace;
 use peer_model::engine::{ContainerOwner, ContainerPlan, OpError};
 use peer_model::spec::MountKind;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::{mpsc, watch};
 
 /// Maximum size of one volume.
@@ -80,7 +80,7 @@ impl DemoEngine {
 
     fn disk_bytes(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
         let disks = &self.volumes.disk_bytes;
-        disks.lock().unwrap_or_else(PoisonError::into_inner)
+        disks.lock()
     }
 
     pub(crate) fn volume_space(&self) -> Option<DiskSpace> {
@@ -121,11 +121,7 @@ impl DemoEngine {
     }
 
     fn with_volumes<T>(&self, f: impl FnOnce(&mut BTreeMap<String, Volume>) -> T) -> T {
-        let mut hosts = self
-            .volumes
-            .hosts
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut hosts = self.volumes.hosts.lock();
         f(hosts.entry(self.host.name.clone()).or_default())
     }
 

@@ -19,6 +19,7 @@
 use super::remount::replace_mounts;
 use super::{DockerEngine, lock, refused};
 use bollard::models::{ContainerCreateBody, Mount, MountType};
+use parking_lot::{Mutex, MutexGuard};
 use peer_model::engine::{
     ContainerOwner, ContainerPlan, ContainerState, ObservedContainer, OpError,
 };
@@ -30,7 +31,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};

@@ -15,6 +15,7 @@ use super::dns::{EMBEDDED_RESOLVER, is_hiding_link};
 use super::networks::EngineNetwork;
 use super::{DockerEngine, lock, observe, refused};
 use bollard::models::ContainerInspectResponse;
+use parking_lot::Mutex;
 use peer_io_util::engine_config::engine_path;
 use peer_io_util::task;
 use peer_model::engine::{ContainerOwner, LABEL_TASK, OpError};
@@ -24,7 +25,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::time::Duration;
 #[cfg(target_os = "linux")]
 use {

@@ -12,6 +12,7 @@
 use super::files::label_for_containers;
 use super::{DockerEngine, lock, refused};
 use bollard::models::{Mount, MountType};
+use parking_lot::Mutex;
 use peer_io_util::engine_config::EngineDns;
 use peer_model::engine::OpError;
 use peer_model::network::NetworkSpec;
@@ -23,7 +24,6 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
 /// The path of the resolver's configuration, on the node and in a container.
 pub const RESOLV_CONF: &str = "/etc/resolv.conf";

@@ -13,10 +13,10 @@ use super::links::LinkTracker;
 use super::{CALL_TIMEOUT, DockerEngine, lock, to_op_error};
 use bollard::models::{ContainerSummary, ContainerSummaryStateEnum as ListState, EndpointSettings};
 use bollard::query_parameters::RenameContainerOptionsBuilder;
+use parking_lot::{Mutex, MutexGuard};
 use peer_model::engine::{ContainerOwner, OpError};
 use peer_model::object::ResolvedNetwork;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 

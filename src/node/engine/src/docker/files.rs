@@ -11,6 +11,7 @@
 use super::id_mapping::{FileOwner, IdMapping};
 use super::{lock, refused};
 use bollard::models::{Mount, MountType};
+use parking_lot::Mutex;
 use peer_model::engine::{ContainerOwner, ContainerPlan, ObservedContainer, OpError};
 use peer_model::object::{FileRef, ResolvedFile};
 use rustix::fs::XattrFlags;
@@ -19,8 +20,8 @@ use std::fs::{self, DirBuilder, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Component, Path, PathBuf};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, OnceLock};
 
 // Magic numbers of memory-backed file systems; see statfs(2).
 const TMPFS: u64 = 0x0102_1994;

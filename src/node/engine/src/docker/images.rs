@@ -8,12 +8,13 @@ use crate::refused;
 use bollard::models::{ImageInspect, SystemInfo};
 use bollard::query_parameters::{ImportImageOptions, RemoveImageOptions, TagImageOptionsBuilder};
 use futures_util::{StreamExt, TryStreamExt, stream};
+use parking_lot::{Mutex, MutexGuard};
 use peer_model::engine::OpError;
 use peer_model::image::ImageRef;
 use peer_model::limits::PULL_TIMEOUT;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc;
 

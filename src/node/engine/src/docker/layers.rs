@@ -8,11 +8,11 @@ use crate::images::archive::read_manifest;
 use crate::images::oci::Blob;
 use crate::images::{BaseImage, ImageArchive, ImageError, pack};
 use bollard::query_parameters::ListImagesOptions;
+use parking_lot::Mutex;
 use peer_model::engine::OpError;
 use peer_model::image::ImageRef;
 use std::cmp::Reverse;
 use std::collections::VecDeque;
-use std::sync::Mutex;
 use std::time::Duration;
 
 /// The number of local images that are compared. Each costs one request to the engine.

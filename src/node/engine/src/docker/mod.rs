@@ -61,6 +61,7 @@ use bollard::query_parameters::{
     StopContainerOptionsBuilder, WaitContainerOptions,
 };
 use futures_util::StreamExt;
+use parking_lot::{Mutex, MutexGuard};
 use peer_io_util::problems::ProblemReporter;
 use peer_io_util::task;
 use peer_model::engine::{
@@ -70,7 +71,7 @@ use peer_model::generic_resources::{self, GenericResources, ResourceNames};
 use peer_model::limits::CREATE_TIMEOUT;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -723,7 +724,7 @@ fn signal_name(text: &str) -> String {
 
 /// Locks a mutex, even if a thread has panicked while it held the lock.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 /// Returns true if a create request failed because another container has the name.

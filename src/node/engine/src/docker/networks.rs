@@ -24,6 +24,7 @@ use bollard::query_parameters::{
     InspectNetworkOptions, ListContainersOptionsBuilder, ListNetworksOptions,
 };
 use futures_util::future::{BoxFuture, try_join_all};
+use parking_lot::Mutex as StdMutex;
 use peer_io_util::task;
 use peer_model::engine::{
     ContainerOwner, ContainerPlan, LABEL_CLUSTER, LABEL_NETWORK, LABEL_TASK, OpError,
@@ -35,7 +36,7 @@ use peer_model::spec::DnsConfig;
 use std::collections::{HashMap, VecDeque};
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex as StdMutex};
+use std::sync::Arc;
 use tokio::sync::{Mutex, mpsc};
 use tokio_util::sync::CancellationToken;
 

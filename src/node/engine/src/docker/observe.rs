@@ -19,6 +19,7 @@ use bollard::models::{
     MountPoint, PortBinding,
 };
 use bollard::query_parameters::ListContainersOptionsBuilder;
+use parking_lot::Mutex;
 use peer_io_util::task;
 use peer_model::engine::{
     BoundPort, ContainerOwner, ContainerState, Health, LABEL_CLUSTER, LABEL_NODE,
@@ -31,7 +32,7 @@ use peer_model::time::WallTime;
 use peer_model::volume_names::directory_volume;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, timeout_at};

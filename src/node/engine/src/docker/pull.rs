@@ -17,10 +17,11 @@ use crate::refused;
 use bollard::query_parameters::{CreateImageOptions, CreateImageOptionsBuilder};
 use futures_util::StreamExt;
 use hyper::header::{HeaderName, HeaderValue};
+use parking_lot::{Mutex as StdMutex, MutexGuard};
 use peer_model::engine::OpError;
 use peer_model::image::ImageRef;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex as StdMutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, timeout};
@@ -332,7 +333,7 @@ mod tests {
                     (true, false) => (404, r#"{"message":"No such image"}"#),
                     (false, _) => (200, pull_response),
                 };
-                recorded.lock().unwrap().push(head);
+                recorded.lock().push(head);
                 let length = body.len();
                 let reply = format!(
                     "HTTP/1.1 {status} X\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\r\n{body}"
@@ -352,7 +353,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (engine, heads) = fake_engine(dir.path(), present, pull_response);
         let result = engine.pull(image, auth.map(str::to_owned)).await;
-        let heads = heads.lock().unwrap().clone();
+        let heads = heads.lock().clone();
         (result, heads)
     }
 
@@ -361,7 +362,7 @@ mod tests {
         for (image, expect_request) in [("app:v1@sha256:ab", false), ("app:v1", true)] {
             let dir = tempfile::tempdir().unwrap();
             let (engine, heads) = fake_engine(dir.path(), true, PULLED);
-            let request_count = || heads.lock().unwrap().len();
+            let request_count = || heads.lock().len();
             engine.pull(image, None).await.unwrap();
             let first = request_count();
             engine.pull(image, None).await.unwrap();
@@ -432,7 +433,6 @@ mod tests {
         let names: Vec<String> = pulls
             .images
             .lock()
-            .unwrap()
             .keys()
             .map(|(image, _)| image.clone())
             .collect();

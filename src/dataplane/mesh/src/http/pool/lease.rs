@@ -10,8 +10,9 @@
 use super::{IdleSender, MAX_STREAMS, Pool, PoolKey};
 use crate::http::body::RequestBody;
 use hyper::client::conn::http2::SendRequest;
+use parking_lot::{Mutex, MutexGuard};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 /// An h2c connection that has requests in progress. Each of them holds a reference.
 struct Lease {
@@ -42,7 +43,7 @@ pub struct ClientLeases(Mutex<Vec<Weak<Lease>>>);
 
 impl ClientLeases {
     fn lock(&self) -> MutexGuard<'_, Vec<Weak<Lease>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Starts a request on a connection that this client already uses, if one has capacity.
