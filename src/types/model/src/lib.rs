@@ -58,6 +58,7 @@
 pub mod access;
 pub mod alert;
 pub mod audit;
+pub mod backoff;
 pub mod backup;
 pub mod canary;
 pub mod command_log;
