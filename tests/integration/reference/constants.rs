@@ -46,7 +46,9 @@ impl Constant {
 
 /// Returns the constants of a file, in order.
 pub fn in_file(path: &str) -> Vec<Constant> {
-    let parts = path.trim_end_matches(".rs").split('/');
+    // A module's name starts with its crate, which is in a group below `src`.
+    let group_depth = if path.starts_with("src/") { 2 } else { 0 };
+    let parts = path.trim_end_matches(".rs").split('/').skip(group_depth);
     let parts = parts.filter(|part| !["src", "lib", "mod"].contains(part));
     let module = Vec::from_iter(parts).join("::");
 
