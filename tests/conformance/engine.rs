@@ -7,7 +7,7 @@ use peer_model::engine::{
 use peer_model::ids::{NodeId, PublicId, ServiceId, TaskId};
 use peer_model::spec::template::TemplateContext;
 use peer_model::spec::{ContainerSpec, Healthcheck, Placement, Resources, RestartPolicy, TaskSpec};
-use peer_model::task::Slot;
+use peer_model::tasks::Slot;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

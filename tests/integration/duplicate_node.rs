@@ -6,7 +6,7 @@ use crate::support::{http, wait_until};
 use peer_agent::{Agent, AgentConfig};
 use peer_engine::{DemoEngine, Engine};
 use peer_model::engine::{ContainerOwner, ContainerState};
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use std::path::Path;
 
 /// Starts three nodes with one task each, and stops the third. Returns the configuration of a

@@ -7,7 +7,7 @@ use crate::support::http::{self, ResponseStream};
 use crate::support::{TIMEOUT, wait_until};
 use peer_core::io::Request;
 use peer_core::view::StartTime;
-use peer_model::node::Availability;
+use peer_model::nodes::Availability;
 use peer_model::record::Key;
 use serde_json::{Value, json};
 use std::path::Path;

@@ -11,15 +11,18 @@
     reason = "the tests use real clocks and I/O"
 )]
 
+mod cluster_backup;
 #[path = "../conformance/mod.rs"]
 mod conformance;
 #[path = "../conformance/engine_driver.rs"]
 mod engine_driver;
+mod https;
+mod jobs;
+mod services;
 mod support;
 
 mod api_load;
 mod audit;
-mod backup;
 mod canary;
 mod clients;
 mod cluster_scenarios;
@@ -45,9 +48,6 @@ mod port_forward;
 mod queue;
 mod reference;
 mod remote_api;
-mod rollouts;
-mod routes;
-mod runs;
 mod security;
 mod snapshots;
 mod stack;

@@ -5,7 +5,7 @@ use crate::support::cluster::{deploy, start_cluster};
 use crate::support::http::{self, Connection, Server};
 use crate::support::{free_port, wait_until};
 use peer_core::Core;
-use peer_model::task::TaskPhase;
+use peer_model::tasks::TaskPhase;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

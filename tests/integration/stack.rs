@@ -3,7 +3,7 @@
 use crate::dashboard::client::{dashboard_link, post_action};
 use crate::support::cli::{CliCommand, CliHarness, Output, PEER};
 use peer_core::io::Request;
-use peer_model::pushed_image::{ImageVersion, normalize_name};
+use peer_model::images::pushed::{ImageVersion, normalize_name};
 use peer_model::time::WallTime;
 use serde_json::{Value, json};
 

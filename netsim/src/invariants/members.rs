@@ -6,7 +6,7 @@
 
 use super::Violation;
 use peer_model::ids::NodeId;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The generations of other nodes that one node (the observer) has seen since its process started.

@@ -5,9 +5,9 @@ use peer_core::trace::{TraceEntry, TraceEvent};
 use peer_model::command_log::LogPosition;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::record::{Key, RevisionId, Stamp, Term, Value};
-use peer_model::rollout::Rollout;
-use peer_model::service::Service;
-use peer_model::task::{Slot, Task, TaskPhase, TaskStatus};
+use peer_model::services::Service;
+use peer_model::services::rollout::Rollout;
+use peer_model::tasks::{Slot, Task, TaskPhase, TaskStatus};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A record as one node stores it.

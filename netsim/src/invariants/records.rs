@@ -10,7 +10,7 @@ use foldhash::fast::FixedState;
 use indexmap::IndexMap;
 use peer_model::invariants::status_moves_forward;
 use peer_model::record::{Key, Record, Stamp};
-use peer_model::task::TaskStatus;
+use peer_model::tasks::TaskStatus;
 use peer_model::time::WallTime;
 
 /// The latest version of each key seen on one node: either in memory during one generation, or on

@@ -4,13 +4,13 @@
 
 use super::Violation;
 use peer_model::ids::NodeId;
-use peer_model::object::ObjectKind;
 use peer_model::record::{Key, Value};
-use peer_model::sealed::KeyId;
-use peer_model::service::Service;
+use peer_model::secrets::ObjectKind;
+use peer_model::services::Service;
 use peer_model::spec;
 use peer_model::trust::Role;
-use peer_model::volume::UNSELECTED_NODE;
+use peer_model::trust::sealed::KeyId;
+use peer_model::volumes::UNSELECTED_NODE;
 use std::collections::BTreeMap;
 
 /// The ordered records after one entry. A value is `None` if a trace omits it.

@@ -11,7 +11,7 @@ use peer_model::command_log::LogPosition;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::record::{Key, Stamp, Term, Value};
 use peer_model::spec;
-use peer_model::task::{Slot, Task};
+use peer_model::tasks::{Slot, Task};
 use peer_model::voter_set::Epoch;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

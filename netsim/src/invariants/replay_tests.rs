@@ -5,9 +5,9 @@ use super::*;
 use peer_model::command_log::LeaderTerm;
 use peer_model::record::Hlc;
 use peer_model::record::RevisionId;
-use peer_model::rollout::{Rollout, RolloutState};
-use peer_model::service::{Revision, Service};
-use peer_model::task::{DesiredState, TaskPhase, TaskStatus};
+use peer_model::services::rollout::{Rollout, RolloutState};
+use peer_model::services::{Revision, Service};
+use peer_model::tasks::{DesiredState, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
 
 const ALWAYS: Range<u64> = 0..u64::MAX;

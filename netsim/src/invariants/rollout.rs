@@ -10,10 +10,10 @@ use super::Violation;
 use peer_model::ids::{ServiceId, TaskId};
 use peer_model::invariants::rollout_moves_forward;
 use peer_model::record::{RevisionId, Stamp};
-use peer_model::rollout::Rollout;
+use peer_model::services::rollout::Rollout;
 use peer_model::spec::{self, Order, ServiceSpec, UpdateConfig};
-use peer_model::task::{DesiredState, Slot, Task};
-use peer_model::volume::VOLUME_STOP_REASON;
+use peer_model::tasks::{DesiredState, Slot, Task};
+use peer_model::volumes::VOLUME_STOP_REASON;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The leader's stop reasons that keep the slot, but do not use the disruption budget.

@@ -11,9 +11,9 @@
 use super::Violation;
 use peer_model::ids::TaskId;
 use peer_model::record::RevisionId;
-use peer_model::rollout::Rollout;
+use peer_model::services::rollout::Rollout;
 use peer_model::spec::{NodeAttribute, Protocol, ServiceSpec};
-use peer_model::task::Task;
+use peer_model::tasks::Task;
 use std::collections::BTreeSet;
 
 /// Checks P2 and P5 for a task that runs on `node`. `container_nodes` lists the node of each

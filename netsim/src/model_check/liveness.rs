@@ -7,7 +7,7 @@ use super::state::{Envelope, NodeState, State, index, node_id};
 use super::{LeaseModel, STEP};
 use peer_lease::Output;
 use peer_model::ids::NodeId;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use std::collections::{BTreeMap, VecDeque};
 
 /// The time limit, in grant durations. The limit covers an existing grant, the wait after a restart

@@ -34,7 +34,7 @@ mod transitions;
 
 use crate::rng::Rng;
 use peer_lease::{ReconfigTimeouts, Timing};
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::time::MonoTime;
 use peer_model::voter_set::VoterSet;
 use stateright::{Checker, HasDiscoveries, Model};

@@ -3,7 +3,8 @@
 use super::state::node_id;
 use super::{Bounds, STEP, Scenario};
 use peer_lease::{ReconfigTimeouts, Timing};
-use peer_model::node::Liveness::{self, Alive, Down};
+use peer_model::nodes::Liveness;
+use peer_model::nodes::Liveness::{Alive, Down};
 use peer_model::record::Term;
 use peer_model::voter_set::{Epoch, VoterSet, VoterSetId};
 use std::time::Duration;

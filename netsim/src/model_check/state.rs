@@ -9,7 +9,7 @@ use crate::invariants::Violation;
 use crate::invariants::lease::{LeaderHistory, VoterSetHistory};
 use peer_lease::{DurableState, Lease};
 use peer_model::ids::NodeId;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::record::Term;
 use peer_model::time::MonoTime;
 use peer_model::voter_set::VoterSet;

@@ -13,7 +13,7 @@ use super::node::AgentProcess;
 use super::plan::CaParams;
 use crate::rng::Rng;
 use peer_core::io::{Reply, Request, RequestError, RequestId};
-use peer_model::tls::{
+use peer_model::https::{
     AccountCredentials, AccountJob, AcmeJob, AcmeReport, CertificateChain, Failure, FailureKind,
     LimitScope, OrderJob, RenewalInfoJob, RenewalWindow, TlsError, UnsealedCertificate,
     UnsealedOrder,

@@ -29,7 +29,7 @@ use peer_core::io::{
 };
 use peer_model::engine::{EngineOp, OpError, OpId};
 use peer_model::ids::{ClusterId, NodeId, TaskId};
-use peer_model::node::Availability;
+use peer_model::nodes::Availability;
 use peer_model::record::{Key, Value};
 use peer_model::trust::Role;
 use peer_model::wire::message::MemberEntry;

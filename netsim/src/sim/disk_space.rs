@@ -11,8 +11,8 @@ use super::node::{Node, Nodes};
 use crate::invariants::Violation;
 use peer_core::Core;
 use peer_core::io::Event;
-use peer_model::disk::DiskSpace;
 use peer_model::ids::NodeId;
+use peer_model::nodes::disk::DiskSpace;
 use peer_model::record::Key;
 
 const MIB: u64 = 1 << 20;

@@ -6,7 +6,7 @@
 
 use peer_crypto::{NodeSecrets, encryption_public_key};
 use peer_model::ids::NodeId;
-use peer_model::node::NodeSpec;
+use peer_model::nodes::NodeSpec;
 use peer_model::record::{Key, Value};
 use peer_model::time::WallTime;
 use peer_model::trust::{Admission, NodeKeys, PublicKey, Role, RosterEntry};

@@ -14,7 +14,7 @@ use super::releases::NEXT_RELEASE;
 use crate::rng::Rng;
 use peer_core::io::{AdmissionError, Candidate, Reply, Request, RequestError, RequestId};
 use peer_model::ids::NodeId;
-use peer_model::node::Availability;
+use peer_model::nodes::Availability;
 use peer_model::trust::{PublicKey, Role, TokenState};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;

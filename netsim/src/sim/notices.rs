@@ -5,7 +5,7 @@ use super::node::Nodes;
 use peer_core::Core;
 use peer_core::io::Notice;
 use peer_model::ids::{NodeId, TaskId};
-use peer_model::node::Availability;
+use peer_model::nodes::Availability;
 
 /// Returns the log line for a notice of node `n`.
 pub fn describe(nodes: &Nodes, n: usize, notice: &Notice) -> String {

@@ -13,7 +13,7 @@ use super::plan::Plan;
 use crate::rng::Rng;
 use peer_core::io::{Event, NetworkEvent};
 use peer_model::ids::{NodeId, ObjectId, TaskId};
-use peer_model::network::{Ipv4Net, NetworkSupport, NodeNetwork};
+use peer_model::networks::{Ipv4Net, NetworkSupport, NodeNetwork};
 use peer_network::table::{Name, Target};
 use peer_network::{Change, NetworkTable, dns};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -8,7 +8,7 @@ use super::event::SimEvent;
 use super::node::Node;
 use peer_core::io::Event;
 use peer_model::ids::ObjectId;
-use peer_model::network::{Attachments, StandaloneContainer};
+use peer_model::networks::{Attachments, StandaloneContainer};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 

@@ -12,7 +12,7 @@ use peer_core::io::{Request, RequestError, RequestId, VolumeChange};
 use peer_core::view::VolumeView;
 use peer_model::ids::NodeId;
 use peer_model::record::Hlc;
-use peer_model::volume::HoldPurpose;
+use peer_model::volumes::HoldPurpose;
 
 /// A move is abandoned after this time.
 const MOVE_TIMEOUT_US: u64 = 45 * SECOND;

@@ -15,15 +15,15 @@
 )]
 
 mod canary;
-mod certificates;
 #[path = "../../../tests/conformance/mod.rs"]
 mod conformance;
 mod drivers;
+mod https;
 mod injected_bugs;
+mod jobs;
 mod long;
 mod regressions;
 mod releases;
-mod runs;
 mod short;
 mod simulator;
 mod sweeps;

@@ -196,7 +196,7 @@ pub fn assert_all_variants<'a, T: Serialize + DeserializeOwned + 'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use peer_model::node::EngineState;
+    use peer_model::nodes::EngineState;
 
     #[test]
     #[should_panic(expected = "edit the line by hand")]

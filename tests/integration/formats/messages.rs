@@ -3,12 +3,12 @@
 use super::{
     NODE, OTHER_NODE, OTHER_TASK, TASK, TERM, hlc, id, position, records, voter_set, wall,
 };
+use peer_model::canary::traffic::{LatencyHistogram, SplitCounts, TrafficCounts};
 use peer_model::command_log::{LogMessage, Nonce};
+use peer_model::https::CertificateId;
 use peer_model::ids::ServiceId;
 use peer_model::record::{Key, LogId, RevisionId, Value};
-use peer_model::sealed::{DataKey, DataKeyId, KeyId};
-use peer_model::tls::CertificateId;
-use peer_model::traffic::{LatencyHistogram, SplitCounts, TrafficCounts};
+use peer_model::trust::sealed::{DataKey, DataKeyId, KeyId};
 use peer_model::wire::message::{
     LeaseMessage, MemberEntry, MemberState, Message, PermitRequest, RecoveryState, Scope,
     TrafficReport, VersionVector,

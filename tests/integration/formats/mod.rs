@@ -10,12 +10,12 @@
 //! Within a sample, fields of the same type have different values, so that swapping them changes
 //! the bytes. Samples do not use constants or defaults of the program, because those may change.
 
-mod backups;
+mod cluster_backup;
 mod data_dir;
+mod https;
 mod messages;
 mod records;
 mod schema;
-mod tls;
 
 use peer_model::command_log::{LeaderTerm, LogPosition};
 use peer_model::ids::{NodeId, TaskId};

@@ -1,37 +1,37 @@
 //! Golden bytes of the records, which are the same on the network and on the disk.
 
 use super::{NODE, OTHER_NODE, OTHER_TASK, STAMP, TASK, hlc, id, voter_set, wall};
-use peer_model::access::{ApiCa, ApiClient, ClientCertificate, ClientRole};
 use peer_model::audit::{Actor, AuditEntry};
-use peer_model::backup::FormerNode;
+use peer_model::canary::traffic::{LatencyHistogram, TrafficCounts};
 use peer_model::canary::{
     Canary, CanaryCommand, CanaryOutcome, CanaryPhase, CanaryReport, Sample, TrafficSummary,
     Verdict,
 };
-use peer_model::disk::DiskSpace;
-use peer_model::edge::EdgeSettings;
+use peer_model::cluster_backup::FormerNode;
+use peer_model::https::edge::EdgeSettings;
 use peer_model::ids::{ObjectId, PublicId, ServiceId, TokenId};
-use peer_model::network::{
+use peer_model::images::pushed::{ImageVersion, PushedImage};
+use peer_model::jobs::{
+    JobRuns, PreStartRun, Run, RunCause, RunClient, RunOutcome, RunResult, StartGrant,
+};
+use peer_model::networks::{
     Attachments, NetworkSettings, NetworkSupport, NodeBlocks, NodeNetwork, StandaloneContainer,
     Subnet, VirtualIps,
 };
-use peer_model::node::{Availability, EngineState, NodeDescription, NodeSpec};
-use peer_model::object::{Object, ObjectKind};
-use peer_model::progress::{Outcome, Progress, RolloutVerdict};
-use peer_model::pushed_image::{ImageVersion, PushedImage};
-use peer_model::rebalance::{Rebalance, RebalancePolicy};
+use peer_model::nodes::disk::DiskSpace;
+use peer_model::nodes::{Availability, EngineState, NodeDescription, NodeSpec};
 use peer_model::record::{ClusterSettings, Key, Record, RevisionId, SwarmSettings, Value, WriteId};
-use peer_model::rollout::{Rollout, RolloutState};
-use peer_model::run::{
-    JobRuns, PreStartRun, Run, RunCause, RunClient, RunOutcome, RunResult, StartGrant,
-};
-use peer_model::sealed::{ClusterKey, KeyGrant, KeyId, MetricsToken, Sealed};
-use peer_model::service::{Restriction, RestrictionId, Revision, Service};
+use peer_model::secrets::{Object, ObjectKind};
+use peer_model::services::progress::{Outcome, Progress, RolloutVerdict};
+use peer_model::services::rebalance::{Rebalance, RebalancePolicy};
+use peer_model::services::rollout::{Rollout, RolloutState};
+use peer_model::services::{Restriction, RestrictionId, Revision, Service};
 use peer_model::spec::{Protocol, PublishMode, PublishedPort};
-use peer_model::task::{DesiredState, PastAttempt, Slot, Task, TaskPhase, TaskStatus};
-use peer_model::traffic::{LatencyHistogram, TrafficCounts};
+use peer_model::tasks::{DesiredState, PastAttempt, Slot, Task, TaskPhase, TaskStatus};
+use peer_model::trust::access::{ApiCa, ApiClient, ClientCertificate, ClientRole};
+use peer_model::trust::sealed::{ClusterKey, KeyGrant, KeyId, MetricsToken, Sealed};
 use peer_model::trust::{Admission, JoinToken, NodeKeys, PublicKey, Role, TokenGenerations};
-use peer_model::volume::{HoldPurpose, VolumeBinding, VolumeHold};
+use peer_model::volumes::{HoldPurpose, VolumeBinding, VolumeHold};
 use peer_model::wire::envelope::{KINDS, RawKey, RawValue};
 use peer_model::wire::version::VersionRange;
 use std::collections::BTreeMap;
@@ -256,10 +256,10 @@ fn service_samples() -> Vec<(Key, Value)> {
         current: revision(44),
         previous: Some(revision(43)),
         before_last_write: Some(revision(42)),
-        restored_run: Some(peer_model::service::RestoredRun {
+        restored_run: Some(peer_model::services::RestoredRun {
             revision: revision(42),
-            completed: [peer_model::service::JobSlot::Replica(1)].into(),
-            failed: [peer_model::service::JobSlot::Host("one".into())].into(),
+            completed: [peer_model::services::JobSlot::Replica(1)].into(),
+            failed: [peer_model::services::JobSlot::Host("one".into())].into(),
         }),
         restriction: Some(Restriction {
             id: RestrictionId(4_004),
@@ -270,7 +270,7 @@ fn service_samples() -> Vec<(Key, Value)> {
             job: JOB,
             number: 4_005,
         }),
-        blocked_revisions: vec![peer_model::service::BlockedRevision {
+        blocked_revisions: vec![peer_model::services::BlockedRevision {
             revision: revision(41),
             hook: PreStartRun {
                 job: JOB,
@@ -420,7 +420,7 @@ fn run_samples() -> Vec<(Key, Value)> {
         owner: SERVICE,
         job: JOB,
         scheduled_until: wall(84),
-        gaps: vec![peer_model::run::ScheduleGap {
+        gaps: vec![peer_model::jobs::ScheduleGap {
             after: wall(85),
             before: wall(86),
         }],
@@ -663,8 +663,8 @@ fn every_record_kind_matches_golden_bytes() {
         network_samples(),
         trust_samples(),
         key_samples(),
-        super::tls::samples(),
-        super::backups::samples(),
+        super::https::samples(),
+        super::cluster_backup::samples(),
     ]
     .concat();
 

@@ -7,24 +7,24 @@
 //!
 //! An id appears as `[F64; 2]`, because it passes its 16 bytes to serde as two floats.
 
-use peer_model::access::ClientRole;
+use peer_model::backups::{Job, Target};
 use peer_model::canary::{CanaryOutcome, CanaryPhase, Verdict};
 use peer_model::command_log::LogMessage;
-use peer_model::edge::IpNet;
-use peer_model::network::NetworkSupport;
-use peer_model::node::{Availability, EngineState};
-use peer_model::object::ObjectKind;
-use peer_model::progress::RolloutVerdict;
-use peer_model::rebalance::RebalancePolicy;
+use peer_model::https::edge::IpNet;
+use peer_model::https::{CertificateId, LimitScope};
+use peer_model::jobs::{RunCause, RunOutcome};
+use peer_model::networks::NetworkSupport;
+use peer_model::nodes::{Availability, EngineState};
 use peer_model::record::Value;
-use peer_model::repository::{Job, Target};
-use peer_model::rollout::RolloutState;
-use peer_model::run::{RunCause, RunOutcome};
+use peer_model::secrets::ObjectKind;
+use peer_model::services::progress::RolloutVerdict;
+use peer_model::services::rebalance::RebalancePolicy;
+use peer_model::services::rollout::RolloutState;
 use peer_model::spec::{Consistency, Protocol, PublishMode};
-use peer_model::task::{DesiredState, Slot, TaskPhase};
-use peer_model::tls::{CertificateId, LimitScope};
+use peer_model::tasks::{DesiredState, Slot, TaskPhase};
 use peer_model::trust::Role;
-use peer_model::volume::HoldPurpose;
+use peer_model::trust::access::ClientRole;
+use peer_model::volumes::HoldPurpose;
 use peer_model::wire::message::{LeaseMessage, MemberState, Message, RecoveryState, Scope};
 use serde_reflection::{
     ContainerFormat, Format, Named, Registry, Tracer, TracerConfig, VariantFormat,
@@ -83,7 +83,7 @@ fn trace() -> Registry {
         RolloutState,
         DesiredState,
         Slot,
-        peer_model::service::JobSlot,
+        peer_model::services::JobSlot,
         RolloutVerdict,
         RunCause,
         RunOutcome,
@@ -105,7 +105,7 @@ fn trace() -> Registry {
 /// Traces the requests and replies, which messages and entries carry as opaque bytes.
 fn trace_commands() -> Registry {
     use peer_core::io;
-    use peer_model::{alert, repository, tls};
+    use peer_model::{alerts, backups, https};
 
     let mut tracer = new_tracer();
     trace_enums!(
@@ -124,10 +124,10 @@ fn trace_commands() -> Registry {
         Consistency,
         Target,
         Job,
-        tls::FailureKind,
-        tls::AcmeReport,
-        repository::RepositoryRequest,
-        alert::AlertRequest,
+        https::FailureKind,
+        https::AcmeReport,
+        backups::RepositoryRequest,
+        alerts::AlertRequest,
         io::VolumeChange,
         io::ContainerAccess,
         io::BarrierKind,
@@ -140,11 +140,11 @@ fn trace_commands() -> Registry {
         Protocol,
         peer_model::spec::SwarmError,
         peer_model::trust::TokenState,
-        peer_model::object::ObjectMetaError,
-        peer_model::edge::EdgeSettingsError,
+        peer_model::secrets::ObjectMetaError,
+        peer_model::https::edge::EdgeSettingsError,
         peer_network::allocator::SubnetError,
         peer_crypto::SealError,
-        tls::TlsError,
+        https::TlsError,
         io::AdmissionError,
         io::CanaryError,
         io::EdgeError,

@@ -3,7 +3,7 @@
 use super::page::{Page, code};
 use super::source;
 use peer_api_types::{Condition, ConditionKind, Severity, Subject};
-use peer_model::alert::Alert;
+use peer_model::alerts::Alert;
 use std::collections::BTreeMap;
 
 const SOURCE: &str = "src/types/api-types/src/condition.rs";
@@ -107,5 +107,5 @@ fn page_of_alerts_is_current() {
         page.push_row("alerts", &[&code(&alert), &causes.join(", ")]);
     }
 
-    page.check("docs/reference/alerts.md", "src/types/model/src/alert.rs");
+    page.check("docs/reference/alerts.md", "src/types/model/src/alerts.rs");
 }

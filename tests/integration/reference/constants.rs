@@ -16,7 +16,7 @@ pub static ALL: LazyLock<Vec<Constant>> = LazyLock::new(|| {
 });
 
 pub struct Constant {
-    /// The module's path, which starts with the crate's folder: `model::spec::backup`.
+    /// The module's path, which starts with the crate's folder: `model::spec::backups`.
     pub module: String,
     pub name: String,
     pub item: Item,

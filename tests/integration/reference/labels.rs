@@ -51,11 +51,11 @@ struct Label {
 
 fn part_of(module: &str) -> &'static str {
     match module {
-        "model::spec::backup" => "backups",
+        "model::spec::backups" => "backups",
         "model::spec::canary" => "canary",
-        "model::spec::schedule" => "schedules",
+        "model::spec::jobs::schedule" => "schedules",
         "model::spec::devices" => "devices",
-        "model::node" | "model::tls" | "model::generic_resources" => "nodes",
+        "model::nodes" | "model::https" | "model::nodes::generic_resources" => "nodes",
         _ if module.starts_with("model::spec") => "services",
         _ => "internal",
     }
@@ -167,15 +167,15 @@ fn page_is_current() {
         ("routes", "const COMMON_OPTIONS"),
         ("targets", "const PROXY_OPTIONS"),
     ] {
-        for (name, item) in options("route.rs", list) {
+        for (name, item) in options("https/mod.rs", list) {
             push_setting(&mut page, part, &name, item, is_default_of_route);
         }
     }
 
-    for (name, item) in options("port_options.rs", "match (key, value) {") {
+    for (name, item) in options("ports/options.rs", "match (key, value) {") {
         push_setting(&mut page, "ports", &name, item, is_default_of_port);
     }
-    for item in source::block(&format!("{SPEC}/port_access.rs"), "pub struct PortAccess") {
+    for item in source::block(&format!("{SPEC}/ports/access.rs"), "pub struct PortAccess") {
         let (name, _) = item
             .code
             .trim_start_matches("pub ")

@@ -18,5 +18,5 @@ mod limits;
 mod links;
 mod metrics;
 mod page;
-mod source;
+pub mod source;
 mod systems;

@@ -1,6 +1,7 @@
 //! Attacks by API clients: revoked, unlisted and read-only certificates, and the socket of a
 //! worker.
 
+use crate::reference::source::rust_files;
 use crate::support::agent::{RunningAgent, config, start_on, start_with_config};
 use crate::support::cli::{CliCommand, peer};
 use crate::support::http::{self, Connection};
@@ -81,14 +82,12 @@ async fn wait_for_status(
 
 /// Returns the path of every route in the API's source code, with `x` for each parameter.
 fn agent_routes() -> BTreeSet<String> {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/interface/api/src");
-    let handlers = std::fs::read_dir(source.join("handlers"))
-        .unwrap()
-        .map(|entry| entry.unwrap().path());
+    let handlers = rust_files("src/interface/api/src/handlers");
+    let router = "src/interface/api/src/router.rs".to_owned();
 
     let mut routes = BTreeSet::new();
-    for file in handlers.chain([source.join("router.rs")]) {
-        let prefixes: &[&str] = if file.ends_with("object.rs") {
+    for file in handlers.into_iter().chain([router]) {
+        let prefixes: &[&str] = if file.ends_with("secrets.rs") {
             &["/secrets", "/configs"]
         } else {
             &[""]

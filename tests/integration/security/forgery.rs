@@ -9,9 +9,9 @@ use peer_core::io::Request;
 use peer_identity::Identity;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits::MAX_MESSAGE_BYTES;
-use peer_model::node::{Availability, Liveness, NodeSpec};
+use peer_model::nodes::{Availability, Liveness, NodeSpec};
 use peer_model::record::{Hlc, Key, LogId, Record, Stamp, Term, Value};
-use peer_model::task::{DesiredState, TaskPhase, TaskStatus};
+use peer_model::tasks::{DesiredState, TaskPhase, TaskStatus};
 use peer_model::trust::Role;
 use peer_model::wire::codec;
 use peer_model::wire::message::{
@@ -269,7 +269,7 @@ async fn records_owned_by_another_writer_are_rejected() {
         .query(|core| core.query().cluster().rejected_records)
         .await;
 
-    let forged_description = peer_model::node::NodeDescription {
+    let forged_description = peer_model::nodes::NodeDescription {
         hostname: "elsewhere".into(),
         nano_cpus: 1,
         ..description.clone()
@@ -279,7 +279,7 @@ async fn records_owned_by_another_writer_are_rejected() {
         error: "forged".into(),
         ..status.clone()
     };
-    let stopped = peer_model::task::Task {
+    let stopped = peer_model::tasks::Task {
         desired: DesiredState::Shutdown,
         ..record.clone()
     };
@@ -404,7 +404,7 @@ async fn node_rejects_or_overwrites_records_forged_in_its_name() {
     let description = node2
         .query(move |core| core.query().node(id).unwrap().description.unwrap())
         .await;
-    let forged_description = peer_model::node::NodeDescription {
+    let forged_description = peer_model::nodes::NodeDescription {
         hostname: "elsewhere".into(),
         ..description.clone()
     };

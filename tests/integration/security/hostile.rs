@@ -2,7 +2,7 @@
 
 use crate::support::net::{self, Node};
 use peer_identity::Identity;
-use peer_model::disk::DiskSpace;
+use peer_model::nodes::disk::DiskSpace;
 use peer_model::record::{Hlc, Key, LogId, Record, Stamp, Term, Value};
 use std::sync::Arc;
 

@@ -7,8 +7,8 @@ use crate::support::wait_until;
 use peer_agent::AgentConfig;
 use peer_core::io::Request;
 use peer_model::ids::NodeId;
-use peer_model::node::Liveness;
-use peer_model::object::ObjectKind;
+use peer_model::nodes::Liveness;
+use peer_model::secrets::ObjectKind;
 use peer_model::trust::{PublicKey, Role};
 
 async fn listed_key(observer: &RunningAgent, node: NodeId) -> Option<PublicKey> {

@@ -7,7 +7,7 @@ use crate::support::{TIMEOUT, wait_until};
 use peer_core::io::Request;
 use peer_model::command_log::LogMessage;
 use peer_model::ids::CommandId;
-use peer_model::node::Availability;
+use peer_model::nodes::Availability;
 use peer_model::record::{Hlc, LogId};
 use peer_model::wire::codec;
 use peer_model::wire::message::Message;

@@ -4,7 +4,7 @@ use crate::support::agent::{RunningAgent, config, start, start_members, start_wi
 use peer_agent::{AgentConfig, JoinTarget};
 use peer_core::io::Request;
 use peer_model::ids::NodeId;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::problem::ConditionKind;
 use peer_model::trust::Role;
 use std::net::SocketAddr;

@@ -10,7 +10,7 @@ use peer_engine::{AnyEngine, DemoEngine};
 use peer_identity::{Identity, Token};
 use peer_io_util::clock::wall;
 use peer_model::ids::NodeId;
-use peer_model::node::{EngineState, Liveness};
+use peer_model::nodes::{EngineState, Liveness};
 use peer_model::record::Record;
 use peer_model::trust::{DEFAULT_TOKEN_LIFETIME, Role};
 use peer_transport::{JoinError, JoinOutcome, JoinParams};

@@ -8,7 +8,7 @@ use peer_core::Core;
 use peer_core::io::{Reply, Request};
 use peer_core::view::TaskView;
 use peer_engine::DemoEngine;
-use peer_model::task::TaskPhase;
+use peer_model::tasks::TaskPhase;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -3,7 +3,7 @@
 //! Each repeats a test of another module that depends on the engine's version or image store.
 
 use crate::support::{Cluster, path_from_env};
-use crate::{deploy, exec, images, lifecycle, network, volumes};
+use crate::{deploy, exec, images, lifecycle, networks, volumes};
 use netsim_lab::{AgentOptions, EngineChoice, ImageStore, Lab};
 
 /// Starts a cluster whose nodes all run the newer engine with this image store.
@@ -58,5 +58,5 @@ fn networks_span_old_and_new_engines() {
         programs_of_even_nodes: Some(path_from_env("PEER_TEST_NEWER_ENGINE")),
         ..EngineChoice::default()
     };
-    network::check_traffic_and_names(cluster_on(3, &engines));
+    networks::check_traffic_and_names(cluster_on(3, &engines));
 }

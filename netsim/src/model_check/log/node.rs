@@ -10,7 +10,7 @@ use peer_core::consensus;
 use peer_lease::{DurableState, Lease, ReconfigTimeouts, Timing};
 use peer_model::command_log::{Entry, LogMessage};
 use peer_model::ids::NodeId;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::record::Term;
 use peer_model::time::MonoTime;
 use peer_model::voter_set::VoterSet;

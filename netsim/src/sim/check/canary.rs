@@ -13,10 +13,10 @@ use peer_core::Core;
 use peer_model::canary::{Canary, CanaryOutcome, CanaryPhase};
 use peer_model::ids::{ServiceId, TaskId};
 use peer_model::record::{Record, RevisionId, Stamp, Term, Value};
-use peer_model::rollout::Rollout;
-use peer_model::service::Service;
+use peer_model::services::Service;
+use peer_model::services::rollout::Rollout;
 use peer_model::spec::{CanaryStep, Mode, ServiceSpec};
-use peer_model::task::{Slot, Task, TaskPhase};
+use peer_model::tasks::{Slot, Task, TaskPhase};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What the leaders have written about one release.

@@ -14,7 +14,7 @@ use peer_core::Core;
 use peer_model::canary::{Canary, CanaryOutcome, CanaryPhase, CanaryReport, Verdict};
 use peer_model::ids::ServiceId;
 use peer_model::record::{Record, RevisionId, Value};
-use peer_model::rollout::{HELD_FOR_TRAFFIC, Rollout};
+use peer_model::services::rollout::{HELD_FOR_TRAFFIC, Rollout};
 use std::collections::BTreeMap;
 
 /// C7 applies once each group has had this many requests in one step.

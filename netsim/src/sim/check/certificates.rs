@@ -13,15 +13,15 @@ use crate::sim::context::Context;
 use crate::sim::node::{Node, Nodes};
 use crate::sim::spec::PLAINTEXT_MARKER;
 use peer_core::Core;
-use peer_model::host::HostName;
+use peer_model::https::host::HostName;
+use peer_model::https::{
+    Attempts, Certificate, CertificateId, CertificateOrder, JobTicket, OrderJob, SecretText,
+    UnsealedCertificate, has_tls_label,
+};
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_CLOCK_DRIFT;
 use peer_model::record::{Key, Value};
 use peer_model::time::WallTime;
-use peer_model::tls::{
-    Attempts, Certificate, CertificateId, CertificateOrder, JobTicket, OrderJob, SecretText,
-    UnsealedCertificate, has_tls_label,
-};
 use peer_model::trust::Role;
 use peer_model::voter_set::Epoch;
 use std::collections::BTreeMap;

@@ -12,10 +12,10 @@ use crate::invariants::Violation;
 use crate::sim::node::Nodes;
 use peer_core::Core;
 use peer_core::view::ServiceView;
-use peer_model::node::{Availability, Liveness};
+use peer_model::nodes::{Availability, Liveness};
 use peer_model::problem::{ConditionKind, Subject};
 use peer_model::spec::Mode;
-use peer_model::task::{Slot, Task};
+use peer_model::tasks::{Slot, Task};
 use std::collections::BTreeSet;
 
 /// The kinds that explain a slot without a serving task.

@@ -30,7 +30,7 @@ use crate::sim::disk_space::remaining_pressure;
 use crate::sim::node::Nodes;
 use peer_core::Core;
 use peer_model::ids::NodeId;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::record::{LogId, Record};
 use peer_model::time::WallTime;
 use peer_model::wire::message::VersionVector;

@@ -15,11 +15,11 @@ use crate::sim::node::Nodes;
 use peer_core::Core;
 use peer_core::view::{NodeView, ServiceView};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
-use peer_model::node::{Availability, Liveness};
-use peer_model::progress::RolloutVerdict;
-use peer_model::rollout::RolloutState;
+use peer_model::nodes::{Availability, Liveness};
+use peer_model::services::progress::RolloutVerdict;
+use peer_model::services::rollout::RolloutState;
 use peer_model::spec::{Mode, Protocol, PublishMode, ServiceSpec};
-use peer_model::task::{Slot, Task};
+use peer_model::tasks::{Slot, Task};
 use peer_routing::{Frontend, RouteTarget};
 use std::collections::BTreeSet;
 

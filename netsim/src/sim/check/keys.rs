@@ -23,11 +23,11 @@ use peer_core::io::Request;
 use peer_crypto::data_key_id;
 use peer_model::engine::ContainerPlan;
 use peer_model::ids::{NodeId, ObjectId};
-use peer_model::object::FileContent;
 use peer_model::record::{Key, Record, RevisionId, Value};
-use peer_model::sealed::{DataKeyId, KeyId};
+use peer_model::secrets::FileContent;
 use peer_model::spec;
 use peer_model::trust::Role;
+use peer_model::trust::sealed::{DataKeyId, KeyId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The history of the roles and the keys.

@@ -9,7 +9,7 @@ use crate::sim::context::Context;
 use crate::sim::node::{Node, Nodes};
 use peer_core::Core;
 use peer_model::ids::NodeId;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -15,7 +15,7 @@ use crate::sim::context::Context;
 use crate::sim::net::Net;
 use crate::sim::node::{Node, Nodes};
 use peer_model::engine::{ContainerState, Health};
-use peer_model::task::Task;
+use peer_model::tasks::Task;
 use peer_routing::{Backend, Frontend, RouteTable};
 
 /// Time that a node gets after its start to learn the cluster state, before E4 applies to it.

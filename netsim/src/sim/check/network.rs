@@ -9,7 +9,7 @@ use crate::sim::context::Context;
 use crate::sim::engine::{Container, overlay_addresses};
 use crate::sim::node::{Node, Nodes};
 use peer_model::ids::ObjectId;
-use peer_model::network::{Ipv4Net, Subnet};
+use peer_model::networks::{Ipv4Net, Subnet};
 use peer_network::NetworkTable;
 use peer_network::dns::{self, Answer, QueryType};
 use peer_network::table::{Address, DnsClient, Name, Scope, Target};

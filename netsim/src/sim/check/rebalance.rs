@@ -12,9 +12,9 @@ use peer_core::Core;
 use peer_core::view::{NodeView, ServiceView};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits::REBALANCE_DELAY;
-use peer_model::node::{Availability, Liveness};
-use peer_model::rebalance::{Rebalance, RebalancePolicy};
-use peer_model::task::{Task, TaskPhase};
+use peer_model::nodes::{Availability, Liveness};
+use peer_model::services::rebalance::{Rebalance, RebalancePolicy};
+use peer_model::tasks::{Task, TaskPhase};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

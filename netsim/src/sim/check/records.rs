@@ -17,7 +17,7 @@ use peer_core::io::DiscardReason;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits::{MAX_CLOCK_DRIFT, TOMBSTONE_RETENTION};
 use peer_model::record::{Key, Record, Stamp, Value};
-use peer_model::task::TaskStatus;
+use peer_model::tasks::TaskStatus;
 use peer_model::time::WallTime;
 use peer_model::trust::Role;
 use peer_model::wire::message::VersionVector;

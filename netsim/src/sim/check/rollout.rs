@@ -9,7 +9,7 @@ use crate::sim::node::Nodes;
 use peer_core::Core;
 use peer_model::ids::{ServiceId, TaskId};
 use peer_model::probes;
-use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
+use peer_model::tasks::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The disruption budget of each service, and the slots that count against it.

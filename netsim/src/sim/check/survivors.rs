@@ -16,8 +16,8 @@ use crate::sim::node::Nodes;
 use peer_core::Core;
 use peer_core::view::NodeView;
 use peer_model::ids::{NodeId, ServiceId};
-use peer_model::node::Availability;
-use peer_model::task::{DesiredState, Task};
+use peer_model::nodes::Availability;
+use peer_model::tasks::{DesiredState, Task};
 use peer_model::trust::Role;
 use std::ops::Range;
 

@@ -30,12 +30,12 @@ use peer_core::io::Timing;
 use peer_core::view::NodeView;
 use peer_model::engine::EngineOp;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
-use peer_model::node::{Availability, Liveness};
+use peer_model::nodes::{Availability, Liveness};
 use peer_model::record::{Key, Record, Stamp, Term, Value};
-use peer_model::rollout::Rollout;
+use peer_model::services::rollout::Rollout;
 use peer_model::spec;
-use peer_model::task::{DesiredState, Slot, Task};
-use peer_model::volume::VOLUME_STOP_REASON;
+use peer_model::tasks::{DesiredState, Slot, Task};
+use peer_model::volumes::VOLUME_STOP_REASON;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// P7 is checked once per this many events in which the leader wrote a task.

@@ -7,7 +7,7 @@
 use super::{is_reported_running, live_tasks_of};
 use crate::sim::context::Context;
 use peer_core::Core;
-use peer_model::progress::{Progress, RolloutVerdict};
+use peer_model::services::progress::{Progress, RolloutVerdict};
 use peer_model::spec::Mode;
 
 /// Checks U5 for the verdict that the leader `n` has just written.

@@ -11,7 +11,7 @@ use crate::sim::context::Context;
 use crate::sim::node::Nodes;
 use peer_core::Core;
 use peer_model::ids::{NodeId, TaskId};
-use peer_model::task::Task;
+use peer_model::tasks::Task;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The history of the volumes' data.

@@ -9,7 +9,7 @@ use crate::sim::node::{Nodes, ProcessEnd};
 use crate::sim::plan::{Change, Conditions, Op, Plan, ServiceParams};
 use crate::sim::world::World;
 use peer_model::ids::{NodeId, ServiceId};
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::record::{Key, Record};
 use peer_model::wire::codec;
 use std::collections::BTreeSet;

@@ -17,9 +17,9 @@ use peer_model::engine::{
     ObservedContainer,
 };
 use peer_model::ids::{ClusterId, ServiceId};
-use peer_model::network::{NetworkSupport, NodeNetwork};
-use peer_model::node::Availability;
-use peer_model::object::ObjectKind;
+use peer_model::networks::{NetworkSupport, NodeNetwork};
+use peer_model::nodes::Availability;
+use peer_model::secrets::ObjectKind;
 use std::collections::{BTreeMap, VecDeque};
 use std::hint::black_box;
 use std::net::IpAddr;

@@ -13,7 +13,7 @@ use peer_core::io::{Boot, Effect, Event, FirstBoot, Request, RequestId, Timing};
 use peer_model::engine::{EngineEvent, EngineInfo};
 use peer_model::ids::{ClusterId, NodeId};
 use peer_model::limits::MAX_REPLICAS;
-use peer_model::node::Availability;
+use peer_model::nodes::Availability;
 use peer_model::time::{MonoTime, Now, WallTime};
 use peer_model::trust::Role;
 use peer_model::wire::codec;
@@ -87,7 +87,7 @@ pub(super) fn boot_config(n: usize, nodes: usize) -> Boot {
         agent_version: "sim".to_owned(),
         protocol: VersionRange::CURRENT,
         timing: Timing::default(),
-        network: peer_model::network::NetworkSupport::Unavailable(String::new()),
+        network: peer_model::networks::NetworkSupport::Unavailable(String::new()),
         durable: BTreeMap::new(),
         first_boot: Some(first),
         alloc_record: Arc::new,

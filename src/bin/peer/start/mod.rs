@@ -19,8 +19,8 @@ use peer_cli::{
     parse_pair, parse_socket_path,
 };
 use peer_identity::{Token, TokenError};
-use peer_model::node::Availability;
-use peer_model::repository::RepositoryAccess;
+use peer_model::backups::RepositoryAccess;
+use peer_model::nodes::Availability;
 use peer_transport::interface::parse_ip_and_port;
 use std::collections::BTreeMap;
 use std::fmt::Display;

@@ -10,9 +10,10 @@
 //! - A new node's initial state is one atomic disk write, together with that number.
 //! - A node that has started before never starts without its lease state, which holds its promises.
 
-use crate::cluster::{ClusterKeys, ClusterState, Members, RosterPublisher, SpecCache, StoreExt};
+use crate::cluster::{ClusterState, Members, SpecCache, StoreExt};
 use crate::cluster_events::ChangeTracker;
 use crate::housekeeping::Housekeeping;
+use crate::https::CertificatePublisher;
 use crate::io::{Boot, Effect, FirstBoot, Timing};
 use crate::leader::Leader;
 use crate::local::{BindingCheck, LocalDescription, LocalTasks, PermitClient};
@@ -23,7 +24,8 @@ use crate::requests::OpenRequests;
 use crate::requests::queue::RequestQueue;
 use crate::routing::{Deregistrations, Routes};
 use crate::shutdown::Shutdown;
-use crate::tls::CertificatePublisher;
+use crate::trust::keys::ClusterKeys;
+use crate::trust::roster::RosterPublisher;
 use crate::{Core, disk, entries};
 use peer_command_log::Log;
 use peer_executor::Executor;
@@ -33,7 +35,7 @@ use peer_model::audit::{Actor, AuditEntry};
 use peer_model::engine::ContainerOwner;
 use peer_model::ids::TaskId;
 use peer_model::limits;
-use peer_model::node::NodeSpec;
+use peer_model::nodes::NodeSpec;
 use peer_model::record::{ClusterSettings, Key, Term, Value, WriteId};
 use peer_model::spec::{Constraint, NodeAttribute};
 use peer_model::time::{MonoTime, Now, WallTime};

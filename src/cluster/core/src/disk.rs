@@ -38,8 +38,8 @@ mod tests {
     use crate::cluster::DiscardedChanges;
     use peer_lease::DurableState;
     use peer_model::command_log::{LeaderTerm, LogPosition};
-    use peer_model::disk::DiskSpace;
     use peer_model::ids::{NodeId, TaskId};
+    use peer_model::nodes::disk::DiskSpace;
     use peer_model::record::{Hlc, Key, LogId, Record, Stamp, Term, Value};
     use peer_model::voter_set::{Epoch, VoterSet, VoterSetId};
     use peer_model::wire::message::{MemberEntry, MemberState};

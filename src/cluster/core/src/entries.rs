@@ -3,16 +3,17 @@
 //! An entry's *changes* are a list of records with one stamp. A record without a value deletes its
 //! key. A page of a snapshot is a list of records too.
 
-use crate::cluster::{ClusterKeys, ClusterState};
+use crate::cluster::ClusterState;
 use crate::io::{Reply, Request, RequestError};
 use crate::requests::Pin;
 use crate::ticket::{self, Fingerprint};
+use crate::trust::keys::ClusterKeys;
 use peer_model::audit::Actor;
 use peer_model::command_log::Entry;
 use peer_model::limits::{MAX_ENTRY_BYTES, MAX_ERROR_CHARS, MAX_REPLY_BYTES};
 use peer_model::record::{Key, Record, Stamp, Term, Value};
-use peer_model::sealed::Sealed;
 use peer_model::time::Now;
+use peer_model::trust::sealed::Sealed;
 use peer_model::voter_set::Epoch;
 use peer_model::wire::codec;
 use peer_store::Store;

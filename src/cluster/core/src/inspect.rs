@@ -12,10 +12,10 @@ use peer_model::command_log::LogPosition;
 use peer_model::ids::{ClusterId, NodeId};
 use peer_model::limits;
 use peer_model::record::{Key, LogId, Record, RevisionId, Term, Value};
-use peer_model::sealed::{ClusterKey, DataKeyId};
-use peer_model::service::Service;
+use peer_model::services::Service;
 use peer_model::spec::{PublishedPort, Route, ServiceSpec};
 use peer_model::time::{MonoTime, Now};
+use peer_model::trust::sealed::{ClusterKey, DataKeyId};
 use peer_model::wire::codec;
 use peer_model::wire::message::{LeaseMessage, Message, VersionVector, traffic_category};
 use peer_store::Store;
@@ -92,7 +92,7 @@ impl<'a> Inspector<'a> {
 
     /// Returns the record of the cluster key that seals new values.
     pub fn current_key(self) -> Option<&'a ClusterKey> {
-        crate::cluster::keys::current_key(&self.core.cluster.store)
+        crate::trust::keys::current_key(&self.core.cluster.store)
     }
 
     /// Opens the sealed fields of a stored value with this node's cluster keys.

@@ -35,29 +35,29 @@ pub use crate::request_error::{
 pub use crate::ticket::{Fingerprint, InvalidTicket, Ticket};
 pub use peer_api_types::{ErrorCode, ResourceKind, Warning, WarningCode};
 use peer_crypto::{NodeSecrets, TokenSecret};
-use peer_model::access::{ClientCertificate, UnsealedApiCa};
-use peer_model::alert::AlertRequest;
+use peer_model::alerts::AlertRequest;
 use peer_model::audit::Actor;
-use peer_model::edge::EdgeSettingsChange;
+use peer_model::backups::RepositoryRequest;
 use peer_model::engine::{EngineEvent, EngineOp, OpId};
-use peer_model::host::HostName;
+use peer_model::https::edge::EdgeSettingsChange;
+use peer_model::https::host::HostName;
+use peer_model::https::{
+    AcmeJob, AcmeReport, AcmeSettingsChange, CertificateTable, UnsealedCertificate,
+};
 pub use peer_model::ids::PersistId;
 use peer_model::ids::{ClusterId, CommandId, NodeId, ObjectId, ServiceId, TaskId, TokenId};
 use peer_model::limits;
-use peer_model::network::{Attachments, NetworkSettings, NetworkSettingsChange, NetworkSupport};
-use peer_model::node::Availability;
-use peer_model::object::ObjectKind;
+use peer_model::networks::{Attachments, NetworkSettings, NetworkSettingsChange, NetworkSupport};
+use peer_model::nodes::Availability;
 use peer_model::problem::{ConditionKind, NodeProblem};
-use peer_model::rebalance::{Moves, RebalancePolicy};
 use peer_model::record::{Hlc, Key, RevisionId, SwarmSettings, Value};
-use peer_model::repository::RepositoryRequest;
+use peer_model::secrets::ObjectKind;
+use peer_model::services::rebalance::{Moves, RebalancePolicy};
 use peer_model::spec::OneOff;
 use peer_model::time::WallTime;
-use peer_model::tls::{
-    AcmeJob, AcmeReport, AcmeSettingsChange, CertificateTable, UnsealedCertificate,
-};
+use peer_model::trust::access::{ClientCertificate, UnsealedApiCa};
 use peer_model::trust::{NodeKeys, PublicKey, Role, RosterEntry};
-use peer_model::volume::HoldPurpose;
+use peer_model::volumes::HoldPurpose;
 use peer_model::wire::envelope::{RawKey, RawValue};
 use peer_model::wire::message::MemberEntry;
 use peer_model::wire::version::VersionRange;
@@ -225,7 +225,7 @@ pub enum Event {
     /// This node's standalone containers on cluster networks. Replaces the previous report.
     Attachments(Attachments),
     /// A measurement of the engine's file system, or `None` if it cannot be measured.
-    DiskSpace(Option<peer_model::disk::DiskSpace>),
+    DiskSpace(Option<peer_model::nodes::disk::DiskSpace>),
     /// This node's current problems of one kind. Replaces the previous report of that kind.
     Problems {
         /// The kind of all `problems`.
@@ -661,7 +661,7 @@ pub enum Request {
         /// The normalized name and tag.
         name: String,
         /// The pushed image.
-        version: peer_model::pushed_image::ImageVersion,
+        version: peer_model::images::pushed::ImageVersion,
     },
     /// Removes the pushed image with this normalized name and tag.
     RemoveImage(String),
@@ -739,7 +739,7 @@ pub enum Request {
     /// requested. Fails if the cluster does not order for the host.
     RenewCertificate(HostName),
     /// Records the progress or the result of a job in [`Effect::UpdateAcmeJobs`]. A report that no
-    /// longer matters fails with [`peer_model::tls::TlsError::JobOutdated`].
+    /// longer matters fails with [`peer_model::https::TlsError::JobOutdated`].
     ReportAcme(Box<AcmeReport>),
     /// Cancels a request in this node's queue, or deletes its outcome. It needs no quorum.
     RemoveQueued(CommandId),

@@ -48,7 +48,20 @@
 //! - R1 to R10, which the submodules cite, are the lease rules in `docs/internals/consensus.md`.
 //!   The glossary in `ARCHITECTURE.md` defines the other terms.
 //!
-//! # Modules
+//! # Features
+//!
+//! Each feature has one module: `services`, `tasks`, `jobs`, `canary`, `nodes`, `networks`,
+//! `ports`, `https`, `volumes`, `backups`, `cluster_backup`, `images`, `secrets`, `alerts` and
+//! `trust`. These submodules have the same job in all of them:
+//!
+//! | Submodule | Responsibility |
+//! |---|---|
+//! | `commands` | Validates requests on the leader, and returns their writes |
+//! | `queries` | Copies the state that the API shows |
+//! | `conditions` | Derives what is wrong |
+//! | `controller` | Acts on the leader after a change or at a deadline |
+//!
+//! # Shared modules
 //!
 //! | Module | Responsibility |
 //! |---|---|
@@ -56,65 +69,69 @@
 //! | `boot`, `disk` | Startup from the persisted state |
 //! | `messages`, `outputs` | The paths of messages and of the components' outputs |
 //! | `outbox` | The effect queue, which enforces *persist before send* |
-//! | `cluster` | The records, the members, the lease, the log and the cluster keys |
+//! | `cluster` | The records, the members, the lease and the log |
 //! | [`consensus`], `entries` | The link between the lease and the log, and the log's contents |
-//! | `worker_filter` | What is accepted from a node with the worker role |
 //! | `replication` | When and where records are sent |
-//! | `requests` | Validation of operator requests, the wait for replies, the queue, the audit log |
-//! | `backup` | The contents of a backup, and the records that restore it |
+//! | `requests` | The dispatch of requests, the wait for replies, the queue, the audit log |
 //! | `leader` | Catching up, deciding commands, planning and granting run permits |
 //! | `planning` | The orchestrator's input, and provisional replicas while there is no leader |
 //! | `local` | This node's tasks, run permits and description |
 //! | `routing` | The route and network tables, and deregistration of tasks before they stop |
-//! | `canary` | The traffic counts of canary releases, and their analysis on the leader |
-//! | `tls` | The certificates of routes: their orders, and the table of the data plane |
-//! | `autolock` | The unlock key |
 //! | `housekeeping`, `shutdown`, `machine_shutdown` | Periodic cleanup, and the agent's exit |
 //! | [`Query`], [`view`], [`cluster_events`] | Read-only access for the API |
 //! | [`inspect`], [`trace`] | Read-only access for invariant checkers |
 
-mod autolock;
-mod backup;
+mod alerts;
+mod backups;
 mod batch;
 mod boot;
 mod canary;
 mod cluster;
+mod cluster_backup;
 pub mod cluster_events;
 pub mod consensus;
 mod disk;
 mod entries;
 mod housekeeping;
+mod https;
+pub mod images;
 pub mod inspect;
 pub mod io;
+mod jobs;
 mod leader;
 mod local;
 mod machine_shutdown;
 mod messages;
 mod multiset;
+mod networks;
+mod nodes;
 mod outbox;
 mod outputs;
 mod planning;
+mod ports;
 mod query;
 mod replication;
-mod repositories;
 mod request_error;
 mod requests;
 mod routing;
+mod secrets;
+mod services;
 mod shutdown;
+mod tasks;
 #[cfg(test)]
 mod tests;
 mod ticket;
-mod tls;
 pub mod trace;
-mod worker_filter;
+pub mod trust;
+mod volumes;
 
-pub use autolock::Autolock;
-pub use backup::{InvalidBackup, restored_values};
 pub use boot::BootError;
+pub use cluster_backup::{InvalidBackup, restored_values};
 pub use entries::decode_changes;
 pub use peer_membership::select_neighbors;
 pub use query::{Query, list_names, view};
-pub use requests::admission::ValidToken;
+pub use trust::autolock::Autolock;
+pub use trust::commands::admission::ValidToken;
 
 use cluster::ClusterState;
 use cluster_events::{ChangeTracker, ClusterEvent};
@@ -156,11 +173,11 @@ pub struct Core {
 
     routes: routing::Routes,
     /// Passes the certificates of the routes to the data plane.
-    certificates: tls::CertificatePublisher,
+    certificates: https::CertificatePublisher,
     /// Sends this node's traffic counts of canary releases to the leader.
     traffic: canary::TrafficReporter,
     /// Passes the members' keys and roles to the transport.
-    roster: cluster::RosterPublisher,
+    roster: trust::roster::RosterPublisher,
     deregistrations: routing::Deregistrations,
 
     housekeeping: housekeeping::Housekeeping,

@@ -14,15 +14,16 @@
 //! - Only an exchange with a full node counts as being in sync, because a worker relays no records
 //!   of other nodes.
 
+use crate::https::key_holders;
 use crate::local::PermitGrant;
-use crate::tls::key_holders;
-use crate::{Core, replication, worker_filter};
+use crate::trust::worker_filter;
+use crate::{Core, replication};
 use peer_membership::MembersPart;
 use peer_model::ids::NodeId;
 use peer_model::limits;
 use peer_model::record::LogId;
-use peer_model::sealed::DataKey;
 use peer_model::time::Now;
+use peer_model::trust::sealed::DataKey;
 use peer_model::wire::codec;
 use peer_model::wire::message::{Message, Scope, VersionVector, is_from_later_version};
 use peer_store::Delta;

@@ -18,7 +18,7 @@ use crate::{Core, disk, entries, replication};
 use peer_model::engine::EngineOp;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::record::{Key, Term, Value};
 use peer_model::time::Now;
 use peer_model::voter_set::VoterSet;

@@ -11,14 +11,14 @@
 
 use crate::ticket::Ticket;
 use peer_api_types::{ErrorCode, ResourceKind, ResourceRef};
-use peer_model::edge::EdgeSettingsError;
+use peer_model::https::TlsError;
+use peer_model::https::edge::EdgeSettingsError;
 use peer_model::ids::{CommandId, NodeId, PublicId, TokenId};
 use peer_model::limits::{self, MAX_MEMBERS};
-use peer_model::object::{ObjectKind, ObjectMetaError};
+use peer_model::secrets::{ObjectKind, ObjectMetaError};
 use peer_model::spec::{PublishMode, SpecError};
-use peer_model::tls::TlsError;
 use peer_model::trust::{MAX_TOKEN_USES, TokenState};
-use peer_model::volume::{HoldPurpose, MAX_VOLUME_NAME_BYTES};
+use peer_model::volumes::{HoldPurpose, MAX_VOLUME_NAME_BYTES};
 use peer_network::allocator::SubnetError;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -138,7 +138,7 @@ pub enum RequestError {
     #[error(
         "client {client} already has {} valid certificates: use another name, or run `peer cert \
          revoke {client}`",
-        peer_model::access::MAX_CLIENT_CERTIFICATES
+        peer_model::trust::access::MAX_CLIENT_CERTIFICATES
     )]
     TooManyCertificates {
         /// The client's name.

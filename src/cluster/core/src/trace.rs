@@ -12,7 +12,7 @@ use peer_model::command_log::LogPosition;
 use peer_model::engine::EngineOp;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::record::{Hlc, Key, Record, Stamp, Term, Value};
-use peer_model::service::Revision;
+use peer_model::services::Revision;
 use peer_model::time::{MonoTime, Now, WallTime};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -338,8 +338,8 @@ mod tests {
             service_public_id: service.public(WallTime(0)),
             id,
             spec_json: "{}".to_owned(),
-            env: Some(peer_model::sealed::Sealed(vec![77; 3])),
-            registry_auth: Some(peer_model::sealed::Sealed(vec![77; 3])),
+            env: Some(peer_model::trust::sealed::Sealed(vec![77; 3])),
+            registry_auth: Some(peer_model::trust::sealed::Sealed(vec![77; 3])),
             author: None,
             created: WallTime(0),
         };

@@ -10,8 +10,8 @@ use hpke::kdf::HkdfSha256;
 use hpke::kem::X25519HkdfSha256;
 use hpke::rand_core::CryptoRng;
 use hpke::{Deserializable, Kem, OpModeR, OpModeS, Serializable};
-use peer_model::sealed::{KeyGrant, KeyId};
 use peer_model::trust::PublicKey;
+use peer_model::trust::sealed::{KeyGrant, KeyId};
 use std::fmt;
 
 type PrivateKey = <X25519HkdfSha256 as Kem>::PrivateKey;

@@ -7,7 +7,7 @@
 //! Invariant: a data key never encrypts two plaintexts, so the nonce is constant. The salt is a MAC
 //! of the plaintext, as in SIV (RFC 5297), so this holds even if the random bytes repeat.
 
-use peer_model::sealed::{DataKey, DataKeyId, KeyId, Sealed};
+use peer_model::trust::sealed::{DataKey, DataKeyId, KeyId, Sealed};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::{hkdf, hmac};
 use serde::{Deserialize, Serialize};

@@ -13,7 +13,7 @@ use super::state_machine::{Step, TaskMachine};
 use peer_model::engine::ContainerState;
 use peer_model::invariants::status_moves_forward;
 use peer_model::spec::STOP_AFTER_DISCONNECT_LABEL;
-use peer_model::task::{TaskPhase, TaskStatus, is_outage};
+use peer_model::tasks::{TaskPhase, TaskStatus, is_outage};
 use peer_model::time::WallTime;
 use std::time::Duration;
 

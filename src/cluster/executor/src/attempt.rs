@@ -8,7 +8,7 @@ use super::state_machine::{AttemptState, Step, TaskMachine};
 use super::{TaskContext, has_exited};
 use peer_model::limits::MAX_PAST_ATTEMPTS;
 use peer_model::spec::RestartPolicy;
-use peer_model::task::{ERROR_STOPPED_WHILE_OFFLINE, PastAttempt, TaskPhase, TaskStatus};
+use peer_model::tasks::{ERROR_STOPPED_WHILE_OFFLINE, PastAttempt, TaskPhase, TaskStatus};
 use peer_model::time::MonoTime;
 use std::time::Duration;
 

@@ -9,10 +9,11 @@
 use super::file_templates::expand_file_templates;
 use super::{AnonymousVolumes, Assignment};
 use peer_model::engine::*;
-use peer_model::generic_resources::{self, ResourceNames};
+use peer_model::nodes::generic_resources;
+use peer_model::nodes::generic_resources::ResourceNames;
 use peer_model::spec::template::{self, TemplateContext};
 use peer_model::spec::{ServiceSpec, TaskSpec};
-use peer_model::task::Task;
+use peer_model::tasks::Task;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -14,7 +14,7 @@ use super::status::truncate;
 use super::{TaskContext, has_exited};
 use peer_model::engine::*;
 use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::task::{DesiredState, TaskPhase};
+use peer_model::tasks::{DesiredState, TaskPhase};
 use peer_model::time::MonoTime;
 use std::time::Duration;
 

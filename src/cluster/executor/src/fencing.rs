@@ -15,7 +15,7 @@ use super::engine_ops::OpKind;
 use super::state_machine::{Step, TaskMachine};
 use super::{Executor, NO_CONTAINERS, TaskContainers, TaskContext, is_running};
 use peer_model::ids::TaskId;
-use peer_model::task::{DesiredState, ERROR_LOST_LEADER_CONTACT, TaskPhase};
+use peer_model::tasks::{DesiredState, ERROR_LOST_LEADER_CONTACT, TaskPhase};
 use peer_model::time::{MonoTime, Now};
 use peer_model::wire::message::PermitRequest;
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Expansion of the secrets and configs whose content is a template.
 
 use peer_model::engine::ContainerPlan;
-use peer_model::object::{FileContent, ObjectKind, ResolvedFile};
+use peer_model::secrets::{FileContent, ObjectKind, ResolvedFile};
 use peer_model::spec::{target_path, template};
 
 /// Expands the plan's file templates in the task's context. A template may include the task's other
@@ -63,10 +63,10 @@ fn variable_value(env: &[String], name: &str) -> String {
 mod tests {
     use super::*;
     use peer_model::ids::{NodeId, PublicId, ServiceId, TaskId};
-    use peer_model::object::{FileRef, ResolvedFile};
+    use peer_model::secrets::{FileRef, ResolvedFile};
     use peer_model::spec::parse;
     use peer_model::spec::template::TemplateContext;
-    use peer_model::task::Slot;
+    use peer_model::tasks::Slot;
     use std::sync::Arc;
 
     fn plan(files: Vec<ResolvedFile>) -> ContainerPlan {

@@ -14,9 +14,10 @@
 use super::state_machine::{Step, TaskMachine};
 use super::{Executor, TaskContainers, has_exited};
 use peer_model::engine::ObservedContainer;
-use peer_model::generic_resources::{self, GenericResources, ResourceNames};
 use peer_model::ids::TaskId;
-use peer_model::task::{DesiredState, Task};
+use peer_model::nodes::generic_resources;
+use peer_model::nodes::generic_resources::{GenericResources, ResourceNames};
+use peer_model::tasks::{DesiredState, Task};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The node's named resources and their allocation to tasks.

@@ -25,7 +25,7 @@ use super::state_machine::{Step, TaskMachine};
 use peer_model::engine::{EngineOp, OpError};
 use peer_model::limits::{MAX_PROBED_PORTS, PORT_WAIT};
 use peer_model::spec::{Protocol, PublishedPort, probed_ports};
-use peer_model::task::{TaskPhase, TaskStatus};
+use peer_model::tasks::{TaskPhase, TaskStatus};
 use peer_model::time::MonoTime;
 use std::collections::BTreeSet;
 use std::time::Duration;

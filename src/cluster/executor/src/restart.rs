@@ -15,7 +15,7 @@
 //! The [crate's documentation](crate#terms) defines *attempt*, *outage*, *generation* and *adopt*.
 
 use peer_model::spec::{RestartCondition, RestartPolicy};
-use peer_model::task::TaskPhase;
+use peer_model::tasks::TaskPhase;
 use peer_model::time::MonoTime;
 use std::collections::VecDeque;
 use std::time::Duration;

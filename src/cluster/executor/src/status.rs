@@ -13,7 +13,7 @@ use peer_model::engine::{BoundPort, ContainerState, Health};
 use peer_model::invariants;
 use peer_model::limits::MAX_ERROR_CHARS;
 use peer_model::spec::PublishedPort;
-use peer_model::task::TaskPhase;
+use peer_model::tasks::TaskPhase;
 use std::collections::BTreeSet;
 
 /// The number of anonymous volumes that a status lists. An image usually has one or two.

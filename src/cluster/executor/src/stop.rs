@@ -13,7 +13,7 @@ use peer_model::engine::*;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::{DEREGISTER_TIMEOUT, DRAIN_GRACE};
 use peer_model::spec::{DEFAULT_STOP_GRACE, PublishMode};
-use peer_model::task::{DesiredState, ERROR_MACHINE_SHUTDOWN, TaskPhase, is_outage};
+use peer_model::tasks::{DesiredState, ERROR_MACHINE_SHUTDOWN, TaskPhase, is_outage};
 use peer_model::time::MonoTime;
 use std::time::Duration;
 

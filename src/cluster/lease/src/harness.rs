@@ -10,7 +10,7 @@ use super::{DurableState, Lease, LogState, Output, ReconfigTimeouts, Timing};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::invariants::majorities_intersect;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::record::Term;
 use peer_model::time::MonoTime;
 use peer_model::voter_set::{Epoch, VoterSet, VoterSetId};

@@ -73,7 +73,7 @@ use members::Members;
 use peer_model::command_log::{LeaderTerm, LogPosition};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::record::Term;
 use peer_model::time::MonoTime;
 use peer_model::voter_set::{Epoch, VoterSet, VoterSetId};

@@ -7,7 +7,7 @@
 //! The [crate's documentation](crate#terms) defines *voter*, *worker* and *generation*.
 
 use peer_model::ids::NodeId;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::time::MonoTime;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

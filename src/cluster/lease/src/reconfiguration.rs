@@ -35,7 +35,7 @@ use super::{Lease, ReconfigTimeouts};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::invariants;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::time::MonoTime;
 use peer_model::voter_set::VoterSet;
 use std::cmp::Reverse;

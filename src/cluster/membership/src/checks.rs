@@ -26,7 +26,7 @@ use super::table::MemberInfo;
 use super::timers::TimerEvent;
 use super::{Membership, Output, Reply, SyncScope};
 use peer_model::ids::NodeId;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::time::MonoTime;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

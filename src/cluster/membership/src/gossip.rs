@@ -17,7 +17,7 @@ use super::table::LivenessChange;
 use super::{Membership, Output, SyncScope};
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_MEMBERS;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::time::{MonoTime, earlier_deadline};
 use peer_model::wire::message::Message;
 use std::time::Duration;

@@ -11,7 +11,7 @@
 use super::{Config, HeartbeatPeers, Membership, Output};
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_MESSAGE_BYTES;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::time::MonoTime;
 use peer_model::wire::codec;
 use peer_model::wire::message::{MemberEntry, MemberState, Message};

@@ -16,7 +16,7 @@
 use super::Membership;
 use super::timers::TimerEvent;
 use peer_model::ids::NodeId;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::time::MonoTime;
 use std::collections::BTreeMap;
 use std::time::Duration;

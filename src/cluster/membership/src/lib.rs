@@ -98,7 +98,7 @@ use neighbors::Neighbors;
 pub use neighbors::select_neighbors;
 use peer_model::ids::NodeId;
 use peer_model::limits::{self, MAX_MEMBERS, RESTART_GRACE};
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::time::{MonoTime, earlier_deadline};
 use peer_model::wire::message::{MemberEntry, MemberState, Message};
 pub use push_pull::MembersPart;

@@ -24,7 +24,7 @@ use super::timers::TimerEvent;
 use super::{Delivery, Membership, foca_adapter, workers};
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_DIRECT_PUSH_NODES;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::time::MonoTime;
 use peer_model::wire::message::Message;
 use rand::rngs::ChaCha8Rng;

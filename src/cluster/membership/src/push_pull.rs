@@ -15,7 +15,7 @@ use super::identity::{self, Member as FocaMember};
 use super::{Delivery, Membership, Reply, SyncScope};
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_MEMBERS;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::time::MonoTime;
 use peer_model::wire::message::{MemberEntry, MemberState, Message};
 use rand::seq::IteratorRandom;

@@ -22,7 +22,7 @@ use super::{FocaAdapter, Membership, Output, Reply, SyncScope};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::MAX_DIRECT_PUSH_NODES;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::time::MonoTime;
 use peer_model::wire::message::{MemberEntry, MemberState};
 use rand::RngExt;

@@ -23,7 +23,7 @@ use super::identity::{self, Member as FocaMember};
 use super::timers::TimerEvent;
 use super::{Membership, Output, Reply, SyncScope};
 use peer_model::ids::NodeId;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::time::MonoTime;
 use rand::seq::IteratorRandom;
 use std::collections::{BTreeMap, BTreeSet};

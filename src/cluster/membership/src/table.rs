@@ -11,7 +11,7 @@
 use super::identity::{Identity, Member, to_entry};
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_MEMBERS;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::time::MonoTime;
 use peer_model::wire::message::{MemberEntry, MemberState};
 use std::collections::{BTreeMap, BTreeSet};

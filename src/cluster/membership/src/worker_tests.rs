@@ -2,7 +2,7 @@
 
 use super::harness::{MS, SEC, Sim, addr, id};
 use super::identity::{self, Header, Identity, Member as FocaMember};
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::wire::message::{MemberEntry, MemberState};
 
 /// Returns a converged cluster whose first `full` nodes are full nodes.

@@ -26,7 +26,7 @@ use super::identity::{self, Identity, Member as FocaMember};
 use super::push_pull::mix_wide;
 use super::{Output, SyncScope};
 use peer_model::ids::NodeId;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::probes;
 use peer_model::time::MonoTime;
 use peer_model::wire::message::{MemberEntry, MemberState, Message};

@@ -10,7 +10,7 @@
 
 use ipnet::Ipv4Net;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
-use peer_model::network::{PublicKey, Subnet};
+use peer_model::networks::{PublicKey, Subnet};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -453,7 +453,7 @@ pub enum NetworkEvent {
     },
     /// The peers that do not respond to probes through the tunnel. Replaces the previous report.
     Unreachable(BTreeSet<NodeId>),
-    /// The node's own routes, as in [`peer_model::network::NodeNetwork::routes`].
+    /// The node's own routes, as in [`peer_model::networks::NodeNetwork::routes`].
     Routes(Vec<Ipv4Net>),
     /// The ambiguous names that containers have resolved lately. Replaces the previous report.
     AmbiguousNames(Vec<AmbiguousName>),

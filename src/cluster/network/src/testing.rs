@@ -1,9 +1,9 @@
 //! Values that the tests of several modules share.
 
 use peer_model::ids::{NodeId, ServiceId, TaskId};
-use peer_model::network::Addresses;
+use peer_model::networks::Addresses;
 use peer_model::record::{Hlc, RevisionId};
-use peer_model::task::{DesiredState, Slot, Task};
+use peer_model::tasks::{DesiredState, Slot, Task};
 use peer_model::time::WallTime;
 
 pub fn node_id(number: u128) -> NodeId {

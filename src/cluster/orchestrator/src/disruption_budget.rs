@@ -31,7 +31,7 @@ use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::DEFAULT_TASK_HISTORY;
 use peer_model::probes;
 use peer_model::spec::{Order, ServiceSpec};
-use peer_model::task::{DesiredState, Slot, Task};
+use peer_model::tasks::{DesiredState, Slot, Task};
 
 /// Maximum number of surge replacements per service. These are drain replacements that start first,
 /// for services with no configured update order.

@@ -5,7 +5,7 @@
 
 use super::ServiceReconciler;
 use peer_model::problem::ConditionKind;
-use peer_model::task::{Task, TaskPhase};
+use peer_model::tasks::{Task, TaskPhase};
 
 impl ServiceReconciler<'_> {
     /// Shuts down the tasks that their node cannot start, so that their slots get other tasks.

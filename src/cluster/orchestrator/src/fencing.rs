@@ -25,7 +25,7 @@ use peer_model::ids::{NodeId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::FENCING_MARGIN;
 use peer_model::spec::ServiceSpec;
-use peer_model::task::{DesiredState, Task};
+use peer_model::tasks::{DesiredState, Task};
 use peer_model::time::MonoTime;
 use peer_model::wire::message::PermitRequest;
 use std::collections::{BTreeMap, BTreeSet};
@@ -226,7 +226,7 @@ mod tests {
     use super::*;
     use peer_model::ids::ServiceId;
     use peer_model::record::{Hlc, RevisionId};
-    use peer_model::task::Slot;
+    use peer_model::tasks::Slot;
     use peer_model::time::WallTime;
 
     const DAY: u64 = 86_400;

@@ -26,9 +26,9 @@ use super::runs::GrantState;
 use super::slot_index::Mark;
 use super::soft_state::SoftState;
 use peer_model::ids::TaskId;
-use peer_model::service::JobSlot;
+use peer_model::services::JobSlot;
 use peer_model::spec::{Mode, ONE_OFF_SLOT, ServiceSpec};
-use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
+use peer_model::tasks::{DesiredState, Slot, Task, TaskPhase};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 

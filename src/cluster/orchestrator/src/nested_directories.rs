@@ -7,9 +7,9 @@
 use super::{ServiceReconciler, TaskFilter};
 use peer_model::ids::NodeId;
 use peer_model::spec::{VolumeAccess, VolumeClaim};
-use peer_model::task::Task;
-use peer_model::volume::VolumeBinding;
-use peer_model::volume_names::{are_nested, directory_of, is_inside};
+use peer_model::tasks::Task;
+use peer_model::volumes::VolumeBinding;
+use peer_model::volumes::names::{are_nested, directory_of, is_inside};
 
 impl ServiceReconciler<'_> {
     /// Adds the bound directories above and below the host directories among `claims`.

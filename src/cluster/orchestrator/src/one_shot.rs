@@ -5,11 +5,11 @@
 //! keeps the task that it has, until an operator changes the service.
 
 use super::ServiceReconciler;
+use peer_model::jobs::PreStartState;
 use peer_model::record::RevisionId;
-use peer_model::rollout::RolloutState;
-use peer_model::run::PreStartState;
+use peer_model::services::rollout::RolloutState;
 use peer_model::spec::RestartCondition;
-use peer_model::task::{Slot, Task, TaskPhase};
+use peer_model::tasks::{Slot, Task, TaskPhase};
 
 impl ServiceReconciler<'_> {
     /// Returns the revision that a loaded slot keeps, if the rollout has failed and the slot must

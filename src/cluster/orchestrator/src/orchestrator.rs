@@ -20,7 +20,7 @@ use super::{
     TaskFilter, rebalance, task_reaper,
 };
 use peer_model::ids::{NodeId, ServiceId, TaskId};
-use peer_model::service::Service;
+use peer_model::services::Service;
 use peer_model::time::{MonoTime, Now, earlier_deadline};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;

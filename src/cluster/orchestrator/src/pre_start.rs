@@ -12,12 +12,12 @@
 
 use super::ServiceReconciler;
 use super::rollout_status::UPDATING;
-use peer_model::progress::RolloutVerdict;
+use peer_model::jobs::{PreStartState, unknown_hook_remedy};
 use peer_model::record::RevisionId;
-use peer_model::rollout::RolloutState;
-use peer_model::run::{PreStartState, unknown_hook_remedy};
+use peer_model::services::progress::RolloutVerdict;
+use peer_model::services::rollout::RolloutState;
 use peer_model::spec::{FailureAction, ONE_OFF_SLOT, ServiceSpec};
-use peer_model::task::Slot;
+use peer_model::tasks::Slot;
 use std::collections::BTreeSet;
 
 /// The start of the message of a rollout whose hook has not finished.

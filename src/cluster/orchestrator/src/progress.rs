@@ -12,11 +12,11 @@
 use super::ServiceReconciler;
 use super::slot_index::Mark;
 use super::soft_state::SoftState;
-use peer_model::node::EngineState;
-use peer_model::progress::{Outcome, Progress, RolloutVerdict};
-use peer_model::rollout::{Rollout, RolloutState};
+use peer_model::nodes::EngineState;
+use peer_model::services::progress::{Outcome, Progress, RolloutVerdict};
+use peer_model::services::rollout::{Rollout, RolloutState};
 use peer_model::spec::{Mode, ServiceSpec};
-use peer_model::task::{Slot, Task, TaskPhase};
+use peer_model::tasks::{Slot, Task, TaskPhase};
 use std::time::Duration;
 
 /// The maximum length of a task's error in a cause.

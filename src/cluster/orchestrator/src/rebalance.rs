@@ -14,13 +14,13 @@ use super::soft_state::SoftState;
 use super::{Change, Plan, ReconcileInput, ServiceReconciler};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::limits::MAX_REBALANCE_MOVES;
-use peer_model::node::Liveness;
-use peer_model::rebalance::{Moves, Rebalance, RebalancePolicy};
-use peer_model::service::Service;
+use peer_model::nodes::Liveness;
+use peer_model::services::Service;
+use peer_model::services::rebalance::{Moves, Rebalance, RebalancePolicy};
 use peer_model::spec::{Mode, ServiceSpec};
-use peer_model::task::{Task, TaskPhase, TaskStatus};
+use peer_model::tasks::{Task, TaskPhase, TaskStatus};
 use peer_model::time::MonoTime;
-use peer_model::volume::Bindings;
+use peer_model::volumes::Bindings;
 use peer_scheduler::{NodeInfo, PlacementRequest, ReplacedTask, Scheduler};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -19,10 +19,10 @@
 use super::soft_state::SoftState;
 use super::{ServiceReconciler, accepts_new_tasks};
 use peer_model::ids::NodeId;
-use peer_model::node::Availability;
+use peer_model::nodes::Availability;
 use peer_model::spec::{Mode, Order, ServiceSpec};
-use peer_model::task::{DesiredState, Slot, Task};
-use peer_model::volume::Bindings;
+use peer_model::tasks::{DesiredState, Slot, Task};
+use peer_model::volumes::Bindings;
 use peer_scheduler::{NodeInfo, PlacementRequest, UnsuitableNode};
 use std::collections::BTreeMap;
 

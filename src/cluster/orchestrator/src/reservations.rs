@@ -8,7 +8,7 @@
 use super::{ReconcileInput, TaskFilter};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::spec::ServiceSpec;
-use peer_model::task::{DesiredState, Task};
+use peer_model::tasks::{DesiredState, Task};
 use peer_scheduler::{Scheduler, reserves_resources};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -24,11 +24,11 @@ use super::soft_state::SoftState;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::RESTART_GRACE;
-use peer_model::network::Addresses;
+use peer_model::networks::Addresses;
 use peer_model::probes;
 use peer_model::record::RevisionId;
 use peer_model::spec::{DEFAULT_STOP_GRACE, ServiceSpec};
-use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
+use peer_model::tasks::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use peer_model::time::MonoTime;
 use std::time::Duration;
 

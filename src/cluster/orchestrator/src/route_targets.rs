@@ -7,7 +7,7 @@ use super::ServiceReconciler;
 use super::progress::SlotVerdict;
 use super::soft_state::SoftState;
 use peer_model::limits::PORT_WAIT;
-use peer_model::task::{Task, TaskPhase};
+use peer_model::tasks::{Task, TaskPhase};
 
 impl ServiceReconciler<'_> {
     /// Returns the targets of the service's routes that a running task has not reported as open.

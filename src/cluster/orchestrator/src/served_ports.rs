@@ -10,9 +10,9 @@
 use super::ServiceReconciler;
 use super::soft_state::SoftState;
 use peer_model::limits::PORT_WAIT;
-use peer_model::rollout::RolloutState;
+use peer_model::services::rollout::RolloutState;
 use peer_model::spec::{Protocol, PublishedPort, ServiceSpec};
-use peer_model::task::{Task, TaskPhase, TaskStatus};
+use peer_model::tasks::{Task, TaskPhase, TaskStatus};
 use std::collections::BTreeSet;
 
 /// Returns the ports that a probe has found open, with or without a health check.

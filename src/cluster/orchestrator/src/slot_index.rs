@@ -11,7 +11,7 @@
 
 use peer_model::ids::NodeId;
 use peer_model::record::RevisionId;
-use peer_model::task::Slot;
+use peer_model::tasks::Slot;
 use peer_model::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

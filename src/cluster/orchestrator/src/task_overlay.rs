@@ -7,7 +7,7 @@
 
 use super::{Change, Records, TaskFilter};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
-use peer_model::task::{Slot, Task, TaskStatus};
+use peer_model::tasks::{Slot, Task, TaskStatus};
 use std::collections::{BTreeMap, btree_map};
 use std::ops::Index;
 

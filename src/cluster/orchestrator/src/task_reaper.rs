@@ -9,7 +9,7 @@ use super::worklist::Scope;
 use super::{Change, Plan, PlanContext, ServiceReconciler};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::probes;
-use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
+use peer_model::tasks::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use peer_model::time::{MonoTime, WallTime};
 use peer_scheduler::NodeInfo;
 use std::collections::BTreeMap;

@@ -12,9 +12,9 @@
 use super::{ServiceReconciler, TaskFilter};
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::spec::{Mode, ServiceSpec, VolumeClaim};
-use peer_model::task::{Slot, Task};
-use peer_model::volume::VolumeBinding;
-use peer_model::volume_names::are_nested;
+use peer_model::tasks::{Slot, Task};
+use peer_model::volumes::VolumeBinding;
+use peer_model::volumes::names::are_nested;
 use peer_scheduler::are_kept_apart;
 use std::collections::BTreeSet;
 

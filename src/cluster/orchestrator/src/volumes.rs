@@ -24,18 +24,18 @@ use super::soft_state::SoftState;
 use super::{Change, ServiceReconciler};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::node::{Availability, EngineState, Liveness};
+use peer_model::nodes::{Availability, EngineState, Liveness};
 use peer_model::probes;
 use peer_model::record::RevisionId;
 use peer_model::spec::VolumeClaim;
-use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
+use peer_model::tasks::{DesiredState, Slot, Task, TaskPhase};
 use peer_model::time::WallTime;
 use peer_model::trust::Role;
-use peer_model::volume::{
+use peer_model::volumes::names::is_derived;
+use peer_model::volumes::{
     DERIVED_VOLUMES_SINCE, UNSELECTED_CAUSE, UNSELECTED_NODE, VOLUME_STOP_REASON, VolumeBinding,
     VolumeHold, drain_advice, recovery_advice, selection_advice, waiting_reason,
 };
-use peer_model::volume_names::is_derived;
 use peer_scheduler::{NodeInfo, UnsuitableNode};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,7 +5,7 @@
 
 use super::{Records, TaskFilter};
 use peer_model::ids::ServiceId;
-use peer_model::task::{Slot, Task};
+use peer_model::tasks::{Slot, Task};
 use peer_model::time::MonoTime;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

@@ -7,11 +7,11 @@
 
 use crate::{Frontend, RouteTable, RouteTarget, ServicePorts};
 use imbl::OrdMap;
-use peer_model::host::{HostName, parent_domain};
+use peer_model::https::host::{HostName, parent_domain};
+use peer_model::https::url_path::strip_path_prefix;
 use peer_model::ids::ServiceId;
 use peer_model::spec::Route;
 use peer_model::time::WallTime;
-use peer_model::url_path::strip_path_prefix;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -75,7 +75,7 @@ impl Hosts {
 
     /// Returns the best route of `host` that matches `path`. See [`Hosts::routes_of`].
     ///
-    /// `path` must be the result of [`peer_model::url_path::normalize_path`].
+    /// `path` must be the result of [`peer_model::https::url_path::normalize_path`].
     pub fn find(&self, host: &str, path: &str) -> Option<&Arc<ServedRoute>> {
         self.routes_of(host)
             .find(|served| strip_path_prefix(path, &served.route.path).is_some())

@@ -11,9 +11,9 @@ use crate::{
     Backend, BackendAddress, Backends, CanaryTraffic, Endpoint, Frontend, Port, PortConflicts,
     PortOwner, RouteTable, RouteTarget, ServicePorts, Split, Subnets, is_routed,
 };
-use peer_model::edge::EdgeSettings;
+use peer_model::https::edge::EdgeSettings;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::spec::{
     PortAccess, PortOptions, Protocol, PublishedPort, group_ports, probed_ports,
 };

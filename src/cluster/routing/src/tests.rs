@@ -4,7 +4,7 @@ mod routes;
 
 use super::*;
 use peer_model::record::{Hlc, RevisionId};
-use peer_model::task::{DesiredState, Slot};
+use peer_model::tasks::{DesiredState, Slot};
 use peer_model::time::WallTime;
 use proptest::prelude::*;
 

@@ -5,9 +5,9 @@
 
 use super::node::{NodeInfo, NotReadyReason};
 use super::reservations::{NodeAllocation, NodeUsage, Port, Reservation};
-use peer_model::generic_resources;
 use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::node::EngineState;
+use peer_model::nodes::EngineState;
+use peer_model::nodes::generic_resources;
 use peer_model::probes;
 use peer_model::spec::{Mode, ServiceSpec};
 use std::collections::BTreeMap;

@@ -43,7 +43,7 @@ pub use score::rendezvous_hash;
 
 use filter::FilterFailure;
 use peer_model::ids::{NodeId, ServiceId};
-use peer_model::node::{Availability, Liveness};
+use peer_model::nodes::{Availability, Liveness};
 use peer_model::spec::ServiceSpec;
 use reservations::{NodeAllocation, NodeMapCursor, Reservation, ServiceReservations};
 use score::{Score, SpreadTree};

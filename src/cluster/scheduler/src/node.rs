@@ -1,9 +1,9 @@
 //! The scheduler's view of a node: readiness, constraint matching and platform matching.
 
 use peer_model::ids::NodeId;
-use peer_model::image::normalize_arch;
-use peer_model::network::NetworkSupport;
-use peer_model::node::{Availability, EngineState, Liveness, NodeDescription, NodeSpec};
+use peer_model::images::normalize_arch;
+use peer_model::networks::NetworkSupport;
+use peer_model::nodes::{Availability, EngineState, Liveness, NodeDescription, NodeSpec};
 use peer_model::problem::ConditionKind;
 use peer_model::spec::{Constraint, NodeAttribute, ServiceSpec, is_in_network};
 use peer_model::trust::Role;
@@ -257,7 +257,7 @@ fn same_arch(a: &str, b: &str) -> bool {
 mod tests {
     use crate::NotReadyReason;
     use crate::testing::node;
-    use peer_model::node::{Availability, EngineState, Liveness};
+    use peer_model::nodes::{Availability, EngineState, Liveness};
     use peer_model::spec::Constraint;
 
     #[test]

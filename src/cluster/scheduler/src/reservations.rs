@@ -2,8 +2,8 @@
 
 use super::PlacementRequest;
 use super::node::{NodeInfo, NotReadyReason};
-use peer_model::generic_resources::GenericResources;
 use peer_model::ids::NodeId;
+use peer_model::nodes::generic_resources::GenericResources;
 use peer_model::spec::{Protocol, ServiceSpec};
 use std::collections::{BTreeMap, btree_map};
 use std::iter::Peekable;

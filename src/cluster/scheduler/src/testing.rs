@@ -2,7 +2,7 @@
 
 use super::{NodeInfo, PlacementRequest, ReplacedTask, Scheduler};
 use peer_model::ids::{NodeId, ServiceId};
-use peer_model::node::{EngineState, Liveness, NodeDescription, NodeSpec};
+use peer_model::nodes::{EngineState, Liveness, NodeDescription, NodeSpec};
 use peer_model::spec::{ServiceSpec, parse};
 use peer_model::time::WallTime;
 use peer_model::wire::version::VersionRange;
@@ -44,7 +44,7 @@ pub fn node(n: u128) -> NodeInfo {
             blocked_ports: BTreeMap::new(),
             restrictions: BTreeMap::new(),
             problems: Vec::new(),
-            network: peer_model::network::NetworkSupport::Unavailable(String::new()),
+            network: peer_model::networks::NetworkSupport::Unavailable(String::new()),
         },
         spec: NodeSpec::new(id(n)),
         liveness: Liveness::Alive,

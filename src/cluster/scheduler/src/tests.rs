@@ -1,7 +1,7 @@
 //! Tests of node filtering and scoring.
 use super::testing::*;
 use super::*;
-use peer_model::node::EngineState;
+use peer_model::nodes::EngineState;
 use peer_model::spec::Mode;
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -151,7 +151,7 @@ fn generic_resources_are_limited_to_what_nodes_advertise() {
     let nodes = cluster(3, |n, node| {
         if n < 3 {
             node.description.engine_labels.insert(
-                peer_model::generic_resources::RESOURCE_COUNTS_LABEL.into(),
+                peer_model::nodes::generic_resources::RESOURCE_COUNTS_LABEL.into(),
                 format!("gpu={n},ssd=9"),
             );
         }
@@ -212,7 +212,7 @@ fn generic_resources_are_limited_to_what_nodes_advertise() {
             .to_string(),
         "insufficient gpu"
     );
-    shrunk.get_mut(&id(1)).unwrap().description.engine = peer_model::node::EngineState::Unknown;
+    shrunk.get_mut(&id(1)).unwrap().description.engine = peer_model::nodes::EngineState::Unknown;
     let mut scheduler = Scheduler::new(&shrunk);
     scheduler.reserve(id(1), service(1), &one_gpu);
     assert_eq!(scheduler.check_running_task(id(1), &one_gpu), Ok(()));

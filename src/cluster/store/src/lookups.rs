@@ -5,34 +5,34 @@
 
 use super::Store;
 use super::records::KeyKind;
-use peer_model::access::{ApiCa, ApiClient};
-use peer_model::alert::{Incident, Receiver};
+use peer_model::alerts::{Incident, Receiver};
 use peer_model::audit::AuditEntry;
-use peer_model::backup::FormerNode;
+use peer_model::backups::{BackupStatus, Repository, RepositoryWork, Target};
 use peer_model::canary::{CanaryCommand, CanaryReport};
-use peer_model::host::HostName;
-use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
-use peer_model::network::{NodeBlocks, Subnet};
-use peer_model::object::{Object, ObjectKind};
-use peer_model::progress::Progress;
-use peer_model::pushed_image::PushedImage;
-use peer_model::rebalance::Rebalance;
-use peer_model::record::WriteId;
-use peer_model::record::{Hlc, Key, RevisionId, Value};
-use peer_model::repository::{BackupStatus, Repository, RepositoryWork, Target};
-use peer_model::rollout::Rollout;
-use peer_model::run::{JobRuns, PreStartRun, PreStartState};
-use peer_model::sealed::{ClusterKey, KeyId};
-use peer_model::service::{BlockedRevision, Revision, Service};
-use peer_model::spec::{Protocol, PublishMode};
-use peer_model::task::{Slot, Task, TaskStatus};
-use peer_model::tls::{
+use peer_model::cluster_backup::FormerNode;
+use peer_model::https::host::HostName;
+use peer_model::https::{
     AcmeAccount, AcmeRegistration, AcmeSettings, AcmeState, Certificate, CertificateId,
     CertificateOrder, KeyGenerations,
 };
+use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
+use peer_model::images::pushed::PushedImage;
+use peer_model::jobs::{JobRuns, PreStartRun, PreStartState};
+use peer_model::networks::{NodeBlocks, Subnet};
+use peer_model::record::WriteId;
+use peer_model::record::{Hlc, Key, RevisionId, Value};
+use peer_model::secrets::{Object, ObjectKind};
+use peer_model::services::progress::Progress;
+use peer_model::services::rebalance::Rebalance;
+use peer_model::services::rollout::Rollout;
+use peer_model::services::{BlockedRevision, Revision, Service};
+use peer_model::spec::{Protocol, PublishMode};
+use peer_model::tasks::{Slot, Task, TaskStatus};
+use peer_model::trust::access::{ApiCa, ApiClient};
+use peer_model::trust::sealed::{ClusterKey, KeyId};
 use peer_model::trust::{Admission, JoinToken};
-use peer_model::volume::{Bindings, VolumeBinding};
-use peer_model::volume_names::anonymous_prefix;
+use peer_model::volumes::names::anonymous_prefix;
+use peer_model::volumes::{Bindings, VolumeBinding};
 use std::collections::BTreeSet;
 
 const FIRST_REVISION: RevisionId = RevisionId {

@@ -14,9 +14,9 @@ use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::record::{Key, Record, Value};
-use peer_model::service::Service;
+use peer_model::services::Service;
 use peer_model::spec::{Protocol, PublishMode};
-use peer_model::task::{Slot, Task};
+use peer_model::tasks::{Slot, Task};
 use peer_model::time::WallTime;
 use std::collections::{BTreeMap, btree_map};
 use std::hash::BuildHasher;
@@ -419,8 +419,8 @@ impl PartialEq for RecordIndex {
 mod tests {
     use super::*;
     use peer_model::ids::ObjectId;
-    use peer_model::object::ObjectKind;
     use peer_model::record::{Hlc, RevisionId, Stamp, Term};
+    use peer_model::secrets::ObjectKind;
     use proptest::prelude::*;
 
     fn keys(id: u128) -> [Key; 11] {

@@ -9,7 +9,7 @@ use super::*;
 use peer_model::audit::{Actor, AuditEntry};
 use peer_model::ids::TaskId;
 use peer_model::record::WriteId;
-use peer_model::task::TaskStatus;
+use peer_model::tasks::TaskStatus;
 use peer_model::time::MonoTime;
 use peer_model::wire::message::Scope;
 use proptest::prelude::*;

@@ -92,9 +92,9 @@ pub use userspace::UserspaceDataPlane;
 pub use view::{MeshView, PortTotals, PortView, ReplicaState, ReplicaView, RouteStats};
 
 use futures_util::future::BoxFuture;
+use peer_model::https::CertificateTable;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::problem::NodeProblem;
-use peer_model::tls::CertificateTable;
 use peer_routing::MeshEvent;
 use peer_routing::RouteTable;
 use std::sync::Arc;

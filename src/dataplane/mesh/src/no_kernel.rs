@@ -2,8 +2,8 @@
 
 use super::{DataPlane, MeshEventSender, TunnelKind, TunnelOpener};
 use peer_io_util::held_sockets::SocketHolder;
+use peer_model::https::CertificateTable;
 use peer_model::ids::{NodeId, TaskId};
-use peer_model::tls::CertificateTable;
 use peer_routing::{Port, RouteTable};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

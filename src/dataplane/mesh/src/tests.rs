@@ -8,9 +8,9 @@ use super::{
     DataPlane, ReplicaState, TunnelFuture, TunnelOpener, UserspaceDataPlane, tunnel, udp_framing,
 };
 use peer_io_util::held_sockets::SocketHolder;
+use peer_model::canary::traffic::TrafficCounts;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::{PortOptions, Protocol, ProxyProtocol};
-use peer_model::traffic::TrafficCounts;
 use peer_routing::MeshEvent;
 use peer_routing::{Backend, BackendAddress, Backends, RouteTable, Split};
 use std::collections::BTreeMap;

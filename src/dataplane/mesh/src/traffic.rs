@@ -16,8 +16,8 @@
 use super::MeshEventSender;
 use super::http::{ClientEnd, UploadStatus, UploadWatch};
 use super::routing::RoutingState;
+use peer_model::canary::traffic::{LATENCY_BUCKETS, LatencyHistogram, TrafficCounts};
 use peer_model::ids::TaskId;
-use peer_model::traffic::{LATENCY_BUCKETS, LatencyHistogram, TrafficCounts};
 use peer_routing::{Backend, BackendAddress, Frontend, MeshEvent};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;

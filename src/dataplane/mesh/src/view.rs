@@ -3,9 +3,9 @@
 //! The [crate's documentation](crate#terms) defines *routable*, *drain*, *range* and *HTTP-aware*.
 //! An HTTP-aware port is proxied in userspace, which balances each request separately.
 
+use peer_model::canary::traffic::LatencyHistogram;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::{PortAccess, PortOptions, Protocol};
-use peer_model::traffic::LatencyHistogram;
 use std::time::Duration;
 
 /// The current state of this node's data plane.

@@ -6,7 +6,7 @@
 use crate::protocol::{Call, Reply};
 use peer_io_util::held_sockets::SocketHolder;
 use peer_model::ids::{NodeId, ObjectId, TaskId};
-use peer_model::network::{Ipv4Net, PublicKey, bridge_name};
+use peer_model::networks::{Ipv4Net, PublicKey, bridge_name};
 use peer_network::{Change, NetworkEvent};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

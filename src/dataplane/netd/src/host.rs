@@ -5,7 +5,7 @@
 
 use ipnet::Ipv4Net;
 use peer_model::limits::MAX_NODE_ROUTES;
-use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE};
+use peer_model::networks::{BRIDGE_PREFIX, INGRESS_INTERFACE};
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use std::io;
@@ -17,7 +17,7 @@ const MIN_PREFIX_LEN: u8 = 8;
 /// `RTMGRP_LINK`, `RTMGRP_IPV4_IFADDR` and `RTMGRP_IPV4_ROUTE`.
 const NOTIFICATION_GROUPS: u32 = 0x1 | 0x10 | 0x40;
 
-/// Returns the node's routes as [`peer_model::network::NodeNetwork::routes`] describes them.
+/// Returns the node's routes as [`peer_model::networks::NodeNetwork::routes`] describes them.
 ///
 /// A route counts whether or not its link has a carrier. The result thus does not change when the
 /// first container joins a local bridge, or when the last one leaves.

@@ -81,11 +81,11 @@ use std::{fmt, io};
 
 /// Returns whether this machine has one route that covers all of `prefix`, other than the default
 /// route. Always `false` on systems without a cluster network.
-pub fn is_routed(prefix: peer_model::network::Ipv4Net) -> bool {
+pub fn is_routed(prefix: peer_model::networks::Ipv4Net) -> bool {
     #[cfg(target_os = "linux")]
     let routes = host::routes().unwrap_or_default();
     #[cfg(not(target_os = "linux"))]
-    let routes: [peer_model::network::Ipv4Net; 0] = [];
+    let routes: [peer_model::networks::Ipv4Net; 0] = [];
 
     routes.iter().any(|route| route.contains(&prefix))
 }

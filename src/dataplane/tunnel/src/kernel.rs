@@ -11,7 +11,7 @@ use netlink_packet_wireguard::{
     WireguardAttribute as DeviceAttribute, WireguardCmd, WireguardMessage, WireguardPeer,
     WireguardPeerAttribute as PeerAttribute, WireguardPeerFlags,
 };
-use peer_model::network::PublicKey;
+use peer_model::networks::PublicKey;
 use rtnetlink::LinkWireguard;
 use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,

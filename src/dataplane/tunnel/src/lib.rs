@@ -33,7 +33,7 @@ use link::{Link, Links};
 use peer_linux::namespace::Namespace;
 use peer_linux::nft_table::NftTable;
 use peer_model::ids::NodeId;
-use peer_model::network::PublicKey;
+use peer_model::networks::PublicKey;
 use peer_network::table::{Peer, Transport};
 use routes::{Route, Routes};
 use std::collections::BTreeMap;

@@ -3,7 +3,7 @@
 use crate::{DEVICE, context};
 use futures_util::TryStreamExt;
 use peer_linux::namespace::Namespace;
-use peer_model::network::NETWORK_MTU;
+use peer_model::networks::NETWORK_MTU;
 use rtnetlink::packet_route::link::{
     InfoData, InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };

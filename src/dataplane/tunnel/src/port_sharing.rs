@@ -6,7 +6,7 @@
 //! agent's port. Other datagrams still go to that port, so it looks closed while no agent runs.
 
 use crate::vxlan::VNI;
-use peer_model::network::NETWORK_MTU;
+use peer_model::networks::NETWORK_MTU;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 

@@ -3,7 +3,7 @@
 //! Many clouds have an MTU below 1,500 bytes. The probes between routers are not enough there: they
 //! take seconds, and the kernel's WireGuard passes them by fragmenting every large packet.
 
-use peer_model::network::NETWORK_MTU;
+use peer_model::networks::NETWORK_MTU;
 use peer_network::table::Transport;
 use rustix::net::sockopt;
 use std::collections::BTreeMap;

@@ -4,7 +4,7 @@
 //! id. A client may refer to any of them.
 
 use peer_model::ids::TaskId;
-use peer_model::task::TaskStatus;
+use peer_model::tasks::TaskStatus;
 
 /// Returns whether the id of the task, or of one of its past attempts, starts with `prefix`.
 pub fn has_id_with_prefix(task: TaskId, status: Option<&TaskStatus>, prefix: &str) -> bool {

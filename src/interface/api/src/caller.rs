@@ -3,9 +3,9 @@
 use axum::extract::connect_info::Connected;
 use axum::serve::IncomingStream;
 use peer_identity::certs::ClientIdentity;
-use peer_model::access::ClientRole;
 use peer_model::audit::Actor;
 use peer_model::ids::NodeId;
+use peer_model::trust::access::ClientRole;
 use std::sync::Arc;
 use tokio::net::UnixListener;
 

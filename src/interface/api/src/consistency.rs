@@ -14,7 +14,7 @@
 
 use crate::Api;
 use crate::agent_handle::{self, ClientOptions};
-use crate::handlers::run;
+use crate::handlers::jobs;
 use crate::response::{self, ApiError, ApiResult};
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::{IntoResponse, Response};
@@ -175,11 +175,11 @@ impl Admitted<'_> {
             ("POST", [_, "create"] | ["peer", _, _, "backup" | "check"]) => {
                 response::created(receipt)
             }
-            ("POST", ["peer", "services", _, "run"]) => run::command_created(receipt),
+            ("POST", ["peer", "services", _, "run"]) => jobs::command_created(receipt),
             ("POST", ["peer", "services", .., "signal" | "cancel"]) => Ok(response::no_content()),
             // The job was removed since, so only the client's reference to it is known.
             ("POST", ["peer", "services", job, "trigger"]) => {
-                run::triggered((*job).to_owned(), &receipt)
+                jobs::triggered((*job).to_owned(), &receipt)
             }
             _ => response::updated(receipt),
         }

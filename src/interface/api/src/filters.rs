@@ -7,7 +7,7 @@
 use super::request::Query;
 use super::response::ApiError;
 use peer_api_types::ErrorCode;
-use peer_model::service::Service;
+use peer_model::services::Service;
 use peer_model::spec::ServiceSpec;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};

@@ -32,6 +32,7 @@ mod access;
 pub mod agent_handle;
 mod attempts;
 mod backend;
+mod backups;
 mod caller;
 mod consistency;
 pub mod containers;

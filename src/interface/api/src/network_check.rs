@@ -11,7 +11,7 @@ use futures_util::{StreamExt, stream};
 use peer_api_types::{CheckedNode, CheckedPath, NetworkCheck, PathState};
 use peer_core::view::NodeView;
 use peer_model::ids::NodeId;
-use peer_model::network::{NETWORK_MTU, NetworkSupport};
+use peer_model::networks::{NETWORK_MTU, NetworkSupport};
 use peer_model::problem::printable;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -9,7 +9,7 @@
 use crate::agent_handle::AgentHandle;
 use peer_identity::certs::CertifiedKey;
 use peer_model::ids::NodeId;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::trust::Role;
 use peer_transport::Net;
 use peer_transport::stream::{ByteStream, Client, FrameLimits, Protocol, StreamKind};

@@ -14,8 +14,8 @@ use peer_api_types::{
     Warnings,
 };
 use peer_core::io::{RequestError, WriteReceipt};
-use peer_model::network::NetworkSpecError;
-use peer_model::node::ParseAvailabilityError;
+use peer_model::networks::NetworkSpecError;
+use peer_model::nodes::ParseAvailabilityError;
 use serde::Serialize;
 use tokio::sync::mpsc;
 

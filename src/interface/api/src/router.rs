@@ -1,21 +1,26 @@
 //! Route table of the API.
 
 use super::containers::{self, Dispatched};
-use super::handlers::{alert, attach, identity, image, repository};
-use super::handlers::{
-    audit, autolock, backup, canary, cert, cluster_network, events, logs, network, node, object,
-    peer, queue, rebalance, run, service, standalone, swarm, system, task, tls, token, volume,
-};
+use super::handlers::{audit, canary, events, logs, peer, queue, swarm, system};
 use super::passthrough::{EngineProxy, without_engine};
 use super::request::{self, ParsedRequest};
 use super::request_id;
 use super::response::{self, ApiError, ApiResult};
 use super::{API_VERSION, Api, ApiVersion, MIN_API_VERSION, access};
+use crate::handlers::networks::attach;
+use crate::handlers::networks::{cluster_network, standalone};
+use crate::handlers::services::rebalance;
+use crate::handlers::trust::identity;
+use crate::handlers::trust::{autolock, clients, tokens};
+use crate::handlers::{alerts, backups, images};
+use crate::handlers::{
+    cluster_backup, https, jobs, networks, nodes, secrets, services, tasks, volumes,
+};
 use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use futures_util::future::BoxFuture;
-use peer_model::object::ObjectKind;
+use peer_model::secrets::ObjectKind;
 use std::sync::Arc;
 use tracing::Instrument;
 
@@ -62,18 +67,18 @@ async fn respond_locally(api: &Arc<Api>, segments: &[&str], request: Request) ->
     let is_engine_only = api.backend.is_worker() && is_engine_only_on_worker(segments);
 
     if method == Method::GET
-        && let Some(pushed) = image::inspect_pushed(api, segments).await
+        && let Some(pushed) = images::inspect_pushed(api, segments).await
     {
         return Ok(api.with_server_headers(response::json(StatusCode::OK, &pushed)));
     }
 
     if is_engine_only {
-        return network::forward(api, segments, request).await;
+        return networks::forward(api, segments, request).await;
     }
 
     let result = if segments.first() == Some(&"networks") {
         // A network belongs either to the cluster or to the engine, so the handler decides.
-        network::route(api, segments, request).await
+        networks::route(api, segments, request).await
     } else if method == Method::GET && segments == ["events"] {
         events::stream(api, request).await
     } else if request::is_agent_path(segments) {
@@ -118,7 +123,7 @@ async fn forward_to_engine(
             attach::start_container(api, engine, reference, request).await
         }
         ["volumes", name] if request.method() == Method::DELETE => {
-            volume::remove_from_engine(api, engine, name, request).await
+            volumes::remove_from_engine(api, engine, name, request).await
         }
         _ => engine.forward(request).await,
     }
@@ -130,10 +135,10 @@ async fn handle_agent_path(api: &Arc<Api>, segments: &[&str], request: Request) 
 
     // These handlers stream a body of any size.
     if let ("POST", ["peer", "volumes", name, "import"]) = (method.as_str(), segments) {
-        return volume::import(api, name, request).await;
+        return volumes::import(api, name, request).await;
     }
     if let ("POST", ["peer", "images", "upload"]) = (method.as_str(), segments) {
-        return image::upload(api, request).await;
+        return images::upload(api, request).await;
     }
 
     // This handler takes over the connection.
@@ -183,21 +188,21 @@ async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedReq
         }
         ("GET", ["info"]) => system::info(api).await,
 
-        ("GET", ["nodes"]) => node::list(api, call).await,
-        ("GET", ["nodes", node]) => node::inspect(api, node).await,
-        ("POST", ["nodes", node, "update"]) => node::update(api, node, call).await,
-        ("DELETE", ["nodes", node]) => node::remove(api, node, call).await,
+        ("GET", ["nodes"]) => nodes::list(api, call).await,
+        ("GET", ["nodes", node]) => nodes::inspect(api, node).await,
+        ("POST", ["nodes", node, "update"]) => nodes::update(api, node, call).await,
+        ("DELETE", ["nodes", node]) => nodes::remove(api, node, call).await,
 
-        ("GET", ["services"]) => service::list(api, call).await,
-        ("POST", ["services", "create"]) => service::create(api, call).await,
-        ("GET", ["services", service]) => service::inspect(api, service, call).await,
-        ("POST", ["services", service, "update"]) => service::update(api, service, call).await,
-        ("DELETE", ["services", service]) => service::remove(api, service).await,
+        ("GET", ["services"]) => services::list(api, call).await,
+        ("POST", ["services", "create"]) => services::create(api, call).await,
+        ("GET", ["services", service]) => services::inspect(api, service, call).await,
+        ("POST", ["services", service, "update"]) => services::update(api, service, call).await,
+        ("DELETE", ["services", service]) => services::remove(api, service).await,
         ("GET", ["services", service, "logs"]) => logs::service_logs(api, service, call).await,
         ("GET", ["tasks", task, "logs"]) => logs::task_logs(api, task, call).await,
 
-        ("GET", ["tasks"]) => task::list(api, call).await,
-        ("GET", ["tasks", task]) => task::inspect(api, task).await,
+        ("GET", ["tasks"]) => tasks::list(api, call).await,
+        ("GET", ["tasks", task]) => tasks::inspect(api, task).await,
 
         ("GET", ["swarm"]) => swarm::inspect(api).await,
         ("POST", ["swarm", "update"]) => swarm::update(api, call).await,
@@ -208,10 +213,10 @@ async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedReq
         ("POST", ["peer", "unlock-key", "rotate"]) => autolock::rotate(api).await,
 
         (_, ["secrets", rest @ ..]) => {
-            object::route(api, ObjectKind::Secret, method, rest, call).await
+            secrets::route(api, ObjectKind::Secret, method, rest, call).await
         }
         (_, ["configs", rest @ ..]) => {
-            object::route(api, ObjectKind::Config, method, rest, call).await
+            secrets::route(api, ObjectKind::Config, method, rest, call).await
         }
 
         ("GET", ["peer", "status"]) => peer::status(api).await,
@@ -225,17 +230,17 @@ async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedReq
         ("POST", ["peer", "network", "settings"]) => {
             cluster_network::update_settings(api, call).await
         }
-        ("GET", ["peer", "routes"]) => tls::routes(api, call).await,
-        ("GET", ["peer", "tls", "certificates"]) => tls::certificates(api).await,
-        ("PUT", ["peer", "tls", "certificates", name]) => tls::add(api, name, call).await,
-        ("DELETE", ["peer", "tls", "certificates", name]) => tls::remove(api, name).await,
-        ("POST", ["peer", "tls", "renew"]) => tls::renew(api, call).await,
-        ("GET", ["peer", "tls", "settings"]) => tls::settings(api).await,
-        ("POST", ["peer", "tls", "settings"]) => tls::update_settings(api, call).await,
-        ("GET", ["peer", "tokens"]) => token::list(api).await,
-        ("POST", ["peer", "tokens"]) => token::issue(api, call).await,
-        ("POST", ["peer", "tokens", "rotate"]) => token::rotate(api, call).await,
-        ("POST", ["peer", "tokens", id, "revoke"]) => token::revoke(api, id).await,
+        ("GET", ["peer", "routes"]) => https::routes(api, call).await,
+        ("GET", ["peer", "tls", "certificates"]) => https::certificates(api).await,
+        ("PUT", ["peer", "tls", "certificates", name]) => https::add(api, name, call).await,
+        ("DELETE", ["peer", "tls", "certificates", name]) => https::remove(api, name).await,
+        ("POST", ["peer", "tls", "renew"]) => https::renew(api, call).await,
+        ("GET", ["peer", "tls", "settings"]) => https::settings(api).await,
+        ("POST", ["peer", "tls", "settings"]) => https::update_settings(api, call).await,
+        ("GET", ["peer", "tokens"]) => tokens::list(api).await,
+        ("POST", ["peer", "tokens"]) => tokens::issue(api, call).await,
+        ("POST", ["peer", "tokens", "rotate"]) => tokens::rotate(api, call).await,
+        ("POST", ["peer", "tokens", id, "revoke"]) => tokens::revoke(api, id).await,
         ("GET", ["peer", "metrics", "token"]) => peer::metrics_token(api).await,
         ("POST", ["peer", "metrics", "token", "rotate"]) => peer::rotate_metrics_token(api).await,
         ("GET", ["peer", "services", service, "history"]) => peer::history(api, service).await,
@@ -247,71 +252,71 @@ async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedReq
             canary::promote(api, service, call).await
         }
         ("POST", ["peer", "services", service, "abort"]) => canary::abort(api, service, call).await,
-        ("GET", ["peer", "services", service, "runs"]) => run::list(api, service).await,
-        ("POST", ["peer", "services", service, "trigger"]) => run::trigger(api, service).await,
+        ("GET", ["peer", "services", service, "runs"]) => jobs::list(api, service).await,
+        ("POST", ["peer", "services", service, "trigger"]) => jobs::trigger(api, service).await,
         ("POST", ["peer", "services", service, "run"]) => {
-            run::run_command(api, service, call).await
+            jobs::run_command(api, service, call).await
         }
-        ("POST", ["peer", "services", job, "signal"]) => run::signal(api, job, call).await,
+        ("POST", ["peer", "services", job, "signal"]) => jobs::signal(api, job, call).await,
         ("POST", ["peer", "services", job, "runs", number, "cancel"]) => {
-            run::cancel(api, job, number).await
+            jobs::cancel(api, job, number).await
         }
         ("POST", ["peer", "secrets", reference, "renew"]) => {
-            object::renew(api, ObjectKind::Secret, reference, call).await
+            secrets::renew(api, ObjectKind::Secret, reference, call).await
         }
         ("POST", ["peer", "secrets", reference, "compare"]) => {
-            object::compare(api, ObjectKind::Secret, reference, call).await
+            secrets::compare(api, ObjectKind::Secret, reference, call).await
         }
         ("POST", ["peer", "configs", reference, "renew"]) => {
-            object::renew(api, ObjectKind::Config, reference, call).await
+            secrets::renew(api, ObjectKind::Config, reference, call).await
         }
-        ("GET", ["peer", "nodes", id, "volume-moves"]) => volume::plan_drain(api, id).await,
-        ("GET", ["peer", "volumes"]) => volume::list(api, call).await,
-        ("GET", ["peer", "volumes", name]) => volume::inspect(api, name).await,
-        ("POST", ["peer", "volumes", name, "release"]) => volume::release(api, name, call).await,
-        ("POST", ["peer", "volumes", name, "move"]) => volume::move_to_node(api, name, call).await,
-        ("POST", ["peer", "volumes", name, "export"]) => volume::export(api, name, call).await,
-        ("GET", ["peer", "images"]) => image::list(api).await,
-        ("POST", ["peer", "images", "push"]) => image::push(api, call).await,
-        ("POST", ["peer", "images", "layers"]) => image::known_layers(api, call).await,
-        ("DELETE", ["peer", "images", name @ ..]) => image::remove(api, &name.join("/")).await,
-        ("GET", ["peer", "certs"]) => cert::list(api).await,
-        ("POST", ["peer", "certs"]) => cert::issue(api, call).await,
-        ("POST", ["peer", "certs", name, "revoke"]) => cert::revoke(api, name).await,
-        ("POST", ["peer", "rotate-keys"]) => cert::rotate(api).await,
+        ("GET", ["peer", "nodes", id, "volume-moves"]) => volumes::plan_drain(api, id).await,
+        ("GET", ["peer", "volumes"]) => volumes::list(api, call).await,
+        ("GET", ["peer", "volumes", name]) => volumes::inspect(api, name).await,
+        ("POST", ["peer", "volumes", name, "release"]) => volumes::release(api, name, call).await,
+        ("POST", ["peer", "volumes", name, "move"]) => volumes::move_to_node(api, name, call).await,
+        ("POST", ["peer", "volumes", name, "export"]) => volumes::export(api, name, call).await,
+        ("GET", ["peer", "images"]) => images::list(api).await,
+        ("POST", ["peer", "images", "push"]) => images::push(api, call).await,
+        ("POST", ["peer", "images", "layers"]) => images::known_layers(api, call).await,
+        ("DELETE", ["peer", "images", name @ ..]) => images::remove(api, &name.join("/")).await,
+        ("GET", ["peer", "certs"]) => clients::list(api).await,
+        ("POST", ["peer", "certs"]) => clients::issue(api, call).await,
+        ("POST", ["peer", "certs", name, "revoke"]) => clients::revoke(api, name).await,
+        ("POST", ["peer", "rotate-keys"]) => clients::rotate(api).await,
         ("POST", ["peer", "rebalance"]) => rebalance::rebalance(api, call).await,
         ("GET", ["peer", "settings"]) => rebalance::settings(api).await,
         ("POST", ["peer", "settings"]) => rebalance::update_settings(api, call).await,
         ("GET", ["peer", "audit"]) => audit::list(api, call).await,
         ("GET", ["peer", "queue"]) => queue::list(api).await,
         ("DELETE", ["peer", "queue", id]) => queue::remove(api, id).await,
-        ("POST", ["peer", "backup"]) => backup::create(api, call).await,
+        ("POST", ["peer", "backup"]) => cluster_backup::create(api, call).await,
         ("POST", ["peer", "recover"]) => peer::recover(api).await,
         ("POST", ["peer", "stop"]) => peer::stop(api).await,
 
-        ("GET", ["peer", "repos"]) => repository::list(api).await,
-        ("PUT", ["peer", "repos", name]) => repository::add(api, name, call).await,
-        ("DELETE", ["peer", "repos", name]) => repository::remove(api, name).await,
-        ("POST", ["peer", "repos", name, "check"]) => repository::check(api, name, call).await,
-        ("POST", ["peer", "repos", name, "backup"]) => repository::back_up_cluster(api, name).await,
+        ("GET", ["peer", "repos"]) => backups::list(api).await,
+        ("PUT", ["peer", "repos", name]) => backups::add(api, name, call).await,
+        ("DELETE", ["peer", "repos", name]) => backups::remove(api, name).await,
+        ("POST", ["peer", "repos", name, "check"]) => backups::check(api, name, call).await,
+        ("POST", ["peer", "repos", name, "backup"]) => backups::back_up_cluster(api, name).await,
         ("POST", ["peer", "repos", name, "cluster-policy"]) => {
-            repository::schedule_cluster(api, name, call).await
+            backups::schedule_cluster(api, name, call).await
         }
-        ("GET", ["peer", "repo-operations", id]) => repository::operation(api, id).await,
-        ("POST", ["peer", "repo-operations", id, "cancel"]) => repository::cancel(api, id).await,
+        ("GET", ["peer", "repo-operations", id]) => backups::operation(api, id).await,
+        ("POST", ["peer", "repo-operations", id, "cancel"]) => backups::cancel(api, id).await,
         ("POST", ["peer", "volumes", name, "backup"]) => {
-            repository::back_up_volume(api, name, call).await
+            backups::back_up_volume(api, name, call).await
         }
-        ("GET", ["peer", "snapshots"]) => repository::snapshots(api, call).await,
-        ("POST", ["peer", "snapshots", id, "export"]) => repository::export(api, id, call).await,
-        ("GET", ["peer", "restore-plan"]) => repository::plan_restore(api, call).await,
-        ("POST", ["peer", "restore"]) => repository::restore(api, call).await,
+        ("GET", ["peer", "snapshots"]) => backups::snapshots(api, call).await,
+        ("POST", ["peer", "snapshots", id, "export"]) => backups::export(api, id, call).await,
+        ("GET", ["peer", "restore-plan"]) => backups::plan_restore(api, call).await,
+        ("POST", ["peer", "restore"]) => backups::restore(api, call).await,
 
-        ("GET", ["peer", "alerts"]) => alert::active(api).await,
-        ("GET", ["peer", "receivers"]) => alert::list(api).await,
-        ("PUT", ["peer", "receivers", name]) => alert::add(api, name, call).await,
-        ("DELETE", ["peer", "receivers", name]) => alert::remove(api, name).await,
-        ("POST", ["peer", "receivers", name, "test"]) => alert::test(api, name).await,
+        ("GET", ["peer", "alerts"]) => alerts::active(api).await,
+        ("GET", ["peer", "receivers"]) => alerts::list(api).await,
+        ("PUT", ["peer", "receivers", name]) => alerts::add(api, name, call).await,
+        ("DELETE", ["peer", "receivers", name]) => alerts::remove(api, name).await,
+        ("POST", ["peer", "receivers", name, "test"]) => alerts::test(api, name).await,
 
         _ => Err(ApiError::not_found(format!(
             "page not found: {method} /{}",

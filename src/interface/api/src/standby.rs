@@ -4,12 +4,13 @@
 //! unrelated to swarms are forwarded to the local engine. A locked node behaves in the same way,
 //! but accepts `swarm unlock` instead.
 
-use super::handlers::{autolock, swarm, system};
+use super::handlers::{swarm, system};
 use super::mode_switch::ModeSwitch;
 use super::passthrough::{self, EngineProxy};
 use super::request::{self, ParsedRequest};
 use super::response::{self, ApiError, ApiResult};
 use super::{ApiVersion, router, swarm_settings};
+use crate::handlers::trust::autolock;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
@@ -20,8 +21,8 @@ use peer_api_types::{
 };
 use peer_crypto::{UnlockError, UnlockKey};
 use peer_model::ids::NodeId;
-use peer_model::network::NetworkSettingsChange;
-use peer_model::node::Availability;
+use peer_model::networks::NetworkSettingsChange;
+use peer_model::nodes::Availability;
 use peer_model::trust::Role;
 use peer_transport::interface::parse_ip_and_port;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

@@ -7,13 +7,13 @@
 
 use super::access;
 use super::caller::Caller;
-use super::handlers::cert;
 use super::http_server::{self, WriteTimeout};
 use super::passthrough::UpgradeTracker;
 use super::relay::{Relay, RelayProtocol, RelayRequest, RelayResponse};
 use super::response::ApiError;
 use super::server_tls::{self, DASHBOARD_NAME, ServerNames};
 use super::{Api, consistency, request, router, wall_time};
+use crate::handlers::trust::clients;
 use anyhow::{Context, anyhow};
 use axum::body::Body;
 use axum::extract::{ConnectInfo, Request, State};
@@ -28,9 +28,9 @@ use peer_io_util::accept_loop;
 use peer_io_util::conn_limit::{ConnectionLimiter, ConnectionSlot};
 use peer_io_util::log_throttle::LogThrottle;
 use peer_io_util::task;
-use peer_model::access::{ClientRole, UnsealedApiCa};
 use peer_model::audit::Actor;
 use peer_model::ids::NodeId;
+use peer_model::trust::access::{ClientRole, UnsealedApiCa};
 use peer_transport::stream::Server;
 use peer_transport::{RecvStream, SendStream};
 use std::convert::Infallible;
@@ -209,7 +209,7 @@ impl TlsServer {
     }
 
     async fn current_ca(&self) -> anyhow::Result<UnsealedApiCa> {
-        cert::current_ca(&self.api)
+        clients::current_ca(&self.api)
             .await
             .map_err(|error| anyhow!(error.body.message))
     }
@@ -293,9 +293,9 @@ impl TlsServer {
         let client = client.context("not a client certificate")?;
 
         // Another node may have issued the certificate a moment ago.
-        let mut role = cert::role_of(&self.api, &client).await;
+        let mut role = clients::role_of(&self.api, &client).await;
         if role.is_err() && consistency::is_current(&self.api).await {
-            role = cert::role_of(&self.api, &client).await;
+            role = clients::role_of(&self.api, &client).await;
         }
 
         match role {
@@ -340,7 +340,7 @@ async fn current_role(api: &Api, client: &ClientIdentity) -> Result<ClientRole, 
     if api.backend.is_worker() {
         Err(access::not_a_manager())
     } else {
-        cert::role_of(api, client).await
+        clients::role_of(api, client).await
     }
 }
 
@@ -439,7 +439,7 @@ async fn wait_for_loss_of_access(
         }
 
         // Any other error is a failure of this node, and not a decision about the client.
-        let role = cert::role_of(api, client).await;
+        let role = clients::role_of(api, client).await;
         if role.is_err_and(|error| error.status == StatusCode::FORBIDDEN) {
             return "the client certificate was revoked or has expired";
         }

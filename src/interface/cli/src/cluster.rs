@@ -3,9 +3,9 @@
 use super::client::Client;
 use super::console::Console;
 use super::error::CliError;
-use super::network::Switch;
 use super::template;
 use super::units;
+use crate::networks::Switch;
 use clap::{Args, Subcommand};
 use peer_api_types::{
     ClusterSettings, ClusterStatus, Condition, DashboardResponse, Liveness, NetworkStatus,
@@ -43,7 +43,7 @@ pub struct DashboardArgs {}
 /// Manage the cluster
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    Backup(crate::backup::BackupArgs),
+    Backup(crate::cluster_backup::BackupArgs),
     /// Force a new voter set after a permanent loss of quorum
     ///
     /// Without a quorum, containers keep running and crashed containers are restarted, but changes
@@ -108,9 +108,9 @@ pub async fn run(
     console: &mut Console,
 ) -> Result<(), CliError> {
     match command {
-        ClusterCommand::Backup(args) => crate::backup::backup(args, client, console).await,
+        ClusterCommand::Backup(args) => crate::cluster_backup::backup(args, client, console).await,
         ClusterCommand::Recover(args) => recover(args, client, console).await,
-        ClusterCommand::RotateKeys => super::cert::rotate_keys(client, console).await,
+        ClusterCommand::RotateKeys => crate::trust::clients::rotate_keys(client, console).await,
         ClusterCommand::Settings(args) => settings(args, client, console).await,
         ClusterCommand::Upgrade(args) => crate::hosts::upgrade::run(args, client, console).await,
     }
@@ -146,7 +146,7 @@ async fn settings(
 
             if change.autolock == Some(true) {
                 console.line("")?;
-                super::autolock::print_key(client, console).await?;
+                crate::trust::autolock::print_key(client, console).await?;
             }
             Ok(())
         }

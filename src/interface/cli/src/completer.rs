@@ -7,7 +7,8 @@ use super::client::{Client, HostSpec};
 use super::context::AgentChoice;
 use super::error::CliError;
 use super::remote::TlsFiles;
-use super::{route, tls};
+use crate::https;
+use crate::https::routes;
 use clap::{Arg, ValueHint};
 use clap_complete::engine::{ArgValueCandidates, ArgValueCompleter, CompletionCandidate};
 use clap_complete::env::Shells;
@@ -172,15 +173,15 @@ impl NameKind {
             Self::Config => fetch_names(client, "/configs", Object::name).await,
             Self::Stack => fetch_names(client, "/services", stack_name).await,
             Self::AddedCertificate => {
-                fetch_names(client, tls::CERTIFICATES_PATH, added_certificate_name).await
+                fetch_names(client, https::CERTIFICATES_PATH, added_certificate_name).await
             }
-            Self::AcmeHost => fetch_names(client, tls::CERTIFICATES_PATH, acme_host).await,
+            Self::AcmeHost => fetch_names(client, https::CERTIFICATES_PATH, acme_host).await,
             Self::Route => {
                 let routes: Vec<HttpRoute> = client
                     .get_with_timeout("/peer/routes", None, FETCH_TIMEOUT)
                     .await
                     .ok()?;
-                Some(routes.iter().map(route::address).collect())
+                Some(routes.iter().map(routes::address).collect())
             }
             Self::Volume => {
                 let list: VolumeList = client
@@ -240,7 +241,7 @@ fn cluster_network_name(network: &Network) -> &str {
 
 /// Returns the name of a certificate that an operator has added, or `""`.
 fn added_certificate_name(certificate: &TlsCertificate) -> &str {
-    if tls::is_ordered(certificate) {
+    if https::is_ordered(certificate) {
         ""
     } else {
         &certificate.name
@@ -249,7 +250,7 @@ fn added_certificate_name(certificate: &TlsCertificate) -> &str {
 
 /// Returns the host of a certificate that the cluster orders, or `""`.
 fn acme_host(certificate: &TlsCertificate) -> &str {
-    if tls::is_ordered(certificate) {
+    if https::is_ordered(certificate) {
         &certificate.name
     } else {
         ""

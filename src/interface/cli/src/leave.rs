@@ -6,7 +6,8 @@ use super::client::{ApiError, ApiResult, Client, with_query};
 use super::console::Console;
 use super::error::CliError;
 use super::list::encode_filters;
-use super::{node, progress};
+use super::progress;
+use crate::nodes;
 use clap::Args;
 use peer_api_types::{
     Availability, ClusterStatus, ErrorCode, Node, NodeRole, Task, UpdateResponse,
@@ -73,7 +74,8 @@ pub async fn leave(
         // Unlike the request above, this one fails if the node has been reactivated or has become
         // the last node meanwhile.
         let query = [("force", "1"), ("version", &version)];
-        once.delete(&with_query(&node::node_path(id), &query)).await
+        once.delete(&with_query(&nodes::node_path(id), &query))
+            .await
     };
     if let Err(error) = &removal
         && error.is(ErrorCode::OutOfSequence)
@@ -250,7 +252,7 @@ async fn drain(
     client: &Client,
     console: &mut Console,
 ) -> Result<u64, CliError> {
-    node::update(
+    nodes::update(
         id,
         |spec| {
             spec.availability = Availability::Drain;
@@ -332,7 +334,7 @@ async fn wait_until_drained(
 /// Returns the node, or fails if another client has ended the drain. The tasks would then stay, and
 /// the node would leave unexpectedly whenever it next became empty.
 async fn check_still_drained(id: &str, client: &Client) -> Result<Node, CliError> {
-    let node: Node = client.get(&node::node_path(id)).await?;
+    let node: Node = client.get(&nodes::node_path(id)).await?;
     if node.spec.availability == Availability::Drain {
         return Ok(node);
     }

@@ -4,9 +4,10 @@
 //! not depend on the core. Flags and tables match the docker CLI, so that existing scripts keep
 //! working. The `peer` program calls [`run`] and adds the commands that run agents.
 //!
-//! - Commands: `service`, `stack`, `node`, `network`, `volume`, `secret_config`, `cluster`,
-//!   `leave`, `migrate`, `cert`, `mesh`, `route`, `tls`, `events`, `audit`, `backup`, `queue`,
-//!   `port_forward`, `doctor` and `completions`.
+//! - Features: `services`, `jobs`, `canary`, `stack`, `nodes`, `networks`, `ports`, `https`,
+//!   `volumes`, `backups`, `cluster_backup`, `images`, `secrets`, `alerts` and `trust`.
+//! - Other commands: `cluster`, `leave`, `migrate`, `events`, `audit`, `queue`, `doctor` and
+//!   `completions`.
 //! - Arguments: this file builds the command tree. `unsupported_flags` explains Docker flags that
 //!   `peer` lacks, and `completer` completes names in the shell. `command_flags` has `--queue` and
 //!   `--request-id`.
@@ -14,10 +15,9 @@
 //!   over TLS, and `ssh` over SSH. `hosts` installs and upgrades agents over SSH.
 //! - Output: `console` writes results to stdout and everything else to stderr. `list`, `table`,
 //!   `inspect`, `template` and `units` format results. `error` defines the errors.
-//! - Shared by several commands: `progress` waits for a rollout, `tasks` and `task_error` print
-//!   tasks, `spec_diff` compares specs, `image` resolves image references, and `transfer` uploads
-//!   archives and follows their progress. `local_engine` runs the `docker` program.
-//!   `user_file` reads files up to a size limit.
+//! - Shared by several commands: `progress` waits for a rollout, `tasks` prints tasks, `spec_diff`
+//!   compares specs, and `transfer` uploads archives and follows their progress. `local_engine`
+//!   runs the `docker` program. `user_file` reads files up to a size limit.
 //!
 //! Exit codes: 0 success, 1 failure, 2 usage error, 3 the agent's node was removed, 4 the change was
 //! queued, 5 the outcome of a change is unknown, 6 the agent's node has left, 130 interrupted.
@@ -32,14 +32,13 @@
     reason = "this crate performs I/O"
 )]
 
-mod alert;
+mod alerts;
 mod audit;
-mod autolock;
-mod backup;
+mod backups;
 mod canary;
-mod cert;
 mod client;
 mod cluster;
+mod cluster_backup;
 mod command_flags;
 mod completer;
 mod completions;
@@ -52,50 +51,44 @@ mod events;
 mod fixtures;
 mod hidden_input;
 mod hosts;
-mod image;
+mod https;
+mod images;
 mod inspect;
+mod jobs;
 mod leave;
 mod list;
 mod local_engine;
-mod mesh;
 mod migrate;
-mod network;
-mod node;
-mod port_forward;
+mod networks;
+mod nodes;
+mod ports;
 mod progress;
-mod pushed_image;
 mod queue;
 mod remote;
-mod repo;
-mod route;
-mod runs;
-mod secret_config;
-mod service;
+mod secrets;
+mod services;
 mod spec_diff;
 mod ssh;
 mod stack;
 mod table;
-mod task_error;
 mod tasks;
 mod template;
 #[cfg(test)]
 mod testing;
-mod tls;
-mod token;
 mod transfer;
+mod trust;
 mod units;
 mod unsupported_flags;
 mod user_file;
-mod volume;
-mod volume_backup;
+mod volumes;
 
-pub use backup::RestoreArgs;
 pub use client::{ApiError, Client, default_agent_socket, default_data_dir, parse_socket_path};
+pub use cluster_backup::RestoreArgs;
 pub use console::Console;
 pub use doctor::{MachineCheck, MachineOptions};
 pub use error::{CliError, colours_enabled};
-pub use network::{AddressPoolArgs, Switch};
-pub use service::parse_pair;
+pub use networks::{AddressPoolArgs, Switch};
+pub use services::parse_pair;
 pub use user_file::read_user_file;
 
 use clap::builder::{Resettable, ValueParser};
@@ -137,44 +130,44 @@ enum AnyCommand<L: Subcommand> {
 enum Command {
     Deploy(stack::FolderArgs),
     #[command(subcommand)]
-    Service(service::ServiceCommand),
+    Service(services::ServiceCommand),
     #[command(subcommand)]
-    Node(node::NodeCommand),
+    Node(nodes::NodeCommand),
     #[command(subcommand)]
-    Network(network::NetworkCommand),
+    Network(networks::NetworkCommand),
     #[command(subcommand)]
-    Volume(volume::VolumeCommand),
+    Volume(volumes::VolumeCommand),
     #[command(subcommand)]
-    Image(pushed_image::ImageCommand),
+    Image(images::ImageCommand),
     #[command(subcommand)]
-    Mesh(mesh::MeshCommand),
+    Mesh(ports::MeshCommand),
     #[command(subcommand)]
-    Route(route::RouteCommand),
+    Route(https::routes::RouteCommand),
     #[command(subcommand)]
-    Tls(tls::TlsCommand),
+    Tls(https::TlsCommand),
     #[command(subcommand)]
     Stack(stack::StackCommand),
     #[command(subcommand)]
-    Secret(secret_config::SecretCommand),
+    Secret(secrets::SecretCommand),
     #[command(subcommand)]
-    Config(secret_config::ConfigCommand),
-    PortForward(port_forward::PortForwardArgs),
-    Run(Box<service::one_off::RunArgs>),
-    Token(token::TokenArgs),
+    Config(secrets::ConfigCommand),
+    PortForward(ports::forward::PortForwardArgs),
+    Run(Box<jobs::one_off::RunArgs>),
+    Token(trust::tokens::TokenArgs),
     Status(cluster::StatusArgs),
     Doctor(doctor::DoctorArgs),
     #[command(subcommand)]
-    Alert(alert::AlertCommand),
+    Alert(alerts::AlertCommand),
     Dashboard(cluster::DashboardArgs),
     Events(events::EventsArgs),
     Audit(audit::AuditArgs),
     #[command(subcommand)]
     Queue(queue::QueueCommand),
     Leave(leave::LeaveArgs),
-    Unlock(autolock::UnlockArgs),
-    UnlockKey(autolock::UnlockKeyArgs),
+    Unlock(trust::autolock::UnlockArgs),
+    UnlockKey(trust::autolock::UnlockKeyArgs),
     #[command(subcommand)]
-    Cert(cert::CertCommand),
+    Cert(trust::clients::CertCommand),
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
     Migrate(migrate::MigrateArgs),
@@ -319,33 +312,33 @@ async fn run_client_command(
         // These commands do not use the API. `run_client` handles them.
         Command::Completions(_) | Command::Man(_) | Command::DialStdio(_) => Ok(()),
         Command::Deploy(args) => stack::deploy_folder(&args, client, console).await,
-        Command::Service(command) => service::run(command, client, console).await,
-        Command::Node(command) => node::run(command, client, console).await,
-        Command::Network(command) => network::run(&command, client, console).await,
-        Command::Volume(command) => volume::run(command, client, console).await,
-        Command::Image(command) => pushed_image::run(&command, client, console).await,
-        Command::Mesh(command) => mesh::run(command, client, console).await,
-        Command::Route(command) => route::run(&command, client, console).await,
-        Command::Tls(command) => tls::run(&command, client, console).await,
+        Command::Service(command) => services::run(command, client, console).await,
+        Command::Node(command) => nodes::run(command, client, console).await,
+        Command::Network(command) => networks::run(&command, client, console).await,
+        Command::Volume(command) => volumes::run(command, client, console).await,
+        Command::Image(command) => images::run(&command, client, console).await,
+        Command::Mesh(command) => ports::run(command, client, console).await,
+        Command::Route(command) => https::routes::run(&command, client, console).await,
+        Command::Tls(command) => https::run(&command, client, console).await,
         Command::Stack(command) => stack::run(&command, client, console).await,
-        Command::Secret(command) => secret_config::secret(&command, client, console).await,
-        Command::Config(command) => secret_config::config(&command, client, console).await,
-        Command::PortForward(args) => port_forward::run(&args, client, console).await,
-        Command::Run(args) => service::one_off::run(&args, client, console).await,
-        Command::Token(args) => token::run(&args, client, console).await,
+        Command::Secret(command) => secrets::secret(&command, client, console).await,
+        Command::Config(command) => secrets::config(&command, client, console).await,
+        Command::PortForward(args) => ports::forward::run(&args, client, console).await,
+        Command::Run(args) => jobs::one_off::run(&args, client, console).await,
+        Command::Token(args) => trust::tokens::run(&args, client, console).await,
         Command::Dashboard(_) => cluster::dashboard(client, console).await,
         Command::Events(args) => events::events(&args, client, console).await,
-        Command::Alert(command) => alert::run(&command, client, console).await,
+        Command::Alert(command) => alerts::run(&command, client, console).await,
         Command::Audit(args) => audit::audit(&args, client, console).await,
         Command::Queue(command) => queue::run(&command, client, console).await,
         Command::Status(args) => cluster::status(&args, client, console).await,
         Command::Doctor(args) => doctor::run(&args, client, console, check_machine).await,
-        Command::Unlock(_) => autolock::unlock(client, console).await,
-        Command::UnlockKey(args) => autolock::unlock_key(&args, client, console).await,
+        Command::Unlock(_) => trust::autolock::unlock(client, console).await,
+        Command::UnlockKey(args) => trust::autolock::unlock_key(&args, client, console).await,
         Command::ProveIdentity(args) => hosts::proof::run(&args, client, console).await,
         Command::Leave(args) => leave::leave(&args, client, console).await,
         Command::Migrate(args) => migrate::run(&args, client, console).await,
-        Command::Cert(command) => cert::run(&command, client, console).await,
+        Command::Cert(command) => trust::clients::run(&command, client, console).await,
         Command::Cluster(command) => cluster::run(&command, client, console).await,
     }
 }
@@ -625,7 +618,7 @@ mod tests {
         let (command, host) =
             parse_line("peer -H unix:///a service create --host db:10.0.0.9 nginx").unwrap();
         assert_eq!(host.as_deref(), Some("unix:///a"));
-        let Command::Service(service::ServiceCommand::Create(create)) = command else {
+        let Command::Service(services::ServiceCommand::Create(create)) = command else {
             panic!("{command:?}")
         };
         assert_eq!(create.host, ["10.0.0.9 db"]);
@@ -634,7 +627,8 @@ mod tests {
     #[test]
     fn repeated_flags_override_and_list_flags_accumulate() {
         let line = "peer service create --replicas 2 --name a --name b --replicas 5 -q -q -e A=1 -e B=2 nginx";
-        let Command::Service(service::ServiceCommand::Create(create)) = parse_line(line).unwrap().0
+        let Command::Service(services::ServiceCommand::Create(create)) =
+            parse_line(line).unwrap().0
         else {
             panic!()
         };

@@ -9,7 +9,7 @@ use crate::field::Field;
 use crate::resources::Network;
 use crate::service::Service;
 use peer_api_types::IpamConfig;
-use peer_model::network::{FIXED_ADDRESSES_LABEL, OVERLAY, is_host_address};
+use peer_model::networks::{FIXED_ADDRESSES_LABEL, OVERLAY, is_host_address};
 use serde_json::json;
 use std::net::Ipv4Addr;
 

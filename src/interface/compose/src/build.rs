@@ -14,7 +14,7 @@ use crate::field::Field;
 use crate::load::is_enabled;
 use crate::service::normalize_image;
 use crate::unset;
-use peer_model::image::ImageRef;
+use peer_model::images::ImageRef;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -10,7 +10,7 @@ use peer_api_types::{
     ReplicatedJob, ResolutionMode, ResourceRequirements, Resources, RestartCondition,
     RestartPolicy, ServiceMode, ServiceSpec, UpdateConfig, omit_empty,
 };
-use peer_model::image::normalize_arch;
+use peer_model::images::normalize_arch;
 use serde_json::{Number, Value};
 
 /// The period of `cpu_quota` without `cpu_period`.

@@ -10,7 +10,7 @@ use crate::service::restrictions;
 use crate::text::read_bytes;
 use peer_api_types::{Driver, Ipam, IpamConfig, NetworkCreateRequest, omit_empty};
 use peer_model::limits::{MAX_CONFIG_BYTES, MAX_SECRET_BYTES};
-use peer_model::network::{NETWORK_MTU, OVERLAY};
+use peer_model::networks::{NETWORK_MTU, OVERLAY};
 use serde_json::Value;
 use std::collections::BTreeMap;
 

@@ -17,7 +17,7 @@ use peer_api_types::{
     ConfigReference, ContainerSpec, DnsConfig, Driver, FileTarget, HealthConfig, Privileges,
     SecretReference, ServiceSpec, Ulimit, omit_empty,
 };
-use peer_model::image::{DOCKER_HUB, ImageRef};
+use peer_model::images::{DOCKER_HUB, ImageRef};
 use peer_model::spec::{HOST_NETWORK, PortOptions, Route};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};

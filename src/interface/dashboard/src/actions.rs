@@ -11,8 +11,9 @@ use peer_api_types::ServiceSpec;
 use peer_core::io::{BarrierKind, Request};
 use peer_core::view::{RevisionView, ServiceView};
 use peer_model::ids::{NodeId, ServiceId};
-use peer_model::image::{self, ImageRef};
-use peer_model::node::Availability;
+use peer_model::images;
+use peer_model::images::ImageRef;
+use peer_model::nodes::Availability;
 use peer_model::spec::{self, Mode};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -188,7 +189,7 @@ async fn with_pinned_image(
 
     let auth = stored_credentials(dashboard, view, &tagged).await?;
     let lookup = dashboard.images.lookup(&tagged, auth.as_deref()).await;
-    if let Err(unresolved) = image::pin(&mut spec, lookup) {
+    if let Err(unresolved) = images::pin(&mut spec, lookup) {
         // Dropping the digest would replace the tasks only because the registry has failed.
         let deployed = &view.spec.task.container.image;
         if deployed.starts_with(&format!("{tagged}@")) {

@@ -2,7 +2,7 @@
 
 use peer_api::Snapshot;
 use peer_model::ids::ObjectId;
-use peer_model::network::{Ipv4Net, Subnet};
+use peer_model::networks::{Ipv4Net, Subnet};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The addresses of one network.

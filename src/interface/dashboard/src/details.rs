@@ -10,7 +10,7 @@ use peer_api::{ApiError, ApiResult, ok};
 use peer_api_types::CanaryStatus;
 use peer_core::view::RevisionView;
 use peer_model::ids::{NodeId, ServiceId};
-use peer_model::rollout::Rollout;
+use peer_model::services::rollout::Rollout;
 use peer_model::spec;
 use serde::Serialize;
 use serde_json::{Value, json};

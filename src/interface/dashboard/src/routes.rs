@@ -23,8 +23,8 @@ pub async fn list(State(dashboard): State<Arc<DashboardState>>, headers: HeaderM
     let (routes, host_certificates, certificates) = reading.await?;
 
     ok(&json!({
-        "routes": render::routes::routes(&routes, &host_certificates),
-        "certificates": render::routes::certificates(&certificates),
+        "routes": render::https::routes(&routes, &host_certificates),
+        "certificates": render::https::certificates(&certificates),
     }))
 }
 

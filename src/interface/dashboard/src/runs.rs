@@ -1,7 +1,7 @@
 //! The snapshot's entries for schedules, pre-start hooks and recent runs.
 
 use peer_core::view::{RecentRun, RunSummary};
-use peer_model::run::{PreStartState, RunCause};
+use peer_model::jobs::{PreStartState, RunCause};
 use peer_model::time::WallTime;
 use serde_json::{Value, json};
 

@@ -18,7 +18,7 @@ use peer_core::io::RequestError;
 use peer_core::view::RunSummary;
 use peer_io_util::task;
 use peer_model::ids::{NodeId, TaskId};
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -13,7 +13,7 @@ use peer_core::Query;
 use peer_core::view::NodeView;
 use peer_model::ids::{NodeId, PublicId, ServiceId};
 use peer_model::limits::MAX_DIRECT_PUSH_NODES;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::sync::Arc;

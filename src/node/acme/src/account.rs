@@ -10,7 +10,7 @@ use crate::key_change::{self, KeyChange};
 use crate::new_account;
 use crate::report::{Cluster, deliver};
 use instant_acme::{Account, Key};
-use peer_model::tls::{AccountCredentials, AccountJob, AcmeReport, SecretText};
+use peer_model::https::{AccountCredentials, AccountJob, AcmeReport, SecretText};
 use rcgen::KeyPair;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};

@@ -16,7 +16,7 @@ use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::TokioExecutor;
 use instant_acme::{Account, AccountBuilder, BodyWrapper, BytesResponse, HttpClient};
-use peer_model::tls::AcmeServer;
+use peer_model::https::AcmeServer;
 use rustls::{CertificateError, ClientConfig, RootCertStore};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;

@@ -4,8 +4,8 @@ use crate::hook::HookError;
 use hyper::StatusCode;
 use instant_acme::Problem;
 use peer_identity::site_certs::SiteCertError;
-use peer_model::host::HostName;
-use peer_model::tls::{Failure, FailureKind, LimitScope};
+use peer_model::https::host::HostName;
+use peer_model::https::{Failure, FailureKind, LimitScope};
 use std::time::Duration;
 
 /// The prefix of the problem types of ACME (RFC 8555, section 6.7).

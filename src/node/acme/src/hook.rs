@@ -7,7 +7,7 @@
 //! interrupted one, unless the agent crashes.
 
 use crate::error::Error;
-use peer_model::host::HostName;
+use peer_model::https::host::HostName;
 use peer_model::masking::Masker;
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::io;

@@ -8,7 +8,7 @@ use crate::renewal::RenewalInfo;
 use crate::report::{Cluster, deliver};
 use crate::{account, renewal};
 use hyper_util::client::proxy::matcher::Matcher;
-use peer_model::tls::{
+use peer_model::https::{
     AccountCredentials, AccountJob, AcmeJob, AcmeReport, AcmeServer, FailureKind, OrderJob,
     RenewalInfoJob,
 };

@@ -1,6 +1,6 @@
 //! The issuer: gets certificates from an ACME certificate authority (CA), as in RFC 8555.
 //!
-//! The core decides which jobs run, and stores their results. [`peer_model::tls`] defines the jobs
+//! The core decides which jobs run, and stores their results. [`peer_model::https`] defines the jobs
 //! and the reports. The issuer stores nothing, and never repeats a failed job.
 //!
 //! - `job` runs one job with `account`, `order` or `renewal`, and `report` delivers its result.
@@ -31,7 +31,7 @@ pub use report::{Cluster, SubmitError};
 
 use hyper_util::client::proxy::matcher::Matcher;
 use job::JobRunner;
-use peer_model::tls::{AcmeJob, JobId};
+use peer_model::https::{AcmeJob, JobId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

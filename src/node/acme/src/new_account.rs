@@ -8,7 +8,7 @@ use crate::jws::{self, Directory, JwsKey};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hyper::header::LOCATION;
-use peer_model::tls::UnsealedExternalAccount;
+use peer_model::https::UnsealedExternalAccount;
 use ring::hmac;
 use serde_json::{Value, json};
 

@@ -16,7 +16,7 @@ use instant_acme::{
     OrderStatus, Problem,
 };
 use peer_identity::site_certs;
-use peer_model::tls::{
+use peer_model::https::{
     AcmeReport, CHALLENGE_DELAY, Challenge, OrderJob, SecretText, UnsealedCertificate,
     UnsealedOrder,
 };

@@ -2,7 +2,7 @@
 
 use crate::error::Error;
 use futures_util::future::BoxFuture;
-use peer_model::tls::AcmeReport;
+use peer_model::https::AcmeReport;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 

@@ -9,7 +9,7 @@ use super::AgentConfig;
 use anyhow::bail;
 use peer_identity::DataDir;
 use peer_identity::data_dir::ADDR as ADDR_FILE;
-use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE};
+use peer_model::networks::{BRIDGE_PREFIX, INGRESS_INTERFACE};
 use peer_model::problem::{ConditionKind, NodeProblem};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};

@@ -4,7 +4,7 @@
 //! detect those. The first node's own address is the only evidence of where they are.
 
 use super::address::{Host, Interfaces};
-use peer_model::network::{Ipv4Net, NetworkSettings, PREFERRED_POOL, overlaps};
+use peer_model::networks::{Ipv4Net, NetworkSettings, PREFERRED_POOL, overlaps};
 use std::net::{IpAddr, Ipv4Addr};
 
 /// The range of Google Cloud's automatic networks, which have a subnet in every region. A machine

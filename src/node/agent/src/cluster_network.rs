@@ -6,7 +6,7 @@ use peer_core::io::NetworkEvent;
 use peer_engine::Bridges;
 use peer_engine::docker::networks::Router;
 use peer_identity::Identity;
-use peer_model::network::{Attachments, NetworkSupport, NodeNetwork};
+use peer_model::networks::{Attachments, NetworkSupport, NodeNetwork};
 use peer_netd::{RouterConfig, RouterHandle, Unavailable};
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -7,7 +7,7 @@ use peer_engine::docker::EngineRoot;
 use peer_engine::{AnyEngine, DockerEngine};
 use peer_io_util::clock::aligned_interval;
 use peer_io_util::task;
-use peer_model::disk::DiskSpace;
+use peer_model::nodes::disk::DiskSpace;
 use std::path::Path;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};

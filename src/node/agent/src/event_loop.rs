@@ -38,7 +38,7 @@ use peer_io_util::problems::ProblemReports;
 use peer_mesh::{DataPlane, TunnelKind};
 use peer_model::engine::{EngineEvent, OpId};
 use peer_model::ids::{NodeId, TaskId};
-use peer_model::network::Attachments;
+use peer_model::networks::Attachments;
 use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::time::Now;
 use peer_model::trust::Role;
@@ -104,7 +104,7 @@ pub struct Inputs {
     pub mesh: mpsc::Receiver<MeshEvent>,
     pub network: mpsc::Receiver<NetworkEvent>,
     pub attachments: mpsc::Receiver<Attachments>,
-    pub disk_space: mpsc::Receiver<Option<peer_model::disk::DiskSpace>>,
+    pub disk_space: mpsc::Receiver<Option<peer_model::nodes::disk::DiskSpace>>,
     pub seed: mpsc::Receiver<Event>,
     pub machine_shutdown: mpsc::Receiver<()>,
     pub commands: mpsc::Receiver<Command>,

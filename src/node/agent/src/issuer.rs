@@ -4,7 +4,7 @@ use futures_util::future::BoxFuture;
 use peer_acme::{Cluster, Issuer, SubmitError};
 use peer_api::agent_handle::AgentHandle;
 use peer_core::io::{Request, RequestError};
-use peer_model::tls::{AcmeReport, TlsError};
+use peer_model::https::{AcmeReport, TlsError};
 use std::sync::Arc;
 use tokio::runtime::Handle;
 

@@ -8,7 +8,7 @@ use peer_api::agent_handle::AgentHandle;
 use peer_engine::DockerEngine;
 use peer_model::engine::LABEL_NODE;
 use peer_model::ids::NodeId;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::problem::{ConditionKind, NodeProblem};
 use std::time::Duration;
 

@@ -11,7 +11,7 @@ use peer_core::io::RequestError;
 use peer_core::view::{AlertsView, ReceiverView};
 use peer_io_util::clock::Clock;
 use peer_io_util::task;
-use peer_model::alert::{Alert, AlertRequest, Incident, NO_QUORUM};
+use peer_model::alerts::{Alert, AlertRequest, Incident, NO_QUORUM};
 use peer_model::problem::{ConditionKind, NodeProblem, Subject};
 use peer_model::time::Now;
 use std::collections::BTreeMap;

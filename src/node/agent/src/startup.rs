@@ -38,7 +38,7 @@ use peer_io_util::task;
 use peer_mesh::{TunnelFuture, TunnelOpener};
 use peer_model::engine::ContainerOwner;
 use peer_model::ids::NodeId;
-use peer_model::network::NetworkSupport;
+use peer_model::networks::NetworkSupport;
 use peer_model::record::Term;
 use peer_model::trust::Role;
 use peer_netd::RouterHandle;

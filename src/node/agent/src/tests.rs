@@ -5,7 +5,7 @@ use super::*;
 use crate::startup::MAX_COMMANDS;
 use peer_core::Core;
 use peer_engine::DemoEngine;
-use peer_model::node::{Availability, NodeSpec};
+use peer_model::nodes::{Availability, NodeSpec};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::Path;
@@ -303,7 +303,7 @@ fn first_start_flags_on_restart_produce_warning() {
 
 #[test]
 fn network_flags_warn_only_if_the_cluster_may_differ() {
-    use peer_model::network::{NetworkSettings, NetworkSettingsChange};
+    use peer_model::networks::{NetworkSettings, NetworkSettingsChange};
     let flags = NetworkSettingsChange {
         subnet_prefix_len: Some(20),
         encrypted: Some(false),

@@ -6,7 +6,7 @@
 
 use crate::webhook::WebhookUrl;
 use peer_api_types::{AlertState, AlertStatus, ReceiverType};
-use peer_model::alert::{ReceiverSettings, Webhook};
+use peer_model::alerts::{ReceiverSettings, Webhook};
 use std::time::Duration;
 
 /// The public server of ntfy. It accepts 250 messages a day from one address.
@@ -149,7 +149,7 @@ fn is_healthchecks(url: &WebhookUrl) -> bool {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use peer_model::tls::SecretText;
+    use peer_model::https::SecretText;
 
     pub const UUID: &str = "0b0e3f4c-71d2-4a55-9c11-5d3f6e8a7b90";
 

@@ -9,7 +9,7 @@
 //! - An incident leaves the list only after both messages, or if it is resolved and the list is full.
 
 use peer_api_types::{AlertState, AlertStatus};
-use peer_model::alert::{Alert, AlertKey, Incident, NODE_DOWN};
+use peer_model::alerts::{Alert, AlertKey, Incident, NODE_DOWN};
 use peer_model::limits::MAX_INCIDENTS;
 use peer_model::time::{MonoTime, Now, WallTime};
 use ring::digest::{SHA256, digest};

@@ -15,7 +15,7 @@ use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::TokioExecutor;
 use peer_api_types::{AlertMessage, ReceiverType};
-use peer_model::alert::Webhook;
+use peer_model::alerts::Webhook;
 use peer_model::limits::MAX_WEBHOOK_TEXT_BYTES;
 use peer_model::problem::printable;
 use percent_encoding::percent_decode_str;
@@ -280,7 +280,7 @@ mod tests {
     use super::*;
     use crate::destination::tests::Stored;
     use hyper_util::rt::TokioIo;
-    use peer_model::tls::SecretText;
+    use peer_model::https::SecretText;
 
     /// Returns the error of a delivery to a server that responds with `status`.
     async fn refusal(status: u16) -> String {

@@ -10,7 +10,7 @@
 
 use age::secrecy::SecretString;
 use age::{DecryptError, Decryptor, Encryptor, pq, scrypt, x25519};
-use peer_model::backup::Backup;
+use peer_model::cluster_backup::Backup;
 use peer_model::limits::MAX_BACKUP_BYTES;
 use serde::{Deserialize, Serialize};
 use std::io::{Read, Write};

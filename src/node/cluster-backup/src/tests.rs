@@ -2,21 +2,23 @@
 
 use super::*;
 use peer_model::audit::Actor;
-use peer_model::backup::{
+use peer_model::cluster_backup::{
     BackupIngress, BackupObject, BackupRevision, BackupService, BackupTls, FormerNode,
 };
-use peer_model::edge::EdgeSettings;
-use peer_model::host::HostName;
+use peer_model::https::edge::EdgeSettings;
+use peer_model::https::host::HostName;
+use peer_model::https::{
+    AcmeSettings, Certificate, CertificateChain, CertificateId, KeyGenerations,
+};
 use peer_model::ids::{ClusterId, NodeId, ServiceId};
-use peer_model::network::NetworkSettings;
-use peer_model::node::Availability;
-use peer_model::object::ObjectKind;
-use peer_model::rebalance::RebalancePolicy;
+use peer_model::networks::NetworkSettings;
+use peer_model::nodes::Availability;
 use peer_model::record::{Hlc, RevisionId, SwarmSettings};
-use peer_model::sealed::Sealed;
-use peer_model::service::Service;
+use peer_model::secrets::ObjectKind;
+use peer_model::services::Service;
+use peer_model::services::rebalance::RebalancePolicy;
 use peer_model::time::WallTime;
-use peer_model::tls::{AcmeSettings, Certificate, CertificateChain, CertificateId, KeyGenerations};
+use peer_model::trust::sealed::Sealed;
 
 const SPEC: &str = r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"nginx","Env":["A=1"]}},"EndpointSpec":{"Ports":[{"TargetPort":80,"PublishedPort":8080}]}}"#;
 

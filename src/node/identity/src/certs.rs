@@ -3,8 +3,8 @@
 //! All keys are ECDSA P-256, as in Swarm, because browsers do not accept Ed25519 certificates.
 
 use super::random::{self, RandomError};
-use peer_model::access::{KeyFingerprint, UnsealedApiCa, is_valid_client_name};
 use peer_model::time::WallTime;
+use peer_model::trust::access::{KeyFingerprint, UnsealedApiCa, is_valid_client_name};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SerialNumber,

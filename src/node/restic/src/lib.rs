@@ -30,7 +30,7 @@ pub use snapshot::{Content, Snapshot, SnapshotLabels};
 pub use stream::{Download, Upload};
 pub use version::check_version;
 
-use peer_model::repository::{RepositoryAccess, Retention};
+use peer_model::backups::{RepositoryAccess, Retention};
 use process::Process;
 use serde::Deserialize;
 use std::time::Duration;

@@ -373,7 +373,7 @@ impl MessageLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use peer_model::repository::RepositoryAccess;
+    use peer_model::backups::RepositoryAccess;
 
     const RETRY: &str = "echo 'Save(<data/a>) returned error, retrying after 1s: reset' >&2";
     const UPLOAD: &str = "head -c 100000 /dev/zero >/dev/null; sleep 0.05";

@@ -28,7 +28,7 @@ pub struct SnapshotLabels {
     pub consistency: Consistency,
     /// The id of the cluster that stored it.
     pub cluster: String,
-    /// The [series](peer_model::repository::BackupStatus::series).
+    /// The [series](peer_model::backups::BackupStatus::series).
     pub series: WallTime,
     /// False for a manual backup.
     pub is_scheduled: bool,

@@ -4,7 +4,7 @@ use crate::process::{Process, SOURCE_SCRIPT};
 use crate::snapshot::{HOST, Summary};
 use crate::{Error, Restic, Snapshot, SnapshotLabels};
 use bytes::{Bytes, BytesMut};
-use peer_model::repository::Stored;
+use peer_model::backups::Stored;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::ChildStdin;
 

@@ -6,7 +6,7 @@ use crate::tls::{ALPN_JOIN, ALPN_MEMBER};
 use peer_crypto::{SigningKey, TokenSecret};
 use peer_identity::{Credential, Enrollment};
 use peer_model::ids::{ClusterId, NodeId};
-use peer_model::node::Availability;
+use peer_model::nodes::Availability;
 use peer_model::trust::{NodeKeys, PublicKey, Role};
 use peer_model::wire::message::{MemberEntry, MemberState};
 use peer_model::wire::version::VersionRange;

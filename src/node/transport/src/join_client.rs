@@ -14,7 +14,7 @@ use peer_crypto::{JoinProof, UnlockKey};
 use peer_identity::{Enrollment, Identity, PrivateKeys, Token, node_id_from_key, random};
 use peer_model::ids::{ClusterId, NodeId};
 use peer_model::limits::{MAX_MEMBERS, MAX_MESSAGE_BYTES};
-use peer_model::node::Availability;
+use peer_model::nodes::Availability;
 use peer_model::time::WallTime;
 use peer_model::trust::NodeKeys;
 use peer_model::wire::codec;

@@ -82,7 +82,7 @@ use peer_identity::random::{self, RandomError};
 use peer_identity::{Identity, Roster};
 use peer_model::ids::NodeId;
 use peer_model::limits::{MAX_MESSAGE_BYTES, MAX_MESSAGE_DELAY};
-use peer_model::node::Availability;
+use peer_model::nodes::Availability;
 use peer_model::trust::{NodeKeys, PublicKey, Role, RosterEntry};
 use peer_model::wire::message::MemberEntry;
 use peer_model::wire::version::VersionRange;

@@ -6,11 +6,11 @@
 //! network*.
 
 use crate::ids::{ClusterId, NodeId, ServiceId, TaskId};
-use crate::object::{ResolvedFile, ResolvedNetwork};
+use crate::secrets::{ResolvedFile, ResolvedNetwork};
 use crate::spec::template::TemplateContext;
 use crate::spec::{Mount, MountKind, Protocol, PublishedPort, TaskSpec};
 use crate::time::WallTime;
-use crate::volume_names::{anonymous_volume, clean_path, is_anonymous_volume, is_temporary_path};
+use crate::volumes::names::{anonymous_volume, clean_path, is_anonymous_volume, is_temporary_path};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -330,7 +330,7 @@ pub struct ObservedContainer {
     pub pid: Option<i64>,
     /// IP address at which this node can reach the container while it is running.
     pub address: Option<IpAddr>,
-    /// Value of the container's [`crate::generic_resources::RESOURCE_NAMES_LABEL`] label.
+    /// Value of the container's [`crate::nodes::generic_resources::RESOURCE_NAMES_LABEL`] label.
     pub named_resources: String,
     /// The container's ports that are bound on the node. Empty if they are not known.
     pub bound_ports: Vec<BoundPort>,

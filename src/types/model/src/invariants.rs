@@ -13,8 +13,8 @@
 
 use crate::canary::Canary;
 use crate::ids::NodeId;
-use crate::rollout::{Rollout, RolloutState};
-use crate::task::{Task, TaskPhase, TaskStatus};
+use crate::services::rollout::{Rollout, RolloutState};
+use crate::tasks::{Task, TaskPhase, TaskStatus};
 use std::collections::BTreeSet;
 
 /// Checks P3: a task's status never moves backward. The attempt increases, or the attempt stays the
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
     use crate::ids::{ServiceId, TaskId};
     use crate::record::{Hlc, RevisionId};
-    use crate::task::{DesiredState, Slot};
+    use crate::tasks::{DesiredState, Slot};
     use crate::time::WallTime;
 
     const REVISION: RevisionId = RevisionId {

@@ -3,18 +3,14 @@
 //!
 //! This crate contains only data and its validation. It has no scheduling or replication logic.
 //!
-//! - What an operator declares: [`spec`], [`service`], [`object`], [`image`],
-//!   [`pushed_image`], [`generic_resources`] and [`edge`].
-//! - What the cluster decides and observes: [`task`], [`rollout`], [`progress`], [`canary`],
-//!   [`traffic`], [`node`], [`problem`], [`network`], [`volume`], [`disk`], [`rebalance`] and [`voter_set`].
-//! - Which nodes are members, and with which rights: [`trust`].
-//! - Which clients may use the TCP API: [`access`].
-//! - The certificates of routes: [`tls`].
-//! - Encrypted values and the cluster key: [`sealed`].
-//! - How it is stored and sent: [`record`], [`command_log`] and [`wire`].
-//! - Records of the past: [`audit`] and [`backup`].
+//! - What an operator declares for a service: [`spec`].
+//! - The records of each feature: [`services`], [`tasks`], [`jobs`], [`canary`], [`nodes`],
+//!   [`networks`], [`https`], [`volumes`], [`backups`], [`cluster_backup`], [`images`],
+//!   [`secrets`], [`alerts`] and [`trust`].
+//! - Records that all features share: [`audit`], [`problem`] and [`voter_set`].
+//! - How they are stored and sent: [`record`], [`command_log`] and [`wire`].
 //! - The interface to the container engine: [`engine`].
-//! - Basic types: [`ids`], [`ticket`], [`time`], [`units`], [`host`], [`url_path`] and [`limits`].
+//! - Basic types: [`ids`], [`ticket`], [`time`], [`backoff`], [`units`], [`words`] and [`limits`].
 //! - The removal of secrets from quoted output: [`masking`].
 //! - Support for the simulator: [`invariants`], [`injected_bugs`] and [`probes`].
 //!
@@ -55,49 +51,36 @@
 //!   connects its bridges to other nodes. The **ingress network** is the built-in one that carries
 //!   published ports.
 
-pub mod access;
-pub mod alert;
+pub mod alerts;
 pub mod audit;
 pub mod backoff;
-pub mod backup;
+pub mod backups;
 pub mod canary;
+pub mod cluster_backup;
 pub mod command_log;
-pub mod disk;
-pub mod edge;
 pub mod engine;
-pub mod generic_resources;
-pub mod host;
+pub mod https;
 pub mod ids;
-pub mod image;
+pub mod images;
 pub mod injected_bugs;
 pub mod invariants;
+pub mod jobs;
 pub mod limits;
 pub mod masking;
-pub mod network;
-pub mod node;
-pub mod object;
+pub mod networks;
+pub mod nodes;
 pub mod probes;
 pub mod problem;
-pub mod progress;
-pub mod pushed_image;
-pub mod rebalance;
 pub mod record;
-pub mod repository;
-pub mod rollout;
-pub mod run;
-pub mod sealed;
-pub mod service;
+pub mod secrets;
+pub mod services;
 pub mod spec;
-pub mod task;
+pub mod tasks;
 pub mod ticket;
 pub mod time;
-pub mod tls;
-pub mod traffic;
 pub mod trust;
 pub mod units;
-pub mod url_path;
-pub mod volume;
-pub mod volume_names;
+pub mod volumes;
 pub mod voter_set;
 pub mod wire;
 pub mod words;

@@ -248,7 +248,7 @@ pub const MAX_DELTA_RECORDS: usize = 2_000;
 pub const MAX_DELTA_PAGES: usize = 1_024;
 /// With at most this many live nodes, a new record is pushed directly to all of them.
 pub const MAX_DIRECT_PUSH_NODES: usize = 32;
-/// Maximum number of [gaps](crate::run::ScheduleGap) that a schedule keeps.
+/// Maximum number of [gaps](crate::jobs::ScheduleGap) that a schedule keeps.
 pub const MAX_SCHEDULE_GAPS: usize = 8;
 /// A schedule treats clocks that differ by up to this time as equally correct.
 pub const SCHEDULE_CLOCK_TOLERANCE: Duration = Duration::from_secs(5 * 60);

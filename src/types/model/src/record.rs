@@ -25,32 +25,36 @@
 //! rotations. The [crate's documentation](crate#terms) defines *leader*, *founder*, *full node*,
 //! *provisional task*, *binding*, *admission* and *cluster key*.
 
-use crate::access::{ApiCa, ApiClient};
-use crate::alert::{Incident, Receiver};
+use crate::alerts::{Incident, Receiver};
 use crate::audit::AuditEntry;
-use crate::backup::FormerNode;
+use crate::backups::{BackupStatus, Repository, RepositoryWork, Target};
 use crate::canary::{CanaryCommand, CanaryReport};
-use crate::disk::DiskSpace;
-use crate::edge::EdgeSettings;
-use crate::host::HostName;
-use crate::ids::{NodeId, ObjectId, ServiceId, TaskId, TokenId};
-use crate::network::{Attachments, NetworkSettings, NodeBlocks, Subnet, VirtualIps};
-use crate::object::{Object, ObjectKind};
-use crate::progress::Progress;
-use crate::pushed_image::PushedImage;
-use crate::rebalance::{Rebalance, RebalancePolicy};
-use crate::repository::{BackupStatus, Repository, RepositoryWork, Target};
-use crate::run::JobRuns;
-use crate::sealed::{ClusterKey, KeyGrant, KeyId, MetricsToken};
-use crate::time::WallTime;
-use crate::tls::{
+use crate::cluster_backup::FormerNode;
+use crate::https::edge::EdgeSettings;
+use crate::https::host::HostName;
+use crate::https::{
     AcmeAccount, AcmeSettings, AcmeState, Certificate, CertificateId, CertificateOrder,
     KeyGenerations,
 };
+use crate::ids::{NodeId, ObjectId, ServiceId, TaskId, TokenId};
+use crate::images::pushed::PushedImage;
+use crate::jobs::JobRuns;
+use crate::networks::{Attachments, NetworkSettings, NodeBlocks, Subnet, VirtualIps};
+use crate::nodes::disk::DiskSpace;
+use crate::nodes::*;
+use crate::secrets::{Object, ObjectKind};
+use crate::services::progress::Progress;
+use crate::services::rebalance::{Rebalance, RebalancePolicy};
+use crate::services::rollout::Rollout;
+use crate::services::*;
+use crate::tasks::*;
+use crate::time::WallTime;
+use crate::trust::access::{ApiCa, ApiClient};
+use crate::trust::sealed::{ClusterKey, KeyGrant, KeyId, MetricsToken};
 use crate::trust::{Admission, JoinToken, TokenGenerations};
-use crate::volume::{VolumeBinding, is_valid_volume_name};
+use crate::volumes::{VolumeBinding, is_valid_volume_name};
+use crate::voter_set::VoterSet;
 use crate::wire::envelope::{RawKey, RawValue, Writer};
-use crate::{node::*, rollout::Rollout, service::*, task::*, voter_set::VoterSet};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -325,7 +329,7 @@ pub enum Value {
     /// Value of [`Key::ApiCa`].
     ApiCa(ApiCa),
     /// Value of [`Key::UnlockKey`]. With `None`, autolock is off.
-    UnlockKey(Option<crate::sealed::Sealed>),
+    UnlockKey(Option<crate::trust::sealed::Sealed>),
     /// Value of [`Key::MinProtocol`].
     MinProtocol(()),
     /// Value of [`Key::SwarmSettings`].
@@ -543,7 +547,7 @@ impl Key {
         self.writer() == Writer::CommandLog
     }
 
-    /// Returns true for the keys of the records in [`crate::tls`].
+    /// Returns true for the keys of the records in [`crate::https`].
     pub fn is_tls(&self) -> bool {
         matches!(
             self,

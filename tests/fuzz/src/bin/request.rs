@@ -5,7 +5,7 @@
 use libfuzzer_sys::fuzz_target;
 use peer_core::io::Request;
 use peer_fuzz::{Node, frames};
-use peer_model::object::ObjectKind;
+use peer_model::secrets::ObjectKind;
 use std::time::Duration;
 
 fuzz_target!(|data: &[u8]| {

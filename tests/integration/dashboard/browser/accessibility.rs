@@ -249,7 +249,7 @@ async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
     // The route must not open the machine's ports 80 and 443.
     let http_port = free_port();
     let https_port = std::iter::repeat_with(free_port).find(|port| *port != http_port);
-    let change = peer_model::edge::EdgeSettingsChange {
+    let change = peer_model::https::edge::EdgeSettingsChange {
         http_port: Some(http_port),
         https_port,
         ..Default::default()

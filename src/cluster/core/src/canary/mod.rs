@@ -10,7 +10,9 @@
 //! Invariant: the counts in a message are cumulative, so a lost or repeated message and a change of
 //! leader lose nothing.
 
+pub mod commands;
 mod monitor;
+pub(crate) mod queries;
 mod reporter;
 mod samples;
 

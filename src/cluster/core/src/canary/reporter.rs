@@ -6,11 +6,11 @@
 use super::{INTERVAL, active_canary};
 use crate::cluster::ClusterState;
 use peer_model::canary::Canary;
+use peer_model::canary::traffic::TrafficCounts;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
-use peer_model::node::Liveness;
-use peer_model::task::Task;
+use peer_model::nodes::Liveness;
+use peer_model::tasks::Task;
 use peer_model::time::MonoTime;
-use peer_model::traffic::TrafficCounts;
 use peer_model::wire::message::{Message, TrafficReport};
 use std::collections::BTreeMap;
 

@@ -5,9 +5,9 @@
 //!
 //! Invariant: a report has at most [`MAX_SAMPLES`] samples, in the order of their times.
 
+use peer_model::canary::traffic::{SplitCounts, TrafficCounts};
 use peer_model::canary::{MAX_SAMPLES, Sample, TrafficSummary};
 use peer_model::time::{MonoTime, Now};
-use peer_model::traffic::{SplitCounts, TrafficCounts};
 use std::time::Duration;
 
 /// The bounds of the time between two samples. Every sample is a write that all nodes store.

@@ -23,7 +23,7 @@ use peer_lease::Lease;
 use peer_membership::{Member, Membership};
 use peer_model::command_log::LogMessage;
 use peer_model::ids::NodeId;
-use peer_model::node::{Liveness, NodeSpec};
+use peer_model::nodes::{Liveness, NodeSpec};
 use peer_model::record::{Hlc, Key, Record, Stamp, Term, Value};
 use peer_model::time::MonoTime;
 use peer_model::wire::codec;

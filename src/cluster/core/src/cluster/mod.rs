@@ -21,38 +21,29 @@
 //! - This node considers itself the leader only while it holds the lease.
 
 mod discarded;
-pub mod keys;
 mod members;
-mod ports;
 mod records;
 pub mod references;
-mod restrictions;
-mod roster;
-mod routes;
-pub mod sealing;
 mod seed;
 mod specs;
 
 pub use discarded::DiscardedChanges;
-pub use keys::ClusterKeys;
 pub use members::Members;
-pub use ports::{dynamic_ports, publishes_tcp, reserved_ports};
 pub use records::StoreExt;
-pub use restrictions::Exposure;
-pub use roster::RosterPublisher;
 pub use specs::SpecCache;
 
 use crate::consensus;
+use crate::trust::keys::ClusterKeys;
 use peer_command_log::Log;
 use peer_lease::Lease;
 use peer_membership::HeartbeatPeers;
 use peer_model::command_log::LogMessage;
-use peer_model::disk::DiskSpace;
 use peer_model::ids::{ClusterId, NodeId, ObjectId};
 use peer_model::limits::MAX_MESSAGE_BYTES;
-use peer_model::network::{NetworkSpec, is_node_local, route_conflicts};
-use peer_model::object::ObjectKind;
+use peer_model::networks::{NetworkSpec, is_node_local, route_conflicts};
+use peer_model::nodes::disk::DiskSpace;
 use peer_model::record::{Key, Record, Term, Value};
+use peer_model::secrets::ObjectKind;
 use peer_model::time::MonoTime;
 use peer_model::trust::Role;
 use peer_model::wire::codec;

@@ -8,16 +8,16 @@
 //! *predecessor*, had the same id. Clients see a *public id*, which also depends on the time of the
 //! creation.
 
-use peer_model::edge::EdgeSettings;
+use peer_model::https::edge::EdgeSettings;
 use peer_model::ids::{NodeId, ObjectId, PublicId, ServiceId, TokenId};
 use peer_model::limits;
-use peer_model::network::{Attachments, NetworkSettings, NodeBlocks, Subnet, VirtualIps};
-use peer_model::node::{NodeDescription, NodeSpec};
-use peer_model::object::Object;
-use peer_model::rebalance::{Moves, RebalancePolicy};
+use peer_model::networks::{Attachments, NetworkSettings, NodeBlocks, Subnet, VirtualIps};
+use peer_model::nodes::{NodeDescription, NodeSpec};
 use peer_model::record::{ClusterSettings, Hlc, Key, RevisionId, Term, Value};
-use peer_model::service::Service;
-use peer_model::task::Task;
+use peer_model::secrets::Object;
+use peer_model::services::Service;
+use peer_model::services::rebalance::{Moves, RebalancePolicy};
+use peer_model::tasks::Task;
 use peer_model::time::WallTime;
 use peer_model::trust::{JoinToken, RosterEntry};
 use peer_store::Store;

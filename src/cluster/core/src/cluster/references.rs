@@ -10,14 +10,14 @@
 
 use super::StoreExt;
 use peer_model::ids::{ClusterId, NodeId, ObjectId};
-use peer_model::network::{Ipv4Net, OverlayAttachment, is_node_local};
-use peer_model::object::{
+use peer_model::networks::{Ipv4Net, OverlayAttachment, is_node_local};
+use peer_model::record::{Key, Value};
+use peer_model::secrets::{
     FileContent, FileRef, NetworkRef, Object, ObjectKind, ResolvedFile, ResolvedNetwork,
     secret_driver,
 };
-use peer_model::record::{Key, Value};
 use peer_model::spec::ServiceSpec;
-use peer_model::task::Task;
+use peer_model::tasks::Task;
 use peer_store::Store;
 use std::net::Ipv4Addr;
 

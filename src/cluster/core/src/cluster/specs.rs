@@ -4,14 +4,14 @@
 //! stored form, with a placeholder instead of the environment.
 //!
 //! A *revision* is one version of a service's spec. The environment is stored apart from the spec,
-//! in encrypted form (see [`super::sealing`]).
+//! in encrypted form (see [`crate::trust::sealing`]).
 
 use super::StoreExt;
 use crate::outbox::Outbox;
 use peer_model::ids::ServiceId;
 use peer_model::record::RevisionId;
 use peer_model::spec::{self, ServiceSpec, VolumeClaim};
-use peer_model::task::Task;
+use peer_model::tasks::Task;
 use peer_store::Store;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;

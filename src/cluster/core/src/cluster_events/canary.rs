@@ -7,11 +7,11 @@
 use super::builder::EventBuilder;
 use super::{ClusterEventKind, change_id};
 use crate::cluster::ClusterState;
+use peer_model::canary::traffic::TrafficCounts;
 use peer_model::canary::{CanaryOutcome, STEP_ACTION};
 use peer_model::ids::ServiceId;
 use peer_model::record::RevisionId;
-use peer_model::rollout::Rollout;
-use peer_model::traffic::TrafficCounts;
+use peer_model::services::rollout::Rollout;
 use std::collections::BTreeSet;
 
 /// The names of the attributes that describe one revision's traffic.

@@ -8,7 +8,7 @@
 
 use super::builder::EventBuilder;
 use peer_model::ids::{ServiceId, TaskId};
-use peer_model::rollout::Rollout;
+use peer_model::services::rollout::Rollout;
 use peer_model::time::MonoTime;
 use peer_store::Store;
 use std::collections::BTreeMap;

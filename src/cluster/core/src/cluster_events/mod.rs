@@ -18,14 +18,14 @@
 mod builder;
 mod canary;
 mod early;
+mod jobs;
 mod recorder;
-mod runs;
 mod tracker;
 
 pub(crate) use tracker::ChangeTracker;
 
-use peer_model::object::ObjectKind;
 use peer_model::record::RevisionId;
+use peer_model::secrets::ObjectKind;
 use peer_model::time::WallTime;
 use std::collections::BTreeMap;
 

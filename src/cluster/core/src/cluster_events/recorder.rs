@@ -16,17 +16,17 @@
 use super::builder::EventBuilder;
 use super::canary::{self, ReportedOutcomes};
 use super::early::{EarlyEvent, EarlyEvents, is_rollout_early};
-use super::runs::RunSnapshots;
+use super::jobs::RunSnapshots;
 use super::{ClusterEvent, ClusterEventKind, StartTime, change_id};
 use crate::cluster::{ClusterState, StoreExt};
 use peer_model::ids::{NodeId, ObjectId, PublicId, ServiceId, TaskId};
-use peer_model::node::{Availability, EngineState, Liveness, NodeDescription};
-use peer_model::object::ObjectKind;
+use peer_model::nodes::{Availability, EngineState, Liveness, NodeDescription};
 use peer_model::record::{Hlc, Key, Record, RevisionId, Term};
-use peer_model::rollout::Rollout;
-use peer_model::service::Service;
+use peer_model::secrets::ObjectKind;
+use peer_model::services::Service;
+use peer_model::services::rollout::Rollout;
 use peer_model::spec::Mode;
-use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
+use peer_model::tasks::{DesiredState, Slot, Task, TaskPhase};
 use peer_model::time::Now;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -131,7 +131,7 @@ impl CommandDecider {
             }
             if self.retirement.is_none() || !cluster.lease.is_retired(node) {
                 probes::hit("a voter could not leave the voter set in time");
-                outcome = Err(requests::quorum_at_risk(node, cluster));
+                outcome = Err(crate::nodes::commands::quorum_at_risk(node, cluster));
             }
         }
 

@@ -13,13 +13,13 @@
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::entries::Changes;
-use peer_model::backup::FormerNode;
+use peer_model::cluster_backup::FormerNode;
+use peer_model::https::TLS_LABEL;
 use peer_model::ids::NodeId;
 use peer_model::limits::FORMER_NODE_RETENTION;
-use peer_model::node::{Availability, NodeSpec};
+use peer_model::nodes::{Availability, NodeSpec};
 use peer_model::record::{Key, Value};
 use peer_model::time::Now;
-use peer_model::tls::TLS_LABEL;
 use peer_model::trust::{Admission, Role};
 use peer_store::Store;
 use std::cell::LazyCell;

@@ -21,12 +21,12 @@
 use crate::cluster::{ClusterState, StoreExt};
 use crate::entries::Changes;
 use crate::io::ContainerAccess;
-use crate::requests::removal_changes;
+use crate::nodes::commands::removal_changes;
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::limits;
 use peer_model::record::{Hlc, Key, RevisionId, Term, Value, WriteId};
-use peer_model::service::Service;
-use peer_model::task::{Slot, Task};
+use peer_model::services::Service;
+use peer_model::tasks::{Slot, Task};
 use peer_model::time::{MonoTime, Now};
 use peer_store::Store;
 use std::cell::LazyCell;

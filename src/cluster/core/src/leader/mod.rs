@@ -38,8 +38,6 @@
 //! - A new leader continues from the replicated records alone. Only the count of this node's
 //!   handovers survives a term.
 
-mod acme;
-mod backups;
 mod clock_check;
 mod commands;
 mod failing_disks;
@@ -49,23 +47,23 @@ mod permits;
 mod planner;
 mod voter_sync;
 
+use crate::backups::controller::BackupScheduler;
 use crate::canary::CanaryMonitor;
 use crate::cluster::{ClusterState, Members};
 use crate::consensus;
 use crate::entries::{self, Changes};
+use crate::https::controller::AcmeScheduler;
 use crate::io::Notice;
 use crate::outbox::Outbox;
-use acme::AcmeScheduler;
-use backups::BackupScheduler;
 use clock_check::ClockCheck;
 use commands::{CommandDecider, Handovers};
 use garbage::GarbageCollector;
 use peer_lease::Lease;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::record::{Key, Term, Value};
-use peer_model::rollout::Rollout;
+use peer_model::services::rollout::Rollout;
 use peer_model::time::{MonoTime, Now, earlier_deadline};
 use peer_model::wire::message::{Message, PermitRequest, TrafficReport};
 use peer_network::allocator::Allocator;

@@ -18,7 +18,7 @@ use peer_model::ids::{NodeId, TaskId};
 use peer_model::probes;
 use peer_model::record::Key;
 use peer_model::spec::ServiceSpec;
-use peer_model::task::{DesiredState, Task};
+use peer_model::tasks::{DesiredState, Task};
 use peer_model::time::{MonoTime, Now, earlier_deadline};
 use peer_model::wire::message::{Message, PermitRequest};
 use peer_orchestrator::PermitTable;

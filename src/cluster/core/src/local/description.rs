@@ -14,13 +14,13 @@ use crate::outbox::Outbox;
 use peer_model::engine::EngineInfo;
 use peer_model::ids::ServiceId;
 use peer_model::limits::{MAX_NODE_ROUTES, MAX_STANDALONE_CONTAINERS};
-use peer_model::network::{Attachments, Ipv4Net, NetworkSupport};
-use peer_model::node::{EngineState, NodeDescription};
+use peer_model::networks::{Attachments, Ipv4Net, NetworkSupport};
+use peer_model::nodes::{EngineState, NodeDescription};
 use peer_model::problem::{
     ConditionKind, MAX_PROBLEMS, MAX_PROBLEMS_PER_KIND, NodeProblem, Subject,
 };
 use peer_model::record::{Key, Term, Value};
-use peer_model::service::{RestrictionId, Service};
+use peer_model::services::{RestrictionId, Service};
 use peer_model::time::Now;
 use peer_model::trust::PublicKey;
 use peer_store::Store;

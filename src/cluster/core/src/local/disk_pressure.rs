@@ -6,7 +6,7 @@
 
 use crate::cluster::ClusterState;
 use crate::outbox::Outbox;
-use peer_model::disk::DiskSpace;
+use peer_model::nodes::disk::DiskSpace;
 use peer_model::record::{Key, Term, Value};
 use peer_model::time::Now;
 

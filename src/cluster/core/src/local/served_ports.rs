@@ -8,7 +8,7 @@ use crate::multiset::Multiset;
 use peer_executor::{ReadinessPorts, ServedPorts};
 use peer_model::ids::{ServiceId, TaskId};
 use peer_model::spec::PublishedPort;
-use peer_model::task::{Task, TaskPhase};
+use peer_model::tasks::{Task, TaskPhase};
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,26 +4,25 @@
 //! each of which opens one sealed value.
 //!
 //! A *sealed* value is a secret, a config, an environment or registry credentials in encrypted
-//! form, and to *open* it is to decrypt it. See [`crate::cluster::sealing`]. A *worker* is a node
+//! form, and to *open* it is to decrypt it. See [`crate::trust::sealing`]. A *worker* is a node
 //! that may only run tasks. All other nodes are *full nodes*.
 //!
 //! Invariant: data keys are kept only in memory, so a worker's disk opens nothing.
 
 use super::KeyRequests;
-use crate::cluster::sealing::{
-    self, MAX_REQUESTED_TASKS, auth_context, env_context, object_context,
-};
 use crate::cluster::{ClusterState, SpecCache};
 use crate::outbox::Outbox;
+use crate::trust::sealing;
+use crate::trust::sealing::{MAX_REQUESTED_TASKS, auth_context, env_context, object_context};
 use peer_crypto::{Keyring, SealError, data_key_id, open_with};
 use peer_model::ids::{NodeId, TaskId};
-use peer_model::object::{FileContent, ResolvedFile};
 use peer_model::record::RevisionId;
-use peer_model::sealed::{DataKey, DataKeyId};
-use peer_model::service::Revision;
+use peer_model::secrets::{FileContent, ResolvedFile};
+use peer_model::services::Revision;
 use peer_model::spec::{self, ServiceSpec};
-use peer_model::task::Task;
+use peer_model::tasks::Task;
 use peer_model::time::MonoTime;
+use peer_model::trust::sealed::{DataKey, DataKeyId};
 use peer_model::wire::message::Message;
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};

@@ -10,11 +10,11 @@
 use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
 use peer_model::ids::{ObjectId, ServiceId, TaskId};
-use peer_model::network::fixed_addresses;
+use peer_model::networks::fixed_addresses;
 use peer_model::record::RevisionId;
-use peer_model::service::Service;
+use peer_model::services::Service;
 use peer_model::spec::EndpointMode;
-use peer_model::task::Task;
+use peer_model::tasks::Task;
 use peer_model::time::WallTime;
 use peer_network::allocator::{Allocator, Changes, PlannedTask, ServiceNeeds, Writes};
 use peer_orchestrator::Change;

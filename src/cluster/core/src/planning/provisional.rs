@@ -12,7 +12,7 @@ use crate::cluster::ClusterState;
 use crate::outbox::Outbox;
 use peer_model::ids::TaskId;
 use peer_model::record::{Key, Term, Value};
-use peer_model::task::Task;
+use peer_model::tasks::Task;
 use peer_model::time::{MonoTime, Now};
 use peer_network::allocator::Allocator;
 use peer_orchestrator::Change;

@@ -6,7 +6,7 @@ use crate::entries;
 use crate::io::{Fingerprint, Reply, RequestError};
 use peer_api_types::QueuedRequest;
 use peer_model::audit::AuditEntry;
-use peer_model::backup::Backup;
+use peer_model::cluster_backup::Backup;
 use peer_model::ids::CommandId;
 use peer_model::time::WallTime;
 
@@ -61,6 +61,6 @@ impl Query<'_> {
     ///
     /// Fails if this node lacks a cluster key, the cluster's settings or a service's revision.
     pub fn backup(&self) -> Result<Backup, RequestError> {
-        crate::backup::capture(self.cluster, self.now.wall)
+        crate::cluster_backup::capture(self.cluster, self.now.wall)
     }
 }

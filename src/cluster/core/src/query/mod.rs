@@ -7,43 +7,23 @@
 //! A *term* identifies one leadership. The *epoch* of the voter set is a separate counter, which
 //! only `peer cluster recover` increases. [`ClusterView`] documents the other reported values.
 
-mod access;
-mod alerts;
 mod audit;
-mod canary;
-mod certificate_view;
-mod certificates;
-mod conditions;
-mod disk;
-mod images;
-mod keys;
-mod networks;
-mod nodes;
-mod progress;
-mod repositories;
-mod routes;
-mod run_summary;
-mod runs;
-mod services;
-mod tasks;
-mod trust;
+pub(crate) mod conditions;
 pub mod view;
-mod volumes;
 
 pub use conditions::list as list_names;
-pub(crate) use conditions::{ineffective_backup_labels, list_ports};
 
-use crate::cluster::sealing;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::cluster_events::ChangeTracker;
 use crate::io::PersistId;
 use crate::outbox::Outbox;
 use crate::requests::queue::RequestQueue;
 use crate::routing::Routes;
+use crate::trust::sealing;
 use peer_executor::Executor;
 use peer_model::ids::ID_TEXT_LEN;
-use peer_model::object::{Object, ObjectKind};
 use peer_model::record::{Hlc, Key, Term, Value};
+use peer_model::secrets::{Object, ObjectKind};
 use peer_model::time::{Now, WallTime};
 use view::{ClusterView, ObjectView, StartTime};
 
@@ -54,7 +34,7 @@ pub struct Query<'a> {
     pub(crate) routes: &'a Routes,
     pub(crate) executor: &'a Executor,
     pub(crate) binding_check: &'a crate::local::BindingCheck,
-    pub(crate) disk_space: Option<peer_model::disk::DiskSpace>,
+    pub(crate) disk_space: Option<peer_model::nodes::disk::DiskSpace>,
     pub(crate) outbox: &'a Outbox,
     pub(crate) queue: &'a RequestQueue,
     pub(crate) changes: &'a ChangeTracker,
@@ -114,7 +94,7 @@ impl Query<'_> {
     }
 
     /// Returns when the cluster was created, or zero until its settings have arrived.
-    fn cluster_created(&self) -> WallTime {
+    pub(crate) fn cluster_created(&self) -> WallTime {
         let settings = self.cluster.store.cluster_settings();
         settings.map_or(WallTime(0), |settings| settings.created)
     }
@@ -175,13 +155,13 @@ impl Query<'_> {
 
     /// Returns Docker's `Version.Index` of a record, or zero if there is none. It is a timestamp of
     /// the hybrid logical clock.
-    fn index(&self, key: &Key) -> Hlc {
+    pub(crate) fn index(&self, key: &Key) -> Hlc {
         self.cluster.store.index(key).unwrap_or_default()
     }
 }
 
 /// Returns true if `text` can be the start of an id, but is not a whole id.
-fn is_id_prefix(text: &str) -> bool {
+pub(crate) fn is_id_prefix(text: &str) -> bool {
     let is_id_char = |byte: u8| byte.is_ascii_digit() || byte.is_ascii_lowercase();
     (1..ID_TEXT_LEN).contains(&text.len()) && text.bytes().all(is_id_char)
 }

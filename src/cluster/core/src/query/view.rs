@@ -9,31 +9,31 @@
 //! - A volume's *binding* names the node that has its data. A task *claims* the node-local volumes
 //!   that belong to its slot alone.
 
-pub use super::alerts::{AlertsView, ReceiverView};
-pub use super::certificate_view::{
+pub use crate::alerts::queries::{AlertsView, ReceiverView};
+pub use crate::backups::policies::{DumpScope, Snapshots};
+pub use crate::backups::queries::{AssignedOperation, OpenRepository};
+pub use crate::https::views::{
     AcmeView, CertificateState, CertificateStatus, CertificateView, HostCertificateView,
 };
-pub use super::repositories::{AssignedOperation, OpenRepository};
-pub use super::run_summary::{RecentRun, RunSummary};
-pub use crate::repositories::policies::{DumpScope, Snapshots};
+pub use crate::jobs::summary::{RecentRun, RunSummary};
 use peer_api_types::ServiceProgress;
 use peer_api_types::canary::CanaryStatus;
+use peer_model::backups::BackupStatus;
 use peer_model::ids::{ClusterId, NodeId, ObjectId, PublicId, TaskId};
-use peer_model::network::{Addresses, Ipv4Net, NetworkSettings, NetworkSupport, Subnet};
-use peer_model::node::{Liveness, NodeDescription, NodeSpec};
-use peer_model::object::Object;
-use peer_model::progress::RolloutVerdict;
-use peer_model::rebalance::RebalancePolicy;
+use peer_model::jobs::Run;
+use peer_model::networks::{Addresses, Ipv4Net, NetworkSettings, NetworkSupport, Subnet};
+use peer_model::nodes::{Liveness, NodeDescription, NodeSpec};
 use peer_model::record::{Hlc, RevisionId, SwarmSettings, Term};
-use peer_model::repository::BackupStatus;
-use peer_model::rollout::Rollout;
-use peer_model::run::Run;
-use peer_model::service::{Revision, Service};
+use peer_model::secrets::Object;
+use peer_model::services::progress::RolloutVerdict;
+use peer_model::services::rebalance::RebalancePolicy;
+use peer_model::services::rollout::Rollout;
+use peer_model::services::{Revision, Service};
 use peer_model::spec::{AppProtocol, Mode, Route, RouteAddress, ServiceSpec};
-use peer_model::task::{Task, TaskPhase, TaskStatus};
+use peer_model::tasks::{Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
 use peer_model::trust::Role;
-use peer_model::volume::VolumeBinding;
+use peer_model::volumes::VolumeBinding;
 pub use peer_orchestrator::RebalanceError;
 use peer_routing::Port;
 use std::collections::{BTreeMap, BTreeSet};
@@ -191,7 +191,7 @@ pub struct NodeView {
     /// The node's id.
     pub id: NodeId,
     /// While the node is short of disk space: the measurement with which that started.
-    pub disk_pressure: Option<peer_model::disk::DiskSpace>,
+    pub disk_pressure: Option<peer_model::nodes::disk::DiskSpace>,
     /// The node's own description. `None` until that record has arrived.
     pub description: Option<NodeDescription>,
     /// The settings made by operators.

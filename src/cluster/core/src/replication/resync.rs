@@ -7,7 +7,7 @@
 //!   no later leader knows.
 //! - It has written a record that the full nodes refuse: the status of such a task, or a write from
 //!   before its demotion. They accept a log only up to the first refused record (see
-//!   [`crate::worker_filter`]), so that record *blocks* all later ones.
+//!   [`crate::trust::worker_filter`]), so that record *blocks* all later ones.
 //!
 //! If the full nodes lack a record for [`PATIENCE`], the worker fetches a *snapshot*: all records
 //! of the leader. It then *reverts* the records in question: it replaces each with the snapshot's
@@ -34,7 +34,7 @@
 use crate::cluster::ClusterState;
 use crate::io::{DiscardReason, Notice};
 use crate::outbox::Outbox;
-use crate::worker_filter::{Permission, permission};
+use crate::trust::worker_filter::{Permission, permission};
 use peer_model::ids::NodeId;
 use peer_model::probes;
 use peer_model::record::{Key, LogId, Record, Value};

@@ -9,16 +9,16 @@
 use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::{Request, VolumeChange};
-use peer_model::alert::AlertRequest;
+use peer_model::alerts::AlertRequest;
 use peer_model::audit::{Actor, AuditEntry};
+use peer_model::backups::RepositoryRequest;
+use peer_model::https::AcmeReport;
 use peer_model::ids::{NodeId, TokenId};
-use peer_model::object::ObjectKind;
 use peer_model::record::{Key, Term, Value, WriteId};
-use peer_model::repository::RepositoryRequest;
+use peer_model::secrets::ObjectKind;
 use peer_model::time::Now;
-use peer_model::tls::AcmeReport;
 use peer_model::trust::Role;
-use peer_model::volume::HoldPurpose;
+use peer_model::volumes::HoldPurpose;
 
 /// The maximum length of a name in an entry.
 const MAX_NAME_CHARS: usize = 256;
@@ -241,7 +241,7 @@ fn object_name(write: &ValidatedWrite, cluster: &ClusterState) -> String {
             object.name.clone()
         }
         (_, Some(Value::Admission(admission))) => admission.hostname.clone(),
-        (Key::IngressNetwork, _) => peer_model::network::INGRESS_NETWORK.to_owned(),
+        (Key::IngressNetwork, _) => peer_model::networks::INGRESS_NETWORK.to_owned(),
         (Key::Volume(name) | Key::RepositoryWork(name), _) => name.clone(),
         (Key::NodeSpec(node), _) => store.hostname(*node),
         (Key::Rebalance(id) | Key::CanaryCommand(id) | Key::JobRuns(_, id), _) => store

@@ -10,50 +10,29 @@
 //! - Success means that a majority of the voters has the change on disk. Every error other than
 //!   "outcome unknown" means that it never takes effect.
 
-mod access;
-mod acme_reports;
-pub mod admission;
-mod alerts;
 pub mod batch;
-pub mod canary;
 mod describe;
-pub mod images;
-mod networks;
-mod nodes;
-mod objects;
 pub mod open;
-mod owned_jobs;
 mod pins;
-mod placement;
-mod ports;
-mod private_ports;
 pub mod queue;
-mod repositories;
-mod routes;
-mod runs;
-mod services;
 mod start;
-mod storage;
-mod tls;
 mod versions;
-mod write;
-mod writers;
+pub mod write;
 
 pub use describe::Description;
-pub use nodes::{quorum_at_risk, removal_changes};
 pub use open::OpenRequests;
 pub use pins::Pin;
 pub use write::ValidatedWrite;
 
 use crate::cluster::ClusterState;
 use crate::entries::Changes;
+use crate::https::key_holders;
 use crate::io::{Request, RequestError};
-use crate::tls::key_holders;
+use crate::services::commands::ServiceValidator;
 use peer_model::ids::NodeId;
 use peer_model::record::{Key, Value};
 use peer_model::time::Now;
 use peer_model::trust::Role;
-use services::ServiceValidator;
 
 /// Checks a request that the node `origin` has accepted, and returns the write that carries it out.
 /// Only the leader calls this.
@@ -137,7 +116,7 @@ fn to_write(
             existing_volumes,
         } => {
             let write = ServiceValidator::new(cluster).create(spec_json, auth, now)?;
-            placement::bind_existing(write, existing_volumes, cluster, now.wall)?
+            crate::volumes::commands::bind_existing(write, existing_volumes, cluster, now.wall)?
         }
         Request::UpdateService {
             id,
@@ -153,44 +132,50 @@ fn to_write(
             change,
             step,
             full,
-        } => canary::promote(id, change.as_deref(), step, full, &cluster.store)?,
+        } => crate::canary::commands::promote(id, change.as_deref(), step, full, &cluster.store)?,
         Request::AbortCanary { id, change } => {
-            canary::abort(id, change.as_deref(), &cluster.store)?
+            crate::canary::commands::abort(id, change.as_deref(), &cluster.store)?
         }
         Request::RemoveService { id, created } => {
             ServiceValidator::new(cluster).remove(id, created)?
         }
 
         // Runs.
-        Request::TriggerJob { id } => runs::trigger(id, cluster, now.wall)?,
+        Request::TriggerJob { id } => crate::jobs::commands::trigger(id, cluster, now.wall)?,
         Request::RunCommand {
             id,
             command,
             timeout,
             is_detached,
         } => ServiceValidator::new(cluster).run_command(id, &command, timeout, is_detached, now)?,
-        Request::SignalRun { id, signal } => runs::signal(id, signal, &cluster.store)?,
-        Request::CancelRun { id, number } => runs::cancel(id, number, &cluster.store, now.wall)?,
+        Request::SignalRun { id, signal } => {
+            crate::jobs::commands::signal(id, signal, &cluster.store)?
+        }
+        Request::CancelRun { id, number } => {
+            crate::jobs::commands::cancel(id, number, &cluster.store, now.wall)?
+        }
 
         // Secrets, configs and networks.
         Request::CreateObject {
             kind,
             spec_json,
             data,
-        } => objects::create(kind, spec_json, data, cluster, now)?,
+        } => crate::secrets::commands::create(kind, spec_json, data, cluster, now)?,
         Request::UpdateObject {
             kind,
             id,
             version,
             spec_json,
-        } => objects::update(kind, id, version, spec_json, &cluster.store, now)?,
+        } => crate::secrets::commands::update(kind, id, version, spec_json, &cluster.store, now)?,
         Request::RotateObject {
             kind,
             old,
             spec_json,
             data,
-        } => objects::rotate(kind, &old, spec_json, data, cluster, now)?,
-        Request::RemoveObject { kind, id, created } => objects::remove(kind, id, created, cluster)?,
+        } => crate::secrets::commands::rotate(kind, &old, spec_json, data, cluster, now)?,
+        Request::RemoveObject { kind, id, created } => {
+            crate::secrets::commands::remove(kind, id, created, cluster)?
+        }
 
         // Nodes.
         Request::UpdateNode {
@@ -201,17 +186,20 @@ fn to_write(
             name,
             role,
         } => {
-            let access = nodes::new_key_access(id, role, labels.as_ref(), cluster);
+            let access = crate::nodes::commands::new_key_access(id, role, labels.as_ref(), cluster);
             let key_changes = key_holders::access_changes(id, access, cluster);
             let key_warnings = key_holders::access_warnings(id, access, cluster, now.wall);
 
-            let write = nodes::update(id, version, availability, labels, cluster)?
-                .with(nodes::rename(id, name, cluster), Vec::new())
+            let write = crate::nodes::commands::update(id, version, availability, labels, cluster)?
+                .with(
+                    crate::nodes::commands::rename(id, name, cluster),
+                    Vec::new(),
+                )
                 .with(key_changes, key_warnings);
-            nodes::with_role(write, id, role, cluster)?
+            crate::nodes::commands::with_role(write, id, role, cluster)?
         }
-        Request::RemoveNode { id, force } => nodes::remove(id, force, cluster)?,
-        Request::Leave => nodes::validate_removal(origin, cluster)?,
+        Request::RemoveNode { id, force } => crate::nodes::commands::remove(id, force, cluster)?,
+        Request::Leave => crate::nodes::commands::validate_removal(origin, cluster)?,
 
         // Join tokens.
         Request::CreateToken {
@@ -219,23 +207,33 @@ fn to_write(
             role,
             lifetime,
             max_uses,
-        } => admission::create_token(secret, role, lifetime, max_uses, earlier, cluster, now)?,
-        Request::RevokeToken { id } => admission::revoke_token(id, cluster)?,
-        Request::RotateTokens => {
-            admission::rotate_tokens(&[Role::Full, Role::Worker].into(), earlier, cluster)?
+        } => crate::trust::commands::admission::create_token(
+            secret, role, lifetime, max_uses, earlier, cluster, now,
+        )?,
+        Request::RevokeToken { id } => {
+            crate::trust::commands::admission::revoke_token(id, cluster)?
         }
-        Request::Admit(candidate) => admission::admit(*candidate, cluster, now)?,
+        Request::RotateTokens => crate::trust::commands::admission::rotate_tokens(
+            &[Role::Full, Role::Worker].into(),
+            earlier,
+            cluster,
+        )?,
+        Request::Admit(candidate) => {
+            crate::trust::commands::admission::admit(*candidate, cluster, now)?
+        }
 
         // The cluster's keys and settings.
-        Request::RotateNodeKeys => admission::rotate_node_keys(earlier, cluster)?,
-        Request::RotateClusterKey => nodes::rotate_cluster_key(cluster),
-        Request::RotateMetricsToken => nodes::rotate_metrics_token(cluster)?,
+        Request::RotateNodeKeys => {
+            crate::trust::commands::admission::rotate_node_keys(earlier, cluster)?
+        }
+        Request::RotateClusterKey => crate::nodes::commands::rotate_cluster_key(cluster),
+        Request::RotateMetricsToken => crate::nodes::commands::rotate_metrics_token(cluster)?,
         Request::UpdateSwarm {
             version,
             settings,
             task_history,
             rotate_tokens,
-        } => nodes::update_swarm(
+        } => crate::nodes::commands::update_swarm(
             version,
             settings,
             task_history,
@@ -243,43 +241,67 @@ fn to_write(
             earlier,
             cluster,
         )?,
-        Request::CreateIngress { spec_json } => networks::create_ingress(spec_json, cluster, now)?,
-        Request::RemoveIngress => networks::remove_ingress(cluster)?,
-        Request::SetNetworkSettings(change) => networks::set_settings(&change, cluster)?,
-        Request::UpdateEdgeSettings(change) => routes::update_settings(change, earlier, cluster)?,
+        Request::CreateIngress { spec_json } => {
+            crate::networks::commands::create_ingress(spec_json, cluster, now)?
+        }
+        Request::RemoveIngress => crate::networks::commands::remove_ingress(cluster)?,
+        Request::SetNetworkSettings(change) => {
+            crate::networks::commands::set_settings(&change, cluster)?
+        }
+        Request::UpdateEdgeSettings(change) => {
+            crate::https::commands::routes::update_settings(change, earlier, cluster)?
+        }
 
         // Placement and images.
         Request::UpdateVolumes { volumes, change } => {
-            placement::update_volumes(volumes, change, origin, cluster, now.wall)?
+            crate::volumes::commands::update_volumes(volumes, change, origin, cluster, now.wall)?
         }
-        Request::Rebalance { id, moves } => placement::rebalance(id, moves, cluster)?,
-        Request::SetRebalancePolicy(policy) => placement::set_rebalance_policy(policy, cluster),
-        Request::PushImage { name, version } => images::push(name, version, cluster),
-        Request::RemoveImage(name) => images::remove(name, cluster)?,
+        Request::Rebalance { id, moves } => {
+            crate::volumes::commands::rebalance(id, moves, cluster)?
+        }
+        Request::SetRebalancePolicy(policy) => {
+            crate::volumes::commands::set_rebalance_policy(policy, cluster)
+        }
+        Request::PushImage { name, version } => {
+            crate::images::commands::push(name, version, cluster)
+        }
+        Request::RemoveImage(name) => crate::images::commands::remove(name, cluster)?,
 
         // Access to the API and to the nodes' keys.
         Request::AddClientCertificate { name, certificate } => {
-            access::add_certificate(name, certificate, &cluster.store, now)?
+            crate::trust::commands::access::add_certificate(name, certificate, &cluster.store, now)?
         }
-        Request::RevokeClient { name } => access::revoke(&name, &cluster.store, now)?,
-        Request::SetApiCa { replaces, ca } => access::set_ca(replaces.as_deref(), ca, cluster)?,
+        Request::RevokeClient { name } => {
+            crate::trust::commands::access::revoke(&name, &cluster.store, now)?
+        }
+        Request::SetApiCa { replaces, ca } => {
+            crate::trust::commands::access::set_ca(replaces.as_deref(), ca, cluster)?
+        }
         Request::SetUnlockKey(key) => {
-            let value = crate::autolock::value(key.as_ref(), cluster)?;
+            let value = crate::trust::autolock::value(key.as_ref(), cluster)?;
             ValidatedWrite::put(cluster.id, Key::UnlockKey, value)
         }
 
         // The certificates of routes.
-        Request::UpdateAcmeSettings(change) => tls::update_settings(change, earlier, cluster)?,
-        Request::AddCertificate { name, certificate } => {
-            tls::add(name, *certificate, cluster, now.wall)?
+        Request::UpdateAcmeSettings(change) => {
+            crate::https::commands::certificates::update_settings(change, earlier, cluster)?
         }
-        Request::RemoveCertificate(name) => tls::remove(&name, cluster, now.wall)?,
-        Request::RenewCertificate(host) => tls::renew(host, cluster, now.wall)?,
-        Request::ReportAcme(report) => acme_reports::validate(*report, cluster, now.wall)?,
+        Request::AddCertificate { name, certificate } => {
+            crate::https::commands::certificates::add(name, *certificate, cluster, now.wall)?
+        }
+        Request::RemoveCertificate(name) => {
+            crate::https::commands::certificates::remove(&name, cluster, now.wall)?
+        }
+        Request::RenewCertificate(host) => {
+            crate::https::commands::certificates::renew(host, cluster, now.wall)?
+        }
+        Request::ReportAcme(report) => {
+            crate::https::commands::acme_reports::validate(*report, cluster, now.wall)?
+        }
 
         // Backups and alerts.
-        Request::Repository(request) => repositories::validate(*request, cluster, now)?,
-        Request::Alert(request) => alerts::validate(*request, cluster)?,
+        Request::Repository(request) => crate::backups::commands::validate(*request, cluster, now)?,
+        Request::Alert(request) => crate::alerts::commands::validate(*request, cluster)?,
 
         // A record of a later release, for tests.
         Request::WriteUnknown { key, value } => {

@@ -9,7 +9,7 @@
 
 use crate::io::{Request, RequestError, ResourceKind};
 use peer_model::ids::{ObjectId, ServiceId};
-use peer_model::object::ObjectKind;
+use peer_model::secrets::ObjectKind;
 use peer_model::time::WallTime;
 use peer_store::Store;
 use serde::{Deserialize, Serialize};

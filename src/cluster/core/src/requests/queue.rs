@@ -24,11 +24,11 @@ use peer_model::ids::{CommandId, ObjectId, ServiceId};
 use peer_model::limits::{
     MAX_ERROR_CHARS, MAX_MESSAGE_BYTES, MAX_QUEUE_BYTES, MAX_QUEUED_REQUESTS, QUEUE_LIFETIME,
 };
-use peer_model::object::{ObjectKind, parse_object_meta};
 use peer_model::record::Key;
-use peer_model::sealed::Sealed;
+use peer_model::secrets::{ObjectKind, parse_object_meta};
 use peer_model::spec;
 use peer_model::time::{Now, WallTime};
+use peer_model::trust::sealed::Sealed;
 use peer_model::wire::codec;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -31,7 +31,7 @@ use peer_executor::Executor;
 use peer_membership::Member;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::record::{Key, LogId, Record};
 use peer_model::time::{MonoTime, Now};
 use peer_model::wire::message::Message;

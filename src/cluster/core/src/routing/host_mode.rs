@@ -3,7 +3,7 @@
 use crate::cluster::ClusterState;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::ServiceSpec;
-use peer_model::task::{Task, TaskStatus};
+use peer_model::tasks::{Task, TaskStatus};
 use peer_routing::Port;
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};

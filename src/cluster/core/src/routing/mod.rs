@@ -38,13 +38,13 @@ use peer_executor::Executor;
 use peer_model::canary::Canary;
 use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::network::NetworkSupport;
-use peer_model::node::{EngineState, Liveness, NodeDescription};
+use peer_model::networks::NetworkSupport;
+use peer_model::nodes::{EngineState, Liveness, NodeDescription};
 use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::record::{Key, RevisionId};
-use peer_model::service::Service;
+use peer_model::services::Service;
 use peer_model::spec::{PortAccess, PortOptions, Protocol, PublishedPort, ServiceSpec};
-use peer_model::task::{Task, TaskStatus};
+use peer_model::tasks::{Task, TaskStatus};
 use peer_network::table::Target;
 use peer_network::{Change, NetworkTable};
 use peer_routing::{

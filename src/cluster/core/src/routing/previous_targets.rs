@@ -13,10 +13,10 @@
 use crate::cluster::{SpecCache, StoreExt};
 use peer_model::ids::ServiceId;
 use peer_model::limits::MAX_ROUTE_TARGETS;
-use peer_model::progress::{Outcome, RolloutVerdict};
 use peer_model::record::RevisionId;
+use peer_model::services::progress::{Outcome, RolloutVerdict};
 use peer_model::spec::Route;
-use peer_model::task::Task;
+use peer_model::tasks::Task;
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,11 +1,11 @@
 //! Tracking of the restrictions of published ports, until every node has applied them.
 //!
-//! [`peer_model::service::Restriction`] defines *restriction*. A node lists a restriction's id in
+//! [`peer_model::services::Restriction`] defines *restriction*. A node lists a restriction's id in
 //! its description once its routing mesh has applied a route table that includes it.
 
 use crate::cluster::{ClusterState, StoreExt};
 use peer_model::ids::{NodeId, ServiceId};
-use peer_model::service::RestrictionId;
+use peer_model::services::RestrictionId;
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::io::{AdmissionError, Candidate};
-use crate::requests::admission::derive_standing_token;
+use crate::trust::commands::admission::derive_standing_token;
 use peer_crypto::TokenSecret;
 use peer_model::trust::{NodeKeys, PublicKey, Role, TokenState};
 

@@ -2,8 +2,8 @@
 
 use super::*;
 use peer_api_types::CanaryStatus;
+use peer_model::canary::traffic::{LatencyHistogram, SplitCounts, TrafficCounts};
 use peer_model::canary::{CanaryReport, Verdict};
-use peer_model::traffic::{LatencyHistogram, SplitCounts, TrafficCounts};
 use peer_model::trust::Role::{Full, Worker};
 use peer_model::wire::message::TrafficReport;
 

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::io::Candidate;
+use peer_model::https::{AcmeJob, CertificateTable};
 use peer_model::record::{Hlc, Record, Stamp};
-use peer_model::tls::{AcmeJob, CertificateTable};
 use peer_model::trust::{NodeKeys, PublicKey, Role};
 use peer_model::wire::message::MemberEntry;
 use std::collections::VecDeque;

@@ -2,10 +2,10 @@
 
 use super::cluster::{id, secrets};
 use super::*;
-use crate::cluster::ClusterKeys;
+use crate::trust::keys::ClusterKeys;
 use peer_crypto::SealError;
-use peer_model::sealed::Sealed;
 use peer_model::trust::Role::{Full, Worker};
+use peer_model::trust::sealed::Sealed;
 
 fn seal(cluster: &mut Cluster, i: usize) -> Sealed {
     let keys = &mut cluster.cores[i].cluster.keys;

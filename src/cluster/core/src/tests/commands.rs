@@ -4,7 +4,7 @@ use super::cluster::{SEC, id};
 use super::*;
 use crate::io::BarrierKind;
 use peer_model::command_log::LogMessage;
-use peer_model::network::NetworkSettingsChange;
+use peer_model::networks::NetworkSettingsChange;
 use peer_model::record::Hlc;
 use peer_model::trust::Role::{Full, Worker};
 

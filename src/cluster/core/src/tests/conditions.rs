@@ -4,7 +4,7 @@ use super::cluster::{SEC, id};
 use super::*;
 use peer_api_types::Severity;
 use peer_model::problem::{MAX_PROBLEMS_PER_KIND, NodeProblem};
-use peer_model::task::{DesiredState, PastAttempt, TaskStatus};
+use peer_model::tasks::{DesiredState, PastAttempt, TaskStatus};
 use peer_model::trust::Role::{Full, Worker};
 
 /// Returns the conditions of one kind, as lines of text.
@@ -502,7 +502,7 @@ fn long_hold_is_warning_and_interrupted_hold_is_error() {
     };
     let mut cluster = Cluster::new(&[Full, Full, Full]);
     let bound = cluster.request(2, change(None, io::VolumeChange::Bind(id(2))));
-    let hold = io::VolumeChange::Hold(peer_model::volume::HoldPurpose::Move);
+    let hold = io::VolumeChange::Hold(peer_model::volumes::HoldPurpose::Move);
     cluster
         .request(1, change(Some(bound.unwrap().index), hold))
         .unwrap();

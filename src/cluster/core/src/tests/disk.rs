@@ -188,7 +188,10 @@ fn tasks_of_node_with_failing_disk_run_elsewhere_until_it_recovers() {
         let running = engines.nodes.iter().map(|engine| engine.running_count());
         assert_eq!(running.sum::<usize>(), 8);
         let verdict = &cluster.store(0).progress(web).unwrap().rollout;
-        assert_eq!(*verdict, peer_model::progress::RolloutVerdict::Converged);
+        assert_eq!(
+            *verdict,
+            peer_model::services::progress::RolloutVerdict::Converged
+        );
 
         cluster.full_disks.clear();
         engines.run(&mut cluster, 10 * SEC);

@@ -1,7 +1,7 @@
 //! Tests of a node's disk pressure record.
 
 use super::*;
-use peer_model::disk::DiskSpace;
+use peer_model::nodes::disk::DiskSpace;
 
 /// Returns a measurement of a disk whose pressure starts below 100 bytes and ends at 150.
 pub(super) fn free(available_bytes: u64) -> Event {

@@ -1,8 +1,8 @@
 //! Tests of the records of pushed images.
 
 use super::*;
-use peer_model::pushed_image::ImageVersion;
-use peer_model::task::{Task, TaskStatus};
+use peer_model::images::pushed::ImageVersion;
+use peer_model::tasks::{Task, TaskStatus};
 use peer_model::trust::Role::{Full, Worker};
 
 fn id(digit: char) -> String {

@@ -1,7 +1,7 @@
 //! Tests of a removal's effects on one node. `membership` tests how a cluster decides it.
 
 use super::*;
-use peer_model::node::NodeSpec;
+use peer_model::nodes::NodeSpec;
 use peer_model::record::{Hlc, Record, Stamp};
 use peer_model::trust::Admission;
 

@@ -1,8 +1,8 @@
 //! Tests of the sealed values in records.
 
 use super::*;
-use peer_model::object::FileContent;
-use peer_model::task::{DesiredState, Task};
+use peer_model::secrets::FileContent;
+use peer_model::tasks::{DesiredState, Task};
 use serde_json::json;
 
 fn spec_with(env: &[&str], container: serde_json::Value) -> String {

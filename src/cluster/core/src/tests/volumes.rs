@@ -230,7 +230,7 @@ fn same_program_twice_on_volume_is_reported_until_declared() {
 #[test]
 fn pre_copy_permits_only_the_move_of_its_own_agent() {
     use io::VolumeChange::{Bind, Hold, Release};
-    use peer_model::volume::HoldPurpose::{Backup, Move, PreCopy};
+    use peer_model::volumes::HoldPurpose::{Backup, Move, PreCopy};
 
     let mut cluster = Cluster::new(&[Full, Full]);
     let mut version = None;

@@ -5,9 +5,9 @@ use super::*;
 use peer_model::command_log::{
     Append, Batch, Entry, LeaderTerm, LogMessage, LogPosition, SnapshotPage,
 };
-use peer_model::node::{NodeDescription, NodeSpec};
+use peer_model::nodes::{NodeDescription, NodeSpec};
 use peer_model::record::Hlc;
-use peer_model::task::TaskStatus;
+use peer_model::tasks::TaskStatus;
 use peer_model::trust::Admission;
 use peer_model::trust::Role::{Full, Worker};
 use peer_model::wire::message::{LeaseMessage, Scope, VersionVector};
@@ -147,7 +147,7 @@ fn forged_records_of_worker_change_no_store() {
         role: Full,
         ..store.admission(id(2)).unwrap().clone()
     };
-    let provisional = peer_model::task::Task {
+    let provisional = peer_model::tasks::Task {
         id: unknown,
         node: Some(id(2)),
         is_provisional: true,

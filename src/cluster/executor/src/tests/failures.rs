@@ -4,7 +4,7 @@
 
 use super::*;
 use TaskPhase::*;
-use peer_model::task::ERROR_STOPPED_WHILE_OFFLINE;
+use peer_model::tasks::ERROR_STOPPED_WHILE_OFFLINE;
 
 /// Times in milliseconds that fall within the pull, create, start, probe and running steps.
 const STEPS_MS: [u64; 6] = [10, 25, 35, 45, 60, 1_000];

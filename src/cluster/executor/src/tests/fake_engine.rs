@@ -1,7 +1,7 @@
 //! Fake Docker Engine on virtual time, with configurable delays, errors and lost responses.
 
 use super::*;
-use peer_model::generic_resources::RESOURCE_NAMES_LABEL;
+use peer_model::nodes::generic_resources::RESOURCE_NAMES_LABEL;
 use std::net::IpAddr;
 
 #[derive(Debug, Clone)]

@@ -2,7 +2,7 @@
 
 use super::*;
 use peer_model::engine::ContainerState;
-use peer_model::task::TaskPhase::{Complete, Failed, Ready, Running, Shutdown};
+use peer_model::tasks::TaskPhase::{Complete, Failed, Ready, Running, Shutdown};
 use peer_model::wire::message::PermitRequest;
 
 fn at_most_once_spec() -> ServiceSpec {

@@ -15,7 +15,7 @@ use peer_model::invariants;
 use peer_model::limits::DRAIN_GRACE;
 use peer_model::record::{Hlc, RevisionId};
 use peer_model::spec::*;
-use peer_model::task::{DesiredState, Slot, TaskPhase};
+use peer_model::tasks::{DesiredState, Slot, TaskPhase};
 use peer_model::time::WallTime;
 use std::collections::BTreeSet;
 

@@ -30,12 +30,12 @@ pub use subnets::{SubnetError, SubnetPlan};
 use ipnet::Ipv4Net;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::network::{
+use peer_model::networks::{
     Addresses, Attachments, NetworkSettings, NodeBlocks, NodeNetwork, Subnet, VirtualIps,
 };
-use peer_model::object::Object;
 use peer_model::record::{Key, Value};
-use peer_model::task::{DesiredState, Task};
+use peer_model::secrets::Object;
+use peer_model::tasks::{DesiredState, Task};
 use peer_model::time::WallTime;
 use pool::AddressPool;
 use std::borrow::Cow;

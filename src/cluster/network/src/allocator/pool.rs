@@ -10,7 +10,7 @@
 //! The [crate's documentation](crate#terms) defines *block*, *standalone container* and *finished*.
 
 use ipnet::Ipv4Net;
-use peer_model::network::Subnet;
+use peer_model::networks::Subnet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::ops::Range;

@@ -14,9 +14,9 @@
 use super::{AllocatorInput, NodeInput};
 use ipnet::Ipv4Net;
 use peer_model::ids::ObjectId;
-use peer_model::network::{INGRESS_NETWORK, NetworkSpec, NetworkSpecError, Subnet};
-use peer_model::network::{overlaps, route_conflicts};
-use peer_model::object::Object;
+use peer_model::networks::{INGRESS_NETWORK, NetworkSpec, NetworkSpecError, Subnet};
+use peer_model::networks::{overlaps, route_conflicts};
+use peer_model::secrets::Object;
 use peer_model::time::WallTime;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::testing::{node_id, task};
-use peer_model::network::{is_host_address, overlaps};
-use peer_model::object::ObjectKind;
+use peer_model::networks::{is_host_address, overlaps};
+use peer_model::secrets::ObjectKind;
 use proptest::prelude::*;
 
 const INGRESS: ObjectId = ObjectId::from_u128(1);

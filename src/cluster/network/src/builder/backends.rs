@@ -13,7 +13,7 @@
 
 use super::ranked_set::RankedSet;
 use crate::table::Split;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 

@@ -24,9 +24,9 @@ use crate::table::{
 use ipnet::Ipv4Net;
 use names::{NameClaims, NameRank};
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
-use peer_model::network::{Addresses, Attachments, NodeBlocks, Subnet};
-use peer_model::node::Liveness;
-use peer_model::task::{DesiredState, Task};
+use peer_model::networks::{Addresses, Attachments, NodeBlocks, Subnet};
+use peer_model::nodes::Liveness;
+use peer_model::tasks::{DesiredState, Task};
 use peer_model::time::WallTime;
 use replicas::{Readiness, Replica, Replicas, Seniority};
 use std::collections::{BTreeMap, BTreeSet};

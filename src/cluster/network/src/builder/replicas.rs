@@ -22,7 +22,7 @@ use super::names::{NameClaims, NameRank};
 use super::ranked_set::RankedSet;
 use crate::table::{MAX_STARTING_TASKS, Name, Scope, StartingTasks};
 use peer_model::ids::{ObjectId, ServiceId, TaskId};
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;

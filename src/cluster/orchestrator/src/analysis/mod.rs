@@ -18,8 +18,8 @@ mod statistics;
 mod tests;
 
 use peer_model::canary::Verdict;
+use peer_model::canary::traffic::{SplitCounts, TrafficCounts};
 use peer_model::spec::Thresholds;
-use peer_model::traffic::{SplitCounts, TrafficCounts};
 use statistics::{Proportion, median_test, proportion_test, tail_test};
 use std::collections::VecDeque;
 

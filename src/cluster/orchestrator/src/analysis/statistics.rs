@@ -8,7 +8,7 @@
 //! Latencies are counted in the *buckets* of a histogram. The *tail* is the slowest 5% of the
 //! requests.
 
-use peer_model::traffic::{LATENCY_BUCKETS, LatencyHistogram};
+use peer_model::canary::traffic::{LATENCY_BUCKETS, LatencyHistogram};
 use std::f64::consts::{LN_2, SQRT_2};
 
 /// The median may always grow by this much, because the canary may run on a more distant node.

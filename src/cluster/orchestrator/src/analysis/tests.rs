@@ -3,7 +3,7 @@
 //! The tests print their results. `docs/internals/canary-analysis.md` quotes them.
 
 use super::*;
-use peer_model::traffic::LatencyHistogram;
+use peer_model::canary::traffic::LatencyHistogram;
 use std::time::Duration;
 
 /// The generator SplitMix64.

@@ -2,7 +2,7 @@
 
 use super::*;
 use peer_model::spec::Mode;
-use peer_model::volume::{HoldPurpose, VolumeHold};
+use peer_model::volumes::{HoldPurpose, VolumeHold};
 
 fn spec(replicas: u32, tag: &str) -> ServiceSpec {
     spec_with(replicas, json!({"Image": format!("app:{tag}")}), json!({}))

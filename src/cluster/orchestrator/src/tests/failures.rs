@@ -1,7 +1,7 @@
 //! Tests of task failures and node loss: rescheduling, and the effect on rollouts.
 
 use super::*;
-use peer_model::task::{ERROR_LOST_LEADER_CONTACT, ERROR_STOPPED_WHILE_OFFLINE};
+use peer_model::tasks::{ERROR_LOST_LEADER_CONTACT, ERROR_STOPPED_WHILE_OFFLINE};
 
 #[test]
 fn mass_failure_delays_rescheduling_once_across_leaders() {

@@ -1,7 +1,7 @@
 //! Tests of nodes and engines that are away for a short time.
 
 use super::*;
-use peer_model::node::EngineState;
+use peer_model::nodes::EngineState;
 
 /// Returns a running service whose spec has the `container` and `task` fields.
 fn running(

@@ -1,7 +1,7 @@
 //! Tests of pre-start hooks. The harness checks in every plan that no new task precedes its hook.
 
 use super::*;
-use peer_model::run::{RunCause, RunOutcome};
+use peer_model::jobs::{RunCause, RunOutcome};
 
 /// Returns a running service, whose update to tag 2 waits for steps with these tags.
 fn updating(deploy: Deployment, steps: &[&str]) -> Harness {

@@ -1,9 +1,9 @@
 //! Tests of the verdict on a service.
 
 use super::*;
-use peer_model::node::EngineState;
+use peer_model::nodes::EngineState;
 use peer_model::spec::{FailureAction, Order, RestartCondition};
-use peer_model::task::ERROR_STOPPED_WHILE_OFFLINE;
+use peer_model::tasks::ERROR_STOPPED_WHILE_OFFLINE;
 use serde_json::Value;
 
 const UPDATE_DELAY: Duration = Duration::from_secs(10);

@@ -1,7 +1,7 @@
 //! The part of the harness for recorded runs and owned jobs.
 
 use super::*;
-use peer_model::run::{PreStartRun, RunCause, RunOutcome};
+use peer_model::jobs::{PreStartRun, RunCause, RunOutcome};
 use peer_model::spec::OneOff;
 
 /// The job of the service's hook or command.

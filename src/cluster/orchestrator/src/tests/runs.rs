@@ -2,11 +2,11 @@
 
 use super::run_records::exits_by_tag;
 use super::*;
-use peer_model::limits::RUN_CLIENT_TIMEOUT;
-use peer_model::run::RunOutcome::{
+use peer_model::jobs::RunOutcome::{
     Cancelled, Failed, Missed, Skipped, Succeeded, TimedOut, Unknown,
 };
-use peer_model::run::{RunCause, RunClient};
+use peer_model::jobs::{RunCause, RunClient};
+use peer_model::limits::RUN_CLIENT_TIMEOUT;
 use peer_model::spec::Mode;
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -3,7 +3,7 @@
 use super::*;
 use peer_model::limits::RESTART_GRACE;
 use peer_model::spec::{Order, SHARED_LABEL, STATELESS_LABEL};
-use peer_model::volume::{HoldPurpose, VolumeHold};
+use peer_model::volumes::{HoldPurpose, VolumeHold};
 
 /// Returns a running single-replica service with the volume `data`, and its node.
 fn database() -> (Harness, NodeId) {

@@ -7,7 +7,7 @@
 //! its queue are dropped, and a warning in the same log counts them.
 
 use hyper::{Request, StatusCode, Version};
-use peer_model::edge::EdgeSettings;
+use peer_model::https::edge::EdgeSettings;
 use std::fmt::Display;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};

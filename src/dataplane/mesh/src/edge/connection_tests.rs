@@ -6,10 +6,10 @@ use crate::tests::{LOCALHOST, Mesh, free_port, replica, round_trip, table, withi
 use crate::{DataPlane, TunnelFuture};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
-use peer_model::host::HostName;
+use peer_model::https::host::HostName;
+use peer_model::https::{CertificateChain, SecretText, UnsealedCertificate};
 use peer_model::ids::NodeId;
 use peer_model::time::WallTime;
-use peer_model::tls::{CertificateChain, SecretText, UnsealedCertificate};
 use peer_routing::{Frontend, MeshEvent};
 use rustls::pki_types::ServerName;
 use rustls::version::{TLS12, TLS13};

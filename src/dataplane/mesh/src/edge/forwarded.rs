@@ -4,7 +4,7 @@
 
 use crate::http::{FORWARDED_FOR, FORWARDED_PROTO};
 use hyper::header::{HeaderMap, HeaderName};
-use peer_model::edge::EdgeSettings;
+use peer_model::https::edge::EdgeSettings;
 use std::net::{IpAddr, SocketAddr};
 
 const PROXY: HeaderName = HeaderName::from_static("proxy");

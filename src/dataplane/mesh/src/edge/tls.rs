@@ -9,8 +9,8 @@
 use super::Entrance;
 use crate::http::{ClientStream, RawStream, StreamBuffers, TUNNEL_WINDOW_BYTES};
 use parking_lot::{Mutex, MutexGuard};
-use peer_model::host::HostName;
-use peer_model::tls::{CertificateTable, UnsealedCertificate};
+use peer_model::https::host::HostName;
+use peer_model::https::{CertificateTable, UnsealedCertificate};
 use rustls::ServerConfig;
 use rustls::crypto::ring::{Ticketer, default_provider};
 use rustls::pki_types::pem::{self, PemObject};

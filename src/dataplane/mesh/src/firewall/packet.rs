@@ -5,7 +5,7 @@
 
 use super::{Match, Port, Sources};
 use peer_linux::tool::{ToolError, run};
-use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE};
+use peer_model::networks::{BRIDGE_PREFIX, INGRESS_INTERFACE};
 use std::net::{IpAddr, Ipv4Addr};
 
 /// The first packet of a connection or a flow.

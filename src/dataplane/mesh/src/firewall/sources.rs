@@ -1,7 +1,7 @@
 //! Sets of client addresses, and the evaluation of a chain for all clients at once.
 
 use super::{MAX_DEPTH, MAX_STEPS, Match, Table, Verdict};
-use peer_model::network::Ipv4Net;
+use peer_model::networks::Ipv4Net;
 use rangemap::RangeInclusiveSet;
 use serde_json::Value;
 use std::net::Ipv4Addr;

@@ -10,7 +10,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http2;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use peer_model::edge::EdgeSettings;
+use peer_model::https::edge::EdgeSettings;
 use peer_model::spec::Protocol;
 use peer_routing::{Frontend, RouteTable};
 use std::sync::Arc;

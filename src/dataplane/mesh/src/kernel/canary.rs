@@ -13,9 +13,9 @@
 
 use super::rules::{CountedGroup, Rules};
 use peer_linux::conntrack::{ConnectionState, ConntrackEntry};
+use peer_model::canary::traffic::TrafficCounts;
 use peer_model::ids::TaskId;
 use peer_model::spec::Protocol;
-use peer_model::traffic::TrafficCounts;
 use peer_routing::Port;
 use std::collections::BTreeMap;
 use std::net::SocketAddrV4;

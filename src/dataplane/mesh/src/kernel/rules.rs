@@ -39,7 +39,7 @@ pub use peer_linux::conntrack::{MARK, Target};
 use peer_linux::forwarding_probe;
 use peer_linux::nft_share::match_share;
 use peer_model::ids::TaskId;
-use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE, Ipv4Net};
+use peer_model::networks::{BRIDGE_PREFIX, INGRESS_INTERFACE, Ipv4Net};
 use peer_model::spec::{PortOptions, Protocol};
 use peer_routing::{Backend, BackendAddress, Backends, Port, RouteTable, Split, Subnets};
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,7 +5,7 @@ use hickory_proto::op::{Edns, Message, OpCode, Query};
 use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{RData, Record, RecordType};
 use peer_model::ids::ObjectId;
-use peer_model::network::Subnet;
+use peer_model::networks::Subnet;
 use peer_model::time::WallTime;
 use peer_network::table::{Address, DnsClient, Name, Target};
 use proptest::prelude::*;
@@ -501,11 +501,7 @@ async fn own_servers_replace_the_nodes_from_their_clients_first_query() {
 
     let entry = container(vec![fixture.upstream_address(3).ip()]);
     let table = &fixture.server.resolver.table;
-    table
-        .write()
-        .unwrap()
-        .addresses
-        .insert(source.into(), entry);
+    table.write().addresses.insert(source.into(), entry);
 
     let mut buffer = [0; 512];
     let received = timeout(DEADLINE, socket.recv(&mut buffer)).await.unwrap();

@@ -15,7 +15,7 @@ use ipnet::Ipv4Net;
 use peer_io_util::engine_config::{EngineFirewall, engine_instance};
 use peer_linux::netlink::Netlink;
 use peer_linux::tool::{ToolError, run};
-use peer_model::network::BRIDGE_PREFIX;
+use peer_model::networks::BRIDGE_PREFIX;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -37,7 +37,7 @@ use ipnet::Ipv4Net;
 use peer_io_util::task;
 use peer_linux::forwarding_probe::PORT;
 use peer_linux::namespace::Namespace;
-use peer_model::network::bridge_name;
+use peer_model::networks::bridge_name;
 use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_network::table::Target;
 use ports::Candidates;

@@ -5,7 +5,7 @@
 use super::DEFAULT_BRIDGE;
 use super::engine_rules::Bridge;
 use peer_linux::forwarding_probe::PORT;
-use peer_model::network::bridge_name;
+use peer_model::networks::bridge_name;
 use peer_network::NetworkTable;
 use peer_network::table::Target;
 use socket2::{Domain, SockAddr, Socket, Type};

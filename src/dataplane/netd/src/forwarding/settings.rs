@@ -2,7 +2,7 @@
 
 use super::DEFAULT_BRIDGE;
 use super::engine_rules::Bridge;
-use peer_model::network::INGRESS_INTERFACE;
+use peer_model::networks::INGRESS_INTERFACE;
 use std::fs;
 
 /// The setting under `/proc/sys/net/ipv4` that enables forwarding for the whole node.

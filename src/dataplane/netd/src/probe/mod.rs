@@ -63,7 +63,7 @@ pub struct Targets {
 pub struct Report {
     /// The peers that do not respond.
     pub unreachable: BTreeSet<NodeId>,
-    /// The peers whose path MTU is below [`peer_model::network::NETWORK_MTU`], with that MTU.
+    /// The peers whose path MTU is below [`peer_model::networks::NETWORK_MTU`], with that MTU.
     pub reduced_mtus: BTreeMap<NodeId, u16>,
 }
 

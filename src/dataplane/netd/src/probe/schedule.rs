@@ -13,7 +13,7 @@
 
 use super::Report;
 use peer_model::ids::NodeId;
-use peer_model::network::NETWORK_MTU;
+use peer_model::networks::NETWORK_MTU;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 

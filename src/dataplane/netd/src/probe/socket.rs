@@ -7,7 +7,7 @@ use super::schedule::Probe;
 use crate::Context;
 use peer_linux::namespace::Namespace;
 use peer_model::ids::NodeId;
-use peer_model::network::NETWORK_MTU;
+use peer_model::networks::NETWORK_MTU;
 use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use std::io;

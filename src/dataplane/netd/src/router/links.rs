@@ -12,7 +12,7 @@ use ipnet::Ipv4Net;
 use peer_io_util::task;
 use peer_linux::ROUTER_PORT_PREFIX;
 use peer_linux::namespace::Namespace;
-use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE, NETWORK_MTU, Subnet, bridge_name};
+use peer_model::networks::{BRIDGE_PREFIX, INGRESS_INTERFACE, NETWORK_MTU, Subnet, bridge_name};
 use peer_network::table::Ingress;
 use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkFlags, LinkMessage};

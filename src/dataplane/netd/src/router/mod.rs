@@ -38,7 +38,7 @@ use peer_linux::netlink::Netlink;
 use peer_linux::nft_table::NftTable;
 use peer_linux::tool::{self, ToolError};
 use peer_model::ids::{NodeId, ObjectId};
-use peer_model::network::bridge_name;
+use peer_model::networks::bridge_name;
 use peer_network::table::{Target, Transport};
 use peer_network::{Change, NetworkTable};
 use peer_tunnel::{PrivateKey, Tunnel, TunnelChanges, TunnelConfig};

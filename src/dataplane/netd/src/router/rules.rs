@@ -15,7 +15,7 @@ use crate::forwarding::DEFAULT_BRIDGE;
 use peer_linux::conntrack::MARK;
 use peer_linux::forwarding_probe::{PORT as PROBE_PORT, TTL as PROBE_TTL};
 use peer_linux::nft_share::match_share;
-use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE, Subnet, bridge_name};
+use peer_model::networks::{BRIDGE_PREFIX, INGRESS_INTERFACE, Subnet, bridge_name};
 use peer_network::NetworkTable;
 use peer_network::table::{Ingress, Split};
 use peer_tunnel::DEVICE as TUNNEL;

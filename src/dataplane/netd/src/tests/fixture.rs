@@ -7,7 +7,7 @@ use hickory_proto::rr::RecordType;
 use ipnet::Ipv4Net;
 use peer_linux::namespace::Namespace;
 use peer_model::ids::{NodeId, ObjectId};
-use peer_model::network::{Subnet, bridge_name};
+use peer_model::networks::{Subnet, bridge_name};
 use peer_model::time::WallTime;
 use peer_network::table::{Address, DnsClient, Ingress, Peer, Target, Transport};
 use peer_network::{Change, NetworkEvent, NetworkTable};

@@ -11,7 +11,7 @@ use peer_linux::conntrack::{self, EntryFilter, MARK};
 use peer_linux::namespace::Namespace;
 use peer_linux::netlink::Netlink;
 use peer_model::ids::{NodeId, TaskId};
-use peer_model::network::bridge_name;
+use peer_model::networks::bridge_name;
 use peer_network::table::{DnsClient, Name, Split, StartingTasks, Target, Transport};
 use peer_network::{Change, NetworkEvent};
 use rustix::process::Signal;
@@ -356,7 +356,6 @@ fn pending_connection_to_backend_that_has_returned_is_not_rerouted() {
     let table = SharedTable::default();
     table
         .write()
-        .unwrap()
         .apply(address(ip(1, 100), Target::Virtual(vec![returned])));
 
     tokio::runtime::Builder::new_current_thread()

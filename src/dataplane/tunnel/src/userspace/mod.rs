@@ -12,7 +12,7 @@ mod socket;
 use crate::link::{Links, MAX_SEGMENTS};
 use crate::{DEVICE, DesiredState, TunnelConfig, canonical, context};
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use peer_model::network::NETWORK_MTU;
+use peer_model::networks::NETWORK_MTU;
 use protocol::{Datagrams, Protocol};
 use quinn_udp::RecvMeta;
 use rtnetlink::packet_route::link::InfoKind;

@@ -11,7 +11,7 @@ use gotatun::noise::{TimerParams, Tunn, TunnResult};
 use gotatun::packet::{Packet, WgKind};
 use gotatun::x25519;
 use ipnet::Ipv4Net;
-use peer_model::network::{NETWORK_MTU, PublicKey};
+use peer_model::networks::{NETWORK_MTU, PublicKey};
 use peer_network::table::Peer;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{Ipv4Addr, SocketAddr};

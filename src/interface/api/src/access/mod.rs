@@ -9,15 +9,15 @@ mod redact;
 use crate::agent_handle::ACTOR;
 use crate::caller::{Caller, RELAY};
 use crate::consistency::{self, Admitted};
-use crate::handlers::cert;
+use crate::handlers::trust::clients;
 use crate::response::ApiError;
 use crate::{Api, containers, request};
 use axum::body::Body;
 use axum::extract::{ConnectInfo, Request};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use peer_model::access::ClientRole;
 use peer_model::audit::Actor;
+use peer_model::trust::access::ClientRole;
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -103,7 +103,7 @@ async fn admit<'a>(
     if admitted.has_waited()
         && let Some(certificate) = &caller.certificate
     {
-        cert::role_of(api, certificate).await.inspect_err(log)?;
+        clients::role_of(api, certificate).await.inspect_err(log)?;
     }
 
     Ok((filter, admitted))

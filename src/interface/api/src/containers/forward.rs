@@ -22,7 +22,7 @@ use peer_core::io::ContainerAccess;
 use peer_core::view::TaskView;
 use peer_io_util::task;
 use peer_model::ids::{NodeId, TaskId};
-use peer_model::task::{Slot, TaskPhase};
+use peer_model::tasks::{Slot, TaskPhase};
 use std::io;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;

@@ -8,7 +8,7 @@ use axum::http::{StatusCode, header};
 use axum::response::Response;
 use peer_core::view::ObjectView;
 use peer_engine::docker::networks::name_beside_swarm;
-use peer_model::object::ObjectKind;
+use peer_model::secrets::ObjectKind;
 
 /// Maximum size of the engine's container list, which includes all labels and ports.
 const MAX_CONTAINERS_BYTES: usize = 64 * 1024 * 1024;

@@ -6,11 +6,11 @@
 use super::Destination;
 use super::route::{Operation, Route, is_hex};
 use crate::backend::{Selection, Snapshot, SnapshotScope};
-use crate::render::task::{TaskRow, rows};
+use crate::render::tasks::{TaskRow, rows};
 use crate::response::ApiError;
 use crate::{Api, lookup};
 use peer_core::view::TaskView;
-use peer_model::task::{DesiredState, Slot};
+use peer_model::tasks::{DesiredState, Slot};
 
 /// The length of the ids that Docker's lists show. A shorter prefix could equal the name of a
 /// service, such as `db`, and `docker inspect db` would then return a container.

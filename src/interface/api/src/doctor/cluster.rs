@@ -6,8 +6,8 @@ use peer_api_types::{Check, CheckedPath, Finding, NetworkCheck, PathState, Sever
 use peer_core::view::NodeView;
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_CLOCK_DRIFT;
-use peer_model::network::NETWORK_MTU;
-use peer_model::node::Liveness;
+use peer_model::networks::NETWORK_MTU;
+use peer_model::nodes::Liveness;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

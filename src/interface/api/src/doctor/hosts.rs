@@ -17,7 +17,7 @@ use futures_util::StreamExt;
 use peer_api_types::{Check, Finding};
 use peer_core::Query;
 use peer_core::view::NodeView;
-use peer_model::host::HostName;
+use peer_model::https::host::HostName;
 use peer_model::spec::TlsMode;
 use probe::Fault;
 use std::collections::{BTreeMap, BTreeSet};

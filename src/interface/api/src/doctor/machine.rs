@@ -8,7 +8,7 @@ use axum::http::Method;
 use peer_api_types::{Check, Finding, SystemVersion};
 use peer_engine::DockerEngine;
 use peer_mesh::DataPlane;
-use peer_model::disk::DiskSpace;
+use peer_model::nodes::disk::DiskSpace;
 use peer_model::units::format_size;
 use rustix::fs::StatVfsMountFlags;
 use serde::Deserialize;

@@ -14,7 +14,7 @@ use peer_core::io::{BarrierKind, Request};
 use peer_io_util::clock::wall;
 use peer_mesh::DataPlane;
 use peer_model::ids::NodeId;
-use peer_model::network::NetworkSupport;
+use peer_model::networks::NetworkSupport;
 use peer_transport::stream::{Client, FrameLimits, Protocol, Server, StreamKind};
 use peer_transport::{Net, RecvStream, SendStream};
 use serde::{Deserialize, Serialize};

@@ -6,7 +6,7 @@ use crate::backend::Snapshot;
 use crate::tests::views::{self, node_id};
 use peer_api_types::{Check, CheckedPath, Finding, NetworkCheck, PathState, Severity};
 use peer_api_types::{Condition, ConditionKind, Subject};
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 
 /// A healthy cluster, to which a test adds faults.
 struct Scenario {

@@ -4,8 +4,8 @@
 //! automatically. A request that can match no cluster event and no event about a network is
 //! forwarded unmodified.
 
-use super::bridges::translate_events;
 use super::logs::parse_timestamp;
+use super::networks::bridges::translate_events;
 use crate::Api;
 use crate::events::{EventBatch, EventListener, RecordedEvent};
 use crate::filters::Filters;

@@ -4,9 +4,9 @@
 //! produces one error line and does not affect the other nodes' lines.
 
 use crate::backend::{Selection, Snapshot, SnapshotScope};
-use crate::handlers::service::invalid_parameter;
+use crate::handlers::services::invalid_parameter;
 use crate::logs::{LogItem, LogLine, LogReader, LogRequest, LogTarget, now_ns};
-use crate::render::task::{TaskRow, rows};
+use crate::render::tasks::{TaskRow, rows};
 use crate::request::{ParsedRequest, Query};
 use crate::response::{ApiError, ApiResult};
 use crate::{Api, ApiVersion, lookup};

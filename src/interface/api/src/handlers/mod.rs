@@ -1,33 +1,24 @@
-//! HTTP handlers, one module per resource. Each handler parses the request, calls the agent and
+//! HTTP handlers, one module per feature. Each handler parses the request, calls the agent and
 //! renders the result.
 
-pub mod alert;
-pub mod attach;
+pub mod alerts;
 pub mod audit;
-pub mod autolock;
-pub mod backup;
-pub mod bridges;
+pub mod backups;
 pub mod canary;
-pub mod cert;
-pub mod cluster_network;
+pub mod cluster_backup;
 pub mod events;
-mod export;
-pub mod identity;
-pub mod image;
+pub mod https;
+pub mod images;
+pub mod jobs;
 pub mod logs;
-pub mod network;
-pub mod node;
-pub mod object;
+pub mod networks;
+pub mod nodes;
 pub mod peer;
 pub mod queue;
-pub mod rebalance;
-pub mod repository;
-pub mod run;
-pub mod service;
-pub mod standalone;
+pub mod secrets;
+pub mod services;
 pub mod swarm;
 pub mod system;
-pub mod task;
-pub mod tls;
-pub mod token;
-pub mod volume;
+pub mod tasks;
+pub mod trust;
+pub mod volumes;

@@ -43,7 +43,7 @@ pub async fn rotate_metrics_token(api: &Api) -> ApiResult {
 /// Handles `GET /peer/mesh`: returns the published ports as this node's data plane reports them.
 pub async fn mesh(api: &Api) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
-    response::ok(&render::mesh::mesh(&api.deps.mesh.view(), &snapshot))
+    response::ok(&render::ports::mesh(&api.deps.mesh.view(), &snapshot))
 }
 
 /// Returns the retained revisions of a service, oldest first.

@@ -1,7 +1,7 @@
 //! Handlers for `/swarm`. If an operation is unsupported, the error names the `peer` command to use
 //! instead.
 
-use super::{autolock, cert};
+use super::trust::{autolock, clients};
 use crate::backend::SnapshotScope;
 use crate::request::{self, ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult};
@@ -21,7 +21,7 @@ const STILL_LISTED: &str = "no quorum confirmed that this node left, so the clus
 /// Handles `GET /swarm`.
 pub async fn inspect(api: &Api) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
-    let tokens = super::token::standing(api, &snapshot).await?;
+    let tokens = super::trust::tokens::standing(api, &snapshot).await?;
     response::ok(&render::cluster::cluster(
         &snapshot,
         Some(tokens),
@@ -43,7 +43,7 @@ pub async fn update(api: &Api, call: &ParsedRequest) -> ApiResult {
     // A client requests a new CA by changing this counter.
     let rotations = swarm_settings::current(&cluster).ca_config.force_rotate;
     if ![0, rotations].contains(&spec.ca_config.force_rotate) {
-        parts.extend(cert::key_rotation(api).await?);
+        parts.extend(clients::key_rotation(api).await?);
     }
 
     let is_autolock_on = spec.encryption_config.auto_lock_managers;

@@ -37,7 +37,7 @@ use peer_engine::DockerEngine;
 use peer_engine::images::ImageDetails;
 use peer_io_util::task;
 use peer_model::ids::NodeId;
-use peer_model::node::{EngineState, Liveness};
+use peer_model::nodes::{EngineState, Liveness};
 use peer_model::trust::Role;
 use peer_transport::Net;
 use protocol::Peer;

@@ -5,7 +5,7 @@ use crate::ApiConfig;
 use crate::passthrough::{EngineProxy, empty_request};
 use axum::http::Method;
 use peer_api_types::{DistributionInspect, OciDescriptor, OciPlatform};
-use peer_model::image::ImageRef;
+use peer_model::images::ImageRef;
 use std::sync::Arc;
 use std::time::Duration;
 

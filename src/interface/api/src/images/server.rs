@@ -12,7 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use peer_engine::DockerEngine;
 use peer_engine::images::ImageError;
 use peer_model::ids::NodeId;
-use peer_model::image::ImageRef;
+use peer_model::images::ImageRef;
 use peer_transport::stream::Server;
 use peer_transport::{RecvStream, SendStream};
 use std::collections::BTreeSet;

@@ -132,7 +132,7 @@ async fn hold(
 }
 
 fn problem(spare: &SpareImage, failure: &HoldError) -> NodeProblem {
-    let name = peer_model::image::ImageRef::parse(&spare.image).familiar();
+    let name = peer_model::images::ImageRef::parse(&spare.image).familiar();
     let cause = format!(
         "there is no spare copy of the image {name}, so the service's next task may not start: \
          {failure}"

@@ -9,7 +9,7 @@ use crate::response::ApiError;
 use peer_core::view::{NodeView, TaskView};
 use peer_io_util::task;
 use peer_model::ids::{NodeId, PublicId, ServiceId, TaskId};
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;

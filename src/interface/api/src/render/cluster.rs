@@ -1,6 +1,6 @@
 //! Cluster JSON for `/swarm`, the `Swarm` section of `/info`, and `/peer/status`.
 
-use super::node::{liveness, state};
+use super::nodes::{liveness, state};
 use super::{tls_info, version};
 use crate::backend::Snapshot;
 use crate::swarm_settings;
@@ -11,9 +11,9 @@ use peer_api_types::{
 };
 use peer_core::view::{NodeView, TaskView};
 use peer_model::ids::NodeId;
-use peer_model::network::NetworkSupport;
-use peer_model::node::Liveness;
-use peer_model::task::TaskPhase;
+use peer_model::networks::NetworkSupport;
+use peer_model::nodes::Liveness;
+use peer_model::tasks::TaskPhase;
 use peer_model::trust::Role;
 use std::collections::BTreeSet;
 
@@ -136,7 +136,7 @@ pub fn status(snapshot: &Snapshot, agent_version: &str, mesh: &str) -> ClusterSt
         mesh: mesh.to_owned(),
         network: network_status(snapshot),
         node: node_summary(snapshot, cluster.node),
-        role: super::node::role(cluster.role),
+        role: super::nodes::role(cluster.role),
         quorum: cluster.has_quorum,
         leader: cluster.leader.map(|(node, term)| LeaderSummary {
             term: term.round,

@@ -5,15 +5,15 @@
 
 pub(crate) mod audit;
 pub(crate) mod cluster;
-pub(crate) mod mesh;
-pub(crate) mod network;
-pub(crate) mod node;
-pub(crate) mod object;
+pub mod https;
+pub(crate) mod networks;
+pub(crate) mod nodes;
+pub(crate) mod ports;
 pub(crate) mod raw_object;
-pub mod routes;
-pub(crate) mod service;
+pub(crate) mod secrets;
+pub(crate) mod services;
 pub(crate) mod spec;
-pub(crate) mod task;
+pub(crate) mod tasks;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

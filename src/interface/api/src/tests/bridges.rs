@@ -8,7 +8,7 @@ use axum::body::Body;
 use axum::http::StatusCode;
 use peer_engine::docker::networks::Router;
 use peer_model::ids::ObjectId;
-use peer_model::object::ObjectKind;
+use peer_model::secrets::ObjectKind;
 use serde_json::json;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};

@@ -12,8 +12,8 @@ use futures_util::future::{BoxFuture, ready};
 use peer_core::io::{ContainerAccess, Request as CoreRequest, RequestError};
 use peer_model::engine::ContainerOwner;
 use peer_model::ids::NodeId;
-use peer_model::node::Liveness;
-use peer_model::task::{PastAttempt, Slot, TaskPhase};
+use peer_model::nodes::Liveness;
+use peer_model::tasks::{PastAttempt, Slot, TaskPhase};
 use serde_json::json;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -426,7 +426,7 @@ async fn read_only_client_reaches_no_other_node() {
         ("archive", 403),
     ] {
         let actor = peer_model::audit::Actor::agent();
-        let role = peer_model::access::ClientRole::Read;
+        let role = peer_model::trust::access::ClientRole::Read;
         let mut request = empty_request(Method::GET, &format!("/containers/web.2/{action}"));
         request
             .extensions_mut()

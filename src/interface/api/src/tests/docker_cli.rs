@@ -214,7 +214,7 @@ async fn service_commands_work() {
 
 #[tokio::test]
 async fn service_ps_lists_past_attempts_below_task() {
-    use peer_model::task::{PastAttempt, TaskPhase};
+    use peer_model::tasks::{PastAttempt, TaskPhase};
     let server = start().await;
     if let Some(status) = &mut server.agent.state.lock().tasks[0].status {
         status.past_attempts = vec![PastAttempt {
@@ -287,7 +287,7 @@ async fn version_info_and_swarm_commands_work() {
 #[tokio::test]
 async fn secret_and_config_commands_work() {
     use peer_model::ids::ObjectId;
-    use peer_model::object::ObjectKind;
+    use peer_model::secrets::ObjectKind;
     let server = start().await;
     server.write_file("token", "not-a-secret");
     for (kind, other) in [("secret", "config"), ("config", "secret")] {

@@ -10,9 +10,9 @@ use peer_core::io::{
 use peer_core::view::NodeView;
 use peer_model::ids::TaskId;
 use peer_model::limits::MAX_API_BODY_BYTES;
-use peer_model::node::Availability;
+use peer_model::nodes::Availability;
 use peer_model::record::Hlc;
-use peer_model::task::Task;
+use peer_model::tasks::Task;
 use serde_json::{Value, json};
 use std::path::Path;
 use tokio::net::UnixStream;

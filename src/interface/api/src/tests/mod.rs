@@ -6,9 +6,9 @@ mod docker_cli;
 mod events;
 mod fake;
 mod http;
+mod jobs;
 mod passthrough;
-mod runs;
-mod tls;
+mod remote_access;
 pub mod views;
 mod visualizer;
 
@@ -77,7 +77,7 @@ struct FakeDataPlane;
 
 impl DataPlane for FakeDataPlane {
     fn apply(&self, _: u64, _: Arc<RouteTable>) {}
-    fn set_certificates(&self, _: Arc<peer_model::tls::CertificateTable>) {}
+    fn set_certificates(&self, _: Arc<peer_model::https::CertificateTable>) {}
     fn accept_edge_relay(
         &self,
         _: NodeId,

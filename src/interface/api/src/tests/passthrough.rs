@@ -7,10 +7,10 @@ use crate::tls_listener::serve_client;
 use axum::body::Body;
 use axum::http::{Request, StatusCode};
 use peer_identity::certs::ClientIdentity;
-use peer_model::access::{ClientCertificate, ClientRole};
 use peer_model::ids::ObjectId;
-use peer_model::object::ObjectKind;
+use peer_model::secrets::ObjectKind;
 use peer_model::time::WallTime;
+use peer_model::trust::access::{ClientCertificate, ClientRole};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -472,7 +472,7 @@ async fn attach_ends_when_certificate_is_revoked() {
 #[tokio::test]
 async fn client_is_refused_with_another_key_or_after_expiry() {
     let server = Server::start(None).await;
-    let check = async |client| crate::handlers::cert::role_of(&server.api, &client).await;
+    let check = async |client| crate::handlers::trust::clients::role_of(&server.api, &client).await;
     let ann = add_client(&server, "ann", NEVER).await;
     assert_eq!(check(ann.clone()).await, Ok(ClientRole::Admin));
     let other_key = ClientIdentity {

@@ -6,17 +6,18 @@ use peer_core::view::{
     StartTime, TaskView,
 };
 use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
-use peer_model::network::{Ipv4Net, NetworkSettings, NetworkSupport, NodeNetwork, Subnet};
-use peer_model::node::{EngineState, Liveness, NodeDescription, NodeSpec};
-use peer_model::object::{self, Object, ObjectKind};
+use peer_model::networks::{Ipv4Net, NetworkSettings, NetworkSupport, NodeNetwork, Subnet};
+use peer_model::nodes::{EngineState, Liveness, NodeDescription, NodeSpec};
 use peer_model::record::{Hlc, RevisionId, Term};
-use peer_model::rollout::{Rollout, RolloutState};
-use peer_model::service::{Revision, Service};
+use peer_model::secrets;
+use peer_model::secrets::{Object, ObjectKind};
+use peer_model::services::rollout::{Rollout, RolloutState};
+use peer_model::services::{Revision, Service};
 use peer_model::spec::{
     ContainerSpec, Mode, Placement, Protocol, PublishMode, PublishedPort, Resources, RestartPolicy,
     ServiceSpec, TaskSpec, UpdateConfig,
 };
-use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
+use peer_model::tasks::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
 use peer_model::wire::version::VersionRange;
 use std::collections::{BTreeMap, BTreeSet};
@@ -126,7 +127,7 @@ pub fn revision_id(count: u16) -> RevisionId {
 }
 
 pub fn object(kind: ObjectKind, spec_json: &str, data: &[u8]) -> ObjectView {
-    let meta = object::parse_object_meta(spec_json).unwrap();
+    let meta = secrets::parse_object_meta(spec_json).unwrap();
     let object = Object {
         id: ObjectId::from_name(CLUSTER, kind, &meta.name),
         kind,
@@ -249,13 +250,13 @@ pub fn revisions(view: &ServiceView) -> Vec<RevisionView> {
             id: revision_id(number),
             spec_json: spec_json(&view.service.name, 2, image),
             env: None,
-            registry_auth: Some(peer_model::sealed::Sealed(b"c2VjcmV0".to_vec())),
+            registry_auth: Some(peer_model::trust::sealed::Sealed(b"c2VjcmV0".to_vec())),
             author: None,
             created: NOW,
         },
         current: number == 2,
         rolled_back_from: false,
-        verdict: peer_model::progress::RolloutVerdict::Converged,
+        verdict: peer_model::services::progress::RolloutVerdict::Converged,
         fallback: number == 1,
         replaced: number == 1,
         canary: None,

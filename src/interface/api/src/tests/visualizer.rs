@@ -5,7 +5,7 @@
 
 use super::{Server, views};
 use axum::http::StatusCode;
-use peer_model::task::TaskPhase;
+use peer_model::tasks::TaskPhase;
 use serde_json::Value;
 
 fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {

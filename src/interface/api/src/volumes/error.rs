@@ -6,7 +6,7 @@ use peer_api_types::Condition;
 use peer_core::io::RequestError;
 use peer_engine::volumes::ArchiveError;
 use peer_model::engine::OpError;
-use peer_model::volume::{UNSELECTED_CAUSE, selection_advice};
+use peer_model::volumes::{UNSELECTED_CAUSE, selection_advice};
 use std::io;
 
 /// The reason why an operation on a volume failed.

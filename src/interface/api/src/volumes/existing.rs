@@ -13,8 +13,8 @@ use peer_core::io::{Request, RequestError, VolumeChange};
 use peer_engine::volumes::CopyState;
 use peer_model::ids::NodeId;
 use peer_model::spec::{self, ServiceSpec, VolumeClaim};
-use peer_model::volume::UNSELECTED_NODE;
-use peer_model::volume_names::{directory_of, is_inside};
+use peer_model::volumes::UNSELECTED_NODE;
+use peer_model::volumes::names::{directory_of, is_inside};
 use std::collections::BTreeSet;
 
 /// The number of nodes that are queried at the same time.

@@ -14,8 +14,8 @@ use peer_model::engine::{
 };
 use peer_model::ids::TaskId;
 use peer_model::problem::{ConditionKind, Severity};
-use peer_model::volume::{DataLoss, VolumeBinding};
-use peer_model::volume_names::{directory_of, is_anonymous_volume};
+use peer_model::volumes::names::{directory_of, is_anonymous_volume};
+use peer_model::volumes::{DataLoss, VolumeBinding};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::sleep;

@@ -11,7 +11,7 @@ use peer_core::io::{Request, RequestError, VolumeChange, WriteReceipt};
 use peer_core::view::VolumeView;
 use peer_model::ids::NodeId;
 use peer_model::record::Hlc;
-use peer_model::volume::HoldPurpose;
+use peer_model::volumes::HoldPurpose;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

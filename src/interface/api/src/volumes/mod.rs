@@ -16,21 +16,20 @@
 //! A move never changes the source. The binding changes last, and only if the hold under which the
 //! copy was made is still in force.
 
-mod backup;
 mod error;
 pub(crate) mod existing;
 mod guard;
-mod hold;
+pub(crate) mod hold;
 mod locks;
 mod placement;
-mod protocol;
+pub(crate) mod protocol;
 pub(crate) mod restore;
 mod server;
 mod space;
 pub(crate) mod transfer;
 
-pub(crate) use backup::location::LocationCheck;
-pub use backup::start_backups;
+pub(crate) use crate::backups::location::LocationCheck;
+pub use crate::backups::start_backups;
 pub(crate) use error::VolumeError;
 pub use guard::GuardedEngine;
 pub(crate) use locks::NameLocks;

@@ -5,12 +5,12 @@ use super::protocol::Endpoint;
 use crate::Snapshot;
 use peer_core::view::{NodeView, ServiceView, VolumeView};
 use peer_model::ids::NodeId;
-use peer_model::node::Liveness;
+use peer_model::nodes::Liveness;
 use peer_model::spec::Mount;
-use peer_model::task::Slot;
+use peer_model::tasks::Slot;
 use peer_model::trust::Role;
-use peer_model::volume::{DERIVED_VOLUMES_SINCE, UNSELECTED_NODE};
-use peer_model::volume_names::{are_nested, is_derived};
+use peer_model::volumes::names::{are_nested, is_derived};
+use peer_model::volumes::{DERIVED_VOLUMES_SINCE, UNSELECTED_NODE};
 use peer_scheduler::{NodeInfo, PlacementRequest, Scheduler};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -15,10 +15,10 @@ use super::VolumeError;
 use super::guard::Losses;
 use axum::body::Bytes;
 use peer_engine::volumes::{LocalVolume, PreCopyRole, VolumeSettings};
-use peer_model::disk::DiskSpace;
+use peer_model::backups::RepositoryAccess;
 use peer_model::ids::NodeId;
+use peer_model::nodes::disk::DiskSpace;
 use peer_model::record::Hlc;
-use peer_model::repository::RepositoryAccess;
 use peer_transport::stream::{FrameLimits, read_message, write_message};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -193,12 +193,12 @@ impl Hasher {
 
 /// Both directions of one request's stream.
 pub struct Connection {
-    pub(super) reader: MessageReader,
-    pub(super) writer: MessageWriter,
+    pub(crate) reader: MessageReader,
+    pub(crate) writer: MessageWriter,
 }
 
 impl Connection {
-    pub(super) fn new(
+    pub(crate) fn new(
         reader: impl AsyncRead + Send + Unpin + 'static,
         writer: impl AsyncWrite + Send + Unpin + 'static,
     ) -> Self {
@@ -229,7 +229,7 @@ impl Endpoint {
 }
 
 /// The sending side of a connection.
-pub(super) struct MessageWriter(Box<dyn AsyncWrite + Send + Unpin>);
+pub(crate) struct MessageWriter(Box<dyn AsyncWrite + Send + Unpin>);
 
 impl MessageWriter {
     /// Sends a message. Data that exceeds one frame is sent as several messages.
@@ -247,7 +247,7 @@ impl MessageWriter {
 }
 
 /// The receiving side of a connection.
-pub(super) struct MessageReader(Box<dyn AsyncRead + Send + Unpin>);
+pub(crate) struct MessageReader(Box<dyn AsyncRead + Send + Unpin>);
 
 impl MessageReader {
     /// Returns the request. The server calls this first.
@@ -286,13 +286,13 @@ impl MessageReader {
 }
 
 /// Receives an archive and verifies its checksum.
-pub(super) struct ArchiveReceiver<'a> {
+pub(crate) struct ArchiveReceiver<'a> {
     reader: &'a mut MessageReader,
     hasher: Hasher,
 }
 
 /// What an [`ArchiveReceiver`] received.
-pub(super) enum ArchiveItem {
+pub(crate) enum ArchiveItem {
     Part(Bytes),
     /// The pre-copy has ended after this number of bytes.
     PreCopied(u64),
@@ -329,7 +329,7 @@ impl<'a> ArchiveReceiver<'a> {
     }
 }
 
-pub(super) fn unexpected_message() -> VolumeError {
+pub(crate) fn unexpected_message() -> VolumeError {
     io::Error::other("unexpected message").into()
 }
 
@@ -337,7 +337,7 @@ pub(super) fn unexpected_message() -> VolumeError {
 mod tests {
     use super::*;
     use peer_engine::volumes::{CopyState, VolumeUser};
-    use peer_model::volume::DataLoss;
+    use peer_model::volumes::DataLoss;
     use tokio::io::AsyncWriteExt;
 
     /// Sends the data "abc" and then `rest`, and returns what follows the data.

@@ -3,7 +3,6 @@
 //! A request is not aborted when its client disappears. It detects that through a closed channel,
 //! and cleans up before it releases the volume's lock.
 
-use super::backup::location::open_repository;
 use super::hold::MAX_STOP_TIMEOUT;
 use super::locks::NameGuard;
 use super::protocol::{
@@ -12,14 +11,15 @@ use super::protocol::{
 };
 use super::space::MEASURE_TIME;
 use super::{VolumeError, VolumeService};
+use crate::backups::location::open_repository;
 use axum::body::Bytes;
 use peer_core::view::VolumeView;
 use peer_engine::volumes::{CopyState, LocalVolume, Volumes};
 use peer_model::engine::OpError;
 use peer_model::record::Hlc;
 use peer_model::units::format_size;
-use peer_model::volume::is_valid_volume_name;
-use peer_model::volume_names::directory_of;
+use peer_model::volumes::is_valid_volume_name;
+use peer_model::volumes::names::directory_of;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::mpsc;

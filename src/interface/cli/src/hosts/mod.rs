@@ -19,7 +19,7 @@ use crate::console::Console;
 use crate::error::CliError;
 use crate::ssh::printable_line;
 use peer_api_types::{ClusterStatus, Liveness, Node, NodeState};
-use peer_model::node::SSH_LABEL;
+use peer_model::nodes::SSH_LABEL;
 use shell::{HostShell, Probe};
 use std::time::{Duration, Instant};
 

@@ -10,7 +10,7 @@ use super::service::ServicePlan;
 use crate::console::Console;
 use crate::error::CliError;
 use peer_api_types::{Node, PublishMode, ServiceSpec};
-use peer_model::service::PORT_OWNER_LABEL;
+use peer_model::services::PORT_OWNER_LABEL;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

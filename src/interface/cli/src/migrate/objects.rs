@@ -22,7 +22,7 @@ use peer_api_types::{
     CompareResponse, Network, NetworkCreateRequest, NodeSpec, Object, ObjectSpec, Scope, StringMap,
     omit_empty,
 };
-use peer_model::network::OVERLAY;
+use peer_model::networks::OVERLAY;
 use peer_model::spec::template;
 use std::time::{Duration, Instant};
 

@@ -14,7 +14,7 @@ use crate::error::CliError;
 use crate::table::format_table;
 use peer_api_types::{Availability, ModeKind, Network, Object, Service};
 use peer_compose::is_predefined_network;
-use peer_model::network::{Ipv4Net, OVERLAY};
+use peer_model::networks::{Ipv4Net, OVERLAY};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What `peer migrate` moves, and in which order.

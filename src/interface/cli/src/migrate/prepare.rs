@@ -16,7 +16,8 @@ use super::service::ServicePlan;
 use crate::client::service_path;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::{image, volume};
+use crate::images::reference;
+use crate::volumes;
 use peer_api_types::{
     Object, Placement, RestartCondition, ServiceMode, ServiceSpec, Task, TaskState,
 };
@@ -61,7 +62,7 @@ pub async fn prepare(
         let Some(machine) = migration.plan.nodes.by_swarm_id(node) else {
             continue;
         };
-        volume::bind(volume, &machine.peer.id, &peer.client, console).await?;
+        volumes::bind(volume, &machine.peer.id, &peer.client, console).await?;
     }
 
     Ok(())
@@ -75,7 +76,7 @@ fn early_services(group: &Group) -> impl Iterator<Item = &ServicePlan> {
 /// Returns the stored credentials for the service's image, if `--with-registry-auth` is set.
 fn registry_auth(migration: &Migration, service: &ServicePlan) -> Result<Option<String>, CliError> {
     if migration.with_registry_auth {
-        image::stored_auth(service.spec.image())
+        reference::stored_auth(service.spec.image())
     } else {
         Ok(None)
     }

@@ -15,10 +15,10 @@ use peer_api_types::{
 };
 use peer_compose::NAMESPACE_LABEL;
 use peer_model::ids::PublicId;
-use peer_model::network::OVERLAY;
+use peer_model::networks::OVERLAY;
 use peer_model::spec::{self as model, Mode};
-use peer_model::task::Slot;
-use peer_model::volume_names::directory_of;
+use peer_model::tasks::Slot;
+use peer_model::volumes::names::directory_of;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -15,7 +15,7 @@ use crate::testing::{FakeAgent, console, from_json};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{Availability, Node, NodeState, Service, ServiceSpec, Task};
-use peer_model::service::PORT_OWNER_LABEL;
+use peer_model::services::PORT_OWNER_LABEL;
 use peer_model::units::Nanos;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;

@@ -2,7 +2,8 @@
 //! global service. The counts are only displayed, and never end a wait.
 
 use super::display::{Bar, OVERALL_LINE, ProgressDisplay};
-use crate::{task_error, units};
+use crate::tasks::error;
+use crate::units;
 use jiff::Timestamp;
 use peer_api_types::{ModeKind, Node, Service, ServiceProgress, Task, TaskState, VerdictState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -206,7 +207,7 @@ impl<'a> TaskCounts<'a> {
     /// Returns the advice of the first task that waits for its volume.
     pub fn volume_advice(&self) -> Option<&str> {
         self.tasks()
-            .find_map(|task| task_error::split_volume_advice(&task.status.err))
+            .find_map(|task| error::split_volume_advice(&task.status.err))
             .map(|(_cause, advice)| advice)
     }
 
@@ -342,8 +343,8 @@ fn is_wanted(task: &Task) -> bool {
 
 /// Shortens a task's error. Advice about a volume is omitted, because it gets its own lines.
 fn shorten(error: &str) -> String {
-    let cause = task_error::split_volume_advice(error).map_or(error, |(cause, _)| cause);
-    task_error::shorten(cause, MAX_ERROR_CHARS)
+    let cause = error::split_volume_advice(error).map_or(error, |(cause, _)| cause);
+    error::shorten(cause, MAX_ERROR_CHARS)
 }
 
 /// Selects the least advanced task for `key`: the lowest desired state, then the lowest observed

@@ -5,8 +5,8 @@
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::service::FrameDecoder;
-use crate::task_error;
+use crate::services::FrameDecoder;
+use crate::tasks::error;
 use peer_api_types::{Task, TaskState, percent_encode};
 use peer_model::masking::Masker;
 use std::collections::{BTreeMap, BTreeSet};
@@ -84,7 +84,7 @@ impl CrashHistory {
             CRASH_TIMEOUT.as_secs() / 60,
             task.status.plain_error()
         );
-        if let Some(fix) = task_error::advice(&task.status.err) {
+        if let Some(fix) = error::advice(&task.status.err) {
             message.push_str(&format!("; {fix}"));
         }
 

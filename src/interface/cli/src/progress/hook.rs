@@ -7,8 +7,9 @@ use super::display::{HOOK_LINE, ProgressDisplay};
 use super::verdict::ServicePoll;
 use crate::client::{ApiResult, Client};
 use crate::error::CliError;
-use crate::service::FrameDecoder;
-use crate::{runs, task_error};
+use crate::jobs;
+use crate::services::FrameDecoder;
+use crate::tasks::error;
 use peer_api_types::{RunState, Service, Task, UpdateState, VerdictState, percent_encode};
 use peer_model::spec::{DEFAULT_PRE_START_TIMEOUT, PRE_START_TIMEOUT_LABEL};
 use peer_model::units::Nanos;
@@ -66,12 +67,12 @@ impl HookProgress {
         display: &mut ProgressDisplay,
         client: &Client,
     ) -> ApiResult<()> {
-        let is_expected = runs::has_hook(&poll.service.spec) || !self.steps.is_empty();
+        let is_expected = jobs::has_hook(&poll.service.spec) || !self.steps.is_empty();
         if self.has_ended || !is_expected {
             return Ok(());
         }
 
-        let Some(step) = runs::fetch(&poll.service.id, client).await?.pre_start else {
+        let Some(step) = jobs::fetch(&poll.service.id, client).await?.pre_start else {
             if !self.steps.is_empty() {
                 let text = if is_abandoned(poll) {
                     "ended"
@@ -85,10 +86,10 @@ impl HookProgress {
             return Ok(());
         };
 
-        let text = task_error::shorten(&runs::describe(&step), MAX_ERROR_CHARS);
+        let text = error::shorten(&jobs::describe(&step), MAX_ERROR_CHARS);
         display.set(HOOK_LINE, &text);
 
-        if runs::has_ended(&step) {
+        if jobs::has_ended(&step) {
             self.has_ended = poll.progress.is_observed;
             return Ok(());
         }
@@ -125,18 +126,18 @@ pub async fn with_hook_output(error: CliError, poll: &ServicePoll, client: &Clie
         VerdictState::Superseded => false,
         // The service has its earlier spec again, which may lack the hook.
         VerdictState::RolledBack => true,
-        _ => runs::has_hook(&poll.service.spec),
+        _ => jobs::has_hook(&poll.service.spec),
     };
     if !may_be_cause {
         return error;
     }
 
     // Without the runs, the error is only less specific.
-    let list = runs::fetch(&poll.service.id, client).await;
+    let list = jobs::fetch(&poll.service.id, client).await;
     let Some(step) = list.ok().and_then(|list| list.pre_start) else {
         return error;
     };
-    if !runs::has_ended(&step) || step.state == RunState::Succeeded {
+    if !jobs::has_ended(&step) || step.state == RunState::Succeeded {
         return error;
     }
 

@@ -24,7 +24,8 @@ use super::client::{ApiError, Client, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::list::encode_filters;
-use super::{runs, task_error};
+use crate::jobs;
+use crate::tasks::error;
 use canary::CanaryProgress;
 use counts::{MAX_ERROR_CHARS, RolloutState, TaskCounts, awaited_node};
 use crashes::CrashHistory;
@@ -283,7 +284,7 @@ fn show_hints(display: &mut ProgressDisplay, services: &[WatchedService]) {
     }
 
     for service in services {
-        if let Some(advice) = task_error::advice(&service.watcher.full_task_error) {
+        if let Some(advice) = error::advice(&service.watcher.full_task_error) {
             display.set(FIX_LINE, advice);
         }
     }
@@ -417,7 +418,7 @@ impl<'a> ServiceWatcher<'a> {
         if self.full_task_error.chars().count() > MAX_ERROR_CHARS {
             message.push_str(&format!("; full error: {}", self.full_task_error));
         }
-        if let Some(fix) = task_error::advice(&self.full_task_error) {
+        if let Some(fix) = error::advice(&self.full_task_error) {
             message.push_str(&format!("; {fix}"));
         }
 
@@ -504,9 +505,9 @@ impl<'a> ServiceWatcher<'a> {
         match self.canary.active().cloned() {
             Some(release) => self.show_canary_tasks(&poll.service, &release).await?,
             // The tasks of a scheduled job belong to its runs, and not to this change.
-            None if runs::is_scheduled(&poll.service.spec) => {
-                let list = runs::fetch(self.target.id, self.client).await?;
-                self.next_run = Some(runs::describe_next(&poll.service, &list));
+            None if jobs::is_scheduled(&poll.service.spec) => {
+                let list = jobs::fetch(self.target.id, self.client).await?;
+                self.next_run = Some(jobs::describe_next(&poll.service, &list));
             }
             None => self.show_tasks(&poll, console.now()).await?,
         }
@@ -643,7 +644,7 @@ impl<'a> ServiceWatcher<'a> {
         if let Some(error) = counts.full_task_error() {
             error.clone_into(&mut self.full_task_error);
         }
-        if let Some(advice) = task_error::advice(&self.full_task_error) {
+        if let Some(advice) = error::advice(&self.full_task_error) {
             self.display.set(FIX_LINE, advice);
         }
 
@@ -708,7 +709,7 @@ impl<'a> ServiceWatcher<'a> {
             .chain(&old)
             .map(|task| task.status.plain_error())
             .find(|error| !error.is_empty())
-            .map(|error| task_error::shorten(error, MAX_ERROR_CHARS));
+            .map(|error| error::shorten(error, MAX_ERROR_CHARS));
         if let Some(error) = &error {
             self.display.set("task error", error);
         } else if self.task_error.is_some() {

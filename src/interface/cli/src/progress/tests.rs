@@ -420,7 +420,7 @@ async fn stalled_rollback_shows_recovery_hint() {
 
 #[tokio::test]
 async fn update_that_waits_for_volume_shows_whole_advice_and_no_rollback() {
-    let error = peer_model::volume::waiting_reason("data", "node2", "node down", false).leak();
+    let error = peer_model::volumes::waiting_reason("data", "node2", "node down", false).leak();
     let waiting = PollState {
         fallback: 1,
         ..poll_state(&["pending"])

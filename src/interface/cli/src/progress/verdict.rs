@@ -36,7 +36,7 @@ pub async fn has_reached(
     };
 
     // A change of a scheduled job starts no task.
-    if crate::runs::is_scheduled(&poll.service.spec) {
+    if crate::jobs::is_scheduled(&poll.service.spec) {
         if milestone == Milestone::Completed {
             return Err(CliError::new(
                 "it has a schedule, so a deploy does not run it",

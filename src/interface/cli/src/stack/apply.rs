@@ -16,7 +16,7 @@ use peer_api_types::{
     UpdateResponse, VERSION_OF_LABEL, percent_encode,
 };
 use peer_compose::{Content, DEPLOY_STAMP_LABEL};
-use peer_model::network::OVERLAY;
+use peer_model::networks::OVERLAY;
 
 /// Sends the changes of one deploy, prints them and records those that took effect.
 pub struct Writer<'a> {

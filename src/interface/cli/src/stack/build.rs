@@ -16,14 +16,15 @@ use super::platform::{check_platform_exists, parse_platform};
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
+use crate::images;
+use crate::images::LocalImage;
 use crate::local_engine;
-use crate::pushed_image::{self, LocalImage};
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use jobs::{BuildJob, build_jobs, is_deployed};
 use peer_api_types::{Node, Platform};
 use peer_compose::Stack;
-use peer_model::image::ImageRef;
+use peer_model::images::ImageRef;
 use run::Runner;
 use std::collections::BTreeMap;
 
@@ -171,7 +172,7 @@ async fn push(
     client: &Client,
     console: &mut Console,
 ) -> Result<String, CliError> {
-    let reference = pushed_image::push(name, image, is_quiet, client, console).await?;
+    let reference = images::push(name, image, is_quiet, client, console).await?;
 
     match ImageRef::parse(&reference).digest {
         Some(digest) => Ok(digest.to_owned()),

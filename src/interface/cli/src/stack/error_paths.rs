@@ -5,7 +5,7 @@
 use crate::client::ApiError;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::service::{label_key, last_field_name, lookup_field};
+use crate::services::{label_key, last_field_name, lookup_field};
 use peer_api_types::{NetworkCreateResponse, Warnings};
 use peer_model::spec::SpecError;
 
@@ -335,7 +335,7 @@ mod tests {
 
     #[test]
     fn every_field_that_has_a_flag_has_a_key() {
-        for path in crate::service::fields_with_flags() {
+        for path in crate::services::fields_with_flags() {
             assert!(
                 translate_message(&format!("{path}: no"), "web").is_some(),
                 "{path}"

@@ -3,20 +3,20 @@
 use crate::client::{ApiError, Client, service_path};
 use crate::console::Console;
 use crate::error::CliError;
+use crate::jobs;
 use crate::progress::{self, Milestone, Operation, WaitTarget};
-use crate::runs;
 use peer_api_types::{RunState, Service, UpdateState};
 
 /// Returns the state of the step that the service waits for, or that has failed.
 pub async fn hook_state(service: &str, client: &Client) -> Result<Option<RunState>, ApiError> {
-    let list = runs::fetch(service, client).await?;
+    let list = jobs::fetch(service, client).await?;
     Ok(list.pre_start.map(|step| step.state))
 }
 
 /// Returns the command that prints the output of the service's hook, if that has failed.
 pub async fn failed_step_logs_command(service: &str, client: &Client) -> Option<String> {
-    let step = runs::fetch(service, client).await.ok()?.pre_start?;
-    if !runs::has_ended(&step) || step.tasks.is_empty() {
+    let step = jobs::fetch(service, client).await.ok()?.pre_start?;
+    if !jobs::has_ended(&step) || step.tasks.is_empty() {
         return None;
     }
 
@@ -51,7 +51,7 @@ pub async fn has_passed(
 /// Returns the progress line of a hook, with the reason if its step cannot start yet.
 async fn describe_wait(target: &WaitTarget<'_>, client: &Client) -> String {
     let line = format!("{}: waiting for the pre-start hook", target.display_name);
-    let list = runs::fetch(target.id, client).await.unwrap_or_default();
+    let list = jobs::fetch(target.id, client).await.unwrap_or_default();
 
     match list.pre_start {
         Some(step) if step.state == RunState::Pending && !step.message.is_empty() => {

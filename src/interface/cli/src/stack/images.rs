@@ -10,7 +10,8 @@
 use super::ResolveImage;
 use crate::client::{ApiError, Client, service_path, with_query};
 use crate::console::Console;
-use crate::image::{self, Registries};
+use crate::images::reference;
+use crate::images::reference::Registries;
 use peer_api_types::{Service, ServiceSpec, VerdictState, VolumeList, VolumeState};
 use peer_compose::IMAGE_LABEL;
 use std::collections::BTreeSet;
@@ -68,7 +69,7 @@ pub async fn pin(
         _ => {}
     }
 
-    let old = old.filter(|old| image::is_same_or_pinned(old.spec.image(), &tag));
+    let old = old.filter(|old| reference::is_same_or_pinned(old.spec.image(), &tag));
     if let Err(error) = registries.pin(spec, client).await {
         if let Some(old) = old {
             keep_image(spec, old);

@@ -32,13 +32,13 @@ pub use platform::{node_platforms, parse_platform};
 use super::client::{Client, no_such, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
-use super::image::CredentialPolicy;
 use super::list::{self, FilteredListArgs, Row};
 use super::progress::{self, CrashPolicy, WaitOptions, WaitTarget};
-use super::route;
-use super::service;
 use super::table::natural_cmp;
 use super::tasks;
+use crate::https::routes;
+use crate::images::reference::CredentialPolicy;
+use crate::services;
 use applied::AppliedChanges;
 use clap::{Args, Subcommand, ValueEnum};
 use peer_api_types::{
@@ -597,10 +597,10 @@ async fn apply_stack(
         let with_routes: Vec<&str> = stack
             .services
             .iter()
-            .filter(|service| !route::routes_of(&service.spec).is_empty())
+            .filter(|service| !routes::routes_of(&service.spec).is_empty())
             .map(|service| service.name.as_str())
             .collect();
-        route::report_urls(&with_routes, args.quiet, client, console).await;
+        routes::report_urls(&with_routes, args.quiet, client, console).await;
     }
     Ok(())
 }
@@ -666,7 +666,7 @@ async fn services(
         "label".to_owned(),
         format!("{NAMESPACE_LABEL}={}", args.stack),
     )];
-    service::list::print_services(&args.list, &stack_filter, client, console).await
+    services::list::print_services(&args.list, &stack_filter, client, console).await
 }
 
 async fn rm(args: &RmArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {

@@ -9,9 +9,9 @@ use super::{ComposeArgs, deployed_services, with_filter};
 use crate::client::{Client, no_such, with_query};
 use crate::console::Console;
 use crate::error::CliError;
-use crate::image::{CredentialPolicy, Registries};
-use crate::network::network_names;
-use crate::runs::{has_hook, is_scheduled, is_suspended};
+use crate::images::reference::{CredentialPolicy, Registries};
+use crate::jobs::{has_hook, is_scheduled, is_suspended};
+use crate::networks::network_names;
 use crate::spec_diff::{Difference, differences};
 use crate::table::natural_cmp;
 use base64::Engine;
@@ -23,7 +23,7 @@ use peer_api_types::{
 use peer_compose::{
     Condition, Content, FileKind, FileObject, RESERVATION_PREFIX, Stack, is_predefined_network,
 };
-use peer_model::network::OVERLAY;
+use peer_model::networks::OVERLAY;
 use peer_model::spec::{SCHEDULE_LABEL, SCHEDULE_SUSPEND_LABEL};
 use std::collections::{BTreeMap, BTreeSet};
 

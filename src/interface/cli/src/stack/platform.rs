@@ -3,7 +3,7 @@
 use crate::error::CliError;
 use peer_api_types::{Availability, Node};
 use peer_compose::{Service, Stack};
-use peer_model::image::normalize_arch;
+use peer_model::images::normalize_arch;
 use peer_model::spec::{Constraint, NodeAttribute, is_in_network};
 use std::collections::BTreeSet;
 

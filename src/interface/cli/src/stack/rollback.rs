@@ -7,9 +7,9 @@ use super::{DeployArgs, RollbackArgs, deployed_services, no_such_stack};
 use crate::client::{Client, with_query};
 use crate::console::Console;
 use crate::error::{CliError, combine_errors};
+use crate::jobs::{has_hook, is_suspended};
 use crate::progress::{self, Operation, WaitOptions, WaitTarget};
-use crate::runs::{has_hook, is_suspended};
-use crate::service::one_shot::is_repeated_by_rollback;
+use crate::services::one_shot::is_repeated_by_rollback;
 use jiff::Timestamp;
 use peer_api_types::{
     Revision, RunState, Service, ServiceSpec, UpdateResponse, UpdateState, percent_encode,

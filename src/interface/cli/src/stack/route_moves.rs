@@ -1,9 +1,9 @@
 //! Comparisons of the routes of two services, from which a deploy derives its order.
 
-use crate::route::routes_of;
+use crate::https::routes::routes_of;
 use peer_api_types::ServiceSpec;
+use peer_model::https::url_path::strip_path_prefix;
 use peer_model::spec::{Route, RouteAction};
-use peer_model::url_path::strip_path_prefix;
 
 /// Returns true if both specs have a route for the same host and path.
 pub fn share_route(giver: &ServiceSpec, taker: &ServiceSpec) -> bool {

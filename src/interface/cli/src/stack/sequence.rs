@@ -16,14 +16,14 @@ use super::route_moves::{needs_task_for_route, reverses_redirect, share_route};
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
+use crate::https::routes::routes_of;
+use crate::jobs::has_hook;
 use crate::progress::{
     CrashPolicy, HookProgress, Operation, POLL_INTERVAL, WaitOptions, WaitTarget,
 };
-use crate::route::routes_of;
-use crate::runs::has_hook;
 use peer_api_types::{MountType, PublishMode, Service, ServiceSpec};
 use peer_compose::{Condition, Dependency};
-use peer_model::network::fixed_addresses;
+use peer_model::networks::fixed_addresses;
 use peer_model::spec::SHARED_LABEL;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

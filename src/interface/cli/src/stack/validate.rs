@@ -7,7 +7,7 @@ use super::error_paths::spec_error;
 use crate::error::{CliError, combine_errors};
 use peer_api_types::{Node, Service, ServiceSpec};
 use peer_compose::Stack;
-use peer_model::image::normalize_arch;
+use peer_model::images::normalize_arch;
 use peer_model::spec::{CanonicalSpec, NodeAttribute, SpecError};
 use serde_json::json;
 use std::collections::BTreeMap;

@@ -8,7 +8,7 @@ use super::error_paths::spec_error;
 use super::validate::parse;
 use crate::client::Client;
 use crate::error::{CliError, combine_errors};
-use crate::volume::volume_path;
+use crate::volumes::volume_path;
 use peer_api_types::{Service, Volume, VolumeList, VolumeState};
 use peer_compose::Stack;
 use peer_model::spec::{ServiceSpec, SpecError};

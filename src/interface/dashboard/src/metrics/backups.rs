@@ -2,7 +2,7 @@
 
 use super::scrape::{Scrape, labels};
 use peer_api::Snapshot;
-use peer_model::alert::Alert;
+use peer_model::alerts::Alert;
 use peer_model::time::WallTime;
 use std::collections::BTreeMap;
 

@@ -5,7 +5,7 @@
 
 use super::scrape::Scrape;
 use peer_core::io::Notice;
-use peer_model::task::TaskPhase;
+use peer_model::tasks::TaskPhase;
 use prometheus_client::metrics::counter::Counter;
 
 /// Counts of the core's notices since the agent started.

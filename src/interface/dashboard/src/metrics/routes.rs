@@ -3,8 +3,8 @@
 use super::scrape::{Labels, Scrape, labels};
 use peer_core::view::HostCertificateView;
 use peer_mesh::RouteStats;
-use peer_model::host::HostName;
-use peer_model::traffic::{LATENCY_BUCKETS, LatencyHistogram};
+use peer_model::canary::traffic::{LATENCY_BUCKETS, LatencyHistogram};
+use peer_model::https::host::HostName;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use std::collections::BTreeMap;

@@ -3,7 +3,7 @@
 use super::FakeCa;
 use super::jobs::{account_job, run, run_sets};
 use crate::SubmitError;
-use peer_model::tls::{
+use peer_model::https::{
     AccountCredentials, AccountJob, AcmeJob, AcmeReport, SecretText, UnsealedExternalAccount,
 };
 use rcgen::KeyPair;

@@ -3,9 +3,9 @@
 use super::FakeCa;
 use super::jobs::{order_job, run_failing_at_once, script_order};
 use crate::hook::tests::Script;
-use peer_model::host::HostName;
+use peer_model::https::host::HostName;
+use peer_model::https::{Challenge, Failure, FailureKind, OrderJob};
 use peer_model::problem::printable;
-use peer_model::tls::{Challenge, Failure, FailureKind, OrderJob};
 use serde_json::{Value, json};
 
 const DNS: &str = "dns-01";

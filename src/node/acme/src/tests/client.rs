@@ -7,7 +7,7 @@ use hyper::Request;
 use hyper::header::HeaderValue;
 use hyper_util::client::proxy::matcher::Matcher;
 use instant_acme::BodyWrapper;
-use peer_model::tls::AcmeServer;
+use peer_model::https::AcmeServer;
 use std::time::{Duration, SystemTime};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::TcpListener;

@@ -9,13 +9,13 @@ use crate::{Cluster, Issuer, SubmitError, renewal};
 use futures_util::future::BoxFuture;
 use hyper_util::client::proxy::matcher::Matcher;
 use parking_lot::Mutex;
-use peer_model::host::HostName;
-use peer_model::record::Term;
-use peer_model::time::WallTime;
-use peer_model::tls::{
+use peer_model::https::host::HostName;
+use peer_model::https::{
     AccountCredentials, AccountJob, AcmeJob, AcmeReport, CHALLENGE_DELAY, Challenge, Failure,
     FailureKind, JobTicket, OrderJob, RenewalInfoJob, RenewalWindow, SecretText, UnsealedOrder,
 };
+use peer_model::record::Term;
+use peer_model::time::WallTime;
 use rcgen::{CertificateParams, KeyPair};
 use std::sync::Arc;
 use std::time::Duration;

@@ -11,7 +11,7 @@ use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use peer_model::tls::AcmeServer;
+use peer_model::https::AcmeServer;
 use rustls::ServerConfig;
 use rustls_pki_types::PrivateKeyDer;
 use std::collections::{BTreeMap, VecDeque};

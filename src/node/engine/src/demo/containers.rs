@@ -12,8 +12,8 @@ use peer_io_util::task;
 use peer_model::engine::{
     ContainerOwner, ContainerPlan, ContainerState, Health, ObservedContainer, OpError,
 };
-use peer_model::generic_resources::RESOURCE_NAMES_LABEL;
 use peer_model::ids::TaskId;
+use peer_model::nodes::generic_resources::RESOURCE_NAMES_LABEL;
 use peer_model::spec::Healthcheck;
 use peer_model::time::WallTime;
 use std::collections::BTreeMap;

@@ -34,9 +34,9 @@ use futures_util::{StreamExt, stream};
 use peer_model::engine::{
     ContainerOwner, ContainerState, EngineInfo, EngineOp, ObservedContainer, OpError,
 };
-use peer_model::generic_resources;
 use peer_model::ids::TaskId;
-use peer_model::image::ImageRef;
+use peer_model::images::ImageRef;
+use peer_model::nodes::generic_resources;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;

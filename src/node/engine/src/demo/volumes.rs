@@ -6,8 +6,8 @@ use crate::volumes::{ArchiveStream, CopyState, Identity, LocalVolume, Survey, Vo
 use futures_util::{StreamExt, stream};
 use hyper::body::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use peer_model::disk::DiskSpace;
 use peer_model::engine::{ContainerOwner, ContainerPlan, OpError};
+use peer_model::nodes::disk::DiskSpace;
 use peer_model::spec::MountKind;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};

@@ -1,6 +1,6 @@
 //! Anonymous volumes that pass from each container of a service to the next.
 //!
-//! Such a volume is created under its [lasting name](peer_model::volume_names::anonymous_volume).
+//! Such a volume is created under its [lasting name](peer_model::volumes::names::anonymous_volume).
 //! A container can also have one under the engine's random name, from before its service kept
 //! them. Docker cannot rename a volume, so it is *adopted*: its lasting name stands for the random
 //! one on this node from then on.
@@ -10,7 +10,7 @@ use bollard::models::{ContainerSummaryStateEnum, MountPoint};
 use peer_model::engine::{ContainerOwner, ContainerPlan, LABEL_TASK, OpError};
 use peer_model::ids::TaskId;
 use peer_model::spec::MountKind;
-use peer_model::volume_names::{clean_path, is_anonymous_volume};
+use peer_model::volumes::names::{clean_path, is_anonymous_volume};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

@@ -16,7 +16,7 @@ use bollard::query_parameters::{EventsOptionsBuilder, ListContainersOptionsBuild
 use futures_util::StreamExt;
 use peer_model::engine::{ContainerOwner, LABEL_NETWORK, LABEL_TASK, OpError};
 use peer_model::ids::ObjectId;
-use peer_model::network::{Attachments, StandaloneContainer};
+use peer_model::networks::{Attachments, StandaloneContainer};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::convert::Infallible;
 use std::net::Ipv4Addr;

@@ -5,8 +5,8 @@ use super::refused;
 use bollard::models::{ConfigReference, Ipam, IpamConfig, Network, NetworkCreateRequest};
 use peer_model::engine::{LABEL_CLUSTER, LABEL_NETWORK, OpError};
 use peer_model::ids::ClusterId;
-use peer_model::network::{Ipv4Net, NETWORK_MTU, OverlayAttachment, Subnet, bridge_name};
-use peer_model::object::ResolvedNetwork;
+use peer_model::networks::{Ipv4Net, NETWORK_MTU, OverlayAttachment, Subnet, bridge_name};
+use peer_model::secrets::ResolvedNetwork;
 use serde::Deserialize;
 use std::collections::{HashMap, HashSet};
 
@@ -246,7 +246,7 @@ fn ipv4_config(subnet: &Subnet) -> IpamConfig {
 pub mod tests {
     use super::*;
     use peer_model::ids::ObjectId;
-    use peer_model::network::OverlayAttachment;
+    use peer_model::networks::OverlayAttachment;
     use peer_model::time::WallTime;
     use serde_json::{Value, json};
     use std::net::Ipv4Addr;

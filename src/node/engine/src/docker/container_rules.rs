@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use peer_io_util::engine_config::engine_path;
 use peer_io_util::task;
 use peer_model::engine::{ContainerOwner, LABEL_TASK, OpError};
-use peer_model::network::{manages_own_network, outside_dns_servers};
+use peer_model::networks::{manages_own_network, outside_dns_servers};
 use peer_model::problem::{ConditionKind, NodeProblem};
 use std::collections::BTreeMap;
 use std::io;

@@ -1,4 +1,4 @@
-//! The files of [content](peer_model::pushed_image::content) that a container mounts.
+//! The files of [content](peer_model::images::pushed::content) that a container mounts.
 //!
 //! Docker before version 28 cannot mount an image. Each mount therefore gets a volume of its own,
 //! which the engine fills when it creates a *helper container* of the image. The helper never runs.
@@ -19,8 +19,8 @@ use bollard::query_parameters::{
     RemoveContainerOptions, RemoveVolumeOptions, UploadToContainerOptionsBuilder,
 };
 use peer_model::engine::{ContainerOwner, ContainerPlan, ObservedContainer, OpError};
+use peer_model::images::pushed::content::{CONTENT_DIR, FILE_NAME};
 use peer_model::limits::CREATE_TIMEOUT;
-use peer_model::pushed_image::content::{CONTENT_DIR, FILE_NAME};
 use peer_model::spec::{self, MountKind};
 use ring::digest::{SHA256, digest};
 use std::collections::{BTreeMap, HashMap};

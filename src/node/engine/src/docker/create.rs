@@ -14,7 +14,7 @@ use peer_model::engine::{
     ContainerOwner, ContainerPlan, LABEL_ATTEMPT, LABEL_CLUSTER, LABEL_NODE, LABEL_SERVICE,
     LABEL_TASK, OpError,
 };
-use peer_model::object::ResolvedNetwork;
+use peer_model::secrets::ResolvedNetwork;
 use peer_model::spec::devices::{Device, Gpus};
 use peer_model::spec::{
     ContainerSpec, HOST_NETWORK, Healthcheck, Mount, MountKind, PublishedPort, Resources, Seccomp,
@@ -396,13 +396,13 @@ mod tests {
     use super::*;
     use crate::docker::DockerEngine;
     use peer_model::ids::{ClusterId, NodeId, ObjectId, PublicId, ServiceId, TaskId};
-    use peer_model::object::{FileContent, FileRef, ObjectKind, ResolvedFile};
+    use peer_model::secrets::{FileContent, FileRef, ObjectKind, ResolvedFile};
     use peer_model::spec::template::TemplateContext;
     use peer_model::spec::{
         DnsConfig, HardwareAccess, LogDriver, Placement, Protocol, PublishMode,
         RestartPolicy as SpecRestart, TaskSpec, Ulimit,
     };
-    use peer_model::task::Slot;
+    use peer_model::tasks::Slot;
     use std::sync::Arc;
 
     fn strings(texts: &[&str]) -> Vec<String> {

@@ -15,7 +15,7 @@ use bollard::models::{ContainerSummary, ContainerSummaryStateEnum as ListState, 
 use bollard::query_parameters::RenameContainerOptionsBuilder;
 use parking_lot::{Mutex, MutexGuard};
 use peer_model::engine::{ContainerOwner, OpError};
-use peer_model::object::ResolvedNetwork;
+use peer_model::secrets::ResolvedNetwork;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};

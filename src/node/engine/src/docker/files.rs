@@ -13,7 +13,7 @@ use super::{lock, refused};
 use bollard::models::{Mount, MountType};
 use parking_lot::Mutex;
 use peer_model::engine::{ContainerOwner, ContainerPlan, ObservedContainer, OpError};
-use peer_model::object::{FileRef, ResolvedFile};
+use peer_model::secrets::{FileRef, ResolvedFile};
 use rustix::fs::XattrFlags;
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, OpenOptions, Permissions};
@@ -356,7 +356,7 @@ fn set_selinux_label(path: &Path, enforce_file: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
     use peer_model::ids::PublicId;
-    use peer_model::object::{FileContent, ObjectKind};
+    use peer_model::secrets::{FileContent, ObjectKind};
 
     fn resolved(content: FileContent) -> ResolvedFile {
         let user = rustix::process::geteuid().as_raw();

@@ -11,7 +11,7 @@ use super::{CALL_TIMEOUT, DockerEngine, status, to_op_error};
 use bollard::query_parameters::ListImagesOptionsBuilder;
 use peer_io_util::clock::wall;
 use peer_model::engine::OpError;
-use peer_model::image::{ImageRef, LOCAL_REGISTRY};
+use peer_model::images::{ImageRef, LOCAL_REGISTRY};
 use peer_model::time::WallTime;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -10,7 +10,7 @@ use bollard::query_parameters::{ImportImageOptions, RemoveImageOptions, TagImage
 use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::{Mutex, MutexGuard};
 use peer_model::engine::OpError;
-use peer_model::image::ImageRef;
+use peer_model::images::ImageRef;
 use peer_model::limits::PULL_TIMEOUT;
 use std::collections::BTreeMap;
 use std::convert::Infallible;

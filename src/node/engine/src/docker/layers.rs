@@ -10,7 +10,7 @@ use crate::images::{BaseImage, ImageArchive, ImageError, pack};
 use bollard::query_parameters::ListImagesOptions;
 use parking_lot::Mutex;
 use peer_model::engine::OpError;
-use peer_model::image::ImageRef;
+use peer_model::images::ImageRef;
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::time::Duration;

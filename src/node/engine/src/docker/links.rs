@@ -15,7 +15,7 @@ use bollard::models::{
     ContainerInspectResponse, ContainerSummary, ContainerSummaryStateEnum as ListState,
 };
 use peer_io_util::engine_config::engine_path;
-use peer_model::network::{BRIDGE_PREFIX, Ipv4Net, manages_own_network};
+use peer_model::networks::{BRIDGE_PREFIX, Ipv4Net, manages_own_network};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;

@@ -67,8 +67,9 @@ use peer_io_util::task;
 use peer_model::engine::{
     ContainerOwner, ContainerPlan, EngineInfo, EngineOp, ObservedContainer, OpError,
 };
-use peer_model::generic_resources::{self, GenericResources, ResourceNames};
 use peer_model::limits::CREATE_TIMEOUT;
+use peer_model::nodes::generic_resources;
+use peer_model::nodes::generic_resources::{GenericResources, ResourceNames};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};

@@ -30,8 +30,8 @@ use peer_model::engine::{
     ContainerOwner, ContainerPlan, LABEL_CLUSTER, LABEL_NETWORK, LABEL_TASK, OpError,
 };
 use peer_model::ids::ObjectId;
-use peer_model::network::{Attachments, Ipv4Net, bridge_name, is_node_local, overlaps};
-use peer_model::object::ResolvedNetwork;
+use peer_model::networks::{Attachments, Ipv4Net, bridge_name, is_node_local, overlaps};
+use peer_model::secrets::ResolvedNetwork;
 use peer_model::spec::DnsConfig;
 use std::collections::{HashMap, VecDeque};
 use std::net::Ipv4Addr;

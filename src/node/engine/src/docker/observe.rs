@@ -25,11 +25,11 @@ use peer_model::engine::{
     BoundPort, ContainerOwner, ContainerState, Health, LABEL_CLUSTER, LABEL_NODE,
     ObservedContainer, OpError,
 };
-use peer_model::generic_resources::RESOURCE_NAMES_LABEL;
+use peer_model::nodes::generic_resources::RESOURCE_NAMES_LABEL;
 use peer_model::problem::ConditionKind;
 use peer_model::spec::{HOST_NETWORK, Protocol};
 use peer_model::time::WallTime;
-use peer_model::volume_names::directory_volume;
+use peer_model::volumes::names::directory_volume;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;

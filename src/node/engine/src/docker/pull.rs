@@ -19,7 +19,7 @@ use futures_util::StreamExt;
 use hyper::header::{HeaderName, HeaderValue};
 use parking_lot::{Mutex as StdMutex, MutexGuard};
 use peer_model::engine::OpError;
-use peer_model::image::ImageRef;
+use peer_model::images::ImageRef;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

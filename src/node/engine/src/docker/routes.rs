@@ -1,6 +1,6 @@
 //! The node's IPv4 routes and network devices.
 
-use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE, Ipv4Net, overlaps, route_conflicts};
+use peer_model::networks::{BRIDGE_PREFIX, INGRESS_INTERFACE, Ipv4Net, overlaps, route_conflicts};
 use std::net::Ipv4Addr;
 
 /// Returns true if a route in the main table overlaps `subnet`.

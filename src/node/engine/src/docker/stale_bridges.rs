@@ -13,8 +13,8 @@ use bollard::models::Network;
 use peer_io_util::task;
 use peer_model::engine::OpError;
 use peer_model::ids::ObjectId;
-use peer_model::network::{BRIDGE_PREFIX, Ipv4Net, bridge_name, overlaps};
-use peer_model::object::ResolvedNetwork;
+use peer_model::networks::{BRIDGE_PREFIX, Ipv4Net, bridge_name, overlaps};
+use peer_model::secrets::ResolvedNetwork;
 use std::io;
 
 /// Deletes the bridge devices of cluster networks that none of the engine's `networks` uses. Fails

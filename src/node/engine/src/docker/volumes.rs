@@ -31,9 +31,9 @@ use bollard::query_parameters::{
 };
 use futures_util::{StreamExt, TryFutureExt, TryStreamExt, future, stream};
 use hyper::body::Bytes;
-use peer_model::disk::DiskSpace;
 use peer_model::engine::{ContainerOwner, ContainerPlan, LABEL_TASK, OpError};
-use peer_model::volume_names::directory_of;
+use peer_model::nodes::disk::DiskSpace;
+use peer_model::volumes::names::directory_of;
 use std::fs::{File, TryLockError};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

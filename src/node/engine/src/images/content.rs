@@ -1,4 +1,4 @@
-//! Packs a file or a folder as an image of [content](peer_model::pushed_image::content), without an engine.
+//! Packs a file or a folder as an image of [content](peer_model::images::pushed::content), without an engine.
 //!
 //! Invariant: the image's id depends only on the arguments and on the names, modes and data of the
 //! files. Two checkouts of one commit therefore give the same image.
@@ -9,7 +9,7 @@ use super::tar_stream::{MANIFEST, ManifestEntry};
 use super::{ImageArchive, ImageError};
 use futures_util::{StreamExt, stream};
 use hyper::body::Bytes;
-use peer_model::pushed_image::content::{CONTENT_DIR, FILE_NAME};
+use peer_model::images::pushed::content::{CONTENT_DIR, FILE_NAME};
 use ring::digest::{SHA256, digest};
 use serde_json::json;
 use std::fs::{self, Metadata};

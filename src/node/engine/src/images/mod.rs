@@ -5,7 +5,7 @@
 //! changes in a copy, so the id of its images is known only from their archives.
 //!
 //! A copied image has no digest reference. It is stored under its
-//! [local tag](peer_model::image::ImageRef::local_tag), which only this agent writes.
+//! [local tag](peer_model::images::ImageRef::local_tag), which only this agent writes.
 
 pub(crate) mod archive;
 pub(crate) mod content;

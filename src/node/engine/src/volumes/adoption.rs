@@ -8,7 +8,7 @@ use crate::AnyEngine;
 use peer_model::engine::OpError;
 use peer_model::ids::TaskId;
 use peer_model::spec::ServiceSpec;
-use peer_model::volume_names::anonymous_volume;
+use peer_model::volumes::names::anonymous_volume;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

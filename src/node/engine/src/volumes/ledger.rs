@@ -6,7 +6,7 @@
 use super::VolumeSettings;
 use crate::docker::replace_file;
 use peer_model::time::WallTime;
-use peer_model::volume::{DataLoss, VolumeBinding};
+use peer_model::volumes::{DataLoss, VolumeBinding};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;

@@ -8,10 +8,10 @@ mod tests;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use peer_model::host::HostName;
+use peer_model::https::host::HostName;
+use peer_model::https::{CertificateChain, SecretText, UnsealedCertificate};
 use peer_model::limits::{MAX_CERTIFICATE_HOSTS, MAX_CHAIN_BYTES, MAX_PRIVATE_KEY_BYTES};
 use peer_model::time::WallTime;
-use peer_model::tls::{CertificateChain, SecretText, UnsealedCertificate};
 use rustls::sign::{CertifiedKey, SigningKey};
 use rustls_pki_types::pem::{self, PemObject};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};

@@ -11,7 +11,7 @@ use super::{
     ContainerSpec, DEFAULT_STOP_GRACE, DnsConfig, Healthcheck, Mount, MountKind, SpecError, Ulimit,
     template,
 };
-use crate::image::ImageRef;
+use crate::images::ImageRef;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;

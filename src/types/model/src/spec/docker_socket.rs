@@ -18,7 +18,7 @@ pub enum DockerSocket {
     Cluster,
     /// The engine's own API.
     Engine,
-    /// The agent's API with the permissions of [`crate::access::ClientRole::Read`].
+    /// The agent's API with the permissions of [`crate::trust::access::ClientRole::Read`].
     ReadOnly,
 }
 

@@ -6,7 +6,7 @@
 use super::CanonicalSpec;
 use super::canonical::items_mut;
 use crate::ids::{ObjectId, PublicId};
-use crate::object::ObjectKind;
+use crate::secrets::ObjectKind;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 

@@ -5,14 +5,16 @@
 
 use super::devices::{DEVICES_LABEL, GPUS_LABEL, PRIVILEGED_LABEL, SHM_SIZE_LABEL};
 use super::error::MAX_WARNINGS;
+use super::jobs::schedule;
 use super::json_cursor::quoted;
+use super::ports::options;
 use super::{
     CANARY_LABEL, DOCKER_SOCKET_LABEL, Mount, PRE_START_LABEL, PRE_START_TIMEOUT_LABEL, PortLabel,
     ROUTE_LABEL_PREFIX, SCHEDULE_LABEL, SHARED_LABEL, STATELESS_LABEL, STOP_AFTER_DISCONNECT_LABEL,
-    ServiceSpec, SpecError, backup, port_options, schedule,
+    ServiceSpec, SpecError, backups,
 };
-use crate::node::SSH_LABEL;
-use crate::tls::TLS_LABEL;
+use crate::https::TLS_LABEL;
+use crate::nodes::SSH_LABEL;
 use peer_api_types::{Warning, WarningCode};
 use std::collections::BTreeMap;
 
@@ -27,13 +29,13 @@ const MAX_COMPARED_CHARS: usize = 64;
 /// The labels that peer reads from a service. One that ends with a dot is a *family*: it stands for
 /// all keys with that prefix, which the parser checks.
 const SERVICE_LABELS: [&str; 17] = [
-    backup::LABEL_PREFIX,
+    backups::LABEL_PREFIX,
     CANARY_LABEL,
     "peer.canary.",
     DEVICES_LABEL,
     DOCKER_SOCKET_LABEL,
     GPUS_LABEL,
-    port_options::LABEL_PREFIX,
+    options::LABEL_PREFIX,
     PRE_START_LABEL,
     PRE_START_TIMEOUT_LABEL,
     PRIVILEGED_LABEL,
@@ -158,7 +160,7 @@ impl ServiceSpec {
             // Such a value shows the intention, however different the key is.
             let restricts_port = PortLabel::parse(value).is_ok_and(|port| port.access.is_private());
             if restricts_port {
-                nearest = Resemblance::new(key, port_options::LABEL_PREFIX);
+                nearest = Resemblance::new(key, options::LABEL_PREFIX);
             }
 
             let is_new = old.is_none_or(|old| !old.labels.contains_key(key));
@@ -230,7 +232,8 @@ impl ServiceSpec {
 
     /// Returns true if the service has no backup policy, because all of its labels are misplaced.
     pub fn has_misplaced_backup_policy(&self) -> bool {
-        let is_of_policy = |label: &MisplacedLabel<'_>| label.key.starts_with(backup::LABEL_PREFIX);
+        let is_of_policy =
+            |label: &MisplacedLabel<'_>| label.key.starts_with(backups::LABEL_PREFIX);
         self.backup.is_none() && self.misplaced().iter().any(is_of_policy)
     }
 

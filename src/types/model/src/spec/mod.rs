@@ -8,8 +8,7 @@
 //! release*, *at-most-once*, *executor* and *routing mesh*.
 
 mod at_most_once;
-mod backup;
-mod backup_scope;
+mod backups;
 mod canary;
 mod canonical;
 mod container;
@@ -18,35 +17,29 @@ pub mod devices;
 mod docker_socket;
 mod edit;
 mod error;
-mod hidden_volumes;
+mod https;
+pub(crate) mod jobs;
 mod json_cursor;
 mod labels;
-mod one_off;
 mod parse;
 mod placement;
-mod port_access;
-mod port_groups;
-mod port_options;
-mod pre_start;
+pub(crate) mod ports;
 mod references;
-mod route;
-mod schedule;
 mod schema;
 mod sealed_env;
-mod second_writer;
 mod security;
 mod size;
-mod storage;
 pub mod template;
+mod volumes;
 
 pub use at_most_once::{
     STOP_AFTER_DISCONNECT_LABEL, StopAfterDisconnectError, parse_stop_after_disconnect,
 };
-pub use backup::{
+pub use backups::scope::DumpedVolume;
+pub use backups::{
     BackupMethod, BackupPolicy, Consistency, DUMP_VOLUME_LABEL, InvalidConsistency,
     RESTORE_COMMAND_LABEL, check_setting_name,
 };
-pub use backup_scope::DumpedVolume;
 pub use canary::{
     BLUE_GREEN_STEPS, CANARY_LABEL, CanaryPolicy, CanaryStep, CanaryStepsError, Thresholds,
     canary_refusal, parse_canary_steps,
@@ -60,35 +53,35 @@ pub use devices::HardwareAccess;
 pub use docker_socket::{DOCKER_SOCKET_LABEL, DockerSocket};
 pub use edit::{with_image, with_replaced_file_refs, with_replicas};
 pub use error::{SpecError, SwarmError};
-pub use labels::node_label_warnings;
-pub use one_off::{DumpLoad, ONE_OFF_SLOT, OneOff, is_valid_run_timeout};
-pub use parse::{parse, parse_with_warnings};
-pub use placement::{PlacementError, is_in_network};
-pub use port_access::{PortAccess, PortAccessError, PortLabel};
-pub use port_groups::{PortGroup, group_ports, probed_ports};
-pub use port_options::{AppProtocol, PortOptions, PortOptionsError, ProxyProtocol};
-pub use pre_start::{
-    DEFAULT_PRE_START_TIMEOUT, PRE_START_LABEL, PRE_START_TIMEOUT_LABEL, PreStart,
-};
-pub use references::{BRIDGE_NETWORK, HOST_NETWORK, target_path};
-pub use route::{
+pub use https::{
     PlainHttp, ProxyRoute, ROUTE_LABEL_PREFIX, Route, RouteAction, RouteAddress, RouteError,
     TlsMode,
 };
-pub use schedule::{
+pub use jobs::one_off::{DumpLoad, ONE_OFF_SLOT, OneOff, is_valid_run_timeout};
+pub use jobs::pre_start::{
+    DEFAULT_PRE_START_TIMEOUT, PRE_START_LABEL, PRE_START_TIMEOUT_LABEL, PreStart,
+};
+pub use jobs::schedule::{
     Overlap, SCHEDULE_DEADLINE_LABEL, SCHEDULE_LABEL, SCHEDULE_OVERLAP_LABEL,
     SCHEDULE_SUSPEND_LABEL, SCHEDULE_TIMEOUT_LABEL, SCHEDULE_TIMEZONE_LABEL, Schedule,
 };
+pub use labels::node_label_warnings;
+pub use parse::{parse, parse_with_warnings};
+pub use placement::{PlacementError, is_in_network};
+pub use ports::access::{PortAccess, PortAccessError, PortLabel};
+pub use ports::groups::{PortGroup, group_ports, probed_ports};
+pub use ports::options::{AppProtocol, PortOptions, PortOptionsError, ProxyProtocol};
+pub use references::{BRIDGE_NETWORK, HOST_NETWORK, target_path};
 pub use sealed_env::{env_json, has_env_placeholder, with_env_placeholder, with_restored_env};
-pub use second_writer::SecondWriter;
 pub use security::{Seccomp, SecurityOptions, SelinuxLabel};
-pub use storage::{
+pub use volumes::second_writer::SecondWriter;
+pub use volumes::{
     RELABEL_PREFIX, SHARED_LABEL, STACK_LABEL, STATELESS_LABEL, VOLUME_GROUP_LABEL, VolumeAccess,
     VolumeClaim,
 };
 
-use crate::generic_resources::GenericResources;
-use crate::object::{FileRef, NetworkRef};
+use crate::nodes::generic_resources::GenericResources;
+use crate::secrets::{FileRef, NetworkRef};
 use peer_api_types as api;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -114,7 +107,7 @@ pub struct ServiceSpec {
     /// Policy for rollbacks.
     pub rollback: UpdateConfig,
     /// Published ports as the operator specified them. A published port of 0 means any free port.
-    /// [`crate::service::Service::ports`] has the assigned numbers.
+    /// [`crate::services::Service::ports`] has the assigned numbers.
     pub ports: Vec<PublishedPort>,
     /// HTTP routes, from the labels that start with [`ROUTE_LABEL_PREFIX`].
     pub routes: Vec<Route>,

@@ -7,28 +7,29 @@
 //! warning, or makes every node *reject* the service's tasks.
 
 use super::at_most_once::stop_after_disconnect;
-use super::backup::parse_backup;
+use super::backups::parse_backup;
 use super::canary::parse_policy;
 use super::container::parse_container;
 use super::docker_socket::docker_socket;
 use super::error::Findings;
+use super::https::parse_routes;
+use super::jobs::pre_start::parse_pre_start;
+use super::jobs::schedule::parse_schedule;
 use super::json_cursor::{JsonCursor, quoted};
 use super::placement::parse_placement;
-use super::port_access::check_private_ports;
-use super::pre_start::parse_pre_start;
+use super::ports::access::check_private_ports;
 use super::references::parse_network_refs;
-use super::route::parse_routes;
-use super::schedule::parse_schedule;
 use super::size;
-use super::storage::check_storage;
+use super::volumes::check_storage;
 use super::{
     CanonicalSpec, EndpointMode, FailureAction, HardwareAccess, LogDriver, Mode, Order,
     PortOptions, Protocol, PublishMode, PublishedPort, Resources, RestartCondition, RestartPolicy,
     ServiceSpec, SpecError, SwarmError, TaskSpec, UpdateConfig,
 };
-use crate::generic_resources::{self, GenericResources};
 use crate::limits::{MAX_JOB_COMPLETIONS, MAX_REPLICAS};
-use crate::object::has_name_syntax;
+use crate::nodes::generic_resources;
+use crate::nodes::generic_resources::GenericResources;
+use crate::secrets::has_name_syntax;
 use peer_api_types::Warning;
 use std::collections::BTreeSet;
 use std::time::Duration;

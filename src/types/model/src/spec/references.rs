@@ -7,7 +7,7 @@ use super::json_cursor::{JsonCursor, quoted};
 use super::{ContainerSpec, SpecError, SwarmError};
 use crate::ids::PublicId;
 use crate::limits::MAX_SERVICE_FILES;
-use crate::object::{FileRef, NetworkRef, ObjectKind};
+use crate::secrets::{FileRef, NetworkRef, ObjectKind};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Directory for secrets with a relative target. As in Docker, configs use the root directory.

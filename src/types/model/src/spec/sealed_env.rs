@@ -7,7 +7,7 @@
 //! The [crate's documentation](crate#terms) defines *revision* and *sealed*.
 
 use super::edit::edit;
-use crate::sealed::DataKeyId;
+use crate::trust::sealed::DataKeyId;
 use serde_json::json;
 
 const PREFIX: &str = "PEER_SEALED_ENV=";
@@ -53,8 +53,8 @@ pub fn has_env_placeholder(env: &[String]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sealed::KeyId;
     use crate::spec::{CanonicalSpec, parse};
+    use crate::trust::sealed::KeyId;
 
     const ID: DataKeyId = DataKeyId {
         key: KeyId(1),

@@ -10,7 +10,7 @@
 use super::json_cursor::quoted;
 use crate::ids::{ID_TEXT_LEN, NodeId, PublicId, TaskId};
 use crate::limits::{MAX_SPEC_BYTES, MAX_TEMPLATE_STEPS};
-use crate::task::Slot;
+use crate::tasks::Slot;
 pub use go_template::CustomError;
 use go_template::{ParseError, RenderContext, RenderError, Template, escape_bytes};
 use serde_json::{Value, json};

@@ -22,9 +22,9 @@ use super::version::Feature;
 use crate::ids::NodeId;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::record::{Key, Record, Stamp, Value};
-use crate::service::Revision;
+use crate::services::Revision;
 use crate::spec::{DUMP_VOLUME_LABEL, RESTORE_COMMAND_LABEL};
-use crate::volume::DERIVED_VOLUMES_SINCE;
+use crate::volumes::DERIVED_VOLUMES_SINCE;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// An encoded key.
@@ -459,7 +459,7 @@ mod tests {
         let task = crate::ids::TaskId::from_u128(1);
         let key = Key::TaskStatus(task);
         let mut status =
-            crate::task::TaskStatus::new(task, NodeId::from_u128(2), Default::default());
+            crate::tasks::TaskStatus::new(task, NodeId::from_u128(2), Default::default());
         let first = Value::TaskStatus(status.clone()).to_raw();
         assert_eq!(first.version, 1);
 

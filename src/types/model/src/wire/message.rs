@@ -19,13 +19,13 @@
 //! permit*, *data key* and *canary release*.
 
 use super::codec;
+use crate::canary::traffic::SplitCounts;
 use crate::command_log::{LogMessage, LogPosition};
+use crate::https::CertificateId;
 use crate::ids::{NodeId, ServiceId, TaskId};
 use crate::record::{LogId, Record, RevisionId, Term};
-use crate::sealed::DataKey;
 use crate::time::WallTime;
-use crate::tls::CertificateId;
-use crate::traffic::SplitCounts;
+use crate::trust::sealed::DataKey;
 use crate::voter_set::VoterSet;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,11 +2,11 @@
 
 use super::list;
 use crate::cluster::StoreExt;
+use crate::nodes::queries::START_GRACE;
 use crate::query::Query;
-use crate::query::nodes::START_GRACE;
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::ids::NodeId;
-use peer_model::network::Subnet;
+use peer_model::networks::Subnet;
 use peer_model::trust::TokenState;
 use peer_network::allocator::shortage_reason;
 use std::collections::{BTreeMap, BTreeSet};

@@ -9,7 +9,7 @@
 //! Add a variant to [`ConditionKind`]. Its comment becomes a row of `docs/reference/conditions.md`.
 //! Then choose by which node can see the fault:
 //!
-//! - **Every node, from the records.** Push a [`Condition`] in the submodule for its subject.
+//! - **Every node, from the records.** Push a [`Condition`] in the feature's `conditions`.
 //! - **Only the core of one node.** Call `LocalDescription::set_problems` with the kind and its
 //!   current `NodeProblem`s. An empty list clears the kind. If the problem follows from state that
 //!   the core keeps anyway, derive it in `local` instead.
@@ -20,22 +20,8 @@
 //! The last two end up in the node's description, and so reach every node. A restart of the agent
 //! clears them.
 
-mod backups;
-mod certificates;
 mod cluster;
-mod local;
-mod nodes;
-mod private_ports;
-mod routes;
-mod runs;
-mod services;
-mod subnets;
-mod tasks;
-mod volumes;
-
-pub(crate) use backups::ineffective_backup_labels;
-pub(super) use private_ports::PendingRestriction;
-pub(crate) use private_ports::list_ports;
+pub(crate) mod local;
 
 use super::Query;
 use peer_api_types::{Condition, ConditionKind, Subject};
@@ -53,17 +39,17 @@ impl Query<'_> {
     pub fn conditions(&self) -> Vec<Condition> {
         let mut conditions = Vec::new();
         cluster::collect(self, &mut conditions);
-        nodes::collect(self, &mut conditions);
-        certificates::collect(self, &mut conditions);
+        crate::nodes::conditions::collect(self, &mut conditions);
+        crate::https::conditions::certificates::collect(self, &mut conditions);
         cluster::missing_subnets(self, &mut conditions);
-        subnets::collect(self, &mut conditions);
+        crate::networks::conditions::collect(self, &mut conditions);
         cluster::held_addresses(self, &mut conditions);
-        volumes::collect(self, &mut conditions);
-        backups::collect(self, &mut conditions);
-        services::collect(self, &mut conditions);
-        runs::collect(self, &mut conditions);
-        routes::collect(self, &mut conditions);
-        private_ports::collect(self, &mut conditions);
+        crate::volumes::conditions::collect(self, &mut conditions);
+        crate::backups::conditions::collect(self, &mut conditions);
+        crate::services::conditions::collect(self, &mut conditions);
+        crate::jobs::conditions::collect(self, &mut conditions);
+        crate::https::conditions::routes::collect(self, &mut conditions);
+        crate::ports::conditions::collect(self, &mut conditions);
         finish(conditions)
     }
 
@@ -72,7 +58,7 @@ impl Query<'_> {
     pub fn node_conditions(&self) -> Vec<Condition> {
         let mut conditions = Vec::new();
         cluster::collect(self, &mut conditions);
-        nodes::collect(self, &mut conditions);
+        crate::nodes::conditions::collect(self, &mut conditions);
         finish(conditions)
     }
 
@@ -96,7 +82,7 @@ fn finish(mut conditions: Vec<Condition>) -> Vec<Condition> {
 
 /// Returns how long ago `time` was. It may be from another node's clock. A time in the future
 /// therefore counts by its distance too, so that a wrong clock hides no condition.
-fn age(query: &Query<'_>, time: WallTime) -> Duration {
+pub(crate) fn age(query: &Query<'_>, time: WallTime) -> Duration {
     Duration::from_millis(query.now.wall.0.abs_diff(time.0))
 }
 

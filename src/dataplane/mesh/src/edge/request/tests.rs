@@ -3,10 +3,10 @@
 use super::*;
 use bytes::Bytes;
 use http_body_util::Full;
-use peer_model::edge::EdgeSettings;
+use peer_model::https::CertificateTable;
+use peer_model::https::edge::EdgeSettings;
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::spec::Route;
-use peer_model::tls::CertificateTable;
 use peer_routing::{RouteTable, Router, ServicePorts};
 
 const SENDER: [u8; 4] = [10, 0, 0, 1];

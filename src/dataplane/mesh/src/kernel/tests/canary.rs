@@ -247,7 +247,7 @@ fn connections_that_are_reset_or_get_no_response_are_counted() {
         drop(accepted);
         let _ = connection.read_to_end(&mut Vec::new());
 
-        let mut counts = peer_model::traffic::TrafficCounts::default();
+        let mut counts = peer_model::canary::traffic::TrafficCounts::default();
         let expected = u64::from(percent > 0);
         while counts.connections == 0 || counts.unfinished < expected {
             let next = async { tokio::time::timeout(DEADLINE, agent.events.recv()).await };

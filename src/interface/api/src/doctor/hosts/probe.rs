@@ -3,7 +3,7 @@
 use crate::passthrough::{empty_request, send_on};
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
-use peer_model::host::HostName;
+use peer_model::https::host::HostName;
 use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -6,7 +6,7 @@
 use super::probe::{TIMEOUT, connect};
 use crate::passthrough::{empty_request, send_on};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
-use peer_model::host::HostName;
+use peer_model::https::host::HostName;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};

@@ -1,10 +1,10 @@
 //! A restore in which some snapshots are dumps.
 //!
-//! All dumps are [loaded](crate::volumes::backup::load) first. Only then does the transfer begin,
+//! All dumps are [loaded](crate::backups::load) first. Only then does the transfer begin,
 //! so a failed load leaves the volumes, their tasks and their alerts as they were.
 
+use crate::backups::load::{Instance, LoadError, LoadPlan};
 use crate::volumes::VolumeError;
-use crate::volumes::backup::load::{Instance, LoadError, LoadPlan};
 use crate::volumes::protocol::IDLE_TIMEOUT;
 use crate::volumes::transfer::spawn;
 use crate::{Api, ApiError, SnapshotScope};

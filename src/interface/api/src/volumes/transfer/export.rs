@@ -11,7 +11,7 @@ use crate::{Api, Snapshot};
 use axum::body::Bytes;
 use peer_core::io::VolumeChange;
 use peer_model::record::Hlc;
-use peer_model::volume::HoldPurpose;
+use peer_model::volumes::HoldPurpose;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 

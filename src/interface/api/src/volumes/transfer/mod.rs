@@ -28,8 +28,8 @@ use peer_engine::volumes::{
 use peer_io_util::task;
 use peer_model::ids::NodeId;
 use peer_model::trust::Role;
-use peer_model::volume::{DataLoss, HoldPurpose, UNSELECTED_NODE};
-use peer_model::volume_names::{directory_of, is_inside};
+use peer_model::volumes::names::{directory_of, is_inside};
+use peer_model::volumes::{DataLoss, HoldPurpose, UNSELECTED_NODE};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::io;
@@ -54,7 +54,7 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECKED_UPLOAD_BYTES: usize = 128 * 1024;
 
 /// Sends a request that copies no data, and returns its response.
-pub(super) async fn exchange(
+pub(crate) async fn exchange(
     api: &Api,
     node: &Endpoint,
     request: Request,
@@ -109,7 +109,7 @@ pub async fn pre_copy_obstacle(
 }
 
 /// Fails if `node`, to which the volume `name` is bound, no longer has its data.
-pub(super) async fn check_not_lost(
+pub(crate) async fn check_not_lost(
     api: &Api,
     node: &Endpoint,
     name: &str,
@@ -137,7 +137,7 @@ pub(super) async fn find(
 }
 
 /// Returns a volume that can be read once its tasks have stopped.
-pub(super) async fn find_source(
+pub(crate) async fn find_source(
     api: &Api,
     source: &Endpoint,
     name: &str,

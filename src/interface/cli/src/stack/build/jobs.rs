@@ -5,7 +5,7 @@ use crate::stack::folder::Project;
 use crate::stack::platform::platform_for;
 use peer_api_types::Node;
 use peer_compose::{AdditionalContext, Build, Stack};
-use peer_model::image::ImageRef;
+use peer_model::images::ImageRef;
 use std::collections::BTreeSet;
 
 /// One run of `docker build`.

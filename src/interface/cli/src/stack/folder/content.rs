@@ -1,14 +1,14 @@
-//! Sends the [content](peer_model::pushed_image::content) of a project to the cluster.
+//! Sends the [content](peer_model::images::pushed::content) of a project to the cluster.
 
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::pushed_image;
+use crate::images;
 use peer_api_types::{Driver, Mount, MountType, Node, StringMap, VolumeOptions};
 use peer_compose::Stack;
 use peer_engine::images::{ContentFiles, ContentImage};
-use peer_model::image::normalize_arch;
-use peer_model::pushed_image::content::{DRIVER, FILE_OPTION, IMAGE_OPTION, MODIFIED_OPTION};
+use peer_model::images::normalize_arch;
+use peer_model::images::pushed::content::{DRIVER, FILE_OPTION, IMAGE_OPTION, MODIFIED_OPTION};
 use std::collections::BTreeSet;
 
 /// The files of one path.
@@ -142,7 +142,7 @@ pub async fn provide_content(
     for content in contents {
         let (version, image) = content.pack(arch, now)?;
         if !is_dry_run {
-            pushed_image::push_content(&content.image, image, client, console).await?;
+            images::push_content(&content.image, image, client, console).await?;
         }
         content.pin(&version, stack);
     }

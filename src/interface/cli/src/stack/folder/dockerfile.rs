@@ -6,7 +6,7 @@
 
 use super::dockerignore::Pattern;
 use peer_compose::clean;
-use peer_model::image::ImageRef;
+use peer_model::images::ImageRef;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 

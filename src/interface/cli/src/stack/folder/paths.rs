@@ -16,7 +16,7 @@ use crate::stack::volumes::label_volume_groups;
 use peer_api_types::{Mount, MountType, ServiceSpec, StringMap, VolumeOptions, omit_empty};
 use peer_compose::{NAMESPACE_LABEL, Stack};
 use peer_engine::images::ContentFiles;
-use peer_model::pushed_image::content::IMAGE_PREFIX;
+use peer_model::images::pushed::content::IMAGE_PREFIX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 

@@ -1,6 +1,6 @@
 //! Tests of the service spec parser.
 use super::*;
-use crate::object::ObjectKind;
+use crate::secrets::ObjectKind;
 use crate::spec::{MountKind, NodeAttribute};
 use peer_api_types::WarningCode;
 use serde_json::{Value, json};

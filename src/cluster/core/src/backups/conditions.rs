@@ -1,0 +1,297 @@
+//! Conditions of backups and repositories.
+
+use crate::backups::planner::due_at;
+use crate::backups::policies;
+use crate::backups::policies::ScheduledBackup;
+use crate::query::Query;
+use crate::query::conditions::age;
+use peer_api_types::{Condition, ConditionKind, Subject};
+use peer_model::backups::{BackupStatus, RepositoryWork, Target};
+use peer_model::services::Service;
+use peer_model::spec::{Consistency, DUMP_VOLUME_LABEL, ServiceSpec};
+use peer_model::tasks::TaskPhase;
+use peer_store::Store;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How late a scheduled backup may start while its repository is idle.
+const START_GRACE: Duration = Duration::from_secs(10 * 60);
+/// How long the problems of a manual backup are reported. No later backup may ever clear them.
+const MANUAL_REPORT_TIME: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Adds the conditions of all policies, backups and repositories. Those of the nodes and the volumes
+/// must already be in the list.
+pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
+    let store = &query.cluster.store;
+
+    for condition in conditions.iter_mut() {
+        complete_restore_advice(query, condition);
+    }
+
+    for (service, spec) in policies::services(query.cluster) {
+        conditions.extend(misconfiguration(query, service, spec));
+    }
+    competing_policies(query, conditions);
+
+    for backup in policies::scheduled_backups(query.cluster) {
+        late_start(query, &backup, conditions);
+    }
+    for status in store.backup_statuses() {
+        conditions.extend(overdue(status).or_else(|| manual_failure(query, status)));
+        conditions.extend(failed_cleanup(status));
+    }
+    for repository in store.repositories() {
+        conditions.extend(
+            store
+                .repository_work(&repository.name)
+                .and_then(failed_check),
+        );
+    }
+}
+
+/// Adds the first step to the advice for a lost volume, if its dump cannot be loaded yet.
+fn complete_restore_advice(query: &Query<'_>, condition: &mut Condition) {
+    let is_loss = matches!(
+        condition.kind,
+        ConditionKind::VolumeUnavailable | ConditionKind::VolumeMissing
+    );
+    if !is_loss || !condition.fix.contains("peer volume restore") {
+        return;
+    }
+
+    let volume = &condition.subject.name;
+    let Some(scope) = policies::dump_scope(volume, query.cluster) else {
+        return;
+    };
+    if scope.policy.method.consistency != Consistency::Dump || scope.excludes(volume) {
+        return;
+    }
+
+    if let Some(command) = scope.missing_labels_command() {
+        condition.fix = format!(
+            "its backup is a dump, so first set how to load it with `{command}`; then {}",
+            condition.fix
+        );
+    }
+}
+
+/// Reports a policy that names no existing repository.
+pub fn ineffective_backup_labels(spec: &ServiceSpec, store: &Store) -> Option<Condition> {
+    let name = spec.backup.as_ref()?.repository.as_ref()?;
+    if store.repository(name).is_some() {
+        return None;
+    }
+
+    Some(Condition::error(
+        ConditionKind::BackupMisconfigured,
+        Subject::service(&spec.name),
+        format!("nothing is backed up, because the repository {name} does not exist"),
+        format!("add it with `peer volume repo add {name}`, or correct the label peer.backup.repo"),
+    ))
+}
+
+/// Reports a policy that is misplaced, names no existing repository or covers no volume, or whose
+/// dump stands for no known volume.
+fn misconfiguration(query: &Query<'_>, service: &Service, spec: &ServiceSpec) -> Option<Condition> {
+    let store = &query.cluster.store;
+    let kind = ConditionKind::BackupMisconfigured;
+    let subject = Subject::service(&spec.name);
+
+    if spec.has_misplaced_backup_policy() {
+        return Some(Condition::error(
+            kind,
+            subject,
+            "nothing is backed up, because the peer.backup labels are not those of the service",
+            "move them to `deploy.labels` in the Compose file",
+        ));
+    }
+
+    let policy = spec.backup.as_ref()?;
+    if let Some(condition) = ineffective_backup_labels(spec, store) {
+        return Some(condition);
+    }
+
+    // The volumes of the image are known only once a task runs.
+    let groups = policies::groups_of(service, spec, query.cluster);
+    let has_running_task = store
+        .tasks_of(service.id)
+        .filter_map(|task| store.status_of(task))
+        .any(|status| status.phase == TaskPhase::Running);
+    if groups.is_empty() && (has_running_task || !spec.can_bind_volumes()) {
+        return Some(Condition::error(
+            kind,
+            subject,
+            "nothing is backed up, because backups cover only bound volumes, and the service has \
+             none",
+            "use a volume with one replica, or with `{{.Task.Slot}}` in its name, or remove the \
+             peer.backup labels",
+        ));
+    }
+
+    for claim in spec.plain_claims().iter().filter(|claim| claim.binds()) {
+        let binding = store.volume(&claim.name);
+        if binding.is_some_and(|binding| !binding.applies_to(service.id)) {
+            return Some(Condition::error(
+                kind,
+                subject,
+                format!(
+                    "its data in {} is not backed up, because that name is bound for other data",
+                    claim.name
+                ),
+                "move the data to a path or a volume that only this service uses",
+            ));
+        }
+    }
+
+    if policy.method.consistency != Consistency::Dump {
+        return None;
+    }
+    let volume = groups.first()?.volumes.first()?;
+    if policies::dump_scope(volume, query.cluster)?
+        .dumped
+        .is_some()
+    {
+        return None;
+    }
+    Some(Condition::warning(
+        kind,
+        subject,
+        "the labels do not show which volume's data is in the dump, so each backup also copies all \
+         volumes",
+        format!(
+            "name that volume's path in the container: `peer service update --label-add \
+             {DUMP_VOLUME_LABEL}=PATH {}`",
+            spec.name
+        ),
+    ))
+}
+
+/// Reports the services whose volume follows the different policy of another service.
+fn competing_policies(query: &Query<'_>, conditions: &mut Vec<Condition>) {
+    let cluster = query.cluster;
+    let effective = policies::groups_with_policy(cluster);
+
+    let mut by_volume = BTreeMap::new();
+    for group in &effective {
+        by_volume.extend(group.volumes.iter().map(|volume| (volume, group)));
+    }
+
+    for (service, spec) in policies::services(cluster).filter(|(_, spec)| spec.backup.is_some()) {
+        let groups = policies::groups_of(service, spec, cluster);
+        for volume in groups.iter().flat_map(|group| &group.volumes) {
+            let Some(other) = by_volume
+                .get(volume)
+                .filter(|other| other.policy != spec.backup.as_ref())
+            else {
+                continue;
+            };
+
+            conditions.push(Condition::warning(
+                ConditionKind::BackupMisconfigured,
+                Subject::service(&service.name),
+                format!("volume {volume} follows the backup labels of {} instead", other.service.name),
+                "remove the peer.backup labels of one service with `peer service update --label-rm`",
+            ));
+            break;
+        }
+    }
+}
+
+fn subject(target: &Target) -> Subject {
+    match target {
+        Target::Volume(name) => Subject::volume(name),
+        Target::Cluster(_) => Subject::cluster(),
+    }
+}
+
+/// Returns the advice for a target whose backup has failed.
+fn repeat_advice(target: &Target) -> String {
+    let command = match target {
+        Target::Volume(name) => format!("peer volume backup {name}"),
+        Target::Cluster(repository) => format!("peer cluster backup --repo {repository}"),
+    };
+    format!("remove the cause, and run `{command}`")
+}
+
+/// Reports a target whose scheduled backup has failed, until a backup succeeds.
+fn overdue(status: &BackupStatus) -> Option<Condition> {
+    let instant = status.schedule.as_ref()?.failed_instant?;
+
+    let mut cause = format!(
+        "the scheduled backup is overdue since {}",
+        instant.rfc3339_seconds()
+    );
+    if let Some(failure) = &status.failure {
+        cause = format!("{cause}: {}", failure.reason);
+    }
+    Some(Condition::error(
+        ConditionKind::BackupOverdue,
+        subject(&status.target),
+        cause,
+        repeat_advice(&status.target),
+    ))
+}
+
+/// Reports a scheduled backup that no leader has started.
+fn late_start(query: &Query<'_>, backup: &ScheduledBackup<'_>, conditions: &mut Vec<Condition>) {
+    let store = &query.cluster.store;
+    let Some(due) = due_at(backup, store).filter(|due| query.now.wall.since(*due) >= START_GRACE)
+    else {
+        return;
+    };
+
+    // The backup waits for its turn.
+    let work = store.repository_work(backup.repository);
+    if let Some((operation, assignment)) = work.and_then(RepositoryWork::running)
+        && age(query, assignment.started) < operation.job.timeout()
+    {
+        return;
+    }
+
+    for target in &backup.job.targets {
+        conditions.push(Condition::error(
+            ConditionKind::BackupOverdue,
+            subject(target),
+            format!(
+                "the backup that was due at {} has not started",
+                due.rfc3339_seconds()
+            ),
+            "check the leader with `peer status`, and the repository with `peer volume repo ls`",
+        ));
+    }
+}
+
+fn manual_failure(query: &Query<'_>, status: &BackupStatus) -> Option<Condition> {
+    let failure = status.failure.as_ref()?;
+    if age(query, failure.time) >= MANUAL_REPORT_TIME {
+        return None;
+    }
+
+    Some(Condition::warning(
+        ConditionKind::BackupFailed,
+        subject(&status.target),
+        format!("the last backup failed: {}", failure.reason),
+        repeat_advice(&status.target),
+    ))
+}
+
+fn failed_cleanup(status: &BackupStatus) -> Option<Condition> {
+    Some(Condition::warning(
+        ConditionKind::BackupCleanupFailed,
+        subject(&status.target),
+        format!("after the last backup, {}", status.cleanup_error.as_ref()?),
+        repeat_advice(&status.target),
+    ))
+}
+
+fn failed_check(work: &RepositoryWork) -> Option<Condition> {
+    Some(Condition::error(
+        ConditionKind::RepositoryFailed,
+        Subject::repository(&work.name),
+        format!("its last check failed: {}", work.check_error.as_ref()?),
+        format!(
+            "run `restic check` for the details and the repair, and then `peer volume repo check {}`",
+            work.name
+        ),
+    ))
+}

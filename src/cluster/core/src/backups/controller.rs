@@ -1,0 +1,89 @@
+//! Runs the [planner of backups](crate::backups::planner) after a change and when work is due.
+
+use crate::backups::planner;
+use crate::backups::policies::scheduled_backups;
+use crate::cluster::ClusterState;
+use crate::entries::Changes;
+use peer_model::record::Key;
+use peer_model::time::{MonoTime, Now, WallTime};
+use std::time::Duration;
+
+/// The pause between two plans while records change. It combines the many changes of a rollout.
+const CHANGE_PAUSE: Duration = Duration::from_secs(1);
+/// The longest pause. It bounds the delay after a step of the wall clock.
+const MAX_PAUSE: Duration = Duration::from_secs(60);
+
+/// Schedules the plans of one term.
+#[derive(Default)]
+pub enum BackupScheduler {
+    /// The next step is a plan.
+    #[default]
+    Due,
+    /// The next plan is due `pause` after the previous one.
+    Waiting { planned: MonoTime, pause: Duration },
+    /// The cluster has no repository.
+    Idle,
+}
+
+impl BackupScheduler {
+    /// Schedules a plan: at once for a record of the backups, and soon for any other.
+    pub fn record_changed(&mut self, key: &Key) {
+        match key {
+            // An operator may be waiting for the next operation.
+            Key::Repository(_) | Key::RepositoryWork(_) | Key::BackupStatus(_) => *self = Self::Due,
+            _ => self.cluster_changed(),
+        }
+    }
+
+    /// Schedules a plan soon, because a service, a task or a node may have changed.
+    pub fn cluster_changed(&mut self) {
+        if let Self::Waiting { pause, .. } = self {
+            *pause = CHANGE_PAUSE.min(*pause);
+        }
+    }
+
+    /// Returns when [`Self::handle_deadline`] must next run.
+    pub fn deadline(&self) -> Option<MonoTime> {
+        match self {
+            Self::Waiting { planned, pause } => Some(*planned + *pause),
+            Self::Due | Self::Idle => None,
+        }
+    }
+
+    /// Schedules a plan if the previous one has expired.
+    pub fn handle_deadline(&mut self, now: MonoTime) {
+        if self.deadline().is_some_and(|deadline| deadline <= now) {
+            *self = Self::Due;
+        }
+    }
+
+    /// Plans if that is due, and returns the changes to append. The log must have no uncommitted
+    /// entry.
+    pub fn step(&mut self, cluster: &ClusterState, now: Now) -> Changes {
+        if !matches!(self, Self::Due) {
+            return Changes::new();
+        }
+
+        *self = match cluster.store.repositories().next() {
+            Some(_) => Self::Waiting {
+                planned: now.mono,
+                pause: pause_until_next_backup(cluster, now.wall),
+            },
+            None => Self::Idle,
+        };
+        planner::plan(cluster, now.wall)
+    }
+}
+
+/// Returns the time until the next scheduled backup, up to [`MAX_PAUSE`].
+///
+/// The check of a repository and the timeout of an operation may be late by that much. A backup that
+/// is already due waits for another operation, whose end changes a record.
+fn pause_until_next_backup(cluster: &ClusterState, now: WallTime) -> Duration {
+    scheduled_backups(cluster)
+        .iter()
+        .filter_map(|backup| planner::due_at(backup, &cluster.store))
+        .filter(|due| *due > now)
+        .map(|due| due.since(now))
+        .fold(MAX_PAUSE, Duration::min)
+}

@@ -1,0 +1,308 @@
+//! The leader's decisions about backups, as a function of the records and the time.
+//!
+//! An operation starts with a committed assignment, so a new leader needs no other state and never
+//! starts an instant's backup again. Instants that were missed lead to one late backup.
+
+use super::editor::{CHECK_INTERVAL, WorkEditor, status_change};
+use super::policies::{ScheduledBackup, scheduled_backups};
+use crate::cluster::{ClusterState, StoreExt};
+use crate::entries::Changes;
+use peer_api_types::ConditionKind;
+use peer_model::backups::{
+    Assignment, BackupStatus, Job, OperationOutcome, Retention, ScheduleState, Target,
+};
+use peer_model::ids::NodeId;
+use peer_model::limits::{POST_COMMAND_TIMEOUT, SCHEDULE_CLOCK_TOLERANCE};
+use peer_model::record::Key;
+use peer_model::tasks::TaskPhase;
+use peer_model::time::WallTime;
+use peer_store::Store;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How long after an operation's timeout the leader waits for the agent's own report.
+const REPORT_MARGIN: Duration = POST_COMMAND_TIMEOUT.saturating_mul(3);
+/// The maximum number of changed schedules in one plan, so that it fits into an entry.
+const MAX_SCHEDULE_CHANGES: usize = 256;
+
+/// Returns the leader's next entry, which may be empty. The log must have no uncommitted entry.
+pub fn plan(cluster: &ClusterState, now: WallTime) -> Changes {
+    let backups = scheduled_backups(cluster);
+
+    let changes = track_schedules(&backups, &cluster.store, now);
+    if !changes.is_empty() {
+        return changes;
+    }
+
+    for repository in cluster.store.repositories() {
+        let mut planner = Planner {
+            cluster,
+            now,
+            backups: backups
+                .iter()
+                .filter(|backup| backup.repository == repository.name)
+                .collect(),
+            editor: WorkEditor::new(&repository.name, cluster, now),
+        };
+        planner.run();
+
+        let changes = planner.editor.into_changes();
+        if !changes.is_empty() {
+            return changes;
+        }
+    }
+
+    Changes::new()
+}
+
+/// Gives each target a position in its current schedule, and deletes the state of lost targets.
+fn track_schedules(backups: &[ScheduledBackup<'_>], store: &Store, now: WallTime) -> Changes {
+    let mut changes = Changes::new();
+    let mut scheduled = BTreeSet::new();
+
+    for backup in backups {
+        for target in &backup.job.targets {
+            scheduled.insert(target);
+
+            let stored = store.backup_status(target);
+            let old = stored.and_then(|status| status.schedule.as_ref());
+            if old.is_some_and(|old| is_current(old, backup, now)) {
+                continue;
+            }
+
+            let mut status = stored
+                .cloned()
+                .unwrap_or_else(|| BackupStatus::new(target.clone(), now));
+            status.schedule = Some(ScheduleState {
+                expression: backup.schedule.expression.clone(),
+                repository: backup.repository.to_owned(),
+                attempted_until: now,
+                // Only a success ends an overdue backup.
+                failed_instant: old.and_then(|old| old.failed_instant),
+                retries: 0,
+                retry_at: None,
+            });
+            changes.push(status_change(status));
+        }
+    }
+
+    for status in store.backup_statuses() {
+        let exists = match &status.target {
+            Target::Volume(name) => store.volume(name).is_some(),
+            Target::Cluster(repository) => store.repository(repository).is_some(),
+        };
+
+        if !exists {
+            changes.push((Key::BackupStatus(status.target.clone()), None));
+        } else if status.schedule.is_some() && !scheduled.contains(&status.target) {
+            changes.push(status_change(BackupStatus {
+                schedule: None,
+                ..status.clone()
+            }));
+        }
+    }
+
+    changes.truncate(MAX_SCHEDULE_CHANGES);
+    changes
+}
+
+/// Returns true if `state` belongs to this schedule, and is not from a clock that was ahead.
+fn is_current(state: &ScheduleState, backup: &ScheduledBackup<'_>, now: WallTime) -> bool {
+    if state.attempted_until.since(now) > SCHEDULE_CLOCK_TOLERANCE {
+        return false;
+    }
+
+    state.expression == backup.schedule.expression && state.repository == backup.repository
+}
+
+/// Returns when a scheduled backup should start next, for an instant or as a retry.
+pub fn due_at(backup: &ScheduledBackup<'_>, store: &Store) -> Option<WallTime> {
+    let mut times = Vec::new();
+    for target in &backup.job.targets {
+        let state = store.backup_status(target)?.schedule.as_ref()?;
+        times.extend(backup.schedule.next_after(state.attempted_until));
+        times.extend(state.retry_at);
+    }
+    times.into_iter().min()
+}
+
+/// Plans the next step of one repository.
+struct Planner<'a> {
+    cluster: &'a ClusterState,
+    now: WallTime,
+    /// The scheduled backups into this repository.
+    backups: Vec<&'a ScheduledBackup<'a>>,
+    editor: WorkEditor<'a>,
+}
+
+impl<'a> Planner<'a> {
+    fn run(&mut self) {
+        if let Some((operation, assignment)) = self.editor.work.running() {
+            if let Some(reason) = self.interruption(&operation.job, assignment) {
+                let outcome = OperationOutcome {
+                    error: Some(reason),
+                    needs_post_command: true,
+                    ..OperationOutcome::default()
+                };
+                self.editor.finish(operation.id, outcome);
+            }
+            return;
+        }
+
+        if self.next_waiting().is_none() {
+            self.add_due_operation();
+        }
+        if let Some((id, job)) = self.next_waiting()
+            && let Some(assignment) = self.select_agent(job)
+        {
+            self.editor.assign(id, assignment);
+        }
+    }
+
+    /// Returns why the agent of a running operation will not report its outcome.
+    fn interruption(&self, job: &Job, assignment: Assignment) -> Option<String> {
+        let cluster = self.cluster;
+        let node = assignment.node;
+        let description = cluster.store.description(node);
+
+        let event = if !cluster.is_full_member(node) {
+            "is no longer a full node"
+        } else if !cluster.members.is_reachable(node) {
+            "stopped or became unreachable"
+        } else if description.is_none_or(|node| node.boot_id != assignment.boot_id) {
+            "restarted"
+        } else if self.now.since(assignment.started) > job.timeout() + REPORT_MARGIN {
+            "reported no result in time"
+        } else {
+            return None;
+        };
+
+        let hostname = cluster.store.hostname(node);
+        Some(format!(
+            "it was interrupted: the agent on {hostname} {event}"
+        ))
+    }
+
+    /// Returns the oldest waiting operation that can start. Post-commands come first, because an
+    /// application may be locked until then.
+    fn next_waiting(&self) -> Option<(u64, &Job)> {
+        let waiting = self.editor.work.unfinished();
+        let next = waiting
+            .filter(|operation| self.can_start(&operation.job))
+            .min_by_key(|operation| !matches!(operation.job, Job::PostCommand(_)))?;
+        Some((next.id, &next.job))
+    }
+
+    /// Returns false for a post-command that waits for a task of its service.
+    fn can_start(&self, job: &Job) -> bool {
+        let store = &self.cluster.store;
+        let (Job::PostCommand(backup), Some(node)) = (job, self.node_with_data(job)) else {
+            return true;
+        };
+        let Some(service) = backup.service.and_then(|id| store.service(id)) else {
+            return true;
+        };
+        if !self.cluster.members.is_alive(node) {
+            return false;
+        }
+
+        store
+            .tasks_of(service.id)
+            .filter(|task| task.node == Some(node) && task.desired.is_live())
+            .filter_map(|task| store.status_of(task))
+            .any(|status| status.phase == TaskPhase::Running)
+    }
+
+    /// Adds the backup or the check that has been due for the longest time.
+    fn add_due_operation(&mut self) {
+        // A later time is from a clock that was ahead.
+        let next_check = &mut self.editor.work.next_check;
+        if next_check.since(self.now) > CHECK_INTERVAL * 2 {
+            *next_check = self.now;
+        }
+        let next_check = *next_check;
+
+        let store = &self.cluster.store;
+        let first = self
+            .backups
+            .iter()
+            .filter_map(|backup| Some((due_at(backup, store)?, *backup)))
+            .min_by_key(|(due, _)| *due);
+
+        let is_scheduled = true;
+        if let Some((due, backup)) = first
+            && due <= self.now.min(next_check)
+        {
+            self.count_attempt(backup);
+            self.editor
+                .add(Job::Backup(Box::new(backup.job.clone())), is_scheduled);
+        } else if next_check <= self.now {
+            // Without retention, the storage may be append-only.
+            let prune = self
+                .backups
+                .iter()
+                .any(|backup| backup.job.keep != Retention::ALL);
+            self.editor.add(
+                Job::Check {
+                    prune,
+                    read_data: false,
+                },
+                is_scheduled,
+            );
+        }
+    }
+
+    /// Advances the schedule of each target of a backup that starts now.
+    fn count_attempt(&mut self, backup: &'a ScheduledBackup<'a>) {
+        for target in &backup.job.targets {
+            let status = self.editor.status(target);
+            let Some(state) = status.and_then(|status| status.schedule.as_mut()) else {
+                continue;
+            };
+
+            let instant = backup.schedule.next_after(state.attempted_until);
+            let is_retry = instant.is_none_or(|instant| instant > self.now);
+            state.retries = if is_retry {
+                state.retries.saturating_add(1)
+            } else {
+                0
+            };
+            state.retry_at = None;
+            state.attempted_until = state.attempted_until.max(self.now);
+        }
+    }
+
+    /// Selects a full node with restic: preferably the one with the data, and then the leader. If
+    /// no node has restic, the failure of the operation reports that.
+    fn select_agent(&self, job: &Job) -> Option<Assignment> {
+        let cluster = self.cluster;
+        let with_data = self.node_with_data(job);
+
+        let selected = cluster
+            .full_nodes()
+            .into_iter()
+            .filter(|node| cluster.members.is_alive(*node))
+            .filter_map(|node| cluster.store.description(node))
+            .min_by_key(|node| {
+                let mut problems = node.problems.iter();
+                let lacks_restic =
+                    problems.any(|problem| problem.kind == ConditionKind::ResticMissing);
+                (
+                    lacks_restic,
+                    Some(node.id) != with_data,
+                    node.id != cluster.me(),
+                )
+            })?;
+
+        Some(Assignment {
+            node: selected.id,
+            boot_id: selected.boot_id,
+            started: self.now,
+        })
+    }
+
+    fn node_with_data(&self, job: &Job) -> Option<NodeId> {
+        let volume = job.targets().first()?.volume()?;
+        Some(self.cluster.store.volume(volume)?.node)
+    }
+}

@@ -1,0 +1,323 @@
+//! Validation of the operators' requests about certificates.
+//!
+//! [`peer_model::https`] defines *added*, *issued*, *attempt* and *key generation*.
+
+use crate::cluster::ClusterState;
+use crate::entries::Changes;
+use crate::https::schedule::AT_ONCE;
+use crate::https::{Provider, TlsRecords};
+use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
+use crate::query::list_names;
+use crate::requests::write::ValidatedWrite;
+use crate::trust::sealing::open_secret_text;
+use peer_model::https::host::HostName;
+use peer_model::https::{
+    AcmeSettings, AcmeSettingsChange, AcmeState, Attempts, Certificate, CertificateChain,
+    CertificateId, CertificateOrder, ExternalAccount, TlsError, UnsealedCertificate,
+    UnsealedExternalAccount,
+};
+use peer_model::limits::MAX_ADDED_CERTIFICATES;
+use peer_model::record::{Key, Value};
+use peer_model::time::WallTime;
+use peer_store::Store;
+use std::time::Duration;
+
+/// How far the leader's clock may be behind that of a CA that has just issued a certificate.
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(5 * 60);
+
+/// Validates a change of the ACME settings, after the changes `earlier` of the same batch.
+pub fn update_settings(
+    change: AcmeSettingsChange,
+    earlier: &Changes,
+    cluster: &mut ClusterState,
+) -> Result<ValidatedWrite, RequestError> {
+    let old = settings_after(earlier, &cluster.store);
+    let mut new = change.apply_to(old.clone())?;
+    if let Some(eab) = change.eab {
+        new.eab = eab.map(|eab| seal_eab(eab, cluster)).transpose()?;
+    }
+
+    // A script that repeats its settings must not end the backoffs.
+    if new == old {
+        let unchanged = ValidatedWrite::new(cluster.id, Key::AcmeSettings, Changes::new());
+        return Ok(unchanged);
+    }
+    new.version = old.version.saturating_add(1);
+
+    // Another CA has its own rate limit.
+    let mut changes = Changes::new();
+    if new.directory != old.directory && cluster.store.acme_state().is_some() {
+        changes.push((Key::AcmeState, None));
+    }
+
+    let value = Value::AcmeSettings(Box::new(new));
+    Ok(ValidatedWrite::put(cluster.id, Key::AcmeSettings, value).with(changes, Vec::new()))
+}
+
+fn settings_after(earlier: &Changes, store: &Store) -> AcmeSettings {
+    for (_, value) in earlier {
+        if let Some(Value::AcmeSettings(settings)) = value {
+            return settings.as_ref().clone();
+        }
+    }
+
+    store.acme_settings().cloned().unwrap_or_default()
+}
+
+/// Seals an external account binding. Returns the stored one if that is the same.
+fn seal_eab(
+    eab: UnsealedExternalAccount,
+    cluster: &mut ClusterState,
+) -> Result<ExternalAccount, RequestError> {
+    eab.validate()?;
+    let context = ExternalAccount::SEAL_CONTEXT;
+
+    let settings = cluster.store.acme_settings();
+    if let Some(old) = settings.and_then(|settings| settings.eab.as_ref())
+        && old.key_id == eab.key_id
+        && open_secret_text(context, &old.key, cluster.keys.keyring()).as_ref() == Ok(&eab.key)
+    {
+        return Ok(old.clone());
+    }
+
+    Ok(ExternalAccount {
+        key: cluster.keys.seal(context, eab.key.0.as_bytes())?,
+        key_id: eab.key_id,
+    })
+}
+
+/// Validates a new certificate, or the replacement of the one with this name.
+pub fn add(
+    name: String,
+    certificate: UnsealedCertificate,
+    cluster: &mut ClusterState,
+    now: WallTime,
+) -> Result<ValidatedWrite, RequestError> {
+    let id = CertificateId::Added(name);
+    id.validate()?;
+    certificate.validate()?;
+
+    let UnsealedCertificate { chain, key } = certificate;
+    if chain.is_expired(now) {
+        let reason = format!("it expired at {}", chain.not_after.rfc3339_seconds());
+        return Err(TlsError::invalid("certificate", reason).into());
+    }
+
+    let old = cluster.store.certificate(&id);
+    if old.is_none() && added_count(&cluster.store) >= MAX_ADDED_CERTIFICATES {
+        return Err(TlsError::TooManyCertificates.into());
+    }
+    if let Some(old) = old {
+        check_replacement_has_started(old, &chain, cluster, now)?;
+    }
+
+    // A new certificate for an exposed key is still exposed.
+    let context = id.seal_context();
+    let mut key_generation = cluster.store.key_generations().site;
+    if let Some(old) = old
+        && open_secret_text(&context, &old.key, cluster.keys.keyring()).as_ref() == Ok(&key)
+    {
+        key_generation = old.key_generation;
+    }
+
+    let mut warnings = Vec::from_iter(in_use_warning(&id, Some(&chain), cluster, now));
+    if now < chain.not_before {
+        let start = chain.not_before.rfc3339_seconds();
+        let text = format!("clients refuse the certificate until its validity starts at {start}");
+        warnings.push(Warning::new(WarningCode::General, text));
+    }
+
+    let write = put_certificate(Certificate {
+        id,
+        chain,
+        key: cluster.keys.seal(&context, key.0.as_bytes())?,
+        key_generation,
+        stored: now,
+        issuance: None,
+    });
+    Ok(write.warn(warnings))
+}
+
+/// Refuses to replace a valid certificate that is in use with one that is not valid yet.
+fn check_replacement_has_started(
+    old: &Certificate,
+    new: &CertificateChain,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> Result<(), TlsError> {
+    if new.not_before <= now + CLOCK_TOLERANCE {
+        return Ok(());
+    }
+
+    // Clients already refuse the old one, so the replacement breaks nothing.
+    if !old.is_valid(now) {
+        return Ok(());
+    }
+
+    let hosts = hosts_using(&old.id, cluster, now);
+    if hosts.is_empty() {
+        return Ok(());
+    }
+
+    let reason = format!(
+        "its validity starts only at {}, and it would replace the one in use for {}: add it under \
+         another name, so that the old one is served until then",
+        new.not_before.rfc3339_seconds(),
+        list_hosts(&hosts)
+    );
+    Err(TlsError::invalid("certificate", reason))
+}
+
+/// Returns the hosts for which the nodes serve the stored certificate `id`.
+fn hosts_using(id: &CertificateId, cluster: &ClusterState, now: WallTime) -> Vec<HostName> {
+    let records = TlsRecords::new(&cluster.store, now);
+
+    let mut hosts = Vec::new();
+    for (host, served) in records.all_served(&cluster.route_hosts()) {
+        if served.id == *id {
+            hosts.push(host);
+        }
+    }
+    hosts
+}
+
+fn list_hosts(hosts: &[HostName]) -> String {
+    let names: Vec<String> = hosts.iter().map(HostName::to_string).collect();
+    list_names(names)
+}
+
+fn added_count(store: &Store) -> usize {
+    let certificates = store.certificates();
+    certificates
+        .filter(|certificate| certificate.issuance.is_none())
+        .count()
+}
+
+/// Validates the removal of the added certificate `name`, or else of the issued one for that host.
+pub fn remove(
+    name: &str,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> Result<ValidatedWrite, RequestError> {
+    let records = TlsRecords::new(&cluster.store, now);
+    let added = CertificateId::Added(name.to_owned());
+    let certificate = cluster
+        .store
+        .certificate(&added)
+        .or_else(|| records.issued(&HostName::parse(name).ok()?))
+        .ok_or_else(|| RequestError::not_found(ResourceKind::Certificate, name))?;
+
+    let warnings = Vec::from_iter(in_use_warning(&certificate.id, None, cluster, now));
+    let key = Key::Certificate(certificate.id.clone());
+    Ok(ValidatedWrite::delete(certificate.id.name(), key).warn(warnings))
+}
+
+/// Returns a warning if hosts use the stored certificate `id`, and its `successor` does not cover
+/// them. A removed certificate has no successor.
+fn in_use_warning(
+    id: &CertificateId,
+    successor: Option<&CertificateChain>,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> Option<Warning> {
+    let mut hosts = hosts_using(id, cluster, now);
+    if let Some(chain) = successor {
+        hosts.retain(|host| !chain.covers(host));
+    }
+    if hosts.is_empty() {
+        return None;
+    }
+
+    let hosts = list_hosts(&hosts);
+    let cause = match successor {
+        Some(_) => format!("the old certificate was in use for {hosts}, which the new one lacks"),
+        None => format!("the certificate was in use for {hosts}"),
+    };
+    let text = format!("{cause}: check `peer route ls`");
+    Some(Warning::new(WarningCode::General, text))
+}
+
+/// Validates the request to order a host's certificate now. It ends the backoffs of the host and of
+/// the account, but not a wait that the CA has requested.
+pub fn renew(
+    host: HostName,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> Result<ValidatedWrite, RequestError> {
+    let store = &cluster.store;
+    let records = TlsRecords::new(store, now);
+
+    let provider = match cluster.route_hosts().get(&host) {
+        Some(mode) => records.provider(&host, *mode),
+        None => Provider::Off,
+    };
+    if let Some(obstacle) = provider.obstacle() {
+        let reason = obstacle.to_owned();
+        return Err(TlsError::NotOrdered { host, reason }.into());
+    }
+
+    let mut warnings = Vec::new();
+    let limited_until = rate_limited_until(&host, &records);
+    if now < limited_until {
+        let time = limited_until.rfc3339_seconds();
+        let text = format!("the order waits until {time} because of the CA's rate limits");
+        warnings.push(Warning::new(WarningCode::General, text));
+    }
+
+    let mut changes = Changes::new();
+    if let Some(state) = store.acme_state()
+        && let Some(attempts) = &state.account_attempts
+    {
+        changes.push(state_change(AcmeState {
+            account_attempts: Some(without_backoff(attempts)),
+            ..state.clone()
+        }));
+    }
+
+    let old = store.certificate_order(&host).cloned();
+    let mut order = old.unwrap_or_else(|| CertificateOrder::new(host));
+    order.attempts = order.attempts.as_ref().map(without_backoff);
+    order.is_requested = true;
+
+    // The CA may never finish the pending order. A running job has its own copy, and continues.
+    order.pending = None;
+    Ok(put_order(order).with(changes, warnings))
+}
+
+/// Returns the end of the waits that an operator cannot skip.
+fn rate_limited_until(host: &HostName, records: &TlsRecords<'_>) -> WallTime {
+    let attempts = [records.order_attempts(host), records.account_attempts()];
+    attempts
+        .into_iter()
+        .flatten()
+        .map(|attempts| attempts.retry_after)
+        .fold(records.rate_limited_until(), WallTime::max)
+        .max(records.shared_limit_until(host))
+}
+
+fn without_backoff(attempts: &Attempts) -> Attempts {
+    Attempts {
+        count: 0,
+        backoff_until: AT_ONCE,
+        ..attempts.clone()
+    }
+}
+
+/// Returns the write that stores a certificate.
+pub fn put_certificate(certificate: Certificate) -> ValidatedWrite {
+    let name = certificate.id.name().to_owned();
+    let key = Key::Certificate(certificate.id.clone());
+    ValidatedWrite::put(name, key, Value::Certificate(Box::new(certificate)))
+}
+
+/// Returns the write that stores the state of a host's order.
+pub fn put_order(order: CertificateOrder) -> ValidatedWrite {
+    let host = order.host.clone();
+    let key = Key::CertificateOrder(host.clone());
+    ValidatedWrite::put(host, key, Value::CertificateOrder(Box::new(order)))
+}
+
+/// Returns the change that stores the leader's ACME state.
+pub fn state_change(state: AcmeState) -> (Key, Option<Value>) {
+    (Key::AcmeState, Some(Value::AcmeState(Box::new(state))))
+}

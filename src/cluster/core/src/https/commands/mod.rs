@@ -1,0 +1,5 @@
+//! Validation of the requests about routes and certificates.
+
+pub(crate) mod acme_reports;
+pub(crate) mod certificates;
+pub(crate) mod routes;

@@ -1,0 +1,54 @@
+//! The HTTP routes of the services.
+//!
+//! A service has the routes of its *effective* revision: the operator's latest choice, or the
+//! target of an automatic rollback. They therefore depend on the records of the service, of its
+//! revisions and of its rollout.
+
+use crate::cluster::{ClusterState, SpecCache, StoreExt};
+use peer_model::https::host::HostName;
+use peer_model::services::Service;
+use peer_model::spec::{Route, TlsMode};
+use peer_store::Store;
+use std::collections::{BTreeMap, BTreeSet};
+
+impl SpecCache {
+    /// Returns the routes of the service's effective revision, or none while its spec is missing.
+    pub fn effective_routes(&self, service: &Service, store: &Store) -> &[Route] {
+        match self.get(store.effective_revision(service)) {
+            Some(spec) => &spec.routes,
+            None => &[],
+        }
+    }
+
+    /// Iterates over the routes of all services, including those that have lost a conflict.
+    pub fn all_routes<'a>(
+        &'a self,
+        store: &'a Store,
+    ) -> impl Iterator<Item = (&'a Service, &'a Route)> {
+        store.services().flat_map(move |service| {
+            let routes = self.effective_routes(service, store);
+            routes.iter().map(move |route| (service, route))
+        })
+    }
+}
+
+impl ClusterState {
+    /// Returns every host that has a route in effect, with the strongest mode among its routes. The
+    /// time is linear in the number of services and routes.
+    pub fn route_hosts(&self) -> BTreeMap<HostName, TlsMode> {
+        // As in the route table, the oldest service has a host and a path.
+        let mut routes: Vec<_> = self.specs.all_routes(&self.store).collect();
+        routes.sort_by_key(|(service, _)| (service.created, service.id));
+
+        let mut taken = BTreeSet::new();
+        let mut hosts = BTreeMap::new();
+        for (_, route) in routes {
+            let is_in_effect = taken.insert((&route.host, &route.path));
+            if is_in_effect {
+                let mode = hosts.entry(route.host.clone()).or_insert(route.tls);
+                *mode = route.tls.max(*mode);
+            }
+        }
+        hosts
+    }
+}

@@ -1,0 +1,120 @@
+//! Validation of the requests that change pushed images. Such an image is stored on the cluster's
+//! nodes instead of in a registry, and its record maps its name to its versions.
+
+use crate::cluster::{ClusterState, StoreExt};
+use crate::io::{RequestError, ResourceKind};
+use crate::requests::write::ValidatedWrite;
+use peer_model::images::ImageRef;
+use peer_model::images::pushed::{ImageVersion, PushedImage};
+use peer_model::record::{Key, RevisionId, Value};
+use peer_model::services::Service;
+use peer_model::spec::ServiceSpec;
+use std::collections::BTreeSet;
+
+/// Returns the images that a spec names: those of its tasks, and those of its pre-start steps.
+pub fn images_of(spec: &ServiceSpec) -> Vec<&str> {
+    let steps = spec.pre_start.iter().flat_map(|hook| &hook.steps);
+
+    let mut images = Vec::from_iter(spec.task.container.images());
+    images.extend(steps.filter_map(|step| step.image.as_deref()));
+    images
+}
+
+/// Makes `current` the latest version of a name. Keeps the earlier versions that a rollback may
+/// need.
+pub fn push(name: String, current: ImageVersion, cluster: &ClusterState) -> ValidatedWrite {
+    let previous = match cluster.store.pushed_image(&name) {
+        Some(old) => versions_to_keep(old, &current, cluster),
+        None => Vec::new(),
+    };
+
+    let key = Key::PushedImage(name.clone());
+    let image = PushedImage {
+        name: name.clone(),
+        current,
+        previous,
+    };
+    ValidatedWrite::put(name, key, Value::PushedImage(image))
+}
+
+/// Returns the versions of `old`, other than `new`, that a stored revision names by their digest.
+fn versions_to_keep(
+    old: &PushedImage,
+    new: &ImageVersion,
+    cluster: &ClusterState,
+) -> Vec<ImageVersion> {
+    let specs = cluster.specs.all().values();
+    let pinned: BTreeSet<&str> = specs
+        .flat_map(|spec| images_of(spec))
+        .filter_map(|image| ImageRef::parse(image).digest)
+        .collect();
+
+    old.previous
+        .iter()
+        .chain([&old.current])
+        .filter(|version| version.id != new.id && pinned.contains(version.id.as_str()))
+        .cloned()
+        .collect()
+}
+
+/// Removes a name, unless a service needs it.
+pub fn remove(name: String, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
+    let image = cluster
+        .store
+        .pushed_image(&name)
+        .ok_or_else(|| RequestError::not_found(ResourceKind::Image, &name))?;
+    let services = services_using(image, cluster);
+    if !services.is_empty() {
+        return Err(RequestError::ImageInUse { name, services });
+    }
+
+    Ok(ValidatedWrite::delete(
+        &name,
+        Key::PushedImage(name.clone()),
+    ))
+}
+
+/// Returns the sorted names of the services that should run a version of `image`.
+pub fn services_using(image: &PushedImage, cluster: &ClusterState) -> Vec<String> {
+    let mut names: Vec<String> = cluster
+        .store
+        .services()
+        .filter(|service| uses_image(service, image, cluster))
+        .map(|service| service.name.clone())
+        .collect();
+    names.sort_unstable();
+    names
+}
+
+fn uses_image(service: &Service, image: &PushedImage, cluster: &ClusterState) -> bool {
+    let runs = cluster.store.job_runs(service).into_iter();
+    let mut unfinished = runs.flat_map(|runs| runs.unfinished());
+    if unfinished.any(|run| revision_uses_image(run.revision, image, cluster)) {
+        return true;
+    }
+
+    // An owned job never runs a revision again.
+    let effective = cluster.store.effective_revision(service);
+    service.owner.is_none() && revision_uses_image(effective, image, cluster)
+}
+
+fn revision_uses_image(revision: RevisionId, image: &PushedImage, cluster: &ClusterState) -> bool {
+    let Some(spec) = cluster.specs.get(revision) else {
+        return false;
+    };
+
+    images_of(spec)
+        .into_iter()
+        .any(|used| depends_on_name(ImageRef::parse(used), image))
+}
+
+/// Returns whether the reference `used` needs the record of `image`.
+fn depends_on_name(used: ImageRef<'_>, image: &PushedImage) -> bool {
+    if image.version_of(used).is_none() {
+        return false;
+    }
+
+    // Another tag of the same image does not depend on this name.
+    used.tag
+        .is_none_or(|tag| ImageRef::parse(&image.name).version() == tag)
+}

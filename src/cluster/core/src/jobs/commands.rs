@@ -1,0 +1,162 @@
+//! Validation of the requests that change the [runs](peer_model::jobs) of an existing job.
+
+use crate::cluster::ClusterState;
+use crate::entries::Changes;
+use crate::io::{RequestError, ResourceKind, RunError, RunSignal, Warning, WarningCode};
+use crate::requests::write::ValidatedWrite;
+use peer_model::ids::ServiceId;
+use peer_model::jobs::{JobRuns, Run, RunCause, RunOutcome, RunResult};
+use peer_model::services::Service;
+use peer_model::spec::ServiceSpec;
+use peer_model::time::WallTime;
+use peer_store::Store;
+
+/// Validates an additional run of a scheduled job, which may be suspended.
+pub fn trigger(
+    id: ServiceId,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> Result<ValidatedWrite, RequestError> {
+    let job = find(id, &cluster.store)?;
+    check_unowned(job, &cluster.store)?;
+
+    let spec = cluster.specs.get(job.current);
+    let Some(schedule) = spec.and_then(|spec| spec.schedule.as_ref()) else {
+        return Err(RunError::NotScheduled(job.name.clone()).into());
+    };
+
+    let mut runs = stored_or_new(job, &cluster.store, now);
+    if let Some(active) = runs.active()
+        && !active.is_replaceable(schedule.overlap)
+    {
+        return Err(RunError::StillRunning(job.name.clone()).into());
+    }
+
+    let reason = "replaced by a triggered run";
+    runs.finish_active(RunResult::new(RunOutcome::Cancelled, reason, now));
+
+    let run = Run::new(job.current, RunCause::Trigger, now, schedule.timeout);
+    let number = runs.push(run, now);
+
+    Ok(ValidatedWrite::new(
+        number,
+        runs.key(),
+        vec![runs.into_change()],
+    ))
+}
+
+/// Validates a signal from the client of a command.
+pub fn signal(
+    id: ServiceId,
+    signal: RunSignal,
+    store: &Store,
+) -> Result<ValidatedWrite, RequestError> {
+    let job = find(id, store)?;
+    let Some(runs) = store.job_runs(job).filter(|runs| is_command(runs)) else {
+        return Err(RunError::NotCommand(job.name.clone()).into());
+    };
+
+    let mut runs = runs.clone();
+    if let Some(client) = runs.active_mut().and_then(|run| run.client.as_mut()) {
+        client.signals += 1;
+        client.is_attached |= signal == RunSignal::Start;
+    }
+
+    Ok(write_runs(job, runs))
+}
+
+/// Validates the cancellation of a job's active run. The leader then stops its tasks.
+pub fn cancel(
+    id: ServiceId,
+    number: u64,
+    store: &Store,
+    now: WallTime,
+) -> Result<ValidatedWrite, RequestError> {
+    let job = find(id, store)?;
+    let mut runs = stored_or_new(job, store, now);
+    let Some(run) = runs.active_mut().filter(|run| run.number == number) else {
+        let job = job.name.clone();
+        return Err(RunError::NotActive { job, number }.into());
+    };
+
+    // A task that has started may be on a lost node, so the result is not known yet.
+    if run.started.is_some() {
+        run.is_cancelling = true;
+    } else {
+        runs.finish_active(RunResult::cancelled(now));
+    }
+
+    Ok(write_runs(job, runs))
+}
+
+fn write_runs(job: &Service, runs: JobRuns) -> ValidatedWrite {
+    ValidatedWrite::new(job.public_id(), runs.key(), vec![runs.into_change()])
+}
+
+/// Fails for the job of a hook or a command.
+pub fn check_unowned(service: &Service, store: &Store) -> Result<(), RequestError> {
+    let Some(owner) = service.owner else {
+        return Ok(());
+    };
+
+    let error = RunError::Owned {
+        job: service.name.clone(),
+        owner: find(owner, store)?.name.clone(),
+    };
+    Err(error.into())
+}
+
+/// Returns true for the runs of a one-off command's job.
+pub fn is_command(runs: &JobRuns) -> bool {
+    runs.runs.iter().any(|run| run.cause == RunCause::Command)
+}
+
+/// Returns the change of a job's runs when its spec changes from `old` to `new`.
+///
+/// A schedule that is new, different or resumed starts now, so that it has missed no instant.
+pub fn schedule_changes(
+    job: &Service,
+    old: Option<&ServiceSpec>,
+    new: &ServiceSpec,
+    store: &Store,
+    now: WallTime,
+) -> Changes {
+    let old = old.and_then(|old| old.schedule.as_ref());
+
+    match (old, &new.schedule) {
+        (None, None) => Vec::new(),
+        (Some(_), None) => vec![(job.runs_key(), None)],
+        (Some(old), Some(new)) if old.has_same_instants(new) => Vec::new(),
+        (_, Some(_)) => {
+            let mut runs = stored_or_new(job, store, now);
+            runs.advance_to(now);
+            vec![runs.into_change()]
+        }
+    }
+}
+
+/// Returns a warning if a job loses its schedule, because that change runs it.
+pub fn unscheduled_warning(old: Option<&ServiceSpec>, new: &ServiceSpec) -> Option<Warning> {
+    if old?.schedule.is_none() || new.schedule.is_some() {
+        return None;
+    }
+
+    let message = format!(
+        "job {} no longer has a schedule, so it runs now, as after every update of a job",
+        new.name
+    );
+    Some(Warning::new(WarningCode::General, message))
+}
+
+fn stored_or_new(job: &Service, store: &Store, now: WallTime) -> JobRuns {
+    match store.job_runs(job) {
+        Some(runs) => runs.clone(),
+        None => JobRuns::new(job.id, job.id, now),
+    }
+}
+
+fn find(id: ServiceId, store: &Store) -> Result<&Service, RequestError> {
+    store
+        .service(id)
+        .ok_or_else(|| RequestError::not_found(ResourceKind::Service, id))
+}

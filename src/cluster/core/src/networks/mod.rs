@@ -1,0 +1,5 @@
+//! Cluster networks and their settings. `peer-network` allocates the addresses.
+
+pub(crate) mod commands;
+pub(crate) mod conditions;
+pub(crate) mod queries;

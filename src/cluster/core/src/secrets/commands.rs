@@ -1,0 +1,186 @@
+//! Validation of the requests that change *objects*: secrets, configs and networks.
+//!
+//! To *seal* a value is to encrypt it under the cluster key, which only full nodes have. To
+//! *rotate* a secret or config is to create a new one and to switch all services to it in the same
+//! write.
+//!
+//! # Invariants
+//!
+//! - An object's content is sealed before it is stored. An update changes only the labels.
+//! - An object is not removed while a service uses it.
+
+use crate::cluster::ClusterState;
+use crate::io::RequestError;
+use crate::networks::commands;
+use crate::requests::write::ValidatedWrite;
+use crate::services::commands::ServiceValidator;
+use crate::trust::sealing::object_context;
+use peer_model::ids::ObjectId;
+use peer_model::injected_bugs::{Bug, is_injected};
+use peer_model::limits;
+use peer_model::record::{Hlc, Key, Value};
+use peer_model::secrets::{Object, ObjectKind, parse_object_meta};
+use peer_model::time::{Now, WallTime};
+use peer_store::Store;
+use std::collections::BTreeSet;
+
+/// The size that an object's spec may have even if its content has the maximum size.
+const MIN_SPEC_BYTES: usize = 32 * 1024;
+
+/// Validates the creation of an object.
+pub fn create(
+    kind: ObjectKind,
+    spec_json: String,
+    data: Vec<u8>,
+    cluster: &mut ClusterState,
+    now: Now,
+) -> Result<ValidatedWrite, RequestError> {
+    let object = new(kind, spec_json, data, cluster, now)?;
+    let warnings = if kind == ObjectKind::Network {
+        commands::check(&object, cluster)?
+    } else {
+        Vec::new()
+    };
+    Ok(write(object).warn(warnings))
+}
+
+/// Validates the creation of a secret or config that replaces the `old` ones in all services.
+pub fn rotate(
+    kind: ObjectKind,
+    old: &BTreeSet<ObjectId>,
+    spec_json: String,
+    data: Vec<u8>,
+    cluster: &mut ClusterState,
+    now: Now,
+) -> Result<ValidatedWrite, RequestError> {
+    for id in old {
+        find(kind, *id, &cluster.store)?;
+    }
+
+    let object = new(kind, spec_json, data, cluster, now)?;
+    let (changes, warnings) = ServiceValidator::new(cluster).switch_to_object(old, &object, now)?;
+    Ok(write(object).with(changes, warnings))
+}
+
+/// Validates a new object, and seals its content.
+fn new(
+    kind: ObjectKind,
+    spec_json: String,
+    data: Vec<u8>,
+    cluster: &mut ClusterState,
+    now: Now,
+) -> Result<Object, RequestError> {
+    let meta = parse_object_meta(&spec_json)?;
+    check_size(kind, &spec_json, data.len())?;
+
+    // The id is derived from the name. The ingress network has no object record, but owns its id.
+    let id = ObjectId::from_name(cluster.id, kind, &meta.name);
+    if cluster.store.object(kind, id).is_some() || id == ObjectId::ingress(cluster.id) {
+        return Err(RequestError::already_exists(kind, &meta.name));
+    }
+
+    let is_plain = data.is_empty() || is_injected(Bug::StoresPlaintextSecret);
+    let data = if is_plain {
+        data
+    } else {
+        cluster.keys.seal(&object_context(kind, id), &data)?.0
+    };
+
+    Ok(Object {
+        id,
+        kind,
+        name: meta.name,
+        labels: meta.labels,
+        spec_json,
+        data,
+        created: now.wall,
+        updated: now.wall,
+    })
+}
+
+/// Validates a change of an object's labels.
+pub fn update(
+    kind: ObjectKind,
+    id: ObjectId,
+    version: Option<Hlc>,
+    spec_json: String,
+    store: &Store,
+    now: Now,
+) -> Result<ValidatedWrite, RequestError> {
+    let old = find(kind, id, store)?;
+    if version.is_some() && version != store.index(&Key::Object(kind, id)) {
+        return Err(RequestError::OutOfSequence);
+    }
+
+    let meta = parse_object_meta(&spec_json)?;
+    if meta.name != old.name {
+        return Err(RequestError::ObjectRenamed);
+    }
+    check_size(kind, &spec_json, old.content_len())?;
+
+    Ok(write(Object {
+        labels: meta.labels,
+        spec_json,
+        updated: now.wall,
+        ..old
+    }))
+}
+
+/// Validates the removal of an object.
+pub fn remove(
+    kind: ObjectKind,
+    id: ObjectId,
+    created: Option<WallTime>,
+    cluster: &mut ClusterState,
+) -> Result<ValidatedWrite, RequestError> {
+    let object = find(kind, id, &cluster.store)?;
+    if created.is_some_and(|created| created != object.created) {
+        return Err(RequestError::not_found(kind, &object.name));
+    }
+
+    let services = ServiceValidator::new(cluster).services_using(&object);
+    if !services.is_empty() {
+        return Err(RequestError::ObjectInUse {
+            kind,
+            name: object.name,
+            services,
+        });
+    }
+    if kind == ObjectKind::Network {
+        commands::check_unused(&object, cluster)?;
+    }
+
+    Ok(ValidatedWrite::delete(
+        object.public_id(),
+        Key::Object(kind, id),
+    ))
+}
+
+/// Returns an existing object.
+fn find(kind: ObjectKind, id: ObjectId, store: &Store) -> Result<Object, RequestError> {
+    let object = store.object(kind, id).cloned();
+    object.ok_or_else(|| RequestError::not_found(kind, id))
+}
+
+/// Returns the write that stores an object.
+fn write(object: Object) -> ValidatedWrite {
+    let key = Key::Object(object.kind, object.id);
+    ValidatedWrite::put(object.public_id(), key, Value::Object(object))
+}
+
+fn check_size(kind: ObjectKind, spec_json: &str, content_len: usize) -> Result<(), RequestError> {
+    if content_len > kind.max_bytes() {
+        return Err(RequestError::DataTooLarge(kind));
+    }
+
+    // The spec and the content share one record, so the spec may use what the content leaves free.
+    let unused_bytes = limits::MAX_CONFIG_BYTES.saturating_sub(content_len);
+    if spec_json.len() > MIN_SPEC_BYTES + unused_bytes {
+        return Err(RequestError::LabelsTooLarge {
+            kind,
+            bytes: spec_json.len(),
+        });
+    }
+
+    Ok(())
+}

@@ -1,0 +1,3 @@
+//! Secrets and configs. `trust::sealing` encrypts their content.
+
+pub(crate) mod commands;

@@ -1,0 +1,6 @@
+//! Services and their rollouts. `peer-orchestrator` turns a service into tasks.
+
+pub(crate) mod commands;
+pub(crate) mod conditions;
+pub(crate) mod progress;
+pub(crate) mod queries;

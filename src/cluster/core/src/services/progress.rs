@@ -1,0 +1,134 @@
+//! Queries for the leader's verdicts on a service and on its earlier revisions.
+//!
+//! A node can have a change of a service before it has the leader's reaction. The service is then
+//! in progress, whatever the stored verdict is.
+
+use crate::cluster::{ClusterState, StoreExt};
+use crate::ports::conditions::PendingRestriction;
+use crate::query::Query;
+use peer_api_types::{ServiceProgress, VerdictState};
+use peer_model::record::RevisionId;
+use peer_model::services::Service;
+use peer_model::services::progress::{Progress, RolloutVerdict};
+use peer_model::tasks::TaskStatus;
+
+impl Query<'_> {
+    /// Returns the verdicts on the service's latest change.
+    pub(crate) fn service_progress(&self, service: &Service) -> ServiceProgress {
+        let revision = service.current.number();
+        let Some(progress) = self.latest_progress(service) else {
+            return ServiceProgress {
+                revision,
+                rollout: RolloutVerdict::InProgress.to_api(),
+                tasks: RolloutVerdict::InProgress.to_api(),
+                ..ServiceProgress::default()
+            };
+        };
+
+        let mut verdicts = ServiceProgress {
+            revision,
+            is_observed: true,
+            rollout: progress.rollout.to_api(),
+            tasks: progress.tasks.to_api(),
+            desired_tasks: progress.slots.into(),
+            has_started: self.has_started_task(service),
+            is_complete: progress.is_complete,
+            warning: progress.warning.clone(),
+        };
+        self.add_pending_restriction(service, &mut verdicts);
+        verdicts
+    }
+
+    /// Makes the verdicts wait for the reachable nodes that have yet to apply a restriction, and
+    /// warns about all such nodes. The leader's record covers only the tasks.
+    fn add_pending_restriction(&self, service: &Service, verdicts: &mut ServiceProgress) {
+        let Some(pending) = PendingRestriction::find(self, service) else {
+            return;
+        };
+
+        let has_converged = verdicts.rollout.state == VerdictState::Converged;
+        if has_converged && pending.awaits_node(self, service) {
+            verdicts.rollout = RolloutVerdict::InProgress.to_api();
+        }
+
+        if !verdicts.warning.is_empty() {
+            verdicts.warning += "; ";
+        }
+        verdicts.warning += &pending.cause(self);
+    }
+
+    /// Returns the leader's record, if it is about the service's latest change.
+    fn latest_progress(&self, service: &Service) -> Option<&Progress> {
+        let progress = self.cluster.store.progress(service.id)?;
+        progress.is_about(service).then_some(progress)
+    }
+
+    /// Returns true if the container of an up-to-date task has started.
+    fn has_started_task(&self, service: &Service) -> bool {
+        let store = &self.cluster.store;
+        let effective = store.effective_revision(service);
+
+        store
+            .tasks_of(service.id)
+            .filter(|task| task.desired.is_live() && self.is_up_to_date(task, effective))
+            .filter_map(|task| store.status_of(task))
+            .any(TaskStatus::has_started)
+    }
+
+    /// Returns the verdict on the rollout of one of the service's revisions.
+    pub(crate) fn revision_verdict(&self, service: &Service, id: RevisionId) -> RolloutVerdict {
+        let latest = match self.latest_progress(service) {
+            Some(progress) => progress.rollout.clone(),
+            None => RolloutVerdict::InProgress,
+        };
+        if id == service.current {
+            return latest;
+        }
+
+        let progress = self.cluster.store.progress(service.id);
+        match progress.and_then(|progress| progress.outcome(id)) {
+            Some(outcome) => outcome.verdict.clone(),
+            None if self.is_continued_by_current(service, id) => latest,
+            None => RolloutVerdict::Superseded,
+        }
+    }
+
+    /// Returns true if an operator's rollback has moved away from the revision.
+    pub(crate) fn was_reverted(&self, service: &Service, id: RevisionId) -> bool {
+        let progress = self.cluster.store.progress(service.id);
+        let outcome = progress.and_then(|progress| progress.outcome(id));
+        outcome.is_some_and(|outcome| outcome.was_reverted)
+    }
+
+    /// Returns true if the current revision still delivers what the revision `id` requested, as it
+    /// does after scaling during an update.
+    fn is_continued_by_current(&self, service: &Service, id: RevisionId) -> bool {
+        let ClusterState { store, specs, .. } = self.cluster;
+        let (Some(earlier), Some(current)) = (specs.get(id), specs.get(service.current)) else {
+            return false;
+        };
+
+        // Each revision of a job is a separate run.
+        if service.rolled_back || current.mode.is_job() {
+            return false;
+        }
+        if current.task != earlier.task || current.ports != earlier.ports {
+            return false;
+        }
+        if current.routes != earlier.routes {
+            return false;
+        }
+        if current.mode == earlier.mode {
+            return true;
+        }
+
+        // The number of replicas matters only if that revision changed it.
+        let base = store
+            .revisions(service.id)
+            .take_while(|revision| revision.id != id)
+            .filter(|revision| !service.is_revision_of_predecessor(revision.id))
+            .last()
+            .and_then(|revision| specs.get(revision.id));
+        base.is_none_or(|base| base.mode == earlier.mode)
+    }
+}

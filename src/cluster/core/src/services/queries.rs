@@ -1,0 +1,339 @@
+//! Queries for services and their history.
+//!
+//! # Terms
+//!
+//! - A *revision* is one version of a service's spec. A service's *effective* revision is the one
+//!   that it should run: the operator's latest choice, or the target of an automatic rollback.
+//! - A *rollout* replaces a service's tasks with those of another revision.
+//! - A service's id is derived from its name, so a removed service of the same name, its
+//!   *predecessor*, had the same id.
+
+use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster_events;
+use crate::planning::{node_infos, reconcile_input};
+use crate::query::view::{RebalanceError, RevisionView, ServiceView};
+use crate::query::{Query, is_id_prefix};
+use peer_model::ids::ServiceId;
+use peer_model::jobs::{PreStartState, Run, RunOutcome};
+use peer_model::record::{Key, RevisionId};
+use peer_model::services::rebalance::Moves;
+use peer_model::services::rollout::Rollout;
+use peer_model::services::{Revision, Service};
+use peer_model::spec::{Mode, ServiceSpec};
+use peer_model::tasks::{DesiredState, Slot, Task, TaskPhase};
+use std::collections::BTreeSet;
+
+/// Identifies one run of a job. Without recorded runs, each revision is one run.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RunKey {
+    revision: RevisionId,
+    number: Option<u64>,
+}
+
+/// Task counts of one service.
+#[derive(Default)]
+struct TaskCounts {
+    /// The number of desired tasks that are running.
+    running: u32,
+    /// The number of desired tasks that have not ended permanently.
+    unfinished: u32,
+    /// The slots that have completed successfully, in each run of a job.
+    completed: BTreeSet<(RunKey, Slot)>,
+    /// The reason why a task is still unscheduled, or an empty string.
+    unscheduled_reason: String,
+}
+
+impl TaskCounts {
+    /// Returns the number of slots that have completed one run of a job.
+    fn completed_of(&self, revision: RevisionId, number: Option<u64>) -> u32 {
+        let run = RunKey { revision, number };
+        let of_run = self.completed.iter().filter(|(key, _)| *key == run);
+        u32::try_from(of_run.count()).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the number of slots that have completed a recorded run of a job with this `mode`.
+    fn completed_of_recorded(&self, run: &Run, mode: &Mode) -> u32 {
+        let counted = self.completed_of(run.revision, Some(run.number));
+        let Mode::ReplicatedJob { total, .. } = *mode else {
+            return counted;
+        };
+
+        // The task history may have lost the run's tasks.
+        if run.outcome() == Some(RunOutcome::Succeeded) {
+            return total;
+        }
+
+        // An update may have reduced the total since the run began.
+        counted.min(total)
+    }
+}
+
+impl Query<'_> {
+    /// Returns all services whose effective revision has arrived.
+    pub fn services(&self) -> Vec<ServiceView> {
+        self.cluster
+            .store
+            .services()
+            .filter_map(|service| self.service(service.id))
+            .collect()
+    }
+
+    /// Returns a service, or `None` if it does not exist or its effective revision has not arrived.
+    pub fn service(&self, id: ServiceId) -> Option<ServiceView> {
+        let service = self.cluster.store.service(id)?;
+        let mut counts = TaskCounts::default();
+        for task in self.cluster.store.tasks_of(id) {
+            self.count_task(&mut counts, task);
+        }
+        self.service_view(service, &counts)
+    }
+
+    /// Returns the ids of the services that satisfy `matches`, given their effective spec.
+    pub fn filter_services(
+        &self,
+        matches: impl Fn(&Service, &ServiceSpec) -> bool,
+    ) -> Vec<ServiceId> {
+        let ClusterState { store, specs, .. } = self.cluster;
+        let mut ids = Vec::new();
+        for service in store.services() {
+            if let Some(spec) = specs.get(store.effective_revision(service))
+                && matches(service, spec)
+            {
+                ids.push(service.id);
+            }
+        }
+        ids
+    }
+
+    /// Returns the ids of the services that an id, a name or an id prefix can refer to. The result
+    /// can include the id of a removed service, whose tasks may still exist.
+    pub fn find_services(&self, reference: &str) -> Vec<ServiceId> {
+        let store = &self.cluster.store;
+        let by_name = ServiceId::from_name(self.cluster.id, reference);
+
+        let mut ids = Vec::new();
+        if let Ok(id) = reference.parse() {
+            ids.push(id);
+        }
+        ids.push(by_name);
+
+        // A name takes precedence over a prefix.
+        if store.service(by_name).is_none() && is_id_prefix(reference) {
+            for service in store.services() {
+                if service.public_id().to_string().starts_with(reference) {
+                    ids.push(service.id);
+                }
+            }
+        }
+        ids
+    }
+
+    /// Adds one task to its service's counts.
+    fn count_task(&self, counts: &mut TaskCounts, task: &Task) {
+        let status = self.cluster.store.status_of(task);
+
+        let is_complete = status.is_some_and(|status| status.phase == TaskPhase::Complete);
+        if is_complete && task.desired < DesiredState::Remove {
+            let run = RunKey {
+                revision: task.revision,
+                number: task.run,
+            };
+            counts.completed.insert((run, task.slot));
+        }
+
+        if !task.desired.is_live() {
+            return;
+        }
+
+        if self.is_task_running(task) {
+            counts.running += 1;
+        }
+        if !status.is_some_and(|status| status.has_ended() && status.will_not_restart) {
+            counts.unfinished += 1;
+        }
+        if counts.unscheduled_reason.is_empty() {
+            counts.unscheduled_reason = match task.node {
+                None => task.message.clone(),
+                Some(_) => self.data_wait_reason(task).unwrap_or_default(),
+            };
+        }
+    }
+
+    /// Returns the moves that would even out each of `services`, if they are rebalanced in this
+    /// order. For a service that is being rebalanced, returns the remaining moves.
+    pub fn rebalance_plan(&self, services: &[ServiceId]) -> Vec<Result<Moves, RebalanceError>> {
+        let nodes = node_infos(self.cluster);
+        peer_orchestrator::plan_rebalance(&reconcile_input(self.cluster, &nodes), services)
+    }
+
+    /// Builds a service's view. Returns `None` until the revision's record has arrived.
+    fn service_view(&self, service: &Service, counts: &TaskCounts) -> Option<ServiceView> {
+        let ClusterState { store, specs, .. } = self.cluster;
+        let effective = store.effective_revision(service);
+        let revision = store.revision(service.id, effective)?;
+        let spec = specs.get(effective)?.clone();
+
+        // As in Swarm, there is no previous spec after an automatic rollback.
+        let previous = service
+            .before_last_write
+            .filter(|_| effective == service.current);
+        let rollback_target = service.previous.filter(|id| Some(*id) != previous);
+        let spec_json_of = |id| Some(self.spec_json(store.revision(service.id, id)?));
+
+        let desired = match spec.mode {
+            // Between its runs, a scheduled job needs no task.
+            _ if spec.schedule.is_some() => counts.unfinished,
+            Mode::Replicated(replicas) => replicas,
+            Mode::ReplicatedJob { concurrent, .. } => concurrent,
+            Mode::Global | Mode::GlobalJob => counts.unfinished,
+        };
+        let current_run = self.latest_executed_run(service);
+        let completed = if let Some(run) = current_run {
+            counts.completed_of_recorded(run, &spec.mode)
+        } else if spec.mode.is_job() {
+            let restored = service
+                .restored_progress()
+                .map_or(0, |run| run.completed.len());
+            let restored = u32::try_from(restored).unwrap_or(u32::MAX);
+            counts
+                .completed_of(effective, None)
+                .saturating_add(restored)
+        } else {
+            0
+        };
+
+        let virtual_ips = store.virtual_ips(service.id);
+        let latest_canary = self.latest_canary(service);
+
+        Some(ServiceView {
+            service: Service {
+                ports: specs.ports_of(service, effective).into_owned(),
+                ..service.clone()
+            },
+            index: self.index(&Key::Service(service.id)),
+            effective,
+            spec_json: self.spec_json(revision),
+            spec,
+            previous: previous.and_then(|id| Some((id, spec_json_of(id)?))),
+            rollback_json: rollback_target.and_then(spec_json_of),
+            rollout: self.rollout_view(service, &counts.unscheduled_reason),
+            progress: self.service_progress(service),
+            running: counts.running,
+            desired,
+            completed,
+            current_run: current_run.cloned(),
+            port_conflicts: self.routes.port_conflicts_of(service.id, store),
+            virtual_ips: virtual_ips
+                .map(|record| record.addresses.clone())
+                .unwrap_or_default(),
+            remaining_moves: store.moves(service.id).map_or(0, Moves::len),
+            awaited_step: match store.pre_start_state(service) {
+                PreStartState::Running(step) => Some(step),
+                _ => None,
+            },
+            canary: latest_canary.and_then(|id| self.canary_status(service, id)),
+        })
+    }
+
+    /// Returns the rollout of the service's current revision, if it has started.
+    fn current_rollout(&self, service: &Service) -> Option<&Rollout> {
+        let rollout = self.cluster.store.rollout(service.id)?;
+        (rollout.to == service.current).then_some(rollout)
+    }
+
+    /// Returns the current rollout. While it is active, its message includes why a task waits.
+    fn rollout_view(&self, service: &Service, unscheduled_reason: &str) -> Option<Rollout> {
+        let mut rollout = self.current_rollout(service)?.clone();
+        if rollout.state.is_active() && !unscheduled_reason.is_empty() {
+            rollout.message = format!("{}; waiting: {unscheduled_reason}", rollout.message);
+        }
+
+        let release = rollout.canary.as_ref();
+        let status = release.and_then(|canary| self.canary_status(service, canary.id));
+        if status.is_some_and(|status| status.verdict == peer_model::canary::NOT_ANALYZED) {
+            rollout.message.push_str("; the canary was not analyzed");
+        }
+        Some(rollout)
+    }
+
+    /// Returns a service's history, oldest first. Empty if the service does not exist.
+    pub fn revisions(&self, id: ServiceId) -> Vec<RevisionView> {
+        let store = &self.cluster.store;
+        let Some(service) = store.service(id) else {
+            return Vec::new();
+        };
+        let effective = store.effective_revision(service);
+        let rolled_back_from = self.rolled_back_from(service).filter(|id| *id != effective);
+        let fallback = self.fallback(service).filter(|id| *id != effective);
+
+        // Only an update replaces a revision. A manual or automatic rollback does not.
+        let was_updated = !service.rolled_back && service.current == effective;
+        let replaced = service.previous.filter(|_| was_updated);
+
+        store
+            .revisions(id)
+            .filter(|revision| !service.is_revision_of_predecessor(revision.id))
+            .map(|revision| RevisionView {
+                revision: Revision {
+                    spec_json: self.spec_json(revision),
+                    ..revision.clone()
+                },
+                current: revision.id == effective,
+                rolled_back_from: rolled_back_from == Some(revision.id)
+                    || self.was_reverted(service, revision.id),
+                verdict: self.revision_verdict(service, revision.id),
+                fallback: fallback == Some(revision.id),
+                replaced: replaced == Some(revision.id),
+                canary: self.canary_status(service, revision.id),
+            })
+            .collect()
+    }
+
+    /// Returns the revision that a manual or automatic rollback moved away from, until the next
+    /// update.
+    fn rolled_back_from(&self, service: &Service) -> Option<RevisionId> {
+        if service.rolled_back {
+            // A revision whose hook has not succeeded does not become `previous`.
+            if service.previous == Some(service.current) {
+                return Some(service.blocked_revisions.last()?.revision);
+            }
+            return service.previous;
+        }
+
+        let rollout = self.current_rollout(service)?;
+        rollout.state.is_rollback().then_some(rollout.to)
+    }
+
+    /// Returns the revision that an unfinished rollout started from, if its tasks still run. Uses
+    /// the rollout's `from`, because the preceding revision may never have run.
+    fn fallback(&self, service: &Service) -> Option<RevisionId> {
+        let ClusterState { store, specs, .. } = self.cluster;
+        let rollout = self.current_rollout(service)?;
+        if !rollout.state.is_active() && !rollout.state.is_paused() {
+            return None;
+        }
+
+        let from = rollout.from?;
+        let from_spec = specs.get(from)?;
+        for task in store.tasks_of(service.id) {
+            if !task.desired.is_live() || !self.is_task_running(task) {
+                continue;
+            }
+
+            // An update that needed no replacement has left the task with an older revision.
+            let task_spec = specs.get(task.revision);
+            let is_equivalent = task_spec.is_some_and(|spec| !from_spec.needs_replacement(spec));
+            if task.revision == from || is_equivalent {
+                return Some(from);
+            }
+        }
+        None
+    }
+
+    /// Returns a service's name and the change id of its current revision.
+    pub fn change_of_service(&self, id: ServiceId) -> Option<(String, String)> {
+        let service = self.cluster.store.service(id)?;
+        let change = cluster_events::change_id(service.current);
+        Some((service.name.clone(), change))
+    }
+}

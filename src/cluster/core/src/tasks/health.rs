@@ -1,0 +1,432 @@
+//! The health of one live task: whether it runs, and what keeps it from running.
+//!
+//! A task that is not running has a grace period, so that an ordinary start is no condition. The
+//! period is short if the task is known to be blocked, and longer while it makes progress.
+
+use crate::cluster::ClusterState;
+use crate::planning::node_info;
+use crate::query::Query;
+use crate::query::conditions::age;
+use peer_api_types::Severity;
+use peer_model::injected_bugs::{Bug, is_injected};
+use peer_model::spec::{DEFAULT_STOP_GRACE, ServiceSpec};
+use peer_model::tasks::{DesiredState, Task, TaskPhase, TaskStatus, is_crash};
+use peer_model::time::WallTime;
+use std::time::Duration;
+
+/// The grace period of a task that has no node, or that has just failed.
+pub const BLOCKED_GRACE: Duration = Duration::from_secs(10);
+/// The grace period of a task that its node has not begun to prepare.
+const ACCEPT_GRACE: Duration = Duration::from_secs(30);
+/// The grace period of each later phase of a start.
+pub const PROGRESS_GRACE: Duration = Duration::from_secs(60);
+/// This many exits within [`FAILURE_WINDOW`] are a crash loop.
+const CRASH_LOOP_EXITS: usize = 3;
+const FAILURE_WINDOW: Duration = Duration::from_secs(10 * 60);
+/// A crash loop has ended once the task has run for twice the time between its last two exits, but
+/// at least and at most for these times.
+const MIN_STABLE_RUN: Duration = Duration::from_secs(30);
+const MAX_STABLE_RUN: Duration = Duration::from_secs(3 * 60);
+/// This is longer than a short run and the longest restart backoff together. A task that goes this
+/// long without an exit has really run.
+const LONG_RUN: Duration = Duration::from_secs(90);
+
+/// What keeps a task from running.
+#[derive(Debug, Clone)]
+pub struct Obstacle {
+    /// A warning if the task is expected to start without an operator.
+    pub severity: Severity,
+    /// A clause that starts with the task's name.
+    pub cause: String,
+    /// What the operator can do next.
+    pub fix: String,
+}
+
+/// The state of a live task.
+#[derive(Debug)]
+pub enum TaskHealth {
+    /// The task is ready.
+    Running,
+    /// The task has exited with 0, and its spec does not require it to run now.
+    Succeeded,
+    /// The task is not ready, but within its grace period.
+    Starting,
+    /// The task exits again and again. It may be running at this instant.
+    CrashLoop(Obstacle),
+    /// The task has failed, and its restart policy allows no further attempt.
+    GaveUp(Obstacle),
+    /// The task's grace period has passed.
+    Blocked(Obstacle),
+}
+
+/// Returns how long the spec lets a replacement wait on purpose.
+pub fn replacement_pause(spec: &ServiceSpec) -> Duration {
+    let delay = spec.update.delay.max(spec.rollback.delay);
+    let monitor = spec.update.monitor.max(spec.rollback.monitor);
+    let stop_grace = spec.task.container.stop_grace.unwrap_or(DEFAULT_STOP_GRACE);
+    delay.saturating_add(monitor).saturating_add(stop_grace)
+}
+
+/// Returns the commands that show what `service` requires, and the nodes' labels and resources.
+pub fn placement_fix(service: &str) -> String {
+    format!(
+        "compare `peer service inspect --pretty {service}` with `peer node inspect --pretty $(peer \
+         node ls -q)`, and update the service or a node"
+    )
+}
+
+/// One attempt that ended although its task should have continued.
+struct Failure<'a> {
+    at: WallTime,
+    phase: TaskPhase,
+    error: &'a str,
+}
+
+impl Failure<'_> {
+    fn reason(&self) -> &str {
+        if self.error.is_empty() {
+            return "its container exited, and its restart policy starts it again";
+        }
+
+        self.error
+    }
+}
+
+/// A live task with everything that determines its health.
+pub struct LiveTask<'a> {
+    pub query: Query<'a>,
+    pub service_name: &'a str,
+    pub task: &'a Task,
+    /// The spec of the task's revision.
+    pub spec: &'a ServiceSpec,
+    /// All tasks of its slot, including those that have ended.
+    pub slot: &'a [&'a Task],
+}
+
+impl<'a> LiveTask<'a> {
+    /// Returns the task's state.
+    pub fn health(&self) -> TaskHealth {
+        let status = self.query.cluster.store.status_of(self.task);
+        if status.is_some_and(|status| self.has_succeeded(status)) {
+            return TaskHealth::Succeeded;
+        }
+
+        let Some(node) = self.task.node else {
+            return self.health_without_node();
+        };
+        if let Some(status) = status
+            && status.will_not_restart
+        {
+            return TaskHealth::GaveUp(self.exhausted_restarts(status));
+        }
+
+        if self.query.is_lost(self.task) {
+            let cause = "was lost with its node, and its restart policy allows no replacement";
+            let fix = format!(
+                "restore the node, or start the service again with `peer service update --force {}`",
+                self.service_name
+            );
+            return TaskHealth::GaveUp(self.obstacle(cause, fix));
+        }
+
+        // The node's last status is outdated.
+        if let Some(problem) = self.query.unavailability(node) {
+            let reason = self.query.data_wait_reason(self.task);
+            let reason = reason.unwrap_or_else(|| problem.to_owned());
+            let fix = "restore its node, which `peer node ls` shows";
+            return TaskHealth::Blocked(self.waiting(&reason, fix));
+        }
+
+        match status {
+            Some(status) => self.health_with_status(status),
+            None if age(&self.query, self.task.updated) < ACCEPT_GRACE => TaskHealth::Starting,
+            None => {
+                let fix = "run `peer doctor` on its node";
+                TaskHealth::Blocked(self.waiting("its node has not reported it", fix))
+            }
+        }
+    }
+
+    fn has_succeeded(&self, status: &TaskStatus) -> bool {
+        status.phase == TaskPhase::Complete && self.spec.may_complete()
+    }
+
+    fn health_without_node(&self) -> TaskHealth {
+        let is_new = age(&self.query, self.task.created) < BLOCKED_GRACE;
+        if is_new || is_injected(Bug::HidesPendingTasks) {
+            return TaskHealth::Starting;
+        }
+
+        if let Some(obstacle) = self.held_volume() {
+            return TaskHealth::Blocked(obstacle);
+        }
+
+        let fix = placement_fix(self.service_name);
+        let mut obstacle = self.waiting(&self.task.message, &fix);
+
+        // The task's message only suggests moving the data, which cannot help if no node matches.
+        if self.placement_excludes_data() {
+            obstacle.fix = format!(
+                "if a constraint is outdated, for example after a node was renamed, change it with \
+                 `peer service update {}`; otherwise {}",
+                self.service_name, obstacle.fix
+            );
+        }
+        TaskHealth::Blocked(obstacle)
+    }
+
+    /// Returns true if the node of one of the task's volumes does not meet its placement rules.
+    fn placement_excludes_data(&self) -> bool {
+        let ClusterState { store, specs, .. } = self.query.cluster;
+        let claims = specs.claims(self.task, store);
+
+        claims
+            .iter()
+            .filter_map(|claim| store.volume(&claim.name))
+            .filter_map(|binding| node_info(binding.node, self.query.cluster))
+            .any(|node| !node.meets_placement(self.spec))
+    }
+
+    fn health_with_status(&self, status: &TaskStatus) -> TaskHealth {
+        let failures = self.recent_failures(status.since);
+        if let Some(obstacle) = self.crash_loop(status, &failures) {
+            return TaskHealth::CrashLoop(obstacle);
+        }
+        if status.phase == TaskPhase::Running {
+            return TaskHealth::Running;
+        }
+
+        // A single failure is reported only if the restart does not succeed soon.
+        if let Some(last) = failures.last() {
+            if failures.len() == 1 && age(&self.query, last.at) < BLOCKED_GRACE {
+                return TaskHealth::Starting;
+            }
+
+            let cause = format!("is not running after a failure: {}", last.reason());
+            return TaskHealth::Blocked(self.obstacle(&cause, self.failure_fix(last.phase)));
+        }
+
+        let since = status.since.max(self.task.updated);
+        if age(&self.query, since) < self.grace(status.phase) {
+            return TaskHealth::Starting;
+        }
+        TaskHealth::Blocked(
+            self.held_volume()
+                .unwrap_or_else(|| self.slow_start(status)),
+        )
+    }
+
+    /// Returns the failures in the slot shortly before `latest`, oldest first. Earlier tasks of the
+    /// same revision count, because the leader moves a failing task to another node.
+    fn recent_failures(&self, latest: WallTime) -> Vec<Failure<'a>> {
+        let store = &self.query.cluster.store;
+        let mut failures = Vec::new();
+
+        for task in self.slot {
+            if task.revision != self.task.revision {
+                continue;
+            }
+            let Some(status) = store.status_of(task) else {
+                continue;
+            };
+
+            // A task that had recovered was replaced for another reason, such as a drain.
+            let of_task = self.failures_of(task, status);
+            let last = of_task.last();
+            if last.is_some_and(|last| self.task.created.since(last.at) < LONG_RUN) {
+                failures.extend(of_task);
+            }
+        }
+
+        failures.retain(|failure| latest.since(failure.at) < FAILURE_WINDOW);
+        failures.sort_by_key(|failure| failure.at);
+        failures
+    }
+
+    /// Returns the recorded failures of one task of the slot, oldest first.
+    fn failures_of(&self, task: &Task, status: &'a TaskStatus) -> Vec<Failure<'a>> {
+        let past = status.past_attempts.iter().map(|past| Failure {
+            at: past.since,
+            phase: past.phase,
+            error: &past.error,
+        });
+        let current = Failure {
+            at: status.since,
+            phase: status.phase,
+            error: &status.error,
+        };
+
+        let mut failures = Vec::new();
+        let mut previous_end = task.created;
+        for attempt in past.chain([current]) {
+            // Some programs exit after a time on purpose, and rely on their restart.
+            let is_planned =
+                attempt.phase == TaskPhase::Complete && attempt.at.since(previous_end) >= LONG_RUN;
+            previous_end = attempt.at;
+
+            if !is_planned && self.is_unexpected_end(&attempt) {
+                failures.push(attempt);
+            }
+        }
+        failures
+    }
+
+    fn is_unexpected_end(&self, attempt: &Failure<'_>) -> bool {
+        match attempt.phase {
+            TaskPhase::Complete => !self.spec.may_complete(),
+            TaskPhase::Failed | TaskPhase::Rejected => is_crash(attempt.error),
+            _ => false,
+        }
+    }
+
+    fn crash_loop(&self, status: &TaskStatus, failures: &[Failure<'_>]) -> Option<Obstacle> {
+        // A rejected attempt has never started, so it is no crash.
+        let exits: Vec<&Failure<'_>> = failures
+            .iter()
+            .filter(|failure| failure.phase != TaskPhase::Rejected)
+            .collect();
+        if exits.len() < CRASH_LOOP_EXITS {
+            return None;
+        }
+        let [.., previous, last] = exits[..] else {
+            return None;
+        };
+
+        let stable_run = (last.at.since(previous.at) * 2).clamp(MIN_STABLE_RUN, MAX_STABLE_RUN);
+        if status.phase == TaskPhase::Running && age(&self.query, status.since) >= stable_run {
+            return None;
+        }
+
+        let cause = format!("ends again and again: {}", last.reason());
+        Some(self.obstacle(&cause, self.failure_fix(last.phase)))
+    }
+
+    /// Returns how long a task may stay in a phase before `Running`.
+    fn grace(&self, phase: TaskPhase) -> Duration {
+        let container = &self.spec.task.container;
+        let extra = match (phase, &container.healthcheck) {
+            (TaskPhase::Pending | TaskPhase::Assigned | TaskPhase::Accepted, _) => {
+                return ACCEPT_GRACE;
+            }
+            (TaskPhase::Starting, Some(check)) => check.start_period.saturating_add(check.interval),
+            // The task waits for its turn, and for the task that it replaces.
+            _ if self.task.desired == DesiredState::Ready => replacement_pause(self.spec),
+            _ => Duration::ZERO,
+        };
+
+        PROGRESS_GRACE.saturating_add(extra)
+    }
+
+    /// Describes a task that has stayed in one phase of its start for too long.
+    fn slow_start(&self, status: &TaskStatus) -> Obstacle {
+        let detail = if status.error.is_empty() {
+            &status.message
+        } else {
+            &status.error
+        };
+        let cause = format!("is still in the state {}: {detail}", status.phase.as_str());
+        let mut obstacle = self.obstacle(&cause, self.failure_fix(status.phase));
+
+        // The download of a large image is slow, but it ends by itself.
+        if status.phase == TaskPhase::Preparing {
+            obstacle.severity = Severity::Warning;
+        }
+        obstacle
+    }
+
+    fn exhausted_restarts(&self, status: &TaskStatus) -> Obstacle {
+        let reason = if status.error.is_empty() {
+            "its container exited"
+        } else {
+            status.error.as_str()
+        };
+        let fix = format!(
+            "{}; to start it again, run `peer service update --force {}`",
+            self.failure_fix(status.phase),
+            self.service_name
+        );
+
+        let cause = format!("has ended, and its restart policy allows no restart: {reason}");
+        self.obstacle(&cause, fix)
+    }
+
+    /// Describes a task that stays because its `successor` has failed, if it has.
+    pub fn failed_replacement(&self, successor: &Task) -> Option<Obstacle> {
+        let status = self.query.cluster.store.status_of(successor)?;
+        if status.phase < TaskPhase::Failed {
+            return None;
+        }
+
+        let cause = format!(
+            "stays, because its replacement on {} has failed: {}",
+            self.query.hostname(status.node),
+            status.error
+        );
+        Some(self.obstacle(&cause, self.failure_fix(status.phase)))
+    }
+
+    /// Describes an outdated task whose replacement has not failed.
+    pub fn awaited_update(&self) -> Obstacle {
+        let fix = "check with `peer node ls` that its node is active and has disk space";
+        Obstacle {
+            severity: Severity::Warning,
+            ..self.obstacle("has not been replaced yet", fix.to_owned())
+        }
+    }
+
+    /// Describes the copy of a volume for which the task waits, if there is one.
+    fn held_volume(&self) -> Option<Obstacle> {
+        let ClusterState { store, specs, .. } = self.query.cluster;
+        for claim in specs.claims(self.task, store) {
+            if let Some(hold) = store
+                .volume(&claim.name)
+                .and_then(|binding| binding.stopping_hold())
+            {
+                let activity = hold.purpose.participle();
+                let cause = format!("waits while volume {} is being {activity}", claim.name);
+                let fix = "wait until `peer volume ls` shows that the copy has ended";
+                return Some(Obstacle {
+                    severity: Severity::Warning,
+                    ..self.obstacle(&cause, fix.to_owned())
+                });
+            }
+        }
+        None
+    }
+
+    /// Describes a task that waits for `reason`. A reason about a volume ends with its own advice,
+    /// which replaces `fix`.
+    fn waiting(&self, reason: &str, fix: &str) -> Obstacle {
+        let (reason, fix) = match reason.rsplit_once(": ") {
+            Some((reason, advice)) if advice.contains("`peer ") => (reason, advice),
+            _ => (reason, fix),
+        };
+
+        self.obstacle(&format!("is waiting: {reason}"), fix.to_owned())
+    }
+
+    /// Returns the command that shows more about an attempt in `phase`.
+    fn failure_fix(&self, phase: TaskPhase) -> String {
+        let name = self.service_name;
+        match phase {
+            TaskPhase::Starting | TaskPhase::Complete | TaskPhase::Failed => {
+                format!("read its output with `peer service logs {name}`")
+            }
+            _ => format!("see the details with `peer service ps --no-trunc {name}`"),
+        }
+    }
+
+    fn obstacle(&self, predicate: &str, fix: String) -> Obstacle {
+        let name = self.query.task_name(self.task.id).unwrap_or_default();
+        let place = match self.task.node {
+            Some(node) => format!(" on {}", self.query.hostname(node)),
+            None => String::new(),
+        };
+
+        Obstacle {
+            severity: Severity::Error,
+            cause: format!("{name}{place} {predicate}"),
+            fix,
+        }
+    }
+}

@@ -1,0 +1,4 @@
+//! Tasks as operators see them. `local` runs those of this node.
+
+pub(crate) mod health;
+pub(crate) mod queries;

@@ -1,0 +1,60 @@
+//! The cluster's unlock key, with which full nodes encrypt their private keys on disk.
+//!
+//! The key is a sealed record, so only a running full node can read it. The agent watches the
+//! record, and encrypts its key file again whenever the unlock key changes.
+//!
+//! With *autolock* on, a full node that restarts cannot use its keys without the unlock key. To
+//! *seal* a value is to encrypt it under the cluster key, which only full nodes have.
+
+use crate::cluster::ClusterState;
+use crate::io::RequestError;
+use crate::trust::sealing::UNLOCK_KEY_CONTEXT;
+use peer_crypto::UnlockKey;
+use peer_model::record::{Key, Value};
+use peer_model::trust::sealed::Sealed;
+
+/// The autolock setting, as far as this node can read it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Autolock {
+    /// There is no record: autolock was never on, or the record has not arrived. The agent leaves
+    /// its key file as it is.
+    #[default]
+    Unset,
+    /// An operator has turned autolock off. The agent decrypts its key file.
+    Off,
+    /// Autolock is on. The key is `None` on a worker, and until the cluster key has arrived.
+    On(Option<UnlockKey>),
+}
+
+impl Autolock {
+    /// Returns the entry of [`crate::io::FirstBoot::initial_values`] that turns autolock on.
+    pub fn initial_value(key: &UnlockKey) -> (Key, Value) {
+        // Initial values are in plaintext. The core seals them before it writes them.
+        let plaintext = Sealed(key.as_bytes().to_vec());
+        (Key::UnlockKey, Value::UnlockKey(Some(plaintext)))
+    }
+
+    /// Returns true if autolock is on.
+    pub fn is_on(&self) -> bool {
+        matches!(self, Self::On(_))
+    }
+
+    /// Returns the unlock key, if autolock is on and this node can read the key.
+    pub fn key(&self) -> Option<&UnlockKey> {
+        if let Self::On(key) = self {
+            key.as_ref()
+        } else {
+            None
+        }
+    }
+}
+
+/// Returns the value that sets the unlock key, or that turns autolock off.
+pub fn value(key: Option<&UnlockKey>, cluster: &mut ClusterState) -> Result<Value, RequestError> {
+    let Some(key) = key else {
+        return Ok(Value::UnlockKey(None));
+    };
+
+    let sealed = cluster.keys.seal(UNLOCK_KEY_CONTEXT, key.as_bytes())?;
+    Ok(Value::UnlockKey(Some(sealed)))
+}

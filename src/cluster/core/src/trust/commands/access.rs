@@ -1,0 +1,87 @@
+//! Validation of the requests that change the API's clients and its certificate authority.
+//!
+//! A client is accepted if one of its certificates is listed in its record. The private key of the
+//! certificate authority (CA) is *sealed*: encrypted under the cluster key.
+
+use crate::cluster::ClusterState;
+use crate::io::{RequestError, ResourceKind};
+use crate::requests::write::ValidatedWrite;
+use peer_model::record::{Key, Value};
+use peer_model::time::Now;
+use peer_model::trust::access::{
+    ApiCa, ApiClient, ClientCertificate, MAX_CLIENT_CERTIFICATES, UnsealedApiCa,
+};
+use peer_store::Store;
+
+/// Adds a certificate to a client's list, and drops the expired ones.
+pub fn add_certificate(
+    name: String,
+    certificate: ClientCertificate,
+    store: &Store,
+    now: Now,
+) -> Result<ValidatedWrite, RequestError> {
+    let old = store.api_client(&name);
+    let listed = old.into_iter().flat_map(|client| &client.certificates);
+    let mut certificates: Vec<_> = listed
+        .filter(|listed| listed.expires > now.wall)
+        .copied()
+        .collect();
+    if certificates.len() >= MAX_CLIENT_CERTIFICATES {
+        return Err(RequestError::TooManyCertificates { client: name });
+    }
+    certificates.push(certificate);
+
+    let created = old.map_or(now.wall, |client| client.created);
+    Ok(write(ApiClient {
+        name,
+        certificates,
+        created,
+        updated: now.wall,
+    }))
+}
+
+/// Empties a client's list of certificates.
+pub fn revoke(name: &str, store: &Store, now: Now) -> Result<ValidatedWrite, RequestError> {
+    let old = store
+        .api_client(name)
+        .ok_or_else(|| RequestError::not_found(ResourceKind::Client, name))?;
+    Ok(write(ApiClient {
+        certificates: Vec::new(),
+        updated: now.wall,
+        ..old.clone()
+    }))
+}
+
+fn write(client: ApiClient) -> ValidatedWrite {
+    let key = Key::ApiClient(client.name.clone());
+    ValidatedWrite::put(client.name.clone(), key, Value::ApiClient(client))
+}
+
+/// Seals and stores a CA, if the certificate of the current one is `replaces`.
+pub fn set_ca(
+    replaces: Option<&str>,
+    ca: UnsealedApiCa,
+    cluster: &mut ClusterState,
+) -> Result<ValidatedWrite, RequestError> {
+    let current = cluster
+        .store
+        .api_ca()
+        .map(|current| current.cert_pem.as_str());
+    if replaces != current {
+        return Err(RequestError::OutOfSequence);
+    }
+
+    let key = cluster
+        .keys
+        .seal(ApiCa::SEAL_CONTEXT, ca.key_pem.as_bytes())?;
+    let ca = ApiCa {
+        cert_pem: ca.cert_pem,
+        cross_signed_pem: ca.cross_signed_pem,
+        key,
+    };
+    Ok(ValidatedWrite::put(
+        cluster.id,
+        Key::ApiCa,
+        Value::ApiCa(ca),
+    ))
+}

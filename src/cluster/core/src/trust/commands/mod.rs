@@ -1,0 +1,4 @@
+//! Validation of the requests that admit nodes and clients.
+
+pub(crate) mod access;
+pub mod admission;

@@ -1,0 +1,335 @@
+//! The cluster keys as this node sees them: which are granted to it, and which one is current.
+//!
+//! A *grant* is a cluster key that is encrypted to one node's public key. A key's record holds the
+//! grants for the nodes that existed when the key was created. A node that joins or is promoted
+//! later gets its grant in a separate record.
+//!
+//! The *cluster key* encrypts (*seals*) secrets, configs and environments. Only *full nodes* get
+//! it, and *workers*, which only run tasks, do not. A key's *generation* increases with each
+//! *rotation*, which replaces the key. It is unrelated to the generation of an agent, and a grant
+//! of a key is unrelated to a grant of the lease.
+//!
+//! Old keys are kept, because old values are not sealed again, and a request in the queue of a node
+//! that is down can still need one. Each takes about 40 bytes in the current key's record, which
+//! therefore has room for about 25,000.
+//!
+//! # Invariants
+//!
+//! - Every full member has a grant of the current key, and no other node has one. The entry that
+//!   changes a node's membership or role also changes the keys.
+//! - The record of a new key contains all older keys, sealed under the new one.
+//! - A node keeps the encryption keys that it has replaced, so it can open its grant whenever it
+//!   crashes. The leader replaces the cluster key once a full node has a new encryption key.
+//! - A worker has no cluster key in memory.
+
+use crate::cluster::{ClusterState, StoreExt};
+use crate::entries::Changes;
+use crate::io::RequestError;
+use peer_crypto::{
+    ClusterSecret, Keyring, NodeSecrets, SealError, encryption_public_key, metrics_token,
+};
+use peer_model::ids::NodeId;
+use peer_model::injected_bugs::{Bug, is_injected};
+use peer_model::record::{Key, Value};
+use peer_model::trust::sealed::{ClusterKey, KeyGrant, KeyId, MetricsToken, Sealed};
+use peer_model::trust::{Admission, NodeKeys, PublicKey, Role};
+use peer_store::Store;
+use rand::rngs::ChaCha20Rng;
+use rand::{RngExt, SeedableRng};
+use std::collections::BTreeMap;
+
+/// The keys that this node has, and its secrets.
+pub struct ClusterKeys {
+    me: NodeId,
+    /// The private key that opens this node's grants.
+    encryption_key: [u8; 32],
+    /// The private keys that open its grants from before a rotation of that key.
+    earlier_keys: Vec<[u8; 32]>,
+    /// Generates secrets. The seed of the core's shared generator is not secret.
+    rng: ChaCha20Rng,
+    keyring: Keyring,
+}
+
+impl ClusterKeys {
+    /// Creates the state of a node that has not read any grant yet.
+    pub fn new(me: NodeId, secrets: &NodeSecrets) -> Self {
+        let rng = ChaCha20Rng::from_seed(secrets.entropy);
+        Self {
+            me,
+            encryption_key: secrets.encryption_key,
+            earlier_keys: secrets.earlier_keys.clone(),
+            rng,
+            keyring: Keyring::default(),
+        }
+    }
+
+    /// Replaces this node's encryption keys after a rotation.
+    pub fn set_encryption_keys(&mut self, secrets: &NodeSecrets) {
+        self.encryption_key = secrets.encryption_key;
+        self.earlier_keys.clone_from(&secrets.earlier_keys);
+    }
+
+    /// Returns the keys that this node has.
+    pub fn keyring(&self) -> &Keyring {
+        &self.keyring
+    }
+
+    /// Creates the first key of a new cluster, and returns it with the first metrics token.
+    pub fn create_first_key(&mut self, initial_values: &[(Key, Value)]) -> Vec<(Key, Value)> {
+        let secret = ClusterSecret::new(self.rng.random());
+
+        // The first entry may also admit other nodes.
+        let own_key = encryption_public_key(&self.encryption_key);
+        let mut recipients = BTreeMap::from([(self.me, own_key)]);
+        for (_, value) in initial_values {
+            if let Value::Admission(admission) = value
+                && admission.role == Role::Full
+            {
+                recipients.insert(admission.node, admission.keys.encryption);
+            }
+        }
+
+        let key = self.key_record(&secret, 1, &recipients);
+        self.keyring.insert(secret);
+        self.keyring.set_current(Some(key.id));
+
+        let mut values = vec![
+            (Key::CurrentKey, Value::CurrentKey(key.id)),
+            (Key::ClusterKey(key.id), Value::ClusterKey(key)),
+        ];
+        if let Ok(token) = self.new_metrics_token() {
+            values.push((Key::MetricsToken, Value::MetricsToken(token)));
+        }
+        values
+    }
+
+    /// Returns the record of a new key. It has grants for `recipients`, and contains all keys that
+    /// this node has.
+    fn key_record(
+        &mut self,
+        secret: &ClusterSecret,
+        generation: u64,
+        recipients: &BTreeMap<NodeId, PublicKey>,
+    ) -> ClusterKey {
+        let mut grants = BTreeMap::new();
+        for (node, public_key) in recipients {
+            if let Some(grant) = secret.grant(public_key, &mut self.rng) {
+                grants.insert(*node, grant);
+            }
+        }
+
+        ClusterKey {
+            id: secret.id(),
+            generation,
+            grants,
+            older_ids: self.keyring.ids(),
+            older_keys: self.keyring.export(secret),
+        }
+    }
+
+    /// Returns random bits that other nodes cannot predict.
+    pub fn random(&mut self) -> u128 {
+        self.rng.random()
+    }
+
+    /// Generates a metrics token.
+    pub fn new_metrics_token(&mut self) -> Result<MetricsToken, RequestError> {
+        let token = metrics_token::new(self.rng.random());
+        let hash = metrics_token::hash(&token);
+        Ok(MetricsToken {
+            hash,
+            token: self.seal(MetricsToken::SEAL_CONTEXT, token.as_bytes())?,
+        })
+    }
+
+    /// Seals a value under the current key. Opening it needs the same `context`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this node lacks the current key.
+    pub fn seal(&mut self, context: &[u8], plaintext: &[u8]) -> Result<Sealed, RequestError> {
+        Ok(self.keyring.seal(context, plaintext, self.rng.random())?)
+    }
+
+    /// Seals all further values under `key`, which is not committed yet. The caller must
+    /// [restore](Self::restore) the keyring afterwards.
+    pub fn seal_with(&mut self, key: &ClusterKey, store: &Store) {
+        self.open_grant(key, store);
+        self.keyring.set_current(Some(key.id));
+    }
+
+    /// Returns to an earlier result of [`Self::keyring`].
+    pub fn restore(&mut self, keyring: Keyring) {
+        self.keyring = keyring;
+    }
+
+    /// Returns true if a change of this record can change the keyring.
+    pub fn depends_on(&self, key: &Key) -> bool {
+        match key {
+            Key::ClusterKey(_) | Key::CurrentKey => true,
+            Key::KeyGrant(_, node) | Key::Admission(node) => *node == self.me,
+            _ => false,
+        }
+    }
+
+    /// Opens the new grants for this node, or drops all keys if it is a worker.
+    pub fn refresh(&mut self, store: &Store, role: Role) {
+        if role == Role::Worker {
+            self.keyring = Keyring::default();
+            return;
+        }
+
+        for key in store.cluster_keys() {
+            self.open_grant(key, store);
+            self.import_older_keys(key);
+        }
+
+        self.keyring
+            .set_current(current_key(store).map(|key| key.id));
+    }
+
+    /// Adds `key` to the keyring if it is missing there and this node has a valid grant of it.
+    fn open_grant(&mut self, key: &ClusterKey, store: &Store) {
+        if self.has_key(key.id) {
+            return;
+        }
+
+        let Some(grant) = find_grant(key, self.me, store) else {
+            return;
+        };
+
+        let opened = std::iter::once(&self.encryption_key)
+            .chain(self.earlier_keys.iter().rev())
+            .find_map(|private_key| ClusterSecret::from_grant(key.id, grant, private_key).ok());
+        if let Some(secret) = opened {
+            self.keyring.insert(secret);
+        }
+    }
+
+    /// Adds the older keys that are sealed in the record of `key`, if any of them is missing.
+    fn import_older_keys(&mut self, key: &ClusterKey) {
+        let lacks_older_key = key.older_ids.iter().any(|id| !self.has_key(*id));
+        if lacks_older_key && !is_injected(Bug::IgnoresOlderKeys) {
+            // A failure is not reported here, but when a value needs the missing key.
+            _ = self.keyring.import(&key.older_keys);
+        }
+    }
+
+    /// Returns true if this node has the key `id`.
+    pub fn has_key(&self, id: KeyId) -> bool {
+        self.keyring.get(id).is_some()
+    }
+}
+
+/// Returns the record of the key that seals new values.
+pub fn current_key(store: &Store) -> Option<&ClusterKey> {
+    match store.get(&Key::CurrentKey)? {
+        Value::CurrentKey(id) => store.cluster_key(*id),
+        _ => None,
+    }
+}
+
+/// Returns a node's grant of `key`, from the key's own record or from a later one.
+fn find_grant<'a>(key: &'a ClusterKey, node: NodeId, store: &'a Store) -> Option<&'a KeyGrant> {
+    if let Some(grant) = key.grants.get(&node) {
+        return Some(grant);
+    }
+
+    match store.get(&Key::KeyGrant(key.id, node))? {
+        Value::KeyGrant(grant) => Some(grant),
+        _ => None,
+    }
+}
+
+impl ClusterState {
+    /// Returns true if the node is a full node and has not been removed.
+    pub fn is_full_member(&self, node: NodeId) -> bool {
+        self.role(node) == Role::Full && !self.members.is_removed(node)
+    }
+
+    /// Returns the keys in `admission`, with the encryption key that the node has now.
+    pub fn current_keys(&self, admission: &Admission) -> NodeKeys {
+        let description = self.store.description(admission.node);
+        let rotated = description.and_then(|description| description.encryption_key);
+
+        NodeKeys {
+            encryption: rotated.unwrap_or(admission.keys.encryption),
+            ..admission.keys
+        }
+    }
+
+    /// Returns the changes that replace the cluster key if a full node has replaced its encryption
+    /// key. That node's old key then opens no new value. Its admission records the new key.
+    pub fn follow_encryption_keys(&mut self) -> Changes {
+        let mut changes = Changes::new();
+        for admission in self.store.admissions() {
+            let keys = self.current_keys(admission);
+            if keys == admission.keys || !self.is_full_member(admission.node) {
+                continue;
+            }
+
+            let updated = Value::Admission(Admission {
+                keys,
+                ..admission.clone()
+            });
+            changes.push((Key::Admission(admission.node), Some(updated)));
+        }
+
+        if !changes.is_empty() {
+            changes.extend(self.rotate_key(None));
+        }
+        changes
+    }
+
+    /// Returns the changes that replace the cluster key. All full members except `departing` get
+    /// the new key. This node gets it like the others, when it applies the changes.
+    pub fn rotate_key(&mut self, departing: Option<NodeId>) -> Changes {
+        let recipients = self
+            .store
+            .admissions()
+            .filter(|admission| self.is_full_member(admission.node))
+            .filter(|admission| Some(admission.node) != departing)
+            .map(|admission| (admission.node, self.current_keys(admission).encryption))
+            .collect();
+        let generation = current_key(&self.store).map_or(0, |key| key.generation);
+        let secret = ClusterSecret::new(self.keys.rng.random());
+        let key = self
+            .keys
+            .key_record(&secret, generation.saturating_add(1), &recipients);
+
+        // The new record contains these keys, so their own records and grants are not needed.
+        let mut changes = Changes::new();
+        for old in self.store.cluster_keys() {
+            if key.older_ids.contains(&old.id) {
+                changes.push((Key::ClusterKey(old.id), None));
+            }
+        }
+        for (id, node) in self.store.key_grants() {
+            if key.older_ids.contains(&id) {
+                changes.push((Key::KeyGrant(id, node), None));
+            }
+        }
+
+        changes.push((Key::CurrentKey, Some(Value::CurrentKey(key.id))));
+        changes.push((Key::ClusterKey(key.id), Some(Value::ClusterKey(key))));
+        changes
+    }
+
+    /// Returns the changes that grant the current key to a node that becomes a full member.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this node lacks the key, or if the node's encryption key is invalid.
+    pub fn grant_current_key(&mut self, admission: &Admission) -> Result<Changes, RequestError> {
+        let key = current_key(&self.store).ok_or(SealError::NoKey)?;
+        let secret = self.keys.keyring.get(key.id).ok_or(SealError::NoKey)?;
+        let Some(grant) = secret.grant(&admission.keys.encryption, &mut self.keys.rng) else {
+            let reason = "the node's encryption key is invalid: delete its data directory, and \
+                join it again";
+            return Err(RequestError::invalid_field("Role", reason));
+        };
+
+        let grant_key = Key::KeyGrant(key.id, admission.node);
+        Ok(vec![(grant_key, Some(Value::KeyGrant(grant)))])
+    }
+}

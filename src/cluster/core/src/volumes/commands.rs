@@ -1,0 +1,256 @@
+//! Validation of the requests that change where tasks run: volume bindings and rebalancing.
+//!
+//! A *binding* names the node that has a volume's data. A *hold* keeps the volume's tasks stopped
+//! while that data is copied.
+//!
+//! To *release* a volume is to delete its binding. A *rebalancing* moves tasks to even out a
+//! service over the nodes.
+//!
+//! # Invariants
+//!
+//! - Every change of a binding names the version that it is based on.
+//! - A binding moves to another node only out of a hold. Together with the version check, this
+//!   ensures that no task has written to the volume since the copy began.
+//! - A held volume is neither held again nor released.
+
+use crate::backups::editor::status_change;
+use crate::cluster::{ClusterState, StoreExt};
+use crate::entries::Changes;
+use crate::io::{RequestError, ResourceKind, VolumeChange};
+use crate::nodes::commands::check_node_exists;
+use crate::requests::write::ValidatedWrite;
+use peer_model::backups::{BackupStatus, Target};
+use peer_model::ids::{NodeId, ServiceId};
+use peer_model::injected_bugs::{Bug, is_injected};
+use peer_model::nodes::Availability;
+use peer_model::record::{Hlc, Key, Value};
+use peer_model::services::rebalance::{Moves, Rebalance, RebalancePolicy};
+use peer_model::time::WallTime;
+use peer_model::volumes::{
+    HoldPurpose, UNSELECTED_NODE, VolumeBinding, VolumeHold, is_valid_volume_name,
+};
+use peer_store::Store;
+
+/// Validates the same change of several bindings. It is applied to all of them or to none.
+/// The node `origin` coordinates a hold.
+pub fn update_volumes(
+    volumes: Vec<(String, Option<Hlc>)>,
+    change: VolumeChange,
+    origin: NodeId,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> Result<ValidatedWrite, RequestError> {
+    // The reply reports the version of the first volume.
+    let mut volumes = volumes.into_iter();
+    let (name, version) = volumes.next().ok_or(RequestError::InvalidVolumeName)?;
+    let mut write = update_volume(name, version, change, origin, cluster, now)?;
+
+    for (name, version) in volumes {
+        let next = update_volume(name, version, change, origin, cluster, now)?;
+        write.changes.extend(next.changes);
+    }
+    Ok(write)
+}
+
+/// Adds to the `write` of a new service the bindings of the volumes that already exist on a node.
+pub fn bind_existing(
+    mut write: ValidatedWrite,
+    volumes: Vec<(String, NodeId)>,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> Result<ValidatedWrite, RequestError> {
+    for (name, node) in volumes {
+        if cluster.store.volume(&name).is_none() {
+            // The data may be on a node that accepts no task. The task then waits for its move.
+            if node != UNSELECTED_NODE {
+                check_node_exists(node, cluster)?;
+            }
+            let binding = bind(name, node, cluster, now)?;
+            write.changes.extend(binding.changes);
+        }
+    }
+    Ok(write)
+}
+
+/// Validates the change of one binding. `version` is `None` if the client expects no binding.
+fn update_volume(
+    name: String,
+    version: Option<Hlc>,
+    change: VolumeChange,
+    origin: NodeId,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> Result<ValidatedWrite, RequestError> {
+    if let VolumeChange::Bind(node) = change {
+        check_bind(&name, version, node, cluster)?;
+        return bind(name, node, cluster, now);
+    }
+
+    // All other changes need an existing binding.
+    let key = Key::Volume(name.clone());
+    let Some(old) = cluster.store.volume(&name) else {
+        return Err(RequestError::not_found(ResourceKind::Volume, name));
+    };
+    if version != cluster.store.index(&key) {
+        return Err(RequestError::OutOfSequence);
+    }
+    if change == VolumeChange::Resume {
+        return Ok(write_binding(old.clone(), None));
+    }
+
+    // Holding and releasing also need a volume that is not held, except by the same move.
+    let continues_move = change == VolumeChange::Hold(HoldPurpose::Move)
+        && old.hold == Some(new_hold(HoldPurpose::PreCopy, origin, cluster));
+    if let Some(hold) = old.hold
+        && !continues_move
+    {
+        return Err(RequestError::VolumeHeld {
+            name,
+            purpose: hold.purpose,
+            hostname: cluster.store.hostname(hold.node),
+        });
+    }
+    if let VolumeChange::Hold(purpose) = change {
+        let hold = new_hold(purpose, origin, cluster);
+        return Ok(write_binding(old.clone(), Some(hold)));
+    }
+
+    let changes = release(&name, &cluster.store);
+    Ok(ValidatedWrite::new(name, key, changes))
+}
+
+/// Returns the write that binds a volume to data that `node` has.
+fn bind(
+    name: String,
+    node: NodeId,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> Result<ValidatedWrite, RequestError> {
+    if !is_valid_volume_name(&name) {
+        return Err(RequestError::InvalidVolumeName);
+    }
+
+    let old = cluster.store.volume(&name);
+    let separate = old.map(|old| old.separate.clone()).unwrap_or_default();
+    let new_series = Vec::from_iter(old.and_then(|old| new_series(old, cluster, now)));
+    let binding = VolumeBinding {
+        name,
+        separate,
+        node,
+        hold: None,
+        is_unused: false,
+        since: now,
+    };
+    Ok(write_binding(binding, None).with(new_series, Vec::new()))
+}
+
+/// Returns the changes that delete the binding of a volume.
+pub fn release(name: &str, store: &Store) -> Changes {
+    let mut changes = vec![(Key::Volume(name.to_owned()), None)];
+
+    // The next volume with this name has other data, so it starts a new series of backups.
+    let status = Key::BackupStatus(Target::Volume(name.to_owned()));
+    if store.get(&status).is_some() {
+        changes.push((status, None));
+    }
+    changes
+}
+
+/// Starts a new series of backups for a volume that gets other data, which may be empty or old.
+fn new_series(
+    held: &VolumeBinding,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> Option<(Key, Option<Value>)> {
+    if held.hold?.purpose == HoldPurpose::Move {
+        return None;
+    }
+
+    let status = cluster
+        .store
+        .backup_status(&Target::Volume(held.name.clone()))?;
+    Some(status_change(BackupStatus {
+        series: now,
+        ..status.clone()
+    }))
+}
+
+/// Checks that a volume may be bound to `node`: it has no binding, or it is still under the hold
+/// with which the client has copied it.
+fn check_bind(
+    name: &str,
+    version: Option<Hlc>,
+    node: NodeId,
+    cluster: &ClusterState,
+) -> Result<(), RequestError> {
+    let is_stale = version != cluster.store.index(&Key::Volume(name.to_owned()));
+    let is_in_use = cluster
+        .store
+        .volume(name)
+        .is_some_and(|old| old.stopping_hold().is_none());
+    if (is_stale || is_in_use) && !is_injected(Bug::MovesStaleVolumeCopy) {
+        return Err(RequestError::OutOfSequence);
+    }
+
+    if node == UNSELECTED_NODE && version.is_none() {
+        return Ok(());
+    }
+    check_node_exists(node, cluster)?;
+
+    // A drain that began during the copy has not seen this volume, and would leave it behind.
+    let is_new_node = cluster
+        .store
+        .volume(name)
+        .is_none_or(|old| old.node != node);
+    if is_new_node && cluster.store.node_spec(node).availability != Availability::Active {
+        return Err(RequestError::DestinationInactive {
+            name: name.to_owned(),
+            hostname: cluster.store.hostname(node),
+        });
+    }
+
+    Ok(())
+}
+
+/// Returns a hold by the agent of `node`. The boot id lets the leader end the hold if that agent
+/// restarts.
+fn new_hold(purpose: HoldPurpose, node: NodeId, cluster: &ClusterState) -> VolumeHold {
+    let description = cluster.store.description(node);
+    VolumeHold {
+        node,
+        boot_id: description.map_or(0, |description| description.boot_id),
+        purpose,
+    }
+}
+
+fn write_binding(mut binding: VolumeBinding, hold: Option<VolumeHold>) -> ValidatedWrite {
+    binding.hold = hold;
+
+    let name = binding.name.clone();
+    let key = Key::Volume(name.clone());
+    ValidatedWrite::put(name, key, Value::Volume(binding))
+}
+
+/// Validates the start of a rebalancing.
+pub fn rebalance(
+    id: ServiceId,
+    moves: Moves,
+    cluster: &ClusterState,
+) -> Result<ValidatedWrite, RequestError> {
+    if cluster.store.service(id).is_none() {
+        return Err(RequestError::not_found(ResourceKind::Service, id));
+    }
+
+    let value = Value::Rebalance(Rebalance {
+        service: id,
+        moves,
+        is_automatic: false,
+    });
+    Ok(ValidatedWrite::put(id, Key::Rebalance(id), value))
+}
+
+/// Returns the write of a new rebalancing policy.
+pub fn set_rebalance_policy(policy: RebalancePolicy, cluster: &ClusterState) -> ValidatedWrite {
+    let value = Value::RebalancePolicy(policy);
+    ValidatedWrite::put(cluster.id, Key::RebalancePolicy, value)
+}

@@ -1,0 +1,7 @@
+//! Volumes: the bindings that keep a task with its data, and the changes that would split it.
+
+pub(crate) mod commands;
+pub(crate) mod conditions;
+pub(crate) mod queries;
+pub(crate) mod spec_changes;
+pub(crate) mod writers;

@@ -1,0 +1,133 @@
+//! Validation of a service that writes to the bound volume of another service.
+//!
+//! Different programs often work on the same files, and a stack may run one program in several
+//! roles. Both share the volume, as in Docker Compose. Any other second instance of a program on one
+//! directory is refused. So is a service that would get a second, empty volume of the same name.
+
+use super::spec_changes::MOUNTS_FIELD;
+use crate::cluster::{SpecCache, StoreExt};
+use crate::io::{RequestError, Warning, WarningCode};
+use crate::trust::sealing::open_spec;
+use peer_crypto::Keyring;
+use peer_model::ids::NodeId;
+use peer_model::services::Service;
+use peer_model::spec::{self, SHARED_LABEL, ServiceSpec, VolumeClaim};
+use peer_model::volumes::names::directory_of;
+use peer_scheduler::{NodeInfo, are_kept_apart};
+use peer_store::Store;
+use std::collections::BTreeMap;
+
+/// Checks the change of a service from `old` to `new`. Only a new second writer is reported.
+pub fn check_writers(
+    new: &ServiceSpec,
+    old: Option<&ServiceSpec>,
+    store: &Store,
+    specs: &SpecCache,
+    keyring: &Keyring,
+    nodes: &BTreeMap<NodeId, NodeInfo>,
+) -> Result<Option<Warning>, RequestError> {
+    if new.task.container.mounts.is_empty() {
+        return Ok(None);
+    }
+
+    let mut warning = None;
+    for service in store.services() {
+        let Some(other) = specs.get(store.effective_revision(service)) else {
+            continue;
+        };
+        if service.name == new.name {
+            continue;
+        }
+
+        // An owned job has the volumes of its owner, which is checked itself.
+        if service.owner.is_some() {
+            continue;
+        }
+
+        let name = &service.name;
+
+        // A service that already has the volume gets no second one. It waits for a move.
+        if let Some(volume) = split_volume(new, other, nodes)
+            && old.is_none_or(|old| {
+                !has_claim(old, &volume) && split_volume(old, other, nodes).is_none()
+            })
+        {
+            let reason = format!(
+                "service {name} also has volume {volume}, but the two do not run on the same \
+                 nodes, so each would see other data: use two names, or run both on one node"
+            );
+            return Err(RequestError::invalid_field(MOUNTS_FIELD, reason));
+        }
+
+        // Two machines can use the same path for different data.
+        let writer = new.second_writer(other);
+        let Some(writer) = writer.filter(|_| !are_kept_apart(new, other, nodes)) else {
+            continue;
+        };
+
+        let was_reported = old.is_some_and(|old| {
+            old.second_writer(other).as_ref() == Some(&writer) && !are_kept_apart(old, other, nodes)
+        });
+        if was_reported {
+            continue;
+        }
+
+        let opened = spec_with_env(service, store, keyring);
+        if let Some(volume) = new.conflicting_volume(opened.as_ref().unwrap_or(other.as_ref())) {
+            let reason = format!(
+                "service {name} already runs the same program on volume {volume}, and a second \
+                 instance can corrupt the data: run `peer service rm {name}` first, use another \
+                 volume, or set the service label {SHARED_LABEL}=true"
+            );
+            return Err(RequestError::invalid_field(MOUNTS_FIELD, reason));
+        }
+
+        if !writer.is_same_program {
+            continue;
+        }
+        let reason = format!(
+            "service {name} runs the same program on volume {}, in another role: if they can \
+             share the files, set the service label {SHARED_LABEL}=true",
+            writer.volume
+        );
+        warning = Some(Warning::for_field(
+            WarningCode::General,
+            MOUNTS_FIELD,
+            &reason,
+        ));
+    }
+
+    Ok(warning)
+}
+
+/// Returns a named volume that one of the services writes to, and that would exist twice because
+/// they run on different nodes.
+fn split_volume(
+    first: &ServiceSpec,
+    second: &ServiceSpec,
+    nodes: &BTreeMap<NodeId, NodeInfo>,
+) -> Option<String> {
+    for (writer, other) in [(first, second), (second, first)] {
+        let claims = writer.plain_claims().into_iter().filter(VolumeClaim::binds);
+        for claim in claims.filter(|claim| directory_of(&claim.name).is_none()) {
+            let name = claim.name;
+            let is_per_node = other.per_node_volumes().contains(name.as_str());
+            if is_per_node || (has_claim(other, &name) && are_kept_apart(writer, other, nodes)) {
+                return Some(name);
+            }
+        }
+    }
+
+    None
+}
+
+fn has_claim(spec: &ServiceSpec, volume: &str) -> bool {
+    spec.plain_claims().iter().any(|claim| claim.name == volume)
+}
+
+/// Returns the spec that a service should run, with its environment instead of the placeholder.
+fn spec_with_env(service: &Service, store: &Store, keyring: &Keyring) -> Option<ServiceSpec> {
+    let revision = store.revision(service.id, store.effective_revision(service))?;
+    let json = open_spec(revision, keyring).ok()?;
+    spec::parse(&json).ok()
+}

@@ -1,0 +1,223 @@
+//! Handlers for `/peer/images`, and for the registry lookup of a pushed image.
+
+use crate::Api;
+use crate::agent_handle::{ACTOR, current_actor};
+use crate::images::{ImageService, PushSource};
+use crate::request::{self, ParsedRequest, Query};
+use crate::response::{self, ApiError, ApiResult};
+use crate::volumes::transfer::discard_upload;
+use axum::extract::Request;
+use axum::http::header::EXPECT;
+use futures_util::StreamExt;
+use peer_api_types::{ClusterImage, DistributionInspect, ImageLayers, KnownLayers, PushProgress};
+use peer_core::io::Request as CoreRequest;
+use peer_engine::images::{BaseImage, ImageError};
+use peer_io_util::task;
+use peer_model::images::ImageRef;
+use peer_model::images::pushed::{PushedImage, normalize_name};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, watch};
+use tracing::Instrument;
+
+/// The interval between lines of progress. A failed write also shows that the client is gone.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+/// How long the response waits for the body of a client that expects `100 Continue`.
+const CONTINUE_TIMEOUT: Duration = Duration::from_secs(5);
+
+fn service(api: &Api) -> Result<&Arc<ImageService>, ApiError> {
+    api.deps
+        .images
+        .as_ref()
+        .ok_or_else(|| ApiError::unsupported("this agent does not distribute images"))
+}
+
+/// Handles `GET /peer/images`.
+pub async fn list(api: &Api) -> ApiResult {
+    let images = service(api)?.agent.query(|core| {
+        let query = core.query();
+        let images = query.pushed_images().into_iter();
+        images.map(|image| render(query, image)).collect::<Vec<_>>()
+    });
+    response::ok(&images.await?)
+}
+
+fn render(query: peer_core::Query<'_>, image: PushedImage) -> ClusterImage {
+    ClusterImage {
+        services: query.services_using_image(&image),
+        name: image.name,
+        id: image.current.id,
+        size: image.current.size,
+        platform: format!("{}/{}", image.current.os, image.current.arch),
+        pushed_at: image.current.pushed.rfc3339(),
+    }
+}
+
+/// Handles `DELETE /peer/images/NAME`.
+pub async fn remove(api: &Api, name: &str) -> ApiResult {
+    let request = CoreRequest::RemoveImage(parse_name(name)?);
+    response::updated(api.backend.request(request).await?)
+}
+
+/// Returns the response to `GET /distribution/NAME/json` if the path has a pushed image.
+pub async fn inspect_pushed(api: &Api, segments: &[&str]) -> Option<DistributionInspect> {
+    let ["distribution", name @ .., "json"] = segments else {
+        return None;
+    };
+    let images = api.deps.images.as_ref()?;
+    images.inspect_pushed(&name.join("/")).await
+}
+
+/// Validates and normalizes the name of a pushed image.
+fn parse_name(text: &str) -> Result<String, ApiError> {
+    let image = ImageRef::parse(text);
+    image
+        .validate()
+        .map_err(|error| ApiError::invalid_field("name", error))?;
+    if image.digest.is_some() {
+        return Err(ApiError::invalid_field(
+            "name",
+            "expected a name and a tag, without a digest",
+        ));
+    }
+
+    Ok(normalize_name(text))
+}
+
+/// Handles `POST /peer/images/push`, which pushes an image of this node's engine.
+pub async fn push(api: &Api, call: &ParsedRequest) -> ApiResult {
+    let name = parse_name(call.query.text("name").unwrap_or_default())?;
+    let id = call.query.text("id").unwrap_or_default();
+    let pinned = format!("{name}@{id}");
+    check_id("id", id)?;
+
+    let engine = service(api)?.engine_for_push()?;
+    let found = engine.find_image(&pinned).await.map_err(ImageError::from)?;
+    let Some((engine_id, details)) = found else {
+        return Err(ApiError::not_found(format!("No such image: {id}")));
+    };
+
+    start_push(api, name, PushSource::Engine(engine_id, details))
+}
+
+/// Validates the image ID in a parameter. It becomes part of a request to the engine.
+fn check_id(field: &'static str, id: &str) -> Result<(), ApiError> {
+    let digits = id.strip_prefix("sha256:").unwrap_or_default();
+    if digits.len() == 64 && digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return Ok(());
+    }
+
+    Err(ApiError::invalid_field(
+        field,
+        "expected an image ID like sha256:<hex>",
+    ))
+}
+
+/// Handles `POST /peer/images/layers`, which reports the layers that an upload can omit.
+pub async fn known_layers(api: &Api, call: &ParsedRequest) -> ApiResult {
+    let name = parse_name(call.query.text("name").unwrap_or_default())?;
+    let image: ImageLayers = request::json(&call.body)?;
+
+    let engine = service(api)?.engine_for_push()?;
+    let known = match engine.find_base(&name, &image.layers).await {
+        Some(base) => KnownLayers {
+            base: base.engine_id,
+            count: base.known_layers,
+        },
+        None => KnownLayers::default(),
+    };
+    response::ok(&known)
+}
+
+/// Checks that this node can accept an upload, and returns the image's name and its base.
+fn check_upload(api: &Api, uri: &axum::http::Uri) -> Result<(String, Option<BaseImage>), ApiError> {
+    service(api)?.engine_for_push()?;
+    let query = Query::from_uri(uri)?;
+    let name = parse_name(query.text("name").unwrap_or_default())?;
+
+    let Ok(known_layers) = query.text("omitted").unwrap_or("0").parse::<usize>() else {
+        return Err(ApiError::invalid_field(
+            "omitted",
+            "expected a number of layers",
+        ));
+    };
+    if known_layers == 0 {
+        return Ok((name, None));
+    }
+
+    let engine_id = query.text("base").unwrap_or_default();
+    check_id("base", engine_id)?;
+    let base = BaseImage {
+        engine_id: engine_id.to_owned(),
+        known_layers,
+    };
+    Ok((name, Some(base)))
+}
+
+/// Handles `POST /peer/images/upload`. The body is an archive of `docker save`, which may be
+/// compressed with gzip.
+pub async fn upload(api: &Api, request: Request) -> ApiResult {
+    let (parts, body) = request.into_parts();
+    let (name, base) = match check_upload(api, &parts.uri) {
+        Ok(checked) => checked,
+        Err(error) => {
+            task::spawn(discard_upload(body.into_data_stream()));
+            return Err(error);
+        }
+    };
+
+    // Reading sends `100 Continue`. A client such as curl sends no body without it.
+    let mut upload = Box::pin(body.into_data_stream().peekable());
+    if parts.headers.contains_key(EXPECT) {
+        let _ = tokio::time::timeout(CONTINUE_TIMEOUT, upload.as_mut().peek()).await;
+    }
+
+    start_push(api, name, PushSource::Upload(upload, base))
+}
+
+/// Runs a push for as long as the client reads its response, which has one JSON object per line.
+fn start_push(api: &Api, name: String, source: PushSource) -> ApiResult {
+    let (out, lines) = mpsc::channel(1);
+
+    let running = run_push(service(api)?.clone(), name, source, out);
+    let running = ACTOR.scope(current_actor(), running).in_current_span();
+    task::spawn(api.stop.clone().run_until_cancelled_owned(running));
+
+    Ok(response::json_lines(lines))
+}
+
+/// Pushes an image, and sends its progress and then its result to `out`.
+async fn run_push(
+    service: Arc<ImageService>,
+    name: String,
+    source: PushSource,
+    out: mpsc::Sender<PushProgress>,
+) {
+    let progress = watch::Sender::new(PushProgress::default());
+    let reporting = async {
+        loop {
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
+            let line = progress.borrow().clone();
+            // A line is skipped while the client has not read the previous one.
+            let _ = out.try_send(line);
+        }
+    };
+
+    let result = tokio::select! {
+        biased;
+        () = out.closed() => return,
+        result = service.push(&name, source, &progress) => result,
+        () = reporting => return,
+    };
+
+    let mut last = PushProgress::default();
+    match result {
+        Ok(result) => last.result = Some(result),
+        Err(error) => {
+            last.error = Some(*error.body);
+            last.needs_all_layers = progress.borrow().needs_all_layers;
+        }
+    }
+    // The client may be gone.
+    let _ = out.send(last).await;
+}

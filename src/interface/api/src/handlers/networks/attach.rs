@@ -1,0 +1,142 @@
+//! Orders the start of a standalone container against the removal of its networks.
+//!
+//! The leader refuses to remove a network that a node's record shows as in use. That record lags
+//! behind the engine. The node therefore claims the networks before the engine attaches the
+//! container, and checks afterwards that no removal was decided before the claim arrived. Without a
+//! quorum, both checks use the local state, so a container can still start.
+
+use crate::passthrough::{EngineProxy, FetchError, empty_request};
+use crate::response::{ApiError, ApiResult};
+use crate::{Api, consistency};
+use axum::extract::Request;
+use axum::http::{Method, StatusCode};
+use peer_api_types::{ResourceKind, percent_encode};
+use peer_core::io::RequestError;
+use peer_engine::Bridges;
+use peer_engine::docker::networks::Bridge;
+use peer_model::secrets::ObjectKind;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
+/// The networks in the inspection of a container.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Inspection {
+    network_settings: NetworkSettings,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct NetworkSettings {
+    networks: BTreeMap<String, IgnoredAny>,
+}
+
+/// Handles `POST /containers/{reference}/start` and `restart`.
+pub async fn start_container(
+    api: &Api,
+    engine: &EngineProxy,
+    reference: &str,
+    request: Request,
+) -> ApiResult {
+    if routed_bridges(api).is_none() {
+        return engine.forward(request).await;
+    }
+
+    let path = format!("/containers/{}", percent_encode(reference));
+    let inspection: Inspection = match engine.get_json(&format!("{path}/json")).await {
+        Ok(inspection) => inspection,
+        // The engine reports a missing or ambiguous container when it gets the request itself.
+        Err(FetchError::Status(status)) if status.is_client_error() => Inspection::default(),
+        Err(error) => return Err(unchecked(&error)),
+    };
+    let networks: Vec<String> = inspection.network_settings.networks.into_keys().collect();
+
+    let undo = empty_request(Method::POST, &format!("{path}/kill"));
+    attach(api, engine, &networks, request, undo).await
+}
+
+/// Forwards a request that attaches a container to the engine's `networks`. Fails if one of them is
+/// the bridge of a removed network, or if that cannot be checked. If the check fails only
+/// afterwards, `undo` is sent to the engine.
+pub async fn attach(
+    api: &Api,
+    engine: &EngineProxy,
+    networks: &[String],
+    request: Request,
+    undo: Request,
+) -> ApiResult {
+    let Some(bridges) = routed_bridges(api).filter(|_| !networks.is_empty()) else {
+        return engine.forward(request).await;
+    };
+
+    let mut used = bridges.list().await.map_err(|error| unchecked(&error))?;
+    used.retain(|bridge| networks.contains(&bridge.name));
+    if used.is_empty() {
+        return engine.forward(request).await;
+    }
+
+    let _claims: Vec<_> = used
+        .iter()
+        .map(|bridge| bridges.claim(bridge.network))
+        .collect();
+    check_networks_exist(api, &used).await?;
+
+    let response = engine.forward(request).await?;
+    if !response.status().is_success() {
+        return Ok(response);
+    }
+
+    let Err(error) = check_networks_exist(api, &used).await else {
+        return Ok(response);
+    };
+    if is_undone(engine, undo).await {
+        return Err(error);
+    }
+
+    let message = format!(
+        "{}, but the container is attached and the engine did not undo that: stop the container",
+        error.body.message
+    );
+    Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, message))
+}
+
+/// Returns the bridges of a node that takes part in the cluster network.
+fn routed_bridges(api: &Api) -> Option<&Bridges> {
+    api.deps.bridges.as_ref().filter(|all| all.has_router())
+}
+
+/// Returns the error for a request that was not sent to the engine, because of `cause`.
+fn unchecked(cause: &impl Display) -> ApiError {
+    ApiError::unavailable(format!(
+        "cannot check the container's networks, so nothing was changed: {cause}; try again"
+    ))
+}
+
+/// Sends `undo`, and returns true if the container is no longer attached.
+async fn is_undone(engine: &EngineProxy, undo: Request) -> bool {
+    let Ok(response) = engine.forward(undo).await else {
+        return false;
+    };
+
+    // The container may have been removed, or may have exited by itself.
+    let status = response.status();
+    status.is_success() || matches!(status, StatusCode::NOT_FOUND | StatusCode::CONFLICT)
+}
+
+/// Fails if the cluster network of one of `bridges` no longer exists, or if that is unknown.
+async fn check_networks_exist(api: &Api, bridges: &[Bridge]) -> Result<(), ApiError> {
+    // A worker has no barrier. A full node without a quorum continues with its own state.
+    if !api.backend.is_worker() {
+        consistency::is_current(api).await;
+    }
+
+    let networks = api.backend.objects(ObjectKind::Network).await?;
+    for bridge in bridges {
+        if !networks.iter().any(|view| view.object.id == bridge.network) {
+            return Err(RequestError::not_found(ResourceKind::Network, &bridge.name).into());
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,142 @@
+//! Handlers for `/peer/rebalance` and `/peer/settings`.
+
+use crate::backend::{Snapshot, SnapshotScope};
+use crate::handlers::trust::autolock;
+use crate::request::{self, ParsedRequest};
+use crate::response::{self, ApiError, ApiResult};
+use crate::{Api, lookup};
+use peer_api_types::{
+    ClusterSettings, RebalanceRequest, RebalanceResponse, ServiceRebalance, TaskMove,
+    UpdateResponse, Warnings,
+};
+use peer_core::io::Request;
+use peer_core::view::ServiceView;
+use peer_model::services::rebalance::{Moves, RebalancePolicy};
+use peer_model::spec::Mode;
+use peer_model::tasks::Slot;
+
+/// Handles `POST /peer/rebalance`: plans the moves of the selected services and starts them.
+pub async fn rebalance(api: &Api, call: &ParsedRequest) -> ApiResult {
+    let body: RebalanceRequest = request::json(&call.json_object()?)?;
+    if body.all != body.services.is_empty() {
+        return Err(ApiError::invalid_field(
+            "Services",
+            "expected either a list of services or All",
+        ));
+    }
+
+    let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+    let services = select_services(&snapshot, &body)?;
+    let plans = api
+        .backend
+        .rebalance_plan(services.iter().map(|view| view.service.id).collect())
+        .await?;
+
+    let mut results = Vec::new();
+    let mut parts = Vec::new();
+    for (view, plan) in services.into_iter().zip(plans) {
+        let skipped = plan.as_ref().err().map(ToString::to_string);
+        let moves = plan.unwrap_or_default();
+        results.push(ServiceRebalance {
+            id: view.service.public_id().to_string(),
+            name: view.service.name.clone(),
+            moves: render_moves(&moves, &snapshot),
+            skipped,
+        });
+
+        let is_in_progress = view.remaining_moves > 0;
+        if body.dry_run || moves.is_empty() || is_in_progress {
+            continue;
+        }
+
+        let id = view.service.id;
+        parts.push(Request::Rebalance { id, moves });
+    }
+
+    let mut warnings = Vec::new();
+    if !parts.is_empty() {
+        warnings = api.backend.request(Request::batch(parts)).await?.warnings;
+    }
+
+    response::ok(&RebalanceResponse {
+        services: results,
+        warnings: Warnings::never_null(warnings),
+    })
+}
+
+/// Returns the named services, or all replicated ones, ordered by name and without duplicates.
+fn select_services<'a>(
+    snapshot: &'a Snapshot,
+    body: &RebalanceRequest,
+) -> Result<Vec<&'a ServiceView>, ApiError> {
+    let mut services = Vec::new();
+    if body.all {
+        let is_replicated = |view: &&ServiceView| matches!(view.spec.mode, Mode::Replicated(_));
+        services.extend(snapshot.services.iter().filter(is_replicated));
+    } else {
+        for name in &body.services {
+            services.push(lookup::service(snapshot, name)?);
+        }
+    }
+
+    services.sort_by_key(|view| &view.service.name);
+    services.dedup_by_key(|view| view.service.id);
+    Ok(services)
+}
+
+/// Renders the moves of one service, ordered by slot.
+fn render_moves(moves: &Moves, snapshot: &Snapshot) -> Vec<TaskMove> {
+    if moves.is_empty() {
+        return Vec::new();
+    }
+
+    let mut rendered = Vec::new();
+    for task in snapshot.tasks.iter().map(|view| &view.task) {
+        if let Some(to) = moves.get(&task.id)
+            && let Some(from) = task.node
+            && let Slot::Replica(slot) = task.slot
+        {
+            rendered.push(TaskMove {
+                task_id: task.id.to_string(),
+                slot,
+                from: snapshot.hostname(from),
+                to: snapshot.hostname(*to),
+            });
+        }
+    }
+
+    rendered.sort_by_key(|task_move| task_move.slot);
+    rendered
+}
+
+/// Handles `GET /peer/settings`.
+pub async fn settings(api: &Api) -> ApiResult {
+    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+    let rebalance = Some(snapshot.cluster.rebalance_policy.as_str().to_owned());
+    response::ok(&ClusterSettings {
+        rebalance,
+        autolock: Some(snapshot.cluster.autolock.is_on()),
+    })
+}
+
+/// Handles `POST /peer/settings`.
+pub async fn update_settings(api: &Api, call: &ParsedRequest) -> ApiResult {
+    let body: ClusterSettings = request::json(&call.json_object()?)?;
+
+    let mut parts = Vec::new();
+    if let Some(text) = body.rebalance {
+        let policy: RebalancePolicy = text
+            .parse()
+            .map_err(|error| ApiError::invalid_field("Rebalance", error))?;
+        parts.push(Request::SetRebalancePolicy(policy));
+    }
+    if let Some(on) = body.autolock {
+        let current = autolock::current(api).await?;
+        parts.extend(autolock::change(&current, on)?);
+    }
+
+    if parts.is_empty() {
+        return response::ok(&UpdateResponse::default());
+    }
+    response::updated(api.backend.request(Request::batch(parts)).await?)
+}

@@ -1,0 +1,6 @@
+//! Handlers for credentials: join tokens, client certificates, autolock and the node's identity.
+
+pub mod autolock;
+pub mod clients;
+pub mod identity;
+pub mod tokens;

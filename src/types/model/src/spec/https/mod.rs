@@ -1,0 +1,577 @@
+//! HTTP routes, such as `host=app.example.com,target=8080`.
+//!
+//! A route sends the requests for a host and a path to a service. The *edge* serves the routes: it
+//! consists of every node's listeners on the HTTP port and the HTTPS port.
+//!
+//! Each route is stored in a service label `peer.route.NAME`, so every API client can set it, and
+//! changing it replaces no task.
+
+use super::json_cursor::quoted;
+use super::ports::options::split_pairs;
+use super::{AppProtocol, PortOptions, PortOptionsError, ServiceSpec, SpecError};
+use crate::https::host::{HostName, MAX_HOST_BYTES};
+use crate::https::url_path::normalize_path;
+use crate::limits::{MAX_ROUTE_PATH_BYTES, MAX_ROUTE_TARGETS, MAX_ROUTES_PER_SERVICE};
+use crate::units::{Bytes, Nanos, format_duration};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+/// One route, as a list of route options. The rest of the key is a name that only distinguishes the
+/// routes of one service.
+pub const ROUTE_LABEL_PREFIX: &str = "peer.route.";
+/// Maximum length of a label's value. Every route can be written in fewer bytes.
+const MAX_TEXT_BYTES: usize = 1_024;
+/// Maximum length of a route's name. It fits every name that is derived from a host and a path.
+const MAX_NAME_BYTES: usize = MAX_HOST_BYTES + MAX_ROUTE_PATH_BYTES;
+/// Highest value of `max-body`.
+const MAX_BODY_LIMIT: u64 = 1 << 50;
+
+/// The options that every route can have. Their comments are the source of
+/// `docs/reference/labels.md`.
+const COMMON_OPTIONS: [&str; 6] = [
+    // Required. A DNS name in ASCII, or a wildcard such as `*.example.com`, which covers exactly
+    // one level. A name with an underscore needs `tls=custom` or `tls=off`.
+    "host",
+    // A prefix of whole segments: `/api` matches `/api/users`, but not `/apiary`. Default: `/`.
+    "path",
+    // In place of `target`: redirects clients to the same path on this host, which must not be a
+    // wildcard.
+    "redirect",
+    // `auto` uses an added certificate that covers the host, or else orders one. `custom` never
+    // orders one. `off` serves only plain HTTP. Default: `auto`.
+    "tls",
+    // `redirect` sends plain HTTP requests to HTTPS, and `allow` serves them. `tls=off` implies
+    // `allow`. Default: `redirect`.
+    "http",
+    // Sends `Strict-Transport-Security` with this `max-age`, such as `8760h`. It cannot be used
+    // with `tls=off`.
+    "hsts",
+];
+/// The options of a route that has a target.
+const PROXY_OPTIONS: [&str; 7] = [
+    // Required. The container's TCP port. It need not be published.
+    "target",
+    // With `true`, the route's path is removed from the request, and sent in `X-Forwarded-Prefix`.
+    // Default: `false`.
+    "strip-path",
+    // Limits the size of a request's body, such as `64m`.
+    "max-body",
+    // The protocol towards the container: `http`, or `h2c` for gRPC. Default: `http`.
+    "protocol",
+    // As on a port. Default: `none`.
+    "sticky",
+    // As on a port. Default: `none`.
+    "prefer",
+    // As on a port. Default: `false`.
+    "preview",
+];
+
+/// The handling of the requests for one host and path.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Route {
+    /// The label's key after [`ROUTE_LABEL_PREFIX`].
+    pub name: String,
+    /// The host, which may be a wildcard.
+    pub host: HostName,
+    /// A prefix of whole segments in [normal form](normalize_path). Only `/` ends with a slash.
+    pub path: String,
+    /// The response to a request.
+    pub action: RouteAction,
+    /// The source of the host's certificate.
+    pub tls: TlsMode,
+    /// The handling of requests without TLS. It is [`PlainHttp::Allow`] with [`TlsMode::Off`].
+    pub http: PlainHttp,
+    /// The `max-age` of the `Strict-Transport-Security` header, in whole seconds.
+    pub hsts: Option<Duration>,
+}
+
+/// The response of a route to a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RouteAction {
+    /// Forwards the request to a task of the service.
+    Proxy(ProxyRoute),
+    /// Redirects the client to the same path on this host, which is not a wildcard.
+    Redirect(HostName),
+}
+
+/// The settings of a route that forwards requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ProxyRoute {
+    /// The container's port. It need not be published.
+    pub target: u16,
+    /// Load balancing options. The protocol is HTTP or h2c, without the PROXY protocol.
+    pub options: PortOptions,
+    /// If true, the route's path is removed from the path of a request.
+    pub strip_path: bool,
+    /// Maximum size of a request's body in bytes.
+    pub max_body: Option<u64>,
+}
+
+/// The source of a host's certificate. If the routes of a host differ, the greatest value applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TlsMode {
+    /// The route is served only over plain HTTP.
+    Off,
+    /// Only a certificate that an operator has added.
+    Custom,
+    /// An added certificate that covers the host, or else one from the ACME server.
+    Auto,
+}
+
+/// The handling of a request on the HTTP port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PlainHttp {
+    /// Redirects the client to HTTPS.
+    Redirect,
+    /// Serves the request.
+    Allow,
+}
+
+/// A host and a path, written as `HOST[/PATH]`. At most one route in a cluster serves it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RouteAddress {
+    /// See [`Route::host`].
+    pub host: HostName,
+    /// See [`Route::path`].
+    pub path: String,
+}
+
+/// The reason why a route, or the label that holds it, is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RouteError {
+    /// The text has this many bytes, which is too many.
+    #[error("{0} bytes, more than the {MAX_TEXT_BYTES} allowed")]
+    TooLong(usize),
+    /// The list is malformed, or an option that ports have too is invalid.
+    #[error(transparent)]
+    Options(#[from] PortOptionsError),
+    /// This option does not exist.
+    #[error(
+        "unknown option {0:?}: expected one of {known}; for other features, route to a proxy such \
+         as nginx",
+        known = known_options()
+    )]
+    UnknownOption(String),
+    /// An option has an invalid value.
+    #[error("invalid {key} {value}: {reason}")]
+    InvalidValue {
+        /// The option.
+        key: &'static str,
+        /// The start of the invalid value, in quotes.
+        value: String,
+        /// Why the value is invalid.
+        reason: String,
+    },
+    /// The route has no host.
+    #[error("host is missing: expected for example host=app.example.com,target=8080")]
+    MissingHost,
+    /// The route has neither a target nor a redirect.
+    #[error("target is missing: add target=PORT with the container's port, or redirect=HOST")]
+    MissingTarget,
+    /// This option is combined with a redirect.
+    #[error("{0} cannot be used with redirect, which forwards no request: remove one of them")]
+    ConflictsWithRedirect(&'static str),
+    /// This option is combined with `tls=off`.
+    #[error("{0} requires HTTPS, so it cannot be used with tls=off: remove one of them")]
+    RequiresTls(&'static str),
+    /// The label's key has no valid name.
+    #[error(
+        "expected {ROUTE_LABEL_PREFIX}NAME, where the name has 1 to {MAX_NAME_BYTES} ASCII \
+         characters and no spaces"
+    )]
+    InvalidName,
+}
+
+fn known_options() -> String {
+    [COMMON_OPTIONS.join(", "), PROXY_OPTIONS.join(", ")].join(", ")
+}
+
+fn invalid(key: &'static str, value: &str, reason: impl ToString) -> RouteError {
+    RouteError::InvalidValue {
+        key,
+        value: quoted(value),
+        reason: reason.to_string(),
+    }
+}
+
+impl Route {
+    /// Parses comma-separated `key=value` pairs. The route's name is its [`RouteAddress`], so a
+    /// later route for the same host and path gets the same label.
+    pub fn parse(text: &str) -> Result<Self, RouteError> {
+        let options = Options::parse(text)?;
+
+        let host = options.get("host").ok_or(RouteError::MissingHost)?;
+        let address = RouteAddress::new(host, options.get("path").unwrap_or("/"))?;
+        let action = match options.get("redirect") {
+            Some(to) => RouteAction::Redirect(options.redirect(to, &address.host)?),
+            None => RouteAction::Proxy(options.proxy()?),
+        };
+
+        let tls = options.tls()?;
+        if tls == TlsMode::Auto && host.contains('_') {
+            let reason = "public CAs issue no certificate for a name with an underscore: use \
+                          another name, tls=custom with your own certificate, or tls=off";
+            return Err(invalid("host", host, reason));
+        }
+
+        Ok(Self {
+            name: address.to_string(),
+            host: address.host,
+            path: address.path,
+            action,
+            tls,
+            http: options.plain_http(tls)?,
+            hsts: options.hsts(tls)?,
+        })
+    }
+
+    /// Parses a service label. Returns `None` if it is not the label of a route.
+    pub fn from_label(key: &str, value: &str) -> Result<Option<Self>, RouteError> {
+        let Some(name) = key.strip_prefix(ROUTE_LABEL_PREFIX) else {
+            return Ok(None);
+        };
+
+        let is_printable = name.bytes().all(|byte| byte.is_ascii_graphic());
+        if !is_printable || !(1..=MAX_NAME_BYTES).contains(&name.len()) {
+            return Err(RouteError::InvalidName);
+        }
+
+        Ok(Some(Self {
+            name: name.to_owned(),
+            ..Self::parse(value)?
+        }))
+    }
+
+    /// Returns the key of the route's label. Its value is the route's [`Display`](fmt::Display).
+    pub fn label_key(&self) -> String {
+        format!("{ROUTE_LABEL_PREFIX}{}", self.name)
+    }
+
+    /// Returns the host and the path.
+    pub fn address(&self) -> RouteAddress {
+        RouteAddress {
+            host: self.host.clone(),
+            path: self.path.clone(),
+        }
+    }
+
+    /// Returns the settings for forwarding, unless the route is a redirect.
+    pub fn proxy(&self) -> Option<&ProxyRoute> {
+        match &self.action {
+            RouteAction::Proxy(proxy) => Some(proxy),
+            RouteAction::Redirect(_) => None,
+        }
+    }
+}
+
+/// Formats the non-default options in the form that [`Route::parse`] reads.
+impl fmt::Display for Route {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "host={}", self.host)?;
+        if self.path != "/" {
+            write!(f, ",path={}", self.path)?;
+        }
+
+        match &self.action {
+            RouteAction::Proxy(proxy) => write!(f, ",{proxy}")?,
+            RouteAction::Redirect(to) => write!(f, ",redirect={to}")?,
+        }
+
+        if self.tls != TlsMode::Auto {
+            write!(f, ",tls={}", self.tls.as_str())?;
+        }
+        if self.http == PlainHttp::Allow && self.tls != TlsMode::Off {
+            f.write_str(",http=allow")?;
+        }
+        if let Some(age) = self.hsts {
+            let nanos = u64::try_from(age.as_nanos()).unwrap_or(u64::MAX);
+            write!(f, ",hsts={}", format_duration(nanos))?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for ProxyRoute {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "target={}", self.target)?;
+
+        // The default protocol of a route is HTTP, while that of a port is TCP.
+        let mut options = self.options;
+        if options.protocol == AppProtocol::Http {
+            options.protocol = AppProtocol::default();
+        }
+        if options != PortOptions::default() {
+            write!(f, ",{options}")?;
+        }
+
+        if self.strip_path {
+            f.write_str(",strip-path=true")?;
+        }
+        if let Some(bytes) = self.max_body {
+            write!(f, ",max-body={bytes}")?;
+        }
+        Ok(())
+    }
+}
+
+impl TlsMode {
+    /// Returns the value of the option `tls`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Off => "off",
+            Self::Custom => "custom",
+            Self::Auto => "auto",
+        }
+    }
+}
+
+impl RouteAddress {
+    fn new(host: &str, path: &str) -> Result<Self, RouteError> {
+        let host = HostName::parse(host).map_err(|error| invalid("host", host, error))?;
+
+        let normal = normalize_path(path).map_err(|error| invalid("path", path, error))?;
+        if normal.len() > MAX_ROUTE_PATH_BYTES {
+            let reason = format!("expected at most {MAX_ROUTE_PATH_BYTES} bytes");
+            return Err(invalid("path", path, reason));
+        }
+        if normal.contains('*') {
+            let reason = "a path is a prefix and has no wildcards: /api also matches /api/users";
+            return Err(invalid("path", path, reason));
+        }
+
+        let path = match normal.trim_end_matches('/') {
+            "" => "/".to_owned(),
+            segments => segments.to_owned(),
+        };
+        Ok(Self { host, path })
+    }
+}
+
+impl FromStr for RouteAddress {
+    type Err = RouteError;
+
+    fn from_str(text: &str) -> Result<Self, RouteError> {
+        match text.find('/') {
+            // The whole text gives the error that a URL is not a host.
+            Some(slash) if !text.contains("://") => Self::new(&text[..slash], &text[slash..]),
+            _ => Self::new(text, "/"),
+        }
+    }
+}
+
+impl fmt::Display for RouteAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", self.host, self.path.trim_end_matches('/'))
+    }
+}
+
+/// The values of a route's options by key. Every key is known.
+struct Options<'a>(BTreeMap<&'a str, &'a str>);
+
+impl<'a> Options<'a> {
+    fn parse(text: &'a str) -> Result<Self, RouteError> {
+        if text.len() > MAX_TEXT_BYTES {
+            return Err(RouteError::TooLong(text.len()));
+        }
+
+        let pairs = split_pairs(text)?;
+        for &(key, _) in &pairs {
+            if !COMMON_OPTIONS.contains(&key) && !PROXY_OPTIONS.contains(&key) {
+                return Err(RouteError::UnknownOption(key.to_owned()));
+            }
+        }
+        Ok(Self(pairs.into_iter().collect()))
+    }
+
+    fn get(&self, key: &str) -> Option<&'a str> {
+        self.0.get(key).copied()
+    }
+
+    /// Parses the host `to`, to which a route for the host `from` redirects.
+    fn redirect(&self, to: &str, from: &HostName) -> Result<HostName, RouteError> {
+        if let Some(key) = PROXY_OPTIONS
+            .into_iter()
+            .find(|key| self.get(key).is_some())
+        {
+            return Err(RouteError::ConflictsWithRedirect(key));
+        }
+
+        let host = HostName::parse(to).map_err(|error| invalid("redirect", to, error))?;
+        if host.is_wildcard() {
+            return Err(invalid("redirect", to, "expected a host, not a wildcard"));
+        }
+        if host == *from {
+            let reason = "the route would redirect to itself: expected another host";
+            return Err(invalid("redirect", to, reason));
+        }
+        Ok(host)
+    }
+
+    fn proxy(&self) -> Result<ProxyRoute, RouteError> {
+        let text = self.get("target").ok_or(RouteError::MissingTarget)?;
+        let Ok(target @ 1..) = text.parse::<u16>() else {
+            return Err(invalid("target", text, "expected a port from 1 to 65535"));
+        };
+
+        let strip_path = match self.get("strip-path") {
+            None | Some("false") => false,
+            Some("true") => true,
+            Some(other) => return Err(invalid("strip-path", other, "expected true or false")),
+        };
+
+        Ok(ProxyRoute {
+            target,
+            options: self.port_options()?,
+            strip_path,
+            max_body: self.max_body()?,
+        })
+    }
+
+    fn port_options(&self) -> Result<PortOptions, RouteError> {
+        let protocol = match self.get("protocol") {
+            None | Some("http") => AppProtocol::Http,
+            Some("h2c") => AppProtocol::H2c,
+            Some(other) => {
+                let reason = "expected http or h2c, because a route connects without TLS; use the \
+                              container's HTTP port, or publish its TLS port";
+                return Err(invalid("protocol", other, reason));
+            }
+        };
+
+        let mut options = PortOptions {
+            protocol,
+            ..PortOptions::default()
+        };
+        for key in ["sticky", "prefer", "preview"] {
+            if let Some(value) = self.get(key) {
+                options.set(key, value)?;
+            }
+        }
+        Ok(options)
+    }
+
+    fn max_body(&self) -> Result<Option<u64>, RouteError> {
+        let Some(text) = self.get("max-body") else {
+            return Ok(None);
+        };
+
+        match text.parse::<Bytes>() {
+            Ok(Bytes(bytes @ 1..=MAX_BODY_LIMIT)) => Ok(Some(bytes)),
+            Ok(_) => {
+                let reason = "expected 1 byte to 1 PiB: remove the option to allow any size";
+                Err(invalid("max-body", text, reason))
+            }
+            Err(_) => Err(invalid("max-body", text, "expected a size such as 64m")),
+        }
+    }
+
+    fn tls(&self) -> Result<TlsMode, RouteError> {
+        match self.get("tls") {
+            None | Some("auto") => Ok(TlsMode::Auto),
+            Some("custom") => Ok(TlsMode::Custom),
+            Some("off") => Ok(TlsMode::Off),
+            Some(other) => Err(invalid("tls", other, "expected auto, custom or off")),
+        }
+    }
+
+    fn plain_http(&self, tls: TlsMode) -> Result<PlainHttp, RouteError> {
+        match (self.get("http"), tls) {
+            (Some("allow"), _) | (None, TlsMode::Off) => Ok(PlainHttp::Allow),
+            (Some("redirect"), TlsMode::Off) => Err(RouteError::RequiresTls("http=redirect")),
+            (Some("redirect") | None, _) => Ok(PlainHttp::Redirect),
+            (Some(other), _) => Err(invalid("http", other, "expected redirect or allow")),
+        }
+    }
+
+    /// Zero is valid: it makes browsers forget an earlier header.
+    fn hsts(&self, tls: TlsMode) -> Result<Option<Duration>, RouteError> {
+        let Some(text) = self.get("hsts") else {
+            return Ok(None);
+        };
+        if tls == TlsMode::Off {
+            return Err(RouteError::RequiresTls("hsts"));
+        }
+
+        match text.parse::<Nanos>().map(|age| Duration::from_nanos(age.0)) {
+            Ok(age) if age.subsec_nanos() == 0 => Ok(Some(age)),
+            _ => {
+                let reason = "expected whole seconds in the units s, m or h: a year is 8760h";
+                Err(invalid("hsts", text, reason))
+            }
+        }
+    }
+}
+
+impl ServiceSpec {
+    /// Returns the container's ports to which the routes forward requests.
+    pub fn route_targets(&self) -> BTreeSet<u16> {
+        let proxies = self.routes.iter().filter_map(Route::proxy);
+        proxies.map(|proxy| proxy.target).collect()
+    }
+
+    /// Returns true if a route forwards requests to the tasks.
+    pub fn has_route_target(&self) -> bool {
+        self.routes.iter().any(|route| route.proxy().is_some())
+    }
+}
+
+/// Returns the routes in the labels of `spec`, ordered by name. Fails if one is invalid, or if the
+/// service cannot serve it.
+pub(super) fn parse_routes(spec: &ServiceSpec) -> Result<Vec<Route>, SpecError> {
+    let mut routes = Vec::new();
+    let mut keys_by_address = BTreeMap::new();
+    let mut targets = BTreeSet::new();
+
+    for (key, value) in &spec.labels {
+        let refuse = |reason: String| SpecError::in_label(key, reason);
+        let parsed = Route::from_label(key, value).map_err(|error| refuse(error.to_string()))?;
+        let Some(route) = parsed else {
+            continue;
+        };
+
+        if let Some(obstacle) = route_obstacle(&route, spec) {
+            return Err(refuse(obstacle.to_owned()));
+        }
+        if let Some(other) = keys_by_address.insert(route.address(), key) {
+            return Err(refuse(format!(
+                "the label {other} has a route for {} too: remove one of them",
+                route.address()
+            )));
+        }
+
+        targets.extend(route.proxy().map(|proxy| proxy.target));
+        if targets.len() > MAX_ROUTE_TARGETS {
+            return Err(refuse(format!(
+                "the service's routes have more than the {MAX_ROUTE_TARGETS} targets allowed"
+            )));
+        }
+
+        routes.push(route);
+        if routes.len() > MAX_ROUTES_PER_SERVICE {
+            return Err(refuse(format!(
+                "the service has more than the {MAX_ROUTES_PER_SERVICE} routes allowed: \
+                 use a wildcard host, or several services"
+            )));
+        }
+    }
+
+    Ok(routes)
+}
+
+/// Returns why the service cannot have `route`, or `None` if it can.
+///
+/// The endpoint mode does not matter, because the edge connects to tasks and not to a virtual IP.
+fn route_obstacle(route: &Route, spec: &ServiceSpec) -> Option<&'static str> {
+    if spec.mode.is_job() {
+        return Some("a job ends, so it cannot serve a route: use a replicated or global service");
+    }
+    if route.proxy().is_some() && spec.task.container.host_network {
+        return Some("a route cannot reach a container on the host network: use another network");
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests;
