@@ -1,13 +1,15 @@
 //! Timers for resends and expiry. No invariant depends on them.
 
+use peer_model::backoff::Backoff;
 use peer_model::time::MonoTime;
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
 /// Delay before the first resend. It exceeds a usual round trip with a disk write.
-const FIRST_RESEND_DELAY: Duration = Duration::from_millis(200);
-/// The delay doubles this many times, to 800 ms.
-const MAX_BACKOFF_EXPONENT: u32 = 2;
+const RESEND_BACKOFF: Backoff = Backoff {
+    first: Duration::from_millis(200),
+    max: Duration::from_millis(800),
+};
 
 /// A deadline, and the number of times that it was postponed for a resend.
 #[derive(Debug, Clone, Copy)]
@@ -24,7 +26,7 @@ impl Timer {
 
     /// Returns the timer for the first resend of a message that is sent now.
     pub fn resend(now: MonoTime) -> Self {
-        Self::at(now + FIRST_RESEND_DELAY)
+        Self::at(now + RESEND_BACKOFF.first)
     }
 
     pub fn is_due(self, now: MonoTime) -> bool {
@@ -34,7 +36,7 @@ impl Timer {
     /// Counts a resend, and schedules the next one with exponential backoff.
     pub fn back_off(&mut self, now: MonoTime) {
         self.resends = self.resends.saturating_add(1);
-        self.at = now + FIRST_RESEND_DELAY * (1 << self.resends.min(MAX_BACKOFF_EXPONENT));
+        self.at = now + RESEND_BACKOFF.delay(self.resends);
     }
 }
 

@@ -12,6 +12,7 @@
 use super::state_machine::{Step, TaskMachine};
 use super::status::truncate;
 use super::{TaskContext, has_exited};
+use peer_model::backoff::Backoff;
 use peer_model::engine::*;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::tasks::{DesiredState, TaskPhase};
@@ -21,7 +22,10 @@ use std::time::Duration;
 /// Delay before a failed container removal is retried.
 const REMOVE_RETRY_DELAY: Duration = Duration::from_secs(10);
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
-const MAX_BACKOFF: Duration = Duration::from_secs(30);
+const RETRY_BACKOFF: Backoff = Backoff {
+    first: Duration::from_secs(1),
+    max: Duration::from_secs(30),
+};
 
 /// The type of an engine operation. `Remove` carries the container's name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,8 +61,7 @@ fn retry_delay(failed_tries: u32, error: &OpError) -> Option<Duration> {
         return None;
     }
 
-    let doublings = (failed_tries - 2).min(5);
-    Some(Duration::from_secs(1 << doublings).min(MAX_BACKOFF))
+    Some(RETRY_BACKOFF.delay(failed_tries - 2))
 }
 
 impl TaskMachine {

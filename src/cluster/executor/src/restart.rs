@@ -14,6 +14,7 @@
 //!
 //! The [crate's documentation](crate#terms) defines *attempt*, *outage*, *generation* and *adopt*.
 
+use peer_model::backoff::Backoff;
 use peer_model::spec::{RestartCondition, RestartPolicy};
 use peer_model::tasks::TaskPhase;
 use peer_model::time::MonoTime;
@@ -120,12 +121,12 @@ impl RestartHistory {
             return if exempt { Duration::ZERO } else { policy_delay };
         }
 
-        // The base is at least half a second, so that a policy without a delay also backs off.
-        let base = policy_delay.max(Duration::from_millis(500));
-        let doublings = (self.consecutive_short_runs - BACKOFF_THRESHOLD).min(16);
-        base.saturating_mul(1 << doublings)
-            .min(MAX_BACKOFF)
-            .max(policy_delay)
+        // A policy without a delay must also back off.
+        let backoff = Backoff {
+            first: policy_delay.max(Duration::from_millis(500)),
+            max: policy_delay.max(MAX_BACKOFF),
+        };
+        backoff.delay(self.consecutive_short_runs - BACKOFF_THRESHOLD)
     }
 }
 

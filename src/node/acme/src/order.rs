@@ -16,6 +16,7 @@ use instant_acme::{
     OrderStatus, Problem,
 };
 use peer_identity::site_certs;
+use peer_model::backoff::Backoff;
 use peer_model::https::{
     AcmeReport, CHALLENGE_DELAY, Challenge, OrderJob, SecretText, UnsealedCertificate,
     UnsealedOrder,
@@ -27,10 +28,11 @@ use tokio_util::sync::CancellationToken;
 
 /// How long the CA may take to validate the host, and then to issue the certificate.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(2 * 60);
-/// The first pause between two requests for the order's status. It doubles each time.
-const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The longest such pause, unless the CA requests a longer one.
-const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The pauses between two requests for the order's status, unless the CA requests longer ones.
+const POLL_BACKOFF: Backoff = Backoff {
+    first: Duration::from_millis(250),
+    max: Duration::from_secs(5),
+};
 /// The pauses before the repetitions of a request that has had a transient failure.
 const RETRY_PAUSES: [Duration; 3] = [
     Duration::from_millis(250),
@@ -311,14 +313,13 @@ impl Attempt<'_> {
         step: &'static str,
     ) -> Result<(), Error> {
         let deadline = Instant::now() + self.step_timeout;
-        let mut interval = MIN_POLL_INTERVAL;
+        let mut intervals = POLL_BACKOFF.delays();
 
         while order.state().status == status {
             // Some CAs request a pause of a day, so the last poll is at the deadline in any case.
-            let pause = interval.max(self.client.requested_pause());
+            let pause = intervals.next_delay().max(self.client.requested_pause());
             self.sleep_until(deadline.min(Instant::now() + pause))
                 .await?;
-            interval = MAX_POLL_INTERVAL.min(interval * 2);
 
             let mut retries = 0;
             while let Some(error) = order.refresh().await.err() {

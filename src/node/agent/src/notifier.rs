@@ -12,6 +12,7 @@ use peer_core::view::{AlertsView, ReceiverView};
 use peer_io_util::clock::Clock;
 use peer_io_util::task;
 use peer_model::alerts::{Alert, AlertRequest, Incident, NO_QUORUM};
+use peer_model::backoff::Backoff;
 use peer_model::problem::{ConditionKind, NodeProblem, Subject};
 use peer_model::time::Now;
 use std::collections::BTreeMap;
@@ -26,8 +27,11 @@ const MIN_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 /// Between those bounds, the pause is this multiple of the time of an evaluation.
 const PAUSE_FACTOR: u32 = 100;
-/// The wait after a failed delivery doubles from a second up to this.
-const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// The wait after a failed delivery.
+const RETRY_BACKOFF: Backoff = Backoff {
+    first: Duration::from_secs(1),
+    max: Duration::from_secs(60),
+};
 /// The number of failed deliveries in a row from which a receiver has a condition.
 const REPORTED_FAILURES: u32 = 3;
 
@@ -277,8 +281,7 @@ impl ReceiverTask {
             return true;
         };
 
-        let backoff = Duration::from_secs(2u64.saturating_pow(self.failures));
-        self.next_attempt = Instant::now() + backoff.min(MAX_BACKOFF);
+        self.next_attempt = Instant::now() + RETRY_BACKOFF.delay(self.failures);
         self.failures = self.failures.saturating_add(1);
 
         if self.failures >= REPORTED_FAILURES {

@@ -3,6 +3,7 @@
 use super::connect::socket_in;
 use super::refused;
 use futures_util::future::join_all;
+use peer_model::backoff::Backoff;
 use peer_model::engine::OpError;
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -11,8 +12,10 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-const INITIAL_BACKOFF: Duration = Duration::from_millis(25);
-const MAX_BACKOFF: Duration = Duration::from_millis(100);
+const PROBE_BACKOFF: Backoff = Backoff {
+    first: Duration::from_millis(25),
+    max: Duration::from_millis(100),
+};
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Connection attempts between two checks of the container's state.
 const ATTEMPTS_PER_INSPECTION: u32 = 4;
@@ -45,15 +48,16 @@ where
     L: Future<Output = Result<ProbeTarget, OpError>> + Send,
 {
     let deadline = Instant::now() + max_wait;
-    let mut backoff = INITIAL_BACKOFF;
+    let mut delays = PROBE_BACKOFF.delays();
 
     loop {
+        let delay = delays.next_delay();
         match inspect().await? {
             ProbeTarget::Failed(reason) => return Err(refused(reason)),
             ProbeTarget::NotStarted if Instant::now() >= deadline => {
                 return Err(OpError::PortsClosed(ports.clone()));
             }
-            ProbeTarget::NotStarted => sleep(backoff).await,
+            ProbeTarget::NotStarted => sleep(delay).await,
             ProbeTarget::Running { ip, sandbox } => {
                 for _ in 0..ATTEMPTS_PER_INSPECTION {
                     let closed = closed_ports(ip, sandbox.as_deref(), ports).await;
@@ -65,12 +69,10 @@ where
                     if is_any_open || Instant::now() >= deadline {
                         return Err(OpError::PortsClosed(closed));
                     }
-                    sleep(backoff).await;
+                    sleep(delay).await;
                 }
             }
         }
-
-        backoff = (backoff * 2).min(MAX_BACKOFF);
     }
 }
 

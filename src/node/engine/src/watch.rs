@@ -15,6 +15,7 @@ use super::runner::Shared;
 use super::{ChangeStream, Engine};
 use futures_util::StreamExt;
 use peer_io_util::clock::aligned_interval;
+use peer_model::backoff::Backoff;
 use peer_model::engine::{EngineEvent, EngineInfo, LastListing, ObservedContainer, OpError, OpId};
 use std::future::Future;
 use std::sync::Arc;
@@ -43,8 +44,10 @@ const MAX_DEBOUNCE: Duration = Duration::from_millis(500);
 /// A completed start triggers a list no sooner than this after the previous list began. This limits
 /// the lists caused by many starts.
 const MIN_LIST_GAP_AFTER_START: Duration = Duration::from_millis(100);
-const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_BACKOFF: Duration = Duration::from_secs(1);
+const RETRY_BACKOFF: Backoff = Backoff {
+    first: Duration::from_millis(100),
+    max: Duration::from_secs(1),
+};
 /// How many lists may be discarded as stale before the watcher holds back operation results for the
 /// duration of a list.
 const OPTIMISTIC_LIST_ATTEMPTS: u32 = 2;
@@ -91,15 +94,14 @@ impl<E: Engine> Watcher<E> {
 
     /// Retries until the engine responds, and returns its change notifications.
     async fn connect(&mut self) -> ChangeStream {
-        let mut backoff = INITIAL_BACKOFF;
+        let mut delays = RETRY_BACKOFF.delays();
         loop {
             match self.try_connect().await {
                 Ok(changes) => return changes,
                 Err(error) => self.report_down(outage_reason(error)).await,
             }
 
-            self.back_off(backoff).await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
+            self.back_off(delays.next_delay()).await;
         }
     }
 
@@ -146,7 +148,7 @@ impl<E: Engine> Watcher<E> {
     async fn monitor(&mut self, mut changes: ChangeStream) -> String {
         let mut ping = aligned_interval(PING_INTERVAL);
         let mut list_at = Instant::now() + LIST_INTERVAL;
-        let mut resubscribe_backoff = INITIAL_BACKOFF;
+        let mut resubscribe_delays = RETRY_BACKOFF.delays();
         let mut reloads = self.shared.engine.live_restore_changes().fuse();
 
         loop {
@@ -159,15 +161,14 @@ impl<E: Engine> Watcher<E> {
                 notification = changes.next() => {
                     list_at = list_at.min(Instant::now() + debounce);
                     if matches!(notification, Some(Ok(()))) {
-                        resubscribe_backoff = INITIAL_BACKOFF;
+                        resubscribe_delays.reset();
                         Ok(())
                     } else {
                         // The stream broke. The engine may be down, or may have sent an unparsable
                         // event.
                         let alive = self.check_alive().await;
-                        changes = self.resubscribe(resubscribe_backoff);
+                        changes = self.resubscribe(resubscribe_delays.next_delay());
                         reloads = self.shared.engine.live_restore_changes().fuse();
-                        resubscribe_backoff = (resubscribe_backoff * 2).min(MAX_BACKOFF);
                         alive
                     }
                 }
@@ -224,7 +225,7 @@ impl<E: Engine> Watcher<E> {
             return Ok(());
         }
 
-        sleep(INITIAL_BACKOFF).await;
+        sleep(RETRY_BACKOFF.first).await;
         let limit = self.extend_if_slow(SECOND_PING_TIMEOUT);
         with_timeout(limit, self.shared.engine.ping()).await
     }
@@ -240,7 +241,7 @@ impl<E: Engine> Watcher<E> {
             return Ok(());
         }
 
-        sleep(INITIAL_BACKOFF).await;
+        sleep(RETRY_BACKOFF.first).await;
         self.publish(None, LIST_TIMEOUT).await
     }
 

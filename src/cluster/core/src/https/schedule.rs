@@ -2,6 +2,7 @@
 //!
 //! All times are on the wall clock, because they must survive restarts and changes of the leader.
 
+use peer_model::backoff::Backoff;
 use peer_model::https::{Attempts, Certificate, CertificateChain, Failure, LimitScope};
 use peer_model::limits::MAX_CLOCK_DRIFT;
 use peer_model::problem::printable;
@@ -41,7 +42,11 @@ pub fn backoff(count: u32) -> Duration {
 
 /// Returns an hour that is doubled this often, but at most a day.
 fn hours_doubled(doublings: u32) -> Duration {
-    HOUR.saturating_mul(2u32.saturating_pow(doublings)).min(DAY)
+    Backoff {
+        first: HOUR,
+        max: DAY,
+    }
+    .delay(doublings)
 }
 
 /// Returns a duration from zero to `max`, which `random` selects.

@@ -1,13 +1,16 @@
 //! The timing and the recipients of a worker's repeated requests for data keys.
 
 use crate::cluster::ClusterState;
+use peer_model::backoff::Backoff;
 use peer_model::ids::NodeId;
 use peer_model::time::MonoTime;
 use std::time::Duration;
 
-/// The delay before the first repetition of a request. It doubles up to [`MAX_RETRY_DELAY`].
-const FIRST_RETRY_DELAY: Duration = Duration::from_millis(200);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The delays between the repetitions of a request.
+const RETRY_BACKOFF: Backoff = Backoff {
+    first: Duration::from_millis(200),
+    max: Duration::from_secs(2),
+};
 
 /// Schedules the requests for keys that have not arrived.
 #[derive(Default)]
@@ -34,8 +37,7 @@ impl KeyRequests {
     pub fn next_recipient(&mut self, cluster: &ClusterState, now: MonoTime) -> Option<NodeId> {
         let recipient = self.key_source(cluster, now);
 
-        let backoff = FIRST_RETRY_DELAY.saturating_mul(2u32.saturating_pow(self.attempts));
-        self.request_at = now + backoff.min(MAX_RETRY_DELAY);
+        self.request_at = now + RETRY_BACKOFF.delay(self.attempts);
         self.attempts = self.attempts.wrapping_add(1);
         recipient
     }

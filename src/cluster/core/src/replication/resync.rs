@@ -35,6 +35,7 @@ use crate::cluster::ClusterState;
 use crate::io::{DiscardReason, Notice};
 use crate::outbox::Outbox;
 use crate::trust::worker_filter::{Permission, permission};
+use peer_model::backoff::Backoff;
 use peer_model::ids::NodeId;
 use peer_model::probes;
 use peer_model::record::{Key, LogId, Record, Value};
@@ -48,8 +49,11 @@ use std::time::Duration;
 
 /// How long the full nodes must lack a record. Anti-entropy between them takes a few seconds.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How many times the wait between two snapshots doubles while they do not help.
-const MAX_BACKOFF_EXPONENT: u32 = 6;
+/// The wait between two snapshots while they do not help.
+const SNAPSHOT_BACKOFF: Backoff = Backoff {
+    first: PATIENCE,
+    max: Duration::from_secs(640),
+};
 
 /// The records of this worker that the full nodes lack.
 #[derive(Default)]
@@ -111,7 +115,7 @@ impl Resync {
             return;
         }
 
-        self.not_before = now + PATIENCE * (1 << self.attempts.min(MAX_BACKOFF_EXPONENT));
+        self.not_before = now + SNAPSHOT_BACKOFF.delay(self.attempts);
         self.attempts += 1;
         request_snapshot(cluster, rng, now);
     }

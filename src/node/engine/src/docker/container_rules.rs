@@ -18,6 +18,7 @@ use bollard::models::ContainerInspectResponse;
 use parking_lot::Mutex;
 use peer_io_util::engine_config::engine_path;
 use peer_io_util::task;
+use peer_model::backoff::Backoff;
 use peer_model::engine::{ContainerOwner, LABEL_TASK, OpError};
 use peer_model::networks::{manages_own_network, outside_dns_servers};
 use peer_model::problem::{ConditionKind, NodeProblem};
@@ -37,9 +38,11 @@ use {
 
 /// The engine's default network, on which it resolves no names.
 const DEFAULT_NETWORK: &str = "bridge";
-/// The delay before the first retry of a failed update. It doubles with each failure.
-const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// The delays between the retries of a failed update.
+const RETRY_BACKOFF: Backoff = Backoff {
+    first: Duration::from_secs(1),
+    max: Duration::from_secs(30),
+};
 /// The setting without which the kernel drops a redirected query.
 #[cfg(target_os = "linux")]
 const ROUTE_LOCALNET: &str = "/proc/sys/net/ipv4/conf/all/route_localnet";
@@ -100,9 +103,9 @@ impl DockerEngine {
         }
         tracing::warn!(container = id, %error, "cannot update a container's rules; will retry");
 
-        let mut delay = MIN_RETRY_DELAY;
+        let mut delays = RETRY_BACKOFF.delays();
         loop {
-            tokio::time::sleep(delay).await;
+            tokio::time::sleep(delays.next_delay()).await;
             match self.inspect_and_update_rules(owner, id).await {
                 Ok(()) => break,
                 Err(OpError::Refused(reason)) => {
@@ -113,7 +116,6 @@ impl DockerEngine {
                 // An engine that does not respond has a condition of its own.
                 Err(_) => {}
             }
-            delay = (delay * 2).min(MAX_RETRY_DELAY);
         }
 
         lock(&self.inner.rule_retries).remove(id);

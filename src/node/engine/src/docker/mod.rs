@@ -64,6 +64,7 @@ use futures_util::StreamExt;
 use parking_lot::{Mutex, MutexGuard};
 use peer_io_util::problems::ProblemReporter;
 use peer_io_util::task;
+use peer_model::backoff::Backoff;
 use peer_model::engine::{
     ContainerOwner, ContainerPlan, EngineInfo, EngineOp, ObservedContainer, OpError,
 };
@@ -83,7 +84,10 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_MARGIN: Duration = Duration::from_secs(10);
 /// Polling interval while a container is being created, stopped or removed.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_BACKOFF: Backoff = Backoff {
+    first: POLL_INTERVAL,
+    max: Duration::from_secs(2),
+};
 
 /// A Docker Engine client. Cheap to clone. A client caches one owner's containers, so agents that
 /// share an engine each need their own client.
@@ -324,7 +328,7 @@ impl DockerEngine {
         let mut local_tag = images::tag_of_copy(&image);
         body.image = Some(image.clone());
 
-        let mut backoff = POLL_INTERVAL;
+        let mut delays = POLL_BACKOFF.delays();
         loop {
             let created = client
                 .create_container(Some(options.clone()), body.clone())
@@ -363,9 +367,8 @@ impl DockerEngine {
                 // The name is reserved by a container that cannot be inspected. That container is
                 // being removed, or an earlier request is still creating the container, which lasts
                 // until its volumes are populated.
-                None => sleep(backoff).await,
+                None => sleep(delays.next_delay()).await,
             }
-            backoff = (backoff * 2).min(MAX_POLL_INTERVAL);
         }
     }
 
