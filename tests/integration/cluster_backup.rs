@@ -7,6 +7,7 @@
 use crate::support::agent_process::AgentProcess;
 use crate::support::cli::{CliCommand, wait_for_output};
 use crate::support::http;
+use crate::support::wait_until;
 use age::secrecy::ExposeSecret;
 use age::x25519::Identity;
 use peer_api_types::REQUEST_ID_HEADER;
@@ -52,10 +53,22 @@ async fn wait_for_replicas(agent: &AgentProcess, expected: &str) {
     .await;
 }
 
+/// Returns the history of `web`, once the leader has judged its latest revision.
+async fn settled_history(agent: &AgentProcess) -> Value {
+    wait_until("the verdict on web", async || {
+        let history = agent.get("/peer/services/web/history").await;
+        if history.to_string().contains("in_progress") {
+            return Err(history.to_string());
+        }
+        Ok(history)
+    })
+    .await
+}
+
 /// Returns the ids and the specs of everything that an operator has defined.
 async fn definitions(agent: &AgentProcess) -> Value {
     let mut all = json!({ "settings": agent.get("/peer/settings").await });
-    all["history"] = agent.get("/peer/services/web/history").await;
+    all["history"] = settled_history(agent).await;
     for path in ["/services", "/secrets", "/configs", "/networks"] {
         let list = agent.get(path).await;
         let pick = |object: &Value| {
