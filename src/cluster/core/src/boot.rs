@@ -24,6 +24,7 @@ use crate::requests::OpenRequests;
 use crate::requests::queue::RequestQueue;
 use crate::routing::{Deregistrations, Routes};
 use crate::shutdown::Shutdown;
+use crate::tasks::StatusAges;
 use crate::trust::keys::ClusterKeys;
 use crate::trust::roster::RosterPublisher;
 use crate::{Core, disk, entries};
@@ -245,6 +246,7 @@ impl Core {
             shutdown: Shutdown::default(),
             machine_shutdown: None,
             changes: ChangeTracker::default(),
+            status_ages: StatusAges::default(),
             is_synchronized: false,
             last_now: now,
         }

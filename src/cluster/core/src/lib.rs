@@ -184,6 +184,7 @@ pub struct Core {
     shutdown: shutdown::Shutdown,
     machine_shutdown: Option<machine_shutdown::MachineShutdown>,
     changes: ChangeTracker,
+    status_ages: tasks::StatusAges,
     /// True once this generation has completed anti-entropy with a full node.
     is_synchronized: bool,
     /// The time of the latest event. Queries use it as the current time.
@@ -202,6 +203,7 @@ impl Core {
             outbox: &self.outbox,
             queue: &self.requests.queue,
             changes: &self.changes,
+            status_ages: &self.status_ages,
             now: self.last_now,
         }
     }

@@ -346,6 +346,7 @@ impl Core {
 
         let ClusterState { store, lease, .. } = &mut self.cluster;
         self.changes.record_changed(&key);
+        self.status_ages.record_changed(&key, store, now.mono);
         self.leader.record_changed(&key);
         self.local.record_changed(&key, store);
         self.routes.record_changed(&key, store);

@@ -19,6 +19,7 @@ use crate::io::PersistId;
 use crate::outbox::Outbox;
 use crate::requests::queue::RequestQueue;
 use crate::routing::Routes;
+use crate::tasks::StatusAges;
 use crate::trust::sealing;
 use peer_executor::Executor;
 use peer_model::ids::ID_TEXT_LEN;
@@ -38,6 +39,7 @@ pub struct Query<'a> {
     pub(crate) outbox: &'a Outbox,
     pub(crate) queue: &'a RequestQueue,
     pub(crate) changes: &'a ChangeTracker,
+    pub(crate) status_ages: &'a StatusAges,
     /// The time of the core's latest event.
     pub(crate) now: Now,
 }

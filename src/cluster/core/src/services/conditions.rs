@@ -8,7 +8,7 @@ use crate::https::conditions::routes::unreachable_route;
 use crate::jobs::conditions::{awaited_hook, volume_borrower};
 use crate::planning::node_info;
 use crate::query::Query;
-use crate::query::conditions::{age, list};
+use crate::query::conditions::{age, list, phase_age};
 use crate::routing::previous_targets;
 use crate::tasks::health::{
     BLOCKED_GRACE, LiveTask, Obstacle, PROGRESS_GRACE, TaskHealth, placement_fix, replacement_pause,
@@ -322,7 +322,7 @@ impl<'a> ServiceSurvey<'a> {
         }
 
         if let Some(status) = self.query.cluster.store.status_of(task)
-            && age(&self.query, status.since) >= PROGRESS_GRACE
+            && phase_age(&self.query, status) >= PROGRESS_GRACE
         {
             let unneeded = self.targets_of_successor(task);
             self.closed_ports

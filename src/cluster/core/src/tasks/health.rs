@@ -6,7 +6,7 @@
 use crate::cluster::ClusterState;
 use crate::planning::node_info;
 use crate::query::Query;
-use crate::query::conditions::age;
+use crate::query::conditions::{age, phase_age};
 use peer_api_types::Severity;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::spec::{DEFAULT_STOP_GRACE, ServiceSpec};
@@ -293,7 +293,7 @@ impl<'a> LiveTask<'a> {
         };
 
         let stable_run = (last.at.since(previous.at) * 2).clamp(MIN_STABLE_RUN, MAX_STABLE_RUN);
-        if status.phase == TaskPhase::Running && age(&self.query, status.since) >= stable_run {
+        if status.phase == TaskPhase::Running && phase_age(&self.query, status) >= stable_run {
             return None;
         }
 

@@ -2,3 +2,6 @@
 
 pub(crate) mod health;
 pub(crate) mod queries;
+mod status_ages;
+
+pub use status_ages::StatusAges;

@@ -144,7 +144,9 @@ impl Scenario {
 
     /// Moves the time of the queries forward.
     fn wait(&mut self, secs: u64) {
-        self.cluster.cores[0].last_now.wall.0 += secs * 1_000;
+        let now = &mut self.cluster.cores[0].last_now;
+        now.wall.0 += secs * 1_000;
+        now.mono.0 += secs * 1_000_000;
     }
 }
 
@@ -285,6 +287,25 @@ fn crash_loop_is_reported_while_task_runs_until_it_is_stable() {
     assert_reports(scenario.core(), ConditionKind::CrashLoop, "exit (1)");
     scenario.wait(30);
     assert_eq!(kinds(scenario.core()), []);
+}
+
+#[test]
+fn crash_loop_ends_although_clock_of_task_is_ahead() {
+    const AHEAD_SECS: u64 = 300;
+
+    let mut scenario = Scenario::new("", "");
+    scenario.set_status(|status| {
+        status.since.0 += AHEAD_SECS * 1_000;
+        add_attempts(status, 3, TaskPhase::Failed, "exit (1)");
+        status.phase = TaskPhase::Running;
+    });
+    let task = scenario.cluster.store(0).tasks().next().unwrap().id;
+    let now = scenario.cluster.now();
+    scenario.cluster.cores[0].on_record_changed(Key::TaskStatus(task), now);
+
+    // This node's clock now shows the time at which the task started.
+    scenario.wait(AHEAD_SECS);
+    assert_eq!(texts(scenario.core(), ConditionKind::CrashLoop), [""; 0]);
 }
 
 #[test]

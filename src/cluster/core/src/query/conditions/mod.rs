@@ -26,6 +26,7 @@ pub(crate) mod local;
 use super::Query;
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::problem::printable;
+use peer_model::tasks::TaskStatus;
 use peer_model::time::WallTime;
 use std::time::Duration;
 
@@ -84,6 +85,12 @@ fn finish(mut conditions: Vec<Condition>) -> Vec<Condition> {
 /// therefore counts by its distance too, so that a wrong clock hides no condition.
 pub(crate) fn age(query: &Query<'_>, time: WallTime) -> Duration {
     Duration::from_millis(query.now.wall.0.abs_diff(time.0))
+}
+
+/// Returns how long the task has been in the phase of `status`.
+pub(crate) fn phase_age(query: &Query<'_>, status: &TaskStatus) -> Duration {
+    let known_for = query.status_ages.known_for(status, query.now.mono);
+    age(query, status.since).max(known_for)
 }
 
 /// Lists the first few names in alphabetical order, and counts the others.
