@@ -144,9 +144,7 @@ impl Scenario {
 
     /// Moves the time of the queries forward.
     fn wait(&mut self, secs: u64) {
-        let now = &mut self.cluster.cores[0].last_now;
-        now.wall.0 += secs * 1_000;
-        now.mono.0 += secs * 1_000_000;
+        self.cluster.cores[0].last_now.wall.0 += secs * 1_000;
     }
 }
 
@@ -305,6 +303,7 @@ fn crash_loop_ends_although_clock_of_task_is_ahead() {
 
     // This node's clock now shows the time at which the task started.
     scenario.wait(AHEAD_SECS);
+    scenario.cluster.cores[0].last_now.mono.0 += AHEAD_SECS * 1_000_000;
     assert_eq!(texts(scenario.core(), ConditionKind::CrashLoop), [""; 0]);
 }
 
