@@ -12,7 +12,7 @@
 use crate::cluster::ClusterState;
 use crate::entries::{self, Command};
 use crate::io::{Fingerprint, Reply, Request, RequestError};
-use crate::requests::{self, Description, ValidatedWrite};
+use crate::requests::{self, AuditDraft, ValidatedWrite};
 use peer_model::ids::{CommandId, NodeId};
 use peer_model::limits::MAX_ENTRY_BYTES;
 use peer_model::probes;
@@ -192,11 +192,11 @@ fn validate(
     }
 
     // Validation consumes the request, so it is described for the audit log first.
-    let description = actor.and_then(|actor| Description::new(&request, actor, cluster));
+    let audit = actor.and_then(|actor| AuditDraft::new(&request, actor, cluster));
     let mut write = requests::validate(request, origin, cluster, now)?;
 
-    if let Some(description) = description {
-        description.attach(&mut write, origin, cluster, now);
+    if let Some(audit) = audit {
+        audit.attach(&mut write, origin, cluster, now);
     }
     Ok(write)
 }

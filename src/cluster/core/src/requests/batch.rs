@@ -5,7 +5,7 @@
 //! cluster key that an earlier part has created. Only requests that interact in no other way can be
 //! parts.
 
-use super::{Description, ValidatedWrite, validate_after};
+use super::{AuditDraft, ValidatedWrite, validate_after};
 use crate::cluster::ClusterState;
 use crate::io::{Batch, Request, RequestError};
 use peer_model::audit::Actor;
@@ -42,11 +42,11 @@ fn validate_parts(
         let part = part
             .filter(can_be_part)
             .ok_or(RequestError::UnknownRequest)?;
-        let description = actor.and_then(|actor| Description::new(&part, actor.clone(), cluster));
+        let audit = actor.and_then(|actor| AuditDraft::new(&part, actor.clone(), cluster));
 
         let mut write = validate_after(&total.changes, part, origin, cluster, now)?;
-        if let Some(description) = description {
-            description.attach(&mut write, origin, cluster, now);
+        if let Some(audit) = audit {
+            audit.attach(&mut write, origin, cluster, now);
         }
 
         for (_, value) in &write.changes {

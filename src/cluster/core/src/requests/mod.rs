@@ -10,8 +10,8 @@
 //! - Success means that a majority of the voters has the change on disk. Every error other than
 //!   "outcome unknown" means that it never takes effect.
 
+mod audit;
 pub mod batch;
-mod describe;
 pub mod open;
 mod pins;
 pub mod queue;
@@ -19,7 +19,7 @@ mod start;
 mod versions;
 pub mod write;
 
-pub use describe::Description;
+pub use audit::AuditDraft;
 pub use open::OpenRequests;
 pub use pins::Pin;
 pub use write::ValidatedWrite;

@@ -11,7 +11,7 @@
 //!
 //! Invariant: once a command may have been sent, the reply is the leader's or "outcome unknown".
 
-use super::Description;
+use super::AuditDraft;
 use super::queue::{self, RequestQueue};
 use crate::cluster::{ClusterState, StoreExt};
 use crate::entries::{self, Command};
@@ -109,7 +109,7 @@ pub struct Recovery {
     /// Identifies the request in the error, if the election takes too long.
     pub command: CommandId,
     /// The request's entry in the audit log.
-    pub description: Option<Description>,
+    pub audit: Option<AuditDraft>,
     /// Warnings for the client.
     pub warnings: Vec<Warning>,
 }
@@ -552,8 +552,8 @@ impl OpenRequests {
         }
 
         cluster.lease.force_recover(now.mono);
-        if let Some(description) = recovery.description.take() {
-            description.record_access("", cluster, now);
+        if let Some(audit) = recovery.audit.take() {
+            audit.record_access("", cluster, now);
         }
         self.enter(id, Stage::Electing(recovery), now.mono + COMMIT_TIMEOUT);
     }

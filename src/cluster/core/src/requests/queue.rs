@@ -11,7 +11,7 @@
 //!   contain it. A restart therefore cannot apply it twice, or report it as expired.
 //! - At most one request is sent and undecided, so requests take effect in order.
 
-use super::describe::{self, printable};
+use super::audit::{self, printable};
 use crate::cluster::ClusterState;
 use crate::disk;
 use crate::entries::{self, Command};
@@ -121,7 +121,7 @@ impl Item {
             command: id,
             queued_at: now,
             client: client.unwrap_or_default(),
-            action: describe::action(&command.request, cluster).unwrap_or_default(),
+            action: audit::action(&command.request, cluster).unwrap_or_default(),
             subject,
             state: State::Waiting { request },
         })

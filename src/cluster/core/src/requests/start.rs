@@ -4,7 +4,7 @@
 //! as a command.
 
 use super::open::{self, Recovery, Submission};
-use super::{Description, Pin, check_origin, queue};
+use super::{AuditDraft, Pin, check_origin, queue};
 use crate::cluster::ClusterState;
 use crate::io::{BarrierKind, Request, RequestError, RequestId, RequestOptions, Ticket};
 use crate::{Core, entries};
@@ -161,15 +161,13 @@ impl Core {
             }
             Route::Recovery => {
                 let ticket = self.accept_write(ticket)?;
-                let description =
-                    actor.and_then(|actor| Description::new(&request, actor, &self.cluster));
-                self.start_recovery(id, ticket.command, description, now)
+                let audit = actor.and_then(|actor| AuditDraft::new(&request, actor, &self.cluster));
+                self.start_recovery(id, ticket.command, audit, now)
             }
             Route::Local(write) => {
                 self.accept_write(ticket)?;
-                let description =
-                    actor.and_then(|actor| Description::new(&request, actor, &self.cluster));
-                self.start_local_write(id, write, description, now)
+                let audit = actor.and_then(|actor| AuditDraft::new(&request, actor, &self.cluster));
+                self.start_local_write(id, write, audit, now)
             }
             Route::Command => {
                 let ticket = self.accept_write(ticket)?;
@@ -214,7 +212,7 @@ impl Core {
         &mut self,
         id: RequestId,
         command: CommandId,
-        description: Option<Description>,
+        audit: Option<AuditDraft>,
         now: Now,
     ) -> Result<(), RequestError> {
         // This node has no state to recover the cluster from.
@@ -224,7 +222,7 @@ impl Core {
 
         let recovery = Recovery {
             command,
-            description,
+            audit,
             warnings: Vec::new(),
         };
         self.requests
@@ -237,7 +235,7 @@ impl Core {
         &mut self,
         id: RequestId,
         write: LocalWrite,
-        description: Option<Description>,
+        audit: Option<AuditDraft>,
         now: Now,
     ) -> Result<(), RequestError> {
         let mut warnings = Vec::new();
@@ -247,8 +245,8 @@ impl Core {
                 warnings.extend(self.requests.queue.remove(command, &mut self.outbox)?);
             }
             LocalWrite::Access { object } => {
-                if let Some(description) = description {
-                    description.record_access(&object, &mut self.cluster, now);
+                if let Some(audit) = audit {
+                    audit.record_access(&object, &mut self.cluster, now);
                 }
             }
             LocalWrite::Unknown { key, value } => {

@@ -24,12 +24,12 @@ use peer_model::volumes::HoldPurpose;
 const MAX_NAME_CHARS: usize = 256;
 
 /// The part of an audit entry that is known before the request is validated.
-pub struct Description {
+pub struct AuditDraft {
     actor: Actor,
     action: String,
 }
 
-impl Description {
+impl AuditDraft {
     /// Describes a request. Returns `None` if the request gets no entry.
     pub fn new(request: &Request, mut actor: Actor, cluster: &ClusterState) -> Option<Self> {
         // A joining node is no API client. Its token and its address identify it.
