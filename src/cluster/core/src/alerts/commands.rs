@@ -2,6 +2,7 @@
 
 use crate::cluster::ClusterState;
 use crate::io::{RequestError, ResourceKind};
+use crate::requests::definition::{Action, Definition};
 use crate::requests::write::ValidatedWrite;
 use peer_model::alerts::{AlertRequest, Receiver, ReceiverSettings, Webhook};
 use peer_model::limits::MAX_RECEIVERS;
@@ -9,8 +10,20 @@ use peer_model::record::{Key, Value};
 use peer_model::spec::check_setting_name;
 use peer_model::wire::codec;
 
+/// Defines a command about a receiver or its incidents.
+pub fn define(request: &AlertRequest) -> Definition<'_> {
+    let action = match request {
+        AlertRequest::Add { .. } => "alert.add".into(),
+        AlertRequest::Remove(_) => "alert.remove".into(),
+        AlertRequest::Record { .. } => Action::Unaudited,
+    };
+    Definition::new(action, move |context| {
+        validate(request.clone(), context.cluster)
+    })
+}
+
 /// Returns the write that carries out a request.
-pub fn validate(
+fn validate(
     request: AlertRequest,
     cluster: &mut ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {

@@ -5,6 +5,7 @@ use crate::backups::policies;
 use crate::cluster::ClusterState;
 use crate::io::{RepositoryError, RequestError, ResourceKind, Warning, WarningCode};
 use crate::list_names;
+use crate::requests::definition::{Action, Definition};
 use crate::requests::write::ValidatedWrite;
 use crate::services::commands::ServiceValidator;
 use peer_model::backups::{
@@ -23,8 +24,26 @@ const FIRST_CLUSTER_SCHEDULE: &str = "@hourly";
 const DAMAGE_WARNING: &str = "the last check of the repository has failed, so this backup may not \
     be readable: see `peer status`";
 
+/// Defines a command about a repository or its operations.
+pub fn define(request: &RepositoryRequest) -> Definition<'_> {
+    let action = match request {
+        RepositoryRequest::Add { .. } => "repo.add".into(),
+        RepositoryRequest::Remove(_) => "repo.remove".into(),
+        RepositoryRequest::Check { .. } => "repo.check".into(),
+        RepositoryRequest::BackUpVolume { .. } => "volume.backup".into(),
+        RepositoryRequest::BackUpCluster(_) => "cluster.backup".into(),
+        RepositoryRequest::ScheduleCluster { .. } => "cluster.schedule-backup".into(),
+        RepositoryRequest::Cancel(_) => "repo.cancel".into(),
+        RepositoryRequest::StartLoad(_) => "volume.load-dump".into(),
+        RepositoryRequest::Finish { .. } => Action::Unaudited,
+    };
+    Definition::new(action, move |context| {
+        validate(request.clone(), context.cluster, context.now)
+    })
+}
+
 /// Returns the write that carries out a request.
-pub fn validate(
+fn validate(
     request: RepositoryRequest,
     cluster: &mut ClusterState,
     time: Now,

@@ -17,6 +17,8 @@
 use crate::cluster::{SpecCache, StoreExt};
 use crate::cluster_events::change_id;
 use crate::io::{CanaryError, RequestError, ResourceKind};
+use crate::requests::definition::Definition;
+use crate::requests::pins::PinTarget;
 use crate::requests::write::ValidatedWrite;
 use peer_model::canary::{Canary, CanaryCommand, CanaryPhase};
 use peer_model::ids::ServiceId;
@@ -190,9 +192,22 @@ pub(crate) fn replaced_specs<'a>(
         .filter(|old| new.needs_replacement(old))
 }
 
+/// Defines the promotion of a release.
+pub fn define_promote(
+    id: ServiceId,
+    change: Option<&str>,
+    step: Option<u8>,
+    full: bool,
+) -> Definition<'_> {
+    Definition::new("service.promote", move |context| {
+        promote(id, change, step, full, &context.cluster.store)
+    })
+    .pinned_to([PinTarget::Service(id)])
+}
+
 /// Validates the end of the step with the index `step`, or of the current step. With `full`, all
 /// steps end. `change` names the release, and `None` selects the one in progress.
-pub fn promote(
+fn promote(
     id: ServiceId,
     change: Option<&str>,
     step: Option<u8>,
@@ -231,8 +246,16 @@ pub fn promote(
     Ok(write_command(service, command))
 }
 
+/// Defines the abort of a release.
+pub fn define_abort(id: ServiceId, change: Option<&str>) -> Definition<'_> {
+    Definition::new("service.abort", move |context| {
+        abort(id, change, &context.cluster.store)
+    })
+    .pinned_to([PinTarget::Service(id)])
+}
+
 /// Validates an abort. `change` names the release, and `None` selects the one in progress.
-pub fn abort(
+fn abort(
     id: ServiceId,
     change: Option<&str>,
     store: &Store,

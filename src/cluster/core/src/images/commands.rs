@@ -3,6 +3,7 @@
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::{RequestError, ResourceKind};
+use crate::requests::definition::Definition;
 use crate::requests::write::ValidatedWrite;
 use peer_model::images::ImageRef;
 use peer_model::images::pushed::{ImageVersion, PushedImage};
@@ -20,9 +21,16 @@ pub fn images_of(spec: &ServiceSpec) -> Vec<&str> {
     images
 }
 
+/// Defines the push of an image.
+pub(crate) fn define_push<'a>(name: &'a str, version: &'a ImageVersion) -> Definition<'a> {
+    Definition::new("image.push", move |context| {
+        Ok(push(name.to_owned(), version.clone(), context.cluster))
+    })
+}
+
 /// Makes `current` the latest version of a name. Keeps the earlier versions that a rollback may
 /// need.
-pub fn push(name: String, current: ImageVersion, cluster: &ClusterState) -> ValidatedWrite {
+fn push(name: String, current: ImageVersion, cluster: &ClusterState) -> ValidatedWrite {
     let previous = match cluster.store.pushed_image(&name) {
         Some(old) => versions_to_keep(old, &current, cluster),
         None => Vec::new(),
@@ -57,8 +65,15 @@ fn versions_to_keep(
         .collect()
 }
 
+/// Defines the removal of a pushed image.
+pub(crate) fn define_remove(name: &str) -> Definition<'_> {
+    Definition::new("image.remove", move |context| {
+        remove(name.to_owned(), context.cluster)
+    })
+}
+
 /// Removes a name, unless a service needs it.
-pub fn remove(name: String, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
+fn remove(name: String, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
     let image = cluster
         .store
         .pushed_image(&name)

@@ -1,18 +1,44 @@
-//! Validation of the requests that change the [runs](peer_model::jobs) of an existing job.
+//! Validation of the requests that start or change the [runs](peer_model::jobs) of jobs.
 
 use crate::cluster::ClusterState;
 use crate::entries::Changes;
 use crate::io::{RequestError, ResourceKind, RunError, RunSignal, Warning, WarningCode};
+use crate::requests::definition::{Action, Definition};
+use crate::requests::pins::PinTarget;
 use crate::requests::write::ValidatedWrite;
+use crate::services::commands::ServiceValidator;
 use peer_model::ids::ServiceId;
 use peer_model::jobs::{JobRuns, Run, RunCause, RunOutcome, RunResult};
 use peer_model::services::Service;
-use peer_model::spec::ServiceSpec;
+use peer_model::spec::{OneOff, ServiceSpec};
 use peer_model::time::WallTime;
 use peer_store::Store;
+use std::time::Duration;
+
+/// Defines a one-off command. [`super::owned`] creates its job.
+pub fn define_run_command(
+    id: ServiceId,
+    command: &OneOff,
+    timeout: Duration,
+    is_detached: bool,
+) -> Definition<'_> {
+    Definition::new("service.run", move |context| {
+        let mut validator = ServiceValidator::new(context.cluster);
+        validator.run_command(id, command, timeout, is_detached, context.now)
+    })
+    .pinned_to([PinTarget::Service(id)])
+}
+
+/// Defines an additional run of a scheduled job.
+pub fn define_trigger(id: ServiceId) -> Definition<'static> {
+    Definition::new("service.trigger", move |context| {
+        trigger(id, context.cluster, context.now.wall)
+    })
+    .pinned_to([PinTarget::Service(id)])
+}
 
 /// Validates an additional run of a scheduled job, which may be suspended.
-pub fn trigger(
+fn trigger(
     id: ServiceId,
     cluster: &ClusterState,
     now: WallTime,
@@ -45,12 +71,16 @@ pub fn trigger(
     ))
 }
 
+/// Defines a signal. It only continues a one-off command that has its audit entry.
+pub fn define_signal(id: ServiceId, run_signal: RunSignal) -> Definition<'static> {
+    Definition::new(Action::Unaudited, move |context| {
+        signal(id, run_signal, &context.cluster.store)
+    })
+    .pinned_to([PinTarget::Service(id)])
+}
+
 /// Validates a signal from the client of a command.
-pub fn signal(
-    id: ServiceId,
-    signal: RunSignal,
-    store: &Store,
-) -> Result<ValidatedWrite, RequestError> {
+fn signal(id: ServiceId, signal: RunSignal, store: &Store) -> Result<ValidatedWrite, RequestError> {
     let job = find(id, store)?;
     let Some(runs) = store.job_runs(job).filter(|runs| is_command(runs)) else {
         return Err(RunError::NotCommand(job.name.clone()).into());
@@ -65,8 +95,16 @@ pub fn signal(
     Ok(write_runs(job, runs))
 }
 
+/// Defines the cancellation of a run.
+pub fn define_cancel(id: ServiceId, number: u64) -> Definition<'static> {
+    Definition::new("service.cancel", move |context| {
+        cancel(id, number, &context.cluster.store, context.now.wall)
+    })
+    .pinned_to([PinTarget::Service(id)])
+}
+
 /// Validates the cancellation of a job's active run. The leader then stops its tasks.
-pub fn cancel(
+fn cancel(
     id: ServiceId,
     number: u64,
     store: &Store,

@@ -11,8 +11,8 @@
 
 use crate::cluster::ClusterState;
 use crate::entries::{self, Command};
-use crate::io::{Fingerprint, Reply, Request, RequestError};
-use crate::requests::{self, AuditDraft, ValidatedWrite};
+use crate::io::{Fingerprint, Reply, RequestError};
+use crate::requests::{self, ValidatedWrite};
 use peer_model::ids::{CommandId, NodeId};
 use peer_model::limits::MAX_ENTRY_BYTES;
 use peer_model::probes;
@@ -115,9 +115,9 @@ impl CommandDecider {
             return true;
         };
 
-        let is_confidential = may_quote_environment(&command.request);
+        let is_confidential = requests::is_confidential(&command.request);
         let fingerprint = command.fingerprint;
-        let mut outcome = validate(command, origin, cluster, now);
+        let mut outcome = requests::validate(&command, origin, cluster, now);
         if let Ok(write) = &outcome
             && let Some(node) = write.departing
         {
@@ -155,50 +155,6 @@ impl CommandDecider {
             deadline: Some(now + RETIREMENT_TIMEOUT),
         });
     }
-}
-
-/// Returns true if an error or a warning about the request may quote a service's environment.
-fn may_quote_environment(request: &Request) -> bool {
-    matches!(
-        request,
-        Request::CreateService { .. }
-            | Request::UpdateService { .. }
-            | Request::RotateObject { .. }
-    )
-}
-
-/// Returns the write that carries out a command from the node `origin`, with its audit entry.
-fn validate(
-    command: Command,
-    origin: NodeId,
-    cluster: &mut ClusterState,
-    now: Now,
-) -> Result<ValidatedWrite, RequestError> {
-    let Command {
-        request,
-        actor,
-        pins,
-        ..
-    } = command;
-
-    // The origin comes first, so that a refusal reveals nothing to a worker.
-    requests::check_origin(&request, origin, cluster)?;
-    for pin in pins {
-        pin.check(&cluster.store)?;
-    }
-
-    if let Request::Batch(batch) = &request {
-        return requests::batch::validate(batch, actor.as_ref(), origin, cluster, now);
-    }
-
-    // Validation consumes the request, so it is described for the audit log first.
-    let audit = actor.and_then(|actor| AuditDraft::new(&request, actor, cluster));
-    let mut write = requests::validate(request, origin, cluster, now)?;
-
-    if let Some(audit) = audit {
-        audit.attach(&mut write, origin, cluster, now);
-    }
-    Ok(write)
 }
 
 /// Appends the entry with the outcome of the log's next command.

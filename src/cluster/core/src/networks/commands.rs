@@ -6,6 +6,7 @@
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::{RequestError, Warning, WarningCode};
+use crate::requests::definition::Definition;
 use crate::requests::write::ValidatedWrite;
 use peer_model::ids::ObjectId;
 use peer_model::networks::{NetworkSettingsChange, NetworkSpec, NetworkSupport, is_node_local};
@@ -100,8 +101,15 @@ pub fn check_unused(network: &Object, cluster: &ClusterState) -> Result<(), Requ
     Ok(())
 }
 
+/// Defines a change of the network settings.
+pub fn define_set_settings(change: &NetworkSettingsChange) -> Definition<'_> {
+    Definition::new("cluster.update-network", move |context| {
+        set_settings(change, context.cluster)
+    })
+}
+
 /// Validates a change of the network settings. Existing networks keep their subnets.
-pub fn set_settings(
+fn set_settings(
     change: &NetworkSettingsChange,
     cluster: &ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
@@ -112,8 +120,15 @@ pub fn set_settings(
     Ok(ValidatedWrite::put(cluster.id, Key::NetworkSettings, value))
 }
 
+/// Defines the creation of the ingress network.
+pub fn define_create_ingress(spec_json: &str) -> Definition<'_> {
+    Definition::new("network.create", move |context| {
+        create_ingress(spec_json.to_owned(), context.cluster, context.now)
+    })
+}
+
 /// Validates a new ingress network.
-pub fn create_ingress(
+fn create_ingress(
     spec_json: String,
     cluster: &ClusterState,
     now: Now,
@@ -141,8 +156,13 @@ pub fn create_ingress(
     Ok(write_ingress(Some(network)))
 }
 
+/// Defines the removal of the ingress network.
+pub fn define_remove_ingress() -> Definition<'static> {
+    Definition::new("network.remove", |context| remove_ingress(context.cluster))
+}
+
 /// Validates the removal of the ingress network. Its subnet stays allocated.
-pub fn remove_ingress(cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
+fn remove_ingress(cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
     for service in cluster.store.services() {
         let ports = cluster.specs.effective_ports(service, &cluster.store);
         if ports.iter().any(|port| port.mode == PublishMode::Ingress) {

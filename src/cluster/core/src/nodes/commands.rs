@@ -22,7 +22,9 @@ use crate::entries::Changes;
 use crate::https::key_holders;
 use crate::https::key_holders::KeyAccess;
 use crate::io::{RequestError, ResourceKind};
+use crate::requests::definition::{Action, Definition, ReplyKind, Sender};
 use crate::requests::write::ValidatedWrite;
+use crate::trust::commands::admission::renew_standing_tokens;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits;
@@ -32,8 +34,49 @@ use peer_model::spec::node_label_warnings;
 use peer_model::trust::{Admission, Role};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Defines a change of a node's availability, labels, name or role.
+pub fn define_update<'a>(
+    id: NodeId,
+    version: Option<Hlc>,
+    availability: Option<Availability>,
+    labels: Option<&'a BTreeMap<String, String>>,
+    name: Option<&'a str>,
+    role: Option<Role>,
+) -> Definition<'a> {
+    let action = Action::Derived(Box::new(move |cluster| update_action(id, role, cluster)));
+    let definition = Definition::new(action, move |context| {
+        let cluster = &mut *context.cluster;
+        let access = new_key_access(id, role, labels, cluster);
+        let key_changes = key_holders::access_changes(id, access, cluster);
+        let key_warnings = key_holders::access_warnings(id, access, cluster, context.now.wall);
+
+        let write = update(id, version, availability, labels.cloned(), cluster)?
+            .with(rename(id, name.map(str::to_owned), cluster), Vec::new())
+            .with(key_changes, key_warnings);
+        with_role(write, id, role, cluster)
+    });
+
+    // See `Request::remove_unchanged_node`.
+    let only_checks_version =
+        availability.is_none() && labels.is_none() && name.is_none() && role.is_none();
+    if only_checks_version {
+        definition.batchable()
+    } else {
+        definition
+    }
+}
+
+/// Returns the audit action of an update that sets `role`.
+fn update_action(id: NodeId, role: Option<Role>, cluster: &ClusterState) -> &'static str {
+    match role.filter(|role| *role != cluster.role(id)) {
+        Some(Role::Full) => "node.promote",
+        Some(Role::Worker) => "node.demote",
+        None => "node.update",
+    }
+}
+
 /// Validates a change of a node's availability or labels.
-pub fn update(
+fn update(
     id: NodeId,
     version: Option<Hlc>,
     availability: Option<Availability>,
@@ -58,7 +101,7 @@ pub fn update(
 }
 
 /// Returns the change of a node's name, if it differs from the current one.
-pub fn rename(id: NodeId, name: Option<String>, cluster: &ClusterState) -> Changes {
+fn rename(id: NodeId, name: Option<String>, cluster: &ClusterState) -> Changes {
     match name {
         Some(name) if name != cluster.store.node_name(id) => {
             vec![(Key::NodeName(id), Some(Value::NodeName(name)))]
@@ -68,7 +111,7 @@ pub fn rename(id: NodeId, name: Option<String>, cluster: &ClusterState) -> Chang
 }
 
 /// Returns the TLS keys that a node may hold with a new role or new labels.
-pub fn new_key_access(
+fn new_key_access(
     id: NodeId,
     role: Option<Role>,
     labels: Option<&BTreeMap<String, String>>,
@@ -80,7 +123,7 @@ pub fn new_key_access(
 }
 
 /// Adds a promotion or a demotion to `write`, unless the node already has the role.
-pub fn with_role(
+fn with_role(
     mut write: ValidatedWrite,
     id: NodeId,
     role: Option<Role>,
@@ -127,8 +170,28 @@ fn check_demotion(id: NodeId, cluster: &ClusterState) -> Result<(), RequestError
     Ok(())
 }
 
+/// Defines the removal of a node by an operator. It skips the feature gate, because it is the
+/// remedy for a node that cannot be upgraded.
+pub fn define_remove(id: NodeId, force: bool) -> Definition<'static> {
+    Definition::new("node.remove", move |context| {
+        remove(id, force, context.cluster)
+    })
+    .batchable()
+    .without_feature_gate()
+}
+
+/// Defines a node's removal of itself. Like [`define_remove`], it skips the feature gate.
+pub fn define_leave() -> Definition<'static> {
+    Definition::new("node.leave", |context| {
+        validate_removal(context.origin, context.cluster)
+    })
+    .sent_by(Sender::AnyMember)
+    .with_reply(ReplyKind::OwnMembership)
+    .without_feature_gate()
+}
+
 /// Validates the removal of a node by an operator. Without `force`, the node must be down.
-pub fn remove(
+fn remove(
     id: NodeId,
     force: bool,
     cluster: &mut ClusterState,
@@ -154,7 +217,7 @@ pub fn remove(
 ///
 /// The node may be running. It may also be the only node, and the cluster then ends. If other nodes
 /// remain, they must be able to elect a leader.
-pub fn validate_removal(
+fn validate_removal(
     id: NodeId,
     cluster: &mut ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
@@ -277,24 +340,60 @@ pub fn check_node_exists(id: NodeId, cluster: &ClusterState) -> Result<(), Reque
     }
 }
 
-/// Returns the write of a new metrics token. The token is encrypted, so this fails if this node
-/// lacks the current cluster key.
-pub fn rotate_metrics_token(cluster: &mut ClusterState) -> Result<ValidatedWrite, RequestError> {
-    let token = Value::MetricsToken(cluster.keys.new_metrics_token()?);
-    Ok(ValidatedWrite::put(cluster.id, Key::MetricsToken, token))
+/// Defines the replacement of the metrics token. The token is encrypted, so the command fails if
+/// the leader lacks the current cluster key.
+pub fn define_rotate_metrics_token() -> Definition<'static> {
+    Definition::new("cluster.rotate-metrics-token", |context| {
+        let cluster = &mut *context.cluster;
+        let token = Value::MetricsToken(cluster.keys.new_metrics_token()?);
+        Ok(ValidatedWrite::put(cluster.id, Key::MetricsToken, token))
+    })
 }
 
-/// Returns the write that replaces the cluster key.
-pub fn rotate_cluster_key(cluster: &mut ClusterState) -> ValidatedWrite {
-    ValidatedWrite::new(cluster.id, Key::CurrentKey, cluster.rotate_key(None))
+/// Defines the replacement of the cluster key.
+pub fn define_rotate_cluster_key() -> Definition<'static> {
+    Definition::new("cluster.rotate-key", |context| {
+        let changes = context.cluster.rotate_key(None);
+        Ok(ValidatedWrite::new(
+            context.cluster.id,
+            Key::CurrentKey,
+            changes,
+        ))
+    })
+    .batchable()
+}
+
+/// Defines a change of the settings of Docker's `/swarm`.
+pub fn define_update_swarm<'a>(
+    version: Option<Hlc>,
+    settings: &'a SwarmSettings,
+    task_history: usize,
+    rotate_tokens: &'a BTreeSet<Role>,
+) -> Definition<'a> {
+    let action = if rotate_tokens.is_empty() {
+        "cluster.update"
+    } else {
+        "token.rotate"
+    };
+    Definition::new(action, move |context| {
+        update_swarm(
+            version,
+            settings.clone(),
+            task_history,
+            rotate_tokens,
+            context.earlier,
+            context.cluster,
+        )
+    })
+    .batchable()
 }
 
 /// Validates a change of the settings of Docker's `/swarm`.
-pub fn update_swarm(
+fn update_swarm(
     version: Option<Hlc>,
     settings: SwarmSettings,
     task_history: usize,
-    rotate_tokens: BTreeSet<Role>,
+    rotate_tokens: &BTreeSet<Role>,
     earlier: &Changes,
     cluster: &ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
@@ -309,11 +408,7 @@ pub fn update_swarm(
         changes.push((Key::TaskHistoryLimit, Some(limit)));
     }
     if !rotate_tokens.is_empty() {
-        let write = crate::trust::commands::admission::renew_standing_tokens(
-            &rotate_tokens,
-            earlier,
-            cluster,
-        )?;
+        let write = renew_standing_tokens(rotate_tokens, earlier, cluster)?;
         changes.extend(write.changes);
     }
 

@@ -5,49 +5,72 @@
 //! cluster key that an earlier part has created. Only requests that interact in no other way can be
 //! parts.
 
-use super::{AuditDraft, ValidatedWrite, validate_after};
-use crate::cluster::ClusterState;
+use super::definition::{Action, Context, Definition};
+use super::pins::PinTarget;
+use super::{ValidatedWrite, check_origin, route, to_write};
 use crate::io::{Batch, Request, RequestError};
-use peer_model::audit::Actor;
-use peer_model::ids::NodeId;
 use peer_model::record::{Key, Value};
-use peer_model::time::Now;
+
+/// Defines a batch. Each part has its own audit entry, and passes the feature gate by itself.
+pub fn define(batch: &Batch) -> Definition<'_> {
+    Definition::new(Action::Unaudited, move |context| validate(batch, context))
+        .pinned_to(pin_targets(batch))
+        .without_feature_gate()
+}
+
+/// Returns the pin targets of all parts.
+fn pin_targets(batch: &Batch) -> Vec<PinTarget> {
+    let mut targets = Vec::new();
+    for part in batch.parts().flatten() {
+        if let Some(definition) = define_part(&part) {
+            targets.extend(definition.pins);
+        }
+    }
+    targets
+}
+
+/// Returns the definition of a part, or `None` if it is no command or is itself a batch.
+fn define_part(part: &Request) -> Option<Definition<'_>> {
+    // Defining a batch defines its parts, so deeply nested batches would overflow the stack.
+    if matches!(part, Request::Batch(_)) {
+        return None;
+    }
+
+    route(part).into_command()
+}
 
 /// Returns the write that carries out all parts, with an audit entry for each of them. Its receipt
 /// is that of the last part, with the warnings of all.
-pub fn validate(
-    batch: &Batch,
-    actor: Option<&Actor>,
-    origin: NodeId,
-    cluster: &mut ClusterState,
-    now: Now,
-) -> Result<ValidatedWrite, RequestError> {
+fn validate(batch: &Batch, context: &mut Context<'_>) -> Result<ValidatedWrite, RequestError> {
     // A new cluster key must not stay in use, because the entry may never be committed.
-    let keyring = cluster.keys.keyring().clone();
-    let result = validate_parts(batch, actor, origin, cluster, now);
-    cluster.keys.restore(keyring);
+    let keyring = context.cluster.keys.keyring().clone();
+    let result = validate_parts(batch, context);
+    context.cluster.keys.restore(keyring);
     result
 }
 
 fn validate_parts(
     batch: &Batch,
-    actor: Option<&Actor>,
-    origin: NodeId,
-    cluster: &mut ClusterState,
-    now: Now,
+    context: &mut Context<'_>,
 ) -> Result<ValidatedWrite, RequestError> {
+    let cluster = &mut *context.cluster;
     let mut total = ValidatedWrite::new(cluster.id, Key::Cluster, Vec::new());
 
     for part in batch.parts() {
-        let part = part
-            .filter(can_be_part)
+        let part = part.ok_or(RequestError::UnknownRequest)?;
+        let definition = define_part(&part)
+            .filter(|definition| definition.is_batchable)
             .ok_or(RequestError::UnknownRequest)?;
-        let audit = actor.and_then(|actor| AuditDraft::new(&part, actor.clone(), cluster));
+        check_origin(definition.sender, context.origin, cluster)?;
 
-        let mut write = validate_after(&total.changes, part, origin, cluster, now)?;
-        if let Some(audit) = audit {
-            audit.attach(&mut write, origin, cluster, now);
-        }
+        let part_context = Context {
+            cluster,
+            earlier: &total.changes,
+            origin: context.origin,
+            actor: context.actor,
+            now: context.now,
+        };
+        let write = to_write(definition, part_context)?;
 
         for (_, value) in &write.changes {
             if let Some(Value::ClusterKey(key)) = value {
@@ -58,26 +81,6 @@ fn validate_parts(
     }
 
     Ok(total)
-}
-
-fn can_be_part(request: &Request) -> bool {
-    matches!(
-        request,
-        Request::CreateToken { .. }
-            | Request::RotateTokens
-            | Request::RotateNodeKeys
-            | Request::RotateClusterKey
-            | Request::UpdateSwarm { .. }
-            | Request::UpdateEdgeSettings(_)
-            | Request::SetApiCa { .. }
-            | Request::UpdateAcmeSettings(_)
-            | Request::SetUnlockKey(_)
-            | Request::SetRebalancePolicy(_)
-            | Request::Rebalance { .. }
-            // See `Request::remove_unchanged_node`.
-            | Request::UpdateNode { availability: None, labels: None, name: None, role: None, .. }
-            | Request::RemoveNode { .. }
-    )
 }
 
 /// Adds a later write to `total`. Its changes replace earlier ones of the same key.

@@ -11,13 +11,14 @@
 //!
 //! Invariant: once a command may have been sent, the reply is the leader's or "outcome unknown".
 
-use super::AuditDraft;
+use super::audit::AuditDraft;
+use super::definition::ReplyKind;
 use super::queue::{self, RequestQueue};
 use crate::cluster::{ClusterState, StoreExt};
 use crate::entries::{self, Command};
 use crate::io::{
-    BarrierKind, Effect, Fingerprint, PersistId, Reply, Request, RequestError, RequestId, Ticket,
-    Warning, WarningCode, WriteReceipt,
+    BarrierKind, Effect, Fingerprint, PersistId, Reply, RequestError, RequestId, Ticket, Warning,
+    WarningCode, WriteReceipt,
 };
 use crate::outbox::Outbox;
 use crate::routing::Routes;
@@ -64,12 +65,12 @@ enum Stage {
     Submitted {
         ticket: Ticket,
         fingerprint: Option<Fingerprint>,
-        target: Target,
+        reply_kind: ReplyKind,
     },
     /// The entry `index` is applied. Waits for a second copy, if the cluster has a single voter.
     Applied {
         receipt: WriteReceipt,
-        target: Target,
+        reply_kind: ReplyKind,
         index: u64,
         persist: PersistId,
     },
@@ -100,7 +101,7 @@ enum AfterBarrier {
 pub struct Submission {
     ticket: Ticket,
     fingerprint: Option<Fingerprint>,
-    target: Target,
+    reply_kind: ReplyKind,
     bytes: Vec<u8>,
 }
 
@@ -114,16 +115,6 @@ pub struct Recovery {
     pub warnings: Vec<Warning>,
 }
 
-/// What a command changes, as far as that matters for its reply.
-#[derive(Clone, Copy, PartialEq)]
-enum Target {
-    /// A service. The reply reports the conflicts of its ports.
-    Service,
-    /// This node's membership. The cluster refuses a removed node, so the decision may not arrive.
-    OwnMembership,
-    Other,
-}
-
 impl Submission {
     /// Encodes a command that the node `cluster.me()` has accepted.
     ///
@@ -132,16 +123,14 @@ impl Submission {
     /// Fails if the command does not fit into a message.
     pub fn new(
         command: &Command,
+        reply_kind: ReplyKind,
         ticket: Ticket,
         cluster: &ClusterState,
     ) -> Result<Self, RequestError> {
-        let target = match command.request {
-            Request::CreateService { .. }
-            | Request::UpdateService { .. }
-            | Request::RollbackService { .. } => Target::Service,
-            Request::Leave => Target::OwnMembership,
-            _ if command.request.removes_node(cluster.me()) => Target::OwnMembership,
-            _ => Target::Other,
+        let reply_kind = if command.request.removes_node(cluster.me()) {
+            ReplyKind::OwnMembership
+        } else {
+            reply_kind
         };
 
         let bytes = codec::encode(command);
@@ -149,7 +138,7 @@ impl Submission {
         Ok(Self {
             ticket,
             fingerprint: command.fingerprint,
-            target,
+            reply_kind,
             bytes,
         })
     }
@@ -314,7 +303,7 @@ impl OpenRequests {
                 since: Some(since),
             },
             fingerprint: submission.fingerprint,
-            target: submission.target,
+            reply_kind: submission.reply_kind,
         };
         self.enter(id, stage, now + COMMIT_TIMEOUT);
     }
@@ -362,7 +351,7 @@ impl OpenRequests {
         let Some(&Stage::Submitted {
             ticket,
             fingerprint,
-            target,
+            reply_kind,
         }) = self.stage(id)
         else {
             return;
@@ -381,7 +370,7 @@ impl OpenRequests {
             Some(Ok(receipt)) => {
                 let stage = Stage::Applied {
                     receipt,
-                    target,
+                    reply_kind,
                     index,
                     persist: outbox.last_persist(),
                 };
@@ -438,7 +427,7 @@ impl OpenRequests {
             Stage::Barrier { next, .. } => {
                 return self.handle_barrier_failed(id, next, cluster, outbox, now.mono);
             }
-            Stage::Submitted { target, .. } if is_removal_done(target, cluster) => {
+            Stage::Submitted { reply_kind, .. } if is_removal_done(reply_kind, cluster) => {
                 Ok(WriteReceipt {
                     id: cluster.me().to_string(),
                     ..empty_receipt(cluster, Vec::new())
@@ -447,14 +436,14 @@ impl OpenRequests {
             Stage::Submitted { ticket, .. } => Err(RequestError::OutcomeUnknown { ticket }),
             Stage::Applied {
                 mut receipt,
-                target,
+                reply_kind,
                 index,
                 persist,
             } => {
                 if lacks_second_copy(index, persist, cluster, outbox) {
                     receipt.warnings.push(single_copy_warning());
                 }
-                if target == Target::Service {
+                if reply_kind == ReplyKind::Service {
                     add_port_conflicts(&mut receipt, cluster, routes);
                 }
                 Ok(receipt)
@@ -588,7 +577,7 @@ impl Stage {
             Stage::Barrier {
                 check_quorum_at, ..
             } => check_quorum_at.is_none() && is_majority_down(cluster),
-            Stage::Submitted { target, .. } => is_removal_done(*target, cluster),
+            Stage::Submitted { reply_kind, .. } => is_removal_done(*reply_kind, cluster),
             Stage::Applied { index, persist, .. } => {
                 !lacks_second_copy(*index, *persist, cluster, outbox)
             }
@@ -622,8 +611,8 @@ fn is_majority_down(cluster: &ClusterState) -> bool {
 }
 
 /// Returns true if the command removes this node, and the cluster has committed such a removal.
-fn is_removal_done(target: Target, cluster: &ClusterState) -> bool {
-    target == Target::OwnMembership && cluster.members.is_removed(cluster.me())
+fn is_removal_done(reply_kind: ReplyKind, cluster: &ClusterState) -> bool {
+    reply_kind == ReplyKind::OwnMembership && cluster.members.is_removed(cluster.me())
 }
 
 /// Returns the reason why a barrier has failed.

@@ -7,8 +7,9 @@
 //! The moves of a rebalancing are planned on the accepting node, so they are also tied to the tasks
 //! that this node had.
 
-use crate::io::{Request, RequestError, ResourceKind};
+use crate::io::{RequestError, ResourceKind};
 use peer_model::ids::{ObjectId, ServiceId};
+use peer_model::record::Hlc;
 use peer_model::secrets::ObjectKind;
 use peer_model::time::WallTime;
 use peer_store::Store;
@@ -17,52 +18,51 @@ use serde::{Deserialize, Serialize};
 /// An object that must still exist when the leader decides a command.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Pin {
-    target: Target,
+    target: PinTarget,
     name: String,
     created: WallTime,
-    /// The digest of the live tasks, for [`Target::Placement`].
+    /// The digest of the live tasks, for [`PinTarget::Placement`].
     tasks: Option<u128>,
 }
 
+/// The object of a [`Pin`].
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-enum Target {
+pub enum PinTarget {
     Service(ServiceId),
     Object(ObjectKind, ObjectId),
     /// A service together with its live tasks.
     Placement(ServiceId),
 }
 
-impl Pin {
-    /// Returns the pins for the existing objects that a request changes without a version.
-    pub fn all_of(request: &Request, store: &Store) -> Vec<Self> {
-        let targets = match request {
-            Request::Batch(batch) => batch
-                .parts()
-                .flatten()
-                .flat_map(|part| targets(&part))
-                .collect(),
-            request => targets(request),
-        };
+impl PinTarget {
+    /// Returns this target if the request has no `version`, which would detect a replacement.
+    pub fn unless_versioned(self, version: Option<Hlc>) -> Option<Self> {
+        version.is_none().then_some(self)
+    }
+}
 
-        let pins = targets.into_iter().map(|target| Self::new(target, store));
+impl Pin {
+    /// Returns the pins of those `targets` that exist.
+    pub fn all_of(targets: &[PinTarget], store: &Store) -> Vec<Self> {
+        let pins = targets.iter().map(|target| Self::new(*target, store));
         pins.flatten().collect()
     }
 
-    fn new(target: Target, store: &Store) -> Option<Self> {
+    fn new(target: PinTarget, store: &Store) -> Option<Self> {
         let (name, created) = match target {
-            Target::Service(id) | Target::Placement(id) => {
+            PinTarget::Service(id) | PinTarget::Placement(id) => {
                 let service = store.service(id)?;
                 (service.name.clone(), service.created)
             }
-            Target::Object(kind, id) => {
+            PinTarget::Object(kind, id) => {
                 let object = store.object(kind, id)?;
                 (object.name.clone(), object.created)
             }
         };
 
         let tasks = match target {
-            Target::Placement(service) => Some(live_tasks_digest(service, store)),
-            Target::Service(_) | Target::Object(..) => None,
+            PinTarget::Placement(service) => Some(live_tasks_digest(service, store)),
+            PinTarget::Service(_) | PinTarget::Object(..) => None,
         };
 
         Some(Self {
@@ -79,8 +79,8 @@ impl Pin {
         let current = Self::new(self.target, store);
         let Some(current) = current.filter(|current| current.created == self.created) else {
             let kind = match self.target {
-                Target::Service(_) | Target::Placement(_) => ResourceKind::Service,
-                Target::Object(kind, _) => kind.into(),
+                PinTarget::Service(_) | PinTarget::Placement(_) => ResourceKind::Service,
+                PinTarget::Object(kind, _) => kind.into(),
             };
             return Err(RequestError::not_found(kind, &self.name));
         };
@@ -102,39 +102,11 @@ fn live_tasks_digest(service: ServiceId, store: &Store) -> u128 {
         .fold(0, |digest, task| digest ^ task.id.as_u128())
 }
 
-/// Returns the objects that a request changes without a version. A removal has its own check.
-fn targets(request: &Request) -> Vec<Target> {
-    match request {
-        Request::UpdateService {
-            id, version: None, ..
-        }
-        | Request::RollbackService {
-            id, version: None, ..
-        }
-        | Request::TriggerJob { id }
-        | Request::RunCommand { id, .. }
-        | Request::SignalRun { id, .. }
-        | Request::CancelRun { id, .. }
-        | Request::PromoteCanary { id, .. }
-        | Request::AbortCanary { id, .. } => vec![Target::Service(*id)],
-        Request::Rebalance { id, .. } => vec![Target::Placement(*id)],
-        Request::UpdateObject {
-            kind,
-            id,
-            version: None,
-            ..
-        } => vec![Target::Object(*kind, *id)],
-        Request::RotateObject { kind, old, .. } => {
-            old.iter().map(|id| Target::Object(*kind, *id)).collect()
-        }
-        _ => Vec::new(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::entries::Command;
+    use crate::io::Request;
     use crate::ticket::Fingerprint;
     use peer_model::audit::Actor;
 
@@ -142,11 +114,11 @@ mod tests {
     fn command_with_pins_matches_golden_bytes() {
         let service = ServiceId::from_u128(1);
         let targets = [
-            Target::Service(service),
-            Target::Object(ObjectKind::Config, ObjectId::from_u128(2)),
-            Target::Placement(service),
+            PinTarget::Service(service),
+            PinTarget::Object(ObjectKind::Config, ObjectId::from_u128(2)),
+            PinTarget::Placement(service),
         ];
-        peer_golden::assert_all_variants("Target", &targets);
+        peer_golden::assert_all_variants("PinTarget", &targets);
 
         let pins = targets.map(|target| Pin {
             target,

@@ -11,22 +11,21 @@
 //!   contain it. A restart therefore cannot apply it twice, or report it as expired.
 //! - At most one request is sent and undecided, so requests take effect in order.
 
-use super::audit::{self, printable};
+use super::audit::printable;
+use super::definition::{Definition, QueueSubject};
 use crate::cluster::ClusterState;
 use crate::disk;
 use crate::entries::{self, Command};
-use crate::io::{PersistId, QueueError, Reply, Request, RequestError, Warning, WarningCode};
+use crate::io::{PersistId, QueueError, Reply, RequestError, Warning, WarningCode};
 use crate::outbox::Outbox;
 use crate::ticket::{self, Fingerprint};
 use peer_api_types::{QueueState, QueuedRequest};
 use peer_command_log::Outcome;
-use peer_model::ids::{CommandId, ObjectId, ServiceId};
+use peer_model::ids::CommandId;
 use peer_model::limits::{
     MAX_ERROR_CHARS, MAX_MESSAGE_BYTES, MAX_QUEUE_BYTES, MAX_QUEUED_REQUESTS, QUEUE_LIFETIME,
 };
 use peer_model::record::Key;
-use peer_model::secrets::{ObjectKind, parse_object_meta};
-use peer_model::spec;
 use peer_model::time::{Now, WallTime};
 use peer_model::trust::sealed::Sealed;
 use peer_model::wire::codec;
@@ -73,7 +72,7 @@ pub struct Item {
     state: State,
 }
 
-/// The objects that a request changes.
+/// The stored form of a [`QueueSubject`], whose name is printable.
 #[derive(Serialize, Deserialize)]
 struct Subject {
     /// The name that the list shows.
@@ -109,11 +108,13 @@ impl Item {
     /// Fails if this kind of request cannot be queued, or if it names no valid object.
     pub fn new(
         command: &Command,
+        definition: Definition<'_>,
         id: CommandId,
         cluster: &mut ClusterState,
         now: WallTime,
     ) -> Result<Self, RequestError> {
-        let subject = Subject::of(&command.request, cluster)?;
+        let find_subject = definition.queue_subject.ok_or(QueueError::NotQueueable)?;
+        let subject = Subject::new(find_subject(cluster)?);
         let request = cluster.keys.seal(&context(id), &codec::encode(command))?;
         let client = command.actor.as_ref().map(|actor| printable(&actor.client));
 
@@ -121,7 +122,7 @@ impl Item {
             command: id,
             queued_at: now,
             client: client.unwrap_or_default(),
-            action: audit::action(&command.request, cluster).unwrap_or_default(),
+            action: definition.action.name(cluster).unwrap_or_default(),
             subject,
             state: State::Waiting { request },
         })
@@ -228,61 +229,10 @@ impl State {
 }
 
 impl Subject {
-    /// Returns the subject of a request. Fails if the request cannot be queued.
-    ///
-    /// A change of nodes, tokens or keys decides which machines and clients are trusted. An
-    /// operator must know when that takes effect.
-    fn of(request: &Request, cluster: &ClusterState) -> Result<Self, RequestError> {
-        match request {
-            Request::CreateService { spec_json, .. } => {
-                let name = spec::parse(spec_json)?.name;
-                let id = ServiceId::from_name(cluster.id, &name);
-                Ok(Self::new(&name, Key::Service(id)))
-            }
-            Request::UpdateService { id, .. }
-            | Request::RollbackService { id, .. }
-            | Request::RemoveService { id, .. } => {
-                let service = cluster.store.service(*id);
-                let name = service.map_or_else(|| id.to_string(), |service| service.name.clone());
-                Ok(Self::new(&name, Key::Service(*id)))
-            }
-            Request::CreateObject {
-                kind, spec_json, ..
-            } => Self::of_new_object(*kind, spec_json, cluster),
-            Request::RotateObject {
-                kind,
-                old,
-                spec_json,
-                ..
-            } => {
-                let mut subject = Self::of_new_object(*kind, spec_json, cluster)?;
-                let replaced = old.iter().map(|id| Key::Object(*kind, *id));
-                subject.keys.extend(replaced);
-                Ok(subject)
-            }
-            Request::UpdateObject { kind, id, .. } | Request::RemoveObject { kind, id, .. } => {
-                let object = cluster.store.object(*kind, *id);
-                let name = object.map_or_else(|| id.to_string(), |object| object.name.clone());
-                Ok(Self::new(&name, Key::Object(*kind, *id)))
-            }
-            _ => Err(QueueError::NotQueueable.into()),
-        }
-    }
-
-    fn of_new_object(
-        kind: ObjectKind,
-        spec_json: &str,
-        cluster: &ClusterState,
-    ) -> Result<Self, RequestError> {
-        let name = parse_object_meta(spec_json)?.name;
-        let id = ObjectId::from_name(cluster.id, kind, &name);
-        Ok(Self::new(&name, Key::Object(kind, id)))
-    }
-
-    fn new(name: &str, key: Key) -> Self {
+    fn new(subject: QueueSubject) -> Self {
         Self {
-            name: printable(name),
-            keys: BTreeSet::from([key]),
+            name: printable(&subject.name),
+            keys: subject.keys,
         }
     }
 }
@@ -591,6 +541,7 @@ fn disk_key(number: u64) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use peer_model::ids::ServiceId;
 
     #[test]
     fn queued_request_matches_golden_bytes() {
@@ -619,7 +570,10 @@ mod tests {
             queued_at: WallTime(1_000),
             client: "ann".to_owned(),
             action: "service.create".to_owned(),
-            subject: Subject::new("web", Key::Service(ServiceId::from_u128(4))),
+            subject: Subject::new(QueueSubject::new(
+                "web".to_owned(),
+                Key::Service(ServiceId::from_u128(4)),
+            )),
             state: State::Applied,
         };
 

@@ -3,132 +3,18 @@
 //! [`route`] decides whether this node carries out the request by itself, or sends it to the leader
 //! as a command.
 
+use super::audit::AuditDraft;
+use super::definition::Definition;
+use super::dispatch::{LocalWrite, Route, route};
 use super::open::{self, Recovery, Submission};
-use super::{AuditDraft, Pin, check_origin, queue};
+use super::{Pin, check_origin, queue};
 use crate::cluster::ClusterState;
-use crate::io::{BarrierKind, Request, RequestError, RequestId, RequestOptions, Ticket};
+use crate::io::{Request, RequestError, RequestId, RequestOptions, Ticket};
 use crate::{Core, entries};
+use peer_model::audit::Actor;
 use peer_model::ids::CommandId;
 use peer_model::record::{Key, Term, Value};
 use peer_model::time::Now;
-use peer_model::wire::envelope::{RawKey, RawValue};
-
-/// The way in which a request is carried out.
-enum Route {
-    /// This node waits until it has applied every committed change.
-    Barrier(BarrierKind),
-    /// This node shuts down.
-    Stop,
-    /// This node forces a new voter set.
-    Recovery,
-    /// This node writes to its own disk, without a quorum.
-    Local(LocalWrite),
-    /// The leader decides the request.
-    Command,
-}
-
-/// A change that is no entry of the command log.
-enum LocalWrite {
-    /// Ends this node's membership.
-    Abandon,
-    /// Removes a request from this node's queue.
-    RemoveQueued(CommandId),
-    /// Adds an access to the audit log. `object` is empty if the access concerns the whole cluster.
-    Access { object: String },
-    /// Writes or deletes a gossip record of a later release, for tests.
-    Unknown {
-        key: RawKey,
-        value: Option<RawValue>,
-    },
-}
-
-/// Returns how a request is carried out. The match has no default, so that every new request must
-/// be listed here.
-fn route(request: &Request) -> Route {
-    match request {
-        Request::Barrier(kind) => Route::Barrier(*kind),
-        Request::Stop => Route::Stop,
-        Request::Recover => Route::Recovery,
-
-        Request::Abandon => Route::Local(LocalWrite::Abandon),
-        Request::RemoveQueued(command) => Route::Local(LocalWrite::RemoveQueued(*command)),
-        Request::RecordSnapshotRead(volume) => Route::Local(LocalWrite::Access {
-            object: volume.clone(),
-        }),
-        Request::RecordBackup => Route::Local(LocalWrite::Access {
-            object: String::new(),
-        }),
-        Request::RecordContainerAccess { slot, detail, .. } => Route::Local(LocalWrite::Access {
-            object: if detail.is_empty() {
-                slot.clone()
-            } else {
-                format!("{slot}:{detail}")
-            },
-        }),
-        Request::WriteUnknown { key, value } if !key.is_ordered() => {
-            Route::Local(LocalWrite::Unknown {
-                key: key.clone(),
-                value: value.clone(),
-            })
-        }
-
-        Request::CreateService { .. }
-        | Request::UpdateService { .. }
-        | Request::RollbackService { .. }
-        | Request::PromoteCanary { .. }
-        | Request::AbortCanary { .. }
-        | Request::TriggerJob { .. }
-        | Request::RunCommand { .. }
-        | Request::SignalRun { .. }
-        | Request::CancelRun { .. }
-        | Request::RemoveService { .. }
-        | Request::UpdateNode { .. }
-        | Request::CreateObject { .. }
-        | Request::UpdateObject { .. }
-        | Request::RotateObject { .. }
-        | Request::RemoveObject { .. }
-        | Request::RemoveNode { .. }
-        | Request::Leave
-        | Request::CreateToken { .. }
-        | Request::RevokeToken { .. }
-        | Request::RotateTokens
-        | Request::Admit(_)
-        | Request::RotateNodeKeys
-        | Request::RotateClusterKey
-        | Request::RotateMetricsToken
-        | Request::UpdateSwarm { .. }
-        | Request::CreateIngress { .. }
-        | Request::RemoveIngress
-        | Request::SetNetworkSettings(_)
-        | Request::UpdateEdgeSettings(_)
-        | Request::UpdateVolumes { .. }
-        | Request::Rebalance { .. }
-        | Request::SetRebalancePolicy(_)
-        | Request::PushImage { .. }
-        | Request::RemoveImage(_)
-        | Request::SetUnlockKey(_)
-        | Request::AddClientCertificate { .. }
-        | Request::RevokeClient { .. }
-        | Request::SetApiCa { .. }
-        | Request::UpdateAcmeSettings(_)
-        | Request::AddCertificate { .. }
-        | Request::RemoveCertificate(_)
-        | Request::RenewCertificate(_)
-        | Request::ReportAcme(_)
-        | Request::Repository(_)
-        | Request::Alert(_)
-        | Request::WriteUnknown { .. }
-        | Request::Batch(_)
-        | Request::Withdraw => Route::Command,
-    }
-}
-
-impl Request {
-    /// Returns true if the leader decides this request.
-    pub fn is_command(&self) -> bool {
-        matches!(route(self), Route::Command)
-    }
-}
 
 impl Core {
     /// Starts an operator's request. Its reply follows, unless this function fails.
@@ -145,11 +31,12 @@ impl Core {
             fingerprint,
             queue,
         } = options;
-        if let Err(error) = check_origin(&request, self.cluster.me(), &self.cluster) {
+        let route = route(&request);
+        if let Err(error) = check_origin(route.sender(), self.cluster.me(), &self.cluster) {
             return Err(local_refusal(error, ticket));
         }
 
-        match route(&request) {
+        match route {
             Route::Barrier(kind) => {
                 self.requests
                     .start_barrier(id, kind, &mut self.cluster, now.mono);
@@ -161,23 +48,22 @@ impl Core {
             }
             Route::Recovery => {
                 let ticket = self.accept_write(ticket)?;
-                let audit = actor.and_then(|actor| AuditDraft::new(&request, actor, &self.cluster));
-                self.start_recovery(id, ticket.command, audit, now)
+                self.start_recovery(id, ticket.command, actor, now)
             }
             Route::Local(write) => {
                 self.accept_write(ticket)?;
-                let audit = actor.and_then(|actor| AuditDraft::new(&request, actor, &self.cluster));
-                self.start_local_write(id, write, audit, now)
+                self.start_local_write(id, write, actor, now)
             }
-            Route::Command => {
+            Route::Command(definition) => {
                 let ticket = self.accept_write(ticket)?;
                 let command = entries::Command {
-                    pins: Pin::all_of(&request, &self.cluster.store),
-                    request,
+                    // The definition borrows the request.
+                    request: request.clone(),
                     actor,
                     fingerprint,
+                    pins: Pin::all_of(&definition.pins, &self.cluster.store),
                 };
-                self.start_command(id, &command, ticket, queue, now)
+                self.start_command(id, &command, definition, ticket, queue, now)
             }
         }
     }
@@ -212,7 +98,7 @@ impl Core {
         &mut self,
         id: RequestId,
         command: CommandId,
-        audit: Option<AuditDraft>,
+        actor: Option<Actor>,
         now: Now,
     ) -> Result<(), RequestError> {
         // This node has no state to recover the cluster from.
@@ -220,6 +106,7 @@ impl Core {
             return Err(RequestError::SettingsMissing);
         }
 
+        let audit = actor.map(|actor| AuditDraft::new("cluster.recover".to_owned(), &actor));
         let recovery = Recovery {
             command,
             audit,
@@ -234,8 +121,8 @@ impl Core {
     fn start_local_write(
         &mut self,
         id: RequestId,
-        write: LocalWrite,
-        audit: Option<AuditDraft>,
+        write: LocalWrite<'_>,
+        actor: Option<Actor>,
         now: Now,
     ) -> Result<(), RequestError> {
         let mut warnings = Vec::new();
@@ -244,14 +131,15 @@ impl Core {
             LocalWrite::RemoveQueued(command) => {
                 warnings.extend(self.requests.queue.remove(command, &mut self.outbox)?);
             }
-            LocalWrite::Access { object } => {
-                if let Some(audit) = audit {
+            LocalWrite::Access { action, object } => {
+                if let Some(actor) = actor {
+                    let audit = AuditDraft::new(action.to_owned(), &actor);
                     audit.record_access(&object, &mut self.cluster, now);
                 }
             }
             LocalWrite::Unknown { key, value } => {
-                let key = Key::Unknown(Box::new(key));
-                let value = value.map(|value| Value::Unknown(Box::new(value)));
+                let key = Key::Unknown(Box::new(key.clone()));
+                let value = value.map(|value| Value::Unknown(Box::new(value.clone())));
                 self.cluster
                     .store
                     .write(vec![(key, value)], Term::ZERO, now);
@@ -271,6 +159,7 @@ impl Core {
         &mut self,
         id: RequestId,
         command: &entries::Command,
+        definition: Definition<'_>,
         ticket: Ticket,
         may_queue: bool,
         now: Now,
@@ -291,7 +180,7 @@ impl Core {
             return Ok(());
         }
 
-        let submission = Submission::new(command, ticket, cluster)?;
+        let submission = Submission::new(command, definition.reply_kind, ticket, cluster)?;
 
         // A command that this node has applied needs no quorum to repeat its reply.
         if cluster.log.reply(ticket.command).is_some() {
@@ -301,7 +190,7 @@ impl Core {
 
         // A retry is not queued, because its first attempt may have been sent.
         if may_queue && ticket.since.is_none() {
-            let item = queue::Item::new(command, ticket.command, cluster, now.wall)?;
+            let item = queue::Item::new(command, definition, ticket.command, cluster, now.wall)?;
             return requests.start_queueable(id, submission, item, cluster, outbox, now.mono);
         }
 

@@ -12,6 +12,8 @@
 use crate::cluster::ClusterState;
 use crate::io::RequestError;
 use crate::networks::commands;
+use crate::requests::definition::{Action, Definition, QueueSubject};
+use crate::requests::pins::PinTarget;
 use crate::requests::write::ValidatedWrite;
 use crate::services::commands::ServiceValidator;
 use crate::trust::sealing::object_context;
@@ -27,8 +29,22 @@ use std::collections::BTreeSet;
 /// The size that an object's spec may have even if its content has the maximum size.
 const MIN_SPEC_BYTES: usize = 32 * 1024;
 
+/// Defines the creation of an object.
+pub fn define_create<'a>(kind: ObjectKind, spec_json: &'a str, data: &'a [u8]) -> Definition<'a> {
+    Definition::new(action(kind, "create"), move |context| {
+        create(
+            kind,
+            spec_json.to_owned(),
+            data.to_vec(),
+            context.cluster,
+            context.now,
+        )
+    })
+    .queueable(move |cluster| new_subject(kind, spec_json, cluster))
+}
+
 /// Validates the creation of an object.
-pub fn create(
+fn create(
     kind: ObjectKind,
     spec_json: String,
     data: Vec<u8>,
@@ -44,8 +60,35 @@ pub fn create(
     Ok(write(object).warn(warnings))
 }
 
+/// Defines the rotation of secrets or configs, which also updates services.
+pub fn define_rotate<'a>(
+    kind: ObjectKind,
+    old: &'a BTreeSet<ObjectId>,
+    spec_json: &'a str,
+    data: &'a [u8],
+) -> Definition<'a> {
+    Definition::new(action(kind, "rotate"), move |context| {
+        rotate(
+            kind,
+            old,
+            spec_json.to_owned(),
+            data.to_vec(),
+            context.cluster,
+            context.now,
+        )
+    })
+    .pinned_to(old.iter().map(|id| PinTarget::Object(kind, *id)))
+    .queueable(move |cluster| {
+        let mut subject = new_subject(kind, spec_json, cluster)?;
+        let replaced = old.iter().map(|id| Key::Object(kind, *id));
+        subject.keys.extend(replaced);
+        Ok(subject)
+    })
+    .confidential()
+}
+
 /// Validates the creation of a secret or config that replaces the `old` ones in all services.
-pub fn rotate(
+fn rotate(
     kind: ObjectKind,
     old: &BTreeSet<ObjectId>,
     spec_json: String,
@@ -98,8 +141,23 @@ fn new(
     })
 }
 
+/// Defines the update of an object.
+pub fn define_update(
+    kind: ObjectKind,
+    id: ObjectId,
+    version: Option<Hlc>,
+    spec_json: &str,
+) -> Definition<'_> {
+    Definition::new(action(kind, "update"), move |context| {
+        let store = &context.cluster.store;
+        update(kind, id, version, spec_json.to_owned(), store, context.now)
+    })
+    .pinned_to(PinTarget::Object(kind, id).unless_versioned(version))
+    .queueable(move |cluster| Ok(existing_subject(kind, id, &cluster.store)))
+}
+
 /// Validates a change of an object's labels.
-pub fn update(
+fn update(
     kind: ObjectKind,
     id: ObjectId,
     version: Option<Hlc>,
@@ -126,8 +184,20 @@ pub fn update(
     }))
 }
 
+/// Defines the removal of an object. It checks `created` instead of a pin.
+pub fn define_remove(
+    kind: ObjectKind,
+    id: ObjectId,
+    created: Option<WallTime>,
+) -> Definition<'static> {
+    Definition::new(action(kind, "remove"), move |context| {
+        remove(kind, id, created, context.cluster)
+    })
+    .queueable(move |cluster| Ok(existing_subject(kind, id, &cluster.store)))
+}
+
 /// Validates the removal of an object.
-pub fn remove(
+fn remove(
     kind: ObjectKind,
     id: ObjectId,
     created: Option<WallTime>,
@@ -154,6 +224,29 @@ pub fn remove(
         object.public_id(),
         Key::Object(kind, id),
     ))
+}
+
+/// Returns the audit action of an operation on an object, such as `secret.create`.
+fn action(kind: ObjectKind, operation: &str) -> Action<'static> {
+    Action::Named(format!("{}.{operation}", kind.as_str()))
+}
+
+/// Returns the subject of a queued command that creates an object.
+fn new_subject(
+    kind: ObjectKind,
+    spec_json: &str,
+    cluster: &ClusterState,
+) -> Result<QueueSubject, RequestError> {
+    let name = parse_object_meta(spec_json)?.name;
+    let id = ObjectId::from_name(cluster.id, kind, &name);
+    Ok(QueueSubject::new(name, Key::Object(kind, id)))
+}
+
+/// Returns the subject of a queued command for an existing object.
+fn existing_subject(kind: ObjectKind, id: ObjectId, store: &Store) -> QueueSubject {
+    let object = store.object(kind, id);
+    let name = object.map_or_else(|| id.to_string(), |object| object.name.clone());
+    QueueSubject::new(name, Key::Object(kind, id))
 }
 
 /// Returns an existing object.

@@ -34,8 +34,11 @@ use crate::ports::commands::{assign_ports, check_cluster_ports};
 use crate::ports::private::{absent_nodes_warning, check_rollback_target, opening_warning};
 use crate::ports::published::{dynamic_ports, reserved_ports};
 use crate::ports::restrictions::Exposure;
+use crate::requests::definition::{Definition, QueueSubject, ReplyKind};
+use crate::requests::pins::PinTarget;
 use crate::requests::write::ValidatedWrite;
 use crate::trust::sealing::{RevisionSealer, open_spec};
+use crate::volumes::commands::bind_existing;
 use crate::volumes::spec_changes::{check_data, release_disowned};
 use crate::volumes::writers::check_writers;
 use peer_crypto::Keyring;
@@ -54,6 +57,79 @@ use peer_scheduler::NodeInfo;
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+
+/// Defines the creation of a service, which also binds its `existing_volumes`.
+pub fn define_create<'a>(
+    spec_json: &'a str,
+    auth: Option<&'a str>,
+    existing_volumes: &'a [(String, NodeId)],
+) -> Definition<'a> {
+    Definition::new("service.create", move |context| {
+        let auth = auth.map(str::to_owned);
+        let mut validator = ServiceValidator::new(context.cluster);
+        let write = validator.create(spec_json.to_owned(), auth, context.now)?;
+        bind_existing(
+            write,
+            existing_volumes.to_vec(),
+            context.cluster,
+            context.now.wall,
+        )
+    })
+    .queueable(move |cluster| {
+        let name = spec::parse(spec_json)?.name;
+        let id = ServiceId::from_name(cluster.id, &name);
+        Ok(QueueSubject::new(name, Key::Service(id)))
+    })
+    .with_reply(ReplyKind::Service)
+    .confidential()
+}
+
+/// Defines the replacement of a service's spec.
+pub fn define_update<'a>(
+    id: ServiceId,
+    version: Option<Hlc>,
+    spec_json: &'a str,
+    auth: Option<&'a str>,
+) -> Definition<'a> {
+    Definition::new("service.update", move |context| {
+        let auth = auth.map(str::to_owned);
+        let mut validator = ServiceValidator::new(context.cluster);
+        validator.update(id, version, spec_json.to_owned(), auth, None, context.now)
+    })
+    .pinned_to(PinTarget::Service(id).unless_versioned(version))
+    .queueable(move |cluster| Ok(queue_subject(id, &cluster.store)))
+    .with_reply(ReplyKind::Service)
+    .confidential()
+}
+
+/// Defines an operator's rollback.
+pub fn define_roll_back(
+    id: ServiceId,
+    version: Option<Hlc>,
+    to: Option<RevisionId>,
+) -> Definition<'static> {
+    Definition::new("service.rollback", move |context| {
+        ServiceValidator::new(context.cluster).roll_back(id, version, to, context.now)
+    })
+    .pinned_to(PinTarget::Service(id).unless_versioned(version))
+    .queueable(move |cluster| Ok(queue_subject(id, &cluster.store)))
+    .with_reply(ReplyKind::Service)
+}
+
+/// Defines the removal of a service. It checks `created` instead of a pin.
+pub fn define_remove(id: ServiceId, created: Option<WallTime>) -> Definition<'static> {
+    Definition::new("service.remove", move |context| {
+        ServiceValidator::new(context.cluster).remove(id, created)
+    })
+    .queueable(move |cluster| Ok(queue_subject(id, &cluster.store)))
+}
+
+/// Returns the subject of a queued command for an existing service.
+fn queue_subject(id: ServiceId, store: &Store) -> QueueSubject {
+    let service = store.service(id);
+    let name = service.map_or_else(|| id.to_string(), |service| service.name.clone());
+    QueueSubject::new(name, Key::Service(id))
+}
 
 /// Turns changes of services into writes.
 pub struct ServiceValidator<'a> {

@@ -26,7 +26,7 @@
 
 use crate::cluster::ClusterState;
 use crate::entries::Command;
-use crate::io::Request;
+use crate::requests;
 use crate::routing::Deregistrations;
 use peer_model::command_log::LogMessage;
 use peer_model::ids::{NodeId, TaskId};
@@ -140,8 +140,8 @@ pub fn admit(
             true
         }
 
-        // Even a refusal takes an entry, so any other command would let a worker fill the log.
-        Message::Log(LogMessage::Submit { command, .. }) => is_request_to_leave(command),
+        // Even a refusal takes an entry, so a forbidden command would let a worker fill the log.
+        Message::Log(LogMessage::Submit { command, .. }) => is_permitted_command(command),
         // The log believes nothing that a worker reports.
         Message::Log(_) => true,
 
@@ -154,10 +154,10 @@ pub fn admit(
     }
 }
 
-/// Returns true if an encoded command is the sender's request to leave the cluster.
-fn is_request_to_leave(bytes: &[u8]) -> bool {
+/// Returns true if an encoded command is one that a worker may send, such as its request to leave.
+fn is_permitted_command(bytes: &[u8]) -> bool {
     codec::decode::<Command>(bytes, MAX_COMMAND_BYTES)
-        .is_ok_and(|command| command.request == Request::Leave)
+        .is_ok_and(|command| requests::is_worker_command(&command.request))
 }
 
 /// Lowers a worker's acknowledgements of other authors' logs to what this node has seen itself.

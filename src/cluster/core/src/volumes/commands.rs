@@ -18,6 +18,8 @@ use crate::cluster::{ClusterState, StoreExt};
 use crate::entries::Changes;
 use crate::io::{RequestError, ResourceKind, VolumeChange};
 use crate::nodes::commands::check_node_exists;
+use crate::requests::definition::Definition;
+use crate::requests::pins::PinTarget;
 use crate::requests::write::ValidatedWrite;
 use peer_model::backups::{BackupStatus, Target};
 use peer_model::ids::{NodeId, ServiceId};
@@ -31,9 +33,35 @@ use peer_model::volumes::{
 };
 use peer_store::Store;
 
+/// Defines a change of bindings.
+pub fn define_update_volumes(
+    volumes: &[(String, Option<Hlc>)],
+    change: VolumeChange,
+) -> Definition<'_> {
+    let action = match change {
+        VolumeChange::Hold(HoldPurpose::Move | HoldPurpose::Rebind) => "volume.move",
+        VolumeChange::Hold(HoldPurpose::PreCopy) => "volume.pre-copy",
+        VolumeChange::Hold(HoldPurpose::Export) => "volume.export",
+        VolumeChange::Hold(HoldPurpose::Import) => "volume.import",
+        VolumeChange::Hold(HoldPurpose::Backup) => "volume.hold",
+        VolumeChange::Resume => "volume.resume",
+        VolumeChange::Bind(_) => "volume.bind",
+        VolumeChange::Release => "volume.release",
+    };
+    Definition::new(action, move |context| {
+        update_volumes(
+            volumes.to_vec(),
+            change,
+            context.origin,
+            context.cluster,
+            context.now.wall,
+        )
+    })
+}
+
 /// Validates the same change of several bindings. It is applied to all of them or to none.
 /// The node `origin` coordinates a hold.
-pub fn update_volumes(
+fn update_volumes(
     volumes: Vec<(String, Option<Hlc>)>,
     change: VolumeChange,
     origin: NodeId,
@@ -231,8 +259,17 @@ fn write_binding(mut binding: VolumeBinding, hold: Option<VolumeHold>) -> Valida
     ValidatedWrite::put(name, key, Value::Volume(binding))
 }
 
+/// Defines the start of a rebalancing.
+pub fn define_rebalance(id: ServiceId, moves: &Moves) -> Definition<'_> {
+    Definition::new("service.rebalance", move |context| {
+        rebalance(id, moves.clone(), context.cluster)
+    })
+    .pinned_to([PinTarget::Placement(id)])
+    .batchable()
+}
+
 /// Validates the start of a rebalancing.
-pub fn rebalance(
+fn rebalance(
     id: ServiceId,
     moves: Moves,
     cluster: &ClusterState,
@@ -249,8 +286,15 @@ pub fn rebalance(
     Ok(ValidatedWrite::put(id, Key::Rebalance(id), value))
 }
 
-/// Returns the write of a new rebalancing policy.
-pub fn set_rebalance_policy(policy: RebalancePolicy, cluster: &ClusterState) -> ValidatedWrite {
-    let value = Value::RebalancePolicy(policy);
-    ValidatedWrite::put(cluster.id, Key::RebalancePolicy, value)
+/// Defines a change of the rebalancing policy.
+pub fn define_set_rebalance_policy(policy: RebalancePolicy) -> Definition<'static> {
+    Definition::new("cluster.update", move |context| {
+        let value = Value::RebalancePolicy(policy);
+        Ok(ValidatedWrite::put(
+            context.cluster.id,
+            Key::RebalancePolicy,
+            value,
+        ))
+    })
+    .batchable()
 }

@@ -16,6 +16,7 @@ use crate::https::TlsRecords;
 use crate::https::schedule;
 use crate::https::schedule::{AT_ONCE, MAX_POLL_INTERVAL, MIN_POLL_INTERVAL};
 use crate::io::RequestError;
+use crate::requests::definition::{Action, Definition};
 use crate::requests::write::ValidatedWrite;
 use peer_model::https::host::HostName;
 use peer_model::https::{
@@ -29,8 +30,25 @@ use peer_model::time::WallTime;
 use peer_store::Store;
 use std::time::Duration;
 
+/// Defines the command that records a report.
+pub fn define(report: &AcmeReport) -> Definition<'_> {
+    let action = match report {
+        AcmeReport::Account { .. } => "tls.set-account".into(),
+        AcmeReport::Issued { .. } => "tls.issue".into(),
+        // These are frequent, and would displace the changes of operators.
+        AcmeReport::AccountFailed { .. }
+        | AcmeReport::NextKey { .. }
+        | AcmeReport::OrderStarted { .. }
+        | AcmeReport::OrderFailed { .. }
+        | AcmeReport::RenewalInfo { .. } => Action::Unaudited,
+    };
+    Definition::new(action, move |context| {
+        validate(report.clone(), context.cluster, context.now.wall)
+    })
+}
+
 /// Returns the write that records a report.
-pub fn validate(
+fn validate(
     report: AcmeReport,
     cluster: &mut ClusterState,
     now: WallTime,

@@ -8,6 +8,7 @@ use crate::https::schedule::AT_ONCE;
 use crate::https::{Provider, TlsRecords};
 use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
 use crate::query::list_names;
+use crate::requests::definition::Definition;
 use crate::requests::write::ValidatedWrite;
 use crate::trust::sealing::open_secret_text;
 use peer_model::https::host::HostName;
@@ -25,8 +26,16 @@ use std::time::Duration;
 /// How far the leader's clock may be behind that of a CA that has just issued a certificate.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(5 * 60);
 
+/// Defines a change of the ACME settings.
+pub fn define_update_settings(change: &AcmeSettingsChange) -> Definition<'_> {
+    Definition::new("tls.update-acme", move |context| {
+        update_settings(change.clone(), context.earlier, context.cluster)
+    })
+    .batchable()
+}
+
 /// Validates a change of the ACME settings, after the changes `earlier` of the same batch.
-pub fn update_settings(
+fn update_settings(
     change: AcmeSettingsChange,
     earlier: &Changes,
     cluster: &mut ClusterState,
@@ -86,8 +95,20 @@ fn seal_eab(
     })
 }
 
+/// Defines the addition of a certificate.
+pub fn define_add<'a>(name: &'a str, certificate: &'a UnsealedCertificate) -> Definition<'a> {
+    Definition::new("tls.add", move |context| {
+        add(
+            name.to_owned(),
+            certificate.clone(),
+            context.cluster,
+            context.now.wall,
+        )
+    })
+}
+
 /// Validates a new certificate, or the replacement of the one with this name.
-pub fn add(
+fn add(
     name: String,
     certificate: UnsealedCertificate,
     cluster: &mut ClusterState,
@@ -193,8 +214,15 @@ fn added_count(store: &Store) -> usize {
         .count()
 }
 
+/// Defines the removal of a certificate.
+pub fn define_remove(name: &str) -> Definition<'_> {
+    Definition::new("tls.remove", move |context| {
+        remove(name, context.cluster, context.now.wall)
+    })
+}
+
 /// Validates the removal of the added certificate `name`, or else of the issued one for that host.
-pub fn remove(
+fn remove(
     name: &str,
     cluster: &ClusterState,
     now: WallTime,
@@ -237,9 +265,16 @@ fn in_use_warning(
     Some(Warning::new(WarningCode::General, text))
 }
 
+/// Defines the renewal of a host's certificate.
+pub fn define_renew(host: &HostName) -> Definition<'_> {
+    Definition::new("tls.renew", move |context| {
+        renew(host.clone(), context.cluster, context.now.wall)
+    })
+}
+
 /// Validates the request to order a host's certificate now. It ends the backoffs of the host and of
 /// the account, but not a wait that the CA has requested.
-pub fn renew(
+fn renew(
     host: HostName,
     cluster: &ClusterState,
     now: WallTime,

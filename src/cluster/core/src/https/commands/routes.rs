@@ -20,6 +20,7 @@ use crate::entries::Changes;
 use crate::https::{Provider, TlsRecords};
 use crate::io::{EdgeError, RequestError, Warning, WarningCode};
 use crate::ports::published::publishes_tcp;
+use crate::requests::definition::Definition;
 use crate::requests::write::ValidatedWrite;
 use crate::routing::moves_between;
 use peer_model::https::edge::{EdgeSettings, EdgeSettingsChange};
@@ -423,8 +424,16 @@ fn certificate_obstacle(
     }
 }
 
+/// Defines a change of the edge's settings.
+pub fn define_update_settings(change: &EdgeSettingsChange) -> Definition<'_> {
+    Definition::new("cluster.update-edge", move |context| {
+        update_settings(change.clone(), context.earlier, context.cluster)
+    })
+    .batchable()
+}
+
 /// Validates a change of the edge's settings. `earlier` are the changes of the same batch.
-pub fn update_settings(
+fn update_settings(
     change: EdgeSettingsChange,
     earlier: &Changes,
     cluster: &ClusterState,

@@ -1,11 +1,15 @@
-//! Validation of the requests that change the API's clients and its certificate authority.
+//! Validation of the requests that change the API's clients, its certificate authority and the
+//! [unlock key](crate::trust::autolock).
 //!
 //! A client is accepted if one of its certificates is listed in its record. The private key of the
 //! certificate authority (CA) is *sealed*: encrypted under the cluster key.
 
 use crate::cluster::ClusterState;
 use crate::io::{RequestError, ResourceKind};
+use crate::requests::definition::Definition;
 use crate::requests::write::ValidatedWrite;
+use crate::trust::autolock;
+use peer_crypto::UnlockKey;
 use peer_model::record::{Key, Value};
 use peer_model::time::Now;
 use peer_model::trust::access::{
@@ -13,8 +17,16 @@ use peer_model::trust::access::{
 };
 use peer_store::Store;
 
+/// Defines the addition of a client's certificate.
+pub fn define_add_certificate(name: &str, certificate: ClientCertificate) -> Definition<'_> {
+    Definition::new("cert.issue", move |context| {
+        let store = &context.cluster.store;
+        add_certificate(name.to_owned(), certificate, store, context.now)
+    })
+}
+
 /// Adds a certificate to a client's list, and drops the expired ones.
-pub fn add_certificate(
+fn add_certificate(
     name: String,
     certificate: ClientCertificate,
     store: &Store,
@@ -40,8 +52,15 @@ pub fn add_certificate(
     }))
 }
 
+/// Defines the revocation of a client.
+pub fn define_revoke(name: &str) -> Definition<'_> {
+    Definition::new("cert.revoke", move |context| {
+        revoke(name, &context.cluster.store, context.now)
+    })
+}
+
 /// Empties a client's list of certificates.
-pub fn revoke(name: &str, store: &Store, now: Now) -> Result<ValidatedWrite, RequestError> {
+fn revoke(name: &str, store: &Store, now: Now) -> Result<ValidatedWrite, RequestError> {
     let old = store
         .api_client(name)
         .ok_or_else(|| RequestError::not_found(ResourceKind::Client, name))?;
@@ -57,8 +76,16 @@ fn write(client: ApiClient) -> ValidatedWrite {
     ValidatedWrite::put(client.name.clone(), key, Value::ApiClient(client))
 }
 
+/// Defines the creation or the replacement of the CA.
+pub fn define_set_ca<'a>(replaces: Option<&'a str>, ca: &'a UnsealedApiCa) -> Definition<'a> {
+    Definition::new("cluster.set-ca", move |context| {
+        set_ca(replaces, ca.clone(), context.cluster)
+    })
+    .batchable()
+}
+
 /// Seals and stores a CA, if the certificate of the current one is `replaces`.
-pub fn set_ca(
+fn set_ca(
     replaces: Option<&str>,
     ca: UnsealedApiCa,
     cluster: &mut ClusterState,
@@ -84,4 +111,21 @@ pub fn set_ca(
         Key::ApiCa,
         Value::ApiCa(ca),
     ))
+}
+
+/// Defines a change of the unlock key. `None` turns autolock off.
+pub fn define_set_unlock_key(key: Option<&UnlockKey>) -> Definition<'_> {
+    let action = match key {
+        Some(_) => "cluster.set-unlock-key",
+        None => "cluster.disable-autolock",
+    };
+    Definition::new(action, move |context| {
+        let value = autolock::value(key, context.cluster)?;
+        Ok(ValidatedWrite::put(
+            context.cluster.id,
+            Key::UnlockKey,
+            value,
+        ))
+    })
+    .batchable()
 }

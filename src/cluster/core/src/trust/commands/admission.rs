@@ -19,8 +19,10 @@
 use crate::cluster::{ClusterState, StoreExt};
 use crate::entries::Changes;
 use crate::io::{AdmissionError, Candidate, RequestError};
+use crate::requests::definition::Definition;
 use crate::requests::write::ValidatedWrite;
 use peer_crypto::{ServerKey, TokenSecret};
+use peer_model::audit::Actor;
 use peer_model::ids::{NodeId, TokenId};
 use peer_model::limits::MAX_MEMBERS;
 use peer_model::nodes::NodeSpec;
@@ -41,9 +43,30 @@ pub struct ValidToken {
     pub server_key: ServerKey,
 }
 
+/// Defines the creation of an issued token.
+pub(crate) fn define_create_token(
+    secret: &TokenSecret,
+    role: Role,
+    lifetime: Duration,
+    max_uses: Option<u32>,
+) -> Definition<'_> {
+    Definition::new("token.create", move |context| {
+        create_token(
+            secret,
+            role,
+            lifetime,
+            max_uses,
+            context.earlier,
+            context.cluster,
+            context.now,
+        )
+    })
+    .batchable()
+}
+
 /// Validates a new token.
-pub fn create_token(
-    secret: TokenSecret,
+fn create_token(
+    secret: &TokenSecret,
     role: Role,
     lifetime: Duration,
     max_uses: Option<u32>,
@@ -76,8 +99,15 @@ pub fn create_token(
     }))
 }
 
+/// Defines the revocation of an issued token.
+pub(crate) fn define_revoke_token(id: TokenId) -> Definition<'static> {
+    Definition::new("token.revoke", move |context| {
+        revoke_token(id, context.cluster)
+    })
+}
+
 /// Validates the revocation of an issued token.
-pub fn revoke_token(id: TokenId, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
+fn revoke_token(id: TokenId, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
     let token = cluster
         .store
         .join_token(id)
@@ -88,9 +118,18 @@ pub fn revoke_token(id: TokenId, cluster: &ClusterState) -> Result<ValidatedWrit
     }))
 }
 
+/// Defines the invalidation of all tokens.
+pub(crate) fn define_rotate_tokens() -> Definition<'static> {
+    Definition::new("token.rotate", |context| {
+        let roles = BTreeSet::from([Role::Full, Role::Worker]);
+        rotate_tokens(&roles, context.earlier, context.cluster)
+    })
+    .batchable()
+}
+
 /// Returns the write that invalidates all tokens of `roles`. Only a role that had a standing token
 /// gets a new one.
-pub fn rotate_tokens(
+fn rotate_tokens(
     roles: &BTreeSet<Role>,
     earlier: &Changes,
     cluster: &ClusterState,
@@ -118,8 +157,16 @@ pub fn renew_standing_tokens(
     Ok(write_settings(new, cluster))
 }
 
+/// Defines the replacement of all signing keys.
+pub(crate) fn define_rotate_node_keys() -> Definition<'static> {
+    Definition::new("cluster.rotate-node-keys", |context| {
+        rotate_node_keys(context.earlier, context.cluster)
+    })
+    .batchable()
+}
+
 /// Returns the write that makes every node replace its signing key.
-pub fn rotate_node_keys(
+fn rotate_node_keys(
     earlier: &Changes,
     cluster: &ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
@@ -131,8 +178,22 @@ pub fn rotate_node_keys(
     Ok(write_settings(new, cluster))
 }
 
+/// Defines the admission of a node.
+pub(crate) fn define_admit(candidate: &Candidate) -> Definition<'_> {
+    // A joining node is no API client. Its token and its address identify it.
+    let actor = Actor {
+        client: format!("token {}", TokenId::from_key(&candidate.token)),
+        source: candidate.source.to_string(),
+    };
+
+    Definition::new("node.join", move |context| {
+        admit(candidate.clone(), context.cluster, context.now)
+    })
+    .audited_as(actor)
+}
+
 /// Validates the admission of a node.
-pub fn admit(
+fn admit(
     candidate: Candidate,
     cluster: &mut ClusterState,
     now: Now,
