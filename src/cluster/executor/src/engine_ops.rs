@@ -9,19 +9,18 @@
 //! The [crate's documentation](crate#terms) defines *attempt*, *try*, *listing*, *stale container*
 //! and *probe*.
 
+use super::TaskContext;
 use super::state_machine::{Step, TaskMachine};
 use super::status::truncate;
-use super::{TaskContext, has_exited};
 use peer_model::backoff::Backoff;
 use peer_model::engine::*;
 use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::tasks::{DesiredState, TaskPhase};
+use peer_model::tasks::TaskPhase;
 use peer_model::time::MonoTime;
 use std::time::Duration;
 
 /// Delay before a failed container removal is retried.
 const REMOVE_RETRY_DELAY: Duration = Duration::from_secs(10);
-const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_BACKOFF: Backoff = Backoff {
     first: Duration::from_secs(1),
     max: Duration::from_secs(30),
@@ -65,6 +64,17 @@ fn retry_delay(failed_tries: u32, error: &OpError) -> Option<Duration> {
 }
 
 impl TaskMachine {
+    /// Returns whether an engine operation may be sent.
+    pub(super) fn can_send_op(&self, ctx: &TaskContext<'_>) -> bool {
+        ctx.engine_ready && self.pending_op.is_none() && self.await_listing_after.is_none()
+    }
+
+    /// Returns whether the attempt's next operation may be sent. Unlike cleanup, it also waits for
+    /// the backoff.
+    pub(super) fn can_send_attempt_op(&self, ctx: &TaskContext<'_>) -> bool {
+        self.can_send_op(ctx) && self.backoff_until.is_none()
+    }
+
     /// Sends an operation to the engine. The task must have no other operation in flight.
     pub(super) fn send_op(
         &mut self,
@@ -150,18 +160,6 @@ impl TaskMachine {
         }
     }
 
-    fn record_removal(&mut self, name: String, ctx: &TaskContext<'_>) {
-        let is_current_container = self.container_name(ctx).as_ref() == Some(&name);
-        if is_current_container {
-            self.attempt.removed = true;
-            self.attempt.stopped = true;
-            self.attempt.exists = false;
-        }
-
-        self.stale_containers.remove(&name);
-        self.removed_containers.insert(name);
-    }
-
     fn handle_op_failure(&mut self, kind: OpKind, error: OpError, ctx: &mut TaskContext<'_>) {
         match (kind, error) {
             (OpKind::Remove(name), error) => {
@@ -218,57 +216,5 @@ impl TaskMachine {
             _ => return,
         };
         self.status.message = truncate(&message);
-    }
-
-    // ---- Removal of stale containers
-
-    /// Queues the containers of other attempts for removal.
-    pub(super) fn queue_stale_containers(&mut self, ctx: &TaskContext<'_>) {
-        if self.step == Step::AwaitListing || is_injected(Bug::DuplicateAfterLostReply) {
-            return;
-        }
-
-        let kept = self.attempt_kept_for_logs(ctx);
-        for (&attempt, container) in ctx.containers {
-            let is_needed = attempt == self.status.attempt || Some(attempt) == kept;
-            if is_needed || self.removed_containers.contains(&container.name) {
-                continue;
-            }
-
-            // A container that is already queued keeps its time.
-            let name = container.name.clone();
-            self.stale_containers.entry(name).or_insert(ctx.now.mono);
-        }
-    }
-
-    /// Returns the most recent earlier attempt whose container has exited. That container is kept
-    /// for its logs, until a later one exits or the task is removed.
-    fn attempt_kept_for_logs(&self, ctx: &TaskContext<'_>) -> Option<u32> {
-        if self.desired() == DesiredState::Remove {
-            return None;
-        }
-
-        let mut earlier = ctx.containers.range(..self.status.attempt);
-        let (attempt, _) = earlier.rfind(|(_, container)| has_exited(container))?;
-        Some(*attempt)
-    }
-
-    /// Starts removing one queued container, if one is due and no operation is blocked. Returns
-    /// `true` if it did.
-    pub(super) fn remove_stale_container(&mut self, ctx: &mut TaskContext<'_>) -> bool {
-        if !self.can_send_op(ctx) {
-            return false;
-        }
-
-        let due = self
-            .stale_containers
-            .iter()
-            .find(|(_, at)| **at <= ctx.now.mono)
-            .map(|(name, _)| name.clone());
-        let Some(name) = due else { return false };
-
-        let kind = OpKind::Remove(name.clone());
-        self.send_op(kind, EngineOp::Remove { name }, REMOVE_TIMEOUT, ctx);
-        true
     }
 }

@@ -20,12 +20,19 @@
 //! response costs only one extra listing. It must stay independent of the engine driver, status
 //! replication and routing.
 //!
-//! `state_machine` drives one task, with `attempt`, `restart` and `stop` for the stages of its
-//! lifecycle. `engine_ops` tracks engine operations, and `status` reports the results. `adopt`
-//! takes over existing containers. `container_config`, `file_templates` and `named_resources`
-//! prepare new ones. `readiness` probes their ports. `fencing` implements at-most-once tasks.
-//! `index` finds the tasks that an event concerns, so that no event runs the state machines of the
-//! other tasks.
+//! # Modules
+//!
+//! Start with `state_machine`, which drives one task. `steps` has the work of each of its steps.
+//!
+//! - `attempt` and `container` hold the state of the current attempt and of its container.
+//! - `engine_ops` tracks engine operations, and `status` reports the results.
+//! - `container_config`, `file_templates` and `named_resources` prepare new containers.
+//!   `stale_containers` removes old ones.
+//! - `writers` and `fencing` keep two tasks from using one volume or one at-most-once slot.
+//! - `readiness` and `route_wait` decide when a task may receive traffic.
+//! - `restart` has the restart policy.
+//! - `index` finds the tasks that an event concerns, so that no event runs the state machines of
+//!   the other tasks.
 //!
 //! # Terms
 //!
@@ -47,8 +54,8 @@
 //!   **fence** it is to stop it because that permit has expired.
 //! - A **sealed** value is still encrypted, because this node lacks its key.
 
-mod adopt;
 mod attempt;
+mod container;
 mod container_config;
 mod engine_ops;
 mod fencing;
@@ -58,9 +65,10 @@ mod named_resources;
 mod readiness;
 mod restart;
 mod route_wait;
+mod stale_containers;
 mod state_machine;
 mod status;
-mod stop;
+mod steps;
 #[cfg(test)]
 mod tests;
 mod writers;

@@ -8,7 +8,7 @@
 //! published again.
 
 use super::state_machine::{Step, TaskMachine};
-use super::{Output, TaskContext, is_running};
+use super::{Assignment, Output, TaskContext, is_running};
 use peer_model::engine::{BoundPort, ContainerState, Health};
 use peer_model::invariants;
 use peer_model::limits::MAX_ERROR_CHARS;
@@ -49,6 +49,19 @@ impl TaskMachine {
             self.advance_phase(phase, message, ctx);
             self.status.error = truncate(error);
         }
+    }
+
+    /// Shows the reason in the status, and returns true, if the assignment has this `blocker`.
+    pub(super) fn show_blocker(&mut self, blocker: fn(&Assignment) -> &Option<String>) -> bool {
+        let Some(assignment) = &self.assignment else {
+            return false;
+        };
+        let Some(reason) = blocker(assignment) else {
+            return false;
+        };
+
+        self.status.message.clone_from(reason);
+        true
     }
 
     /// Copies the container's id, pid and ports into the status, once they have been observed.

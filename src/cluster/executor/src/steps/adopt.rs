@@ -8,8 +8,8 @@
 //! The [crate's documentation](crate#terms) defines *attempt*, *listing*, *generation* and
 //! *permit*.
 
-use super::TaskContext;
-use super::state_machine::{Step, TaskMachine};
+use crate::TaskContext;
+use crate::state_machine::{Step, TaskMachine};
 use peer_model::engine::ContainerState;
 use peer_model::invariants::status_moves_forward;
 use peer_model::spec::STOP_AFTER_DISCONNECT_LABEL;
@@ -18,8 +18,20 @@ use peer_model::time::WallTime;
 use std::time::Duration;
 
 impl TaskMachine {
+    pub(crate) fn step_await_listing(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        if ctx.engine_ready {
+            self.adopt(ctx);
+            return true;
+        }
+
+        if self.spec().is_some() {
+            self.advance_phase(TaskPhase::Accepted, "accepted", ctx);
+        }
+        false
+    }
+
     /// Implements [`Executor::resume_from`](super::Executor::resume_from).
-    pub(super) fn resume_from(&mut self, stored: &TaskStatus) -> bool {
+    pub(crate) fn resume_from(&mut self, stored: &TaskStatus) -> bool {
         let is_later =
             stored.node == self.status.node && !status_moves_forward(stored, &self.status);
         if self.step != Step::AwaitListing || !is_later {

@@ -1,29 +1,29 @@
-//! Graceful shutdown of a task, and cleanup after an attempt has ended.
+//! Graceful shutdown of a task.
 //!
 //! The order is: deregister the task from routing, drain its open connections, then send SIGTERM
 //! (see ARCHITECTURE.md). Each wait has a timeout. A container that never started is only removed.
 //!
 //! The [crate's documentation](crate#terms) defines *deregister*, *drain*, *attempt*, *listing*,
-//! *predecessor* and *assignment*.
+//! *outage* and *assignment*.
 
-use super::engine_ops::OpKind;
-use super::state_machine::{Step, TaskMachine};
-use super::{Output, TaskContainers, TaskContext};
+use crate::engine_ops::OpKind;
+use crate::state_machine::{Step, TaskMachine};
+use crate::{Output, TaskContainers, TaskContext};
 use peer_model::engine::*;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::{DEREGISTER_TIMEOUT, DRAIN_GRACE};
 use peer_model::spec::{DEFAULT_STOP_GRACE, PublishMode};
-use peer_model::tasks::{DesiredState, ERROR_MACHINE_SHUTDOWN, TaskPhase, is_outage};
+use peer_model::tasks::{ERROR_MACHINE_SHUTDOWN, TaskPhase, is_outage};
 use peer_model::time::MonoTime;
 use std::time::Duration;
 
 /// Extra time, beyond the stop grace period, for the engine to kill a container and respond.
-const STOP_SLACK: Duration = Duration::from_secs(30);
+pub(super) const STOP_SLACK: Duration = Duration::from_secs(30);
 
 impl TaskMachine {
     /// Begins stopping a starting or running task that is evicted, or whose desired state is
     /// `Shutdown` or `Remove`. Returns false if that is not possible yet.
-    pub(super) fn begin_stop(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+    pub(crate) fn begin_stop(&mut self, ctx: &mut TaskContext<'_>) -> bool {
         match self.step {
             // The listing shows whether there is a container to stop.
             Step::AwaitListing if ctx.engine_ready => self.adopt(ctx),
@@ -55,7 +55,7 @@ impl TaskMachine {
 
     /// Returns the reason for the task's eviction, if its attempt has yet to be stopped. A machine
     /// that shuts down evicts all running attempts, but their tasks may restart later.
-    pub(super) fn pending_eviction(&self, ctx: &TaskContext<'_>) -> Option<String> {
+    pub(crate) fn pending_eviction(&self, ctx: &TaskContext<'_>) -> Option<String> {
         let task = &self.assignment.as_ref()?.task;
         let has_started = match self.step {
             Step::Start => self.attempt.maybe_started,
@@ -81,7 +81,7 @@ impl TaskMachine {
 
     /// Returns whether the container has exited by itself, while the machine's shutdown was about
     /// to stop it. It then keeps its own result, so that a completed job does not run again.
-    pub(super) fn has_exited_before_stop_signal(&self, ctx: &TaskContext<'_>) -> bool {
+    pub(crate) fn has_exited_before_stop_signal(&self, ctx: &TaskContext<'_>) -> bool {
         let awaits_signal = matches!(self.step, Step::Deregister { .. } | Step::Drain { .. });
         if !awaits_signal || !self.attempt.eviction.as_deref().is_some_and(is_outage) {
             return false;
@@ -120,20 +120,20 @@ impl TaskMachine {
         };
     }
 
-    pub(super) fn handle_deregistered(&mut self, grace: Duration, ctx: &mut TaskContext<'_>) {
+    pub(crate) fn handle_deregistered(&mut self, grace: Duration, ctx: &mut TaskContext<'_>) {
         if matches!(self.step, Step::Deregister { .. }) {
             let deregistered_everywhere = true;
             self.enter_drain(deregistered_everywhere, grace, ctx);
         }
     }
 
-    pub(super) fn handle_drained(&mut self, _: &mut TaskContext<'_>) {
+    pub(crate) fn handle_drained(&mut self, _: &mut TaskContext<'_>) {
         if matches!(self.step, Step::Drain { .. }) {
             self.step = Step::Stop;
         }
     }
 
-    pub(super) fn step_deregister(
+    pub(crate) fn step_deregister(
         &mut self,
         deadline: MonoTime,
         ctx: &mut TaskContext<'_>,
@@ -168,7 +168,7 @@ impl TaskMachine {
         };
     }
 
-    pub(super) fn step_drain(&mut self, deadline: MonoTime, ctx: &mut TaskContext<'_>) -> bool {
+    pub(crate) fn step_drain(&mut self, deadline: MonoTime, ctx: &mut TaskContext<'_>) -> bool {
         let finished = !self.may_be_running(ctx) || ctx.now.mono >= deadline;
         if finished {
             self.step = Step::Stop;
@@ -176,7 +176,7 @@ impl TaskMachine {
         finished
     }
 
-    pub(super) fn step_stop(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+    pub(crate) fn step_stop(&mut self, ctx: &mut TaskContext<'_>) -> bool {
         // The engine could execute a stop first and the delayed start afterwards. A removed
         // container cannot start.
         if self.may_start_late(ctx) {
@@ -194,20 +194,8 @@ impl TaskMachine {
         false
     }
 
-    /// Returns whether the container has not started, but a start operation that is still in the
-    /// engine may start it. The task must not be reported as shut down then: its successor, or a
-    /// copy of its volume, would overlap with it.
-    fn may_start_late(&self, ctx: &TaskContext<'_>) -> bool {
-        if !self.attempt.has_unanswered_start || self.attempt.removed {
-            return false;
-        }
-
-        let state = self.container_state(ctx.containers);
-        matches!(state, Some(ContainerState::Created))
-    }
-
     /// Sends the stop operation, if an operation may be sent now.
-    fn stop_container(&mut self, ctx: &mut TaskContext<'_>) {
+    pub(super) fn stop_container(&mut self, ctx: &mut TaskContext<'_>) {
         if !self.can_send_attempt_op(ctx) {
             return;
         }
@@ -227,7 +215,7 @@ impl TaskMachine {
         self.send_op(OpKind::Stop, stop, grace.saturating_add(STOP_SLACK), ctx);
     }
 
-    fn stop_grace(&self) -> Duration {
+    pub(super) fn stop_grace(&self) -> Duration {
         self.spec()
             .map_or(DEFAULT_STOP_GRACE, |spec| spec.task.container.stop_grace())
     }
@@ -256,114 +244,11 @@ impl TaskMachine {
 
     /// Returns whether the attempt is stopping or has ended while its container may still be
     /// running.
-    pub(super) fn is_being_stopped(&self, containers: &TaskContainers) -> bool {
+    pub(crate) fn is_being_stopped(&self, containers: &TaskContainers) -> bool {
         let is_ending = matches!(
             self.step,
             Step::Deregister { .. } | Step::Drain { .. } | Step::Stop | Step::Ended
         );
         is_ending && self.may_be_running_in(containers)
-    }
-
-    /// Returns whether the start must wait because a predecessor's container may still be running.
-    ///
-    /// A failure is reported before the container is stopped, so the old container may still hold
-    /// its port or GPU. The wait has a timeout, like the leader's (`has_stopped` in
-    /// `peer-orchestrator`).
-    pub(super) fn waits_for_predecessor(&mut self, ctx: &TaskContext<'_>) -> bool {
-        if !ctx.predecessor_stopping {
-            self.predecessor_deadline = None;
-            return false;
-        }
-
-        // The first call starts the timeout.
-        let timeout = self
-            .stop_grace()
-            .saturating_mul(2)
-            .saturating_add(STOP_SLACK * 2);
-        let deadline = self.predecessor_deadline.unwrap_or(ctx.now.mono + timeout);
-        self.predecessor_deadline = Some(deadline);
-
-        deadline > ctx.now.mono
-    }
-
-    /// Returns whether the container may be running: it was started and has not been observed to
-    /// end.
-    pub(super) fn may_be_running(&self, ctx: &TaskContext<'_>) -> bool {
-        self.may_be_running_in(ctx.containers)
-    }
-
-    /// Like [`Self::may_be_running`], for the task's `containers` in the last listing.
-    pub(super) fn may_be_running_in(&self, containers: &TaskContainers) -> bool {
-        if self.attempt.stopped {
-            return false;
-        }
-
-        match self.container_state(containers) {
-            Some(ContainerState::Running { .. }) => true,
-            Some(ContainerState::Exited { .. }) => false,
-            // The listing may predate the start.
-            Some(ContainerState::Created) | None => self.attempt.maybe_started,
-        }
-    }
-
-    /// Handles an ended attempt: stops its container if necessary, then restarts the task or cleans
-    /// up.
-    pub(super) fn step_ended(&mut self, ctx: &mut TaskContext<'_>) -> bool {
-        self.cancel_restart_if_stopping();
-        if self.may_be_running(ctx) {
-            self.stop_container(ctx);
-            return false;
-        }
-        self.record_exit_code(ctx);
-
-        if self.should_remove_container() {
-            self.queue_container_removal(ctx);
-        }
-        match self.desired() {
-            DesiredState::Running => {
-                let has_restarted = self.try_restart(ctx);
-                if has_restarted {
-                    return true;
-                }
-            }
-            DesiredState::Remove => self.queue_stale_containers(ctx),
-            DesiredState::Ready | DesiredState::Shutdown => {}
-        }
-
-        self.remove_stale_container(ctx);
-        let is_cleaned_up = self.stale_containers.is_empty() && self.can_send_op(ctx);
-        if self.marked_for_removal && is_cleaned_up {
-            self.step = Step::Removed;
-        }
-        false
-    }
-
-    fn cancel_restart_if_stopping(&mut self) {
-        if self.should_stop() {
-            self.restart_at = None;
-            self.status.retry_at = None;
-        }
-    }
-
-    /// Returns whether the container should be removed. A container that ran is kept for its logs
-    /// until the task is removed.
-    fn should_remove_container(&self) -> bool {
-        match self.desired() {
-            DesiredState::Remove => true,
-            DesiredState::Shutdown => {
-                !self.attempt.maybe_started && self.status.phase == TaskPhase::Shutdown
-            }
-            _ => false,
-        }
-    }
-
-    fn queue_container_removal(&mut self, ctx: &TaskContext<'_>) {
-        if !self.attempt.exists && self.current_container(ctx.containers).is_none() {
-            return;
-        }
-
-        if let Some(name) = self.container_name(ctx) {
-            self.stale_containers.entry(name).or_insert(ctx.now.mono);
-        }
     }
 }

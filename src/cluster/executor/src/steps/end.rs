@@ -1,0 +1,196 @@
+//! The end of an attempt (exit, failure or rejection), and the cleanup after it.
+//!
+//! The [crate's documentation](crate#terms) defines *attempt*, *try*, *listing*, *outage* and
+//! *adopt*.
+
+use crate::TaskContext;
+use crate::state_machine::{Step, TaskMachine};
+use peer_model::engine::{ContainerState, Health};
+use peer_model::secrets::ObjectKind;
+use peer_model::tasks::{DesiredState, ERROR_STOPPED_WHILE_OFFLINE, TaskPhase};
+use std::time::Duration;
+
+/// Number of consecutive inconclusive engine operations after which an attempt is rejected.
+const MAX_TRIES: u32 = 5;
+
+impl TaskMachine {
+    /// Ends the attempt and returns `true` if its container has exited, even successfully, or is
+    /// unhealthy.
+    pub(crate) fn end_attempt_if_container_failed(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        match self.container_state(ctx.containers) {
+            Some(ContainerState::Exited { code, error, .. }) => self.handle_exit(*code, error, ctx),
+            Some(ContainerState::Running {
+                health: Health::Unhealthy,
+            }) => {
+                let error = self.unhealthy_error(ctx);
+                self.end_attempt(TaskPhase::Failed, &error, ctx);
+            }
+            Some(ContainerState::Running {
+                health: Health::Disconnected,
+            }) => {
+                let reason = "the container was disconnected from its network";
+                self.end_attempt(TaskPhase::Failed, reason, ctx);
+            }
+            _ => return false,
+        }
+        true
+    }
+
+    /// Returns Swarm's error for an unhealthy container, followed by the output of its check.
+    fn unhealthy_error(&self, ctx: &TaskContext<'_>) -> String {
+        const ERROR: &str = "unhealthy container";
+
+        let container = self.current_container(ctx.containers);
+        let output = container.map_or("", |container| container.failed_check.as_str());
+        if output.is_empty() {
+            return ERROR.to_owned();
+        }
+
+        // The error is replicated to nodes that must not get the task's secrets.
+        let may_have_secrets = self.spec().is_none_or(|spec| {
+            let files = &spec.task.container.files;
+            files.iter().any(|file| file.kind == ObjectKind::Secret)
+        });
+        if may_have_secrets {
+            return format!(
+                "{ERROR}: the check's output may contain secrets, so only `docker inspect` on the \
+                 node shows it"
+            );
+        }
+
+        format!("{ERROR}: {output}")
+    }
+
+    /// Ends the attempt after its container has exited. `error` is the engine's reason, if any.
+    fn handle_exit(&mut self, code: i64, error: &str, ctx: &mut TaskContext<'_>) {
+        self.attempt.stopped = true;
+        self.record_container(ctx);
+        self.status.exit_code = Some(code);
+
+        match self.exit_failure(code, error) {
+            Some(failure) => self.end_attempt(TaskPhase::Failed, &failure, ctx),
+            None => self.end_attempt(TaskPhase::Complete, "", ctx),
+        }
+    }
+
+    /// Describes why an exit counts as a failure, or returns `None` if it is a success.
+    fn exit_failure(&self, code: i64, error: &str) -> Option<String> {
+        if code == 0 {
+            // An engine or machine that shuts down stops its containers, which may then exit with
+            // 0. Report a failure so that the `on-failure` restart policy restarts the service.
+            // Jobs are excluded, because a completed job would run twice.
+            let is_job = self.spec().is_some_and(|spec| spec.mode.is_job());
+            return (self.had_outage && !is_job).then(|| ERROR_STOPPED_WHILE_OFFLINE.to_owned());
+        }
+
+        // If the engine reports a reason, such as out of memory, the container itself failed.
+        let failure = if !error.is_empty() {
+            format!("task: non-zero exit ({code}): {error}")
+        } else if self.had_outage {
+            format!("{ERROR_STOPPED_WHILE_OFFLINE} (exit code {code})")
+        } else {
+            format!("task: non-zero exit ({code})")
+        };
+        Some(failure)
+    }
+
+    /// Ends the attempt because the engine no longer has the container that it started.
+    pub(crate) fn handle_lost_container(&mut self, ctx: &TaskContext<'_>) {
+        // After a power cut, the engine may have forgotten its newest containers. That says nothing
+        // about the image, so it must not pause a rollout.
+        let error = if self.had_outage {
+            format!("{ERROR_STOPPED_WHILE_OFFLINE} (container is gone)")
+        } else {
+            "container is gone".to_owned()
+        };
+
+        self.end_attempt(TaskPhase::Failed, &error, ctx);
+    }
+
+    /// Ends an attempt whose container could not be started, with the phase `Rejected`.
+    pub(crate) fn reject(&mut self, reason: &str, ctx: &mut TaskContext<'_>) {
+        self.end_attempt(TaskPhase::Rejected, reason, ctx);
+    }
+
+    /// Rejects the attempt and returns `true` if it has reached `MAX_TRIES`.
+    pub(super) fn reject_if_tries_exhausted(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        if self.failed_tries < MAX_TRIES {
+            return false;
+        }
+
+        let reason = std::mem::take(&mut self.last_error);
+        self.reject(&format!("gave up after {MAX_TRIES} tries: {reason}"), ctx);
+        true
+    }
+
+    /// Ends the attempt. If its container is still running, the next step stops it.
+    pub(crate) fn end_attempt(&mut self, phase: TaskPhase, error: &str, ctx: &TaskContext<'_>) {
+        self.abandon_pull_or_probe();
+        self.set_terminal_phase(phase, error, ctx);
+
+        // The start of an adopted attempt is unknown.
+        let run_time = match self.attempt.started_at {
+            _ if self.attempt.adopted => None,
+            Some(at) => Some(ctx.now.mono.since(at)),
+            None => Some(Duration::ZERO),
+        };
+        self.restart_history.record_end(run_time);
+        self.attempt.ended_during_outage = self.had_outage;
+
+        self.restart_at = None;
+        self.failed_tries = 0;
+        self.backoff_until = None;
+        self.step = Step::Ended;
+    }
+
+    /// Handles an ended attempt: stops its container if necessary, then restarts the task or cleans
+    /// up.
+    pub(crate) fn step_ended(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        self.cancel_restart_if_stopping();
+        if self.may_be_running(ctx) {
+            self.stop_container(ctx);
+            return false;
+        }
+        self.record_exit_code(ctx);
+
+        if self.should_remove_container() {
+            self.queue_container_removal(ctx);
+        }
+        match self.desired() {
+            DesiredState::Running => {
+                let has_restarted = self.try_restart(ctx);
+                if has_restarted {
+                    return true;
+                }
+            }
+            DesiredState::Remove => self.queue_stale_containers(ctx),
+            DesiredState::Ready | DesiredState::Shutdown => {}
+        }
+
+        self.remove_stale_container(ctx);
+        let is_cleaned_up = self.stale_containers.is_empty() && self.can_send_op(ctx);
+        if self.marked_for_removal && is_cleaned_up {
+            self.step = Step::Removed;
+        }
+        false
+    }
+
+    fn cancel_restart_if_stopping(&mut self) {
+        if self.should_stop() {
+            self.restart_at = None;
+            self.status.retry_at = None;
+        }
+    }
+
+    /// Returns whether the container should be removed. A container that ran is kept for its logs
+    /// until the task is removed.
+    fn should_remove_container(&self) -> bool {
+        match self.desired() {
+            DesiredState::Remove => true,
+            DesiredState::Shutdown => {
+                !self.attempt.maybe_started && self.status.phase == TaskPhase::Shutdown
+            }
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! Preparation of an attempt: pulling the image and creating the container.
+//!
+//! A prepared task waits for the desired state `Running`. A successor can therefore be prepared
+//! while its predecessor still serves.
+//!
+//! The [crate's documentation](crate#terms) defines *attempt*, *assignment* and *predecessor*.
+
+use crate::TaskContext;
+use crate::container_config::build_container_config;
+use crate::engine_ops::OpKind;
+use crate::state_machine::{Step, TaskMachine};
+use peer_model::engine::{ContainerState, EngineOp};
+use peer_model::limits::PULL_TIMEOUT;
+use peer_model::tasks::{DesiredState, TaskPhase};
+use std::time::Duration;
+
+/// Timeout of the create operation, which is slow if a volume must be populated. When the operation
+/// is repeated, the engine driver waits for the container that is still being created.
+const CREATE_OP_TIMEOUT: Duration = Duration::from_secs(120);
+
+impl TaskMachine {
+    pub(crate) fn step_pull(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        let Some(spec) = self.spec() else {
+            return false;
+        };
+        self.advance_phase(TaskPhase::Accepted, "accepted", ctx);
+
+        if !self.can_send_attempt_op(ctx) {
+            return false;
+        }
+        if self.show_blocker(|assignment| &assignment.create_blocked) {
+            return false;
+        }
+        if let Some(reason) = &spec.task.container.rejection {
+            self.reject(reason, ctx);
+            return true;
+        }
+
+        if !self.attempt.must_pull {
+            self.step = Step::Create;
+            return true;
+        }
+        if self.reject_if_tries_exhausted(ctx) {
+            return true;
+        }
+
+        let pull = EngineOp::Pull {
+            image: spec.task.container.image.clone(),
+            auth: self.assignment.as_ref().and_then(|a| a.auth.clone()),
+        };
+        self.advance_phase(TaskPhase::Preparing, "preparing", ctx);
+        self.send_op(OpKind::Pull, pull, PULL_TIMEOUT, ctx);
+        false
+    }
+
+    pub(crate) fn step_create(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        if !self.can_send_attempt_op(ctx) {
+            return false;
+        }
+
+        // A container that is only listed may lack its networks, so the operation must have
+        // completed too. Otherwise it is repeated.
+        let state = self.container_state(ctx.containers);
+        if matches!(state, Some(ContainerState::Created)) && self.attempt.created {
+            self.failed_tries = 0;
+            self.step = Step::Prepared;
+            return true;
+        }
+        if self.is_listed_as_started(ctx) {
+            self.enter_starting(ctx);
+            return true;
+        }
+
+        if self.show_blocker(|assignment| &assignment.create_blocked) {
+            return false;
+        }
+        if self.reject_if_tries_exhausted(ctx) {
+            return true;
+        }
+
+        self.create_container(ctx)
+    }
+
+    /// Allocates the task's named resources and sends the create operation. Returns true if the
+    /// attempt was rejected instead.
+    fn create_container(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        let (Some(spec), Some(assignment)) = (self.spec(), &self.assignment) else {
+            return false;
+        };
+
+        let requested = &spec.task.resources.reserve_generic;
+        let named_resources = match ctx.named_resources.allocate(&assignment.task, requested) {
+            Ok(named_resources) => named_resources,
+            Err(error) => {
+                self.reject(&error.to_string(), ctx);
+                return true;
+            }
+        };
+
+        let attempt = self.status.attempt;
+        let config = build_container_config(assignment, &spec, attempt, ctx.node, &named_resources);
+        let create = EngineOp::Create(Box::new(config));
+
+        self.attempt.exists = true;
+        self.advance_phase(TaskPhase::Preparing, "preparing", ctx);
+        self.send_op(OpKind::Create, create, CREATE_OP_TIMEOUT, ctx);
+        false
+    }
+
+    pub(crate) fn step_prepared(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        self.advance_phase(TaskPhase::Ready, "prepared", ctx);
+
+        // The client of a command needs the container's id to attach before the start.
+        let assignment = self.assignment.as_ref();
+        if assignment.is_some_and(|assignment| assignment.task.run.is_some()) {
+            self.record_container(ctx);
+        }
+
+        if self.desired() == DesiredState::Running {
+            self.step = Step::Start;
+            return true;
+        }
+
+        self.remove_stale_container(ctx);
+        false
+    }
+}

@@ -1,0 +1,194 @@
+//! The start of a prepared container, and the wait until it runs and is healthy.
+//!
+//! The [crate's documentation](crate#terms) defines *attempt*, *listing*, *permit* and
+//! *predecessor*.
+
+use super::stop::STOP_SLACK;
+use crate::TaskContext;
+use crate::engine_ops::OpKind;
+use crate::fencing::WAITING_FOR_PERMIT;
+use crate::state_machine::{Step, TaskMachine};
+use peer_model::engine::{ContainerState, EngineOp, Health};
+use peer_model::injected_bugs::{Bug, is_injected};
+use peer_model::limits::START_TIMEOUT;
+use peer_model::tasks::TaskPhase;
+use peer_model::time::MonoTime;
+use std::time::Duration;
+
+/// Timeout of the engine's start operation.
+const START_OP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval between listings while a started container has not been observed in the expected state.
+const POLL_INTERVAL: Duration = Duration::from_secs(15);
+/// Delay before the first of those listings.
+const FIRST_POLL_DELAY: Duration = Duration::from_secs(3);
+
+impl TaskMachine {
+    pub(crate) fn step_start(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        // Remove earlier attempts first, so that two containers of one task never run together.
+        let is_removing = self.remove_stale_container(ctx);
+        if is_removing || !self.can_send_attempt_op(ctx) {
+            return false;
+        }
+
+        // An earlier start operation may have succeeded although its response was lost.
+        if self.is_listed_as_started(ctx) {
+            self.enter_starting(ctx);
+            return true;
+        }
+
+        if ctx.is_shutting_down {
+            return false;
+        }
+        if self.show_blocker(|assignment| &assignment.start_blocked) {
+            return false;
+        }
+        if self.has_unknown_volumes(ctx) || self.waits_for_writer(ctx) {
+            return false;
+        }
+        if self.waits_for_predecessor(ctx) {
+            return false;
+        }
+        if !self.has_permit_to_start(ctx) {
+            WAITING_FOR_PERMIT.clone_into(&mut self.status.message);
+            return false;
+        }
+        if self.reject_if_tries_exhausted(ctx) {
+            return true;
+        }
+
+        let Some(name) = self.container_name(ctx) else {
+            return false;
+        };
+        let start = EngineOp::Start { name };
+        self.advance_phase(TaskPhase::Starting, "starting", ctx);
+        self.attempt.maybe_started = true;
+        self.attempt.has_unanswered_start = true;
+        self.attempt.started_at = Some(ctx.now.mono);
+        self.send_op(OpKind::Start, start, START_OP_TIMEOUT, ctx);
+        false
+    }
+
+    /// Returns whether the start must wait because a predecessor's container may still be running.
+    ///
+    /// A failure is reported before the container is stopped, so the old container may still hold
+    /// its port or GPU. The wait has a timeout, like the leader's (`has_stopped` in
+    /// `peer-orchestrator`).
+    fn waits_for_predecessor(&mut self, ctx: &TaskContext<'_>) -> bool {
+        if !ctx.predecessor_stopping {
+            self.predecessor_deadline = None;
+            return false;
+        }
+
+        // The first call starts the timeout.
+        let timeout = self
+            .stop_grace()
+            .saturating_mul(2)
+            .saturating_add(STOP_SLACK * 2);
+        let deadline = self.predecessor_deadline.unwrap_or(ctx.now.mono + timeout);
+        self.predecessor_deadline = Some(deadline);
+
+        deadline > ctx.now.mono
+    }
+
+    pub(crate) fn enter_starting(&mut self, ctx: &TaskContext<'_>) {
+        self.attempt.maybe_started = true;
+        self.attempt.has_unanswered_start = false;
+        self.failed_tries = 0;
+        self.next_poll_at = ctx.now.mono + FIRST_POLL_DELAY;
+        self.step = Step::Starting {
+            deadline: ctx.now.mono + START_TIMEOUT,
+            awaiting_health: false,
+        };
+    }
+
+    pub(crate) fn step_starting(
+        &mut self,
+        deadline: MonoTime,
+        awaiting_health: bool,
+        ctx: &mut TaskContext<'_>,
+    ) -> bool {
+        self.advance_phase(TaskPhase::Starting, "starting", ctx);
+        if !ctx.engine_ready || self.await_listing_after.is_some() {
+            return false;
+        }
+
+        if self.is_listed_as_running(ctx) && is_injected(Bug::ReadyBeforeHealthy) {
+            self.enter_serve(ctx);
+            return true;
+        }
+
+        let mut health = match self.container_state(ctx.containers) {
+            Some(ContainerState::Running { health }) => Some(*health),
+            _ => None,
+        };
+        if health == Some(Health::Paused) {
+            self.attempt.paused_while_starting = true;
+        }
+
+        // After a pause, the engine ignores the check's start period. The deadline still applies.
+        if self.attempt.paused_while_starting && health == Some(Health::Unhealthy) {
+            health = Some(Health::Starting);
+        } else if self.end_attempt_if_container_failed(ctx) {
+            return true;
+        }
+
+        let may_be_ready = matches!(health, Some(Health::Healthy | Health::None));
+        if may_be_ready {
+            self.start_route_wait(ctx);
+            if self.waits_for_routes(ctx) {
+                return false;
+            }
+        }
+
+        match health {
+            Some(Health::Healthy) => {
+                self.await_published_ports();
+                self.enter_serve(ctx);
+            }
+            // Without a health check, the ports show whether the container is ready.
+            Some(Health::None) if self.spec().is_some() => self.enter_probe(ctx),
+            Some(Health::Starting) if !awaiting_health => self.await_health(ctx),
+            _ if ctx.now.mono >= deadline => self.time_out_start(awaiting_health, ctx),
+            _ => {
+                self.poll_if_due(ctx);
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Extends the deadline of a running container to the time that its health check may take.
+    fn await_health(&mut self, ctx: &TaskContext<'_>) {
+        self.record_container(ctx);
+        self.status.message = "waiting for the health check".to_owned();
+
+        let since = self.attempt.started_at.unwrap_or(ctx.now.mono);
+        self.step = Step::Starting {
+            deadline: since + self.health_wait(),
+            awaiting_health: true,
+        };
+    }
+
+    fn time_out_start(&mut self, awaiting_health: bool, ctx: &TaskContext<'_>) {
+        let error = if awaiting_health {
+            format!("not healthy within {} s", self.health_wait().as_secs())
+        } else {
+            format!("not running within {} s", START_TIMEOUT.as_secs())
+        };
+        self.end_attempt(TaskPhase::Failed, &error, ctx);
+    }
+
+    fn poll_if_due(&mut self, ctx: &mut TaskContext<'_>) {
+        if ctx.now.mono >= self.next_poll_at {
+            self.next_poll_at = ctx.now.mono + POLL_INTERVAL;
+            ctx.outbox.list_requested = true;
+        }
+    }
+
+    /// Returns how long after its start a container may take to become healthy.
+    fn health_wait(&self) -> Duration {
+        self.spec().map_or(START_TIMEOUT, |spec| {
+            spec.health_timeout().max(START_TIMEOUT)
+        })
+    }
+}
