@@ -1,16 +1,186 @@
 //! The container of a task's current attempt.
 //!
-//! The [crate's documentation](crate#terms) defines *attempt* and *listing*.
+//! There are two sources of facts about it, and either can lag behind the other: the executor's own
+//! operations, and the engine's last listing. [`TrackedContainer`] records the operations and the
+//! container's end. The methods of [`TaskMachine`] here combine that with the listing.
+//!
+//! The creation, the start and the end are tracked separately, because none implies another. For
+//! example, an adopted container runs although this generation has never created it.
+//!
+//! The [crate's documentation](crate#terms) defines *attempt*, *listing*, *generation* and *adopt*.
 
 use super::container_config::container_name;
 use super::state_machine::{Step, TaskMachine};
 use super::{TaskContainers, TaskContext, is_running};
 use peer_model::engine::{ContainerState, ObservedContainer};
+use peer_model::tasks::TaskPhase;
 use std::time::Duration;
 
 /// A listing that arrives this soon after an operation may predate it. A container missing from it
 /// needs a second listing as confirmation.
 const STALE_LISTING_WINDOW: Duration = Duration::from_secs(10);
+
+/// The progress of a container's creation.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum CreateState {
+    #[default]
+    NotSent,
+    /// The operation was sent, perhaps by an earlier generation, and has not succeeded. The
+    /// container may exist, but may lack its networks.
+    Unconfirmed,
+    /// The operation has succeeded.
+    Confirmed,
+}
+
+/// The progress of a container's start.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum StartState {
+    #[default]
+    NotSent,
+    /// The operation was sent. The container may be running, or the engine may still start it.
+    Unconfirmed,
+    /// The operation has succeeded, or a listing has shown its effect.
+    Confirmed,
+    /// The engine has refused the operation.
+    Refused,
+    /// The executor no longer waits for the operation, and assumes that the container is not
+    /// running. The engine may still start it.
+    Abandoned,
+}
+
+/// The end of a container. It is final, even if a stale listing shows the container as running.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ContainerEnd {
+    /// The container has exited, or the executor has stopped it.
+    Stopped,
+    /// The container disappeared from the listings while it should have been running.
+    Lost,
+    /// The executor has removed the container. Listings that still have it are ignored.
+    Removed,
+}
+
+/// The executor's record of an attempt's container.
+#[derive(Debug, Default)]
+pub(super) struct TrackedContainer {
+    create: CreateState,
+    start: StartState,
+    /// `None` until the container has ended.
+    end: Option<ContainerEnd>,
+    /// The listing count at the time a stop operation succeeded.
+    stopped_at_listing: Option<u64>,
+    /// The container was missing from a listing that may have been stale. The next listing decides.
+    is_suspected_lost: bool,
+}
+
+impl TrackedContainer {
+    /// Derives the record from the first listing and from the phase that an earlier generation
+    /// has stored. `listed` is `None` if the listing lacks the container.
+    pub fn adopt(listed: Option<&ContainerState>, phase: TaskPhase) -> Self {
+        let create = match listed {
+            Some(_) => CreateState::Unconfirmed,
+            None => CreateState::NotSent,
+        };
+
+        // In the phase `Starting`, the earlier generation may have left an operation in the engine.
+        let start = match (listed, phase) {
+            (None | Some(ContainerState::Created), TaskPhase::Starting) => StartState::Abandoned,
+            (None | Some(ContainerState::Created), _) => StartState::NotSent,
+            (Some(_), TaskPhase::Starting) => StartState::Unconfirmed,
+            (Some(_), _) => StartState::Confirmed,
+        };
+
+        Self {
+            create,
+            start,
+            ..Self::default()
+        }
+    }
+
+    /// Returns whether the engine may have the container.
+    pub fn may_exist(&self) -> bool {
+        match self.end {
+            None | Some(ContainerEnd::Stopped) => self.create != CreateState::NotSent,
+            Some(ContainerEnd::Lost | ContainerEnd::Removed) => false,
+        }
+    }
+
+    /// Returns whether a create operation of this generation has succeeded.
+    pub fn was_created(&self) -> bool {
+        self.create == CreateState::Confirmed
+    }
+
+    /// Returns whether the container may have been started. It may have ended since.
+    pub fn may_have_started(&self) -> bool {
+        matches!(self.start, StartState::Unconfirmed | StartState::Confirmed)
+    }
+
+    /// Returns whether the engine may still execute a start operation.
+    fn has_outstanding_start(&self) -> bool {
+        matches!(self.start, StartState::Unconfirmed | StartState::Abandoned)
+    }
+
+    fn has_ended(&self) -> bool {
+        self.end.is_some()
+    }
+
+    /// Returns whether a stop operation has succeeded while this listing was the last one.
+    pub fn was_stopped_after_listing(&self, listing_count: u64) -> bool {
+        self.stopped_at_listing == Some(listing_count)
+    }
+
+    /// Returns whether the container was missing from a listing that may have been stale.
+    pub fn is_suspected_lost(&self) -> bool {
+        self.is_suspected_lost
+    }
+
+    pub fn record_create_sent(&mut self) {
+        if self.create == CreateState::NotSent {
+            self.create = CreateState::Unconfirmed;
+        }
+
+        // The operation makes a lost container exist again.
+        if self.end == Some(ContainerEnd::Lost) {
+            self.end = Some(ContainerEnd::Stopped);
+        }
+    }
+
+    pub fn record_created(&mut self) {
+        self.create = CreateState::Confirmed;
+    }
+
+    pub fn record_start_sent(&mut self) {
+        self.start = StartState::Unconfirmed;
+    }
+
+    pub fn record_started(&mut self) {
+        self.start = StartState::Confirmed;
+    }
+
+    pub fn record_start_refused(&mut self) {
+        self.start = StartState::Refused;
+    }
+
+    pub fn record_start_abandoned(&mut self) {
+        self.start = StartState::Abandoned;
+    }
+
+    /// Records that the container no longer runs. A lost or removed container stays so.
+    pub fn record_exited(&mut self) {
+        if self.end.is_none() {
+            self.end = Some(ContainerEnd::Stopped);
+        }
+    }
+
+    /// Records that a stop operation has succeeded, after `listing_count` listings.
+    pub fn record_stopped(&mut self, listing_count: u64) {
+        self.record_exited();
+        self.stopped_at_listing = Some(listing_count);
+    }
+
+    pub fn record_removed(&mut self) {
+        self.end = Some(ContainerEnd::Removed);
+    }
+}
 
 impl TaskMachine {
     /// Returns the container of the current attempt.
@@ -18,7 +188,7 @@ impl TaskMachine {
         &self,
         containers: &'c TaskContainers,
     ) -> Option<&'c ObservedContainer> {
-        if self.attempt.removed {
+        if self.attempt.container.end == Some(ContainerEnd::Removed) {
             return None;
         }
         containers.get(&self.status.attempt)
@@ -69,7 +239,7 @@ impl TaskMachine {
 
     /// Like [`Self::may_be_running`], for the task's `containers` in the last listing.
     pub(super) fn may_be_running_in(&self, containers: &TaskContainers) -> bool {
-        if self.attempt.stopped {
+        if self.attempt.container.has_ended() {
             return false;
         }
 
@@ -77,7 +247,7 @@ impl TaskMachine {
             Some(ContainerState::Running { .. }) => true,
             Some(ContainerState::Exited { .. }) => false,
             // The listing may predate the start.
-            Some(ContainerState::Created) | None => self.attempt.maybe_started,
+            Some(ContainerState::Created) | None => self.attempt.container.may_have_started(),
         }
     }
 
@@ -85,7 +255,7 @@ impl TaskMachine {
     /// engine may start it. The task must not be reported as shut down then: its successor, or a
     /// copy of its volume, would overlap with it.
     pub(super) fn may_start_late(&self, ctx: &TaskContext<'_>) -> bool {
-        if !self.attempt.has_unanswered_start || self.attempt.removed {
+        if !self.attempt.container.has_outstanding_start() {
             return false;
         }
 
@@ -99,7 +269,8 @@ impl TaskMachine {
             return false;
         }
 
-        let should_be_running = self.attempt.maybe_started && !self.attempt.stopped;
+        let container = &self.attempt.container;
+        let should_be_running = container.may_have_started() && !container.has_ended();
         should_be_running && self.current_container(containers).is_none()
     }
 
@@ -107,21 +278,20 @@ impl TaskMachine {
     /// the listing may be stale.
     pub(super) fn check_missing_container(&mut self, ctx: &mut TaskContext<'_>) {
         if !self.is_container_missing(ctx.containers) {
-            self.attempt.missing_from_listing = false;
+            self.attempt.container.is_suspected_lost = false;
             return;
         }
 
         let listing_is_fresh = self
             .last_op_finished_at
             .is_none_or(|at| ctx.now.mono.since(at) > STALE_LISTING_WINDOW);
-        if !listing_is_fresh && !self.attempt.missing_from_listing {
-            self.attempt.missing_from_listing = true;
+        if !listing_is_fresh && !self.attempt.container.is_suspected_lost {
+            self.attempt.container.is_suspected_lost = true;
             self.await_listing_after = Some(ctx.listing_count);
             return;
         }
 
-        self.attempt.stopped = true;
-        self.attempt.exists = false;
+        self.attempt.container.end = Some(ContainerEnd::Lost);
         if self.step.is_before_stopping() && !self.should_stop() {
             self.handle_lost_container(ctx);
         }

@@ -10,6 +10,7 @@
 //! and *probe*.
 
 use super::TaskContext;
+use super::attempt::ImageState;
 use super::state_machine::{Step, TaskMachine};
 use super::status::truncate;
 use peer_model::backoff::Backoff;
@@ -137,12 +138,11 @@ impl TaskMachine {
 
         match (kind, self.step) {
             (OpKind::Pull, Step::Pull) => {
-                self.attempt.must_pull = false;
-                self.attempt.pulled = true;
+                self.attempt.image = ImageState::Pulled;
                 self.step = Step::Create;
             }
             (OpKind::Create, Step::Create) => {
-                self.attempt.created = true;
+                self.attempt.container.record_created();
                 if self.must_list_volumes(ctx) {
                     self.await_listing_after = Some(ctx.listing_count);
                 } else {
@@ -150,10 +150,7 @@ impl TaskMachine {
                 }
             }
             (OpKind::Start, Step::Start) => self.enter_starting(ctx),
-            (OpKind::Stop, _) => {
-                self.attempt.stopped = true;
-                self.attempt.stopped_at_listing = Some(ctx.listing_count);
-            }
+            (OpKind::Stop, _) => self.attempt.container.record_stopped(ctx.listing_count),
             (OpKind::Remove(name), _) => self.record_removal(name, ctx),
             // The task has left the step that sent the operation.
             _ => {}
@@ -176,14 +173,14 @@ impl TaskMachine {
             }
             // A restart skips the pull, but the image may have been removed since the last attempt.
             (OpKind::Create, OpError::Refused(_))
-                if !self.attempt.pulled && self.step == Step::Create =>
+                if self.attempt.image != ImageState::Pulled && self.step == Step::Create =>
             {
-                self.attempt.must_pull = true;
+                self.attempt.image = ImageState::MustPull;
                 self.step = Step::Pull;
             }
             (OpKind::Pull | OpKind::Create, OpError::Refused(reason)) => self.reject(&reason, ctx),
             (OpKind::Start, OpError::Refused(reason)) => {
-                self.attempt.maybe_started = false;
+                self.attempt.container.record_start_refused();
                 self.reject(&reason, ctx);
             }
             (kind, error) => self.retry_with_backoff(&kind, &error, ctx),
@@ -195,7 +192,7 @@ impl TaskMachine {
     fn retry_with_backoff(&mut self, kind: &OpKind, error: &OpError, ctx: &mut TaskContext<'_>) {
         if is_injected(Bug::DuplicateAfterLostReply) && *kind == OpKind::Start {
             self.status.attempt += 1;
-            self.attempt.maybe_started = false;
+            self.attempt.container.record_start_abandoned();
             self.step = Step::Create;
             return;
         }

@@ -11,6 +11,7 @@
 //! The [crate's documentation](crate#terms) defines *at-most-once*, *permit*, *fence*, *slot*,
 //! *generation* and *listing*.
 
+use super::attempt::Origin;
 use super::engine_ops::OpKind;
 use super::state_machine::{Step, TaskMachine};
 use super::{Executor, NO_CONTAINERS, TaskContainers, TaskContext, is_running};
@@ -177,17 +178,17 @@ impl TaskMachine {
         if self.disconnect_timeout().is_none() || self.has_valid_permit(ctx.now.mono) {
             return false;
         }
-        if self.attempt.exited_under_permit {
+        if self.attempt.origin == Origin::ExitedUnderPermit {
             return false;
         }
 
         match self.step {
-            Step::Starting { .. }
+            Step::Starting(_)
             | Step::Probe { .. }
             | Step::Serve
             | Step::Deregister { .. }
             | Step::Drain { .. } => true,
-            Step::Start => self.attempt.maybe_started,
+            Step::Start => self.attempt.container.may_have_started(),
             // The container has not been started, or is already being stopped.
             _ => false,
         }
@@ -204,7 +205,7 @@ impl TaskMachine {
         let secs = self.disconnect_timeout().unwrap_or_default().as_secs();
         let error = format!("{ERROR_LOST_LEADER_CONTACT} for {secs} s");
         self.end_attempt(TaskPhase::Failed, &error, ctx);
-        self.attempt.fenced = true;
+        self.attempt.record_fenced();
     }
 
     /// Returns whether the task may start. At least half of the permit's lifetime must remain, or a

@@ -29,7 +29,7 @@
 //! - `container_config`, `file_templates` and `named_resources` prepare new containers.
 //!   `stale_containers` removes old ones.
 //! - `writers` and `fencing` keep two tasks from using one volume or one at-most-once slot.
-//! - `readiness` and `route_wait` decide when a task may receive traffic.
+//! - `readiness`, `probe_schedule` and `route_wait` decide when a task may receive traffic.
 //! - `restart` has the restart policy.
 //! - `index` finds the tasks that an event concerns, so that no event runs the state machines of
 //!   the other tasks.
@@ -62,6 +62,7 @@ mod fencing;
 mod file_templates;
 mod index;
 mod named_resources;
+mod probe_schedule;
 mod readiness;
 mod restart;
 mod route_wait;

@@ -45,7 +45,7 @@ impl TaskMachine {
     }
 
     pub(super) fn queue_container_removal(&mut self, ctx: &TaskContext<'_>) {
-        if !self.attempt.exists && self.current_container(ctx.containers).is_none() {
+        if !self.attempt.container.may_exist() && self.current_container(ctx.containers).is_none() {
             return;
         }
 
@@ -76,9 +76,7 @@ impl TaskMachine {
     pub(super) fn record_removal(&mut self, name: String, ctx: &TaskContext<'_>) {
         let is_current_container = self.container_name(ctx).as_ref() == Some(&name);
         if is_current_container {
-            self.attempt.removed = true;
-            self.attempt.stopped = true;
-            self.attempt.exists = false;
+            self.attempt.container.record_removed();
         }
 
         self.stale_containers.remove(&name);

@@ -9,9 +9,10 @@
 //! The [crate's documentation](crate#terms) defines *assignment*, *attempt*, *listing*, *stale
 //! container*, *generation*, *outage*, *probe*, *permit* and *predecessor*.
 
-use super::attempt::AttemptState;
+use super::attempt::{AttemptState, ImageState};
 use super::engine_ops::PendingOp;
 use super::restart::RestartHistory;
+use super::steps::Startup;
 use super::{Assignment, TaskContainers, TaskContext};
 use peer_model::engine::OpError;
 use peer_model::ids::{NodeId, TaskId};
@@ -39,11 +40,7 @@ pub(super) enum Step {
     /// Starting the container.
     Start,
     /// Started, and waiting to be observed running, and healthy if it has a health check.
-    Starting {
-        deadline: MonoTime,
-        /// True once the container runs and `deadline` has been extended for its health check.
-        awaiting_health: bool,
-    },
+    Starting(Startup),
     /// Running, and waiting for its ports to accept connections.
     Probe { deadline: MonoTime },
     /// Running and ready for traffic.
@@ -106,8 +103,6 @@ pub(super) struct TaskMachine {
     pub(super) stale_containers: BTreeMap<String, MonoTime>,
     /// Containers that have been removed but still appear in the last listing.
     pub(super) removed_containers: BTreeSet<String>,
-    /// When a starting task next requests a listing.
-    pub(super) next_poll_at: MonoTime,
     /// The deadline for waiting until the replaced task has stopped.
     pub(super) predecessor_deadline: Option<MonoTime>,
     /// When a task that waits for an earlier writer of its volumes checks again.
@@ -154,17 +149,13 @@ impl TaskMachine {
             backoff_until: None,
             failed_tries: 0,
             last_error: String::new(),
-            attempt: AttemptState {
-                must_pull: true,
-                ..AttemptState::default()
-            },
+            attempt: AttemptState::new(ImageState::MustPull),
             had_outage: true,
             last_op_finished_at: None,
             restart_history: RestartHistory::default(),
             restart_at: None,
             stale_containers: BTreeMap::new(),
             removed_containers: BTreeSet::new(),
-            next_poll_at: now.mono,
             predecessor_deadline: None,
             writer_check_at: None,
             permit_expiry: None,
@@ -236,7 +227,7 @@ impl TaskMachine {
 
         // The listing must confirm that a container is gone.
         !self.removed_containers.is_empty()
-            || self.attempt.missing_from_listing
+            || self.attempt.container.is_suspected_lost()
             || self.is_container_missing(containers)
     }
 
@@ -287,8 +278,8 @@ impl TaskMachine {
 
         // The outage must not use up the time that the container has to become ready.
         match &mut self.step {
-            Step::Starting { deadline, .. } => {
-                *deadline = (*deadline).max(now.mono + START_TIMEOUT)
+            Step::Starting(startup) => {
+                startup.deadline = startup.deadline.max(now.mono + START_TIMEOUT)
             }
             Step::Probe { deadline } => *deadline = now.mono + PORT_WAIT,
             _ => {}
@@ -351,7 +342,7 @@ impl TaskMachine {
     /// wait for another event.
     fn compute_next_timer(&self, ctx: &TaskContext<'_>) -> Option<MonoTime> {
         let (step_deadline, next_poll_at) = match self.step {
-            Step::Starting { deadline, .. } => (Some(deadline), Some(self.next_poll_at)),
+            Step::Starting(startup) => (Some(startup.deadline), Some(startup.next_poll_at)),
             Step::Probe { deadline } | Step::Deregister { deadline } | Step::Drain { deadline } => {
                 (Some(deadline), None)
             }
@@ -368,7 +359,7 @@ impl TaskMachine {
             self.permit_expiry,
             self.predecessor_deadline,
             self.writer_check_at,
-            self.attempt.next_probe_at,
+            self.attempt.probes.deadline(),
             self.attempt.route_wait.deadline(),
         ];
 
@@ -404,10 +395,7 @@ impl TaskMachine {
             Step::Create => self.step_create(ctx),
             Step::Prepared => self.step_prepared(ctx),
             Step::Start => self.step_start(ctx),
-            Step::Starting {
-                deadline,
-                awaiting_health,
-            } => self.step_starting(deadline, awaiting_health, ctx),
+            Step::Starting(startup) => self.step_starting(startup, ctx),
             Step::Probe { deadline } => self.step_probe(deadline, ctx),
             Step::Serve => self.step_serve(ctx),
             Step::Deregister { deadline } => self.step_deregister(deadline, ctx),

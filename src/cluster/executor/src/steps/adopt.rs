@@ -9,6 +9,8 @@
 //! *permit*.
 
 use crate::TaskContext;
+use crate::attempt::Origin;
+use crate::container::TrackedContainer;
 use crate::state_machine::{Step, TaskMachine};
 use peer_model::engine::ContainerState;
 use peer_model::invariants::status_moves_forward;
@@ -53,12 +55,9 @@ impl TaskMachine {
 
     /// Derives the state of the current attempt from its container.
     fn restore_attempt_state(&mut self, ctx: &TaskContext<'_>) {
-        let was_started = self.is_listed_as_started(ctx);
-        self.attempt.exists = self.current_container(ctx.containers).is_some();
-        self.attempt.adopted = was_started || self.status.phase >= TaskPhase::Starting;
-        self.attempt.maybe_started = was_started;
-        self.attempt.has_unanswered_start = self.status.phase == TaskPhase::Starting;
-        self.attempt.exited_under_permit = self.has_exited_under_permit(ctx);
+        let listed = self.container_state(ctx.containers);
+        self.attempt.container = TrackedContainer::adopt(listed, self.status.phase);
+        self.attempt.origin = self.origin_of_attempt(ctx);
 
         // A permit from an earlier generation covers a container that is already running, but not
         // a new start.
@@ -66,6 +65,16 @@ impl TaskMachine {
             self.permit_expiry = None;
         } else if self.permit_expiry.is_none() {
             self.permit_expiry = self.implied_timeout().map(|timeout| ctx.now.mono + timeout);
+        }
+    }
+
+    fn origin_of_attempt(&self, ctx: &TaskContext<'_>) -> Origin {
+        if self.has_exited_under_permit(ctx) {
+            Origin::ExitedUnderPermit
+        } else if self.is_listed_as_started(ctx) || self.status.phase >= TaskPhase::Starting {
+            Origin::Adopted
+        } else {
+            Origin::ThisGeneration
         }
     }
 
@@ -96,7 +105,7 @@ impl TaskMachine {
 
     fn choose_initial_step(&mut self, ctx: &TaskContext<'_>) {
         let phase = self.status.phase;
-        let exists = self.attempt.exists;
+        let exists = self.attempt.container.may_exist();
         let was_started = self.is_listed_as_started(ctx);
 
         if self.status.has_ended() {
@@ -143,7 +152,7 @@ impl TaskMachine {
     }
 
     fn adopt_ended_attempt(&mut self, ctx: &TaskContext<'_>) {
-        self.attempt.ended_during_outage = is_outage(&self.status.error);
+        self.attempt.record_end(is_outage(&self.status.error));
 
         // Continue the pending restart delay by the wall clock, capped at the policy's delay.
         if let Some(at) = self.status.retry_at {

@@ -1,14 +1,12 @@
 //! The end of an attempt (exit, failure or rejection), and the cleanup after it.
 //!
-//! The [crate's documentation](crate#terms) defines *attempt*, *try*, *listing*, *outage* and
-//! *adopt*.
+//! The [crate's documentation](crate#terms) defines *attempt*, *try*, *listing* and *outage*.
 
 use crate::TaskContext;
 use crate::state_machine::{Step, TaskMachine};
 use peer_model::engine::{ContainerState, Health};
 use peer_model::secrets::ObjectKind;
 use peer_model::tasks::{DesiredState, ERROR_STOPPED_WHILE_OFFLINE, TaskPhase};
-use std::time::Duration;
 
 /// Number of consecutive inconclusive engine operations after which an attempt is rejected.
 const MAX_TRIES: u32 = 5;
@@ -63,7 +61,7 @@ impl TaskMachine {
 
     /// Ends the attempt after its container has exited. `error` is the engine's reason, if any.
     fn handle_exit(&mut self, code: i64, error: &str, ctx: &mut TaskContext<'_>) {
-        self.attempt.stopped = true;
+        self.attempt.container.record_exited();
         self.record_container(ctx);
         self.status.exit_code = Some(code);
 
@@ -128,14 +126,9 @@ impl TaskMachine {
         self.abandon_pull_or_probe();
         self.set_terminal_phase(phase, error, ctx);
 
-        // The start of an adopted attempt is unknown.
-        let run_time = match self.attempt.started_at {
-            _ if self.attempt.adopted => None,
-            Some(at) => Some(ctx.now.mono.since(at)),
-            None => Some(Duration::ZERO),
-        };
+        let run_time = self.attempt.run_time(ctx.now.mono);
         self.restart_history.record_end(run_time);
-        self.attempt.ended_during_outage = self.had_outage;
+        self.attempt.record_end(self.had_outage);
 
         self.restart_at = None;
         self.failed_tries = 0;
@@ -188,7 +181,8 @@ impl TaskMachine {
         match self.desired() {
             DesiredState::Remove => true,
             DesiredState::Shutdown => {
-                !self.attempt.maybe_started && self.status.phase == TaskPhase::Shutdown
+                !self.attempt.container.may_have_started()
+                    && self.status.phase == TaskPhase::Shutdown
             }
             _ => false,
         }

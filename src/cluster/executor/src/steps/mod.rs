@@ -20,3 +20,5 @@ mod probe;
 mod serve;
 mod start;
 mod stop;
+
+pub(crate) use start::Startup;

@@ -2,7 +2,7 @@
 //!
 //! The [crate's documentation](crate#terms) defines *attempt*, *listing*, *outage* and *fence*.
 
-use crate::attempt::AttemptState;
+use crate::attempt::{AttemptState, ImageState, Interruption};
 use crate::restart::{AttemptOutcome, RestartDecision};
 use crate::state_machine::{Step, TaskMachine};
 use crate::{TaskContext, has_exited};
@@ -32,7 +32,10 @@ impl TaskMachine {
 
         // If the container was just stopped, wait until a listing shows it as exited, so that it is
         // kept for its logs.
-        let is_listing_stale = self.attempt.stopped_at_listing == Some(ctx.listing_count);
+        let is_listing_stale = self
+            .attempt
+            .container
+            .was_stopped_after_listing(ctx.listing_count);
         if is_listing_stale && self.is_listed_as_running(ctx) {
             self.await_listing_after = Some(ctx.listing_count);
             return false;
@@ -59,7 +62,7 @@ impl TaskMachine {
 
         // An interruption is no failure, so a service continues after it. For a job, the limit also
         // bounds how often its work is repeated.
-        let was_interrupted = self.attempt.ended_during_outage || self.attempt.fenced;
+        let interruption = self.attempt.interruption();
         let is_job = self.spec().is_some_and(|spec| spec.mode.is_job());
 
         let outcome = AttemptOutcome {
@@ -68,13 +71,13 @@ impl TaskMachine {
                 .attempt
                 .saturating_sub(self.status.outage_restarts),
             phase: self.status.phase,
-            exempt: self.attempt.ended_during_outage,
-            ignores_limit: was_interrupted && !is_job,
+            exempt: interruption == Some(Interruption::Outage),
+            ignores_limit: interruption.is_some() && !is_job,
         };
         match self.restart_history.decide(policy, outcome, now) {
             RestartDecision::GiveUp => self.status.will_not_restart = true,
             // Fencing is not a failure of the container, so no delay applies.
-            RestartDecision::RestartAfter(_) if self.attempt.fenced => {
+            RestartDecision::RestartAfter(_) if interruption == Some(Interruption::Fenced) => {
                 self.schedule_restart(now, ctx)
             }
             RestartDecision::RestartAfter(delay) => self.schedule_restart(now + delay, ctx),
@@ -94,30 +97,35 @@ impl TaskMachine {
         let is_kept = self
             .current_container(ctx.containers)
             .is_some_and(has_exited);
-        if self.attempt.exists
+        if self.attempt.container.may_exist()
             && !is_kept
             && let Some(name) = self.container_name(ctx)
         {
             self.stale_containers.insert(name, ctx.now.mono);
         }
 
-        if self.attempt.ended_during_outage || self.attempt.fenced {
+        if self.attempt.interruption().is_some() {
             self.status.outage_restarts = self.status.outage_restarts.saturating_add(1);
         } else {
             self.restart_history.record_restart(ctx.now.mono);
         }
 
-        // If the container was created, the image is already present.
-        let must_pull = self.status.phase == TaskPhase::Rejected && !self.attempt.created;
+        self.attempt = AttemptState::new(self.image_for_next_attempt());
         self.reset_status_for_attempt(self.status.attempt.saturating_add(1), ctx);
-        self.attempt = AttemptState {
-            must_pull,
-            ..AttemptState::default()
-        };
         self.restart_at = None;
         self.step = Step::Pull;
 
         self.queue_stale_containers(ctx);
+    }
+
+    /// Returns whether the next attempt must pull. Only an attempt that was rejected before its
+    /// container was created may have lacked the image.
+    fn image_for_next_attempt(&self) -> ImageState {
+        if self.status.phase == TaskPhase::Rejected && !self.attempt.container.was_created() {
+            ImageState::MustPull
+        } else {
+            ImageState::AssumedPresent
+        }
     }
 
     /// Moves the current status into the list of past attempts and starts a `Preparing` status for

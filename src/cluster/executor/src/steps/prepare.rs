@@ -6,6 +6,7 @@
 //! The [crate's documentation](crate#terms) defines *attempt*, *assignment* and *predecessor*.
 
 use crate::TaskContext;
+use crate::attempt::ImageState;
 use crate::container_config::build_container_config;
 use crate::engine_ops::OpKind;
 use crate::state_machine::{Step, TaskMachine};
@@ -36,7 +37,7 @@ impl TaskMachine {
             return true;
         }
 
-        if !self.attempt.must_pull {
+        if self.attempt.image != ImageState::MustPull {
             self.step = Step::Create;
             return true;
         }
@@ -61,7 +62,7 @@ impl TaskMachine {
         // A container that is only listed may lack its networks, so the operation must have
         // completed too. Otherwise it is repeated.
         let state = self.container_state(ctx.containers);
-        if matches!(state, Some(ContainerState::Created)) && self.attempt.created {
+        if matches!(state, Some(ContainerState::Created)) && self.attempt.container.was_created() {
             self.failed_tries = 0;
             self.step = Step::Prepared;
             return true;
@@ -101,7 +102,7 @@ impl TaskMachine {
         let config = build_container_config(assignment, &spec, attempt, ctx.node, &named_resources);
         let create = EngineOp::Create(Box::new(config));
 
-        self.attempt.exists = true;
+        self.attempt.container.record_create_sent();
         self.advance_phase(TaskPhase::Preparing, "preparing", ctx);
         self.send_op(OpKind::Create, create, CREATE_OP_TIMEOUT, ctx);
         false

@@ -6,6 +6,7 @@
 
 use crate::TaskContext;
 use crate::engine_ops::OpKind;
+use crate::probe_schedule::ProbePace;
 use crate::state_machine::{Step, TaskMachine};
 use peer_model::engine::{EngineOp, OpError};
 use peer_model::limits::PORT_WAIT;
@@ -20,9 +21,6 @@ const PROBE_SLACK: Duration = Duration::from_secs(5);
 const MAX_PROBE_DURATION: Duration = Duration::from_secs(20);
 /// Duration of the first probe. After it, the status shows that the task is waiting for its ports.
 const FIRST_PROBE_DURATION: Duration = Duration::from_secs(2);
-/// Delay after a probe that found no new open port. For a running task it doubles each time.
-const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(100);
-const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 impl TaskMachine {
     /// Starts probing a running container that has no health check.
@@ -47,7 +45,7 @@ impl TaskMachine {
         let awaited = assignment.readiness.awaited(open);
         let closed = &assignment.readiness.at_start() - open;
         if awaited.is_empty() || ctx.now.mono >= deadline {
-            self.attempt.next_probe_at = None;
+            self.attempt.probes.cancel_delay();
             self.enter_serve(ctx);
             return true;
         }
@@ -115,7 +113,7 @@ impl TaskMachine {
             return;
         };
 
-        self.attempt.tried_ports.clone_from(&ports);
+        self.attempt.probes.record_sent(&ports);
         let probe = EngineOp::Probe {
             name,
             ports,
@@ -126,11 +124,11 @@ impl TaskMachine {
 
     fn is_probe_due(&self, ports: &BTreeSet<u16>, now: MonoTime) -> bool {
         // The interval does not apply to a running task's port that was never tried.
-        if self.step == Step::Serve && !ports.is_subset(&self.attempt.tried_ports) {
+        if self.step == Step::Serve && !ports.is_subset(self.attempt.probes.tried_ports()) {
             return true;
         }
 
-        self.attempt.next_probe_at.is_none_or(|at| at <= now)
+        self.attempt.probes.is_due(now)
     }
 
     /// Records the ports that a probe has found open and closed, and schedules the next probe.
@@ -148,20 +146,19 @@ impl TaskMachine {
                 if is_starting && self.await_listing_after.is_none() {
                     self.await_listing_after = Some(ctx.listing_count);
                 }
-                self.attempt.tried_ports.clone()
+                self.attempt.probes.tried_ports().clone()
             }
         };
-        let opened = &self.attempt.tried_ports - &closed;
+        let opened = self.attempt.probes.tried_ports() - &closed;
 
-        let interval = if is_starting {
-            MIN_PROBE_INTERVAL
+        let pace = if is_starting {
+            ProbePace::Constant
         } else {
-            (self.attempt.probe_interval * 2).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL)
+            ProbePace::Backoff
         };
-        self.attempt.probe_interval = interval;
-
-        // After a port has opened, the others are probed again at once.
-        self.attempt.next_probe_at = opened.is_empty().then(|| ctx.now.mono + interval);
+        self.attempt
+            .probes
+            .schedule_next(&opened, pace, ctx.now.mono);
 
         // A list of open ports in the status would override the task's health check.
         match &mut self.status.open_ports {

@@ -22,6 +22,27 @@ const POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// Delay before the first of those listings.
 const FIRST_POLL_DELAY: Duration = Duration::from_secs(3);
 
+/// The state of [`Step::Starting`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Startup {
+    awaited: Awaited,
+    /// The time at which the attempt fails if the container has not reached the `awaited` state.
+    pub deadline: MonoTime,
+    /// The time at which the task next requests a listing. See [`POLL_INTERVAL`].
+    pub next_poll_at: MonoTime,
+    /// The container has been observed as paused.
+    was_paused: bool,
+}
+
+/// The state that a started container must reach next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Awaited {
+    /// A listing must show the container as running.
+    Running,
+    /// The container runs, and its health check must pass.
+    Healthy,
+}
+
 impl TaskMachine {
     pub(crate) fn step_start(&mut self, ctx: &mut TaskContext<'_>) -> bool {
         // Remove earlier attempts first, so that two containers of one task never run together.
@@ -61,8 +82,7 @@ impl TaskMachine {
         };
         let start = EngineOp::Start { name };
         self.advance_phase(TaskPhase::Starting, "starting", ctx);
-        self.attempt.maybe_started = true;
-        self.attempt.has_unanswered_start = true;
+        self.attempt.container.record_start_sent();
         self.attempt.started_at = Some(ctx.now.mono);
         self.send_op(OpKind::Start, start, START_OP_TIMEOUT, ctx);
         false
@@ -91,20 +111,19 @@ impl TaskMachine {
     }
 
     pub(crate) fn enter_starting(&mut self, ctx: &TaskContext<'_>) {
-        self.attempt.maybe_started = true;
-        self.attempt.has_unanswered_start = false;
+        self.attempt.container.record_started();
         self.failed_tries = 0;
-        self.next_poll_at = ctx.now.mono + FIRST_POLL_DELAY;
-        self.step = Step::Starting {
+        self.step = Step::Starting(Startup {
+            awaited: Awaited::Running,
             deadline: ctx.now.mono + START_TIMEOUT,
-            awaiting_health: false,
-        };
+            next_poll_at: ctx.now.mono + FIRST_POLL_DELAY,
+            was_paused: false,
+        });
     }
 
     pub(crate) fn step_starting(
         &mut self,
-        deadline: MonoTime,
-        awaiting_health: bool,
+        mut startup: Startup,
         ctx: &mut TaskContext<'_>,
     ) -> bool {
         self.advance_phase(TaskPhase::Starting, "starting", ctx);
@@ -122,11 +141,12 @@ impl TaskMachine {
             _ => None,
         };
         if health == Some(Health::Paused) {
-            self.attempt.paused_while_starting = true;
+            startup.was_paused = true;
+            self.step = Step::Starting(startup);
         }
 
         // After a pause, the engine ignores the check's start period. The deadline still applies.
-        if self.attempt.paused_while_starting && health == Some(Health::Unhealthy) {
+        if startup.was_paused && health == Some(Health::Unhealthy) {
             health = Some(Health::Starting);
         } else if self.end_attempt_if_container_failed(ctx) {
             return true;
@@ -147,10 +167,12 @@ impl TaskMachine {
             }
             // Without a health check, the ports show whether the container is ready.
             Some(Health::None) if self.spec().is_some() => self.enter_probe(ctx),
-            Some(Health::Starting) if !awaiting_health => self.await_health(ctx),
-            _ if ctx.now.mono >= deadline => self.time_out_start(awaiting_health, ctx),
+            Some(Health::Starting) if startup.awaited == Awaited::Running => {
+                self.await_health(startup, ctx)
+            }
+            _ if ctx.now.mono >= startup.deadline => self.time_out_start(startup.awaited, ctx),
             _ => {
-                self.poll_if_due(ctx);
+                self.poll_if_due(startup, ctx);
                 return false;
             }
         }
@@ -158,31 +180,36 @@ impl TaskMachine {
     }
 
     /// Extends the deadline of a running container to the time that its health check may take.
-    fn await_health(&mut self, ctx: &TaskContext<'_>) {
+    fn await_health(&mut self, startup: Startup, ctx: &TaskContext<'_>) {
         self.record_container(ctx);
         self.status.message = "waiting for the health check".to_owned();
 
         let since = self.attempt.started_at.unwrap_or(ctx.now.mono);
-        self.step = Step::Starting {
+        self.step = Step::Starting(Startup {
+            awaited: Awaited::Healthy,
             deadline: since + self.health_wait(),
-            awaiting_health: true,
-        };
+            ..startup
+        });
     }
 
-    fn time_out_start(&mut self, awaiting_health: bool, ctx: &TaskContext<'_>) {
-        let error = if awaiting_health {
-            format!("not healthy within {} s", self.health_wait().as_secs())
-        } else {
-            format!("not running within {} s", START_TIMEOUT.as_secs())
+    fn time_out_start(&mut self, awaited: Awaited, ctx: &TaskContext<'_>) {
+        let error = match awaited {
+            Awaited::Running => format!("not running within {} s", START_TIMEOUT.as_secs()),
+            Awaited::Healthy => format!("not healthy within {} s", self.health_wait().as_secs()),
         };
         self.end_attempt(TaskPhase::Failed, &error, ctx);
     }
 
-    fn poll_if_due(&mut self, ctx: &mut TaskContext<'_>) {
-        if ctx.now.mono >= self.next_poll_at {
-            self.next_poll_at = ctx.now.mono + POLL_INTERVAL;
-            ctx.outbox.list_requested = true;
+    fn poll_if_due(&mut self, startup: Startup, ctx: &mut TaskContext<'_>) {
+        if ctx.now.mono < startup.next_poll_at {
+            return;
         }
+
+        ctx.outbox.list_requested = true;
+        self.step = Step::Starting(Startup {
+            next_poll_at: ctx.now.mono + POLL_INTERVAL,
+            ..startup
+        });
     }
 
     /// Returns how long after its start a container may take to become healthy.

@@ -58,8 +58,8 @@ impl TaskMachine {
     pub(crate) fn pending_eviction(&self, ctx: &TaskContext<'_>) -> Option<String> {
         let task = &self.assignment.as_ref()?.task;
         let has_started = match self.step {
-            Step::Start => self.attempt.maybe_started,
-            Step::Starting { .. } | Step::Probe { .. } | Step::Serve => true,
+            Step::Start => self.attempt.container.may_have_started(),
+            Step::Starting(_) | Step::Probe { .. } | Step::Serve => true,
             _ => false,
         };
         let reason = if task.is_evicted && self.step.is_before_stopping() {
@@ -230,7 +230,7 @@ impl TaskMachine {
                 self.set_terminal_phase(TaskPhase::Shutdown, "", ctx);
             }
             Some(reason) => {
-                self.attempt.ended_during_outage = is_outage(&reason);
+                self.attempt.record_end(is_outage(&reason));
                 self.set_terminal_phase(TaskPhase::Failed, &reason, ctx);
             }
             None => self.set_terminal_phase(TaskPhase::Shutdown, "", ctx),
