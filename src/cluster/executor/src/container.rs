@@ -14,11 +14,6 @@ use super::state_machine::{Step, TaskMachine};
 use super::{TaskContainers, TaskContext, is_running};
 use peer_model::engine::{ContainerState, ObservedContainer};
 use peer_model::tasks::TaskPhase;
-use std::time::Duration;
-
-/// A listing that arrives this soon after an operation may predate it. A container missing from it
-/// needs a second listing as confirmation.
-const STALE_LISTING_WINDOW: Duration = Duration::from_secs(10);
 
 /// The progress of a container's creation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -282,12 +277,10 @@ impl TaskMachine {
             return;
         }
 
-        let listing_is_fresh = self
-            .last_op_finished_at
-            .is_none_or(|at| ctx.now.mono.since(at) > STALE_LISTING_WINDOW);
-        if !listing_is_fresh && !self.attempt.container.is_suspected_lost {
+        let may_be_stale = self.ops.may_listing_be_stale(ctx.now.mono);
+        if may_be_stale && !self.attempt.container.is_suspected_lost {
             self.attempt.container.is_suspected_lost = true;
-            self.await_listing_after = Some(ctx.listing_count);
+            self.ops.await_listing_after(ctx.listing_count);
             return;
         }
 

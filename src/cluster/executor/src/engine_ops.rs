@@ -1,4 +1,4 @@
-//! A task's in-flight engine operation and the handling of its result.
+//! The sending of a task's engine operations, and the handling of their results.
 //!
 //! A lost response never decides the outcome. The task waits for the next container listing and
 //! repeats the operation if it had no effect.
@@ -11,69 +11,26 @@
 
 use super::TaskContext;
 use super::attempt::ImageState;
+use super::op_tracker::{OpKind, PendingOp};
 use super::state_machine::{Step, TaskMachine};
 use super::status::truncate;
-use peer_model::backoff::Backoff;
 use peer_model::engine::*;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::tasks::TaskPhase;
-use peer_model::time::MonoTime;
 use std::time::Duration;
 
 /// Delay before a failed container removal is retried.
 const REMOVE_RETRY_DELAY: Duration = Duration::from_secs(10);
-const RETRY_BACKOFF: Backoff = Backoff {
-    first: Duration::from_secs(1),
-    max: Duration::from_secs(30),
-};
-
-/// The type of an engine operation. `Remove` carries the container's name.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum OpKind {
-    Pull,
-    Create,
-    Start,
-    Probe,
-    Stop,
-    Remove(String),
-}
-
-/// An engine operation whose result has not arrived yet.
-#[derive(Debug)]
-pub(super) struct PendingOp {
-    /// The id that the result will carry.
-    pub op: OpId,
-    /// The type of the operation.
-    pub kind: OpKind,
-    /// The time at which the operation times out.
-    pub deadline: MonoTime,
-}
-
-/// Returns the delay before an operation is repeated after `failed_tries` inconclusive results.
-fn retry_delay(failed_tries: u32, error: &OpError) -> Option<Duration> {
-    // These delays add up to 40 s, which is enough for another task to drain and stop.
-    if matches!(error, OpError::Busy(_)) {
-        return Some(Duration::from_secs(3_u64.pow((failed_tries - 1).min(3))));
-    }
-
-    // The first retry waits only for the next listing.
-    if failed_tries == 1 {
-        return None;
-    }
-
-    Some(RETRY_BACKOFF.delay(failed_tries - 2))
-}
-
 impl TaskMachine {
     /// Returns whether an engine operation may be sent.
     pub(super) fn can_send_op(&self, ctx: &TaskContext<'_>) -> bool {
-        ctx.engine_ready && self.pending_op.is_none() && self.await_listing_after.is_none()
+        ctx.engine_ready && self.ops.pending().is_none() && !self.ops.awaits_listing()
     }
 
     /// Returns whether the attempt's next operation may be sent. Unlike cleanup, it also waits for
     /// the backoff.
     pub(super) fn can_send_attempt_op(&self, ctx: &TaskContext<'_>) -> bool {
-        self.can_send_op(ctx) && self.backoff_until.is_none()
+        self.can_send_op(ctx) && self.ops.backoff_until().is_none()
     }
 
     /// Sends an operation to the engine. The task must have no other operation in flight.
@@ -84,28 +41,14 @@ impl TaskMachine {
         timeout: Duration,
         ctx: &mut TaskContext<'_>,
     ) {
-        debug_assert!(
-            self.pending_op.is_none(),
-            "a task has at most one operation in flight"
-        );
-
         // Publish the status before the operation that it announces.
         self.publish_status(ctx);
         let op = ctx.outbox.push_engine_op(operation);
-        self.pending_op = Some(PendingOp {
+        self.ops.begin(PendingOp {
             op,
             kind,
             deadline: ctx.now.mono + timeout,
         });
-    }
-
-    /// Stops waiting for a pull or probe in flight. It is harmless if these finish later.
-    pub(super) fn abandon_pull_or_probe(&mut self) {
-        if let Some(pending) = &self.pending_op
-            && matches!(pending.kind, OpKind::Pull | OpKind::Probe)
-        {
-            self.pending_op = None;
-        }
     }
 
     /// Shows the progress of the pull in flight in the task's status.
@@ -121,20 +64,19 @@ impl TaskMachine {
         result: Result<(), OpError>,
         ctx: &mut TaskContext<'_>,
     ) {
-        let Some(pending) = self.pending_op.take() else {
+        let Some(kind) = self.ops.finish(ctx.now.mono) else {
             return;
         };
-        self.last_op_finished_at = Some(ctx.now.mono);
 
         match result {
-            result if pending.kind == OpKind::Probe => self.handle_probe_result(result, ctx),
-            Ok(()) => self.handle_op_success(pending.kind, ctx),
-            Err(error) => self.handle_op_failure(pending.kind, error, ctx),
+            result if kind == OpKind::Probe => self.handle_probe_result(result, ctx),
+            Ok(()) => self.handle_op_success(kind, ctx),
+            Err(error) => self.handle_op_failure(kind, error, ctx),
         }
     }
 
     fn handle_op_success(&mut self, kind: OpKind, ctx: &mut TaskContext<'_>) {
-        self.failed_tries = 0;
+        self.ops.reset_tries();
 
         match (kind, self.step) {
             (OpKind::Pull, Step::Pull) => {
@@ -144,7 +86,7 @@ impl TaskMachine {
             (OpKind::Create, Step::Create) => {
                 self.attempt.container.record_created();
                 if self.must_list_volumes(ctx) {
-                    self.await_listing_after = Some(ctx.listing_count);
+                    self.ops.await_listing_after(ctx.listing_count);
                 } else {
                     self.step = Step::Prepared;
                 }
@@ -161,11 +103,11 @@ impl TaskMachine {
         match (kind, error) {
             (OpKind::Remove(name), error) => {
                 self.stale_containers
-                    .insert(name, ctx.now.mono + REMOVE_RETRY_DELAY);
+                    .queue_at(name, ctx.now.mono + REMOVE_RETRY_DELAY);
 
                 // Unless the engine has refused, the container may have been removed after all.
                 if !matches!(error, OpError::Refused(_)) {
-                    self.await_listing_after = Some(ctx.listing_count);
+                    self.ops.await_listing_after(ctx.listing_count);
                 }
             }
             (OpKind::Pull, OpError::TimedOut(reason)) => {
@@ -197,11 +139,8 @@ impl TaskMachine {
             return;
         }
 
-        self.failed_tries = self.failed_tries.saturating_add(1);
-        self.last_error = error.to_string();
-        self.await_listing_after = Some(ctx.listing_count);
-        self.backoff_until =
-            retry_delay(self.failed_tries, error).map(|delay| ctx.now.mono + delay);
+        self.ops.record_failed_try(error, ctx.now.mono);
+        self.ops.await_listing_after(ctx.listing_count);
 
         // The node's description reports an unreachable engine.
         if matches!(error, OpError::Unreachable(_)) {

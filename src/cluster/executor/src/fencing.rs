@@ -12,7 +12,7 @@
 //! *generation* and *listing*.
 
 use super::attempt::Origin;
-use super::engine_ops::OpKind;
+use super::op_tracker::OpKind;
 use super::state_machine::{Step, TaskMachine};
 use super::{Executor, NO_CONTAINERS, TaskContainers, TaskContext, is_running};
 use peer_model::ids::TaskId;
@@ -106,7 +106,7 @@ impl Executor {
         let pending = self
             .tasks
             .get(&task)
-            .and_then(|machine| machine.pending_op.as_ref());
+            .and_then(|machine| machine.ops.pending());
         pending.is_some_and(|op| matches!(op.kind, OpKind::Stop))
     }
 

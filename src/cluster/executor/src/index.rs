@@ -61,7 +61,7 @@ impl TaskMachine {
                 .current_container(containers)
                 .and_then(|container| container.address),
             timer: self.next_timer(),
-            op: self.pending_op.as_ref().map(|pending| pending.op),
+            op: self.ops.pending().map(|pending| pending.op),
             needs_listing: self.needs_listing(),
             watches_listings: self.watches_listings(containers),
             may_need_permit: self.may_need_permit(),

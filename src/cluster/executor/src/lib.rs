@@ -25,7 +25,7 @@
 //! Start with `state_machine`, which drives one task. `steps` has the work of each of its steps.
 //!
 //! - `attempt` and `container` hold the state of the current attempt and of its container.
-//! - `engine_ops` tracks engine operations, and `status` reports the results.
+//! - `engine_ops` and `op_tracker` run engine operations, and `status` reports the results.
 //! - `container_config`, `file_templates` and `named_resources` prepare new containers.
 //!   `stale_containers` removes old ones.
 //! - `writers` and `fencing` keep two tasks from using one volume or one at-most-once slot.
@@ -62,6 +62,7 @@ mod fencing;
 mod file_templates;
 mod index;
 mod named_resources;
+mod op_tracker;
 mod probe_schedule;
 mod readiness;
 mod restart;

@@ -10,8 +10,9 @@
 //! container*, *generation*, *outage*, *probe*, *permit* and *predecessor*.
 
 use super::attempt::{AttemptState, ImageState};
-use super::engine_ops::PendingOp;
+use super::op_tracker::OpTracker;
 use super::restart::RestartHistory;
+use super::stale_containers::StaleContainers;
 use super::steps::Startup;
 use super::{Assignment, TaskContainers, TaskContext};
 use peer_model::engine::OpError;
@@ -20,7 +21,6 @@ use peer_model::limits::{PORT_WAIT, START_TIMEOUT};
 use peer_model::spec::ServiceSpec;
 use peer_model::tasks::{DesiredState, TaskStatus};
 use peer_model::time::{MonoTime, Now};
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Maximum number of steps per call. It only prevents a bug from hanging the agent.
@@ -84,25 +84,14 @@ pub(super) struct TaskMachine {
     /// The last published status, or the status stored by an earlier generation of the agent.
     pub(super) published_status: Option<TaskStatus>,
     pub(super) step: Step,
-    pub(super) pending_op: Option<PendingOp>,
-    /// If set, the task waits until the listing count exceeds this value.
-    pub(super) await_listing_after: Option<u64>,
-    /// No operation is retried before this time.
-    pub(super) backoff_until: Option<MonoTime>,
-    /// Number of consecutive inconclusive operations. `last_error` describes the latest.
-    pub(super) failed_tries: u32,
-    pub(super) last_error: String,
     pub(super) attempt: AttemptState,
+    pub(super) ops: OpTracker,
+    pub(super) stale_containers: StaleContainers,
     /// Whether the engine or this agent was down at some time since the last listing.
     pub(super) had_outage: bool,
-    pub(super) last_op_finished_at: Option<MonoTime>,
     pub(super) restart_history: RestartHistory,
     /// When the next attempt begins, once the restart policy has allowed it.
     pub(super) restart_at: Option<MonoTime>,
-    /// Names of containers to remove, each with the earliest time to try.
-    pub(super) stale_containers: BTreeMap<String, MonoTime>,
-    /// Containers that have been removed but still appear in the last listing.
-    pub(super) removed_containers: BTreeSet<String>,
     /// The deadline for waiting until the replaced task has stopped.
     pub(super) predecessor_deadline: Option<MonoTime>,
     /// When a task that waits for an earlier writer of its volumes checks again.
@@ -144,18 +133,12 @@ impl TaskMachine {
             status: TaskStatus::new(id, node, now.wall),
             published_status: None,
             step: Step::AwaitListing,
-            pending_op: None,
-            await_listing_after: None,
-            backoff_until: None,
-            failed_tries: 0,
-            last_error: String::new(),
             attempt: AttemptState::new(ImageState::MustPull),
+            ops: OpTracker::default(),
+            stale_containers: StaleContainers::default(),
             had_outage: true,
-            last_op_finished_at: None,
             restart_history: RestartHistory::default(),
             restart_at: None,
-            stale_containers: BTreeMap::new(),
-            removed_containers: BTreeSet::new(),
             predecessor_deadline: None,
             writer_check_at: None,
             permit_expiry: None,
@@ -213,7 +196,7 @@ impl TaskMachine {
 
     /// Returns whether the task is waiting for a new container listing.
     pub fn needs_listing(&self) -> bool {
-        self.await_listing_after.is_some()
+        self.ops.awaits_listing()
     }
 
     /// Returns whether a listing can advance the task even if its own containers are unchanged.
@@ -226,7 +209,7 @@ impl TaskMachine {
         }
 
         // The listing must confirm that a container is gone.
-        !self.removed_containers.is_empty()
+        self.stale_containers.has_unconfirmed_removal()
             || self.attempt.container.is_suspected_lost()
             || self.is_container_missing(containers)
     }
@@ -271,10 +254,7 @@ impl TaskMachine {
     /// Resets the operation state after the engine has reconnected. Operations in flight are lost,
     /// and a listing follows.
     pub fn handle_engine_reconnected(&mut self, now: Now) {
-        self.pending_op = None;
-        self.await_listing_after = None;
-        self.backoff_until = None;
-        self.failed_tries = 0;
+        self.ops.reset();
 
         // The outage must not use up the time that the container has to become ready.
         match &mut self.step {
@@ -288,14 +268,8 @@ impl TaskMachine {
 
     /// Handles a new container listing.
     pub fn handle_listing(&mut self, ctx: &mut TaskContext<'_>) {
-        if self
-            .await_listing_after
-            .is_some_and(|count| ctx.listing_count > count)
-        {
-            self.await_listing_after = None;
-        }
-
-        self.removed_containers.clear();
+        self.ops.handle_listing(ctx.listing_count);
+        self.stale_containers.handle_listing();
         self.queue_stale_containers(ctx);
         self.check_missing_container(ctx);
     }
@@ -324,18 +298,12 @@ impl TaskMachine {
     fn expire_timers(&mut self, ctx: &mut TaskContext<'_>) {
         let now = ctx.now.mono;
 
-        if self
-            .pending_op
-            .as_ref()
-            .is_some_and(|op| op.deadline <= now)
-        {
+        if self.ops.pending().is_some_and(|op| op.deadline <= now) {
             let error = OpError::TimedOut("no response from the engine".to_owned());
             self.handle_op_result(Err(error), ctx);
         }
 
-        if self.backoff_until.is_some_and(|until| until <= now) {
-            self.backoff_until = None;
-        }
+        self.ops.expire_backoff(now);
     }
 
     /// Returns the earliest future timer. Timers that are already due were handled in this call or
@@ -349,10 +317,10 @@ impl TaskMachine {
             _ => (None, None),
         };
 
-        let op_deadline = self.pending_op.as_ref().map(|pending| pending.deadline);
+        let op_deadline = self.ops.pending().map(|pending| pending.deadline);
         let times = [
             op_deadline,
-            self.backoff_until,
+            self.ops.backoff_until(),
             self.restart_at,
             step_deadline,
             next_poll_at,
@@ -366,7 +334,7 @@ impl TaskMachine {
         times
             .into_iter()
             .flatten()
-            .chain(self.stale_containers.values().copied())
+            .chain(self.stale_containers.deadlines())
             .filter(|at| *at > ctx.now.mono)
             .min()
     }

@@ -8,9 +8,6 @@ use peer_model::engine::{ContainerState, Health};
 use peer_model::secrets::ObjectKind;
 use peer_model::tasks::{DesiredState, ERROR_STOPPED_WHILE_OFFLINE, TaskPhase};
 
-/// Number of consecutive inconclusive engine operations after which an attempt is rejected.
-const MAX_TRIES: u32 = 5;
-
 impl TaskMachine {
     /// Ends the attempt and returns `true` if its container has exited, even successfully, or is
     /// unhealthy.
@@ -110,20 +107,19 @@ impl TaskMachine {
         self.end_attempt(TaskPhase::Rejected, reason, ctx);
     }
 
-    /// Rejects the attempt and returns `true` if it has reached `MAX_TRIES`.
+    /// Rejects the attempt and returns `true` if too many of its tries have failed.
     pub(super) fn reject_if_tries_exhausted(&mut self, ctx: &mut TaskContext<'_>) -> bool {
-        if self.failed_tries < MAX_TRIES {
+        let Some(reason) = self.ops.reason_to_give_up() else {
             return false;
-        }
+        };
 
-        let reason = std::mem::take(&mut self.last_error);
-        self.reject(&format!("gave up after {MAX_TRIES} tries: {reason}"), ctx);
+        self.reject(&reason, ctx);
         true
     }
 
     /// Ends the attempt. If its container is still running, the next step stops it.
     pub(crate) fn end_attempt(&mut self, phase: TaskPhase, error: &str, ctx: &TaskContext<'_>) {
-        self.abandon_pull_or_probe();
+        self.ops.abandon_pull_or_probe();
         self.set_terminal_phase(phase, error, ctx);
 
         let run_time = self.attempt.run_time(ctx.now.mono);
@@ -131,8 +127,7 @@ impl TaskMachine {
         self.attempt.record_end(self.had_outage);
 
         self.restart_at = None;
-        self.failed_tries = 0;
-        self.backoff_until = None;
+        self.ops.cancel_retries();
         self.step = Step::Ended;
     }
 

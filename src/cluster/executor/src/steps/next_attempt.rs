@@ -37,7 +37,7 @@ impl TaskMachine {
             .container
             .was_stopped_after_listing(ctx.listing_count);
         if is_listing_stale && self.is_listed_as_running(ctx) {
-            self.await_listing_after = Some(ctx.listing_count);
+            self.ops.await_listing_after(ctx.listing_count);
             return false;
         }
 
@@ -101,7 +101,7 @@ impl TaskMachine {
             && !is_kept
             && let Some(name) = self.container_name(ctx)
         {
-            self.stale_containers.insert(name, ctx.now.mono);
+            self.stale_containers.queue_at(name, ctx.now.mono);
         }
 
         if self.attempt.interruption().is_some() {

@@ -8,7 +8,7 @@
 use crate::TaskContext;
 use crate::attempt::ImageState;
 use crate::container_config::build_container_config;
-use crate::engine_ops::OpKind;
+use crate::op_tracker::OpKind;
 use crate::state_machine::{Step, TaskMachine};
 use peer_model::engine::{ContainerState, EngineOp};
 use peer_model::limits::PULL_TIMEOUT;
@@ -63,7 +63,7 @@ impl TaskMachine {
         // completed too. Otherwise it is repeated.
         let state = self.container_state(ctx.containers);
         if matches!(state, Some(ContainerState::Created)) && self.attempt.container.was_created() {
-            self.failed_tries = 0;
+            self.ops.reset_tries();
             self.step = Step::Prepared;
             return true;
         }

@@ -5,7 +5,7 @@
 //! The [crate's documentation](crate#terms) defines *probe*, *assignment* and *listing*.
 
 use crate::TaskContext;
-use crate::engine_ops::OpKind;
+use crate::op_tracker::OpKind;
 use crate::probe_schedule::ProbePace;
 use crate::state_machine::{Step, TaskMachine};
 use peer_model::engine::{EngineOp, OpError};
@@ -143,8 +143,8 @@ impl TaskMachine {
             Err(OpError::PortsClosed(closed)) => closed,
             Err(_) => {
                 // The container may have exited. Wait for a listing before reporting it as running.
-                if is_starting && self.await_listing_after.is_none() {
-                    self.await_listing_after = Some(ctx.listing_count);
+                if is_starting && !self.ops.awaits_listing() {
+                    self.ops.await_listing_after(ctx.listing_count);
                 }
                 self.attempt.probes.tried_ports().clone()
             }

@@ -5,8 +5,8 @@
 
 use super::stop::STOP_SLACK;
 use crate::TaskContext;
-use crate::engine_ops::OpKind;
 use crate::fencing::WAITING_FOR_PERMIT;
+use crate::op_tracker::OpKind;
 use crate::state_machine::{Step, TaskMachine};
 use peer_model::engine::{ContainerState, EngineOp, Health};
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -112,7 +112,7 @@ impl TaskMachine {
 
     pub(crate) fn enter_starting(&mut self, ctx: &TaskContext<'_>) {
         self.attempt.container.record_started();
-        self.failed_tries = 0;
+        self.ops.reset_tries();
         self.step = Step::Starting(Startup {
             awaited: Awaited::Running,
             deadline: ctx.now.mono + START_TIMEOUT,
@@ -127,7 +127,7 @@ impl TaskMachine {
         ctx: &mut TaskContext<'_>,
     ) -> bool {
         self.advance_phase(TaskPhase::Starting, "starting", ctx);
-        if !ctx.engine_ready || self.await_listing_after.is_some() {
+        if !ctx.engine_ready || self.ops.awaits_listing() {
             return false;
         }
 

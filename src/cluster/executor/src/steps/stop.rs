@@ -6,7 +6,7 @@
 //! The [crate's documentation](crate#terms) defines *deregister*, *drain*, *attempt*, *listing*,
 //! *outage* and *assignment*.
 
-use crate::engine_ops::OpKind;
+use crate::op_tracker::OpKind;
 use crate::state_machine::{Step, TaskMachine};
 use crate::{Output, TaskContainers, TaskContext};
 use peer_model::engine::*;
@@ -30,8 +30,8 @@ impl TaskMachine {
             Step::AwaitListing => return false,
             Step::Pull | Step::Create | Step::Prepared | Step::Start => {
                 // A create or start operation in flight must finish first.
-                self.abandon_pull_or_probe();
-                if self.pending_op.is_some() {
+                self.ops.abandon_pull_or_probe();
+                if self.ops.pending().is_some() {
                     return false;
                 }
 
@@ -42,7 +42,7 @@ impl TaskMachine {
                 }
             }
             _ => {
-                self.abandon_pull_or_probe();
+                self.ops.abandon_pull_or_probe();
                 if self.may_be_routed_to() && !is_injected(Bug::StopBeforeDeregister) {
                     self.enter_deregister(ctx);
                 } else {
@@ -237,8 +237,7 @@ impl TaskMachine {
         }
 
         self.record_exit_code(ctx);
-        self.failed_tries = 0;
-        self.backoff_until = None;
+        self.ops.cancel_retries();
         self.step = Step::Ended;
     }
 
