@@ -777,7 +777,7 @@ impl Executor {
     fn drop_removed_task(&mut self, task: TaskId, now: Now) {
         let removed = self.tasks.remove(&task);
 
-        match removed.and_then(|machine| machine.next_assignment) {
+        match removed.and_then(|machine| machine.into_next_assignment()) {
             Some(assignment) => {
                 self.add_task(assignment, now);
                 self.advance_without_input(task, now);

@@ -1,13 +1,28 @@
 //! The state machine of one task, from assignment through each attempt.
 //!
-//! Each call to [`TaskMachine::advance`] compares the desired state with the observed state and
-//! takes as many steps as possible. [`crate::steps`] has the work of each step.
+//! A task is always in one [`Step`]. An attempt that starts, serves and is stopped takes this path:
 //!
-//! Each [`Step`] has a method `step_*`. It returns true if it has changed the state, so that
-//! another step may be possible at once. It returns false if the task must wait for an event.
+//! ```text
+//! AwaitListing -> Pull -> Create -> Prepared -> Start -> Starting -> Probe -> Serve
+//!                  ^                                                            |
+//!                  | restart                                                    | stop
+//!                  |                                                            v
+//!     Removed <- Ended <---------------- Stop <------- Drain <------------ Deregister
+//! ```
+//!
+//! It skips the steps that do not apply:
+//!
+//! - After an agent restart, `AwaitListing` leads to the step that matches the task's container.
+//! - A container with a health check skips `Probe`.
+//! - A task that is stopped before it can receive traffic skips `Deregister` and `Drain`.
+//! - An attempt whose container exits, fails or is rejected goes directly to `Ended`.
+//!
+//! The executor passes each event to a `handle_*` method, and then calls [`TaskMachine::advance`].
+//! That method takes steps until the task must wait for another event. Each step has a method
+//! `step_*` in [`crate::steps`].
 //!
 //! The [crate's documentation](crate#terms) defines *assignment*, *attempt*, *listing*, *stale
-//! container*, *generation*, *outage*, *probe*, *permit* and *predecessor*.
+//! container*, *generation*, *outage*, *probe*, *permit*, *fence* and *predecessor*.
 
 use super::attempt::{AttemptState, ImageState};
 use super::op_tracker::OpTracker;
@@ -68,18 +83,35 @@ impl Step {
     }
 }
 
+/// The result of taking a step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[must_use]
+pub(super) enum Flow {
+    /// The state has changed, so another step may be possible at once.
+    Continue,
+    /// Nothing more is possible before the next event or timer.
+    Wait,
+}
+
+/// The state of the leader's record of a task.
+#[derive(Debug)]
+enum TaskRecord {
+    Present,
+    /// The record was deleted. The task's containers are removed, and no status is published.
+    Deleted,
+    /// Like `Deleted`, but a later leader has assigned the task again. A new state machine starts
+    /// with this assignment once the cleanup has finished.
+    Reassigned(Box<Assignment>),
+}
+
 /// The state machine of one task.
 #[derive(Debug)]
 pub(super) struct TaskMachine {
     pub(super) id: TaskId,
     /// `None` for a task that was removed before this executor received its assignment.
     pub(super) assignment: Option<Assignment>,
-    /// True once the task's record was deleted. Its containers are then removed, and no status is
-    /// published.
-    pub(super) marked_for_removal: bool,
-    /// An assignment received after the task was removed. It is applied once the cleanup has
-    /// finished.
-    pub(super) next_assignment: Option<Assignment>,
+    record: TaskRecord,
+    /// The current status, which may not have been published yet.
     pub(super) status: TaskStatus,
     /// The last published status, or the status stored by an earlier generation of the agent.
     pub(super) published_status: Option<TaskStatus>,
@@ -98,6 +130,7 @@ pub(super) struct TaskMachine {
     pub(super) writer_check_at: Option<MonoTime>,
     /// The expiry time of the permit, for an at-most-once task.
     pub(super) permit_expiry: Option<MonoTime>,
+    /// The earliest of all timers, as of the last call to [`Self::advance`].
     next_timer: Option<MonoTime>,
 }
 
@@ -128,8 +161,7 @@ impl TaskMachine {
         Self {
             id,
             assignment: None,
-            marked_for_removal: false,
-            next_assignment: None,
+            record: TaskRecord::Present,
             status: TaskStatus::new(id, node, now.wall),
             published_status: None,
             step: Step::AwaitListing,
@@ -146,12 +178,12 @@ impl TaskMachine {
         }
     }
 
+    // ---- Assignments
+
     /// Applies an updated assignment.
     pub fn reassign(&mut self, mut new: Assignment) {
-        if self.marked_for_removal {
-            // A later leader has reassigned a task that an earlier leader removed. Finish the
-            // cleanup, then start again.
-            self.next_assignment = Some(new);
+        if self.is_marked_for_removal() {
+            self.record = TaskRecord::Reassigned(Box::new(new));
             return;
         }
         let Some(assignment) = self.assignment.as_mut() else {
@@ -177,13 +209,30 @@ impl TaskMachine {
 
     /// Marks the task for removal together with its containers.
     pub fn mark_for_removal(&mut self) {
-        self.marked_for_removal = true;
-        self.next_assignment = None;
+        self.record = TaskRecord::Deleted;
     }
+
+    /// Returns whether the task's record was deleted, even if it was assigned again since.
+    pub fn is_marked_for_removal(&self) -> bool {
+        match self.record {
+            TaskRecord::Present => false,
+            TaskRecord::Deleted | TaskRecord::Reassigned(_) => true,
+        }
+    }
+
+    /// Returns the assignment that arrived after the task was marked for removal, if any.
+    pub fn into_next_assignment(self) -> Option<Assignment> {
+        match self.record {
+            TaskRecord::Reassigned(assignment) => Some(*assignment),
+            TaskRecord::Present | TaskRecord::Deleted => None,
+        }
+    }
+
+    // ---- Queries
 
     /// Returns the last published status, unless the task is marked for removal.
     pub fn published_status(&self) -> Option<&TaskStatus> {
-        if self.marked_for_removal {
+        if self.is_marked_for_removal() {
             return None;
         }
         self.published_status.as_ref()
@@ -219,6 +268,7 @@ impl TaskMachine {
         self.next_timer
     }
 
+    /// Returns the task's spec, once it has been replicated to this node.
     pub(super) fn spec(&self) -> Option<Arc<ServiceSpec>> {
         self.assignment.as_ref()?.spec.clone()
     }
@@ -226,7 +276,7 @@ impl TaskMachine {
     /// Returns the desired state. It is `Remove` if the task has no assignment or was removed.
     pub(super) fn desired(&self) -> DesiredState {
         match &self.assignment {
-            Some(assignment) if !self.marked_for_removal => assignment.task.desired,
+            Some(assignment) if !self.is_marked_for_removal() => assignment.task.desired,
             _ => DesiredState::Remove,
         }
     }
@@ -281,7 +331,7 @@ impl TaskMachine {
     pub fn advance(&mut self, ctx: &mut TaskContext<'_>) {
         self.expire_timers(ctx);
         for _ in 0..MAX_STEPS {
-            if !self.take_step(ctx) {
+            if self.take_step(ctx) == Flow::Wait {
                 break;
             }
         }
@@ -339,22 +389,31 @@ impl TaskMachine {
             .min()
     }
 
-    /// Takes one step. Returns `false` if no further step is possible now.
-    fn take_step(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+    /// Takes one step. The reasons to stop the attempt override its current step, and the most
+    /// urgent one comes first.
+    fn take_step(&mut self, ctx: &mut TaskContext<'_>) -> Flow {
+        // The permit has expired, so another task may soon take the slot.
         if self.must_fence(ctx) {
             self.fence(ctx);
-            return true;
+            return Flow::Continue;
         }
+
+        // The leader has shut down or removed the task.
         if self.step.is_before_stopping() && self.should_stop() {
             return self.begin_stop(ctx);
         }
+
+        // The leader has evicted the task, or the machine is shutting down.
         if let Some(reason) = self.pending_eviction(ctx) {
             self.attempt.eviction = Some(reason);
             return self.begin_stop(ctx);
         }
+
+        // The container has exited by itself during the machine's shutdown. Its exit is the result.
         if self.has_exited_before_stop_signal(ctx) {
             self.attempt.eviction = None;
-            return self.end_attempt_if_container_failed(ctx);
+            self.end_attempt_if_container_failed(ctx);
+            return Flow::Continue;
         }
 
         match self.step {
@@ -370,7 +429,7 @@ impl TaskMachine {
             Step::Drain { deadline } => self.step_drain(deadline, ctx),
             Step::Stop => self.step_stop(ctx),
             Step::Ended => self.step_ended(ctx),
-            Step::Removed => false,
+            Step::Removed => Flow::Wait,
         }
     }
 }

@@ -155,7 +155,7 @@ impl TaskMachine {
         self.record_lost_process(ctx);
 
         // The task is no longer assigned to this node, so no node needs its status.
-        if self.marked_for_removal {
+        if self.is_marked_for_removal() {
             return;
         }
 

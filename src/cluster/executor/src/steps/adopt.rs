@@ -11,7 +11,7 @@
 use crate::TaskContext;
 use crate::attempt::Origin;
 use crate::container::TrackedContainer;
-use crate::state_machine::{Step, TaskMachine};
+use crate::state_machine::{Flow, Step, TaskMachine};
 use peer_model::engine::ContainerState;
 use peer_model::invariants::status_moves_forward;
 use peer_model::spec::STOP_AFTER_DISCONNECT_LABEL;
@@ -20,16 +20,16 @@ use peer_model::time::WallTime;
 use std::time::Duration;
 
 impl TaskMachine {
-    pub(crate) fn step_await_listing(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+    pub(crate) fn step_await_listing(&mut self, ctx: &mut TaskContext<'_>) -> Flow {
         if ctx.engine_ready {
             self.adopt(ctx);
-            return true;
+            return Flow::Continue;
         }
 
         if self.spec().is_some() {
             self.advance_phase(TaskPhase::Accepted, "accepted", ctx);
         }
-        false
+        Flow::Wait
     }
 
     /// Implements [`Executor::resume_from`](super::Executor::resume_from).

@@ -3,7 +3,7 @@
 //! The [crate's documentation](crate#terms) defines *attempt*, *try*, *listing* and *outage*.
 
 use crate::TaskContext;
-use crate::state_machine::{Step, TaskMachine};
+use crate::state_machine::{Flow, Step, TaskMachine};
 use peer_model::engine::{ContainerState, Health};
 use peer_model::secrets::ObjectKind;
 use peer_model::tasks::{DesiredState, ERROR_STOPPED_WHILE_OFFLINE, TaskPhase};
@@ -133,11 +133,11 @@ impl TaskMachine {
 
     /// Handles an ended attempt: stops its container if necessary, then restarts the task or cleans
     /// up.
-    pub(crate) fn step_ended(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+    pub(crate) fn step_ended(&mut self, ctx: &mut TaskContext<'_>) -> Flow {
         self.cancel_restart_if_stopping();
         if self.may_be_running(ctx) {
             self.stop_container(ctx);
-            return false;
+            return Flow::Wait;
         }
         self.record_exit_code(ctx);
 
@@ -148,7 +148,7 @@ impl TaskMachine {
             DesiredState::Running => {
                 let has_restarted = self.try_restart(ctx);
                 if has_restarted {
-                    return true;
+                    return Flow::Continue;
                 }
             }
             DesiredState::Remove => self.queue_stale_containers(ctx),
@@ -157,10 +157,10 @@ impl TaskMachine {
 
         self.remove_stale_container(ctx);
         let is_cleaned_up = self.stale_containers.is_empty() && self.can_send_op(ctx);
-        if self.marked_for_removal && is_cleaned_up {
+        if self.is_marked_for_removal() && is_cleaned_up {
             self.step = Step::Removed;
         }
-        false
+        Flow::Wait
     }
 
     fn cancel_restart_if_stopping(&mut self) {

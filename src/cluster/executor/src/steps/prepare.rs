@@ -9,7 +9,7 @@ use crate::TaskContext;
 use crate::attempt::ImageState;
 use crate::container_config::build_container_config;
 use crate::op_tracker::OpKind;
-use crate::state_machine::{Step, TaskMachine};
+use crate::state_machine::{Flow, Step, TaskMachine};
 use peer_model::engine::{ContainerState, EngineOp};
 use peer_model::limits::PULL_TIMEOUT;
 use peer_model::tasks::{DesiredState, TaskPhase};
@@ -20,29 +20,29 @@ use std::time::Duration;
 const CREATE_OP_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl TaskMachine {
-    pub(crate) fn step_pull(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+    pub(crate) fn step_pull(&mut self, ctx: &mut TaskContext<'_>) -> Flow {
         let Some(spec) = self.spec() else {
-            return false;
+            return Flow::Wait;
         };
         self.advance_phase(TaskPhase::Accepted, "accepted", ctx);
 
         if !self.can_send_attempt_op(ctx) {
-            return false;
+            return Flow::Wait;
         }
         if self.show_blocker(|assignment| &assignment.create_blocked) {
-            return false;
+            return Flow::Wait;
         }
         if let Some(reason) = &spec.task.container.rejection {
             self.reject(reason, ctx);
-            return true;
+            return Flow::Continue;
         }
 
         if self.attempt.image != ImageState::MustPull {
             self.step = Step::Create;
-            return true;
+            return Flow::Continue;
         }
         if self.reject_if_tries_exhausted(ctx) {
-            return true;
+            return Flow::Continue;
         }
 
         let pull = EngineOp::Pull {
@@ -51,12 +51,12 @@ impl TaskMachine {
         };
         self.advance_phase(TaskPhase::Preparing, "preparing", ctx);
         self.send_op(OpKind::Pull, pull, PULL_TIMEOUT, ctx);
-        false
+        Flow::Wait
     }
 
-    pub(crate) fn step_create(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+    pub(crate) fn step_create(&mut self, ctx: &mut TaskContext<'_>) -> Flow {
         if !self.can_send_attempt_op(ctx) {
-            return false;
+            return Flow::Wait;
         }
 
         // A container that is only listed may lack its networks, so the operation must have
@@ -65,28 +65,28 @@ impl TaskMachine {
         if matches!(state, Some(ContainerState::Created)) && self.attempt.container.was_created() {
             self.ops.reset_tries();
             self.step = Step::Prepared;
-            return true;
+            return Flow::Continue;
         }
         if self.is_listed_as_started(ctx) {
             self.enter_starting(ctx);
-            return true;
+            return Flow::Continue;
         }
 
         if self.show_blocker(|assignment| &assignment.create_blocked) {
-            return false;
+            return Flow::Wait;
         }
         if self.reject_if_tries_exhausted(ctx) {
-            return true;
+            return Flow::Continue;
         }
 
         self.create_container(ctx)
     }
 
-    /// Allocates the task's named resources and sends the create operation. Returns true if the
-    /// attempt was rejected instead.
-    fn create_container(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+    /// Allocates the task's named resources and sends the create operation. Rejects the attempt
+    /// if the resources are not available.
+    fn create_container(&mut self, ctx: &mut TaskContext<'_>) -> Flow {
         let (Some(spec), Some(assignment)) = (self.spec(), &self.assignment) else {
-            return false;
+            return Flow::Wait;
         };
 
         let requested = &spec.task.resources.reserve_generic;
@@ -94,7 +94,7 @@ impl TaskMachine {
             Ok(named_resources) => named_resources,
             Err(error) => {
                 self.reject(&error.to_string(), ctx);
-                return true;
+                return Flow::Continue;
             }
         };
 
@@ -105,10 +105,10 @@ impl TaskMachine {
         self.attempt.container.record_create_sent();
         self.advance_phase(TaskPhase::Preparing, "preparing", ctx);
         self.send_op(OpKind::Create, create, CREATE_OP_TIMEOUT, ctx);
-        false
+        Flow::Wait
     }
 
-    pub(crate) fn step_prepared(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+    pub(crate) fn step_prepared(&mut self, ctx: &mut TaskContext<'_>) -> Flow {
         self.advance_phase(TaskPhase::Ready, "prepared", ctx);
 
         // The client of a command needs the container's id to attach before the start.
@@ -119,10 +119,10 @@ impl TaskMachine {
 
         if self.desired() == DesiredState::Running {
             self.step = Step::Start;
-            return true;
+            return Flow::Continue;
         }
 
         self.remove_stale_container(ctx);
-        false
+        Flow::Wait
     }
 }

@@ -7,7 +7,7 @@
 use crate::TaskContext;
 use crate::op_tracker::OpKind;
 use crate::probe_schedule::ProbePace;
-use crate::state_machine::{Step, TaskMachine};
+use crate::state_machine::{Flow, Step, TaskMachine};
 use peer_model::engine::{EngineOp, OpError};
 use peer_model::limits::PORT_WAIT;
 use peer_model::time::MonoTime;
@@ -31,15 +31,15 @@ impl TaskMachine {
         };
     }
 
-    pub(crate) fn step_probe(&mut self, deadline: MonoTime, ctx: &mut TaskContext<'_>) -> bool {
+    pub(crate) fn step_probe(&mut self, deadline: MonoTime, ctx: &mut TaskContext<'_>) -> Flow {
         if self.end_attempt_if_container_failed(ctx) {
-            return true;
+            return Flow::Continue;
         }
         let (Some(assignment), Some(open)) = (&self.assignment, &self.status.open_ports) else {
-            return false;
+            return Flow::Wait;
         };
         if !self.can_send_op(ctx) {
-            return false;
+            return Flow::Wait;
         }
 
         let awaited = assignment.readiness.awaited(open);
@@ -47,7 +47,7 @@ impl TaskMachine {
         if awaited.is_empty() || ctx.now.mono >= deadline {
             self.attempt.probes.cancel_delay();
             self.enter_serve(ctx);
-            return true;
+            return Flow::Continue;
         }
 
         let remaining = deadline.since(ctx.now.mono);
@@ -59,7 +59,7 @@ impl TaskMachine {
             MAX_PROBE_DURATION
         };
         self.send_probe(closed, remaining.min(max_duration), ctx);
-        false
+        Flow::Wait
     }
 
     fn show_awaited_ports(&mut self, awaited: &BTreeSet<u16>, ctx: &TaskContext<'_>) {

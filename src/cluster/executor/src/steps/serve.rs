@@ -1,7 +1,7 @@
 //! A task that is running and ready for traffic.
 
 use crate::TaskContext;
-use crate::state_machine::{Step, TaskMachine};
+use crate::state_machine::{Flow, Step, TaskMachine};
 use peer_model::tasks::TaskPhase;
 
 impl TaskMachine {
@@ -21,14 +21,14 @@ impl TaskMachine {
         self.record_container(ctx);
     }
 
-    pub(crate) fn step_serve(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+    pub(crate) fn step_serve(&mut self, ctx: &mut TaskContext<'_>) -> Flow {
         if self.end_attempt_if_container_failed(ctx) {
-            return true;
+            return Flow::Continue;
         }
 
         self.record_container(ctx);
         self.remove_stale_container(ctx);
         self.probe_closed_ports(ctx);
-        false
+        Flow::Wait
     }
 }

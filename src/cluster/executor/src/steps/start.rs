@@ -7,7 +7,7 @@ use super::stop::STOP_SLACK;
 use crate::TaskContext;
 use crate::fencing::WAITING_FOR_PERMIT;
 use crate::op_tracker::OpKind;
-use crate::state_machine::{Step, TaskMachine};
+use crate::state_machine::{Flow, Step, TaskMachine};
 use peer_model::engine::{ContainerState, EngineOp, Health};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::START_TIMEOUT;
@@ -44,48 +44,48 @@ enum Awaited {
 }
 
 impl TaskMachine {
-    pub(crate) fn step_start(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+    pub(crate) fn step_start(&mut self, ctx: &mut TaskContext<'_>) -> Flow {
         // Remove earlier attempts first, so that two containers of one task never run together.
         let is_removing = self.remove_stale_container(ctx);
         if is_removing || !self.can_send_attempt_op(ctx) {
-            return false;
+            return Flow::Wait;
         }
 
         // An earlier start operation may have succeeded although its response was lost.
         if self.is_listed_as_started(ctx) {
             self.enter_starting(ctx);
-            return true;
+            return Flow::Continue;
         }
 
         if ctx.is_shutting_down {
-            return false;
+            return Flow::Wait;
         }
         if self.show_blocker(|assignment| &assignment.start_blocked) {
-            return false;
+            return Flow::Wait;
         }
         if self.has_unknown_volumes(ctx) || self.waits_for_writer(ctx) {
-            return false;
+            return Flow::Wait;
         }
         if self.waits_for_predecessor(ctx) {
-            return false;
+            return Flow::Wait;
         }
         if !self.has_permit_to_start(ctx) {
             WAITING_FOR_PERMIT.clone_into(&mut self.status.message);
-            return false;
+            return Flow::Wait;
         }
         if self.reject_if_tries_exhausted(ctx) {
-            return true;
+            return Flow::Continue;
         }
 
         let Some(name) = self.container_name(ctx) else {
-            return false;
+            return Flow::Wait;
         };
         let start = EngineOp::Start { name };
         self.advance_phase(TaskPhase::Starting, "starting", ctx);
         self.attempt.container.record_start_sent();
         self.attempt.started_at = Some(ctx.now.mono);
         self.send_op(OpKind::Start, start, START_OP_TIMEOUT, ctx);
-        false
+        Flow::Wait
     }
 
     /// Returns whether the start must wait because a predecessor's container may still be running.
@@ -125,15 +125,15 @@ impl TaskMachine {
         &mut self,
         mut startup: Startup,
         ctx: &mut TaskContext<'_>,
-    ) -> bool {
+    ) -> Flow {
         self.advance_phase(TaskPhase::Starting, "starting", ctx);
         if !ctx.engine_ready || self.ops.awaits_listing() {
-            return false;
+            return Flow::Wait;
         }
 
         if self.is_listed_as_running(ctx) && is_injected(Bug::ReadyBeforeHealthy) {
             self.enter_serve(ctx);
-            return true;
+            return Flow::Continue;
         }
 
         let mut health = match self.container_state(ctx.containers) {
@@ -149,14 +149,14 @@ impl TaskMachine {
         if startup.was_paused && health == Some(Health::Unhealthy) {
             health = Some(Health::Starting);
         } else if self.end_attempt_if_container_failed(ctx) {
-            return true;
+            return Flow::Continue;
         }
 
         let may_be_ready = matches!(health, Some(Health::Healthy | Health::None));
         if may_be_ready {
             self.start_route_wait(ctx);
             if self.waits_for_routes(ctx) {
-                return false;
+                return Flow::Wait;
             }
         }
 
@@ -173,10 +173,10 @@ impl TaskMachine {
             _ if ctx.now.mono >= startup.deadline => self.time_out_start(startup.awaited, ctx),
             _ => {
                 self.poll_if_due(startup, ctx);
-                return false;
+                return Flow::Wait;
             }
         }
-        true
+        Flow::Continue
     }
 
     /// Extends the deadline of a running container to the time that its health check may take.

@@ -7,7 +7,7 @@
 //! *outage* and *assignment*.
 
 use crate::op_tracker::OpKind;
-use crate::state_machine::{Step, TaskMachine};
+use crate::state_machine::{Flow, Step, TaskMachine};
 use crate::{Output, TaskContainers, TaskContext};
 use peer_model::engine::*;
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -22,17 +22,17 @@ pub(super) const STOP_SLACK: Duration = Duration::from_secs(30);
 
 impl TaskMachine {
     /// Begins stopping a starting or running task that is evicted, or whose desired state is
-    /// `Shutdown` or `Remove`. Returns false if that is not possible yet.
-    pub(crate) fn begin_stop(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+    /// `Shutdown` or `Remove`. Waits if that is not possible yet.
+    pub(crate) fn begin_stop(&mut self, ctx: &mut TaskContext<'_>) -> Flow {
         match self.step {
             // The listing shows whether there is a container to stop.
             Step::AwaitListing if ctx.engine_ready => self.adopt(ctx),
-            Step::AwaitListing => return false,
+            Step::AwaitListing => return Flow::Wait,
             Step::Pull | Step::Create | Step::Prepared | Step::Start => {
                 // A create or start operation in flight must finish first.
                 self.ops.abandon_pull_or_probe();
                 if self.ops.pending().is_some() {
-                    return false;
+                    return Flow::Wait;
                 }
 
                 if self.may_be_running(ctx) || self.may_start_late(ctx) {
@@ -50,7 +50,7 @@ impl TaskMachine {
                 }
             }
         }
-        true
+        Flow::Continue
     }
 
     /// Returns the reason for the task's eviction, if its attempt has yet to be stopped. A machine
@@ -137,18 +137,18 @@ impl TaskMachine {
         &mut self,
         deadline: MonoTime,
         ctx: &mut TaskContext<'_>,
-    ) -> bool {
+    ) -> Flow {
         if !self.may_be_running(ctx) {
             self.step = Step::Stop;
-            return true;
+            return Flow::Continue;
         }
         if ctx.now.mono < deadline {
-            return false;
+            return Flow::Wait;
         }
 
         let deregistered_everywhere = false;
         self.enter_drain(deregistered_everywhere, DRAIN_GRACE, ctx);
-        true
+        Flow::Continue
     }
 
     /// Starts the wait for open connections, which lasts at most `grace` and at most the stop grace
@@ -168,30 +168,31 @@ impl TaskMachine {
         };
     }
 
-    pub(crate) fn step_drain(&mut self, deadline: MonoTime, ctx: &mut TaskContext<'_>) -> bool {
-        let finished = !self.may_be_running(ctx) || ctx.now.mono >= deadline;
-        if finished {
-            self.step = Step::Stop;
+    pub(crate) fn step_drain(&mut self, deadline: MonoTime, ctx: &mut TaskContext<'_>) -> Flow {
+        if self.may_be_running(ctx) && ctx.now.mono < deadline {
+            return Flow::Wait;
         }
-        finished
+
+        self.step = Step::Stop;
+        Flow::Continue
     }
 
-    pub(crate) fn step_stop(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+    pub(crate) fn step_stop(&mut self, ctx: &mut TaskContext<'_>) -> Flow {
         // The engine could execute a stop first and the delayed start afterwards. A removed
         // container cannot start.
         if self.may_start_late(ctx) {
             self.queue_container_removal(ctx);
             self.remove_stale_container(ctx);
-            return false;
+            return Flow::Wait;
         }
 
         if !self.may_be_running(ctx) {
             self.finish_stop(ctx);
-            return true;
+            return Flow::Continue;
         }
 
         self.stop_container(ctx);
-        false
+        Flow::Wait
     }
 
     /// Sends the stop operation, if an operation may be sent now.
