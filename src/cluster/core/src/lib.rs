@@ -56,10 +56,10 @@
 //!
 //! | Submodule | Responsibility |
 //! |---|---|
-//! | `commands` | Validates requests on the leader, and returns their writes |
+//! | `commands` | Defines each command: its validation on the leader, and its other properties |
 //! | `queries` | Copies the state that the API shows |
 //! | `conditions` | Derives what is wrong |
-//! | `controller` | Acts on the leader after a change or at a deadline |
+//! | `controller` | Acts on the leader after a change or at a deadline, as a `Controller` |
 //!
 //! # Shared modules
 //!
@@ -74,6 +74,7 @@
 //! | `replication` | When and where records are sent |
 //! | `requests` | The dispatch of requests, the wait for replies, the queue, the audit log |
 //! | `leader` | Catching up, deciding commands, planning and granting run permits |
+//! | `controller` | The interface between the leader and the features' controllers |
 //! | `planning` | The orchestrator's input, and provisional replicas while there is no leader |
 //! | `local` | This node's tasks, run permits and description |
 //! | `routing` | The route and network tables, and deregistration of tasks before they stop |
@@ -90,6 +91,7 @@ mod cluster;
 mod cluster_backup;
 pub mod cluster_events;
 pub mod consensus;
+mod controller;
 mod disk;
 mod entries;
 mod housekeeping;
@@ -135,6 +137,7 @@ pub use trust::commands::admission::ValidToken;
 
 use cluster::ClusterState;
 use cluster_events::{ChangeTracker, ClusterEvent};
+use controller::Notification;
 use io::{Effect, Event, MeshEvent, NetworkEvent};
 use outbox::Loopback;
 use peer_model::ids::TaskId;
@@ -300,7 +303,10 @@ impl Core {
                 let detector = &mut self.cluster.members.detector;
                 detector.hint_unreachable(node, now.mono);
             }
-            Event::AgentStopped { node } => self.leader.handle_agent_missing(node, now.mono),
+            Event::AgentStopped { node } => {
+                let at = now.mono;
+                self.leader.notify(Notification::AgentMissing { node, at });
+            }
             Event::RemovalRecord { from, bytes } => self.receive_removal(from, &bytes, now),
             Event::Wake => {}
             Event::Persisted(id) => self.outbox.persisted(id),
@@ -526,7 +532,7 @@ impl Core {
     fn update_certificates(&mut self, now: Now) {
         let has_new_hosts = self.certificates.step(&self.cluster, &mut self.outbox, now);
         if has_new_hosts {
-            self.leader.route_hosts_changed();
+            self.leader.notify(Notification::RouteHostsChanged);
         }
     }
 

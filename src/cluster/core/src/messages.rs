@@ -14,6 +14,7 @@
 //! - Only an exchange with a full node counts as being in sync, because a worker relays no records
 //!   of other nodes.
 
+use crate::controller::Notification;
 use crate::https::key_holders;
 use crate::local::PermitGrant;
 use crate::trust::worker_filter;
@@ -244,8 +245,14 @@ impl Core {
                 self.permits
                     .handle_grant(from, grant, &mut self.local.executor, outbox, now);
             }
-            Message::CanaryTraffic(traffic) => self.leader.handle_traffic(from, traffic),
-            Message::DiskFailing => self.leader.handle_failing_disk(from, now.mono),
+            Message::CanaryTraffic(report) => {
+                self.leader
+                    .notify(Notification::CanaryTraffic { from, report });
+            }
+            Message::DiskFailing => self.leader.notify(Notification::DiskFailing {
+                node: from,
+                at: now.mono,
+            }),
             Message::ClockRequest => {
                 let response = Message::ClockResponse { wall: now.wall };
                 cluster.members.send(from, &response, outbox);

@@ -10,6 +10,7 @@
 //! stored record at startup. The components keep their caches current from these calls alone.
 
 use crate::cluster::{ClusterState, StoreExt};
+use crate::controller::Notification;
 use crate::io::{Effect, Notice, RequestId};
 use crate::outbox::Writes;
 use crate::requests::queue;
@@ -65,7 +66,7 @@ impl Core {
         members.liveness_changed(node, from, to);
         self.changes.liveness_changed(node);
         self.routes.node_changed(node, store);
-        self.leader.liveness_changed();
+        self.leader.notify(Notification::LivenessChanged);
         self.certificates.members_changed();
 
         // Gossip may first report a new or returning member as suspect, so that counts as up too.

@@ -3,9 +3,9 @@
 use crate::backups::planner;
 use crate::backups::policies::scheduled_backups;
 use crate::cluster::ClusterState;
-use crate::entries::Changes;
+use crate::controller::{Context, Controller, Notification};
 use peer_model::record::Key;
-use peer_model::time::{MonoTime, Now, WallTime};
+use peer_model::time::{MonoTime, WallTime};
 use std::time::Duration;
 
 /// The pause between two plans while records change. It combines the many changes of a rollout.
@@ -26,8 +26,17 @@ pub enum BackupScheduler {
 }
 
 impl BackupScheduler {
+    /// Schedules a plan soon, because a service, a task or a node may have changed.
+    fn cluster_changed(&mut self) {
+        if let Self::Waiting { pause, .. } = self {
+            *pause = CHANGE_PAUSE.min(*pause);
+        }
+    }
+}
+
+impl Controller for BackupScheduler {
     /// Schedules a plan: at once for a record of the backups, and soon for any other.
-    pub fn record_changed(&mut self, key: &Key) {
+    fn record_changed(&mut self, key: &Key) {
         match key {
             // An operator may be waiting for the next operation.
             Key::Repository(_) | Key::RepositoryWork(_) | Key::BackupStatus(_) => *self = Self::Due,
@@ -35,15 +44,13 @@ impl BackupScheduler {
         }
     }
 
-    /// Schedules a plan soon, because a service, a task or a node may have changed.
-    pub fn cluster_changed(&mut self) {
-        if let Self::Waiting { pause, .. } = self {
-            *pause = CHANGE_PAUSE.min(*pause);
+    fn notify(&mut self, notification: &Notification) {
+        if matches!(notification, Notification::LivenessChanged) {
+            self.cluster_changed();
         }
     }
 
-    /// Returns when [`Self::handle_deadline`] must next run.
-    pub fn deadline(&self) -> Option<MonoTime> {
+    fn deadline(&self) -> Option<MonoTime> {
         match self {
             Self::Waiting { planned, pause } => Some(*planned + *pause),
             Self::Due | Self::Idle => None,
@@ -51,27 +58,30 @@ impl BackupScheduler {
     }
 
     /// Schedules a plan if the previous one has expired.
-    pub fn handle_deadline(&mut self, now: MonoTime) {
-        if self.deadline().is_some_and(|deadline| deadline <= now) {
+    fn step(&mut self, context: &mut Context<'_>) -> bool {
+        if self.deadline().is_some_and(|at| at <= context.now.mono) {
             *self = Self::Due;
         }
+        false
     }
 
-    /// Plans if that is due, and returns the changes to append. The log must have no uncommitted
-    /// entry.
-    pub fn step(&mut self, cluster: &ClusterState, now: Now) -> Changes {
+    /// Plans if that is due, and appends the changes.
+    fn append_entry(&mut self, context: &mut Context<'_>) -> bool {
         if !matches!(self, Self::Due) {
-            return Changes::new();
+            return false;
         }
 
-        *self = match cluster.store.repositories().next() {
+        let now = context.now;
+        *self = match context.cluster.store.repositories().next() {
             Some(_) => Self::Waiting {
                 planned: now.mono,
-                pause: pause_until_next_backup(cluster, now.wall),
+                pause: pause_until_next_backup(context.cluster, now.wall),
             },
             None => Self::Idle,
         };
-        planner::plan(cluster, now.wall)
+
+        let changes = planner::plan(context.cluster, now.wall);
+        context.append(changes)
     }
 }
 

@@ -108,11 +108,11 @@ impl CanaryMonitor {
     }
 
     /// Adds a node's counts to their release, if that release is still active.
-    pub fn handle_traffic(&mut self, from: NodeId, traffic: TrafficReport) {
+    pub fn handle_traffic(&mut self, from: NodeId, traffic: &TrafficReport) {
         if let Some(release) = self.releases.get_mut(&traffic.service)
             && release.id == traffic.canary
         {
-            release.add_traffic(from, traffic);
+            release.add_traffic(from, traffic.clone());
         }
     }
 

@@ -1,13 +1,12 @@
 //! Runs the [planner of certificates](crate::https::planner) whenever its result may have changed.
 
-use crate::cluster::ClusterState;
-use crate::entries::Changes;
+use crate::controller::{Context, Controller, Notification};
 use crate::https::{WallTimer, planner};
 use crate::io::Effect;
 use crate::outbox::Outbox;
 use peer_model::https::AcmeJob;
-use peer_model::record::Term;
-use peer_model::time::{MonoTime, Now};
+use peer_model::record::Key;
+use peer_model::time::MonoTime;
 
 /// Schedules the plans of one term, and keeps the jobs of the latest one.
 pub struct AcmeScheduler {
@@ -25,49 +24,46 @@ impl AcmeScheduler {
             jobs: Vec::new(),
         }
     }
+}
 
-    /// Schedules a plan, because a TLS record or the hosts of the routes have changed.
-    pub fn schedule(&mut self) {
-        self.is_plan_due = true;
+impl Controller for AcmeScheduler {
+    fn record_changed(&mut self, key: &Key) {
+        self.is_plan_due |= key.is_tls();
     }
 
-    /// Returns when [`AcmeScheduler::handle_deadline`] must next run.
-    pub fn deadline(&self) -> Option<MonoTime> {
+    fn notify(&mut self, notification: &Notification) {
+        self.is_plan_due |= matches!(notification, Notification::RouteHostsChanged);
+    }
+
+    fn deadline(&self) -> Option<MonoTime> {
         self.timer.deadline()
     }
 
     /// Schedules a plan if the previous one has expired.
-    pub fn handle_deadline(&mut self, now: Now) {
-        if self.timer.take_expired(now) {
-            self.schedule();
+    fn step(&mut self, context: &mut Context<'_>) -> bool {
+        if self.timer.take_expired(context.now) {
+            self.is_plan_due = true;
         }
+        false
     }
 
-    /// Plans if that is due, passes the jobs to the issuer, and returns the changes to append.
-    ///
-    /// The caller must lead in `term`, and the log must have no uncommitted entry.
-    pub fn step(
-        &mut self,
-        term: Term,
-        cluster: &ClusterState,
-        outbox: &mut Outbox,
-        now: Now,
-    ) -> Changes {
+    /// Plans if that is due, passes the jobs to the issuer, and appends the changes.
+    fn append_entry(&mut self, context: &mut Context<'_>) -> bool {
         if !std::mem::take(&mut self.is_plan_due) {
-            return Changes::new();
+            return false;
         }
 
-        let plan = planner::plan(cluster, term, now.wall);
-        self.timer = WallTimer::new(plan.wake_at, now);
+        let plan = planner::plan(context.cluster, context.term, context.now.wall);
+        self.timer = WallTimer::new(plan.wake_at, context.now);
         if plan.jobs != self.jobs {
             self.jobs.clone_from(&plan.jobs);
-            outbox.push_now(Effect::UpdateAcmeJobs(plan.jobs));
+            context.outbox.push_now(Effect::UpdateAcmeJobs(plan.jobs));
         }
-        plan.changes
+        context.append(plan.changes)
     }
 
-    /// Ends all jobs, because the term has ended.
-    pub fn stop(&self, outbox: &mut Outbox) {
+    /// Ends all jobs.
+    fn stop(&mut self, outbox: &mut Outbox) {
         if !self.jobs.is_empty() {
             outbox.push_now(Effect::UpdateAcmeJobs(Vec::new()));
         }

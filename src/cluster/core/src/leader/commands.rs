@@ -10,13 +10,14 @@
 //!   later ones until then, so membership changes run one at a time.
 
 use crate::cluster::ClusterState;
+use crate::controller::{Context, Controller};
 use crate::entries::{self, Command};
 use crate::io::{Fingerprint, Reply, RequestError};
 use crate::requests::{self, ValidatedWrite};
 use peer_model::ids::{CommandId, NodeId};
 use peer_model::limits::MAX_ENTRY_BYTES;
 use peer_model::probes;
-use peer_model::record::Term;
+use peer_model::record::{Key, Term};
 use peer_model::time::{MonoTime, Now};
 use peer_model::wire::codec;
 use std::time::Duration;
@@ -73,24 +74,10 @@ impl CommandDecider {
         }
     }
 
-    /// Returns when [`CommandDecider::step`] must next run.
-    pub fn deadline(&self) -> Option<MonoTime> {
-        self.retirement.as_ref()?.deadline
-    }
-
-    /// Ends the wait for a retirement if its time has passed.
-    pub fn handle_deadline(&mut self, now: MonoTime) {
-        if let Some(retirement) = &mut self.retirement
-            && retirement.deadline.is_some_and(|at| at <= now)
-        {
-            retirement.deadline = None;
-        }
-    }
-
     /// Decides the oldest command, if there is one. Returns true if it changed the log or the lease.
     ///
     /// The caller must lead in `term`, and the log must have no uncommitted entry.
-    pub fn step(&mut self, term: Term, cluster: &mut ClusterState, now: Now) -> bool {
+    fn decide_next(&mut self, term: Term, cluster: &mut ClusterState, now: Now) -> bool {
         let next_id = cluster.log.next_command().map(|command| command.id);
         if let Some(retirement) = &self.retirement {
             // The command was decided, or its sender has given up.
@@ -154,6 +141,29 @@ impl CommandDecider {
             node,
             deadline: Some(now + RETIREMENT_TIMEOUT),
         });
+    }
+}
+
+impl Controller for CommandDecider {
+    /// The log has the waiting commands, so no record schedules one.
+    fn record_changed(&mut self, _key: &Key) {}
+
+    fn deadline(&self) -> Option<MonoTime> {
+        self.retirement.as_ref()?.deadline
+    }
+
+    /// Ends the wait for a retirement if its time has passed.
+    fn step(&mut self, context: &mut Context<'_>) -> bool {
+        if let Some(retirement) = &mut self.retirement
+            && retirement.deadline.is_some_and(|at| at <= context.now.mono)
+        {
+            retirement.deadline = None;
+        }
+        false
+    }
+
+    fn append_entry(&mut self, context: &mut Context<'_>) -> bool {
+        self.decide_next(context.term, context.cluster, context.now)
     }
 }
 

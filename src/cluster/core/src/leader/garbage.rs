@@ -19,6 +19,7 @@
 //! - A revision is kept while a task or its service's record refers to it.
 
 use crate::cluster::{ClusterState, StoreExt};
+use crate::controller::{Context, Controller};
 use crate::entries::Changes;
 use crate::io::ContainerAccess;
 use crate::nodes::commands::removal_changes;
@@ -72,13 +73,13 @@ pub struct GarbageCollector {
     sweep_at: MonoTime,
 }
 
-/// The result of [`GarbageCollector::step`].
+/// The result of [`GarbageCollector::collect`].
 #[derive(Default)]
-pub struct Collection {
+struct Collection {
     /// True if the step has written tombstones.
-    pub has_written: bool,
+    has_written: bool,
     /// The changes of ordered records, which the caller must append as one entry.
-    pub ordered: Changes,
+    ordered: Changes,
 }
 
 /// The garbage that one step has found.
@@ -117,21 +118,8 @@ impl GarbageCollector {
         }
     }
 
-    /// Notes that a record has changed.
-    pub fn record_changed(&mut self, key: &Key) {
-        self.has_changes = true;
-        if let Key::Service(service) | Key::Revision(service, _) = key {
-            self.changed_services.insert(*service);
-        }
-    }
-
-    /// Returns when [`GarbageCollector::schedule`] must next run.
-    pub fn deadline(&self) -> Option<MonoTime> {
-        self.check_services_at
-    }
-
     /// Starts and ends the delays that follow a change.
-    pub fn schedule(&mut self, now: MonoTime) {
+    fn schedule(&mut self, now: MonoTime) {
         if std::mem::take(&mut self.has_changes) {
             self.sweep_at = self.sweep_at.min(now + SWEEP_INTERVAL);
         }
@@ -149,7 +137,7 @@ impl GarbageCollector {
     /// Deletes the garbage that is due.
     ///
     /// The caller must lead in `term`, and the log must have no uncommitted entry.
-    pub fn step(&mut self, term: Term, cluster: &mut ClusterState, now: Now) -> Collection {
+    fn collect(&mut self, term: Term, cluster: &mut ClusterState, now: Now) -> Collection {
         let mut garbage = Garbage::default();
         let mut services = BTreeSet::new();
         if std::mem::take(&mut self.is_service_check_due) {
@@ -196,6 +184,30 @@ impl GarbageCollector {
             .filter(|(_, since)| now.since(**since) >= START_TIMEOUT)
             .map(|(node, _)| *node)
             .collect()
+    }
+}
+
+impl Controller for GarbageCollector {
+    fn record_changed(&mut self, key: &Key) {
+        self.has_changes = true;
+        if let Key::Service(service) | Key::Revision(service, _) = key {
+            self.changed_services.insert(*service);
+        }
+    }
+
+    fn deadline(&self) -> Option<MonoTime> {
+        self.check_services_at
+    }
+
+    fn step(&mut self, context: &mut Context<'_>) -> bool {
+        self.schedule(context.now.mono);
+        false
+    }
+
+    fn append_entry(&mut self, context: &mut Context<'_>) -> bool {
+        let collection = self.collect(context.term, context.cluster, context.now);
+        let has_appended = context.append(collection.ordered);
+        has_appended || collection.has_written
     }
 }
 

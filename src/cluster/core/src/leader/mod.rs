@@ -9,11 +9,10 @@
 //! | [`clock_check`] | Detects that this node's clock is wrong, so that it gives up the lease |
 //! | [`voter_sync`] | Reads the voters' records, and waits for them before the voter set changes |
 //! | [`former_nodes`] | Gives new nodes the settings of the nodes in a restored backup |
-//! | [`commands`] | Decides the requests of operators |
-//! | [`planner`] | Runs a *plan*, which decides the tasks and their addresses |
-//! | [`acme`] | Starts the orders of certificates |
-//! | [`backups`] | Starts the backups and the checks of repositories |
-//! | [`garbage`] | Deletes unused records |
+//! | [`controllers`] | Lists the [controllers](crate::controller), and runs them in order |
+//! | [`tasks`], [`planner`] | The controller that runs a *plan* of the tasks and their addresses |
+//! | [`garbage`] | The controller that deletes unused records |
+//! | [`commands`] | The controller that decides the requests of operators |
 //! | [`permits`] | Responds to requests for run permits |
 //!
 //! # Terms
@@ -40,24 +39,23 @@
 
 mod clock_check;
 mod commands;
+mod controllers;
 mod failing_disks;
 mod former_nodes;
 mod garbage;
 mod permits;
 mod planner;
+mod tasks;
 mod voter_sync;
 
-use crate::backups::controller::BackupScheduler;
-use crate::canary::CanaryMonitor;
 use crate::cluster::{ClusterState, Members};
 use crate::consensus;
-use crate::entries::{self, Changes};
-use crate::https::controller::AcmeScheduler;
+use crate::controller::{Context, Notification};
 use crate::io::Notice;
 use crate::outbox::Outbox;
 use clock_check::ClockCheck;
 use commands::{CommandDecider, Handovers};
-use garbage::GarbageCollector;
+use controllers::Controllers;
 use peer_lease::Lease;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -65,7 +63,7 @@ use peer_model::nodes::Liveness;
 use peer_model::record::{Key, Term, Value};
 use peer_model::services::rollout::Rollout;
 use peer_model::time::{MonoTime, Now, earlier_deadline};
-use peer_model::wire::message::{Message, PermitRequest, TrafficReport};
+use peer_model::wire::message::{Message, PermitRequest};
 use peer_network::allocator::Allocator;
 use peer_orchestrator::Orchestrator;
 use peer_store::Store;
@@ -75,6 +73,7 @@ use rand::RngExt;
 use rand::rngs::ChaCha8Rng;
 use std::collections::BTreeSet;
 use std::time::Duration;
+use tasks::TaskController;
 use voter_sync::VoterSync;
 
 /// The leader's role. Its methods do nothing while this node is not the leader.
@@ -94,16 +93,8 @@ struct LeaderState {
     clock_check: ClockCheck,
     /// True once an entry of this term is committed.
     has_committed: bool,
-    commands: CommandDecider,
-    garbage: GarbageCollector,
-    planner: Planner,
-    canaries: CanaryMonitor,
-    acme: AcmeScheduler,
-    backups: BackupScheduler,
+    controllers: Controllers,
     permit_issuer: PermitIssuer,
-    /// True at the start of the term, and after a node's description has changed. That node may be
-    /// new, and may have the hostname of a node in a restored backup. See [`former_nodes`].
-    is_inheritance_check_due: bool,
 }
 
 /// The result of [`Leader::step`].
@@ -148,33 +139,37 @@ impl Leader {
             .map(|member| (member.node, member.since))
             .collect();
 
+        let voter_sync = VoterSync::new(rng.random_range(1..u64::MAX), now.mono);
+        let planner = Planner::new(
+            term,
+            Orchestrator::new(now.mono, down_since),
+            Allocator::new(rng.random()),
+            self.rebalance_delay,
+        );
+        let controllers = Controllers::new(
+            TaskController::new(planner),
+            CommandDecider::new(self.handovers),
+            self.tombstone_retention,
+        );
+
         self.state = Some(Box::new(LeaderState {
             term,
-            voter_sync: VoterSync::new(rng.random_range(1..u64::MAX), now.mono),
+            voter_sync,
             clock_check: ClockCheck::new(store, now.mono),
             has_committed: false,
-            commands: CommandDecider::new(self.handovers),
-            garbage: GarbageCollector::new(self.tombstone_retention),
-            planner: Planner::new(
-                term,
-                Orchestrator::new(now.mono, down_since),
-                Allocator::new(rng.random()),
-                self.rebalance_delay,
-            ),
-            canaries: CanaryMonitor::default(),
-            acme: AcmeScheduler::new(),
-            backups: BackupScheduler::default(),
+            controllers,
             permit_issuer: PermitIssuer::new(rng.random_range(1..u64::MAX)),
-            is_inheritance_check_due: true,
         }));
     }
 
     /// Stops the leader's work after the lease was lost.
     pub fn stop(&mut self, term: Term, lease: &mut Lease, outbox: &mut Outbox) {
         outbox.notice(Notice::LeaseLost { term: term.round });
-        if let Some(state) = self.state.take() {
-            self.handovers = state.commands.handovers;
-            state.acme.stop(outbox);
+        if let Some(mut state) = self.state.take() {
+            self.handovers = state.controllers.commands.handovers;
+            for controller in state.controllers.iter_mut() {
+                controller.stop(outbox);
+            }
         }
         lease.forbid_changes();
     }
@@ -192,7 +187,7 @@ impl Leader {
     pub fn has_pending_plan(&self, now: MonoTime) -> bool {
         self.state
             .as_ref()
-            .is_some_and(|state| state.planner.is_pending(now))
+            .is_some_and(|state| state.controllers.tasks.planner.is_pending(now))
     }
 
     /// Returns when [`Leader::step`] must next run.
@@ -205,16 +200,11 @@ impl Leader {
             return earlier_deadline(catch_up_at, state.permit_issuer.deadline());
         }
 
-        let deadlines = [
-            state.planner.deadline(),
-            state.commands.deadline(),
-            state.garbage.deadline(),
-            state.canaries.deadline(),
-            state.acme.deadline(),
-            state.backups.deadline(),
-            state.permit_issuer.deadline(),
-        ];
-        deadlines.into_iter().flatten().min()
+        let controllers = state.controllers.iter();
+        let work_at = controllers
+            .filter_map(|controller| controller.deadline())
+            .min();
+        earlier_deadline(work_at, state.permit_issuer.deadline())
     }
 
     /// Runs one step of the leader's work. Writes decisions to the store, and allows the lease to
@@ -247,57 +237,32 @@ impl Leader {
             return Step::progress();
         }
 
-        // This is the first entry of a term, and the first one under each new voter set.
-        if let Some(voter_set) = consensus::unrecorded_voter_set(&cluster.lease, &cluster.log) {
-            let change = (Key::VoterSet, Some(Value::VoterSet(voter_set.clone())));
-            state.append(vec![change], cluster, now);
-            return Step::progress();
-        }
-
-        state.has_committed = cluster.log.is_leading();
-        state.voter_sync.catch_up(
-            cluster.me(),
-            cluster.lease.voter_set(),
-            &mut cluster.store,
-            now.mono,
-        );
-        if !state.is_caught_up() {
-            return Step::default();
-        }
-
-        state.decide(cluster, rng, outbox, now)
+        let mut context = Context {
+            term: state.term,
+            cluster,
+            rng,
+            outbox,
+            now,
+        };
+        state.step(&mut context)
     }
 
     /// Schedules the work that depends on the record of `key`, which was written or deleted.
     pub fn record_changed(&mut self, key: &Key) {
         let Some(state) = &mut self.state else { return };
 
-        state.planner.record_changed(key);
-        state.garbage.record_changed(key);
-        state.canaries.record_changed(key);
-        state.backups.record_changed(key);
-
-        state.is_inheritance_check_due |= matches!(key, Key::NodeDescription(_));
-        if matches!(key, Key::Task(_)) {
-            state.permit_issuer.recheck();
+        for controller in state.controllers.iter_mut() {
+            controller.record_changed(key);
         }
-        if key.is_tls() {
-            state.acme.schedule();
-        }
+        state.permit_issuer.record_changed(key);
     }
 
-    /// Schedules a plan of the certificates, because the hosts of the routes have changed.
-    pub fn route_hosts_changed(&mut self) {
-        if let Some(state) = &mut self.state {
-            state.acme.schedule();
-        }
-    }
+    /// Passes an input that is not a record to all controllers.
+    pub fn notify(&mut self, notification: Notification) {
+        let Some(state) = &mut self.state else { return };
 
-    /// Schedules a plan of all services, because a node's liveness has changed.
-    pub fn liveness_changed(&mut self) {
-        if let Some(state) = &mut self.state {
-            state.planner.cluster_changed();
-            state.backups.cluster_changed();
+        for controller in state.controllers.iter_mut() {
+            controller.notify(&notification);
         }
     }
 
@@ -313,7 +278,7 @@ impl Leader {
             return Vec::new();
         }
 
-        state.planner.dry_run(cluster, now)
+        state.controllers.tasks.planner.dry_run(cluster, now)
     }
 
     /// Counts a member towards the catch-up. Its complete response to the request for records with
@@ -346,30 +311,6 @@ impl Leader {
             .as_ref()
             .map(|state| state.voter_sync.lagging_voters(cluster))
             .unwrap_or_default()
-    }
-
-    /// Handles the report that a member's machine is up but its agent is not running.
-    ///
-    /// Nothing stops that node's containers when their run permits expire. The wait before its
-    /// at-most-once tasks are replaced therefore starts again.
-    pub fn handle_agent_missing(&mut self, node: NodeId, now: MonoTime) {
-        if let Some(state) = &mut self.state {
-            state.planner.permits().record_agent_missing(node, now);
-        }
-    }
-
-    /// Records that a node cannot write to its disk.
-    pub fn handle_failing_disk(&mut self, node: NodeId, now: MonoTime) {
-        if let Some(state) = &mut self.state {
-            state.planner.record_failing_disk(node, now);
-        }
-    }
-
-    /// Adds a node's counts to the analysis of a canary release.
-    pub fn handle_traffic(&mut self, from: NodeId, traffic: TrafficReport) {
-        if let Some(state) = &mut self.state {
-            state.canaries.handle_traffic(from, traffic);
-        }
     }
 
     /// Handles a message for the leader. Requests are recorded for a later step, even while the
@@ -417,95 +358,48 @@ impl LeaderState {
         self.has_committed && self.voter_sync.is_caught_up()
     }
 
+    /// Continues the catch-up, and then makes the decisions. The leader must hold the lease.
+    fn step(&mut self, context: &mut Context<'_>) -> Step {
+        let cluster = &mut *context.cluster;
+
+        // This is the first entry of a term, and the first one under each new voter set.
+        if let Some(voter_set) = consensus::unrecorded_voter_set(&cluster.lease, &cluster.log) {
+            let change = (Key::VoterSet, Some(Value::VoterSet(voter_set.clone())));
+            context.append(vec![change]);
+            return Step::progress();
+        }
+
+        self.has_committed = cluster.log.is_leading();
+        self.voter_sync.catch_up(
+            cluster.me(),
+            cluster.lease.voter_set(),
+            &mut cluster.store,
+            context.now.mono,
+        );
+        if !self.is_caught_up() {
+            return Step::default();
+        }
+
+        self.decide(context)
+    }
+
     /// Makes all decisions that are due. The leader must hold the lease and must have caught up.
-    fn decide(
-        &mut self,
-        cluster: &mut ClusterState,
-        rng: &mut ChaCha8Rng,
-        outbox: &mut Outbox,
-        now: Now,
-    ) -> Step {
-        let mut progressed = self.voter_sync.check_baseline(cluster, now.mono);
+    fn decide(&mut self, context: &mut Context<'_>) -> Step {
+        let now = context.now;
+        let mut progressed = self.voter_sync.check_baseline(context.cluster, now.mono);
 
-        // The plan acts on the results of the canary analysis.
-        for (service, assessment) in self.canaries.step(self.term, cluster, outbox, now) {
-            self.planner.set_assessment(service, assessment);
+        progressed |= self.controllers.step(context);
+        if !progressed && context.cluster.log.can_append() {
+            progressed = self.controllers.append_entry(context);
         }
 
-        // A new node must have its inherited labels and availability before it gets tasks.
-        if self.is_inheritance_check_due {
-            let changes = former_nodes::inheritance_changes(cluster, now);
-            self.is_inheritance_check_due = !changes.is_empty();
-            self.planner.set_paused(self.is_inheritance_check_due);
-            if self.is_inheritance_check_due && cluster.log.can_append() {
-                self.append(changes, cluster, now);
-                progressed = true;
-            }
-        }
-
-        self.planner.observe_clock(cluster, now);
-        if self.planner.is_due(now.mono) {
-            progressed |= self.planner.plan(cluster, rng, outbox, now);
-        }
-
-        self.commands.handle_deadline(now.mono);
-        self.garbage.schedule(now.mono);
-        self.acme.handle_deadline(now);
-        self.backups.handle_deadline(now.mono);
-        if !progressed && cluster.log.can_append() {
-            progressed = self.append_next_entry(cluster, outbox, now);
-        }
-
-        let permits = self.planner.permits();
-        let responses = self.permit_issuer.respond(permits, cluster, now);
+        let permits = self.controllers.tasks.planner.permits();
+        let responses = self.permit_issuer.respond(permits, context.cluster, now);
 
         Step {
             progressed: progressed || !responses.is_empty(),
             responses,
         }
-    }
-
-    /// Appends the most urgent entry, if there is one. Returns true if anything has changed.
-    ///
-    /// The leader's own entries come first. They are few, so they cannot starve the commands.
-    fn append_next_entry(
-        &mut self,
-        cluster: &mut ClusterState,
-        outbox: &mut Outbox,
-        now: Now,
-    ) -> bool {
-        let planned = self.planner.take_ordered_changes(&cluster.store);
-        if !planned.is_empty() {
-            self.append(planned, cluster, now);
-            return true;
-        }
-
-        let attempts = self.acme.step(self.term, cluster, outbox, now);
-        if !attempts.is_empty() {
-            self.append(attempts, cluster, now);
-            return true;
-        }
-
-        let operations = self.backups.step(cluster, now);
-        if !operations.is_empty() {
-            self.append(operations, cluster, now);
-            return true;
-        }
-
-        let collection = self.garbage.step(self.term, cluster, now);
-        if !collection.ordered.is_empty() {
-            self.append(collection.ordered, cluster, now);
-            return true;
-        }
-
-        collection.has_written || self.commands.step(self.term, cluster, now)
-    }
-
-    /// Appends the leader's own changes of ordered records.
-    fn append(&self, changes: Changes, cluster: &mut ClusterState, now: Now) {
-        let stamp = entries::next_stamp(self.term, cluster, now);
-        let changes = entries::encode_changes(changes, stamp, cluster.log.last().index + 1);
-        cluster.log.append(changes, now.mono);
     }
 
     /// Stores a node's permit requests for the next step. They also report which of its tasks may
@@ -518,7 +412,8 @@ impl LeaderState {
         store: &Store,
         now: MonoTime,
     ) {
-        let permits = self.planner.permits();
+        let planner = &mut self.controllers.tasks.planner;
+        let permits = planner.permits();
         let is_first_report = !permits.has_report(from);
         let Some(mut changed) = permits.record_requests(from, number, requests, now) else {
             // A later request has overtaken this one.
@@ -532,7 +427,7 @@ impl LeaderState {
 
         self.permit_issuer.recheck();
         for task in changed {
-            self.planner.record_changed(&Key::TaskStatus(task));
+            planner.record_changed(&Key::TaskStatus(task));
         }
     }
 }

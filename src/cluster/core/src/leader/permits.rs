@@ -77,6 +77,13 @@ impl PermitIssuer {
         self.has_changes = true;
     }
 
+    /// Schedules an evaluation if the record of `key` can affect a request.
+    pub fn record_changed(&mut self, key: &Key) {
+        if matches!(key, Key::Task(_)) {
+            self.recheck();
+        }
+    }
+
     /// Returns the response to request `number` that grants permits for `tasks`.
     pub fn response(&self, number: u64, tasks: Vec<TaskId>) -> Message {
         Message::GrantPermits {
