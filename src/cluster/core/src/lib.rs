@@ -96,7 +96,7 @@ mod disk;
 mod entries;
 mod housekeeping;
 mod https;
-pub mod images;
+mod images;
 pub mod inspect;
 pub mod io;
 mod jobs;
@@ -124,7 +124,7 @@ mod tasks;
 mod tests;
 mod ticket;
 pub mod trace;
-pub mod trust;
+mod trust;
 mod volumes;
 
 pub use boot::BootError;

@@ -22,7 +22,7 @@ pub fn images_of(spec: &ServiceSpec) -> Vec<&str> {
 }
 
 /// Defines the push of an image.
-pub(crate) fn define_push<'a>(name: &'a str, version: &'a ImageVersion) -> Definition<'a> {
+pub fn define_push<'a>(name: &'a str, version: &'a ImageVersion) -> Definition<'a> {
     Definition::new("image.push", move |context| {
         Ok(push(name.to_owned(), version.clone(), context.cluster))
     })
@@ -66,7 +66,7 @@ fn versions_to_keep(
 }
 
 /// Defines the removal of a pushed image.
-pub(crate) fn define_remove(name: &str) -> Definition<'_> {
+pub fn define_remove(name: &str) -> Definition<'_> {
     Definition::new("image.remove", move |context| {
         remove(name.to_owned(), context.cluster)
     })

@@ -44,7 +44,7 @@ pub struct ValidToken {
 }
 
 /// Defines the creation of an issued token.
-pub(crate) fn define_create_token(
+pub fn define_create_token(
     secret: &TokenSecret,
     role: Role,
     lifetime: Duration,
@@ -100,7 +100,7 @@ fn create_token(
 }
 
 /// Defines the revocation of an issued token.
-pub(crate) fn define_revoke_token(id: TokenId) -> Definition<'static> {
+pub fn define_revoke_token(id: TokenId) -> Definition<'static> {
     Definition::new("token.revoke", move |context| {
         revoke_token(id, context.cluster)
     })
@@ -119,7 +119,7 @@ fn revoke_token(id: TokenId, cluster: &ClusterState) -> Result<ValidatedWrite, R
 }
 
 /// Defines the invalidation of all tokens.
-pub(crate) fn define_rotate_tokens() -> Definition<'static> {
+pub fn define_rotate_tokens() -> Definition<'static> {
     Definition::new("token.rotate", |context| {
         let roles = BTreeSet::from([Role::Full, Role::Worker]);
         rotate_tokens(&roles, context.earlier, context.cluster)
@@ -158,7 +158,7 @@ pub fn renew_standing_tokens(
 }
 
 /// Defines the replacement of all signing keys.
-pub(crate) fn define_rotate_node_keys() -> Definition<'static> {
+pub fn define_rotate_node_keys() -> Definition<'static> {
     Definition::new("cluster.rotate-node-keys", |context| {
         rotate_node_keys(context.earlier, context.cluster)
     })
@@ -179,7 +179,7 @@ fn rotate_node_keys(
 }
 
 /// Defines the admission of a node.
-pub(crate) fn define_admit(candidate: &Candidate) -> Definition<'_> {
+pub fn define_admit(candidate: &Candidate) -> Definition<'_> {
     // A joining node is no API client. Its token and its address identify it.
     let actor = Actor {
         client: format!("token {}", TokenId::from_key(&candidate.token)),
