@@ -10,7 +10,7 @@
 //! # Invariants
 //!
 //! - Messages from a removed node are dropped unread.
-//! - A component sees a message from a worker only after `worker_filter` has admitted it.
+//! - A component sees a message from a worker only after `trust::worker_filter` has admitted it.
 //! - Only an exchange with a full node counts as being in sync, because a worker relays no records
 //!   of other nodes.
 

@@ -8,7 +8,7 @@
 //!
 //! - `tracker` counts the changes, and passes them to `recorder`.
 //! - `recorder` compares each changed object with its previous state, and returns the events.
-//! - `canary` and `runs` have the events of canary releases and of recorded runs.
+//! - `canary` and `jobs` have the events of canary releases and of recorded runs.
 //! - `early` delays the events of records that arrive before their cause.
 //! - `builder` collects an event's attributes.
 //!

@@ -1,4 +1,5 @@
-//! Read-only queries that the API uses. Their result types are in [`view`].
+//! Read-only queries that the API uses. Their result types are in [`view`]. Each feature's
+//! `queries` module adds its methods to [`Query`].
 //!
 //! A query shows this node's own records, which may lag behind those of the leader. It runs on the
 //! event loop, so it only copies data, and the API renders the response elsewhere.
