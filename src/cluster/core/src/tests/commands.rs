@@ -558,3 +558,17 @@ fn rebalancing_is_refused_if_it_was_planned_from_other_tasks() {
     assert_eq!(cluster.request(1, rebalance(web)), Err(refusal));
     cluster.request(2, rebalance(web)).unwrap();
 }
+
+#[test]
+fn batch_with_deeply_nested_batches_is_refused() {
+    let mut request = Request::RotateTokens;
+    for _ in 0..2_000 {
+        request = Request::Batch(crate::io::Batch::new(&[request]));
+    }
+
+    let mut cluster = Cluster::new(&[Full]);
+    assert_eq!(
+        cluster.request(0, request),
+        Err(RequestError::UnknownRequest)
+    );
+}
