@@ -63,7 +63,8 @@ pub(super) struct TrackedContainer {
     end: Option<ContainerEnd>,
     /// The listing count at the time a stop operation succeeded.
     stopped_at_listing: Option<u64>,
-    /// The container was missing from a listing that may have been stale. The next listing decides.
+    /// The container was missing from a listing that may have been stale. The next listing confirms
+    /// the loss or refutes it. This stays set until the listing after a confirmation.
     is_suspected_lost: bool,
 }
 
@@ -133,7 +134,7 @@ impl TrackedContainer {
             self.create = CreateState::Unconfirmed;
         }
 
-        // The operation makes a lost container exist again.
+        // The operation may make a lost container exist again, but the attempt's end is final.
         if self.end == Some(ContainerEnd::Lost) {
             self.end = Some(ContainerEnd::Stopped);
         }

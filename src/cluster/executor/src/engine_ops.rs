@@ -21,6 +21,7 @@ use std::time::Duration;
 
 /// Delay before a failed container removal is retried.
 const REMOVE_RETRY_DELAY: Duration = Duration::from_secs(10);
+
 impl TaskMachine {
     /// Returns whether an engine operation may be sent.
     pub(super) fn can_send_op(&self, ctx: &TaskContext<'_>) -> bool {

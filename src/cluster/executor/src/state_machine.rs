@@ -41,7 +41,7 @@ use std::sync::Arc;
 /// Maximum number of steps per call. It only prevents a bug from hanging the agent.
 const MAX_STEPS: usize = 32;
 
-/// The state of a task's current attempt. Each `deadline` is the time at which that step times out.
+/// The step of a task's current attempt. Each `deadline` is the time at which that step times out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
     /// Assigned, and waiting for the first container listing.
@@ -52,7 +52,7 @@ pub(super) enum Step {
     Create,
     /// Created, and waiting for the desired state `Running`.
     Prepared,
-    /// Starting the container.
+    /// Waiting until the container may start, and then for the start operation's result.
     Start,
     /// Started, and waiting to be observed running, and healthy if it has a health check.
     Starting(Startup),
@@ -116,7 +116,9 @@ pub(super) struct TaskMachine {
     /// The last published status, or the status stored by an earlier generation of the agent.
     pub(super) published_status: Option<TaskStatus>,
     pub(super) step: Step,
+    /// The facts about the current attempt that outlast a step.
     pub(super) attempt: AttemptState,
+    /// The engine operation in flight, and the waits before the next one.
     pub(super) ops: OpTracker,
     pub(super) stale_containers: StaleContainers,
     /// Whether the engine or this agent was down at some time since the last listing.

@@ -118,8 +118,8 @@ impl TaskMachine {
         self.queue_stale_containers(ctx);
     }
 
-    /// Returns whether the next attempt must pull. Only an attempt that was rejected before its
-    /// container was created may have lacked the image.
+    /// Returns the state of the image for the next attempt. Only an attempt that was rejected
+    /// before its container was created may have lacked the image.
     fn image_for_next_attempt(&self) -> ImageState {
         if self.status.phase == TaskPhase::Rejected && !self.attempt.container.was_created() {
             ImageState::MustPull
