@@ -1,7 +1,7 @@
 //! The interface of the leader's controllers.
 //!
-//! A *controller* does the leader's work for one feature, after a change or at a deadline. It exists
-//! for one term. The list in `leader::controllers` determines the order in which they run.
+//! A *controller* does the leader's work for one feature, after a change or at a deadline. It
+//! exists for one term. The list in `leader::controllers` determines the order in which they run.
 //!
 //! # Invariants
 //!
