@@ -135,6 +135,10 @@ impl TaskMachine {
     /// up.
     pub(crate) fn step_ended(&mut self, ctx: &mut TaskContext<'_>) -> Flow {
         self.cancel_restart_if_stopping();
+        if self.may_start_late(ctx) {
+            self.prevent_late_start(ctx);
+            return Flow::Wait;
+        }
         if self.may_be_running(ctx) {
             self.stop_container(ctx);
             return Flow::Wait;

@@ -178,11 +178,8 @@ impl TaskMachine {
     }
 
     pub(crate) fn step_stop(&mut self, ctx: &mut TaskContext<'_>) -> Flow {
-        // The engine could execute a stop first and the delayed start afterwards. A removed
-        // container cannot start.
         if self.may_start_late(ctx) {
-            self.queue_container_removal(ctx);
-            self.remove_stale_container(ctx);
+            self.prevent_late_start(ctx);
             return Flow::Wait;
         }
 
@@ -193,6 +190,13 @@ impl TaskMachine {
 
         self.stop_container(ctx);
         Flow::Wait
+    }
+
+    /// Removes a container whose start is still in the engine. The engine could execute a stop
+    /// first and the delayed start afterwards, but a removed container cannot start.
+    pub(super) fn prevent_late_start(&mut self, ctx: &mut TaskContext<'_>) {
+        self.queue_container_removal(ctx);
+        self.remove_stale_container(ctx);
     }
 
     /// Sends the stop operation, if an operation may be sent now.

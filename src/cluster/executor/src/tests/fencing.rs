@@ -162,6 +162,25 @@ fn fenced_task_with_restart_condition_none_stays_down() {
 }
 
 #[test]
+fn start_that_outlasts_its_permit_does_not_run_container() {
+    let mut once = at_most_once_spec();
+    once.task.restart.condition = peer_model::spec::RestartCondition::None;
+    let mut harness = Harness::new();
+    harness.assign(assignment(1, DesiredState::Running, once));
+    harness.run(secs(1));
+
+    harness.engine.behaviour.start_time = secs(600);
+    harness.engine.behaviour.drop_responses = true;
+    harness.grant_permit(1, secs(0));
+    harness.run(secs(601));
+
+    assert!(harness.first_op_time("start").is_some());
+    let containers = harness.engine.containers.values();
+    let states = Vec::from_iter(containers.map(|container| container.state.clone()));
+    assert_eq!(states, [], "only a removed container cannot start");
+}
+
+#[test]
 fn job_that_exits_without_agent_completes_only_under_its_permit() {
     assert_eq!(phase_after_exit_without_agent(secs(20)), Complete);
 
