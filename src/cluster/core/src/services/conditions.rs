@@ -52,7 +52,7 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
         conditions.extend(paused_task(query, service));
         conditions.extend(misplaced_labels(service, spec));
 
-        // A scheduled job has no tasks between its runs. `runs` reports their results.
+        // A scheduled job has no tasks between its runs. `jobs` reports their results.
         if spec.schedule.is_some() {
             continue;
         }
