@@ -4,8 +4,8 @@
 
 use libfuzzer_sys::fuzz_target;
 use peer_model::https::host::HostName;
-use peer_model::spec::{PortLabel, Route, RouteAddress};
 use peer_model::https::url_path::normalize_path;
+use peer_model::spec::{PortLabel, Route, RouteAddress};
 
 fuzz_target!(|data: &[u8]| {
     let Ok(text) = std::str::from_utf8(data) else {
