@@ -7,6 +7,7 @@
 //!   operator deploys its revision again.
 //! - C6: no leader continues or promotes a release after its abort was committed.
 
+use super::lease::LeaseChecker;
 use crate::sim::context::Context;
 use crate::sim::node::Node;
 use peer_core::Core;
@@ -112,6 +113,7 @@ impl CanaryChecker {
         ctx: &mut Context,
         node: &Node,
         core: &Core,
+        lease: &LeaseChecker,
         records: &[&Record],
     ) {
         let n = node.index;
@@ -122,6 +124,7 @@ impl CanaryChecker {
             if let Some(Value::Rollout(rollout)) = &record.value
                 && let Some(canary) = &rollout.canary
             {
+                self.check_abort(ctx, node, lease, record.stamp, canary);
                 self.check_release(ctx, n, core, record.stamp, rollout, canary);
                 planned.insert(rollout.service);
             }
@@ -168,7 +171,39 @@ impl CanaryChecker {
         }
     }
 
-    /// Checks C3 and C6 for a new version of a release.
+    /// Checks C6 for a new version of a release.
+    fn check_abort(
+        &self,
+        ctx: &mut Context,
+        node: &Node,
+        lease: &LeaseChecker,
+        stamp: Stamp,
+        new: &Canary,
+    ) {
+        let Some(known) = self.releases.get(&new.id) else {
+            return;
+        };
+        let Some(abort_term) = known.aborted_in else {
+            return;
+        };
+
+        let is_promotion = new.phase == CanaryPhase::Promoted && known.latest.phase != new.phase;
+        if !new.phase.is_active() && !is_promotion {
+            return;
+        }
+
+        // A later leader decided the abort while this one was paused. Its records take precedence.
+        if stamp.term < abort_term && lease.is_lease_exempt(ctx, node) {
+            return;
+        }
+
+        let n = node.index;
+        ctx.report_violation("C6", || {
+            format!("n{n} wrote {new:?} after its abort was committed")
+        });
+    }
+
+    /// Checks C3 for a new version of a release, and records that version.
     fn check_release(
         &mut self,
         ctx: &mut Context,
@@ -191,14 +226,6 @@ impl CanaryChecker {
         }
 
         let is_promoted = new.phase == CanaryPhase::Promoted;
-        let is_promotion = is_promoted && old.is_none_or(|old| old.phase != new.phase);
-        let is_aborted = known.is_some_and(|release| release.aborted_in.is_some());
-        if is_aborted && (new.phase.is_active() || is_promotion) {
-            ctx.report_violation("C6", || {
-                format!("n{n} wrote {new:?} after its abort was committed")
-            });
-        }
-
         let release = self.releases.entry(new.id).or_insert_with(|| Release {
             latest: new.clone(),
             stamp,

@@ -104,7 +104,7 @@ impl LeaseChecker {
 
     /// Returns whether a node's lease rests on grants that it requested before its clocks stood
     /// still. A lease that it has renewed since is not exempt.
-    fn is_lease_exempt(&self, ctx: &mut Context, node: &Node) -> bool {
+    pub fn is_lease_exempt(&self, ctx: &mut Context, node: &Node) -> bool {
         let now = node.clock.now(ctx.now).mono;
         let core = node.core.as_ref();
         let Some((_, until)) = core.and_then(|core| core.inspect().lease().held_until(now)) else {

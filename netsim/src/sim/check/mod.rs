@@ -372,7 +372,7 @@ impl Checkers {
 
         addresses::check_decisions(ctx, n, core, &new_records);
         self.canaries
-            .check_decisions(ctx, &nodes[n], core, &new_records);
+            .check_decisions(ctx, &nodes[n], core, &self.lease, &new_records);
         self.tasks.check_decisions(
             ctx,
             nodes,
