@@ -30,8 +30,9 @@ const PAUSE_FACTOR: u32 = 100;
 /// The wait after a failed delivery.
 const RETRY_BACKOFF: Backoff = Backoff {
     first: Duration::from_secs(1),
-    max: Duration::from_secs(60),
+    max: MAX_BACKOFF,
 };
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// The number of failed deliveries in a row from which a receiver has a condition.
 const REPORTED_FAILURES: u32 = 3;
 

@@ -272,7 +272,7 @@ string_enum! {
         /// a quorum since its boot. It is a warning while the task keeps running on a drained node.
         /// Severity: error or warning.
         VolumeUnavailable = "volume-unavailable",
-        /// A move, backup, export or import has taken more than `conditions::volumes::HOLD_GRACE`.
+        /// A move, backup, export or import has taken more than `volumes::conditions::HOLD_GRACE`.
         /// It is an error if its agent has stopped. Severity: error or warning.
         VolumeHeld = "volume-held",
         /// Two services run the same program on one volume, and neither has
@@ -287,10 +287,10 @@ string_enum! {
         /// bound volume. It is a warning if its volume follows another service's labels, or if
         /// `peer.backup.dump-volume` is missing or wrong. Severity: error or warning.
         BackupMisconfigured = "backup-misconfigured",
-        /// A scheduled backup has failed, or is `conditions::backups::START_GRACE` late while its
+        /// A scheduled backup has failed, or is `backups::conditions::START_GRACE` late while its
         /// repository is idle. It ends with the next success. Severity: error.
         BackupOverdue = "backup-overdue",
-        /// A manual backup has failed less than `conditions::backups::MANUAL_REPORT_TIME` ago, and
+        /// A manual backup has failed less than `backups::conditions::MANUAL_REPORT_TIME` ago, and
         /// none has succeeded since. Severity: warning.
         BackupFailed = "backup-failed",
         /// The post-command of the last backup failed, or old snapshots were not removed. Severity:
@@ -310,7 +310,7 @@ string_enum! {
         /// may have done all, some or none of its work. Severity: error.
         PreStartUnknown = "pre-start-unknown",
         /// The task of a scheduled run, a hook or a command has had no node for
-        /// `tasks::BLOCKED_GRACE`. It is a warning during the copy of a volume. Severity: error or
+        /// `health::BLOCKED_GRACE`. It is a warning during the copy of a volume. Severity: error or
         /// warning.
         RunBlocked = "run-blocked",
         /// The last run of a scheduled job has failed, has timed out or has an unknown outcome. It
@@ -321,10 +321,10 @@ string_enum! {
         /// A leader's clock was more than `limits::SCHEDULE_CLOCK_TOLERANCE` ahead, so the next
         /// runs count as recorded and do not start. Severity: error.
         ScheduleAhead = "schedule-ahead",
-        /// A slot's task has ended `tasks::CRASH_LOOP_EXITS` times in `tasks::FAILURE_WINDOW`. An
-        /// exit with 0 at least `tasks::LONG_RUN` after the previous exit does not count. It ends
+        /// A slot's task has ended `health::CRASH_LOOP_EXITS` times in `health::FAILURE_WINDOW`. An
+        /// exit with 0 at least `health::LONG_RUN` after the previous exit does not count. It ends
         /// once the task has run for twice the time between its last two exits, but for
-        /// `tasks::MIN_STABLE_RUN` to `tasks::MAX_STABLE_RUN`. Severity: error.
+        /// `health::MIN_STABLE_RUN` to `health::MAX_STABLE_RUN`. Severity: error.
         CrashLoop = "crash-loop",
         /// A slot has no ready task. It is a warning during a download or the copy of a volume,
         /// while the slot waits for a hook or a command, and for a global service that no node
@@ -364,7 +364,7 @@ string_enum! {
         /// fail. It is a warning if the update has skipped their node. Severity: error or warning.
         TasksOutdated = "tasks-outdated",
         /// An update was rolled back automatically, or a stack's service was rolled back after a
-        /// failure or after `services::DEPLOY_GRACE` without converging. It ends with the next
+        /// failure or after `conditions::DEPLOY_GRACE` without converging. It ends with the next
         /// change of the service. Severity: warning.
         RolledBack = "rolled-back",
         /// A canary release waits for an operator, or is held for lack of requests. Severity:
