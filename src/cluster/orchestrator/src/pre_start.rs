@@ -1,7 +1,7 @@
 //! The effect of a service's owned jobs on its own slots.
 //!
-//! The request that updates a service also queues the runs of its pre-start hook, and [`crate::runs`]
-//! executes them. This module only reads their committed results.
+//! The request that updates a service also queues the runs of its pre-start hook, and
+//! [`crate::runs`] executes them. This module only reads their committed results.
 //!
 //! # Invariants
 //!

@@ -1,7 +1,7 @@
 //! The recorded runs of a job: scheduled runs, the steps of a pre-start hook, and one-off commands.
 //!
-//! [`crate::job`] fills the slots of the active run. This module plans the next version of the job's
-//! [`JobRuns`], and acts only on the committed one. A run passes through these steps:
+//! [`crate::job`] fills the slots of the active run. This module plans the next version of the
+//! job's [`JobRuns`], and acts only on the committed one. A run passes through these steps:
 //!
 //! 1. A request or the schedule adds it to the record.
 //! 2. Its tasks are created and prepared, but do not start.

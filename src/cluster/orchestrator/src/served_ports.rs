@@ -5,7 +5,8 @@
 //! a failure of its update. A port that no predecessor opened has no effect, and a rollback never
 //! waits for a port.
 //!
-//! As for [`crate::route_targets`], the leader fails the update, and the node does not end the task.
+//! As for [`crate::route_targets`], the leader fails the update, and the node does not end the
+//! task.
 
 use super::ServiceReconciler;
 use super::soft_state::SoftState;

@@ -1,7 +1,7 @@
 //! The issuer: gets certificates from an ACME certificate authority (CA), as in RFC 8555.
 //!
-//! The core decides which jobs run, and stores their results. [`peer_model::https`] defines the jobs
-//! and the reports. The issuer stores nothing, and never repeats a failed job.
+//! The core decides which jobs run, and stores their results. [`peer_model::https`] defines the
+//! jobs and the reports. The issuer stores nothing, and never repeats a failed job.
 //!
 //! - `job` runs one job with `account`, `order` or `renewal`, and `report` delivers its result.
 //! - `jws` signs the requests of `new_account` and `key_change`, which instant-acme cannot send.

@@ -1,4 +1,5 @@
-//! Packs a file or a folder as an image of [content](peer_model::images::pushed::content), without an engine.
+//! Packs a file or a folder as an image of [content](peer_model::images::pushed::content), without
+//! an engine.
 //!
 //! Invariant: the image's id depends only on the arguments and on the names, modes and data of the
 //! files. Two checkouts of one commit therefore give the same image.

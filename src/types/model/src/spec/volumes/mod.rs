@@ -2,9 +2,9 @@
 //! is stateless.
 //!
 //! A task *claims* the data that it mounts from its node: named volumes, host directories and
-//! anonymous volumes. [`crate::volumes::names`] gives each a volume name. A claimed volume is *bound*
-//! once a record names the node with its data, and its tasks then run only there. The cluster may
-//! move or duplicate the replicas of a *stateless* service by itself.
+//! anonymous volumes. [`crate::volumes::names`] gives each a volume name. A claimed volume is
+//! *bound* once a record names the node with its data, and its tasks then run only there. The
+//! cluster may move or duplicate the replicas of a *stateless* service by itself.
 //!
 //! An image can add anonymous volumes, so the spec does not show all of them. A task's node reports
 //! them before the task starts. See [`ServiceSpec::all_claims`].
