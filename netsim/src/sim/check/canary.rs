@@ -27,6 +27,9 @@ struct Release {
     latest: Canary,
     /// The stamp of that version.
     stamp: Stamp,
+    /// The share in the latest version before its end. If a leader ends a release and is deposed
+    /// before it can send that record, the next leader continues with this share.
+    active_percent: u8,
     /// Whether any leader has promoted it.
     was_promoted: bool,
     /// The term in which the first abort of the release was decided, once that is committed.
@@ -220,8 +223,8 @@ impl CanaryChecker {
             hit_probes(ctx, known, stamp, rollout, new);
         }
 
-        let old = known.map(|release| &release.latest);
-        if let Some(problem) = wrong_share(core, rollout, old, new) {
+        let old_percent = known.map_or(0, |release| release.active_percent);
+        if let Some(problem) = wrong_share(core, rollout, old_percent, new) {
             ctx.report_violation("C3", || format!("n{n} wrote {new:?}, but {problem}"));
         }
 
@@ -229,10 +232,14 @@ impl CanaryChecker {
         let release = self.releases.entry(new.id).or_insert_with(|| Release {
             latest: new.clone(),
             stamp,
+            active_percent: 0,
             was_promoted: false,
             aborted_in: None,
         });
         release.was_promoted |= is_promoted;
+        if release.stamp <= stamp && new.phase.is_active() {
+            release.active_percent = new.percent;
+        }
         if release.stamp < stamp {
             release.latest = new.clone();
             release.stamp = stamp;
@@ -349,11 +356,11 @@ fn slots_for(percent: u8, replicas: usize) -> usize {
         .unwrap_or(replicas)
 }
 
-/// Describes a violation of C3. `old` is the release's previous version.
+/// Describes a violation of C3. `old_percent` is the release's previous share.
 fn wrong_share(
     core: &Core,
     rollout: &Rollout,
-    old: Option<&Canary>,
+    old_percent: u8,
     new: &Canary,
 ) -> Option<&'static str> {
     if !new.phase.is_active() {
@@ -380,7 +387,7 @@ fn wrong_share(
         return Some("that share is not the step's");
     }
 
-    let has_risen = new.percent > old.map_or(0, |old| old.percent);
+    let has_risen = new.percent > old_percent;
     if has_risen && running_canary_slots(core, rollout, new) < slots_for(new.percent, replicas) {
         return Some("too few of its tasks are running");
     }
