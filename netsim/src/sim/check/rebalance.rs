@@ -12,8 +12,10 @@ use peer_core::Core;
 use peer_core::view::{NodeView, ServiceView};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits::REBALANCE_DELAY;
+use peer_model::networks::NetworkSupport;
 use peer_model::nodes::{Availability, Liveness};
 use peer_model::services::rebalance::{Rebalance, RebalancePolicy};
+use peer_model::spec::ServiceSpec;
 use peer_model::tasks::{Task, TaskPhase};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -197,7 +199,19 @@ fn needs_spreading(core: &Core, service: &ServiceView, members: &[NodeView]) -> 
         return false;
     }
 
-    is_on_single_node(&tasks) && members.iter().any(|member| is_free(core, member, &tasks))
+    let is_target =
+        |node: &NodeView| is_free(core, node, &tasks) && has_networks(node, &service.spec);
+    is_on_single_node(&tasks) && members.iter().any(is_target)
+}
+
+/// Returns whether a node can attach a task of `spec` to its networks.
+fn has_networks(node: &NodeView, spec: &ServiceSpec) -> bool {
+    if spec.task.container.networks.is_empty() {
+        return true;
+    }
+
+    let support = node.description.as_ref().map(|node| &node.network);
+    !matches!(support, Some(NetworkSupport::Unavailable(_)))
 }
 
 /// Returns whether a node accepts new tasks, and none of `tasks` is live on it or has failed on it.
