@@ -338,8 +338,9 @@ impl Core {
             now.mono,
         );
 
-        // The request also shows which of this worker's records the full node lacks.
-        if is_worker && is_from_full_node {
+        // The request also shows which of this worker's records the full node lacks. A reverse
+        // request does not, because it lists the logs whose last tombstone was collected.
+        if is_worker && is_from_full_node && !is_reverse {
             self.resync.compare(
                 &scope,
                 &versions,

@@ -343,6 +343,44 @@ fn worker_reverts_task_that_no_full_node_has() {
     assert!(cluster.store(3).task(lost).is_none() && cluster.store(3).status(lost).is_none());
 }
 
+#[test]
+fn worker_drops_tombstone_that_full_nodes_have_collected() {
+    let mut cluster = Cluster::new(&[Full, Full, Worker]);
+
+    // The tombstone is the last record of a former node's log.
+    let key = Key::TaskStatus(peer_model::ids::TaskId::from_u128(1));
+    let records = vec![cluster.forge(7, 1, key.clone(), None)];
+    let push = Message::Push { records };
+    for (from, to) in [(1, 0), (0, 1), (0, 2)] {
+        cluster.send(from, to, &push);
+    }
+    cluster.run(SEC);
+    assert!((0..3).all(|i| cluster.store(i).record(&key).is_some()));
+
+    // The first pass finds the tombstone on all members, and the second one deletes it.
+    for _ in 0..2 {
+        cluster.run(peer_model::limits::MAX_MESSAGE_DELAY);
+        let now = cluster.now();
+        for i in [0, 1] {
+            let store = &mut cluster.cores[i].cluster.store;
+            store.collect_tombstones(&[id(i)], std::time::Duration::ZERO, now);
+        }
+    }
+
+    // In a busy cluster, anti-entropy runs every few seconds.
+    for _ in 0..30 {
+        let request = Message::DeltaRequest {
+            nonce: 0,
+            scope: Scope::All,
+            versions: cluster.store(2).version_vector().clone(),
+            is_reverse: false,
+        };
+        cluster.send(2, 0, &request);
+        cluster.run(2 * SEC);
+    }
+    assert!((0..3).all(|i| cluster.store(i).record(&key).is_none()));
+}
+
 /// Returns a cluster whose node 1 was demoted and has reverted a record. Only the worker 2, which
 /// was stopped in the meantime, still has that record. Also returns the record's key.
 fn cluster_with_reverted_record() -> (Cluster, Key) {
