@@ -16,13 +16,16 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
-      - uses: dtolnay/rust-toolchain@1.95.0
+      - uses: dtolnay/rust-toolchain@1.100.1
         with:
           components: clippy, rustfmt
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-deny,cargo-audit,mdbook
       - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - uses: Swatinem/rust-cache@v2
       - run: scripts/lint all
       - run: scripts/audit advisories
@@ -33,7 +36,7 @@ jobs:
     timeout-minutes: 360
     # The tests install Debian packages and start Docker Engines in their own network namespaces.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     strategy:
       fail-fast: false
@@ -51,6 +54,9 @@ jobs:
           tool: cargo-nextest
       # Docker Compose, restic and Traefik come from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.tier }}

@@ -3,6 +3,7 @@
 use super::{TIMEOUT, wait_until_blocking};
 use peer_identity::{Credential, Enrollment, Identity, PrivateKeys, node_id_from_key, random};
 use peer_io_util::clock::wall;
+use peer_io_util::tls::crypto_provider;
 use peer_model::ids::NodeId;
 use peer_model::trust::Role;
 use peer_model::wire::codec;
@@ -320,7 +321,7 @@ impl RogueClient {
         credentials: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
         alpn: &[u8],
     ) -> Self {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crypto_provider();
         let tls = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()

@@ -1,6 +1,7 @@
 //! TLS client for the TCP API and the dashboard.
 
 use super::http::{self, Connection, Request, Response};
+use peer_io_util::tls::crypto_provider;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use serde_json::json;
@@ -55,7 +56,7 @@ impl Credentials {
         let chain = vec![CertificateDer::from_pem_slice(self.cert.as_bytes())?];
         let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes())?;
 
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crypto_provider();
         let config = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_root_certificates(roots)

@@ -5,6 +5,7 @@ use crate::{DEVICE, DesiredState, PrivateKey, TunnelConfig, changed, context, re
 use futures_util::TryStreamExt;
 use genetlink::GenetlinkHandle;
 use ipnet::Ipv4Net;
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use netlink_packet_generic::GenlMessage;
 use netlink_packet_wireguard::{
     WireguardAddressFamily, WireguardAllowedIp, WireguardAllowedIpAttr as IpAttribute,
@@ -13,9 +14,6 @@ use netlink_packet_wireguard::{
 };
 use peer_model::networks::PublicKey;
 use rtnetlink::LinkWireguard;
-use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
-};
 use rtnetlink::packet_route::link::InfoKind;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -84,7 +84,7 @@ impl Links {
 
     /// Returns the device, if it exists.
     pub async fn find(&self) -> io::Result<Option<Link>> {
-        let mut links = pin!(self.router.link().get().match_name(DEVICE).execute());
+        let mut links = pin!(self.router.link().dump().match_name(DEVICE).execute());
         match links.try_next().await {
             Ok(message) => Ok(message.map(Link::from)),
             Err(error) if has_code(&error, Errno::NODEV) => Ok(None),
@@ -125,7 +125,7 @@ impl Links {
 
         self.router
             .link()
-            .del(link.index)
+            .del_ifindex(link.index)
             .execute()
             .await
             .map_err(|error| failed("delete the tunnel device", error))
@@ -138,9 +138,9 @@ impl Links {
             return Ok(());
         }
 
-        let settings = LinkUnspec::new_with_index(link.index)
+        let settings = LinkUnspec::new_with_ifindex(link.index)
             .mtu(NETWORK_MTU.into())
-            .append_extra_attribute(LinkAttribute::GsoMaxSegs(MAX_SEGMENTS as u32))
+            .append_attribute(LinkAttribute::GsoMaxSegs(MAX_SEGMENTS as u32))
             .up();
         let request = self.router.link().set(settings.build());
         request
@@ -162,7 +162,7 @@ pub fn has_code(error: &rtnetlink::Error, code: Errno) -> bool {
     let rtnetlink::Error::NetlinkError(message) = error else {
         return false;
     };
-    message.raw_code().abs() == code.raw_os_error()
+    message.to_io().raw_os_error() == Some(code.raw_os_error())
 }
 
 /// Converts a netlink error, and names the action that failed.

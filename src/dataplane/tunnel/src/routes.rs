@@ -6,6 +6,7 @@ use crate::link::{failed, has_code};
 use crate::{changed, removed};
 use futures_util::TryStreamExt;
 use ipnet::Ipv4Net;
+use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteProtocol, RouteScope,
 };
@@ -48,8 +49,8 @@ impl Routes {
     pub async fn reload(&mut self, device: u32) -> io::Result<()> {
         self.installed.clear();
 
-        let all_routes = RouteMessageBuilder::<Ipv4Addr>::new().build();
-        let mut dump = pin!(self.router.route().get(all_routes).execute());
+        let request = self.router.route().dump().match_family(AddressFamily::Inet);
+        let mut dump = pin!(request.execute());
         while let Some(message) = dump
             .try_next()
             .await
@@ -95,7 +96,7 @@ impl Routes {
             message.attributes.push(RouteAttribute::Metrics(metrics));
         }
 
-        let request = self.router.route().add(message).replace();
+        let request = self.router.route().replace(message);
         request
             .execute()
             .await
@@ -106,7 +107,7 @@ impl Routes {
     async fn delete(&self, device: u32, prefix: Ipv4Net) -> io::Result<()> {
         // This scope matches a route of any scope.
         let message = route_builder(device, prefix)
-            .scope(RouteScope::NoWhere)
+            .scope(RouteScope::Nowhere)
             .build();
 
         match self.router.route().del(message).execute().await {

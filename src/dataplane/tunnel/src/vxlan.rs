@@ -14,7 +14,7 @@ use rtnetlink::packet_route::link::{InfoData, InfoVxlan};
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
-use rtnetlink::{Handle, LinkVxlan};
+use rtnetlink::{Handle, LinkVxlan, NeighbourMessageBuilder};
 use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::io;
@@ -98,7 +98,7 @@ impl Vxlan {
     /// Lists the device's permanent neighbour entries (`Inet`) or its forwarding entries
     /// (`Bridge`).
     async fn dump(&self, family: AddressFamily) -> io::Result<Vec<(MacAddress, SocketAddrV4)>> {
-        let request = self.router.neighbours().get().set_address_family(family);
+        let request = self.router.neighbour().dump().match_family(family);
         let mut dump = pin!(request.execute());
 
         let mut entries = Vec::new();
@@ -180,15 +180,14 @@ impl Vxlan {
     }
 
     async fn add_forwarding(&self, mac: MacAddress, endpoint: SocketAddrV4) -> io::Result<()> {
-        let mut request = self
-            .router
-            .neighbours()
-            .add_bridge(self.index, &mac)
+        let entry = NeighbourMessageBuilder::new()
+            .family(AddressFamily::Bridge)
+            .ifindex(self.index)
+            .link_layer_address(&mac)
             .destination((*endpoint.ip()).into())
             .flags(NeighbourFlags::Own)
-            .replace();
-        let port = NeighbourAttribute::Port(endpoint.port());
-        request.message_mut().attributes.push(port);
+            .append_attribute(NeighbourAttribute::Port(endpoint.port()));
+        let request = self.router.neighbour().replace(entry.build());
 
         request
             .execute()
@@ -197,12 +196,11 @@ impl Vxlan {
     }
 
     async fn add_neighbour(&self, ip: Ipv4Addr, mac: MacAddress) -> io::Result<()> {
-        let request = self
-            .router
-            .neighbours()
-            .add(self.index, ip.into())
-            .link_layer_address(&mac)
-            .replace();
+        let entry = NeighbourMessageBuilder::new()
+            .ifindex(self.index)
+            .destination(ip.into())
+            .link_layer_address(&mac);
+        let request = self.router.neighbour().replace(entry.build());
 
         request
             .execute()
@@ -218,7 +216,7 @@ impl Vxlan {
         message.header.flags = NeighbourFlags::Own;
         message.attributes.push(key);
 
-        match self.router.neighbours().del(message).execute().await {
+        match self.router.neighbour().del(message).execute().await {
             Err(error) if !has_code(&error, Errno::NOENT) => {
                 Err(failed("remove a VXLAN peer", error))
             }

@@ -116,7 +116,6 @@ mod tests {
     use axum::response::Response;
     use hyper::service::service_fn;
     use hyper_util::rt::TokioIo;
-    use std::convert::Infallible;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
     use tokio::task::JoinHandle;
     use tokio::time::{Instant, interval, timeout};
@@ -127,9 +126,8 @@ mod tests {
     /// Sends a request for a body that does not fit into the connection.
     async fn start_download() -> (DuplexStream, JoinHandle<hyper::Result<()>>) {
         let (mut client, stream) = tokio::io::duplex(PIPE_BYTES);
-        let service = service_fn(|_| async {
-            Ok::<_, Infallible>(Response::new(Body::from(vec![0; BODY_BYTES])))
-        });
+        let service =
+            service_fn(|_| async { Ok::<_, !>(Response::new(Body::from(vec![0; BODY_BYTES]))) });
         let io = TokioIo::new(WriteTimeout::new(stream));
         let server = tokio::spawn(builder().serve_connection(io, service));
 

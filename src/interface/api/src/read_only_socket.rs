@@ -14,7 +14,6 @@ use peer_engine::docker::TaskConnection;
 use peer_io_util::task;
 use peer_model::audit::Actor;
 use peer_model::trust::access::ClientRole;
-use std::convert::Infallible;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
@@ -49,7 +48,7 @@ async fn serve_connection(api: Arc<Api>, connection: TaskConnection) {
         let api = api.clone();
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(ConnectInfo(caller.clone()));
-        async move { Ok::<_, Infallible>(router::handle_request(State(api), request).await) }
+        async move { Ok::<_, !>(router::handle_request(State(api), request).await) }
     });
 
     // Client disconnects are normal and are not logged.

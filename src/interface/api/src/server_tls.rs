@@ -5,6 +5,7 @@ use crate::relay::Relay;
 use crate::wall_time;
 use anyhow::Context;
 use peer_identity::certs::{self, CertifiedKey};
+use peer_io_util::tls::crypto_provider;
 use peer_model::problem::{ConditionKind, NodeProblem};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
@@ -57,7 +58,7 @@ impl ServerNames {
 
 /// Builds the API's configuration, which requires a client certificate.
 pub(crate) fn api_config(certified: &CertifiedKey) -> anyhow::Result<Arc<ServerConfig>> {
-    let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+    let algorithms = crypto_provider().signature_verification_algorithms;
     config(certified, Arc::new(KeyPossession(algorithms)))
 }
 
@@ -70,7 +71,7 @@ fn config(
         CertificateDer::pem_slice_iter(certified.chain_pem.as_bytes()).collect::<Result<_, _>>()?;
     let key = PrivateKeyDer::from_pem_slice(certified.key_pem.as_bytes())?;
 
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = crypto_provider();
     let mut tls = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(clients)

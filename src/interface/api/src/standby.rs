@@ -123,8 +123,7 @@ async fn respond(switch: &ModeSwitch, request: Request) -> Response {
 
 /// Returns a response that stays open and empty until `stop` is cancelled.
 fn empty_stream(stop: CancellationToken) -> Response {
-    let never =
-        futures_util::stream::pending::<Result<axum::body::Bytes, std::convert::Infallible>>();
+    let never = futures_util::stream::pending::<Result<axum::body::Bytes, !>>();
     Response::new(Body::from_stream(never.take_until(stop.cancelled_owned())))
 }
 

@@ -33,7 +33,6 @@ use peer_model::ids::NodeId;
 use peer_model::trust::access::{ClientRole, UnsealedApiCa};
 use peer_transport::stream::Server;
 use peer_transport::{RecvStream, SendStream};
-use std::convert::Infallible;
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -324,7 +323,7 @@ where
         let error = error.clone();
         async move {
             request::discard(Body::new(request.into_body())).await;
-            Ok::<_, Infallible>(error.into_response())
+            Ok::<_, !>(error.into_response())
         }
     });
 
@@ -400,7 +399,7 @@ pub(super) async fn serve_client<S>(
     };
     let service = service_fn(move |request: hyper::Request<Incoming>| {
         let responding = context.clone().respond(request.map(Body::new));
-        async move { Ok::<_, Infallible>(responding.await) }
+        async move { Ok::<_, !>(responding.await) }
     });
 
     let serving = async {

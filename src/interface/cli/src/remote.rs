@@ -4,6 +4,7 @@
 //! with a certificate from `peer cert issue`.
 
 use super::error::CliError;
+use peer_io_util::tls::crypto_provider;
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -142,13 +143,12 @@ fn load_tls_config(ca: &Path, cert: &Path, key: &Path) -> Result<ClientConfig, C
     let private_key =
         PrivateKeyDer::from_pem_file(key).map_err(|error| file_error("--tlskey", key, &error))?;
 
-    let mut tls =
-        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(|error| CliError::new(error.to_string()))?
-            .with_root_certificates(roots)
-            .with_client_auth_cert(chain, private_key)
-            .map_err(|error| file_error("--tlskey", key, &error))?;
+    let mut tls = ClientConfig::builder_with_provider(crypto_provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(|error| CliError::new(error.to_string()))?
+        .with_root_certificates(roots)
+        .with_client_auth_cert(chain, private_key)
+        .map_err(|error| file_error("--tlskey", key, &error))?;
     tls.alpn_protocols = vec![b"http/1.1".to_vec()];
 
     Ok(tls)

@@ -183,8 +183,10 @@ fn is_in_flow_collection(text: &str) -> bool {
     let mut open = Vec::new();
     for (event, _) in Parser::new_from_str(text).map_while(Result::ok) {
         match event {
-            Event::SequenceStart(style, ..) | Event::MappingStart(style, ..) => open.push(style),
-            Event::SequenceEnd | Event::MappingEnd => {
+            Event::SequenceStart { style, .. } | Event::MappingStart { style, .. } => {
+                open.push(style)
+            }
+            Event::SequenceEnd { .. } | Event::MappingEnd { .. } => {
                 open.pop();
             }
             _ => {}
@@ -209,8 +211,8 @@ fn parse_strictly(text: &str, max_documents: usize) -> Result<Vec<Document>, Yam
     let mut documents = Vec::new();
     while documents.len() < max_documents {
         match reader.next_event()? {
-            Event::StreamStart | Event::DocumentStart(..) => {}
-            Event::StreamEnd => break,
+            Event::StreamStart { .. } | Event::DocumentStart { .. } => {}
+            Event::StreamEnd { .. } => break,
             event => {
                 let root = reader.node(event, 0)?;
                 // Text after the root value is an error unless it starts another document.
@@ -263,7 +265,7 @@ struct Reader<'a> {
 impl<'a> Reader<'a> {
     fn next_event(&mut self) -> Result<Event<'a>, YamlError> {
         let Some(result) = self.parser.next_event() else {
-            return Ok(Event::StreamEnd);
+            return Ok(Event::stream_end());
         };
 
         let (event, span) = result.map_err(|error| YamlError {
@@ -315,10 +317,12 @@ impl<'a> Reader<'a> {
         }
 
         let (value, height) = match event {
-            Event::Scalar(text, style, _, tag) => (scalar(&text, style, tag.as_deref()), 0),
-            Event::SequenceStart(..) => self.sequence(depth)?,
-            Event::MappingStart(..) => self.mapping(depth)?,
-            Event::Alias(id) => self.alias(id, depth)?,
+            Event::Scalar {
+                value, style, tag, ..
+            } => (scalar(&value, style, tag.as_deref()), 0),
+            Event::SequenceStart { .. } => self.sequence(depth)?,
+            Event::MappingStart { .. } => self.mapping(depth)?,
+            Event::Alias { anchor_id, .. } => self.alias(anchor_id, depth)?,
             _ => return Err(self.error("expected a value")),
         };
 
@@ -389,7 +393,7 @@ impl<'a> Reader<'a> {
 
         loop {
             let item = match self.next_event()? {
-                Event::SequenceEnd => return Ok((Value::Array(items), height + 1)),
+                Event::SequenceEnd { .. } => return Ok((Value::Array(items), height + 1)),
                 event => self.child(Step::Item, event, depth)?,
             };
             height = height.max(item.height);
@@ -406,12 +410,12 @@ impl<'a> Reader<'a> {
 
         loop {
             let key_event = self.next_event()?;
-            if key_event == Event::MappingEnd {
+            if matches!(key_event, Event::MappingEnd { .. }) {
                 break;
             }
 
             let key_position = self.position;
-            let is_merge = key_event.scalar() == Some(("<<", ScalarStyle::Plain));
+            let is_merge = matches!(key_event.scalar(), Some(("<<", ScalarStyle::Plain { .. })));
             let key = self.key(key_event, depth + 1)?;
 
             let value_event = self.next_event()?;
@@ -481,7 +485,7 @@ fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Value {
     let tag = tag.map(Tag::original).filter(|tag| tag != "!");
 
     match tag.as_deref() {
-        None if style == ScalarStyle::Plain => resolve(text),
+        None if matches!(style, ScalarStyle::Plain { .. }) => resolve(text),
         Some("!!int" | "!!bool" | "!!null" | "!!timestamp") => resolve(text),
         Some("!!float") => match resolve(text).as_f64() {
             Some(float) => float.into(),

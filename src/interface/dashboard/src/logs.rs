@@ -12,7 +12,6 @@ use peer_api::logs::{LogItem, LogRequest, LogStream, read_service};
 use peer_api::{ApiError, ApiResult};
 use peer_model::ids::ServiceId;
 use serde_json::{Value, json};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -105,7 +104,7 @@ pub async fn follow(
         Some((stream::iter(rows.into_events()), (items, permit)))
     });
 
-    let events = batches.flatten().map(Ok::<_, Infallible>);
+    let events = batches.flatten().map(Ok::<_, !>);
     Ok(Sse::new(events)
         .keep_alive(KeepAlive::new().interval(KEEP_ALIVE))
         .into_response())

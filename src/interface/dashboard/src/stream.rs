@@ -20,7 +20,6 @@ use peer_io_util::task;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::nodes::Liveness;
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, Notify, broadcast};
@@ -252,7 +251,7 @@ impl Broadcaster {
     }
 
     /// Returns the stream for one client. It ends when the agent stops.
-    async fn stream(self) -> Result<impl Stream<Item = Result<Event, Infallible>>, RequestError> {
+    async fn stream(self) -> Result<impl Stream<Item = Result<Event, !>>, RequestError> {
         let (snapshot, changes) = self.subscribe().await?;
         let stop = self.stop.clone();
 

@@ -14,8 +14,8 @@ use bollard::errors::Error;
 use bollard::models::{ContainerCreateBody, ContainerInspectResponse, SystemVersion};
 use bollard::query_parameters::{
     CreateContainerOptions, ImportImageOptionsBuilder, InspectContainerOptions,
-    ListContainersOptionsBuilder, RemoveContainerOptionsBuilder, RemoveImageOptions,
-    StartContainerOptions,
+    InspectImageOptions, ListContainersOptionsBuilder, RemoveContainerOptionsBuilder,
+    RemoveImageOptions, StartContainerOptions,
 };
 use futures_util::StreamExt;
 use futures_util::future::join_all;
@@ -37,8 +37,6 @@ const LABEL_VALUE: &str = "greeter";
 const USER: &str = "65534:65534";
 /// Timeout for the initial version request.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for every later call, in seconds. Loading the images takes longest.
-const CALL_TIMEOUT_SECS: u64 = 120;
 /// How long to wait for the test container to respond. Connections to an unreachable container
 /// hang.
 const TEST_CONTAINER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,9 +52,8 @@ impl DemoDocker {
     /// Connects to the engine at `socket`. Fails if it does not respond, is a `peer` agent, or
     /// cannot run this binary.
     pub async fn connect(socket: &Path) -> anyhow::Result<Self> {
-        let path = socket.to_string_lossy();
-        let docker =
-            Docker::connect_with_unix(&path, CALL_TIMEOUT_SECS, bollard::API_DEFAULT_VERSION)?;
+        // With this constructor, requests name no API version, so every engine accepts them.
+        let docker = Docker::connect_with_host(&format!("unix://{}", socket.to_string_lossy()))?;
 
         let Ok(response) = timeout(VERSION_TIMEOUT, docker.version()).await else {
             bail!("no response within {} s", VERSION_TIMEOUT.as_secs());
@@ -153,7 +150,11 @@ impl DemoDocker {
     /// Returns true if the image `name` exists and has this id. Fails if the name belongs to an
     /// image that no demo created.
     async fn has_image(&self, name: &str, id: &str) -> anyhow::Result<bool> {
-        let image = match self.docker.inspect_image(name).await {
+        let image = match self
+            .docker
+            .inspect_image(name, None::<InspectImageOptions>)
+            .await
+        {
             Ok(image) => image,
             Err(Error::DockerResponseServerError {
                 status_code: 404, ..

@@ -16,6 +16,7 @@ use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::TokioExecutor;
 use instant_acme::{Account, AccountBuilder, BodyWrapper, BytesResponse, HttpClient};
+use peer_io_util::tls::crypto_provider;
 use peer_model::https::AcmeServer;
 use rustls::{CertificateError, ClientConfig, RootCertStore};
 use rustls_pki_types::CertificateDer;
@@ -231,7 +232,7 @@ pub fn tls_config(
         return Err(Error::NoRoots);
     }
 
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = crypto_provider();
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| Error::unusable("TLS library", error))?;

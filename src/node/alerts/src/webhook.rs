@@ -15,6 +15,7 @@ use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::TokioExecutor;
 use peer_api_types::{AlertMessage, ReceiverType};
+use peer_io_util::tls::crypto_provider;
 use peer_model::alerts::Webhook;
 use peer_model::limits::MAX_WEBHOOK_TEXT_BYTES;
 use peer_model::problem::printable;
@@ -23,7 +24,6 @@ use ring::hmac;
 use rustls::{ClientConfig, RootCertStore};
 use serde::Deserialize;
 use std::str::FromStr;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a request may take until its result.
@@ -260,10 +260,9 @@ async fn tls_config(needs_roots: bool) -> Result<ClientConfig, DeliveryError> {
     }
 
     // The operator does not control the server, which may lack TLS 1.3.
-    let builder =
-        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .map_err(|error| root_cause(&error))?;
+    let builder = ClientConfig::builder_with_provider(crypto_provider())
+        .with_safe_default_protocol_versions()
+        .map_err(|error| root_cause(&error))?;
     Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }
 

@@ -9,7 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use peer_model::ids::PersistId;
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
-use redb::{Database, StorageBackend};
+use redb::{BackendError, Database, StorageBackend};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -88,30 +88,30 @@ impl DeviceState {
 }
 
 impl StorageBackend for FakeBlockDevice {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.state().cached.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let state = self.state();
         let start = offset as usize;
         out.copy_from_slice(
             state
                 .cached
                 .get(start..start + out.len())
-                .ok_or(ErrorKind::UnexpectedEof)?,
+                .ok_or(io::Error::from(ErrorKind::UnexpectedEof))?,
         );
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut state = self.state();
         state.step()?;
         state.cached.resize(len as usize, 0);
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut state = self.state();
         state.step()?;
         state.syncs += 1;
@@ -119,7 +119,7 @@ impl StorageBackend for FakeBlockDevice {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut state = self.state();
         state.step()?;
         let start = offset as usize;

@@ -157,7 +157,7 @@ impl<E: Engine> Shared<E> {
     }
 
     /// Reports each change in the progress of a pull.
-    async fn report_progress(&self, op: OpId, image: &str) -> std::convert::Infallible {
+    async fn report_progress(&self, op: OpId, image: &str) -> ! {
         let mut reported = None;
         loop {
             tokio::time::sleep(PROGRESS_INTERVAL).await;

@@ -242,7 +242,7 @@ mod tests {
     fn trusts(root: &UnsealedApiCa, server: &CertifiedKey) -> bool {
         let mut roots = rustls::RootCertStore::empty();
         roots.add_parsable_certificates(der(&root.cert_pem));
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = peer_io_util::tls::crypto_provider();
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
             .build()
             .unwrap();

@@ -6,7 +6,8 @@
 //! [`engine_config`] reads the settings of the Docker Engine that its API does not show.
 //! [`engine_socket`] keeps connections from starting a stopped engine.
 //! [`descriptors`] keeps some file descriptors in reserve. [`held_sockets`] passes the sockets of
-//! published ports from one agent to the next. [`task`] starts background tasks.
+//! published ports from one agent to the next. [`task`] starts background tasks. [`tls`] selects
+//! the cryptography.
 
 #![allow(
     clippy::disallowed_methods,
@@ -25,3 +26,4 @@ pub mod log_names;
 pub mod log_throttle;
 pub mod problems;
 pub mod task;
+pub mod tls;

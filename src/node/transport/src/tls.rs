@@ -12,6 +12,7 @@
 //! is passed explicitly and never installed globally.
 
 use peer_identity::{Credential, Identity};
+use peer_io_util::tls::crypto_provider;
 use peer_model::ids::ClusterId;
 use quinn::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
 use rustls::client::Resumption;
@@ -118,7 +119,7 @@ impl KeyVerifier {
     fn new(cluster: Option<ClusterId>) -> Arc<Self> {
         Arc::new(Self {
             cluster,
-            provider: Arc::new(rustls::crypto::ring::default_provider()),
+            provider: crypto_provider(),
         })
     }
 

@@ -6,6 +6,7 @@ use crate::tests::{LOCALHOST, Mesh, free_port, replica, round_trip, table, withi
 use crate::{DataPlane, TunnelFuture};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
+use peer_io_util::tls::crypto_provider;
 use peer_model::https::host::HostName;
 use peer_model::https::{CertificateChain, SecretText, UnsealedCertificate};
 use peer_model::ids::NodeId;
@@ -96,7 +97,7 @@ impl Node {
     }
 
     fn client(&self, version: &'static SupportedProtocolVersion, alpn: &str) -> TlsConnector {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crypto_provider();
         let mut config = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[version])
             .unwrap()

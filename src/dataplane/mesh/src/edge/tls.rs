@@ -9,10 +9,11 @@
 use super::Entrance;
 use crate::http::{ClientStream, RawStream, StreamBuffers, TUNNEL_WINDOW_BYTES};
 use parking_lot::{Mutex, MutexGuard};
+use peer_io_util::tls::crypto_provider;
 use peer_model::https::host::HostName;
 use peer_model::https::{CertificateTable, UnsealedCertificate};
 use rustls::ServerConfig;
-use rustls::crypto::ring::{Ticketer, default_provider};
+use rustls::crypto::ring::Ticketer;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{Accepted, Acceptor, NoServerSessionStorage, ProducesTickets};
@@ -221,7 +222,7 @@ impl TlsServer {
         let key = PrivateKeyDer::from_pem_slice(certificate.key.0.as_bytes())?;
 
         // TLS 1.2 and 1.3. Every cipher suite of rustls has forward secrecy and is an AEAD.
-        let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+        let mut config = ServerConfig::builder_with_provider(crypto_provider())
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
             .with_single_cert(chain, key)?;

@@ -13,7 +13,6 @@ use hyper_util::server::conn::auto;
 use peer_model::canary::traffic::TrafficCounts;
 use peer_model::spec::AppProtocol;
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -38,7 +37,7 @@ async fn replica(name: &'static str) -> u16 {
         for name in ["content-type", "grpc-status"] {
             header(name).map(|value| response.headers_mut().insert(name, value));
         }
-        Ok::<_, Infallible>(response)
+        Ok::<_, !>(response)
     };
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {

@@ -11,7 +11,6 @@ use hyper::body::Frame;
 use hyper::client::conn::http2;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use std::convert::Infallible;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -29,7 +28,7 @@ async fn count_chunks_after_response(port: u16, status: StatusCode) -> usize {
 
     let (chunks, mut receiver) = mpsc::channel::<&'static [u8]>(1);
     let frames = stream::poll_fn(move |cx| receiver.poll_recv(cx))
-        .map(|chunk| Ok::<_, Infallible>(Frame::data(Bytes::from_static(chunk))));
+        .map(|chunk| Ok::<_, !>(Frame::data(Bytes::from_static(chunk))));
     let request = Request::post("http://shop/api").body(StreamBody::new(frames));
     chunks.send(CHUNK).await.unwrap();
 

@@ -78,7 +78,6 @@ use hyper_util::server::conn::auto;
 use linger::Linger;
 use metered::StreamExecutor;
 use peer_routing::Port;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -204,7 +203,7 @@ pub async fn serve(
         let ticket = client_info.usage.admit(&request);
         let request = request.map(PrefetchedBody::new);
         forward::handle_request(context.clone(), client_info.clone(), request, ticket)
-            .map(Ok::<_, Infallible>)
+            .map(Ok::<_, !>)
     });
 
     let server = new_server(StreamExecutor(client_info.usage.clone()));

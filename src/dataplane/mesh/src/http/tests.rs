@@ -16,7 +16,6 @@ use peer_model::spec::{AppProtocol, PortOptions, Protocol};
 use peer_routing::MeshEvent;
 use peer_routing::RouteTable;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -64,7 +63,7 @@ pub async fn server(name: &'static str) -> Server {
                             set_blocked.send_replace(true);
                             released.cancelled().await;
                         }
-                        Ok::<_, Infallible>(echo_request(name, request).await)
+                        Ok::<_, !>(echo_request(name, request).await)
                     }
                 });
                 let server = auto::Builder::new(TokioExecutor::new());
@@ -95,7 +94,7 @@ pub async fn server(name: &'static str) -> Server {
 async fn echo_request(
     name: &str,
     request: Request<Incoming>,
-) -> Response<http_body_util::combinators::BoxBody<Bytes, Infallible>> {
+) -> Response<http_body_util::combinators::BoxBody<Bytes, !>> {
     let (parts, body) = request.into_parts();
     let body = body.collect().await.unwrap_or_default();
     let request_trailers = body.trailers().cloned().unwrap_or_default();

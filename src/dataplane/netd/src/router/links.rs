@@ -14,6 +14,7 @@ use peer_linux::ROUTER_PORT_PREFIX;
 use peer_linux::namespace::Namespace;
 use peer_model::networks::{BRIDGE_PREFIX, INGRESS_INTERFACE, NETWORK_MTU, Subnet, bridge_name};
 use peer_network::table::Ingress;
+use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkFlags, LinkMessage};
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteScope};
@@ -104,7 +105,7 @@ impl Netlink {
     }
 
     async fn find(&self, name: &str) -> io::Result<Option<Link>> {
-        let mut links = std::pin::pin!(self.handle.link().get().match_name(name).execute());
+        let mut links = std::pin::pin!(self.handle.link().dump().match_name(name).execute());
         let found = links.try_next().await;
         Ok(ignoring(Errno::NODEV, found)?.map(Link::from))
     }
@@ -121,7 +122,7 @@ impl Netlink {
     }
 
     async fn delete(&self, link: &Link) -> io::Result<()> {
-        let request = self.handle.link().del(link.index);
+        let request = self.handle.link().del_ifindex(link.index);
         ignoring(Errno::NODEV, request.execute().await)
     }
 
@@ -129,7 +130,7 @@ impl Netlink {
         let mut request =
             self.handle
                 .address()
-                .add(link.index, address.addr().into(), address.prefix_len());
+                .add_ip(link.index, address.addr().into(), address.prefix_len());
 
         // In a /31, the broadcast address would be the address of one end.
         request
@@ -142,7 +143,7 @@ impl Netlink {
     /// Makes sure that `link` is up, and has `address` and the route to its subnet.
     async fn restore(&self, link: &Link, address: Ipv4Net) -> io::Result<()> {
         if !link.is_up {
-            self.set(LinkUnspec::new_with_index(link.index).up())
+            self.set(LinkUnspec::new_with_ifindex(link.index).up())
                 .await?;
         }
         self.add_address(link, address).await?;
@@ -184,7 +185,7 @@ impl Links {
     pub async fn open(namespace: Namespace) -> io::Result<Self> {
         let router = namespace.run(Netlink::open)?;
         router
-            .set(LinkUnspec::new_with_index(LOOPBACK_INDEX).up())
+            .set(LinkUnspec::new_with_ifindex(LOOPBACK_INDEX).up())
             .await?;
         Ok(Self {
             namespace,
@@ -200,7 +201,13 @@ impl Links {
 
     /// Deletes the router's links to bridges and to the node, except those in `keep`.
     pub async fn retain(&self, keep: &BTreeSet<String>) -> io::Result<()> {
-        let links = self.router.handle.link().get().execute().map_ok(Link::from);
+        let links = self
+            .router
+            .handle
+            .link()
+            .dump()
+            .execute()
+            .map_ok(Link::from);
         for link in links.try_collect::<Vec<_>>().await.map_err(to_io)? {
             let is_veth = link.name.starts_with(BRIDGE_PREFIX) || link.name == INGRESS_LINK;
             if is_veth && !keep.contains(&link.name) {
@@ -227,7 +234,7 @@ impl Links {
         };
         if port.bridge != Some(bridge.index) {
             self.host
-                .set(LinkUnspec::new_with_index(port.index).controller(bridge.index))
+                .set(LinkUnspec::new_with_ifindex(port.index).controller(bridge.index))
                 .await?;
 
             // The engine may still be setting up a new bridge.
@@ -308,7 +315,7 @@ impl Links {
         let mtu = u32::from(NETWORK_MTU);
         if !link.is_up || link.mtu != mtu {
             self.host
-                .set(LinkUnspec::new_with_index(link.index).up().mtu(mtu))
+                .set(LinkUnspec::new_with_ifindex(link.index).up().mtu(mtu))
                 .await?;
         }
         Ok((link, is_new))
@@ -332,7 +339,7 @@ impl Links {
         let pair = LinkVeth::new(outer, inner)
             .mtu(NETWORK_MTU.into())
             .address(mac.to_vec());
-        let pair = pair.set_info_data(InfoData::Veth(peer)).build();
+        let pair = pair.set_info_data(InfoData::Veth(vec![peer])).build();
         let request = self.host.handle.link().add(pair);
         request.execute().await.map_err(to_io)?;
 
@@ -352,7 +359,7 @@ impl Links {
         let link = self.router.get(inner).await?;
         self.router.add_address(&link, address).await?;
         self.router
-            .set(LinkUnspec::new_with_index(link.index).up().alias(alias))
+            .set(LinkUnspec::new_with_ifindex(link.index).up().alias(alias))
             .await?;
         self.host.get(outer).await
     }
@@ -368,21 +375,22 @@ impl Links {
                 .scope(RouteScope::Link),
             Some(LocalRoute::Host(host)) => message.gateway(host),
             None => {
-                let message = message.scope(RouteScope::NoWhere).build();
+                let message = message.scope(RouteScope::Nowhere).build();
                 let request = self.router.handle.route().del(message);
                 return ignoring(Errno::SRCH, request.execute().await);
             }
         };
 
-        let request = self.router.handle.route().add(message.build()).replace();
+        let request = self.router.handle.route().replace(message.build());
         request.execute().await.map_err(to_io)
     }
 
     /// Returns the addresses that have a [`LocalRoute`].
     pub async fn routed_addresses(&self) -> io::Result<Vec<Ipv4Addr>> {
-        let all_routes = RouteMessageBuilder::<Ipv4Addr>::new().build();
-        let routes = self.router.handle.route().get(all_routes).execute();
-        routes
+        let request = self.router.handle.route().dump();
+        request
+            .match_family(AddressFamily::Inet)
+            .execute()
             .try_filter_map(|route| std::future::ready(Ok(local_route_destination(&route))))
             .try_collect()
             .await

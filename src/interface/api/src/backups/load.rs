@@ -22,7 +22,6 @@ use peer_model::spec::{DUMP_VOLUME_LABEL, DumpedVolume};
 use peer_model::tasks::TaskPhase;
 use peer_restic::Download;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -131,7 +130,7 @@ impl Instance {
     }
 
     /// Lets the task start, and keeps the leader from stopping it.
-    async fn keep_alive(&self) -> Infallible {
+    async fn keep_alive(&self) -> ! {
         loop {
             let request = Request::SignalRun {
                 id: self.job,

@@ -25,7 +25,6 @@ use peer_model::trust::Role;
 use peer_transport::stream::{Client, FrameLimits, Protocol, Server, StreamError, StreamKind};
 use peer_transport::{Net, RecvStream, SendStream};
 use serde::{Deserialize, Serialize};
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -254,7 +253,7 @@ impl TaskEngine {
             let server = self.clone();
             let mut request = request.map(Body::new);
             request.extensions_mut().insert(upgrades.clone());
-            async move { Ok::<_, Infallible>(server.respond(request).await.into_response()) }
+            async move { Ok::<_, !>(server.respond(request).await.into_response()) }
         });
 
         let mut builder = http1::Builder::new();

@@ -108,7 +108,7 @@ pub async fn stream(api: &Arc<Api>, request: Request) -> ApiResult {
     let body =
         futures_util::stream::unfold(receiver, |mut receiver: mpsc::Receiver<Bytes>| async {
             let line = receiver.recv().await?;
-            Some((Ok::<_, std::convert::Infallible>(line), receiver))
+            Some((Ok::<_, !>(line), receiver))
         });
     let mut response = Response::new(Body::from_stream(body));
     response

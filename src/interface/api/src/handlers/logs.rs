@@ -81,10 +81,7 @@ fn stream_logs(
     let body =
         futures_util::stream::unfold(receiver, |mut receiver: mpsc::Receiver<Vec<u8>>| async {
             let frame = receiver.recv().await?;
-            Some((
-                Ok::<_, std::convert::Infallible>(Bytes::from(frame)),
-                receiver,
-            ))
+            Some((Ok::<_, !>(Bytes::from(frame)), receiver))
         });
     let mut response = Response::new(Body::from_stream(body));
 

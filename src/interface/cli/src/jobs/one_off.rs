@@ -32,7 +32,6 @@ use peer_model::limits::RUN_CLIENT_TIMEOUT;
 use peer_model::units::Nanos;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -452,7 +451,7 @@ impl AttachedCommand<'_> {
         matches!(result, Ok(Ok(())))
     }
 
-    async fn keep_alive(&self) -> Infallible {
+    async fn keep_alive(&self) -> ! {
         loop {
             sleep(KEEP_ALIVE_INTERVAL).await;
             while !self.try_send(RunSignal::KeepAlive).await {

@@ -14,23 +14,15 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::{Metric, Registry};
 use std::fmt;
 
-/// The label names and escaped values of one series.
+/// The label names and values of one series.
 pub type Labels = Vec<(&'static str, String)>;
 
-/// Builds labels from names and values. The library does not escape values, and host names can
-/// contain quotes.
+/// Builds labels from names and values.
 pub fn labels(pairs: &[(&'static str, &str)]) -> Labels {
     pairs
         .iter()
-        .map(|(name, value)| (*name, escape(value)))
+        .map(|(name, value)| (*name, (*value).to_owned()))
         .collect()
-}
-
-fn escape(value: &str) -> String {
-    value
-        .replace('\\', "\\\\")
-        .replace('"', "\\\"")
-        .replace('\n', "\\n")
 }
 
 /// The metrics of one response.

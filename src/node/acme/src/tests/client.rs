@@ -20,7 +20,7 @@ async fn get_directory(server: &AcmeServer, proxies: Matcher) -> Result<(), Erro
 }
 
 fn no_proxy() -> Matcher {
-    Matcher::builder().build()
+    Matcher::builder().build_lossy()
 }
 
 #[tokio::test]
@@ -88,7 +88,7 @@ async fn proxy_gets_connect_and_its_password_stays_out_of_errors() {
         let (stream, _) = proxy.accept().await.unwrap();
         BufReader::new(stream).lines().next_line().await.unwrap()
     };
-    let request = get_directory(&server, Matcher::builder().https(url).build());
+    let request = get_directory(&server, Matcher::builder().https(url).build_lossy());
     let (line, result) = tokio::join!(first_line, request);
 
     let error = result.unwrap_err().to_string();

@@ -48,7 +48,7 @@ pub(super) async fn run_sets(
         reports: Mutex::default(),
     });
     let mut issuer = Issuer::new(cluster.clone(), Handle::current());
-    issuer.proxies = Arc::new(Matcher::builder().build());
+    issuer.proxies = Arc::new(Matcher::builder().build_lossy());
 
     for jobs in sets {
         issuer.update(jobs);
@@ -74,7 +74,7 @@ async fn run_failing(job: OrderJob) -> Failure {
 /// Runs an attempt that waits for no challenge, and polls the order only once in each step.
 pub(super) async fn run_failing_at_once(job: &OrderJob) -> Failure {
     let cancel = CancellationToken::new();
-    let proxies = Matcher::builder().build();
+    let proxies = Matcher::builder().build_lossy();
     let client = CaClient::new(&job.server, &proxies, cancel.clone()).await;
     let client = client.unwrap();
     let cluster = FakeCluster {
@@ -282,7 +282,7 @@ async fn retry_after_is_reported_after_the_term_has_ended() {
     let cluster = Arc::new(EndingTerm::default());
     let runner = JobRunner {
         cluster: cluster.clone(),
-        proxies: Arc::new(Matcher::builder().build()),
+        proxies: Arc::new(Matcher::builder().build_lossy()),
         cancel: cluster.cancel.clone(),
         stop: CancellationToken::new(),
     };

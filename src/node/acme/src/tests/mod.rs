@@ -11,11 +11,11 @@ use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
+use peer_io_util::tls::crypto_provider;
 use peer_model::https::AcmeServer;
 use rustls::ServerConfig;
 use rustls_pki_types::PrivateKeyDer;
 use std::collections::{BTreeMap, VecDeque};
-use std::convert::Infallible;
 use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
@@ -42,7 +42,7 @@ impl FakeCa {
     async fn start() -> Self {
         let identity = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
         let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crypto_provider();
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()
@@ -71,7 +71,7 @@ impl FakeCa {
             let ca = self.clone();
             let service = service_fn(move |request: Request<Incoming>| {
                 let ca = ca.clone();
-                async move { Ok::<_, Infallible>(ca.respond(request).await) }
+                async move { Ok::<_, !>(ca.respond(request).await) }
             });
             let builder = hyper::server::conn::http1::Builder::new();
             tokio::spawn(builder.serve_connection(TokioIo::new(stream), service));

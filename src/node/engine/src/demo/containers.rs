@@ -705,7 +705,7 @@ async fn run_process(
         let server = serve(listeners, process.behavior.clone(), signals);
         tokio::select! {
             (code, ()) = join(server, late_server) => code,
-            never = check_health(&store, &process) => match never {},
+            never = check_health(&store, &process) => never,
         }
     };
 
@@ -772,9 +772,9 @@ impl SimulatedHealthCheck {
 }
 
 /// Runs the health check of a process, and records the result.
-async fn check_health(store: &ContainerStore, process: &ProcessConfig) -> std::convert::Infallible {
+async fn check_health(store: &ContainerStore, process: &ProcessConfig) -> ! {
     let Some(check) = process.check else {
-        return std::future::pending().await;
+        std::future::pending::<!>().await
     };
     let started_at = Instant::now();
     let mut failures = 0;
@@ -783,7 +783,7 @@ async fn check_health(store: &ContainerStore, process: &ProcessConfig) -> std::c
         sleep(check.interval).await;
         if check.passes {
             store.set_health(&process.name, Health::Healthy);
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
 
         if started_at.elapsed() >= check.start_period {

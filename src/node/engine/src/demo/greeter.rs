@@ -13,7 +13,6 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -181,7 +180,7 @@ async fn serve_connection(
 async fn handle_request(
     request: Request<Incoming>,
     behavior: Arc<Behavior>,
-) -> Result<Response<Full<Bytes>>, Infallible> {
+) -> Result<Response<Full<Bytes>>, !> {
     let (status, body) = match (request.method(), request.uri().path()) {
         (&Method::GET | &Method::HEAD, "/") => behavior.greet(Duration::ZERO).await,
         (&Method::GET, "/slow") => behavior.greet(requested_delay(request.uri().query())).await,

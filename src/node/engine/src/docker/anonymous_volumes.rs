@@ -7,6 +7,7 @@
 
 use super::{CALL_TIMEOUT, DockerEngine, images, lock, status, to_op_error};
 use bollard::models::{ContainerSummaryStateEnum, MountPoint};
+use bollard::query_parameters::InspectImageOptions;
 use peer_model::engine::{ContainerOwner, ContainerPlan, LABEL_TASK, OpError};
 use peer_model::ids::TaskId;
 use peer_model::spec::MountKind;
@@ -94,7 +95,11 @@ impl DockerEngine {
         let local_tag = images::tag_of_copy(&image);
 
         for reference in [Some(image), local_tag].into_iter().flatten() {
-            match self.client(CALL_TIMEOUT)?.inspect_image(&reference).await {
+            match self
+                .client(CALL_TIMEOUT)?
+                .inspect_image(&reference, None::<InspectImageOptions>)
+                .await
+            {
                 Ok(found) => {
                     let paths = found.config.and_then(|config| config.volumes);
                     plan.name_anonymous_volumes(&paths.unwrap_or_default());

@@ -18,7 +18,6 @@ use peer_model::engine::{ContainerOwner, LABEL_NETWORK, LABEL_TASK, OpError};
 use peer_model::ids::ObjectId;
 use peer_model::networks::{Attachments, StandaloneContainer};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -165,7 +164,7 @@ type NetworksByName<'a> = BTreeMap<&'a str, &'a EngineNetwork>;
 
 impl Watcher {
     /// Scans the engine after each event and each change of the requests, until a call fails.
-    async fn follow_events(&mut self) -> Result<Infallible, OpError> {
+    async fn follow_events(&mut self) -> Result<!, OpError> {
         let filters = HashMap::from([
             ("type", vec!["container", "network"]),
             ("event", EVENTS.to_vec()),

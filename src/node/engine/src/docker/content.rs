@@ -15,8 +15,9 @@ use bollard::models::{
     ContainerCreateBody, HostConfig, Mount, MountType, MountVolumeOptions, Volume,
 };
 use bollard::query_parameters::{
-    ContainerArchiveInfoOptionsBuilder, CreateContainerOptionsBuilder, ListVolumesOptionsBuilder,
-    RemoveContainerOptions, RemoveVolumeOptions, UploadToContainerOptionsBuilder,
+    ContainerArchiveInfoOptionsBuilder, CreateContainerOptionsBuilder, InspectImageOptions,
+    ListVolumesOptionsBuilder, RemoveContainerOptions, RemoveVolumeOptions,
+    UploadToContainerOptionsBuilder,
 };
 use peer_model::engine::{ContainerOwner, ContainerPlan, ObservedContainer, OpError};
 use peer_model::images::pushed::content::{CONTENT_DIR, FILE_NAME};
@@ -187,7 +188,11 @@ impl DockerEngine {
         let image = self.resolve_image(&container.image).await;
         let copy = tag_of_copy(&image);
         for name in std::iter::once(image).chain(copy) {
-            let Ok(image) = self.client(CALL_TIMEOUT)?.inspect_image(&name).await else {
+            let Ok(image) = self
+                .client(CALL_TIMEOUT)?
+                .inspect_image(&name, None::<InspectImageOptions>)
+                .await
+            else {
                 continue;
             };
 

@@ -8,7 +8,7 @@
 //! image too many. An entry written in advance could claim an image that a user pulls later.
 
 use super::{CALL_TIMEOUT, DockerEngine, status, to_op_error};
-use bollard::query_parameters::ListImagesOptionsBuilder;
+use bollard::query_parameters::{InspectImageOptions, ListImagesOptionsBuilder};
 use peer_io_util::clock::wall;
 use peer_model::engine::OpError;
 use peer_model::images::{ImageRef, LOCAL_REGISTRY};
@@ -285,7 +285,11 @@ impl DockerEngine {
         &self,
         image: &str,
     ) -> Result<Option<(String, BTreeSet<String>)>, OpError> {
-        match self.client(CALL_TIMEOUT)?.inspect_image(image).await {
+        match self
+            .client(CALL_TIMEOUT)?
+            .inspect_image(image, None::<InspectImageOptions>)
+            .await
+        {
             Ok(image) => {
                 let names = real_names(
                     image.repo_tags.unwrap_or_default(),

@@ -6,14 +6,16 @@ use crate::images::archive::ArchiveFilter;
 use crate::images::{BaseImage, ImageArchive, ImageDetails, ImageError, PeerImages};
 use crate::refused;
 use bollard::models::{ImageInspect, SystemInfo};
-use bollard::query_parameters::{ImportImageOptions, RemoveImageOptions, TagImageOptionsBuilder};
+use bollard::query_parameters::{
+    ExportImageOptions, ImportImageOptions, InspectImageOptions, RemoveImageOptions,
+    TagImageOptionsBuilder,
+};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::{Mutex, MutexGuard};
 use peer_model::engine::OpError;
 use peer_model::images::ImageRef;
 use peer_model::limits::PULL_TIMEOUT;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -140,7 +142,11 @@ impl DockerEngine {
         };
 
         for name in names {
-            match self.client(CALL_TIMEOUT)?.inspect_image(&name).await {
+            match self
+                .client(CALL_TIMEOUT)?
+                .inspect_image(&name, None::<InspectImageOptions>)
+                .await
+            {
                 Ok(image) => return Ok(Some(image)),
                 Err(error) if matches!(status(&error), Some(400 | 404)) => {}
                 Err(error) => return Err(to_op_error(&error)),
@@ -195,7 +201,9 @@ impl DockerEngine {
     /// Returns the archive of an image. `engine_id` is from [`Self::find_image`]. The engine may
     /// copy the whole image to its disk before it sends the first part.
     pub fn save_image(&self, engine_id: &str) -> Result<ImageArchive<'static>, OpError> {
-        let parts = self.client(PULL_TIMEOUT)?.export_image(engine_id);
+        let parts = self
+            .client(PULL_TIMEOUT)?
+            .export_image(engine_id, None::<ExportImageOptions>);
         Ok(parts.map_err(|error| to_op_error(&error).into()).boxed())
     }
 
@@ -298,8 +306,7 @@ impl DockerEngine {
         &self,
         mut parts: mpsc::Receiver<hyper::body::Bytes>,
     ) -> Result<(), OpError> {
-        let body =
-            stream::poll_fn(move |context| parts.poll_recv(context)).map(Ok::<_, Infallible>);
+        let body = stream::poll_fn(move |context| parts.poll_recv(context)).map(Ok::<_, !>);
 
         let mut lines = self
             .client(PULL_TIMEOUT)?

@@ -7,7 +7,7 @@ use super::{CALL_TIMEOUT, DockerEngine, lock, to_op_error};
 use crate::images::archive::read_manifest;
 use crate::images::oci::Blob;
 use crate::images::{BaseImage, ImageArchive, ImageError, pack};
-use bollard::query_parameters::ListImagesOptions;
+use bollard::query_parameters::{InspectImageOptions, ListImagesOptions};
 use parking_lot::Mutex;
 use peer_model::engine::OpError;
 use peer_model::images::ImageRef;
@@ -61,7 +61,7 @@ impl DockerEngine {
     pub async fn image_layers(&self, engine_id: &str) -> Result<Vec<String>, OpError> {
         let image = self
             .client(CALL_TIMEOUT)?
-            .inspect_image(engine_id)
+            .inspect_image(engine_id, None::<InspectImageOptions>)
             .await
             .map_err(|error| to_op_error(&error))?;
 

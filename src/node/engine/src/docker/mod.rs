@@ -183,11 +183,9 @@ impl DockerEngine {
         }
 
         // Fails while the socket file is missing. Once created, the client survives engine
-        // restarts.
-        let path = self.inner.socket.to_string_lossy();
-        let new_client =
-            Docker::connect_with_unix(&path, CALL_TIMEOUT.as_secs(), bollard::API_DEFAULT_VERSION)
-                .map_err(|error| to_op_error(&error))?;
+        // restarts and upgrades: with this constructor, its requests name no API version.
+        let host = format!("unix://{}", self.inner.socket.to_string_lossy());
+        let new_client = Docker::connect_with_host(&host).map_err(|error| to_op_error(&error))?;
 
         let client = self.inner.client.get_or_init(|| new_client);
         Ok(client.clone().with_timeout(limit))
@@ -388,11 +386,8 @@ impl DockerEngine {
             .await;
         self.inner.cache.invalidate(&id);
 
-        match result {
-            // Already running.
-            Err(error) if status(&error) == Some(304) => Ok(()),
-            other => other.map_err(|error| to_op_error(&error)),
-        }
+        // A container that already runs is no error.
+        result.map(drop).map_err(|error| to_op_error(&error))
     }
 
     /// Stops a container. Returns as soon as it has exited, unless it holds resources that the
@@ -736,11 +731,11 @@ fn is_name_conflict(error: &Error) -> bool {
     status(error) == Some(409) && error.to_string().contains("is already in use by container")
 }
 
-/// Treats 304 (already in that state) and 404 (already removed) as success.
-fn ignore_already_done(result: Result<(), Error>) -> Result<(), OpError> {
+/// Treats 404 (already removed) as success. The client does the same with 304 (already stopped).
+fn ignore_already_done<T>(result: Result<T, Error>) -> Result<(), OpError> {
     match result {
-        Err(error) if matches!(status(&error), Some(304 | 404)) => Ok(()),
-        other => other.map_err(|error| to_op_error(&error)),
+        Err(error) if status(&error) == Some(404) => Ok(()),
+        other => other.map(drop).map_err(|error| to_op_error(&error)),
     }
 }
 
@@ -914,8 +909,8 @@ mod tests {
             to_op_error(&Error::RequestTimeoutError),
             OpError::Unreachable(_)
         ));
-        assert!(ignore_already_done(Err(server_error(404))).is_ok());
-        assert!(ignore_already_done(Err(server_error(409))).is_err());
+        assert!(ignore_already_done::<()>(Err(server_error(404))).is_ok());
+        assert!(ignore_already_done::<()>(Err(server_error(409))).is_err());
     }
 
     #[tokio::test]

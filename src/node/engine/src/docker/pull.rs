@@ -14,7 +14,9 @@
 use super::{DockerEngine, lock, status, to_op_error};
 use crate::images::ImageError;
 use crate::refused;
-use bollard::query_parameters::{CreateImageOptions, CreateImageOptionsBuilder};
+use bollard::query_parameters::{
+    CreateImageOptions, CreateImageOptionsBuilder, InspectImageOptions,
+};
 use futures_util::StreamExt;
 use hyper::header::{HeaderName, HeaderValue};
 use parking_lot::{Mutex as StdMutex, MutexGuard};
@@ -198,7 +200,11 @@ impl DockerEngine {
     }
 
     pub(super) async fn has_image(&self, image: &str) -> Result<bool, OpError> {
-        match self.client(super::CALL_TIMEOUT)?.inspect_image(image).await {
+        match self
+            .client(super::CALL_TIMEOUT)?
+            .inspect_image(image, None::<InspectImageOptions>)
+            .await
+        {
             Ok(_) => Ok(true),
             // 400 means an invalid reference. The pull then reports the engine's own error.
             Err(error) if matches!(status(&error), Some(400 | 404)) => Ok(false),

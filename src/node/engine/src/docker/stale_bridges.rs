@@ -99,7 +99,7 @@ async fn foreign_ports(bridge: &str) -> io::Result<Vec<String>> {
     let (connection, handle, _) = rtnetlink::new_connection()?;
     task::spawn(connection);
 
-    let dump = handle.link().get().execute();
+    let dump = handle.link().dump().execute();
     let links = dump.try_collect::<Vec<LinkMessage>>().await;
     let links = links.map_err(|error| io::Error::other(error.to_string()))?;
 
@@ -138,9 +138,9 @@ async fn delete_device(name: &str) -> io::Result<()> {
     let (connection, handle, _) = rtnetlink::new_connection()?;
     task::spawn(connection);
 
-    let mut links = std::pin::pin!(handle.link().get().match_name(name).execute());
+    let mut links = std::pin::pin!(handle.link().dump().match_name(name).execute());
     let result = match links.try_next().await {
-        Ok(Some(link)) => handle.link().del(link.header.index).execute().await,
+        Ok(Some(link)) => handle.link().del_ifindex(link.header.index).execute().await,
         Ok(None) => Ok(()),
         Err(error) => Err(error),
     };

@@ -6,9 +6,9 @@
 use super::probe::{TIMEOUT, connect};
 use crate::passthrough::{empty_request, send_on};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
+use peer_io_util::tls::crypto_provider;
 use peer_model::https::host::HostName;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ pub(super) async fn exists(endpoint: SocketAddr, host: &HostName) -> bool {
 }
 
 async fn get_root(endpoint: SocketAddr, host: &HostName) -> Option<(StatusCode, HeaderMap)> {
-    let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+    let config = ClientConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()
         .ok()?
         .dangerous()
@@ -98,7 +98,7 @@ impl ServerCertVerifier for AnyCertificate {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        let algorithms = default_provider().signature_verification_algorithms;
+        let algorithms = crypto_provider().signature_verification_algorithms;
         algorithms.supported_schemes()
     }
 }
@@ -116,7 +116,7 @@ mod tests {
     async fn start_server(response: &'static str) -> SocketAddr {
         let site = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
         let key = PrivatePkcs8KeyDer::from(site.signing_key.serialize_der());
-        let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+        let config = ServerConfig::builder_with_provider(crypto_provider())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()
