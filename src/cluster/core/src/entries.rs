@@ -4,11 +4,9 @@
 //! key. A page of a snapshot is a list of records too.
 
 use crate::cluster::ClusterState;
-use crate::io::{Reply, Request, RequestError};
-use crate::requests::Pin;
+use crate::io::{Reply, RequestError};
 use crate::ticket::{self, Fingerprint};
 use crate::trust::keys::ClusterKeys;
-use peer_model::audit::Actor;
 use peer_model::command_log::Entry;
 use peer_model::limits::{MAX_ENTRY_BYTES, MAX_ERROR_CHARS, MAX_REPLY_BYTES};
 use peer_model::record::{Key, Record, Stamp, Term, Value};
@@ -29,19 +27,6 @@ const MAX_PLAIN_REPLY_BYTES: usize = MAX_REPLY_BYTES - 4 * Sealed::OVERHEAD;
 
 /// Records to write (`Some`) or delete (`None`).
 pub type Changes = Vec<(Key, Option<Value>)>;
-
-/// A request as the node that accepted it forwards it to the leader.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Command {
-    /// The request.
-    pub request: Request,
-    /// The client that the audit log names.
-    pub actor: Option<Actor>,
-    /// Identifies the client's request. It is stored with the reply.
-    pub fingerprint: Option<Fingerprint>,
-    /// The objects that the request is meant for.
-    pub pins: Vec<Pin>,
-}
 
 /// A reply as every node stores it.
 #[derive(Serialize, Deserialize)]

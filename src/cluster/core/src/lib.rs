@@ -72,6 +72,7 @@
 //! | `cluster` | The records, the members, the lease and the log |
 //! | [`consensus`], `entries` | The link between the lease and the log, and the log's contents |
 //! | `replication` | When and where records are sent |
+//! | `command` | The types with which a feature defines a command |
 //! | `requests` | The dispatch of requests, the wait for replies, the queue, the audit log |
 //! | `leader` | Catching up, deciding commands, planning and granting run permits |
 //! | `controller` | The interface between the leader and the features' controllers |
@@ -90,6 +91,7 @@ mod canary;
 mod cluster;
 mod cluster_backup;
 pub mod cluster_events;
+mod command;
 pub mod consensus;
 mod controller;
 mod disk;

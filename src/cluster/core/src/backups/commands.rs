@@ -3,10 +3,10 @@
 use crate::backups::editor::{WorkEditor, status_change};
 use crate::backups::policies;
 use crate::cluster::ClusterState;
+use crate::command::definition::{Action, Definition};
+use crate::command::write::ValidatedWrite;
 use crate::io::{RepositoryError, RequestError, ResourceKind, Warning, WarningCode};
 use crate::list_names;
-use crate::requests::definition::{Action, Definition};
-use crate::requests::write::ValidatedWrite;
 use crate::services::commands::ServiceValidator;
 use peer_model::backups::{
     BackupJob, BackupStatus, ClusterPolicy, Job, Repository, RepositoryAccess, RepositoryRequest,

@@ -16,10 +16,10 @@
 
 use crate::cluster::{SpecCache, StoreExt};
 use crate::cluster_events::change_id;
+use crate::command::definition::Definition;
+use crate::command::pins::PinTarget;
+use crate::command::write::ValidatedWrite;
 use crate::io::{CanaryError, RequestError, ResourceKind};
-use crate::requests::definition::Definition;
-use crate::requests::pins::PinTarget;
-use crate::requests::write::ValidatedWrite;
 use peer_model::canary::{Canary, CanaryCommand, CanaryPhase};
 use peer_model::ids::ServiceId;
 use peer_model::record::{Key, RevisionId, Value};

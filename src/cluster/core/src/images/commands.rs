@@ -2,9 +2,9 @@
 //! nodes instead of in a registry, and its record maps its name to its versions.
 
 use crate::cluster::{ClusterState, StoreExt};
+use crate::command::definition::Definition;
+use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, ResourceKind};
-use crate::requests::definition::Definition;
-use crate::requests::write::ValidatedWrite;
 use peer_model::images::ImageRef;
 use peer_model::images::pushed::{ImageVersion, PushedImage};
 use peer_model::record::{Key, RevisionId, Value};

@@ -1,11 +1,11 @@
 //! Validation of the requests that start or change the [runs](peer_model::jobs) of jobs.
 
 use crate::cluster::ClusterState;
+use crate::command::definition::{Action, Definition};
+use crate::command::pins::PinTarget;
+use crate::command::write::ValidatedWrite;
 use crate::entries::Changes;
 use crate::io::{RequestError, ResourceKind, RunError, RunSignal, Warning, WarningCode};
-use crate::requests::definition::{Action, Definition};
-use crate::requests::pins::PinTarget;
-use crate::requests::write::ValidatedWrite;
 use crate::services::commands::ServiceValidator;
 use peer_model::ids::ServiceId;
 use peer_model::jobs::{JobRuns, Run, RunCause, RunOutcome, RunResult};

@@ -11,9 +11,9 @@
 
 use super::commands::{check_unowned, is_command};
 use crate::cluster::StoreExt;
+use crate::command::write::ValidatedWrite;
 use crate::entries::Changes;
 use crate::io::{RequestError, ResourceKind, RunError, Warning, WarningCode};
-use crate::requests::write::ValidatedWrite;
 use crate::services::commands::{ServiceValidator, current_revision};
 use crate::trust::sealing::{auth_context, into_text, open_spec};
 use peer_model::ids::ServiceId;

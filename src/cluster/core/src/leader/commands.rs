@@ -10,10 +10,12 @@
 //!   later ones until then, so membership changes run one at a time.
 
 use crate::cluster::ClusterState;
+use crate::command::Command;
+use crate::command::write::ValidatedWrite;
 use crate::controller::{Context, Controller};
-use crate::entries::{self, Command};
+use crate::entries;
 use crate::io::{Fingerprint, Reply, RequestError};
-use crate::requests::{self, ValidatedWrite};
+use crate::requests;
 use peer_model::ids::{CommandId, NodeId};
 use peer_model::limits::MAX_ENTRY_BYTES;
 use peer_model::probes;

@@ -5,9 +5,9 @@
 //! between nodes. A *standalone* container is one that is not a task.
 
 use crate::cluster::{ClusterState, StoreExt};
+use crate::command::definition::Definition;
+use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, Warning, WarningCode};
-use crate::requests::definition::Definition;
-use crate::requests::write::ValidatedWrite;
 use peer_model::ids::ObjectId;
 use peer_model::networks::{NetworkSettingsChange, NetworkSpec, NetworkSupport, is_node_local};
 use peer_model::record::{Key, Value};

@@ -18,12 +18,12 @@
 //!   promotes a worker also grants it the key.
 
 use crate::cluster::{ClusterState, StoreExt};
+use crate::command::definition::{Action, Definition, ReplyKind, Sender};
+use crate::command::write::ValidatedWrite;
 use crate::entries::Changes;
 use crate::https::key_holders;
 use crate::https::key_holders::KeyAccess;
 use crate::io::{RequestError, ResourceKind};
-use crate::requests::definition::{Action, Definition, ReplyKind, Sender};
-use crate::requests::write::ValidatedWrite;
 use crate::trust::commands::admission::renew_standing_tokens;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};

@@ -6,9 +6,9 @@
 //! Invariant: every text that a client can choose is shortened and stripped of control characters
 //! before it is stored.
 
-use super::definition::{Context, Definition};
-use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};
+use crate::command::definition::{Context, Definition};
+use crate::command::write::ValidatedWrite;
 use peer_model::audit::{Actor, AuditEntry};
 use peer_model::ids::NodeId;
 use peer_model::record::{Key, Term, Value, WriteId};

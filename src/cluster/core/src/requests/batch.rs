@@ -5,9 +5,10 @@
 //! cluster key that an earlier part has created. Only requests that interact in no other way can be
 //! parts.
 
-use super::definition::{Action, Context, Definition};
-use super::pins::PinTarget;
-use super::{ValidatedWrite, check_origin, route, to_write};
+use super::{check_origin, route, to_write};
+use crate::command::definition::{Action, Context, Definition};
+use crate::command::pins::PinTarget;
+use crate::command::write::ValidatedWrite;
 use crate::io::{Batch, Request, RequestError};
 use peer_model::record::{Key, Value};
 

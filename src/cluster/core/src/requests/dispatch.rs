@@ -1,11 +1,11 @@
 //! The dispatch of requests. It is the only `match` that lists all of them.
 
 use super::batch;
-use super::definition::{Action, Definition, Sender};
-use super::write::ValidatedWrite;
 use crate::alerts::commands as alerts;
 use crate::backups::commands as backups;
 use crate::canary::commands as canary;
+use crate::command::definition::{Action, Definition, Sender};
+use crate::command::write::ValidatedWrite;
 use crate::https::commands::{acme_reports, certificates, routes};
 use crate::images::commands as images;
 use crate::io::{BarrierKind, Request, RequestError};

@@ -15,24 +15,21 @@
 
 mod audit;
 mod batch;
-pub mod definition;
 mod dispatch;
 pub mod open;
-pub mod pins;
 pub mod queue;
 mod start;
 mod versions;
-pub mod write;
 
 pub use open::OpenRequests;
-pub use pins::Pin;
-pub use write::ValidatedWrite;
 
 use crate::cluster::ClusterState;
-use crate::entries::{Changes, Command};
+use crate::command::Command;
+use crate::command::definition::{Context, Definition, Sender};
+use crate::command::write::ValidatedWrite;
+use crate::entries::Changes;
 use crate::io::{Request, RequestError};
 use audit::AuditDraft;
-use definition::{Context, Definition, Sender};
 use dispatch::route;
 use peer_model::ids::NodeId;
 use peer_model::record::Key;

@@ -12,10 +12,11 @@
 //! Invariant: once a command may have been sent, the reply is the leader's or "outcome unknown".
 
 use super::audit::AuditDraft;
-use super::definition::ReplyKind;
 use super::queue::{self, RequestQueue};
 use crate::cluster::{ClusterState, StoreExt};
-use crate::entries::{self, Command};
+use crate::command::Command;
+use crate::command::definition::ReplyKind;
+use crate::entries;
 use crate::io::{
     BarrierKind, Effect, Fingerprint, PersistId, Reply, RequestError, RequestId, Ticket, Warning,
     WarningCode, WriteReceipt,

@@ -12,10 +12,11 @@
 //! - At most one request is sent and undecided, so requests take effect in order.
 
 use super::audit::printable;
-use super::definition::{Definition, QueueSubject};
 use crate::cluster::ClusterState;
+use crate::command::Command;
+use crate::command::definition::{Definition, QueueSubject};
 use crate::disk;
-use crate::entries::{self, Command};
+use crate::entries;
 use crate::io::{PersistId, QueueError, Reply, RequestError, Warning, WarningCode};
 use crate::outbox::Outbox;
 use crate::ticket::{self, Fingerprint};

@@ -4,13 +4,15 @@
 //! as a command.
 
 use super::audit::AuditDraft;
-use super::definition::Definition;
 use super::dispatch::{LocalWrite, Route, route};
 use super::open::{self, Recovery, Submission};
-use super::{Pin, check_origin, queue};
+use super::{check_origin, queue};
+use crate::Core;
 use crate::cluster::ClusterState;
+use crate::command::Command;
+use crate::command::definition::Definition;
+use crate::command::pins::Pin;
 use crate::io::{Request, RequestError, RequestId, RequestOptions, Ticket};
-use crate::{Core, entries};
 use peer_model::audit::Actor;
 use peer_model::ids::CommandId;
 use peer_model::record::{Key, Term, Value};
@@ -56,7 +58,7 @@ impl Core {
             }
             Route::Command(definition) => {
                 let ticket = self.accept_write(ticket)?;
-                let command = entries::Command {
+                let command = Command {
                     // The definition borrows the request.
                     request: request.clone(),
                     actor,
@@ -158,7 +160,7 @@ impl Core {
     fn start_command(
         &mut self,
         id: RequestId,
-        command: &entries::Command,
+        command: &Command,
         definition: Definition<'_>,
         ticket: Ticket,
         may_queue: bool,

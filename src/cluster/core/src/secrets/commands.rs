@@ -10,11 +10,11 @@
 //! - An object is not removed while a service uses it.
 
 use crate::cluster::ClusterState;
+use crate::command::definition::{Action, Definition, QueueSubject};
+use crate::command::pins::PinTarget;
+use crate::command::write::ValidatedWrite;
 use crate::io::RequestError;
 use crate::networks::commands;
-use crate::requests::definition::{Action, Definition, QueueSubject};
-use crate::requests::pins::PinTarget;
-use crate::requests::write::ValidatedWrite;
 use crate::services::commands::ServiceValidator;
 use crate::trust::sealing::object_context;
 use peer_model::ids::ObjectId;

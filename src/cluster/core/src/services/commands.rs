@@ -22,6 +22,9 @@ use crate::backups::conditions::ineffective_backup_labels;
 use crate::canary::commands::{check_running_tasks, check_stable_ports};
 use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, Members, SpecCache, StoreExt};
+use crate::command::definition::{Definition, QueueSubject, ReplyKind};
+use crate::command::pins::PinTarget;
+use crate::command::write::ValidatedWrite;
 use crate::entries::Changes;
 use crate::https::commands::routes::{
     RouteCheck, certificate_warnings, changed_target_warning, shared_route_warning,
@@ -34,9 +37,6 @@ use crate::ports::commands::{assign_ports, check_cluster_ports};
 use crate::ports::private::{absent_nodes_warning, check_rollback_target, opening_warning};
 use crate::ports::published::{dynamic_ports, reserved_ports};
 use crate::ports::restrictions::Exposure;
-use crate::requests::definition::{Definition, QueueSubject, ReplyKind};
-use crate::requests::pins::PinTarget;
-use crate::requests::write::ValidatedWrite;
 use crate::trust::sealing::{RevisionSealer, open_spec};
 use crate::volumes::commands::bind_existing;
 use crate::volumes::spec_changes::{check_data, release_disowned};

@@ -639,7 +639,7 @@ fn worker_can_submit_no_command_but_its_own_leave() {
         })
     };
     let encode = |request| {
-        codec::encode(&entries::Command {
+        codec::encode(&command::Command {
             request,
             actor: None,
             fingerprint: None,

@@ -25,7 +25,7 @@
 //! `peer-membership` filters gossip itself, because only that crate can decode it.
 
 use crate::cluster::ClusterState;
-use crate::entries::Command;
+use crate::command::Command;
 use crate::requests;
 use crate::routing::Deregistrations;
 use peer_model::command_log::LogMessage;

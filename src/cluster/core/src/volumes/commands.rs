@@ -15,12 +15,12 @@
 
 use crate::backups::editor::status_change;
 use crate::cluster::{ClusterState, StoreExt};
+use crate::command::definition::Definition;
+use crate::command::pins::PinTarget;
+use crate::command::write::ValidatedWrite;
 use crate::entries::Changes;
 use crate::io::{RequestError, ResourceKind, VolumeChange};
 use crate::nodes::commands::check_node_exists;
-use crate::requests::definition::Definition;
-use crate::requests::pins::PinTarget;
-use crate::requests::write::ValidatedWrite;
 use peer_model::backups::{BackupStatus, Target};
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::injected_bugs::{Bug, is_injected};

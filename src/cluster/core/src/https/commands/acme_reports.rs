@@ -11,13 +11,13 @@
 
 use super::certificates::{put_certificate, put_order, state_change};
 use crate::cluster::ClusterState;
+use crate::command::definition::{Action, Definition};
+use crate::command::write::ValidatedWrite;
 use crate::entries::Changes;
 use crate::https::TlsRecords;
 use crate::https::schedule;
 use crate::https::schedule::{AT_ONCE, MAX_POLL_INTERVAL, MIN_POLL_INTERVAL};
 use crate::io::RequestError;
-use crate::requests::definition::{Action, Definition};
-use crate::requests::write::ValidatedWrite;
 use peer_model::https::host::HostName;
 use peer_model::https::{
     AccountCredentials, AcmeAccount, AcmeRegistration, AcmeReport, AcmeState, Attempts,

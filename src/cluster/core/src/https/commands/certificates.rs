@@ -3,13 +3,13 @@
 //! [`peer_model::https`] defines *added*, *issued*, *attempt* and *key generation*.
 
 use crate::cluster::ClusterState;
+use crate::command::definition::Definition;
+use crate::command::write::ValidatedWrite;
 use crate::entries::Changes;
 use crate::https::schedule::AT_ONCE;
 use crate::https::{Provider, TlsRecords};
 use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
 use crate::query::list_names;
-use crate::requests::definition::Definition;
-use crate::requests::write::ValidatedWrite;
 use crate::trust::sealing::open_secret_text;
 use peer_model::https::host::HostName;
 use peer_model::https::{

@@ -16,12 +16,12 @@
 //! remains updatable in that state.
 
 use crate::cluster::{ClusterState, SpecCache, StoreExt};
+use crate::command::definition::Definition;
+use crate::command::write::ValidatedWrite;
 use crate::entries::Changes;
 use crate::https::{Provider, TlsRecords};
 use crate::io::{EdgeError, RequestError, Warning, WarningCode};
 use crate::ports::published::publishes_tcp;
-use crate::requests::definition::Definition;
-use crate::requests::write::ValidatedWrite;
 use crate::routing::moves_between;
 use peer_model::https::edge::{EdgeSettings, EdgeSettingsChange};
 use peer_model::https::host::HostName;

@@ -5,9 +5,9 @@
 //! certificate authority (CA) is *sealed*: encrypted under the cluster key.
 
 use crate::cluster::ClusterState;
+use crate::command::definition::Definition;
+use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, ResourceKind};
-use crate::requests::definition::Definition;
-use crate::requests::write::ValidatedWrite;
 use crate::trust::autolock;
 use peer_crypto::UnlockKey;
 use peer_model::record::{Key, Value};

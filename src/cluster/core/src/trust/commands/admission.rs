@@ -17,10 +17,10 @@
 //! - The id of a removed node is never admitted again.
 
 use crate::cluster::{ClusterState, StoreExt};
+use crate::command::definition::Definition;
+use crate::command::write::ValidatedWrite;
 use crate::entries::Changes;
 use crate::io::{AdmissionError, Candidate, RequestError};
-use crate::requests::definition::Definition;
-use crate::requests::write::ValidatedWrite;
 use peer_crypto::{ServerKey, TokenSecret};
 use peer_model::audit::Actor;
 use peer_model::ids::{NodeId, TokenId};

@@ -105,7 +105,7 @@ fn live_tasks_digest(service: ServiceId, store: &Store) -> u128 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::entries::Command;
+    use crate::command::Command;
     use crate::io::Request;
     use crate::ticket::Fingerprint;
     use peer_model::audit::Actor;

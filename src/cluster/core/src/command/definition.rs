@@ -1,7 +1,7 @@
 //! The definition of a command: its validation, and every property that general code needs.
 //!
 //! A feature's `commands` module has one `define_*` function for each of its commands.
-//! [`super::dispatch`] maps a request to that function.
+//! [`crate::requests::dispatch`] maps a request to that function.
 //!
 //! Invariant: the defaults permit the least. Only a full node may send the command, and it can be
 //! neither queued nor a part of a batch.
@@ -19,18 +19,18 @@ use std::collections::BTreeSet;
 
 /// The validation and the properties of one command. It borrows the request's fields.
 pub struct Definition<'a> {
-    pub(super) validate: Validator<'a>,
-    pub(super) action: Action<'a>,
+    pub(crate) validate: Validator<'a>,
+    pub(crate) action: Action<'a>,
     /// Replaces the client in the audit entry.
-    pub(super) actor: Option<Actor>,
-    pub(super) sender: Sender,
-    pub(super) pins: Vec<PinTarget>,
+    pub(crate) actor: Option<Actor>,
+    pub(crate) sender: Sender,
+    pub(crate) pins: Vec<PinTarget>,
     /// `None` if the command cannot be queued.
-    pub(super) queue_subject: Option<SubjectFinder<'a>>,
-    pub(super) reply_kind: ReplyKind,
-    pub(super) is_batchable: bool,
-    pub(super) is_confidential: bool,
-    pub(super) skips_feature_gate: bool,
+    pub(crate) queue_subject: Option<SubjectFinder<'a>>,
+    pub(crate) reply_kind: ReplyKind,
+    pub(crate) is_batchable: bool,
+    pub(crate) is_confidential: bool,
+    pub(crate) skips_feature_gate: bool,
 }
 
 type Validator<'a> = Box<dyn FnOnce(&mut Context<'_>) -> Result<ValidatedWrite, RequestError> + 'a>;
@@ -127,7 +127,7 @@ impl<'a> Definition<'a> {
         self
     }
 
-    /// Lets the command wait in the [queue](super::queue) while there is no quorum. `subject`
+    /// Lets the command wait in the [queue](crate::requests::queue) while there is no quorum. `subject`
     /// returns what the command changes, or fails if the request names no valid object.
     ///
     /// A change of nodes, tokens or keys must not be queueable. It decides which machines and
@@ -146,7 +146,7 @@ impl<'a> Definition<'a> {
         self
     }
 
-    /// Lets the command be a part of a [batch](super::batch), whose documentation has the
+    /// Lets the command be a part of a [batch](crate::requests::batch), whose documentation has the
     /// conditions.
     pub fn batchable(mut self) -> Self {
         self.is_batchable = true;
@@ -159,7 +159,7 @@ impl<'a> Definition<'a> {
         self
     }
 
-    /// Exempts the command's write from the [feature gate](super::versions).
+    /// Exempts the command's write from the [feature gate](crate::requests::versions).
     pub fn without_feature_gate(mut self) -> Self {
         self.skips_feature_gate = true;
         self
@@ -168,7 +168,7 @@ impl<'a> Definition<'a> {
 
 impl Action<'_> {
     /// Returns the action's name, or `None` if the command gets no entry.
-    pub(super) fn name(&self, cluster: &ClusterState) -> Option<String> {
+    pub(crate) fn name(&self, cluster: &ClusterState) -> Option<String> {
         match self {
             Self::Unaudited => None,
             Self::Named(name) => Some(name.clone()),
