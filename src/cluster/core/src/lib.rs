@@ -81,6 +81,7 @@
 //! | `routing` | The route and network tables, and deregistration of tasks before they stop |
 //! | `housekeeping`, `shutdown`, `machine_shutdown` | Periodic cleanup, and the agent's exit |
 //! | [`Query`], [`view`], [`cluster_events`] | Read-only access for the API |
+//! | `conditions` | The list of all features' conditions |
 //! | [`inspect`], [`trace`] | Read-only access for invariant checkers |
 
 mod alerts;
@@ -92,6 +93,7 @@ mod cluster;
 mod cluster_backup;
 pub mod cluster_events;
 mod command;
+mod conditions;
 pub mod consensus;
 mod controller;
 mod disk;
@@ -127,13 +129,14 @@ mod tests;
 mod ticket;
 pub mod trace;
 mod trust;
+pub mod view;
 mod volumes;
 
 pub use boot::BootError;
 pub use cluster_backup::{InvalidBackup, restored_values};
 pub use entries::decode_changes;
 pub use peer_membership::select_neighbors;
-pub use query::{Query, list_names, view};
+pub use query::{Query, list_names};
 pub use trust::autolock::Autolock;
 pub use trust::commands::admission::ValidToken;
 
@@ -189,7 +192,7 @@ pub struct Core {
     shutdown: shutdown::Shutdown,
     machine_shutdown: Option<machine_shutdown::MachineShutdown>,
     changes: ChangeTracker,
-    status_ages: tasks::StatusAges,
+    status_ages: query::StatusAges,
     /// True once this generation has completed anti-entropy with a full node.
     is_synchronized: bool,
     /// The time of the latest event. Queries use it as the current time.

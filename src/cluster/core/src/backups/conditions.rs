@@ -4,7 +4,7 @@ use crate::backups::planner::due_at;
 use crate::backups::policies;
 use crate::backups::policies::ScheduledBackup;
 use crate::query::Query;
-use crate::query::conditions::age;
+use crate::query::describe::age;
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::backups::{BackupStatus, RepositoryWork, Target};
 use peer_model::services::Service;

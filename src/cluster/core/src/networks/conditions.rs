@@ -1,7 +1,7 @@
 //! Conditions of subnets that overlap the nodes' own routes.
 
 use crate::query::Query;
-use crate::query::conditions::list;
+use crate::query::describe::list;
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::networks::{Ipv4Net, NetworkSpec, Subnet};
 use peer_network::allocator::AllocatorInput;

@@ -1,8 +1,9 @@
 //! Conditions of nodes, including the problems that they report about themselves.
 
 use crate::cluster::ClusterState;
+use crate::nodes::own_problems;
 use crate::query::Query;
-use crate::query::conditions::{list, local};
+use crate::query::describe::list;
 use crate::query::view::NodeView;
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::nodes::{EngineState, Liveness, NodeDescription};
@@ -46,7 +47,7 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
             if problem.kind == ConditionKind::ListenUnmatched {
                 continue;
             }
-            if !node.is_self || !local::OBSERVED_KINDS.contains(&problem.kind) {
+            if !node.is_self || !own_problems::OBSERVED_KINDS.contains(&problem.kind) {
                 conditions.push(problem.to_condition(&hostname));
             }
         }
@@ -58,8 +59,8 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
 
     let hostname = query.hostname(query.cluster.me());
     let mut own = query.observed_problems();
-    own.extend(local::failing_disk(query));
-    own.extend(local::unconfirmed_volumes(query));
+    own.extend(own_problems::failing_disk(query));
+    own.extend(own_problems::unconfirmed_volumes(query));
     for problem in own {
         conditions.push(problem.to_condition(&hostname));
     }

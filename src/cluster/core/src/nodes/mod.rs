@@ -3,4 +3,5 @@
 pub(crate) mod commands;
 pub(crate) mod conditions;
 pub(crate) mod disk;
+mod own_problems;
 pub(crate) mod queries;

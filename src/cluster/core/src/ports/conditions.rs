@@ -4,7 +4,7 @@
 
 use crate::cluster::StoreExt;
 use crate::query::Query;
-use crate::query::conditions::{age, list};
+use crate::query::describe::{age, list};
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::ids::NodeId;
 use peer_model::record::Key;

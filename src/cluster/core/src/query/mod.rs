@@ -9,10 +9,12 @@
 //! only `peer cluster recover` increases. [`ClusterView`] documents the other reported values.
 
 mod audit;
-pub(crate) mod conditions;
+pub(crate) mod describe;
+mod status_ages;
 pub mod view;
 
-pub use conditions::list as list_names;
+pub use describe::list as list_names;
+pub use status_ages::StatusAges;
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::cluster_events::ChangeTracker;
@@ -20,14 +22,11 @@ use crate::io::PersistId;
 use crate::outbox::Outbox;
 use crate::requests::queue::RequestQueue;
 use crate::routing::Routes;
-use crate::tasks::StatusAges;
-use crate::trust::sealing;
 use peer_executor::Executor;
 use peer_model::ids::ID_TEXT_LEN;
 use peer_model::record::{Hlc, Key, Term, Value};
-use peer_model::secrets::{Object, ObjectKind};
 use peer_model::time::{Now, WallTime};
-use view::{ClusterView, ObjectView, StartTime};
+use view::{ClusterView, StartTime};
 
 /// A read-only view of the cluster as this node sees it, returned by [`crate::Core::query`].
 #[derive(Clone, Copy)]
@@ -136,24 +135,6 @@ impl Query<'_> {
             }
         }
         names
-    }
-
-    /// Returns all objects of one kind.
-    pub fn objects(&self, kind: ObjectKind) -> Vec<ObjectView> {
-        let objects = self.cluster.store.objects(kind);
-        objects.map(|object| self.object_view(object)).collect()
-    }
-
-    fn object_view(&self, object: &Object) -> ObjectView {
-        // Without the cluster key, the content stays empty.
-        let data = sealing::open_content(object, self.cluster.keys.keyring()).unwrap_or_default();
-        ObjectView {
-            object: Object {
-                data,
-                ..object.clone()
-            },
-            index: self.index(&Key::Object(object.kind, object.id)),
-        }
     }
 
     /// Returns Docker's `Version.Index` of a record, or zero if there is none. It is a timestamp of

@@ -9,13 +9,6 @@
 //! - A volume's *binding* names the node that has its data. A task *claims* the node-local volumes
 //!   that belong to its slot alone.
 
-pub use crate::alerts::queries::{AlertsView, ReceiverView};
-pub use crate::backups::policies::{DumpScope, Snapshots};
-pub use crate::backups::queries::{AssignedOperation, OpenRepository};
-pub use crate::https::views::{
-    AcmeView, CertificateState, CertificateStatus, CertificateView, HostCertificateView,
-};
-pub use crate::jobs::summary::{RecentRun, RunSummary};
 use peer_api_types::ServiceProgress;
 use peer_api_types::canary::CanaryStatus;
 use peer_model::backups::BackupStatus;

@@ -8,7 +8,7 @@ use crate::https::conditions::routes::unreachable_route;
 use crate::jobs::conditions::{awaited_hook, volume_borrower};
 use crate::planning::node_info;
 use crate::query::Query;
-use crate::query::conditions::{age, list, phase_age};
+use crate::query::describe::{age, list, phase_age};
 use crate::routing::previous_targets;
 use crate::tasks::health::{
     BLOCKED_GRACE, LiveTask, Obstacle, PROGRESS_GRACE, TaskHealth, placement_fix, replacement_pause,

@@ -6,7 +6,7 @@
 use crate::cluster::ClusterState;
 use crate::planning::node_info;
 use crate::query::Query;
-use crate::query::conditions::{age, phase_age};
+use crate::query::describe::{age, phase_age};
 use peer_api_types::Severity;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::spec::{DEFAULT_STOP_GRACE, ServiceSpec};

@@ -2,6 +2,3 @@
 
 pub(crate) mod health;
 pub(crate) mod queries;
-mod status_ages;
-
-pub use status_ages::StatusAges;

@@ -2,7 +2,7 @@
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::query::Query;
-use crate::query::conditions::age;
+use crate::query::describe::age;
 use crate::query::view::VolumeView;
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::ids::ServiceId;

@@ -5,7 +5,7 @@
 use crate::https::queries::certificates::OrderReader;
 use crate::https::{Provider, TlsRecords, schedule};
 use crate::query::Query;
-use crate::query::conditions::list;
+use crate::query::describe::list;
 use peer_api_types::{Condition, ConditionKind, Severity, Subject};
 use peer_model::https::host::HostName;
 use peer_model::https::{Certificate, CertificateId};

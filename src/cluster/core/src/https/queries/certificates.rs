@@ -3,12 +3,12 @@
 use crate::cluster::StoreExt;
 use crate::https::key_holders;
 use crate::https::key_holders::KeyAccess;
+use crate::https::views::{
+    AcmeView, CertificateState, CertificateStatus, CertificateView, HostCertificateView,
+};
 use crate::https::{Provider, TlsRecords};
 use crate::io::{Warning, WarningCode};
 use crate::query::Query;
-use crate::query::view::{
-    AcmeView, CertificateState, CertificateStatus, CertificateView, HostCertificateView,
-};
 use peer_model::https::host::HostName;
 use peer_model::https::{Certificate, CertificateId};
 use peer_model::ids::NodeId;

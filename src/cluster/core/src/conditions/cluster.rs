@@ -1,9 +1,9 @@
 //! Conditions of the cluster as a whole: its quorum, its members and its networks.
 
-use super::list;
 use crate::cluster::StoreExt;
 use crate::nodes::queries::START_GRACE;
 use crate::query::Query;
+use crate::query::describe::list;
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::ids::NodeId;
 use peer_model::networks::Subnet;

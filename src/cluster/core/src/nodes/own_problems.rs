@@ -3,8 +3,8 @@
 //! This node lists them at once. The housekeeping timer copies them to its description for the
 //! other nodes, which also limits the writes that a flapping problem causes.
 
-use super::list;
 use crate::query::Query;
+use crate::query::describe::list;
 use peer_api_types::{ConditionKind, QueueState};
 use peer_model::problem::{MAX_PROBLEMS_PER_KIND, NodeProblem};
 

@@ -12,7 +12,7 @@
 //! - **Every node, from the records.** Push a [`Condition`] in the feature's `conditions`.
 //! - **Only the core of one node.** Call `LocalDescription::set_problems` with the kind and its
 //!   current `NodeProblem`s. An empty list clears the kind. If the problem follows from state that
-//!   the core keeps anyway, derive it in `local` instead.
+//!   the core keeps anyway, derive it in `nodes::own_problems` instead.
 //! - **Only an I/O component of one node.** Call `set` on a clone of the agent's `ProblemReporter`,
 //!   which `AgentHandle::condition().problems()` returns. The agent turns that into
 //!   [`crate::io::Event::Problems`].
@@ -21,19 +21,13 @@
 //! clears them.
 
 mod cluster;
-pub(crate) mod local;
 
-use super::Query;
+use crate::query::Query;
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::problem::printable;
-use peer_model::tasks::TaskStatus;
-use peer_model::time::WallTime;
-use std::time::Duration;
 
 /// The maximum length of the list. The most serious conditions are kept.
 const MAX_CONDITIONS: usize = 1_000;
-/// The maximum number of names in one text.
-const MAX_NAMES: usize = 5;
 
 impl Query<'_> {
     /// Returns what is wrong, errors first. The list is empty for a healthy cluster.
@@ -79,29 +73,6 @@ fn finish(mut conditions: Vec<Condition>) -> Vec<Condition> {
     conditions.dedup();
     conditions.truncate(MAX_CONDITIONS);
     conditions.into_iter().map(sanitize).collect()
-}
-
-/// Returns how long ago `time` was. It may be from another node's clock. A time in the future
-/// therefore counts by its distance too, so that a wrong clock hides no condition.
-pub(crate) fn age(query: &Query<'_>, time: WallTime) -> Duration {
-    Duration::from_millis(query.now.wall.0.abs_diff(time.0))
-}
-
-/// Returns how long the task has been in the phase of `status`.
-pub(crate) fn phase_age(query: &Query<'_>, status: &TaskStatus) -> Duration {
-    let known_for = query.status_ages.known_for(status, query.now.mono);
-    age(query, status.since).max(known_for)
-}
-
-/// Lists the first few names in alphabetical order, and counts the others.
-pub fn list(names: impl IntoIterator<Item = String>) -> String {
-    let mut names = Vec::from_iter(names);
-    names.sort();
-
-    match names.split_at_checked(MAX_NAMES) {
-        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
-        _ => names.join(", "),
-    }
 }
 
 /// Bounds the texts of a condition and makes them safe to print. They may come from a worker.

@@ -1,0 +1,10 @@
+//! Result types of all queries: those that several features share, and each feature's own.
+
+pub use crate::alerts::queries::{AlertsView, ReceiverView};
+pub use crate::backups::policies::{DumpScope, Snapshots};
+pub use crate::backups::queries::{AssignedOperation, OpenRepository};
+pub use crate::https::views::{
+    AcmeView, CertificateState, CertificateStatus, CertificateView, HostCertificateView,
+};
+pub use crate::jobs::summary::{RecentRun, RunSummary};
+pub use crate::query::view::*;
