@@ -10,6 +10,7 @@
 //! - A new node's initial state is one atomic disk write, together with that number.
 //! - A node that has started before never starts without its lease state, which holds its promises.
 
+use crate::cluster::keys::ClusterKeys;
 use crate::cluster::{ClusterState, Members, SpecCache, StoreExt};
 use crate::cluster_events::ChangeTracker;
 use crate::housekeeping::Housekeeping;
@@ -25,7 +26,6 @@ use crate::requests::OpenRequests;
 use crate::requests::queue::RequestQueue;
 use crate::routing::{Deregistrations, Routes};
 use crate::shutdown::Shutdown;
-use crate::trust::keys::ClusterKeys;
 use crate::trust::roster::RosterPublisher;
 use crate::{Core, disk, entries};
 use peer_command_log::Log;

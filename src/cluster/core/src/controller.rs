@@ -10,8 +10,8 @@
 //! - A controller starts from the replicated records alone, so its first step must check all of
 //!   them.
 
-use crate::cluster::ClusterState;
-use crate::entries::{self, Changes};
+use crate::cluster::{Changes, ClusterState};
+use crate::entries;
 use crate::outbox::Outbox;
 use peer_model::ids::NodeId;
 use peer_model::record::{Key, Term};

@@ -3,10 +3,10 @@
 //! An entry's *changes* are a list of records with one stamp. A record without a value deletes its
 //! key. A page of a snapshot is a list of records too.
 
-use crate::cluster::ClusterState;
+use crate::cluster::keys::ClusterKeys;
+use crate::cluster::{Changes, ClusterState};
 use crate::io::{Reply, RequestError};
 use crate::ticket::{self, Fingerprint};
-use crate::trust::keys::ClusterKeys;
 use peer_model::command_log::Entry;
 use peer_model::limits::{MAX_ENTRY_BYTES, MAX_ERROR_CHARS, MAX_REPLY_BYTES};
 use peer_model::record::{Key, Record, Stamp, Term, Value};
@@ -24,9 +24,6 @@ const REPLY_CONTEXT: &[u8] = b"reply";
 const FINGERPRINT_CONTEXT: &[u8] = b"fingerprint";
 /// The size that a reply may have before it is sealed, tagged and given a fingerprint.
 const MAX_PLAIN_REPLY_BYTES: usize = MAX_REPLY_BYTES - 4 * Sealed::OVERHEAD;
-
-/// Records to write (`Some`) or delete (`None`).
-pub type Changes = Vec<(Key, Option<Value>)>;
 
 /// A reply as every node stores it.
 #[derive(Serialize, Deserialize)]

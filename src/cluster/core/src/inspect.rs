@@ -92,7 +92,7 @@ impl<'a> Inspector<'a> {
 
     /// Returns the record of the cluster key that seals new values.
     pub fn current_key(self) -> Option<&'a ClusterKey> {
-        crate::trust::keys::current_key(&self.core.cluster.store)
+        crate::cluster::keys::current_key(&self.core.cluster.store)
     }
 
     /// Opens the sealed fields of a stored value with this node's cluster keys.

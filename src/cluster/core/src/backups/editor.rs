@@ -1,8 +1,7 @@
 //! The changes that one log entry makes to the operations of a repository and to their targets.
 
 use super::policies::Snapshots;
-use crate::cluster::ClusterState;
-use crate::entries::Changes;
+use crate::cluster::{Changes, ClusterState};
 use peer_model::backups::{
     Assignment, BackupFailure, BackupJob, BackupStatus, BackupSuccess, Job, Operation,
     OperationOutcome, RepositoryWork, Retention, ScheduleState, Target,

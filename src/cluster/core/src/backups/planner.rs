@@ -5,8 +5,7 @@
 
 use super::editor::{CHECK_INTERVAL, WorkEditor, status_change};
 use super::policies::{ScheduledBackup, scheduled_backups};
-use crate::cluster::{ClusterState, StoreExt};
-use crate::entries::Changes;
+use crate::cluster::{Changes, ClusterState, StoreExt};
 use peer_api_types::ConditionKind;
 use peer_model::backups::{
     Assignment, BackupStatus, Job, OperationOutcome, Retention, ScheduleState, Target,

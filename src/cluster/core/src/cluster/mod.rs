@@ -21,6 +21,7 @@
 //! - This node considers itself the leader only while it holds the lease.
 
 mod discarded;
+pub mod keys;
 mod members;
 mod records;
 pub mod references;
@@ -29,11 +30,11 @@ mod specs;
 
 pub use discarded::DiscardedChanges;
 pub use members::Members;
-pub use records::StoreExt;
+pub use records::{Changes, StoreExt};
 pub use specs::SpecCache;
 
 use crate::consensus;
-use crate::trust::keys::ClusterKeys;
+use keys::ClusterKeys;
 use peer_command_log::Log;
 use peer_lease::Lease;
 use peer_membership::HeartbeatPeers;

@@ -22,6 +22,9 @@ use peer_model::time::WallTime;
 use peer_model::trust::{JoinToken, RosterEntry};
 use peer_store::Store;
 
+/// Records to write (`Some`) or delete (`None`).
+pub type Changes = Vec<(Key, Option<Value>)>;
+
 /// Typed lookups in a [`Store`].
 pub trait StoreExt {
     /// Returns the cluster's settings, if their record has arrived.

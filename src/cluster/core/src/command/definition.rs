@@ -8,8 +8,7 @@
 
 use super::pins::PinTarget;
 use super::write::ValidatedWrite;
-use crate::cluster::ClusterState;
-use crate::entries::Changes;
+use crate::cluster::{Changes, ClusterState};
 use crate::io::RequestError;
 use peer_model::audit::Actor;
 use peer_model::ids::NodeId;

@@ -1,6 +1,6 @@
 //! The write that carries out a valid request.
 
-use crate::entries::Changes;
+use crate::cluster::Changes;
 use crate::io::{RequestError, Warning, WriteReceipt};
 use peer_model::ids::NodeId;
 use peer_model::limits;

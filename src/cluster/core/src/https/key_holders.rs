@@ -6,8 +6,7 @@
 //! Invariant: the entry that takes such a right from a node also starts a new key generation.
 
 use super::{Provider, TlsRecords};
-use crate::cluster::{ClusterState, StoreExt};
-use crate::entries::Changes;
+use crate::cluster::{Changes, ClusterState, StoreExt};
 use crate::io::{Warning, WarningCode};
 use peer_model::https::{CertificateId, KeyGenerations, has_tls_label};
 use peer_model::ids::NodeId;

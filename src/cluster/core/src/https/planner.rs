@@ -5,8 +5,7 @@
 
 use super::records::{Provider, TlsRecords};
 use super::schedule::{self, AT_ONCE, MAX_POLL_INTERVAL};
-use crate::cluster::ClusterState;
-use crate::entries::Changes;
+use crate::cluster::{Changes, ClusterState};
 use crate::trust::sealing::open_secret_text;
 use peer_crypto::{Keyring, SealError};
 use peer_model::https::host::HostName;

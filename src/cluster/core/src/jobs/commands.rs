@@ -1,10 +1,9 @@
 //! Validation of the requests that start or change the [runs](peer_model::jobs) of jobs.
 
-use crate::cluster::ClusterState;
+use crate::cluster::{Changes, ClusterState};
 use crate::command::definition::{Action, Definition};
 use crate::command::pins::PinTarget;
 use crate::command::write::ValidatedWrite;
-use crate::entries::Changes;
 use crate::io::{RequestError, ResourceKind, RunError, RunSignal, Warning, WarningCode};
 use crate::services::commands::ServiceValidator;
 use peer_model::ids::ServiceId;

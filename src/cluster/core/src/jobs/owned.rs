@@ -10,9 +10,8 @@
 //! - While a hook has not succeeded, the owner's `previous` revision is one that needs no hook.
 
 use super::commands::{check_unowned, is_command};
-use crate::cluster::StoreExt;
+use crate::cluster::{Changes, StoreExt};
 use crate::command::write::ValidatedWrite;
-use crate::entries::Changes;
 use crate::io::{RequestError, ResourceKind, RunError, Warning, WarningCode};
 use crate::services::commands::{ServiceValidator, current_revision};
 use crate::trust::sealing::{auth_context, into_text, open_spec};

@@ -18,9 +18,8 @@
 //!   steps are one entry, so a node that has the deletion also has the id.
 //! - A revision is kept while a task or its service's record refers to it.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::{Changes, ClusterState, StoreExt};
 use crate::controller::{Context, Controller};
-use crate::entries::Changes;
 use crate::io::ContainerAccess;
 use crate::nodes::commands::removal_changes;
 use peer_model::ids::{NodeId, ServiceId};

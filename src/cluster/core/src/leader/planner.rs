@@ -19,8 +19,7 @@
 use super::failing_disks::FailingDisks;
 use crate::canary::StepAssessment;
 use crate::cluster::references::Resolver;
-use crate::cluster::{ClusterState, StoreExt};
-use crate::entries::Changes;
+use crate::cluster::{Changes, ClusterState, StoreExt};
 use crate::io::Notice;
 use crate::outbox::Outbox;
 use crate::planning;

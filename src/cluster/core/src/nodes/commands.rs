@@ -17,10 +17,9 @@
 //! - The write that removes or demotes a full node also replaces the cluster key. The write that
 //!   promotes a worker also grants it the key.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::{Changes, ClusterState, StoreExt};
 use crate::command::definition::{Action, Definition, ReplyKind, Sender};
 use crate::command::write::ValidatedWrite;
-use crate::entries::Changes;
 use crate::https::key_holders;
 use crate::https::key_holders::KeyAccess;
 use crate::io::{RequestError, ResourceKind};

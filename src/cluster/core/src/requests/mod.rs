@@ -23,11 +23,10 @@ mod versions;
 
 pub use open::OpenRequests;
 
-use crate::cluster::ClusterState;
+use crate::cluster::{Changes, ClusterState};
 use crate::command::Command;
 use crate::command::definition::{Context, Definition, Sender};
 use crate::command::write::ValidatedWrite;
-use crate::entries::Changes;
 use crate::io::{Request, RequestError};
 use audit::AuditDraft;
 use dispatch::route;

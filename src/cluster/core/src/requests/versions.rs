@@ -9,8 +9,7 @@
 //!
 //! Invariant: the minimum only rises. Each version has its own immutable record.
 
-use crate::cluster::{ClusterState, StoreExt};
-use crate::entries::Changes;
+use crate::cluster::{Changes, ClusterState, StoreExt};
 use crate::io::RequestError;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};

@@ -21,11 +21,10 @@
 use crate::backups::conditions::ineffective_backup_labels;
 use crate::canary::commands::{check_running_tasks, check_stable_ports};
 use crate::cluster::references::Resolver;
-use crate::cluster::{ClusterState, Members, SpecCache, StoreExt};
+use crate::cluster::{Changes, ClusterState, Members, SpecCache, StoreExt};
 use crate::command::definition::{Definition, QueueSubject, ReplyKind};
 use crate::command::pins::PinTarget;
 use crate::command::write::ValidatedWrite;
-use crate::entries::Changes;
 use crate::https::commands::routes::{
     RouteCheck, certificate_warnings, changed_target_warning, shared_route_warning,
 };

@@ -247,7 +247,7 @@ impl SingleNode {
     }
 
     /// Commits changes of ordered records, which no request has validated.
-    fn commit(&mut self, changes: entries::Changes) {
+    fn commit(&mut self, changes: crate::cluster::Changes) {
         let now = self.now();
         append_entry(&mut self.core, changes, now);
         self.handle(Event::Wake);
@@ -319,7 +319,7 @@ impl SingleNode {
 }
 
 /// Makes a leader append changes that no request has validated.
-fn append_entry(core: &mut Core, changes: entries::Changes, now: Now) {
+fn append_entry(core: &mut Core, changes: crate::cluster::Changes, now: Now) {
     let cluster = &mut core.cluster;
     let term = cluster.lease.held_term(now.mono).unwrap();
     let stamp = entries::next_stamp(term, cluster, now);

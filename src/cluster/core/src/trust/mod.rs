@@ -1,8 +1,8 @@
-//! Who belongs to the cluster and what each member may do: admission, keys, sealing and roles.
+//! Who belongs to the cluster and what each member may do: admission, sealing and roles.
+//! `cluster::keys` holds the cluster keys.
 
 pub(crate) mod autolock;
 pub mod commands;
-pub mod keys;
 pub(crate) mod queries;
 pub(crate) mod roster;
 pub mod sealing;

@@ -16,7 +16,7 @@
 //! - A node receives data keys only for the live tasks that a leader has assigned to it, and for
 //!   certificates as [`crate::https::key_holders`] describes.
 
-use super::keys::ClusterKeys;
+use crate::cluster::keys::ClusterKeys;
 use crate::cluster::{ClusterState, SpecCache};
 use crate::io::RequestError;
 use peer_crypto::{Keyring, SealError, data_key_id};

@@ -14,11 +14,10 @@
 //! - A held volume is neither held again nor released.
 
 use crate::backups::editor::status_change;
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::{Changes, ClusterState, StoreExt};
 use crate::command::definition::Definition;
 use crate::command::pins::PinTarget;
 use crate::command::write::ValidatedWrite;
-use crate::entries::Changes;
 use crate::io::{RequestError, ResourceKind, VolumeChange};
 use crate::nodes::commands::check_node_exists;
 use peer_model::backups::{BackupStatus, Target};

@@ -4,8 +4,7 @@
 //! already had.
 
 use super::commands::release;
-use crate::cluster::{SpecCache, StoreExt};
-use crate::entries::Changes;
+use crate::cluster::{Changes, SpecCache, StoreExt};
 use crate::io::RequestError;
 use peer_model::services::Service;
 use peer_model::spec::{ServiceSpec, canary_refusal};

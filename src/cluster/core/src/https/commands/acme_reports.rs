@@ -10,10 +10,9 @@
 //! - An account replaces only the key from which its job started.
 
 use super::certificates::{put_certificate, put_order, state_change};
-use crate::cluster::ClusterState;
+use crate::cluster::{Changes, ClusterState};
 use crate::command::definition::{Action, Definition};
 use crate::command::write::ValidatedWrite;
-use crate::entries::Changes;
 use crate::https::TlsRecords;
 use crate::https::schedule;
 use crate::https::schedule::{AT_ONCE, MAX_POLL_INTERVAL, MIN_POLL_INTERVAL};

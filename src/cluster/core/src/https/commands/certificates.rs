@@ -2,10 +2,9 @@
 //!
 //! [`peer_model::https`] defines *added*, *issued*, *attempt* and *key generation*.
 
-use crate::cluster::ClusterState;
+use crate::cluster::{Changes, ClusterState};
 use crate::command::definition::Definition;
 use crate::command::write::ValidatedWrite;
-use crate::entries::Changes;
 use crate::https::schedule::AT_ONCE;
 use crate::https::{Provider, TlsRecords};
 use crate::io::{RequestError, ResourceKind, Warning, WarningCode};

@@ -15,10 +15,9 @@
 //! winner, and a condition reports it. A service is checked only for what it adds, so that it
 //! remains updatable in that state.
 
-use crate::cluster::{ClusterState, SpecCache, StoreExt};
+use crate::cluster::{Changes, ClusterState, SpecCache, StoreExt};
 use crate::command::definition::Definition;
 use crate::command::write::ValidatedWrite;
-use crate::entries::Changes;
 use crate::https::{Provider, TlsRecords};
 use crate::io::{EdgeError, RequestError, Warning, WarningCode};
 use crate::ports::published::publishes_tcp;

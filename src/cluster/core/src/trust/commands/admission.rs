@@ -16,10 +16,9 @@
 //!   write.
 //! - The id of a removed node is never admitted again.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::{Changes, ClusterState, StoreExt};
 use crate::command::definition::Definition;
 use crate::command::write::ValidatedWrite;
-use crate::entries::Changes;
 use crate::io::{AdmissionError, Candidate, RequestError};
 use peer_crypto::{ServerKey, TokenSecret};
 use peer_model::audit::Actor;

@@ -4,10 +4,10 @@
 //! *worker*, which may only run tasks, does not. A service's environment is sealed too: its stored
 //! spec has a *placeholder* instead of the variables.
 
+use crate::cluster::keys::current_key;
 use crate::io::RequestError;
 use crate::query::Query;
 use crate::trust::autolock::Autolock;
-use crate::trust::keys::current_key;
 use crate::trust::sealing;
 use peer_crypto::{Keyring, UnlockKey};
 use peer_model::record::{Key, Value};

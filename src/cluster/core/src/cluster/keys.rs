@@ -22,8 +22,7 @@
 //!   crashes. The leader replaces the cluster key once a full node has a new encryption key.
 //! - A worker has no cluster key in memory.
 
-use crate::cluster::{ClusterState, StoreExt};
-use crate::entries::Changes;
+use crate::cluster::{Changes, ClusterState, StoreExt};
 use crate::io::RequestError;
 use peer_crypto::{
     ClusterSecret, Keyring, NodeSecrets, SealError, encryption_public_key, metrics_token,
