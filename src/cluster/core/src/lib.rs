@@ -86,7 +86,6 @@
 
 mod alerts;
 mod backups;
-mod batch;
 mod boot;
 mod canary;
 mod cluster;

@@ -1,8 +1,8 @@
 //! Inputs and outputs of the core. The agent and the simulator (the *drivers*) use the same
 //! interface.
 //!
-//! The module holds only plain types. It re-exports the batch, the request errors and the ticket,
-//! and imports nothing else from this crate.
+//! The module holds only plain types. It re-exports the request errors and the ticket, and
+//! imports nothing else from this crate.
 //!
 //! # Terms
 //!
@@ -28,11 +28,13 @@
 //!
 //! The [crate's documentation](crate#terms) defines the other terms.
 
-pub use crate::batch::Batch;
+mod batch;
+
 pub use crate::request_error::{
     AdmissionError, CanaryError, EdgeError, QueueError, RepositoryError, RequestError, RunError,
 };
 pub use crate::ticket::{Fingerprint, InvalidTicket, Ticket};
+pub use batch::Batch;
 pub use peer_api_types::{ErrorCode, ResourceKind, Warning, WarningCode};
 use peer_crypto::{NodeSecrets, TokenSecret};
 use peer_model::alerts::AlertRequest;
