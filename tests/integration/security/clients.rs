@@ -1,7 +1,6 @@
 //! Attacks by API clients: revoked, unlisted and read-only certificates, and the socket of a
 //! worker.
 
-use crate::reference::source::rust_files;
 use crate::support::agent::{RunningAgent, config, start_on, start_with_config};
 use crate::support::cli::{CliCommand, peer};
 use crate::support::http::{self, Connection};
@@ -80,46 +79,23 @@ async fn wait_for_status(
     .await
 }
 
-/// Returns the path of every route in the API's source code, with `x` for each parameter.
+/// Returns the path of every route in the API's table, with `x` for each parameter, except for
+/// those of the engine.
 fn agent_routes() -> BTreeSet<String> {
-    let handlers = rust_files("src/interface/api/src/handlers");
-    let router = "src/interface/api/src/router.rs".to_owned();
-
-    let mut routes = BTreeSet::new();
-    for file in handlers.into_iter().chain([router]) {
-        let prefixes: &[&str] = if file.ends_with("secrets.rs") {
-            &["/secrets", "/configs"]
-        } else {
-            &[""]
-        };
-        for line in std::fs::read_to_string(&file).unwrap().lines() {
-            let methods = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE"];
-            let Some((_, rest)) = methods
+    let engine_prefixes = [
+        "/containers",
+        "/distribution",
+        "/events",
+        "/images",
+        "/volumes",
+    ];
+    let routes: BTreeSet<String> = peer_api::routes::example_paths()
+        .filter(|path| {
+            !engine_prefixes
                 .iter()
-                .find_map(|method| line.split_once(&format!("\"{method}\", [")))
-            else {
-                continue;
-            };
-
-            let mut paths: Vec<String> =
-                prefixes.iter().map(|prefix| (*prefix).to_owned()).collect();
-            for segment in rest
-                .split(']')
-                .next()
-                .unwrap()
-                .split(", ")
-                .filter(|segment| !segment.is_empty())
-            {
-                let names = segment
-                    .split(" | ")
-                    .map(|name| name.strip_prefix('"').map_or("x", |n| n.trim_matches('"')));
-                paths = names
-                    .flat_map(|name| paths.iter().map(move |path| format!("{path}/{name}")))
-                    .collect();
-            }
-            routes.extend(paths);
-        }
-    }
+                .any(|prefix| path.starts_with(prefix))
+        })
+        .collect();
 
     for known in [
         "/swarm/join",
@@ -128,10 +104,7 @@ fn agent_routes() -> BTreeSet<String> {
         "/networks/prune",
         "/peer/volumes/x/import",
     ] {
-        assert!(
-            routes.contains(known),
-            "the routes were not parsed: {routes:?}"
-        );
+        assert!(routes.contains(known), "{known} is missing: {routes:?}");
     }
     routes
 }

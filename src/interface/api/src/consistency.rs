@@ -5,8 +5,8 @@
 //!
 //! # Invariants
 //!
-//! - A [`RouteKind::Command`] sends at most one command, so it applies entirely or not at all. The
-//!   client's ticket belongs to that command.
+//! - A [`Consistency::Command`] sends at most one command, so it applies entirely or not at all.
+//!   The client's ticket belongs to that command.
 //! - A retry gets the result of the first attempt, even if that attempt has changed the state that
 //!   the handler checks. A retry is refused only once no earlier attempt can take effect.
 //! - A request that differs from the first one with its id is refused.
@@ -14,8 +14,7 @@
 
 use crate::Api;
 use crate::agent_handle::{self, ClientOptions};
-use crate::handlers::jobs;
-use crate::response::{self, ApiError, ApiResult};
+use crate::response::{ApiError, ApiResult};
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use peer_api_types::{INTENT_HEADER, QUEUE_HEADER, REQUEST_ID_HEADER, STALE_HEADER};
@@ -24,76 +23,40 @@ use ring::digest::{Context, SHA256};
 use std::collections::BTreeMap;
 
 /// What a route needs from the other nodes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RouteKind {
+#[derive(Debug, Clone, Copy)]
+pub enum Consistency {
     /// Needs no quorum, and never waits for one.
     Local,
     /// Reads operators' objects. Without a quorum, the response is marked as stale.
     Read,
     /// Changes the cluster with one command.
-    Command,
+    Command(RetryReply),
     /// Changes either the cluster or only the local engine. In the first case, the handler calls
     /// [`before_command`].
-    CommandOrLocal,
+    CommandOrLocal(RetryReply),
     /// Changes the cluster in several steps. Each is a command of its own, without a ticket.
     Steps,
     /// Like [`Self::Steps`], but has a step only in some cases. Its barrier is that of a read.
     ReadOrSteps,
 }
 
-impl RouteKind {
-    /// Classifies a route of a full node.
-    fn of(method: &str, segments: &[&str]) -> Self {
-        match (method, segments) {
-            ("GET", ["services" | "tasks", _, "logs"])
-            | ("GET", ["peer", "status" | "doctor" | "dashboard" | "mesh" | "queue"])
-            | ("GET", ["peer", "network", "check"])
-            | ("DELETE", ["peer", "queue", _])
-            | ("POST", ["peer", "forward", _])
-            | ("POST", ["swarm", "init" | "join" | "leave" | "unlock"])
-            | ("POST", ["peer", "backup" | "recover" | "stop"]) => Self::Local,
+/// Builds the response to an attempt that succeeded, when the handler can no longer do that. The
+/// second argument is the path's segments.
+pub type RetryReply = fn(WriteReceipt, &[&str]) -> ApiResult;
 
-            ("POST", ["networks", "prune"]) | ("POST", ["peer", "volumes", _, "export"]) => {
-                Self::ReadOrSteps
-            }
-
-            ("POST", ["peer", "secrets", _, "compare"])
-            | ("POST", ["peer", "images", "layers"])
-            | ("POST", ["peer", "snapshots", _, "export"])
-            | ("POST", ["peer", "receivers", _, "test"])
-            | ("GET", ["networks" | "distribution", ..]) => Self::Read,
-
-            ("POST", ["networks", "create"]) | ("DELETE", ["networks", _]) => Self::CommandOrLocal,
-
-            ("POST", ["peer", "volumes", _, "move" | "import"])
-            | ("POST", ["peer", "restore"])
-            | ("POST", ["peer", "images", "push" | "upload"]) => Self::Steps,
-
-            (
-                _,
-                [
-                    "configs" | "nodes" | "peer" | "secrets" | "services" | "swarm" | "tasks",
-                    ..,
-                ],
-            ) => match method {
-                "GET" => Self::Read,
-                "POST" | "PUT" | "DELETE" => Self::Command,
-                _ => Self::Local,
-            },
-
-            _ => Self::Local,
+impl Consistency {
+    /// Returns the reply to a retry, or `None` if the route is not a single command.
+    fn retry_reply(self) -> Option<RetryReply> {
+        match self {
+            Self::Command(reply) | Self::CommandOrLocal(reply) => Some(reply),
+            Self::Local | Self::Read | Self::Steps | Self::ReadOrSteps => None,
         }
-    }
-
-    fn has_one_command(self) -> bool {
-        matches!(self, Self::Command | Self::CommandOrLocal)
     }
 }
 
 /// A request that has passed the barrier of its route, or may continue without it.
 pub struct Admitted<'a> {
-    kind: RouteKind,
-    method: &'a str,
+    consistency: Consistency,
     segments: &'a [&'a str],
     options: ClientOptions,
     is_stale: bool,
@@ -102,34 +65,34 @@ pub struct Admitted<'a> {
 /// Waits for the barrier of a route. Fails if the route changes the cluster and there is no quorum.
 pub async fn admit<'a>(
     api: &Api,
-    method: &'a str,
+    consistency: Consistency,
+    method: &str,
     segments: &'a [&'a str],
     headers: &HeaderMap,
 ) -> Result<Admitted<'a>, ApiError> {
     // A worker serves only routes that concern its own machine.
-    let kind = if api.backend.is_worker() {
-        RouteKind::Local
+    let consistency = if api.backend.is_worker() {
+        Consistency::Local
     } else {
-        RouteKind::of(method, segments)
+        consistency
     };
 
-    check_headers(kind, headers)?;
-    let options = if kind.has_one_command() {
+    check_headers(consistency, headers)?;
+    let options = if consistency.retry_reply().is_some() {
         parse_options(method, segments, headers)?
     } else {
         ClientOptions::default()
     };
 
     let mut is_stale = false;
-    match kind {
-        RouteKind::Local | RouteKind::CommandOrLocal => {}
-        RouteKind::Read | RouteKind::ReadOrSteps => is_stale = !is_current(api).await,
-        RouteKind::Command | RouteKind::Steps => write_barrier(api, options).await?,
+    match consistency {
+        Consistency::Local | Consistency::CommandOrLocal(_) => {}
+        Consistency::Read | Consistency::ReadOrSteps => is_stale = !is_current(api).await,
+        Consistency::Command(_) | Consistency::Steps => write_barrier(api, options).await?,
     }
 
     Ok(Admitted {
-        kind,
-        method,
+        consistency,
         segments,
         options,
         is_stale,
@@ -139,7 +102,10 @@ pub async fn admit<'a>(
 impl Admitted<'_> {
     /// Returns whether this node may have applied further changes while the request waited.
     pub fn has_waited(&self) -> bool {
-        !matches!(self.kind, RouteKind::Local | RouteKind::CommandOrLocal)
+        !matches!(
+            self.consistency,
+            Consistency::Local | Consistency::CommandOrLocal(_)
+        )
     }
 
     /// Runs the request's handler.
@@ -149,10 +115,13 @@ impl Admitted<'_> {
             if response.status().is_success() {
                 return response;
             }
+            let Some(reply) = self.consistency.retry_reply() else {
+                return response;
+            };
 
             let replacement = match earlier_attempt(api).await {
                 Ok(None) => return response,
-                Ok(Some(receipt)) => self.render(receipt),
+                Ok(Some(receipt)) => reply(receipt, self.segments),
                 Err(error) => Err(error.into()),
             };
             api.with_server_headers(replacement.into_response())
@@ -166,29 +135,11 @@ impl Admitted<'_> {
         }
         response
     }
-
-    /// Builds the response to an attempt that succeeded, when the handler can no longer do that.
-    fn render(&self, receipt: WriteReceipt) -> ApiResult {
-        match (self.method, self.segments) {
-            ("DELETE", ["configs" | "networks" | "secrets", _]) => Ok(response::no_content()),
-            ("POST", ["networks", "create"]) => response::network_created(receipt),
-            ("POST", [_, "create"] | ["peer", _, _, "backup" | "check"]) => {
-                response::created(receipt)
-            }
-            ("POST", ["peer", "services", _, "run"]) => jobs::command_created(receipt),
-            ("POST", ["peer", "services", .., "signal" | "cancel"]) => Ok(response::no_content()),
-            // The job was removed since, so only the client's reference to it is known.
-            ("POST", ["peer", "services", job, "trigger"]) => {
-                jobs::triggered((*job).to_owned(), &receipt)
-            }
-            _ => response::updated(receipt),
-        }
-    }
 }
 
 /// Refuses the headers of a single command on a route with several steps, which cannot honour them.
-fn check_headers(kind: RouteKind, headers: &HeaderMap) -> Result<(), ApiError> {
-    if !matches!(kind, RouteKind::Steps | RouteKind::ReadOrSteps) {
+fn check_headers(consistency: Consistency, headers: &HeaderMap) -> Result<(), ApiError> {
+    if !matches!(consistency, Consistency::Steps | Consistency::ReadOrSteps) {
         return Ok(());
     }
 
@@ -374,35 +325,6 @@ mod tests {
     }
 
     #[test]
-    fn routes_that_work_without_quorum_have_no_barrier() {
-        for route in [
-            "GET _ping",
-            "GET version",
-            "GET info",
-            "GET events",
-            "GET services/web/logs",
-            "GET peer/status",
-            "GET peer/doctor",
-            "GET containers/json",
-            "POST containers/web/exec",
-            "POST networks/front/connect",
-            "POST peer/backup",
-            "POST peer/recover",
-            "POST swarm/leave",
-            "DELETE containers/web",
-            "DELETE peer/queue/abc",
-        ] {
-            let (method, path) = route.split_once(' ').unwrap();
-            let segments: Vec<&str> = path.split('/').collect();
-            assert_eq!(
-                RouteKind::of(method, &segments),
-                RouteKind::Local,
-                "{route}"
-            );
-        }
-    }
-
-    #[test]
     fn route_with_several_steps_refuses_headers_of_command() {
         for path in [
             "networks/prune",
@@ -413,13 +335,20 @@ mod tests {
             "peer/images/upload",
         ] {
             let segments: Vec<&str> = path.split('/').collect();
-            let kind = RouteKind::of("POST", &segments);
-            assert_eq!(check_headers(kind, &HeaderMap::new()), Ok(()), "{path}");
+            let consistency = crate::routes::find("POST", &segments).consistency;
+            assert_eq!(
+                check_headers(consistency, &HeaderMap::new()),
+                Ok(()),
+                "{path}"
+            );
 
             for name in [REQUEST_ID_HEADER, QUEUE_HEADER] {
                 let mut headers = HeaderMap::new();
                 headers.insert(name, HeaderValue::from_static("1"));
-                assert!(check_headers(kind, &headers).is_err(), "{path}: {name}");
+                assert!(
+                    check_headers(consistency, &headers).is_err(),
+                    "{path}: {name}"
+                );
             }
         }
     }

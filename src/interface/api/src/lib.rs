@@ -6,8 +6,9 @@
 //! A forwarded request or its response changes only where it refers to a cluster network.
 //!
 //! - Listeners: `socket`, [`read_only_socket`] and [`tls_listener`], which uses [`server_tls`] and
-//!   [`relay`]. `mode_switch` selects `standby` or `router`,
-//!   depending on whether the node is a member of a cluster. [`http_server`] has their limits.
+//!   [`relay`]. `mode_switch` selects `standby` or `router`, depending on whether the node is a
+//!   member of a cluster. [`http_server`] has their limits.
+//! - Routes: [`routes`] has the table with each route's permission, consistency and handler.
 //! - Permissions: `access` checks every request of a `caller` before it is routed.
 //! - Consistency: `consistency` puts a barrier before each route that reads or changes the cluster.
 //! - Requests: `router` dispatches to `handlers`, or to the engine through `passthrough`. Handlers
@@ -19,8 +20,8 @@
 //! - Diagnosis: [`doctor`] checks the machines and the cluster, and `network_check` the paths
 //!   between nodes.
 //!
-//! Imports go in one direction: listeners use `router`, which uses `access` and `handlers`. Those
-//! use the other modules, which never import them.
+//! Imports go in one direction: listeners use `router`, which uses `access`, [`routes`] and
+//! `handlers`. Those use the other modules, which never import them.
 
 #![allow(
     clippy::disallowed_methods,
@@ -55,6 +56,7 @@ mod request;
 pub mod request_id;
 mod response;
 mod router;
+pub mod routes;
 pub mod server_tls;
 mod socket;
 mod standby;

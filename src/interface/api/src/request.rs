@@ -19,11 +19,6 @@ use std::collections::BTreeMap;
 /// Real tokens have up to a few kilobytes.
 const MAX_REGISTRY_AUTH_BYTES: usize = 64 * 1024;
 
-/// First path segments that the agent handles itself. The router lists the full paths.
-const AGENT_PATHS: &[&str] = &[
-    "_ping", "configs", "info", "nodes", "peer", "secrets", "services", "swarm", "tasks", "version",
-];
-
 /// A request whose body has been read completely.
 pub struct ParsedRequest {
     /// The query parameters.
@@ -106,13 +101,6 @@ pub fn segments(uri: &Uri) -> Vec<String> {
     segments
         .map(|segment| percent_decode_str(segment).decode_utf8_lossy().into_owned())
         .collect()
-}
-
-/// Returns whether the agent handles a path itself, without the engine.
-pub fn is_agent_path(segments: &[&str]) -> bool {
-    segments
-        .first()
-        .is_some_and(|first| AGENT_PATHS.contains(first))
 }
 
 /// Returns whether the engine, which decodes and cleans a path itself, leaves this segment

@@ -9,6 +9,7 @@ use super::mode_switch::ModeSwitch;
 use super::passthrough::{self, EngineProxy};
 use super::request::{self, ParsedRequest};
 use super::response::{self, ApiError, ApiResult};
+use super::routes::{self, Standby};
 use super::{ApiVersion, router, swarm_settings};
 use crate::handlers::trust::autolock;
 use axum::body::Body;
@@ -99,8 +100,9 @@ async fn respond(switch: &ModeSwitch, request: Request) -> Response {
     let segments = request::segments(request.uri());
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
 
-    let result = if request::is_agent_path(&segments) {
-        handle_agent_path(switch, &segments, request).await
+    let action = routes::find(method.as_str(), &segments).standby;
+    let result = if action != Standby::Forward {
+        perform(switch, action, &segments, request).await
     } else if let Some(engine) = &switch.engine {
         return engine.forward(request).await.into_response();
     } else {
@@ -131,8 +133,13 @@ fn api_version(switch: &ModeSwitch) -> ApiVersion {
     EngineProxy::advertised_version(switch.engine.as_ref())
 }
 
-async fn handle_agent_path(switch: &ModeSwitch, segments: &[&str], request: Request) -> ApiResult {
-    let method = request.method().clone();
+/// Handles a request that is not for the engine.
+async fn perform(
+    switch: &ModeSwitch,
+    action: Standby,
+    segments: &[&str],
+    request: Request,
+) -> ApiResult {
     let call = ParsedRequest::read(request).await?;
     router::check_version(&call, api_version(switch))?;
 
@@ -143,37 +150,38 @@ async fn handle_agent_path(switch: &ModeSwitch, segments: &[&str], request: Requ
         LocalNodeState::Inactive
     };
 
-    match (method.as_str(), segments) {
-        ("GET" | "HEAD", ["_ping"]) => {
+    match action {
+        Standby::Ping => {
             let swarm = if is_locked { "locked" } else { "inactive" };
             system::ping(switch.engine.as_ref(), swarm).await
         }
-        ("GET", ["version"]) => {
+        Standby::Version => {
             system::version(switch.engine.as_ref(), &switch.agent_version, || {
                 api_version(switch)
             })
             .await
         }
-        ("GET", ["info"]) => info(switch, state).await,
-        ("POST", ["swarm", "unlock"]) if is_locked => unlock(switch, &call).await,
-        ("POST", ["swarm", "init" | "join"]) if is_locked => {
+        Standby::Info => info(switch, state).await,
+        Standby::Unlock if is_locked => unlock(switch, &call).await,
+        Standby::Init | Standby::Join if is_locked => {
             Err(ApiError::unavailable(swarm::ALREADY_MEMBER))
         }
-        ("POST", ["swarm", "leave"]) if is_locked => Err(locked_error(LOCKED_LEAVE)),
-        ("POST", ["swarm", "init"]) => init(switch, &call).await,
-        ("POST", ["swarm", "join"]) => {
+        Standby::Leave if is_locked => Err(locked_error(LOCKED_LEAVE)),
+        Standby::Init => init(switch, &call).await,
+        Standby::Join => {
             init_or_join(switch, parse_join(&call)?).await?;
             response::ok(&EmptyResponse {})
         }
-        ("POST", ["swarm", "leave"]) => Err(standby_error(NOT_IN_SWARM)),
-        ("POST", ["peer", "stop"]) => {
+        Standby::Leave => Err(standby_error(NOT_IN_SWARM)),
+        Standby::Stop => {
             send_command(switch, StandbyCommand::Stop)
                 .await?
                 .map_err(|error| ApiError::unavailable(format!("{error:#}")))?;
             response::ok(&EmptyResponse {})
         }
         _ if is_locked => Err(locked_error(LOCKED)),
-        (_, ["peer", ..]) => Err(standby_error(ON_STANDBY)),
+        // Only Docker's own routes need Docker's text.
+        _ if segments.first() == Some(&"peer") => Err(standby_error(ON_STANDBY)),
         _ => Err(standby_error(NOT_A_MANAGER)),
     }
 }

@@ -1,8 +1,7 @@
 //! The permission check that every request passes before it is routed.
 //!
-//! A request is refused unless a table in this module allows it. A new route is therefore closed to
-//! read-only clients and to the socket of a worker until it is added here. The check uses the same
-//! decoded path segments as the router.
+//! The check applies the [`Permission`] and the [`Scope`] of the request's route. It passes the
+//! same [`Route`] on to the router.
 
 mod redact;
 
@@ -11,6 +10,7 @@ use crate::caller::{Caller, RELAY};
 use crate::consistency::{self, Admitted};
 use crate::handlers::trust::clients;
 use crate::response::ApiError;
+use crate::routes::{self, Permission, Route, Scope};
 use crate::{Api, containers, request};
 use axum::body::Body;
 use axum::extract::{ConnectInfo, Request};
@@ -31,12 +31,12 @@ pub fn not_a_manager() -> ApiError {
     ApiError::unavailable(NOT_A_MANAGER)
 }
 
-/// Checks a request's permissions, waits for its barrier, passes it to `route`, and removes from
+/// Checks a request's permissions, waits for its barrier, passes it to `respond`, and removes from
 /// the response what the caller may not read.
 pub async fn check_and_route<F: Future<Output = Response>>(
     api: Arc<Api>,
     request: Request,
-    route: impl FnOnce(Arc<Api>, Request) -> F,
+    respond: impl FnOnce(Arc<Api>, Route, Request) -> F,
 ) -> Response {
     let Some(ConnectInfo(caller)) = request.extensions().get::<ConnectInfo<Caller>>().cloned()
     else {
@@ -48,7 +48,15 @@ pub async fn check_and_route<F: Future<Output = Response>>(
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
 
     let method = request.method().clone();
-    let admitting = admit(&api, &caller, method.as_str(), &segments, request.headers());
+    let route = routes::find(method.as_str(), &segments);
+    let admitting = admit(
+        &api,
+        &caller,
+        route,
+        method.as_str(),
+        &segments,
+        request.headers(),
+    );
     let (filter, admitted) = match admitting.await {
         Ok(permitted) => permitted,
         Err(error) => {
@@ -57,10 +65,8 @@ pub async fn check_and_route<F: Future<Output = Response>>(
         }
     };
 
-    // A relayed client must not reach this node's engine in place of the worker's. A lookup in a
-    // registry is the only use of the engine that is the same on every machine.
-    let is_registry_lookup = segments.first() == Some(&"distribution");
-    let api = if caller.relay.is_some() && !is_registry_lookup {
+    // A relayed client must not reach this node's engine in place of the worker's.
+    let api = if caller.relay.is_some() && route.scope != Scope::Registry {
         api.without_engine()
     } else {
         api
@@ -73,7 +79,7 @@ pub async fn check_and_route<F: Future<Output = Response>>(
     };
 
     // The handler's future is large, and each scope would hold a copy of it.
-    let responding = admitted.run(&api, Box::pin(route(api.clone(), request)));
+    let responding = admitted.run(&api, Box::pin(respond(api.clone(), route, request)));
     let response = ACTOR
         .scope(caller.actor, RELAY.scope(caller.relay, responding))
         .await;
@@ -90,14 +96,16 @@ pub async fn check_and_route<F: Future<Output = Response>>(
 async fn admit<'a>(
     api: &Api,
     caller: &Caller,
-    method: &'a str,
+    route: Route,
+    method: &str,
     segments: &'a [&'a str],
     headers: &HeaderMap,
 ) -> Result<(Filter, Admitted<'a>), ApiError> {
     let log = |error: &ApiError| log_refusal(api, &caller.actor, error);
 
-    let filter = authorize(caller, api.backend.is_worker(), method, segments).inspect_err(log)?;
-    let admitted = consistency::admit(api, method, segments, headers).await?;
+    let filter =
+        authorize(caller, api.backend.is_worker(), route, method, segments).inspect_err(log)?;
+    let admitted = consistency::admit(api, route.consistency, method, segments, headers).await?;
 
     // The barrier may have applied a revocation.
     if admitted.has_waited()
@@ -146,40 +154,40 @@ enum Filter {
 fn authorize(
     caller: &Caller,
     is_worker: bool,
+    route: Route,
     method: &str,
     segments: &[&str],
 ) -> Result<Filter, ApiError> {
-    let route = || format!("{method} /{}", segments.join("/"));
+    let request_line = || format!("{method} /{}", segments.join("/"));
 
     let filter = match caller.role {
         ClientRole::Admin => Some(Filter::None),
-        ClientRole::Read => read_filter(method, segments),
+        ClientRole::Read => read_filter(route.permission, segments),
     };
     let Some(filter) = filter else {
         let reason = format!(
             "{} is not permitted: this client has read-only access",
-            route()
+            request_line()
         );
         return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
     };
 
-    // A client on another machine could present the proof as its own.
-    if matches!(segments, ["peer", "identity", "proof"]) && !caller.is_on_socket() {
-        let reason = format!("{} is only permitted on the agent's socket", route());
+    if route.permission == Permission::AdminOnSocket && !caller.is_on_socket() {
+        let reason = format!("{} is only permitted on the agent's socket", request_line());
         return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
     }
 
-    if is_worker && !is_open_on_worker(method, segments) {
+    if is_worker && !route.scope.is_open_on_worker() {
         return Err(not_a_manager());
     }
 
     let may_reach_task = caller.role == ClientRole::Admin && containers::is_route(method, segments);
-    if caller.relay.is_some() && !is_relayable(segments) && !may_reach_task {
+    if caller.relay.is_some() && !route.scope.is_relayable() && !may_reach_task {
         // `docker inspect` matches on "not supported" and then tries services and tasks.
         return Err(ApiError::unsupported(format!(
             "{} is not supported on the TCP API of a worker, which serves only cluster commands: \
              use the worker's socket",
-            route()
+            request_line()
         )));
     }
 
@@ -187,67 +195,16 @@ fn authorize(
 }
 
 /// Returns the filter for a route that read-only clients may use, or `None` for any other route.
-fn read_filter(method: &str, segments: &[&str]) -> Option<Filter> {
-    // The engine could turn any other path into a route that is not listed here.
+fn read_filter(permission: Permission, segments: &[&str]) -> Option<Filter> {
+    // The engine could turn any other path into a route with another permission.
     if !segments.iter().all(|segment| request::is_plain(segment)) {
         return None;
     }
 
-    match (method, segments) {
-        ("GET" | "HEAD", ["_ping"]) | ("GET", ["events"] | ["containers", _, "stats"]) => {
-            Some(Filter::None)
-        }
-        (
-            "GET",
-            ["version" | "info" | "swarm"]
-            | ["nodes" | "services" | "tasks" | "networks" | "secrets" | "configs"]
-            | [
-                "nodes" | "services" | "tasks" | "networks" | "secrets" | "configs",
-                _,
-            ]
-            | ["containers" | "images", "json"]
-            | ["containers", _, "json"]
-            | [
-                "peer",
-                "status" | "mesh" | "settings" | "volumes" | "images" | "audit",
-            ]
-            | ["peer", "network", "settings"]
-            | ["peer", "routes" | "alerts"]
-            | ["peer", "tls", "certificates" | "settings"]
-            | ["peer", "volumes", _]
-            | ["peer", "services", _, "history" | "canary" | "runs"],
-        ) => Some(Filter::Redact),
-        _ => None,
-    }
-}
-
-/// Returns whether a worker serves a route itself. These routes concern only the worker's machine.
-fn is_open_on_worker(method: &str, segments: &[&str]) -> bool {
-    if !request::is_agent_path(segments) {
-        return true;
-    }
-
-    matches!(
-        (method, segments),
-        ("GET" | "HEAD", ["_ping"])
-            | (
-                "GET",
-                ["version" | "info"] | ["peer", "status" | "dashboard" | "doctor"]
-            )
-            | (
-                "POST",
-                ["swarm", "init" | "join" | "leave" | "unlock"] | ["peer", "stop"]
-            )
-            | ("POST", ["peer", "identity", "proof"])
-    )
-}
-
-/// Returns whether a route has the same meaning on this node as on the worker that relays it.
-fn is_relayable(segments: &[&str]) -> bool {
-    match segments {
-        ["swarm", "leave" | "unlock"] | ["peer", "stop" | "dashboard" | "mesh"] => false,
-        ["networks" | "events" | "distribution", ..] => true,
-        _ => request::is_agent_path(segments),
+    match permission {
+        Permission::AllUnredacted => Some(Filter::None),
+        Permission::AllRedacted => Some(Filter::Redact),
+        Permission::Admin | Permission::AdminOnSocket => None,
     }
 }
 
@@ -259,11 +216,8 @@ mod tests {
     fn read_access_refuses_paths_that_the_engine_would_rewrite() {
         let is_readable = |path: &str| {
             let segments = request::segments(&path.parse().unwrap());
-            read_filter(
-                "GET",
-                &segments.iter().map(String::as_str).collect::<Vec<_>>(),
-            )
-            .is_some()
+            let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+            read_filter(routes::find("GET", &segments).permission, &segments).is_some()
         };
         for path in [
             "/v1.47/containers/web.1.abc/json",

@@ -6,6 +6,7 @@ pub mod audit;
 pub mod backups;
 pub mod canary;
 pub mod cluster_backup;
+pub mod engine;
 pub mod events;
 pub mod https;
 pub mod images;

@@ -27,29 +27,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const FILTERS: &[&str] = &["id", "label", "name", "names"];
 
-/// Handles a request under `/secrets` or `/configs`. `path` excludes that first segment.
-pub async fn route(
-    api: &Api,
-    kind: ObjectKind,
-    method: &str,
-    path: &[&str],
-    call: &ParsedRequest,
-) -> ApiResult {
-    match (method, path) {
-        ("GET", []) => list(api, kind, call).await,
-        ("POST", ["create"]) => create(api, kind, call).await,
-        ("GET", [reference]) => response::ok(&object(&find(api, kind, reference).await?)),
-        ("POST", [reference, "update"]) => update(api, kind, reference, call).await,
-        ("DELETE", [reference]) => remove(api, kind, reference).await,
-        _ => Err(ApiError::not_found(format!(
-            "page not found: {method} /{}s/{}",
-            kind.as_str(),
-            path.join("/")
-        ))),
-    }
+/// Handles `GET /secrets/{reference}` and `GET /configs/{reference}`.
+pub async fn inspect(api: &Api, kind: ObjectKind, reference: &str) -> ApiResult {
+    response::ok(&object(&find(api, kind, reference).await?))
 }
 
-async fn list(api: &Api, kind: ObjectKind, call: &ParsedRequest) -> ApiResult {
+/// Handles `GET /secrets` and `GET /configs`.
+pub async fn list(api: &Api, kind: ObjectKind, call: &ParsedRequest) -> ApiResult {
     let filters = Filters::from_query(&call.query, FILTERS)?;
     let objects = api.backend.objects(kind).await?;
 
@@ -97,7 +81,8 @@ fn find_in<'a>(
     )
 }
 
-async fn create(api: &Api, kind: ObjectKind, call: &ParsedRequest) -> ApiResult {
+/// Handles `POST /secrets/create` and `POST /configs/create`.
+pub async fn create(api: &Api, kind: ObjectKind, call: &ParsedRequest) -> ApiResult {
     let (spec, data) = parse_body(kind, call)?;
     let data = data.unwrap_or_default();
 
@@ -391,7 +376,12 @@ pub async fn compare(
 
 /// Updates the labels, which is the only change that Docker allows. The request may repeat the
 /// unchanged content.
-async fn update(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedRequest) -> ApiResult {
+pub async fn update(
+    api: &Api,
+    kind: ObjectKind,
+    reference: &str,
+    call: &ParsedRequest,
+) -> ApiResult {
     let (request_json, data) = parse_body(kind, call)?;
     let view = find(api, kind, reference).await?;
     let version = Some(call.query.version(kind.as_str(), view.index)?);
@@ -454,7 +444,8 @@ fn content_equals(view: &ObjectView, data: &[u8]) -> Result<bool, ApiError> {
     Ok(digest(&SHA256, stored).as_ref() == digest(&SHA256, data).as_ref())
 }
 
-async fn remove(api: &Api, kind: ObjectKind, reference: &str) -> ApiResult {
+/// Handles `DELETE /secrets/{reference}` and `DELETE /configs/{reference}`.
+pub async fn remove(api: &Api, kind: ObjectKind, reference: &str) -> ApiResult {
     let object = find(api, kind, reference).await?.object;
 
     let request = CoreRequest::RemoveObject {

@@ -16,6 +16,24 @@ use peer_api_types::{
 };
 use serde_json::{Map, Value, json};
 
+/// Handles `/_ping` on a member of a cluster.
+pub async fn ping_member(api: &Api) -> ApiResult {
+    let swarm = if api.backend.is_worker() {
+        "active/worker"
+    } else {
+        "active/manager"
+    };
+    ping(api.engine.as_ref(), swarm).await
+}
+
+/// Handles `GET /version` on a member of a cluster.
+pub async fn member_version(api: &Api) -> ApiResult {
+    version(api.engine.as_ref(), &api.agent_version, || {
+        api.api_version()
+    })
+    .await
+}
+
 /// Handles `/_ping`, which the docker CLI uses to negotiate the API version. `swarm` is the value
 /// of the `Swarm` header, which reports cluster membership.
 pub async fn ping(engine: Option<&EngineProxy>, swarm: &'static str) -> ApiResult {

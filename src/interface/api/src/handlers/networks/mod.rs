@@ -62,27 +62,10 @@ pub const PREDEFINED: &[&str] = &[
     "none",
 ];
 
-/// Handles or forwards a request under `/networks`.
-pub async fn route(api: &Api, segments: &[&str], request: Request) -> ApiResult {
-    let method = request.method().clone();
-    match (method.as_str(), segments) {
-        ("GET", ["networks"]) => list(api, request).await,
-        ("GET", ["networks", reference]) => inspect(api, segments, reference, request).await,
-        ("POST", ["networks", "create"]) => create(api, segments, request).await,
-        ("POST", ["networks", "prune"]) => prune(api, request).await,
-        ("DELETE", ["networks", reference]) => delete(api, segments, reference, request).await,
-        ("POST", ["networks", INGRESS_NETWORK, "connect" | "disconnect"]) => {
-            request::discard(request.into_body()).await;
-            Err(ingress_error())
-        }
-        ("POST", ["networks", reference, "connect"]) => {
-            standalone::connect(api, segments, reference, request).await
-        }
-        ("POST", ["networks", reference, "disconnect"]) => {
-            standalone::disconnect(api, segments, reference, request).await
-        }
-        _ => forward(api, segments, request).await,
-    }
+/// Handles `POST /networks/ingress/connect` and `disconnect`.
+pub async fn refuse_ingress(request: Request) -> ApiResult {
+    request::discard(request.into_body()).await;
+    Err(ingress_error())
 }
 
 /// Returns the error for a container that attaches to the ingress network.
@@ -92,7 +75,7 @@ pub fn ingress_error() -> ApiError {
 }
 
 /// Removes a network of the cluster, or forwards the request to the engine.
-async fn delete(api: &Api, segments: &[&str], reference: &str, request: Request) -> ApiResult {
+pub async fn delete(api: &Api, segments: &[&str], reference: &str, request: Request) -> ApiResult {
     if !is_engine_network(api, reference).await? {
         consistency::before_command(api).await?;
     }
@@ -185,7 +168,7 @@ async fn describe_first_service(api: &Api, names: &[String]) -> String {
 
 /// Removes the engine's unused networks, and then the cluster's. Each removal is a command of its
 /// own, and the response lists those that took effect.
-async fn prune(api: &Api, request: Request) -> ApiResult {
+pub async fn prune(api: &Api, request: Request) -> ApiResult {
     let filters = Filters::from_query(
         &Query::from_uri(request.uri())?,
         &["label", "label!", "until"],
@@ -379,7 +362,7 @@ enum ListedNetwork {
 }
 
 /// Lists the cluster's networks, and then the engine's.
-async fn list(api: &Api, request: Request) -> ApiResult {
+pub async fn list(api: &Api, request: Request) -> ApiResult {
     let query = Query::from_uri(request.uri())?;
     let filters = Filters::from_query(&query, FILTERS)?;
     let cluster_networks = networks(api).await?;
@@ -440,7 +423,7 @@ fn matches(filters: &Filters, view: &NetworkView) -> bool {
         && has_labels(filters, "label", &view.object.labels)
 }
 
-async fn inspect(api: &Api, segments: &[&str], reference: &str, request: Request) -> ApiResult {
+pub async fn inspect(api: &Api, segments: &[&str], reference: &str, request: Request) -> ApiResult {
     let query = Query::from_uri(request.uri())?;
     let scope = query.text("scope");
     if matches!(scope, None | Some("swarm"))
@@ -721,7 +704,7 @@ fn drop_unknown_keys(spec: &mut NetworkCreateRequest) -> Result<(), &'static str
 }
 
 /// Creates a cluster network, or forwards the request if the network is for the engine.
-async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
+pub async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
     let (parts, body) = request.into_parts();
     // The API version is not checked here. The engine checks it for forwarded requests.
     let call = ParsedRequest::read(Request::from_parts(parts.clone(), body)).await?;

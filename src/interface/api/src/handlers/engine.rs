@@ -1,0 +1,82 @@
+//! Handlers for the routes of the local engine.
+//!
+//! Requests that create, start or describe a container may refer to cluster networks, which the
+//! engine knows under other ids.
+
+use crate::handlers::networks::{attach, standalone};
+use crate::handlers::{images, volumes};
+use crate::response::{self, ApiResult};
+use crate::{Api, passthrough, request};
+use axum::extract::Request;
+use axum::http::StatusCode;
+use axum::response::IntoResponse;
+
+/// Forwards a request unchanged.
+pub async fn forward(api: &Api, segments: &[&str], request: Request) -> ApiResult {
+    match &api.engine {
+        Some(engine) => engine.forward(request).await,
+        None => without_engine(api, segments, request).await,
+    }
+}
+
+/// Handles `POST /containers/create`.
+pub async fn create_container(api: &Api, segments: &[&str], request: Request) -> ApiResult {
+    match &api.engine {
+        Some(engine) => standalone::create_container(api, engine, request).await,
+        None => without_engine(api, segments, request).await,
+    }
+}
+
+/// Handles `GET /containers/json` and `GET /containers/{reference}/json`.
+pub async fn query_containers(api: &Api, segments: &[&str], request: Request) -> ApiResult {
+    match &api.engine {
+        Some(engine) => standalone::forward_container_query(api, engine, request).await,
+        None => without_engine(api, segments, request).await,
+    }
+}
+
+/// Handles `POST /containers/{reference}/start` and `restart`.
+pub async fn start_container(
+    api: &Api,
+    segments: &[&str],
+    reference: &str,
+    request: Request,
+) -> ApiResult {
+    let Some(engine) = &api.engine else {
+        return without_engine(api, segments, request).await;
+    };
+
+    standalone::check_static_addresses(api, engine, reference).await?;
+    attach::start_container(api, engine, reference, request).await
+}
+
+/// Handles `DELETE /volumes/{name}`.
+pub async fn remove_volume(
+    api: &Api,
+    segments: &[&str],
+    name: &str,
+    request: Request,
+) -> ApiResult {
+    match &api.engine {
+        Some(engine) => volumes::remove_from_engine(api, engine, name, request).await,
+        None => without_engine(api, segments, request).await,
+    }
+}
+
+/// Handles `GET /distribution/{name}/json`. The agent describes an image that was pushed to the
+/// cluster, and the engine looks up any other.
+pub async fn look_up_image(api: &Api, segments: &[&str], request: Request) -> ApiResult {
+    match images::inspect_pushed(api, segments).await {
+        Some(pushed) => Ok(api.with_server_headers(response::json(StatusCode::OK, &pushed))),
+        None => forward(api, segments, request).await,
+    }
+}
+
+/// Responds in place of the engine that this node lacks.
+async fn without_engine(api: &Api, segments: &[&str], request: Request) -> ApiResult {
+    let method = request.method().clone();
+    request::discard(request.into_body()).await;
+
+    let result = passthrough::without_engine(&method, segments);
+    Ok(api.with_server_headers(result.into_response()))
+}

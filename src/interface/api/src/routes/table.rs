@@ -1,0 +1,370 @@
+//! The table of routes. A row has this form:
+//!
+//! ```text
+//! (METHOD, PATH): PERMISSION, CONSISTENCY, SCOPE [, standby STANDBY]
+//!     => HANDLER(|api, request| FUTURE);
+//! ```
+//!
+//! The method and the path are Rust patterns, and the handler can use the names that the path
+//! binds. The first row that matches applies. The other columns are variants of [`Permission`],
+//! [`Consistency`], [`Scope`], [`Standby`] and [`Handler`]. Without the column `standby`, a node on
+//! standby refuses the route. The argument of a command is a function of [`replies`].
+
+use super::{Handler, Permission, Route, Row, Scope, Standby, replies};
+use crate::consistency::Consistency;
+use crate::containers::forward;
+use crate::doctor;
+use crate::handlers::networks::{cluster_network, standalone};
+use crate::handlers::services::rebalance;
+use crate::handlers::trust::{autolock, clients, identity, tokens};
+use crate::handlers::{
+    alerts, audit, backups, canary, cluster_backup, engine, events, https, images, jobs, logs,
+    networks, nodes, peer, queue, secrets, services, swarm, system, tasks, volumes,
+};
+use peer_model::networks::INGRESS_NETWORK;
+use peer_model::secrets::ObjectKind;
+use std::future::ready;
+
+/// Defines [`ROWS`].
+macro_rules! routes {
+    (@standby) => { Standby::Refuse };
+    (@standby $standby:ident) => { Standby::$standby };
+
+    ($(
+        ($method:pat, $path:pat):
+        $permission:ident, $consistency:ident $(($reply:ident))?, $scope:ident
+        $(, standby $standby:ident)?
+        => $handler:ident(|$api:pat_param, $request:pat_param| $future:expr);
+    )*) => {
+        #[allow(unused_variables, reason = "only the handler uses the names that a path binds")]
+        pub(super) static ROWS: &[Row] = &[$(
+            Row {
+                has_method: |method| matches!(method, $method),
+                has_path: |segments| matches!(segments, $path),
+                pattern: stringify!($path),
+                route: Route {
+                    permission: Permission::$permission,
+                    consistency: Consistency::$consistency $((replies::$reply))?,
+                    scope: Scope::$scope,
+                    standby: routes!(@standby $($standby)?),
+                    handler: Handler::$handler(|$api, segments, $request| {
+                        let $path = segments else {
+                            unreachable!("the route was selected by this pattern");
+                        };
+                        Box::pin(async move { $future.await })
+                    }),
+                },
+            },
+        )*];
+    };
+}
+
+routes! {
+    // The server
+    ("GET" | "HEAD", ["_ping"]): AllUnredacted, Local, AnyNode, standby Ping
+        => Parsed(|api, _| system::ping_member(api));
+    ("GET", ["version"]): AllRedacted, Local, AnyNode, standby Version
+        => Parsed(|api, _| system::member_version(api));
+    ("GET", ["info"]): AllRedacted, Local, AnyNode, standby Info
+        => Parsed(|api, _| system::info(api));
+
+    // Nodes
+    ("GET", ["nodes"]): AllRedacted, Read, Cluster
+        => Parsed(|api, call| nodes::list(api, call));
+    ("GET", ["nodes", node]): AllRedacted, Read, Cluster
+        => Parsed(|api, _| nodes::inspect(api, node));
+    ("POST", ["nodes", node, "update"]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| nodes::update(api, node, call));
+    ("DELETE", ["nodes", node]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| nodes::remove(api, node, call));
+
+    // The cluster
+    ("GET", ["swarm"]): AllRedacted, Read, Cluster
+        => Parsed(|api, _| swarm::inspect(api));
+    ("POST", ["swarm", "update"]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| swarm::update(api, call));
+    ("POST", ["swarm", "init"]): Admin, Local, AnyNode, standby Init
+        => Parsed(|api, call| swarm::reject_already_member(api, call));
+    ("POST", ["swarm", "join"]): Admin, Local, AnyNode, standby Join
+        => Parsed(|api, call| swarm::reject_already_member(api, call));
+    ("POST", ["swarm", "leave"]): Admin, Local, ThisNode, standby Leave
+        => Parsed(|api, call| swarm::leave(api, call));
+    ("GET", ["swarm", "unlockkey"]): Admin, Read, Cluster
+        => Parsed(|api, _| autolock::unlock_key(api));
+    ("POST", ["swarm", "unlock"]): Admin, Local, ThisNode, standby Unlock
+        => Parsed(|_, _| ready(autolock::unlock()));
+    ("GET", ["peer", "status"]): AllRedacted, Local, AnyNode
+        => Parsed(|api, _| peer::status(api));
+    ("GET", ["peer", "dashboard"]): Admin, Local, ThisNode
+        => Parsed(|api, _| ready(peer::dashboard(api)));
+    ("GET", ["peer", "doctor"]): Admin, Local, AnyNode
+        => Parsed(|api, _| doctor::diagnose(api));
+    ("GET", ["peer", "audit"]): AllRedacted, Read, Cluster
+        => Parsed(|api, call| audit::list(api, call));
+    ("GET", ["peer", "queue"]): Admin, Local, Cluster
+        => Parsed(|api, _| queue::list(api));
+    ("DELETE", ["peer", "queue", id]): Admin, Local, Cluster
+        => Parsed(|api, _| queue::remove(api, id));
+    ("POST", ["peer", "recover"]): Admin, Local, Cluster
+        => Parsed(|api, _| peer::recover(api));
+    ("POST", ["peer", "stop"]): Admin, Local, ThisNode, standby Stop
+        => Parsed(|api, _| peer::stop(api));
+    ("GET", ["peer", "settings"]): AllRedacted, Read, Cluster
+        => Parsed(|api, _| rebalance::settings(api));
+    ("POST", ["peer", "settings"]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| rebalance::update_settings(api, call));
+
+    // Services and tasks
+    ("GET", ["services"]): AllRedacted, Read, Cluster
+        => Parsed(|api, call| services::list(api, call));
+    ("POST", ["services", "create"]): Admin, Command(created), Cluster
+        => Parsed(|api, call| services::create(api, call));
+    ("GET", ["services", service]): AllRedacted, Read, Cluster
+        => Parsed(|api, call| services::inspect(api, service, call));
+    ("POST", ["services", service, "update"]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| services::update(api, service, call));
+    ("DELETE", ["services", service]): Admin, Command(updated), Cluster
+        => Parsed(|api, _| services::remove(api, service));
+    ("GET", ["services", service, "logs"]): Admin, Local, Cluster
+        => Parsed(|api, call| logs::service_logs(api, service, call));
+    ("GET", ["tasks", task, "logs"]): Admin, Local, Cluster
+        => Parsed(|api, call| logs::task_logs(api, task, call));
+    ("GET", ["tasks"]): AllRedacted, Read, Cluster
+        => Parsed(|api, call| tasks::list(api, call));
+    ("GET", ["tasks", task]): AllRedacted, Read, Cluster
+        => Parsed(|api, _| tasks::inspect(api, task));
+    ("GET", ["peer", "services", service, "history"]): AllRedacted, Read, Cluster
+        => Parsed(|api, _| peer::history(api, service));
+    ("POST", ["peer", "services", service, "rollback"]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| peer::rollback(api, service, call));
+    ("POST", ["peer", "rebalance"]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| rebalance::rebalance(api, call));
+    ("GET", ["peer", "forward", target]): Admin, Read, Cluster
+        => Parsed(|api, _| forward::check(api, target));
+    ("POST", ["peer", "forward", target]): Admin, Local, Cluster
+        => Raw(|api, request| forward::connect(api, target, request));
+
+    // Canary releases
+    ("GET", ["peer", "services", service, "canary"]): AllRedacted, Read, Cluster
+        => Parsed(|api, _| canary::inspect(api, service));
+    ("POST", ["peer", "services", service, "promote"]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| canary::promote(api, service, call));
+    ("POST", ["peer", "services", service, "abort"]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| canary::abort(api, service, call));
+
+    // Jobs
+    ("GET", ["peer", "services", service, "runs"]): AllRedacted, Read, Cluster
+        => Parsed(|api, _| jobs::list(api, service));
+    ("POST", ["peer", "services", service, "trigger"]): Admin, Command(triggered), Cluster
+        => Parsed(|api, _| jobs::trigger(api, service));
+    ("POST", ["peer", "services", service, "run"]): Admin, Command(run_created), Cluster
+        => Parsed(|api, call| jobs::run_command(api, service, call));
+    ("POST", ["peer", "services", job, "signal"]): Admin, Command(no_content), Cluster
+        => Parsed(|api, call| jobs::signal(api, job, call));
+    ("POST", ["peer", "services", job, "runs", number, "cancel"]):
+        Admin, Command(no_content), Cluster
+        => Parsed(|api, _| jobs::cancel(api, job, number));
+
+    // Secrets and configs
+    ("GET", ["secrets"]): AllRedacted, Read, Cluster
+        => Parsed(|api, call| secrets::list(api, ObjectKind::Secret, call));
+    ("POST", ["secrets", "create"]): Admin, Command(created), Cluster
+        => Parsed(|api, call| secrets::create(api, ObjectKind::Secret, call));
+    ("GET", ["secrets", reference]): AllRedacted, Read, Cluster
+        => Parsed(|api, _| secrets::inspect(api, ObjectKind::Secret, reference));
+    ("POST", ["secrets", reference, "update"]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| secrets::update(api, ObjectKind::Secret, reference, call));
+    ("DELETE", ["secrets", reference]): Admin, Command(no_content), Cluster
+        => Parsed(|api, _| secrets::remove(api, ObjectKind::Secret, reference));
+    ("POST", ["peer", "secrets", reference, "renew"]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| secrets::renew(api, ObjectKind::Secret, reference, call));
+    ("POST", ["peer", "secrets", reference, "compare"]): Admin, Read, Cluster
+        => Parsed(|api, call| secrets::compare(api, ObjectKind::Secret, reference, call));
+    ("GET", ["configs"]): AllRedacted, Read, Cluster
+        => Parsed(|api, call| secrets::list(api, ObjectKind::Config, call));
+    ("POST", ["configs", "create"]): Admin, Command(created), Cluster
+        => Parsed(|api, call| secrets::create(api, ObjectKind::Config, call));
+    ("GET", ["configs", reference]): AllRedacted, Read, Cluster
+        => Parsed(|api, _| secrets::inspect(api, ObjectKind::Config, reference));
+    ("POST", ["configs", reference, "update"]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| secrets::update(api, ObjectKind::Config, reference, call));
+    ("DELETE", ["configs", reference]): Admin, Command(no_content), Cluster
+        => Parsed(|api, _| secrets::remove(api, ObjectKind::Config, reference));
+    ("POST", ["peer", "configs", reference, "renew"]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| secrets::renew(api, ObjectKind::Config, reference, call));
+
+    // Trust. A proof of identity is only for the socket, because a client on another machine could
+    // present it as its own.
+    ("POST", ["peer", "identity", "proof"]): AdminOnSocket, Command(updated), AnyNode
+        => Parsed(|api, call| ready(identity::prove(api, call)));
+    ("GET", ["peer", "tokens"]): Admin, Read, Cluster
+        => Parsed(|api, _| tokens::list(api));
+    ("POST", ["peer", "tokens"]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| tokens::issue(api, call));
+    ("POST", ["peer", "tokens", "rotate"]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| tokens::rotate(api, call));
+    ("POST", ["peer", "tokens", id, "revoke"]): Admin, Command(updated), Cluster
+        => Parsed(|api, _| tokens::revoke(api, id));
+    ("GET", ["peer", "certs"]): Admin, Read, Cluster
+        => Parsed(|api, _| clients::list(api));
+    ("POST", ["peer", "certs"]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| clients::issue(api, call));
+    ("POST", ["peer", "certs", name, "revoke"]): Admin, Command(updated), Cluster
+        => Parsed(|api, _| clients::revoke(api, name));
+    ("POST", ["peer", "rotate-keys"]): Admin, Command(updated), Cluster
+        => Parsed(|api, _| clients::rotate(api));
+    ("POST", ["peer", "unlock-key", "rotate"]): Admin, Command(updated), Cluster
+        => Parsed(|api, _| autolock::rotate(api));
+    ("GET", ["peer", "metrics", "token"]): Admin, Read, Cluster
+        => Parsed(|api, _| peer::metrics_token(api));
+    ("POST", ["peer", "metrics", "token", "rotate"]): Admin, Command(updated), Cluster
+        => Parsed(|api, _| peer::rotate_metrics_token(api));
+
+    // HTTPS
+    ("GET", ["peer", "routes"]): AllRedacted, Read, Cluster
+        => Parsed(|api, call| https::routes(api, call));
+    ("GET", ["peer", "tls", "certificates"]): AllRedacted, Read, Cluster
+        => Parsed(|api, _| https::certificates(api));
+    ("PUT", ["peer", "tls", "certificates", name]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| https::add(api, name, call));
+    ("DELETE", ["peer", "tls", "certificates", name]): Admin, Command(updated), Cluster
+        => Parsed(|api, _| https::remove(api, name));
+    ("POST", ["peer", "tls", "renew"]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| https::renew(api, call));
+    ("GET", ["peer", "tls", "settings"]): AllRedacted, Read, Cluster
+        => Parsed(|api, _| https::settings(api));
+    ("POST", ["peer", "tls", "settings"]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| https::update_settings(api, call));
+
+    // Volumes
+    ("GET", ["peer", "volumes"]): AllRedacted, Read, Cluster
+        => Parsed(|api, call| volumes::list(api, call));
+    ("GET", ["peer", "volumes", name]): AllRedacted, Read, Cluster
+        => Parsed(|api, _| volumes::inspect(api, name));
+    ("POST", ["peer", "volumes", name, "release"]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| volumes::release(api, name, call));
+    ("POST", ["peer", "volumes", name, "move"]): Admin, Steps, Cluster
+        => Parsed(|api, call| volumes::move_to_node(api, name, call));
+    ("POST", ["peer", "volumes", name, "export"]): Admin, ReadOrSteps, Cluster
+        => Parsed(|api, call| volumes::export(api, name, call));
+    ("POST", ["peer", "volumes", name, "import"]): Admin, Steps, Cluster
+        => Raw(|api, request| volumes::import(api, name, request));
+    ("GET", ["peer", "nodes", id, "volume-moves"]): Admin, Read, Cluster
+        => Parsed(|api, _| volumes::plan_drain(api, id));
+
+    // Backups
+    ("POST", ["peer", "backup"]): Admin, Local, Cluster
+        => Parsed(|api, call| cluster_backup::create(api, call));
+    ("GET", ["peer", "repos"]): Admin, Read, Cluster
+        => Parsed(|api, _| backups::list(api));
+    ("PUT", ["peer", "repos", name]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| backups::add(api, name, call));
+    ("DELETE", ["peer", "repos", name]): Admin, Command(updated), Cluster
+        => Parsed(|api, _| backups::remove(api, name));
+    ("POST", ["peer", "repos", name, "check"]): Admin, Command(created), Cluster
+        => Parsed(|api, call| backups::check(api, name, call));
+    ("POST", ["peer", "repos", name, "backup"]): Admin, Command(created), Cluster
+        => Parsed(|api, _| backups::back_up_cluster(api, name));
+    ("POST", ["peer", "repos", name, "cluster-policy"]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| backups::schedule_cluster(api, name, call));
+    ("GET", ["peer", "repo-operations", id]): Admin, Read, Cluster
+        => Parsed(|api, _| backups::operation(api, id));
+    ("POST", ["peer", "repo-operations", id, "cancel"]): Admin, Command(updated), Cluster
+        => Parsed(|api, _| backups::cancel(api, id));
+    ("POST", ["peer", "volumes", name, "backup"]): Admin, Command(created), Cluster
+        => Parsed(|api, call| backups::back_up_volume(api, name, call));
+    ("GET", ["peer", "snapshots"]): Admin, Read, Cluster
+        => Parsed(|api, call| backups::snapshots(api, call));
+    ("POST", ["peer", "snapshots", id, "export"]): Admin, Read, Cluster
+        => Parsed(|api, call| backups::export(api, id, call));
+    ("GET", ["peer", "restore-plan"]): Admin, Read, Cluster
+        => Parsed(|api, call| backups::plan_restore(api, call));
+    ("POST", ["peer", "restore"]): Admin, Steps, Cluster
+        => Parsed(|api, call| backups::restore(api, call));
+
+    // Images
+    ("GET", ["peer", "images"]): AllRedacted, Read, Cluster
+        => Parsed(|api, _| images::list(api));
+    ("POST", ["peer", "images", "push"]): Admin, Steps, Cluster
+        => Parsed(|api, call| images::push(api, call));
+    ("POST", ["peer", "images", "layers"]): Admin, Read, Cluster
+        => Parsed(|api, call| images::known_layers(api, call));
+    ("DELETE", ["peer", "images", name @ ..]): Admin, Command(updated), Cluster
+        => Parsed(|api, _| images::remove(api, &name.join("/")));
+    ("POST", ["peer", "images", "upload"]): Admin, Steps, Cluster
+        => Raw(|api, request| images::upload(api, request));
+
+    // Alerts
+    ("GET", ["peer", "alerts"]): AllRedacted, Read, Cluster
+        => Parsed(|api, _| alerts::active(api));
+    ("GET", ["peer", "receivers"]): Admin, Read, Cluster
+        => Parsed(|api, _| alerts::list(api));
+    ("PUT", ["peer", "receivers", name]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| alerts::add(api, name, call));
+    ("DELETE", ["peer", "receivers", name]): Admin, Command(updated), Cluster
+        => Parsed(|api, _| alerts::remove(api, name));
+    ("POST", ["peer", "receivers", name, "test"]): Admin, Read, Cluster
+        => Parsed(|api, _| alerts::test(api, name));
+
+    // The cluster network and the routing mesh
+    ("GET", ["peer", "network", "check"]): Admin, Local, Cluster
+        => Parsed(|api, _| cluster_network::check(api));
+    ("GET", ["peer", "network", "settings"]): AllRedacted, Read, Cluster
+        => Parsed(|api, _| cluster_network::settings(api));
+    ("POST", ["peer", "network", "settings"]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| cluster_network::update_settings(api, call));
+    ("GET", ["peer", "mesh"]): AllRedacted, Local, ThisFullNode
+        => Parsed(|api, _| peer::mesh(api));
+
+    // Networks. Each belongs either to the cluster or to the engine, so the handler decides.
+    ("GET", ["networks"]): AllRedacted, Read, ClusterAndEngine, standby Forward
+        => Raw(|api, request| networks::list(api, request));
+    ("GET", path @ ["networks", network]): AllRedacted, Read, ClusterAndEngine, standby Forward
+        => Raw(|api, request| networks::inspect(api, path, network, request));
+    ("POST", path @ ["networks", "create"]):
+        Admin, CommandOrLocal(network_created), ClusterAndEngine, standby Forward
+        => Raw(|api, request| networks::create(api, path, request));
+    ("POST", ["networks", "prune"]): Admin, ReadOrSteps, ClusterAndEngine, standby Forward
+        => Raw(|api, request| networks::prune(api, request));
+    ("DELETE", path @ ["networks", network]):
+        Admin, CommandOrLocal(no_content), ClusterAndEngine, standby Forward
+        => Raw(|api, request| networks::delete(api, path, network, request));
+    ("POST", ["networks", INGRESS_NETWORK, "connect" | "disconnect"]):
+        Admin, Local, AnyNode, standby Forward
+        => Raw(|_, request| networks::refuse_ingress(request));
+    ("POST", path @ ["networks", network, "connect"]): Admin, Local, AnyNode, standby Forward
+        => Raw(|api, request| standalone::connect(api, path, network, request));
+    ("POST", path @ ["networks", network, "disconnect"]): Admin, Local, AnyNode, standby Forward
+        => Raw(|api, request| standalone::disconnect(api, path, network, request));
+    ("GET", path @ ["networks", ..]): Admin, Read, ClusterAndEngine, standby Forward
+        => Raw(|api, request| networks::forward(api, path, request));
+    (_, path @ ["networks", ..]): Admin, Local, ClusterAndEngine, standby Forward
+        => Raw(|api, request| networks::forward(api, path, request));
+
+    // Events
+    ("GET", ["events"]): AllUnredacted, Local, ClusterAndEngine, standby Forward
+        => Raw(|api, request| events::stream(api, request));
+    (_, path @ ["events", ..]): Admin, Local, ClusterAndEngine, standby Forward
+        => Engine(|api, request| engine::forward(api, path, request));
+
+    // The engine. The router first sends a request for a task of another node to that node.
+    ("GET", path @ ["containers", "json"]): AllRedacted, Local, ThisNode, standby Forward
+        => Engine(|api, request| engine::query_containers(api, path, request));
+    ("GET", path @ ["containers", _, "json"]): AllRedacted, Local, ThisNode, standby Forward
+        => Engine(|api, request| engine::query_containers(api, path, request));
+    ("GET", path @ ["containers", _, "stats"]): AllUnredacted, Local, ThisNode, standby Forward
+        => Engine(|api, request| engine::forward(api, path, request));
+    ("POST", path @ ["containers", "create"]): Admin, Local, ThisNode, standby Forward
+        => Engine(|api, request| engine::create_container(api, path, request));
+    ("POST", path @ ["containers", container, "start" | "restart"]):
+        Admin, Local, ThisNode, standby Forward
+        => Engine(|api, request| engine::start_container(api, path, container, request));
+    ("GET", path @ ["images", "json"]): AllRedacted, Local, ThisNode, standby Forward
+        => Engine(|api, request| engine::forward(api, path, request));
+    ("DELETE", path @ ["volumes", name]): Admin, Local, ThisNode, standby Forward
+        => Engine(|api, request| engine::remove_volume(api, path, name, request));
+    ("GET", path @ ["distribution", ..]): Admin, Read, Registry, standby Forward
+        => Engine(|api, request| engine::look_up_image(api, path, request));
+    (_, path @ ["distribution", ..]): Admin, Local, Registry, standby Forward
+        => Engine(|api, request| engine::forward(api, path, request));
+}
