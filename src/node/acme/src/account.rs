@@ -140,7 +140,8 @@ impl AccountUpdate<'_> {
 
     /// Returns a new key, once the cluster has stored it as the account's next key.
     async fn store_new_key(&self) -> Result<SecretText, Error> {
-        let key = KeyPair::generate().map_err(|error| Error::unusable("new key", error))?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .map_err(|error| Error::unusable("new key", error))?;
         let key = SecretText(key.serialize_pem());
 
         let previous = self.job.account.as_ref().map(|old| old.thumbprint.clone());

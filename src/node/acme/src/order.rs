@@ -132,7 +132,8 @@ impl Attempt<'_> {
 
     /// Creates an order and its key, and waits until the cluster has stored both.
     async fn start(&self, account: &Account) -> Result<(Order, SecretText), Error> {
-        let key = KeyPair::generate().map_err(|error| Error::unusable("new key", error))?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .map_err(|error| Error::unusable("new key", error))?;
         let key = SecretText(key.serialize_pem());
         let order = self.create(account).await?;
         tracing::info!(host = %self.job.host, order = order.url(), "ordering a certificate");

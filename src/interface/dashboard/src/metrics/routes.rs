@@ -114,8 +114,7 @@ fn buckets(histogram: &LatencyHistogram) -> Vec<(f64, u64)> {
         start = end + 1;
     }
 
-    // The library writes this bound as `+Inf`.
-    buckets.push((f64::MAX, counts[start..].iter().sum()));
+    buckets.push((f64::INFINITY, counts[start..].iter().sum()));
     buckets
 }
 

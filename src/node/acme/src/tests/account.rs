@@ -20,7 +20,11 @@ async fn run_account(job: AccountJob) -> AccountCredentials {
 /// Returns the job that follows an interrupted rollover.
 fn resumed_job(ca: &FakeCa) -> AccountJob {
     AccountJob {
-        next_key: Some(SecretText(KeyPair::generate().unwrap().serialize_pem())),
+        next_key: Some(SecretText(
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+                .unwrap()
+                .serialize_pem(),
+        )),
         ..account_job(ca)
     }
 }
@@ -209,7 +213,11 @@ async fn stored_key_gets_account_unless_it_has_a_deactivated_one() {
         ca.script_problem("/new-account", 400, problem);
         ca.script("/new-account", 201, &[("location", "@/account")], "{}");
 
-        let key = SecretText(KeyPair::generate().unwrap().serialize_pem());
+        let key = SecretText(
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+                .unwrap()
+                .serialize_pem(),
+        );
         let account = run_account(first_job(&ca, Some(key.clone()))).await;
         assert_eq!(account.key == key, keeps_key, "{problem}");
     }

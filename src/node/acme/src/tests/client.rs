@@ -42,7 +42,7 @@ async fn machine_without_roots_needs_ca_file() {
 
 #[tokio::test]
 async fn unknown_issuer_is_recognized() {
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut other_root = rcgen::CertificateParams::default();
     other_root.distinguished_name = rcgen::DistinguishedName::new();
     let name = &mut other_root.distinguished_name;

@@ -107,7 +107,11 @@ fn account(ca: &FakeCa) -> AccountCredentials {
     AccountCredentials {
         url: format!("{}/account", ca.base),
         thumbprint: "old".to_owned(),
-        key: SecretText(KeyPair::generate().unwrap().serialize_pem()),
+        key: SecretText(
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+                .unwrap()
+                .serialize_pem(),
+        ),
     }
 }
 
@@ -137,7 +141,7 @@ pub(super) fn order_job(ca: &FakeCa) -> OrderJob {
 
 /// Returns a certificate for [`HOST`] as PEM, and its key.
 fn certificate() -> (String, SecretText) {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = CertificateParams::new(vec![HOST.to_owned()]).unwrap();
     params.use_authority_key_identifier_extension = true;
 
