@@ -3,7 +3,7 @@
 use super::page::Page;
 use super::source;
 
-const SOURCE: &str = "src/interface/api/src/doctor/systems.rs";
+const SOURCE: &str = "src/node/operations/src/doctor/systems.rs";
 
 #[test]
 fn page_is_current() {

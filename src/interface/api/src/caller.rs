@@ -12,11 +12,6 @@ use tokio::net::UnixListener;
 /// The source of the requests on the agent's socket.
 const SOCKET_SOURCE: &str = "socket";
 
-tokio::task_local! {
-    /// The worker through which the current request was relayed.
-    pub static RELAY: Option<NodeId>;
-}
-
 /// The authenticated sender of a request. The listener adds it to the request as `ConnectInfo`.
 #[derive(Debug, Clone)]
 pub struct Caller {
@@ -55,9 +50,4 @@ impl Connected<IncomingStream<'_, UnixListener>> for Caller {
             certificate: None,
         }
     }
-}
-
-/// Returns the worker that the client of the current request connected to, if it is not this node.
-pub fn relaying_worker() -> Option<NodeId> {
-    RELAY.try_with(|relay| *relay).ok().flatten()
 }

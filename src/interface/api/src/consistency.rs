@@ -13,12 +13,12 @@
 //! - A route with several steps refuses a ticket, and never returns one.
 
 use crate::Api;
-use crate::agent_handle::{self, ClientOptions};
 use crate::response::{ApiError, ApiResult};
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use peer_api_types::{INTENT_HEADER, QUEUE_HEADER, REQUEST_ID_HEADER, STALE_HEADER};
 use peer_core::io::{BarrierKind, Fingerprint, Request, RequestError, Ticket, WriteReceipt};
+use peer_operations::agent_handle::{self, ClientOptions};
 use ring::digest::{Context, SHA256};
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! The Docker Engine API for nodes, services and tasks, plus extensions under `/peer`.
 //!
-//! Handlers make no decisions about the cluster. They parse the request, read a [`Snapshot`] or
+//! Handlers make no decisions about the cluster. They parse the request, read a snapshot or
 //! submit a request to the core, and render the result with the types of `peer-api-types`. All
 //! other requests are forwarded to the local Docker Engine, so this API is a superset of Docker's.
 //! A forwarded request or its response changes only where it refers to a cluster network.
@@ -13,12 +13,10 @@
 //! - Consistency: `consistency` puts a barrier before each route that reads or changes the cluster.
 //! - Requests: `router` dispatches to `handlers`, or to the engine through `passthrough`. Handlers
 //!   read their input with `request`, `filters`, `lookup` and `swarm_settings`.
-//! - Containers of tasks on any node: [`containers`].
+//! - Containers of tasks on any node: `containers`.
 //! - Responses: `render` and `response`. [`request_id`] links a response to its log lines.
-//! - Data sources: `backend` and [`agent_handle`] for the core, [`events`], [`logs`],
-//!   [`network_probe`] and [`volumes`].
-//! - Diagnosis: [`doctor`] checks the machines and the cluster, and `network_check` the paths
-//!   between nodes.
+//! - Data sources: [`events`], and [`peer_operations`] for the core and for all work on other
+//!   nodes.
 //!
 //! Imports go in one direction: listeners use `router`, which uses `access`, [`routes`] and
 //! `handlers`. Those use the other modules, which never import them.
@@ -30,24 +28,15 @@
 )]
 
 mod access;
-pub mod agent_handle;
-mod attempts;
-mod backend;
-mod backups;
 mod caller;
 mod consistency;
-pub mod containers;
-pub mod doctor;
+mod containers;
 pub mod events;
 mod filters;
 mod handlers;
 pub mod http_server;
-pub mod images;
-pub mod logs;
 mod lookup;
 mod mode_switch;
-mod network_check;
-pub mod network_probe;
 mod passthrough;
 pub mod read_only_socket;
 pub mod relay;
@@ -64,22 +53,26 @@ mod swarm_settings;
 #[cfg(test)]
 mod tests;
 pub mod tls_listener;
-pub mod volumes;
 
-use crate::agent_handle::AgentHandle;
-use crate::containers::{ContainerNodes, RecentReads};
+use crate::containers::RecentReads;
 use crate::events::EventLog;
-use crate::logs::LogSource;
-use crate::network_probe::Routers;
-use crate::volumes::{NameLocks, VolumeNodes};
 pub use access::not_a_manager;
 use axum::response::Response;
-use backend::Backend;
-pub use backend::{Selection, Snapshot, SnapshotScope};
 pub use mode_switch::ModeSwitch;
-use passthrough::EngineProxy;
 use peer_engine::Bridges;
 use peer_mesh::DataPlane;
+#[cfg(test)]
+use peer_operations::Snapshot;
+use peer_operations::agent_handle::AgentHandle;
+use peer_operations::backend::Backend;
+use peer_operations::backups::BackupContext;
+use peer_operations::containers::{ContainerNodes, ForwardService};
+use peer_operations::doctor::NodeChecks;
+use peer_operations::engine_proxy::{ApiVersion, EngineProxy};
+use peer_operations::images::ImageService;
+use peer_operations::logs::LogSource;
+use peer_operations::networks::probe::Routers;
+use peer_operations::volumes::Coordinator;
 pub use response::{ApiError, ApiResult, ok};
 pub use standby::{BootstrapParams, SWARM_SUBNET_SIZE, StandbyCommand, StandbyRequest};
 use std::path::PathBuf;
@@ -87,23 +80,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// The newest supported Docker API version.
-pub(crate) const API_VERSION: ApiVersion = ApiVersion {
-    major: 1,
-    minor: 50,
-};
-/// The oldest supported Docker API version.
-pub(crate) const MIN_API_VERSION: ApiVersion = ApiVersion {
-    major: 1,
-    minor: 24,
-};
-/// The API version of Docker 20.10, the oldest supported engine. It is advertised while the engine
-/// has never responded. Docker 29.0 to 29.2 reject it, so a client that has negotiated it must
-/// negotiate again to reach such an engine.
-const FALLBACK_API_VERSION: ApiVersion = ApiVersion {
-    major: 1,
-    minor: 41,
-};
 /// How long in-flight responses may continue after the agent starts to shut down.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
@@ -135,17 +111,19 @@ pub struct ApiDependencies {
     /// Reads the state of this node's router and runs probes on any node's router.
     pub routers: Arc<dyn Routers>,
     /// Runs the checks of `peer doctor` on any node.
-    pub doctor: Arc<dyn doctor::NodeChecks>,
+    pub doctor: Arc<dyn NodeChecks>,
     /// Reads and writes the volumes of any node.
-    pub volumes: Arc<dyn VolumeNodes>,
+    pub volumes: Arc<Coordinator>,
+    /// Restores snapshots.
+    pub backups: Arc<BackupContext>,
     /// The distribution of images. Tests with a fake agent have none.
-    pub images: Option<Arc<images::ImageService>>,
+    pub images: Option<Arc<ImageService>>,
     /// The transport, which has the node's current signing key. Tests with a fake agent have none.
     pub net: Option<peer_transport::Net>,
     /// Connects to the containers of any node's tasks.
     pub containers: Arc<dyn ContainerNodes>,
     /// Connects to the ports of any node's tasks. Tests with a fake agent have none.
-    pub forwards: Option<containers::ForwardService>,
+    pub forwards: Option<ForwardService>,
     /// A human-readable description of the data plane.
     pub mesh_description: String,
     /// Creates local bridges for standalone containers on cluster networks. `None` without a Docker
@@ -202,8 +180,6 @@ pub struct Api {
     pub(crate) engine: Option<EngineProxy>,
     pub(crate) deps: ApiDependencies,
     pub(crate) agent_version: String,
-    /// The volumes whose transfer this node is coordinating.
-    pub(crate) transfers: NameLocks,
     /// The reads of containers that already have an audit entry.
     pub(crate) recent_reads: RecentReads,
     /// Limits the warnings about refused requests.
@@ -236,7 +212,6 @@ impl Api {
                 .map(|path| EngineProxy::new(path, stop.clone())),
             deps,
             agent_version: config.agent_version.clone(),
-            transfers: NameLocks::default(),
             recent_reads: RecentReads::default(),
             refusal_log: Default::default(),
             stop,
@@ -250,7 +225,6 @@ impl Api {
             engine: None,
             deps: self.deps.clone(),
             agent_version: self.agent_version.clone(),
-            transfers: self.transfers.clone(),
             recent_reads: self.recent_reads.clone(),
             refusal_log: Default::default(),
             stop: self.stop.clone(),
@@ -280,30 +254,4 @@ impl Api {
 
 fn wall_time() -> peer_model::time::WallTime {
     peer_io_util::clock::Clock::new().now().wall
-}
-
-/// A Docker API version, such as 1.47.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct ApiVersion {
-    /// The number before the dot.
-    pub major: u32,
-    /// The number after the dot.
-    pub minor: u32,
-}
-
-impl ApiVersion {
-    /// Parses `MAJOR.MINOR`.
-    pub fn parse(text: &str) -> Option<Self> {
-        let (major, minor) = text.split_once('.')?;
-        Some(Self {
-            major: major.parse().ok()?,
-            minor: minor.parse().ok()?,
-        })
-    }
-}
-
-impl std::fmt::Display for ApiVersion {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}.{}", self.major, self.minor)
-    }
 }

@@ -1,10 +1,10 @@
 //! Resolution of object references. The order is: full id, full name, unique id prefix.
 
-use super::backend::Snapshot;
 use super::response::ApiError;
 use peer_api_types::ResourceKind;
 use peer_core::io::RequestError;
 use peer_core::view::{NodeView, ServiceView};
+use peer_operations::Snapshot;
 
 /// Maximum number of ids listed in the error for an ambiguous reference.
 const MAX_LISTED_IDS: usize = 5;

@@ -4,11 +4,11 @@
 //! checked for each request, even on an open connection. A member serves the full API; a node on
 //! standby serves only [`super::standby`]. So does a locked node, until it is unlocked.
 
-use super::passthrough::EngineProxy;
 use super::standby::{self, StandbyRequest};
 use super::{Api, ApiConfig, request, router, serve_on, socket};
 use axum::extract::{Request, State};
 use axum::response::Response;
+use peer_operations::engine_proxy::EngineProxy;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

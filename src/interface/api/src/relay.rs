@@ -6,11 +6,11 @@
 //!
 //! The worker sends a `RelayRequest`, and the full node sends a `RelayResponse`.
 
-use crate::agent_handle::AgentHandle;
 use peer_identity::certs::CertifiedKey;
 use peer_model::ids::NodeId;
 use peer_model::nodes::Liveness;
 use peer_model::trust::Role;
+use peer_operations::agent_handle::AgentHandle;
 use peer_transport::Net;
 use peer_transport::stream::{ByteStream, Client, FrameLimits, Protocol, StreamKind};
 use serde::{Deserialize, Serialize};

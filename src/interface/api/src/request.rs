@@ -1,19 +1,22 @@
 //! Request parsing: the path, the query and a body of limited size.
 
-use super::ApiVersion;
 use super::consistency;
 use super::http_server::BODY_TIMEOUT;
 use super::response::ApiError;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, Uri};
+use futures_util::StreamExt;
 use http_body_util::{BodyExt, Limited};
 use peer_api_types::from_any_case;
 use peer_model::limits::MAX_API_BODY_BYTES;
 use peer_model::record::Hlc;
-use percent_encoding::percent_decode_str;
+use peer_operations::engine_proxy::ApiVersion;
+use peer_operations::{Upload, engine_proxy};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use std::collections::BTreeMap;
+
+pub use peer_operations::engine_proxy::path::{is_plain, segments, version_prefix};
 
 /// Maximum size of `X-Registry-Auth`, which is base64-encoded JSON with a user name and a token.
 /// Real tokens have up to a few kilobytes.
@@ -82,46 +85,6 @@ impl ParsedRequest {
             Err(_) => Err(ApiError::invalid("X-Registry-Auth is not valid base64")),
         }
     }
-}
-
-/// Returns the percent-decoded path segments, without a version prefix such as `v1.47`.
-pub fn segments(uri: &Uri) -> Vec<String> {
-    let mut segments = uri
-        .path()
-        .split('/')
-        .filter(|segment| !segment.is_empty())
-        .peekable();
-    if segments
-        .peek()
-        .is_some_and(|first| version(first).is_some())
-    {
-        segments.next();
-    }
-
-    segments
-        .map(|segment| percent_decode_str(segment).decode_utf8_lossy().into_owned())
-        .collect()
-}
-
-/// Returns whether the engine, which decodes and cleans a path itself, leaves this segment
-/// unchanged.
-pub fn is_plain(segment: &str) -> bool {
-    !segment.starts_with('.')
-        && segment
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
-}
-
-/// Returns the API version at the start of a path, if it has one.
-pub fn version_prefix(uri: &Uri) -> Option<ApiVersion> {
-    uri.path()
-        .split('/')
-        .find(|segment| !segment.is_empty())
-        .and_then(version)
-}
-
-fn version(segment: &str) -> Option<ApiVersion> {
-    segment.strip_prefix('v').and_then(ApiVersion::parse)
 }
 
 /// Query parameters. If a key is repeated, the last value wins.
@@ -250,6 +213,11 @@ pub async fn discard(body: Body) {
 
     // A read error does not change the response.
     let _ = tokio::time::timeout(BODY_TIMEOUT, reading).await;
+}
+
+/// Returns the parts of a body as they arrive.
+pub fn upload(body: Body) -> Upload {
+    StreamExt::boxed(engine_proxy::body::boxed(body).into_data_stream())
 }
 
 #[cfg(test)]

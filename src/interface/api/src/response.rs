@@ -3,7 +3,6 @@
 //! An error is `{"message": ...}` with exactly the content type `application/json`; with a charset
 //! suffix the docker CLI prints the raw JSON. A body that clients parse is never empty.
 
-use crate::ApiVersion;
 use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
@@ -14,8 +13,12 @@ use peer_api_types::{
     Warnings,
 };
 use peer_core::io::{RequestError, WriteReceipt};
+use peer_engine::images::ImageError;
 use peer_model::networks::NetworkSpecError;
 use peer_model::nodes::ParseAvailabilityError;
+use peer_operations::OperationError;
+use peer_operations::engine_proxy::ApiVersion;
+use peer_operations::volumes::VolumeError;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
@@ -186,6 +189,36 @@ fn docker_prefix(error: &RequestError) -> &'static str {
     }
 }
 
+impl From<OperationError> for ApiError {
+    fn from(error: OperationError) -> Self {
+        match error {
+            OperationError::Invalid(message) => Self::invalid(message),
+            OperationError::NotFound(message) => Self::not_found(message),
+            OperationError::Conflict(message) => Self::new(StatusCode::CONFLICT, message),
+            OperationError::Unavailable(message) => Self::unavailable(message),
+            OperationError::Unsupported(message) => Self::unsupported(message),
+            OperationError::EngineRefused(message) => {
+                Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
+            }
+            OperationError::Restic(error) => error.into(),
+            OperationError::Request(error) => error.into(),
+            OperationError::Step(error) => Self::from_step(error),
+        }
+    }
+}
+
+impl From<VolumeError> for ApiError {
+    fn from(error: VolumeError) -> Self {
+        OperationError::from(error).into()
+    }
+}
+
+impl From<ImageError> for ApiError {
+    fn from(error: ImageError) -> Self {
+        OperationError::from(error).into()
+    }
+}
+
 impl From<ParseAvailabilityError> for ApiError {
     fn from(error: ParseAvailabilityError) -> Self {
         Self::invalid(error.to_string())
@@ -242,10 +275,13 @@ pub fn ok(value: &impl Serialize) -> ApiResult {
     Ok(json(StatusCode::OK, value))
 }
 
-/// Builds a 200 response that streams the received values, with one JSON object per line.
-pub fn json_lines<T: Serialize + Send + 'static>(mut values: mpsc::Receiver<T>) -> Response {
+/// Builds a 200 response that renders each received value as one line of JSON.
+pub fn json_lines<T: Send + 'static, Line: Serialize + 'static>(
+    mut values: mpsc::Receiver<T>,
+    render: fn(T) -> Line,
+) -> Response {
     let lines = stream::poll_fn(move |context| values.poll_recv(context))
-        .map(|value| serde_json::to_string(&value).map(|line| line + "\n"));
+        .map(move |value| serde_json::to_string(&render(value)).map(|line| line + "\n"));
 
     let headers = [(CONTENT_TYPE, "application/x-ndjson")];
     (headers, Body::from_stream(lines)).into_response()
@@ -288,4 +324,25 @@ pub fn updated(receipt: WriteReceipt) -> ApiResult {
         peer_revision: receipt.revision,
         warnings: Warnings::new(receipt.warnings),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use peer_core::io::Ticket;
+    use peer_model::ids::CommandId;
+
+    #[test]
+    fn unknown_outcome_of_step_has_no_request_id() {
+        let ticket = Ticket {
+            command: CommandId::from_u128(5),
+            since: Some(9),
+        };
+
+        let error = ApiError::from(VolumeError::from(RequestError::OutcomeUnknown { ticket }));
+
+        assert_eq!(error.body.code, Some(ErrorCode::OutcomeUnknown));
+        assert_eq!(error.body.request_id, None);
+        assert!(!error.body.message.contains(&ticket.to_string()));
+    }
 }

@@ -3,13 +3,13 @@
 use super::containers::{self, Dispatched};
 use super::handlers::networks;
 use super::request::{self, ParsedRequest};
-use super::request_id;
 use super::response::{ApiError, ApiResult};
 use super::routes::{Handler, Route, Scope};
-use super::{API_VERSION, Api, ApiVersion, MIN_API_VERSION, access};
+use super::{Api, access, request_id};
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use futures_util::future::BoxFuture;
+use peer_operations::engine_proxy::{API_VERSION, ApiVersion, MIN_API_VERSION};
 use std::sync::Arc;
 use tracing::Instrument;
 

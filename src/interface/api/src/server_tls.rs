@@ -1,12 +1,12 @@
 //! TLS configurations of the TCP API and the dashboard.
 
-use crate::agent_handle::AgentHandle;
 use crate::relay::Relay;
 use crate::wall_time;
 use anyhow::Context;
 use peer_identity::certs::{self, CertifiedKey};
 use peer_io_util::tls::crypto_provider;
 use peer_model::problem::{ConditionKind, NodeProblem};
+use peer_operations::agent_handle::AgentHandle;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject;

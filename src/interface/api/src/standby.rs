@@ -6,11 +6,10 @@
 
 use super::handlers::{swarm, system};
 use super::mode_switch::ModeSwitch;
-use super::passthrough::{self, EngineProxy};
 use super::request::{self, ParsedRequest};
 use super::response::{self, ApiError, ApiResult};
 use super::routes::{self, Standby};
-use super::{ApiVersion, router, swarm_settings};
+use super::{passthrough, router, swarm_settings};
 use crate::handlers::trust::autolock;
 use axum::body::Body;
 use axum::extract::Request;
@@ -25,6 +24,7 @@ use peer_model::ids::NodeId;
 use peer_model::networks::NetworkSettingsChange;
 use peer_model::nodes::Availability;
 use peer_model::trust::Role;
+use peer_operations::engine_proxy::{ApiVersion, EngineProxy};
 use peer_transport::interface::parse_ip_and_port;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use tokio::sync::oneshot;
@@ -104,7 +104,7 @@ async fn respond(switch: &ModeSwitch, request: Request) -> Response {
     let result = if action != Standby::Forward {
         perform(switch, action, &segments, request).await
     } else if let Some(engine) = &switch.engine {
-        return engine.forward(request).await.into_response();
+        return passthrough::forward(engine, request).await.into_response();
     } else {
         request::discard(request.into_body()).await;
         match &segments[..] {

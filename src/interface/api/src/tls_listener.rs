@@ -5,14 +5,12 @@
 //! connections (`exec -it`). A worker passes each connection on to a full node through
 //! [`crate::relay`].
 
-use super::access;
 use super::caller::Caller;
 use super::http_server::{self, WriteTimeout};
-use super::passthrough::UpgradeTracker;
 use super::relay::{Relay, RelayProtocol, RelayRequest, RelayResponse};
 use super::response::ApiError;
 use super::server_tls::{self, DASHBOARD_NAME, ServerNames};
-use super::{Api, consistency, request, router, wall_time};
+use super::{Api, access, consistency, request, router, wall_time};
 use crate::handlers::trust::clients;
 use anyhow::{Context, anyhow};
 use axum::body::Body;
@@ -24,13 +22,13 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use peer_identity::certs::{self, ClientIdentity};
-use peer_io_util::accept_loop;
 use peer_io_util::conn_limit::{ConnectionLimiter, ConnectionSlot};
 use peer_io_util::log_throttle::LogThrottle;
-use peer_io_util::task;
+use peer_io_util::{accept_loop, task};
 use peer_model::audit::Actor;
 use peer_model::ids::NodeId;
 use peer_model::trust::access::{ClientRole, UnsealedApiCa};
+use peer_operations::engine_proxy::UpgradeTracker;
 use peer_transport::stream::Server;
 use peer_transport::{RecvStream, SendStream};
 use std::fmt::Display;

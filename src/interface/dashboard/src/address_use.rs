@@ -1,8 +1,8 @@
 //! How many addresses of each network are in use, for the metrics and the web UI.
 
-use peer_api::Snapshot;
 use peer_model::ids::ObjectId;
 use peer_model::networks::{Ipv4Net, Subnet};
+use peer_operations::Snapshot;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The addresses of one network.

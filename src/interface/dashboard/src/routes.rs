@@ -3,8 +3,8 @@
 use super::DashboardState;
 use axum::extract::State;
 use axum::http::HeaderMap;
-use peer_api::doctor::hosts::{check_dns, node_addresses};
 use peer_api::{ApiResult, ok, render};
+use peer_operations::doctor::hosts::{check_dns, node_addresses};
 use serde_json::json;
 use std::sync::Arc;
 

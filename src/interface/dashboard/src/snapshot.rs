@@ -5,7 +5,6 @@
 
 use crate::address_use::{self, AddressUse};
 use crate::node_stats::{Usage, Utilization};
-use peer_api::Snapshot;
 use peer_core::view::{NetworkView, NodeView, RunSummary, ServiceView, TaskView, VolumeView};
 use peer_model::alerts::Alert;
 use peer_model::ids::{NodeId, ObjectId, TaskId};
@@ -16,6 +15,7 @@ use peer_model::services::rollout::Rollout;
 use peer_model::spec::{AppProtocol, Mode, MountKind, Order, PortGroup, PublishMode};
 use peer_model::tasks::Slot;
 use peer_model::time::WallTime;
+use peer_operations::Snapshot;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 

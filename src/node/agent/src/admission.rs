@@ -1,12 +1,12 @@
 //! The agent's side of a join: a member that knows the leader redirects the node to it.
 
-use peer_api::agent_handle::{ACTOR, AgentHandle};
 use peer_core::io::{AdmissionError, BarrierKind, Candidate, ErrorCode, Request, RequestError};
 use peer_core::{Core, ValidToken};
 use peer_io_util::log_names;
 use peer_model::audit::Actor;
 use peer_model::ids::TokenId;
 use peer_model::trust::Role;
+use peer_operations::agent_handle::{ACTOR, AgentHandle};
 use peer_transport::{JoinApproval, JoinAttempt, JoinRejection, JoinService};
 use std::sync::Arc;
 

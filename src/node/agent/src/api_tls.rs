@@ -2,7 +2,6 @@
 
 use super::AgentConfig;
 use peer_api::Api;
-use peer_api::agent_handle::AgentHandle;
 use peer_api::relay::Relay;
 use peer_api::server_tls::ServerNames;
 use peer_api::tls_listener::{self, TlsServer};
@@ -12,6 +11,7 @@ use peer_io_util::task;
 use peer_model::record::{Key, Value};
 use peer_model::trust::access::ApiCa;
 use peer_model::trust::sealed::Sealed;
+use peer_operations::agent_handle::AgentHandle;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;

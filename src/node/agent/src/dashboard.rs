@@ -6,12 +6,12 @@
 
 use crate::{AgentConfig, DashboardChoice, api_tls};
 use peer_api::DashboardLink;
-use peer_api::agent_handle::AgentHandle;
 use peer_api::relay::Relay;
 use peer_api::server_tls::DashboardTls;
 use peer_dashboard::{DashboardServer, DashboardSources};
 use peer_identity::{DataDir, random};
 use peer_io_util::task;
+use peer_operations::agent_handle::AgentHandle;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;

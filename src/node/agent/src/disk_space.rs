@@ -2,12 +2,12 @@
 //!
 //! They are separate, so that a slow removal does not delay the report of disk pressure.
 
-use peer_api::agent_handle::AgentHandle;
 use peer_engine::docker::EngineRoot;
 use peer_engine::{AnyEngine, DockerEngine};
 use peer_io_util::clock::aligned_interval;
 use peer_io_util::task;
 use peer_model::nodes::disk::DiskSpace;
+use peer_operations::agent_handle::AgentHandle;
 use std::path::Path;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};

@@ -2,8 +2,8 @@
 
 use crate::options::{DEFAULT_ENGINE, DEFAULT_LISTEN, read_settings};
 use crate::{AgentConfig, MeshChoice};
-use peer_api::doctor::{Check, Finding, Machine};
 use peer_identity::{DataDir, DataDirError};
+use peer_operations::doctor::{Check, Finding, Machine};
 use std::io::ErrorKind;
 use std::net::{SocketAddr, UdpSocket};
 use std::path::PathBuf;

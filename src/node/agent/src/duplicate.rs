@@ -6,7 +6,6 @@
 //! restarted, and would take over as soon as the original restarts.
 
 use crate::event_loop::{Drivers, Inputs};
-use peer_api::agent_handle::{AgentCondition, Command};
 use peer_core::Core;
 use peer_core::io::{Request, RequestError, WriteReceipt};
 use peer_model::engine::{ContainerState, EngineEvent, EngineOp, OpId};
@@ -14,6 +13,7 @@ use peer_model::ids::NodeId;
 use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::spec::DEFAULT_STOP_GRACE;
 use peer_model::wire::message::MemberState;
+use peer_operations::agent_handle::{AgentCondition, Command};
 use peer_transport::{DUPLICATE_REPORT_INTERVAL, Net, Refusal};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

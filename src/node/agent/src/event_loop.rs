@@ -14,13 +14,8 @@ use crate::inbox::Inbox;
 use crate::trace::TraceWriter;
 use crate::{ExitReason, bootstrap, cluster_network};
 use peer_acme::Issuer;
-use peer_api::agent_handle::{AgentCondition, Command};
-use peer_api::containers::{ContainerService, ForwardService};
 use peer_api::events::EventLog;
-use peer_api::logs::LogService;
-use peer_api::network_probe::ProbeService;
 use peer_api::tls_listener::TlsServer;
-use peer_api::volumes::VolumeService;
 use peer_core::Core;
 use peer_core::cluster_events::ClusterEventKind;
 use peer_core::io::{
@@ -43,6 +38,11 @@ use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::time::Now;
 use peer_model::trust::Role;
 use peer_netd::RouterHandle;
+use peer_operations::agent_handle::{AgentCondition, Command};
+use peer_operations::containers::{ContainerService, ForwardService};
+use peer_operations::logs::LogService;
+use peer_operations::networks::probe::ProbeService;
+use peer_operations::volumes::VolumeService;
 use peer_transport::stream::{self, StreamError, StreamKind};
 use peer_transport::{Net, NetEvent, Refusal};
 use std::collections::BTreeMap;
@@ -88,9 +88,9 @@ pub struct StreamHandlers {
     pub logs: LogService,
     pub node_stats: NodeStats,
     pub probes: ProbeService,
-    pub doctor: peer_api::doctor::DoctorService,
+    pub doctor: peer_operations::doctor::DoctorService,
     pub volumes: VolumeService,
-    pub images: Arc<peer_api::images::ImageService>,
+    pub images: Arc<peer_operations::images::ImageService>,
     pub containers: ContainerService,
     pub forwards: ForwardService,
     pub api: Arc<TlsServer>,

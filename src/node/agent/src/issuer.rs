@@ -2,9 +2,9 @@
 
 use futures_util::future::BoxFuture;
 use peer_acme::{Cluster, Issuer, SubmitError};
-use peer_api::agent_handle::AgentHandle;
 use peer_core::io::{Request, RequestError};
 use peer_model::https::{AcmeReport, TlsError};
+use peer_operations::agent_handle::AgentHandle;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 

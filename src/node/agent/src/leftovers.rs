@@ -4,12 +4,12 @@
 //! containers of the old one. They are never removed automatically, because they may hold the only
 //! copy of some data, or belong to an agent of another cluster that shares the engine.
 
-use peer_api::agent_handle::AgentHandle;
 use peer_engine::DockerEngine;
 use peer_model::engine::LABEL_NODE;
 use peer_model::ids::NodeId;
 use peer_model::nodes::Liveness;
 use peer_model::problem::{ConditionKind, NodeProblem};
+use peer_operations::agent_handle::AgentHandle;
 use std::time::Duration;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);

@@ -73,13 +73,13 @@ pub use watchdog::run_watchdog;
 
 use crate::cluster_runtime::ClusterRuntime;
 use peer_api::ModeSwitch;
-use peer_api::agent_handle::AgentHandle;
 use peer_core::io::Request;
 use peer_engine::AnyEngine;
 use peer_identity::{DataDir, Identity, Token};
 use peer_io_util::clock::Clock;
 use peer_model::ids::NodeId;
 use peer_model::trust::{DEFAULT_TOKEN_LIFETIME, Role};
+use peer_operations::agent_handle::AgentHandle;
 use peer_transport::Net;
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -5,7 +5,6 @@
 //! a response is lost. The incidents of [local alerts](Alert::is_local) are in a file instead.
 
 use peer_alerts::{Destination, Tracker};
-use peer_api::agent_handle::AgentHandle;
 use peer_api_types::{AlertMessage, AlertStatus};
 use peer_core::io::RequestError;
 use peer_core::view::{AlertsView, ReceiverView};
@@ -15,6 +14,7 @@ use peer_model::alerts::{Alert, AlertRequest, Incident, NO_QUORUM};
 use peer_model::backoff::Backoff;
 use peer_model::problem::{ConditionKind, NodeProblem, Subject};
 use peer_model::time::Now;
+use peer_operations::agent_handle::AgentHandle;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

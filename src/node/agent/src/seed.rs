@@ -9,12 +9,12 @@
 //! *vouches* that it is a full node, and only until this worker first reaches a full node.
 
 use crate::{AgentConfig, bootstrap};
-use peer_api::agent_handle::AgentHandle;
 use peer_core::Core;
 use peer_core::io::Event;
 use peer_io_util::task;
 use peer_model::ids::NodeId;
 use peer_model::problem::{ConditionKind, NodeProblem};
+use peer_operations::agent_handle::AgentHandle;
 use peer_transport::{FindError, Net};
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -12,15 +12,8 @@ use crate::{
     Agent, AgentConfig, ExitReason, StartError, admission, api_tls, cluster_network, dashboard,
     disk_space, doctor, options, restore, seed,
 };
-use peer_api::agent_handle::{AgentHandle, Command};
-use peer_api::containers::{ContainerService, ForwardService};
-use peer_api::doctor::DoctorService;
 use peer_api::events::EventLog;
-use peer_api::images::{ImageResolver, ImageService};
-use peer_api::logs::LogService;
-use peer_api::network_probe::ProbeService;
 use peer_api::relay::Relay;
-use peer_api::volumes::VolumeService;
 use peer_api::{Api, ApiDependencies, ModeSwitch};
 use peer_core::inspect::PersistedState;
 use peer_core::io::{Boot, FirstBoot, NetworkEvent};
@@ -33,8 +26,7 @@ use peer_engine::volumes::Volumes;
 use peer_identity::{DataDir, Identity, random};
 use peer_io_util::clock::Clock;
 use peer_io_util::held_sockets::SocketHolder;
-use peer_io_util::log_names;
-use peer_io_util::task;
+use peer_io_util::{log_names, task};
 use peer_mesh::{TunnelFuture, TunnelOpener};
 use peer_model::engine::ContainerOwner;
 use peer_model::ids::NodeId;
@@ -42,6 +34,14 @@ use peer_model::networks::NetworkSupport;
 use peer_model::record::Term;
 use peer_model::trust::Role;
 use peer_netd::RouterHandle;
+use peer_operations::agent_handle::{AgentHandle, Command};
+use peer_operations::backups::{BackupContext, start_backups};
+use peer_operations::containers::{ContainerService, ForwardService};
+use peer_operations::doctor::DoctorService;
+use peer_operations::images::{ImageResolver, ImageService};
+use peer_operations::logs::LogService;
+use peer_operations::networks::probe::ProbeService;
+use peer_operations::volumes::{Coordinator, VolumeService};
 use peer_transport::{Net, NetConfig, NetError, NetEvent};
 use std::io;
 use std::net::SocketAddr;
@@ -491,7 +491,7 @@ impl Startup {
             node_stats: node_stats.clone(),
             routers: Arc::new(probes.clone()),
             images: Arc::new(ImageResolver::new(
-                &config.api_config(),
+                config.api_config().engine,
                 services.images.clone(),
             )),
         };
@@ -510,16 +510,24 @@ impl Startup {
         let dashboard_url = dashboard_link.as_ref().map(|link| link());
 
         // The API, on TCP, on the read-only sockets of tasks and on the agent's socket.
+        let containers = Arc::new(services.containers.clone());
+        let volumes = Coordinator::new(
+            Arc::new(handle.clone()),
+            Arc::new(services.volumes.clone()),
+            stop.clone(),
+        );
+        let backups = BackupContext::new(volumes.clone(), containers.clone());
         let dependencies = ApiDependencies {
             logs: Arc::new(services.logs.clone()),
             events: observers.events.clone(),
             dashboard_link,
-            containers: Arc::new(services.containers.clone()),
+            containers,
             forwards: Some(services.forwards.clone()),
             mesh: mesh.clone(),
             routers: Arc::new(probes.clone()),
             doctor: Arc::new(doctor.clone()),
-            volumes: Arc::new(services.volumes.clone()),
+            volumes,
+            backups: backups.clone(),
             images: Some(services.images.clone()),
             net: Some(net.clone()),
             mesh_description,
@@ -538,7 +546,7 @@ impl Startup {
         }
 
         // Backups and alerts.
-        peer_api::volumes::start_backups(api.clone(), handle.clone());
+        start_backups(backups, handle.clone());
         let notifying = crate::notifier::run(
             handle.clone(),
             self.clock.clone(),
@@ -640,7 +648,7 @@ impl Startup {
                 stop.clone(),
             ),
             containers: ContainerService::new(
-                &config.api_config(),
+                config.api_config().engine,
                 owner,
                 handle.clone(),
                 net.clone(),

@@ -5,8 +5,7 @@
 
 mod redact;
 
-use crate::agent_handle::ACTOR;
-use crate::caller::{Caller, RELAY};
+use crate::caller::Caller;
 use crate::consistency::{self, Admitted};
 use crate::handlers::trust::clients;
 use crate::response::ApiError;
@@ -18,6 +17,7 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use peer_model::audit::Actor;
 use peer_model::trust::access::ClientRole;
+use peer_operations::agent_handle::{ACTOR, RELAY};
 use std::sync::Arc;
 use tokio::time::Instant;
 

@@ -5,16 +5,15 @@
 //! Every exec, attach and copy gets an entry. Tools poll a container's state and logs, so a
 //! client's repeated reads get one entry per hour. So do its forwarded connections to one port.
 
-use super::route::Operation;
-use crate::Api;
-use crate::agent_handle::current_actor;
 use crate::render::raw_object::RawObject;
-use crate::request;
 use crate::response::ApiError;
+use crate::{Api, request};
 use axum::body::Body;
 use axum::extract::Query;
 use parking_lot::{Mutex, MutexGuard};
 use peer_core::io::{ContainerAccess, Request};
+use peer_operations::agent_handle::current_actor;
+use peer_operations::containers::route::Operation;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -4,12 +4,7 @@
 //! need no quorum. They are absent from the table of read-only routes, so they need the admin role.
 
 use super::audit;
-use super::forward_copy::copy_both_ways;
-use super::forward_stream::{MAX_FORWARDS, TaskPort};
 use super::resolve::MAX_SERVICE_NAME_DOTS;
-use super::stream::Duplex;
-use crate::backend::{Selection, Snapshot, SnapshotScope};
-use crate::passthrough::UpgradeTracker;
 use crate::request::ParsedRequest;
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, lookup};
@@ -23,6 +18,9 @@ use peer_core::view::TaskView;
 use peer_io_util::task;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::tasks::{Slot, TaskPhase};
+use peer_operations::containers::{Duplex, MAX_FORWARDS, TaskPort, copy_both_ways};
+use peer_operations::engine_proxy::UpgradeTracker;
+use peer_operations::{Selection, Snapshot, SnapshotScope};
 use std::io;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;

@@ -1,9 +1,8 @@
 //! Access to the container of any task from any full node: `docker exec`, `attach`, `logs`, `cp`
 //! and `inspect`.
 //!
-//! `route` lists the engine's routes that work across nodes. `resolve` finds the task that a
-//! reference means, and `audit` records the access. `stream` carries the request to the task's
-//! node. `forward` and `forward_stream` do the same for the connections of `peer port-forward`.
+//! `resolve` finds the task that a reference means, and `audit` records the access. `forward` has
+//! the routes of `peer port-forward`. [`peer_operations::containers`] connects to the task's node.
 //!
 //! Invariants:
 //!
@@ -15,23 +14,13 @@
 
 mod audit;
 pub(crate) mod forward;
-mod forward_copy;
-mod forward_stream;
 mod network_ids;
 mod resolve;
-mod route;
-mod stream;
 
 pub(crate) use audit::RecentReads;
-pub use forward_stream::ForwardService;
 pub(crate) use network_ids::with_cluster_network_ids;
-#[cfg(test)]
-pub(crate) use stream::TaskEngine;
-pub use stream::{ConnectError, ContainerNodes, ContainerService, EngineConnection};
 
-use crate::backend::{Selection, SnapshotScope};
-use crate::caller::{self, Caller};
-use crate::passthrough::{self, EngineProxy, EngineResponse, FetchError};
+use crate::caller::Caller;
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, request};
 use axum::body::Body;
@@ -42,37 +31,20 @@ use peer_model::engine::LABEL_TASK;
 use peer_model::ids::NodeId;
 use peer_model::nodes::Liveness;
 use peer_model::trust::access::ClientRole;
-use route::{Operation, Route};
-use serde::de::DeserializeOwned;
+use peer_operations::agent_handle::relaying_worker;
+use peer_operations::containers::route::{self, Operation, Route};
+use peer_operations::containers::{
+    ConnectError, EngineConnection, InspectedContainer, RESPONSE_TIMEOUT, inspect,
+};
+use peer_operations::engine_proxy::{self, EngineResponse, FetchError};
+use peer_operations::{OperationError, Selection, SnapshotScope};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Timeout for the response headers of an engine, except after an upload.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_CREATED_EXEC_BYTES: usize = 4096;
 const TASK_NAME_LABEL: &str = "com.docker.swarm.task.name";
-
-/// The fields of `GET /containers/{id}/json` that identify a task.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct InspectedContainer {
-    config: ContainerConfig,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ContainerConfig {
-    labels: Option<BTreeMap<String, String>>,
-}
-
-impl InspectedContainer {
-    fn label(&self, key: &str) -> Option<&str> {
-        self.config.labels.as_ref()?.get(key).map(String::as_str)
-    }
-}
 
 /// The response to `POST /containers/{id}/exec`.
 #[derive(Serialize, Deserialize)]
@@ -125,9 +97,9 @@ pub(crate) async fn dispatch(api: &Api, segments: &[&str], mut request: Request)
             let response = forward(api, route, destination, &detail, request).await;
             return Dispatched::Response(response);
         }
-        Ok(None) if caller::relaying_worker().is_none() => return Dispatched::Local(request),
+        Ok(None) if relaying_worker().is_none() => return Dispatched::Local(request),
         // A relayed client has no access to this node's engine.
-        Ok(None) => route.not_found(),
+        Ok(None) => route.not_found().into(),
         Err(error) => error,
     };
 
@@ -192,26 +164,13 @@ async fn audit_local_access(
     }
 }
 
-/// Inspects a container or an exec instance.
-async fn inspect<T: DeserializeOwned>(
-    engine: &EngineProxy,
-    kind: &str,
-    reference: &str,
-) -> Result<T, FetchError> {
-    let path = format!("/{kind}/{reference}/json");
-    let request = passthrough::empty_request(axum::http::Method::GET, &path);
-
-    let body = engine.fetch_body(request, RESPONSE_TIMEOUT).await?;
-    Ok(serde_json::from_slice(&body)?)
-}
-
 /// Sends a request to the engine of the task's node, and adapts the response for the client.
 async fn forward(
     api: &Api,
     route: Route<'_>,
     destination: Destination,
     detail: &str,
-    mut request: Request,
+    request: Request,
 ) -> ApiResult {
     let (hostname, connection) = match connect(api, route, &destination, detail).await {
         Ok(connected) => connected,
@@ -226,16 +185,18 @@ async fn forward(
         reference: &destination.id,
         ..route
     };
+    let mut request = request.map(engine_proxy::body::boxed);
     remote_route.rewrite(version, &mut request)?;
 
     let send = |request| send_to_node(connection, request, route.operation, &hostname);
-    let response = passthrough::proxy(request, &api.stop, send).await?;
+    let response = engine_proxy::proxy(request, &api.stop, send).await?;
+    let response = response.map(Body::new);
 
     match route.operation {
         Operation::Inspect => with_cluster_network_ids(api, response).await,
         Operation::CreateExec if response.status().is_success() => {
             let Some(id) = read_exec_id(response).await else {
-                return Err(node_failed(&hostname, "it returned no valid exec id"));
+                return Err(node_failed(&hostname, "it returned no valid exec id").into());
             };
 
             // The id names its node, so any full node can route the next requests without state.
@@ -250,17 +211,17 @@ async fn forward(
 /// on.
 async fn send_to_node(
     connection: EngineConnection,
-    request: Request,
+    request: engine_proxy::Request,
     operation: Operation,
     hostname: &str,
-) -> Result<EngineResponse, ApiError> {
+) -> Result<EngineResponse, OperationError> {
     // The response to an upload comes only after the whole archive.
     let limit = if operation == Operation::CopyIn {
         Duration::MAX
     } else {
         RESPONSE_TIMEOUT
     };
-    let response = timeout(limit, passthrough::send_on(connection, request))
+    let response = timeout(limit, engine_proxy::send_on(connection, request))
         .await
         .map_err(|_| node_failed(hostname, FetchError::Timeout(limit)))?
         .map_err(|error| node_failed(hostname, error))?;
@@ -275,8 +236,8 @@ async fn send_to_node(
     Ok(response)
 }
 
-fn node_failed(hostname: &str, error: impl Display) -> ApiError {
-    ApiError::unavailable(format!("node {hostname} failed: {error}"))
+fn node_failed(hostname: &str, error: impl Display) -> OperationError {
+    OperationError::Unavailable(format!("node {hostname} failed: {error}"))
 }
 
 /// Connects to the destination and audits the access. Also returns the node's hostname.

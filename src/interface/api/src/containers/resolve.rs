@@ -4,13 +4,13 @@
 //! matches several tasks is therefore refused, and a name never depends on a reported id.
 
 use super::Destination;
-use super::route::{Operation, Route, is_hex};
-use crate::backend::{Selection, Snapshot, SnapshotScope};
 use crate::render::tasks::{TaskRow, rows};
 use crate::response::ApiError;
 use crate::{Api, lookup};
 use peer_core::view::TaskView;
 use peer_model::tasks::{DesiredState, Slot};
+use peer_operations::containers::route::{Operation, Route, is_hex};
+use peer_operations::{Selection, Snapshot, SnapshotScope};
 
 /// The length of the ids that Docker's lists show. A shorter prefix could equal the name of a
 /// service, such as `db`, and `docker inspect db` would then return a container.

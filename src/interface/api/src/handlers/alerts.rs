@@ -2,7 +2,7 @@
 
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
-use crate::{Api, SnapshotScope, wall_time};
+use crate::{Api, wall_time};
 use axum::http::StatusCode;
 use peer_alerts::{Destination, WebhookUrl};
 use peer_api_types::{
@@ -14,6 +14,7 @@ use peer_core::view::ReceiverView;
 use peer_model::alerts::{Alert, AlertRequest, ReceiverSettings, Webhook};
 use peer_model::https::SecretText;
 use peer_model::limits::MAX_WEBHOOK_TEXT_BYTES;
+use peer_operations::SnapshotScope;
 use std::time::Duration;
 
 const DEFAULT_DELAY: Duration = Duration::from_secs(60);

@@ -3,18 +3,19 @@
 //! A backup or a check is only requested here, and the leader selects its node. Everything that
 //! reads a repository runs restic on this node.
 
-use super::volumes::{binding, node_parameter};
+use super::volumes::{binding, node_parameter, progress_response};
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
-use crate::volumes::LocationCheck;
-use crate::volumes::restore::{self, DumpRestore, Part, SnapshotPicker};
-use crate::{Api, SnapshotScope, wall_time};
+use crate::{Api, wall_time};
 use axum::http::StatusCode;
 use peer_api_types::{BackupSnapshot, ClusterBackupPolicy, RepoSpec, RestorePlan};
 use peer_core::io::{Request, RequestError, ResourceKind};
 use peer_model::backups::{ClusterPolicy, RepositoryAccess, RepositoryRequest, Retention};
 use peer_model::spec::check_setting_name;
 use peer_model::volumes::is_valid_volume_name;
+use peer_operations::SnapshotScope;
+use peer_operations::backups::location::LocationCheck;
+use peer_operations::backups::restore::{self, DumpRestore, Part, SnapshotPicker};
 use peer_restic::{Download, Error as ResticError, Restic, Snapshot};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -74,7 +75,7 @@ pub async fn add(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
     let location = if is_known {
         LocationCheck::Passed
     } else {
-        LocationCheck::begin(api, &access).await?
+        LocationCheck::begin(&api.deps.volumes, &access).await?
     };
 
     let restic = Restic::new(access.clone()).await?;
@@ -86,7 +87,7 @@ pub async fn add(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
         }
         result => result?,
     };
-    location.finish(api, &access, &id).await?;
+    location.finish(&api.deps.volumes, &access, &id).await?;
 
     let name = name.to_owned();
     update(
@@ -363,17 +364,25 @@ pub async fn restore(api: &Arc<Api>, call: &ParsedRequest) -> ApiResult {
 
     if parts.iter().any(|part| restore::is_dump(&part.snapshot)) {
         let snapshots = Vec::from_iter(parts.iter().map(|part| part.snapshot.clone()));
-        let restore = DumpRestore::plan(api, listing.restic, parts, node, replace).await?;
+        let restore =
+            DumpRestore::plan(&api.deps.backups, listing.restic, parts, node, replace).await?;
         for snapshot in &snapshots {
             record_read(api, snapshot).await?;
         }
-        return Ok(response::json_lines(restore.start(api.clone())));
+        return Ok(progress_response(restore.start(api.deps.backups.clone())));
     }
 
     let sizes = parts
         .iter()
         .map(|part| (&*part.destination, part.snapshot.bytes));
-    let transfer = restore::plan(api, &cluster, &Vec::from_iter(sizes), node, replace).await?;
+    let transfer = restore::plan(
+        &api.deps.volumes,
+        &cluster,
+        &Vec::from_iter(sizes),
+        node,
+        replace,
+    )
+    .await?;
 
     let mut uploads = Vec::new();
     for part in &parts {
@@ -382,7 +391,9 @@ pub async fn restore(api: &Arc<Api>, call: &ParsedRequest) -> ApiResult {
         uploads.push(upload);
     }
 
-    Ok(response::json_lines(transfer.start(api.clone(), uploads)))
+    Ok(progress_response(
+        transfer.start(api.deps.volumes.clone(), uploads),
+    ))
 }
 
 /// Handles `POST /peer/snapshots/ID/export`.

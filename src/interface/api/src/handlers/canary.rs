@@ -1,7 +1,6 @@
 //! Handlers for the canary release of a service: `/peer/services/{id}/canary`, `promote` and
 //! `abort`.
 
-use crate::backend::{Selection, SnapshotScope};
 use crate::request::ParsedRequest;
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, lookup};
@@ -9,6 +8,7 @@ use peer_core::cluster_events::change_id;
 use peer_core::io::Request as CoreRequest;
 use peer_model::canary::Canary;
 use peer_model::ids::ServiceId;
+use peer_operations::{Selection, SnapshotScope};
 
 /// Handles `GET /peer/services/ID/canary`.
 pub async fn inspect(api: &Api, service: &str) -> ApiResult {

@@ -14,7 +14,7 @@ use axum::response::IntoResponse;
 /// Forwards a request unchanged.
 pub async fn forward(api: &Api, segments: &[&str], request: Request) -> ApiResult {
     match &api.engine {
-        Some(engine) => engine.forward(request).await,
+        Some(engine) => passthrough::forward(engine, request).await,
         None => without_engine(api, segments, request).await,
     }
 }

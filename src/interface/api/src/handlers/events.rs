@@ -6,12 +6,11 @@
 
 use super::logs::parse_timestamp;
 use super::networks::bridges::translate_events;
-use crate::Api;
 use crate::events::{EventBatch, EventListener, RecordedEvent};
 use crate::filters::Filters;
-use crate::passthrough::EngineProxy;
 use crate::request::Query;
 use crate::response::{ApiError, ApiResult};
+use crate::{Api, passthrough};
 use axum::body::{Body, BodyDataStream, Bytes};
 use axum::extract::Request;
 use axum::http::header::{CONTENT_TYPE, HOST};
@@ -21,6 +20,7 @@ use futures_util::StreamExt;
 use peer_api_types::{Event, percent_encode};
 use peer_core::cluster_events::{ClusterEvent, ClusterEventKind};
 use peer_io_util::task;
+use peer_operations::engine_proxy::{self, EngineProxy};
 use serde_json::json;
 use std::fmt::Write;
 use std::sync::Arc;
@@ -68,7 +68,7 @@ pub async fn stream(api: &Arc<Api>, request: Request) -> ApiResult {
         && !params.includes_cluster()
         && !params.includes_networks()
     {
-        return engine.forward(request).await;
+        return passthrough::forward(engine, request).await;
     }
 
     let path = request.uri().path().to_owned();
@@ -84,14 +84,16 @@ pub async fn stream(api: &Arc<Api>, request: Request) -> ApiResult {
     };
 
     let engine = match start.live {
-        Some((engine, request)) => match timeout(CONNECT_TIMEOUT, engine.forward(request)).await {
-            Ok(Ok(response)) if response.status() == StatusCode::OK => {
-                EngineStream::Connected(LineReader::new(response))
+        Some((engine, request)) => {
+            match timeout(CONNECT_TIMEOUT, passthrough::forward(engine, request)).await {
+                Ok(Ok(response)) if response.status() == StatusCode::OK => {
+                    EngineStream::Connected(LineReader::new(response))
+                }
+                // The API version is too old, or this engine rejects a filter.
+                Ok(Ok(response)) if response.status().is_client_error() => return Ok(response),
+                _ => EngineStream::disconnected(),
             }
-            // The API version is too old, or this engine rejects a filter.
-            Ok(Ok(response)) if response.status().is_client_error() => return Ok(response),
-            _ => EngineStream::disconnected(),
-        },
+        }
         None => EngineStream::None,
     };
 
@@ -208,7 +210,10 @@ async fn fetch_engine_history(
     request: Request,
 ) -> Option<Vec<(u64, String)>> {
     let body = engine
-        .fetch_body(request, ENGINE_EVENTS_TIMEOUT)
+        .fetch_body(
+            request.map(engine_proxy::body::boxed),
+            ENGINE_EVENTS_TIMEOUT,
+        )
         .await
         .ok()?;
 
@@ -542,7 +547,7 @@ impl EventForwarder {
             return;
         };
 
-        self.engine = match timeout(CONNECT_TIMEOUT, engine.forward(request)).await {
+        self.engine = match timeout(CONNECT_TIMEOUT, passthrough::forward(engine, request)).await {
             Ok(Ok(response)) if response.status() == StatusCode::OK => {
                 EngineStream::Connected(LineReader::new(response))
             }

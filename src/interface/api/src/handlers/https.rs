@@ -1,7 +1,5 @@
 //! Handlers for `/peer/routes` and `/peer/tls`: routes, their certificates and their settings.
 
-use crate::backend::SnapshotScope;
-use crate::doctor::hosts::{check_dns, node_addresses};
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, render};
@@ -15,6 +13,8 @@ use peer_identity::site_certs;
 use peer_model::https::edge::{EdgeSettingsChange, IpNet};
 use peer_model::https::host::HostName;
 use peer_model::https::{AcmeSettingsChange, SecretText, UnsealedExternalAccount};
+use peer_operations::SnapshotScope;
+use peer_operations::doctor::hosts::{check_dns, node_addresses};
 use std::net::IpAddr;
 
 /// Handles `GET /peer/routes`.

@@ -1,11 +1,8 @@
 //! Handlers for `/peer/images`, and for the registry lookup of a pushed image.
 
 use crate::Api;
-use crate::agent_handle::{ACTOR, current_actor};
-use crate::images::{ImageService, PushSource};
 use crate::request::{self, ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult};
-use crate::volumes::transfer::discard_upload;
 use axum::extract::Request;
 use axum::http::header::EXPECT;
 use futures_util::StreamExt;
@@ -15,6 +12,9 @@ use peer_engine::images::{BaseImage, ImageError};
 use peer_io_util::task;
 use peer_model::images::ImageRef;
 use peer_model::images::pushed::{PushedImage, normalize_name};
+use peer_operations::agent_handle::{ACTOR, current_actor};
+use peer_operations::discard_upload;
+use peer_operations::images::{ImageService, PushSource};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -161,13 +161,13 @@ pub async fn upload(api: &Api, request: Request) -> ApiResult {
     let (name, base) = match check_upload(api, &parts.uri) {
         Ok(checked) => checked,
         Err(error) => {
-            task::spawn(discard_upload(body.into_data_stream()));
+            task::spawn(discard_upload(crate::request::upload(body)));
             return Err(error);
         }
     };
 
     // Reading sends `100 Continue`. A client such as curl sends no body without it.
-    let mut upload = Box::pin(body.into_data_stream().peekable());
+    let mut upload = Box::pin(crate::request::upload(body).peekable());
     if parts.headers.contains_key(EXPECT) {
         let _ = tokio::time::timeout(CONTINUE_TIMEOUT, upload.as_mut().peek()).await;
     }
@@ -183,7 +183,7 @@ fn start_push(api: &Api, name: String, source: PushSource) -> ApiResult {
     let running = ACTOR.scope(current_actor(), running).in_current_span();
     task::spawn(api.stop.clone().run_until_cancelled_owned(running));
 
-    Ok(response::json_lines(lines))
+    Ok(response::json_lines(lines, std::convert::identity))
 }
 
 /// Pushes an image, and sends its progress and then its result to `out`.
@@ -214,7 +214,7 @@ async fn run_push(
     match result {
         Ok(result) => last.result = Some(result),
         Err(error) => {
-            last.error = Some(*error.body);
+            last.error = Some(*ApiError::from(error).body);
             last.needs_all_layers = progress.borrow().needs_all_layers;
         }
     }

@@ -1,7 +1,6 @@
 //! Handlers for scheduled jobs, pre-start hooks and one-off commands: `/peer/services/{id}/runs`,
 //! `trigger`, `run`, `signal` and `cancel`.
 
-use crate::backend::{Selection, SnapshotScope};
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, lookup};
@@ -11,6 +10,7 @@ use peer_core::io::{Request as CoreRequest, RequestError, RunSignal, WriteReceip
 use peer_model::images::ImageRef;
 use peer_model::services::Service;
 use peer_model::spec::OneOff;
+use peer_operations::{Selection, SnapshotScope};
 use std::time::Duration;
 
 const DEFAULT_COMMAND_TIMEOUT: Duration = Duration::from_secs(60 * 60);

@@ -3,18 +3,19 @@
 //! Log lines from all nodes are merged into Docker's multiplexed stream. An unreachable node
 //! produces one error line and does not affect the other nodes' lines.
 
-use crate::backend::{Selection, Snapshot, SnapshotScope};
 use crate::handlers::services::invalid_parameter;
-use crate::logs::{LogItem, LogLine, LogReader, LogRequest, LogTarget, now_ns};
 use crate::render::tasks::{TaskRow, rows};
 use crate::request::{ParsedRequest, Query};
 use crate::response::{ApiError, ApiResult};
-use crate::{Api, ApiVersion, lookup};
+use crate::{Api, lookup};
 use axum::body::{Body, Bytes};
 use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::Response;
 use peer_model::ids::{NodeId, PublicId};
+use peer_operations::engine_proxy::ApiVersion;
+use peer_operations::logs::{LogItem, LogLine, LogReader, LogRequest, LogTarget, now_ns};
+use peer_operations::{Selection, Snapshot, SnapshotScope};
 use tokio::sync::mpsc;
 
 /// The first API version that has a separate content type for multiplexed streams.

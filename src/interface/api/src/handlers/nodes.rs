@@ -1,10 +1,8 @@
 //! Handlers for `/nodes`.
 
-use crate::backend::{Selection, SnapshotScope};
 use crate::filters::Filters;
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult, FAILED_PRECONDITION};
-use crate::volumes::VolumeError;
 use crate::{Api, lookup, render};
 use peer_api_types::{NodeRole, StringMap, Warning, WarningCode};
 use peer_core::io::{Reply, Request as CoreRequest, RequestError};
@@ -13,6 +11,8 @@ use peer_model::ids::NodeId;
 use peer_model::nodes::Availability;
 use peer_model::record::Hlc;
 use peer_model::trust::Role;
+use peer_operations::volumes::VolumeError;
+use peer_operations::{Selection, SnapshotScope};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 

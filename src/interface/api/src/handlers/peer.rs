@@ -1,6 +1,5 @@
 //! Handlers for `/peer`: operations that Docker's API does not have.
 
-use crate::backend::{Selection, SnapshotScope};
 use crate::render::raw_object::RawObject;
 use crate::render::spec::spec;
 use crate::request::ParsedRequest;
@@ -11,6 +10,8 @@ use peer_core::cluster_events::change_id;
 use peer_core::io::Request as CoreRequest;
 use peer_core::view::RevisionView;
 use peer_model::record::RevisionId;
+use peer_operations::doctor::diagnose;
+use peer_operations::{Selection, SnapshotScope};
 
 /// Handles `GET /peer/status`.
 pub async fn status(api: &Api) -> ApiResult {
@@ -142,6 +143,12 @@ pub async fn recover(api: &Api) -> ApiResult {
 /// Handles `POST /peer/stop`: stops the agent.
 pub async fn stop(api: &Api) -> ApiResult {
     response::updated(api.backend.request(CoreRequest::Stop).await?)
+}
+
+/// Handles `GET /peer/doctor`.
+pub async fn doctor(api: &Api) -> ApiResult {
+    let deps = &api.deps;
+    response::ok(&diagnose(&*deps.doctor, &*deps.routers, &deps.volumes).await?)
 }
 
 #[cfg(test)]

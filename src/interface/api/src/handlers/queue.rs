@@ -1,9 +1,9 @@
 //! Handlers for `/peer/queue`: the requests that wait on this node for a quorum.
 
 use crate::Api;
-use crate::backend::SnapshotScope;
 use crate::response::{self, ApiError, ApiResult};
 use peer_core::io::Request;
+use peer_operations::SnapshotScope;
 
 /// Handles `GET /peer/queue`.
 pub async fn list(api: &Api) -> ApiResult {

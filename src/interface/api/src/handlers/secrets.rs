@@ -1,7 +1,6 @@
 //! Handlers for `/secrets` and `/configs`. The two differ only in that a secret's content is never
 //! returned.
 
-use crate::backend::SnapshotScope;
 use crate::filters::Filters;
 use crate::render::raw_object::RawObject;
 use crate::render::secrets::object;
@@ -21,6 +20,7 @@ use peer_crypto::SealError;
 use peer_model::ids::ObjectId;
 use peer_model::secrets::{Object, ObjectKind, secret_driver, template_driver};
 use peer_model::spec::template;
+use peer_operations::SnapshotScope;
 use ring::digest::{SHA256, digest};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};

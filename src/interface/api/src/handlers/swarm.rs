@@ -2,13 +2,13 @@
 //! instead.
 
 use super::trust::{autolock, clients};
-use crate::backend::SnapshotScope;
 use crate::request::{self, ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, render, swarm_settings};
 use peer_api_types::{InitRequest, Warning, WarningCode};
 use peer_core::io::{Request as CoreRequest, RequestError};
 use peer_model::trust::Role;
+use peer_operations::SnapshotScope;
 use std::collections::BTreeSet;
 
 /// Docker's exact text. Clients match on it.

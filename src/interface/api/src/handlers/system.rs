@@ -4,16 +4,16 @@
 //! agent builds the whole response. While the engine does not respond, its last response is used. If
 //! it has never responded, the fields that only the engine can fill are empty.
 
-use crate::backend::{Snapshot, SnapshotScope};
-use crate::passthrough::EngineProxy;
 use crate::response::{self, ApiResult};
-use crate::{API_VERSION, Api, ApiVersion, MIN_API_VERSION, render, swarm_settings};
+use crate::{Api, render, swarm_settings};
 use axum::body::Body;
 use axum::http::HeaderValue;
 use axum::response::Response;
 use peer_api_types::{
     ComponentVersion, PluginsInfo, ProductInfo, SwarmInfo, SystemInfo, SystemVersion, Warning,
 };
+use peer_operations::engine_proxy::{API_VERSION, ApiVersion, EngineProxy, MIN_API_VERSION};
+use peer_operations::{Snapshot, SnapshotScope};
 use serde_json::{Map, Value, json};
 
 /// Handles `/_ping` on a member of a cluster.

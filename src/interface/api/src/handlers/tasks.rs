@@ -1,6 +1,5 @@
 //! Handlers for `/tasks`.
 
-use crate::backend::{Selection, Snapshot, SnapshotScope};
 use crate::filters::Filters;
 use crate::handlers::services::invalid_parameter;
 use crate::render::networks::NetworkIndex;
@@ -13,6 +12,7 @@ use peer_core::view::TaskView;
 use peer_model::ids::{NodeId, PublicId, TaskId};
 use peer_model::nodes::Availability;
 use peer_model::tasks::Slot;
+use peer_operations::{Selection, Snapshot, SnapshotScope};
 use std::collections::{BTreeMap, BTreeSet};
 
 const FILTERS: &[&str] = &[

@@ -2,7 +2,6 @@
 
 use super::nodes::{liveness, state};
 use super::{tls_info, version};
-use crate::backend::Snapshot;
 use crate::swarm_settings;
 use peer_api_types::{
     self as api, ClusterStatus, JoinTokens, LeaderSummary, LocalNodeState, LogStatus,
@@ -15,6 +14,7 @@ use peer_model::networks::NetworkSupport;
 use peer_model::nodes::Liveness;
 use peer_model::tasks::TaskPhase;
 use peer_model::trust::Role;
+use peer_operations::Snapshot;
 use std::collections::BTreeSet;
 
 /// Renders the cluster. `trust_root` is the CA certificate as PEM.

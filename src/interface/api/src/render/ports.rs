@@ -1,12 +1,12 @@
 //! JSON for `GET /peer/mesh`: the state of the local data plane, with service, task and node names
 //! added.
 
-use crate::Snapshot;
 use peer_api_types::{self as api, Mesh, MeshPort, MeshReplica};
 use peer_core::view::TaskView;
 use peer_mesh::{MeshView, PortView, ReplicaState, ReplicaView};
 use peer_model::spec::PortLabel;
 use peer_model::tasks::Slot;
+use peer_operations::Snapshot;
 
 /// Renders the data plane's state, using `snapshot` to resolve names.
 pub fn mesh(view: &MeshView, snapshot: &Snapshot) -> Mesh {

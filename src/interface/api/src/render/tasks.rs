@@ -7,13 +7,13 @@
 use super::networks::NetworkIndex;
 use super::raw_object::RawObject;
 use super::{job_iteration, port_config, spec, version};
-use crate::attempts::past_id;
 use peer_api_types::{ContainerStatus, PortConfig, PortStatus, Task, TaskState, TaskStatus};
 use peer_core::view::TaskView;
 use peer_model::ids::{ServiceId, TaskId};
 use peer_model::record::RevisionId;
 use peer_model::tasks::{PastAttempt, Slot, TaskPhase};
 use peer_model::time::WallTime;
+use peer_operations::attempts::past_id;
 use std::collections::BTreeMap;
 
 /// One row of `service ps`.

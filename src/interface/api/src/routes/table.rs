@@ -13,7 +13,6 @@
 use super::{Handler, Permission, Route, Row, Scope, Standby, replies};
 use crate::consistency::Consistency;
 use crate::containers::forward;
-use crate::doctor;
 use crate::handlers::networks::{cluster_network, standalone};
 use crate::handlers::services::rebalance;
 use crate::handlers::trust::{autolock, clients, identity, tokens};
@@ -98,7 +97,7 @@ routes! {
     ("GET", ["peer", "dashboard"]): Admin, Local, ThisNode
         => Parsed(|api, _| ready(peer::dashboard(api)));
     ("GET", ["peer", "doctor"]): Admin, Local, AnyNode
-        => Parsed(|api, _| doctor::diagnose(api));
+        => Parsed(|api, _| peer::doctor(api));
     ("GET", ["peer", "audit"]): AllRedacted, Read, Cluster
         => Parsed(|api, call| audit::list(api, call));
     ("GET", ["peer", "queue"]): Admin, Local, Cluster

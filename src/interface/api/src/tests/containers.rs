@@ -2,8 +2,7 @@
 
 use super::http::send;
 use super::{Server, views};
-use crate::containers::{ConnectError, ContainerNodes, EngineConnection, TaskEngine};
-use crate::passthrough::{empty_request, send_on};
+use crate::passthrough::empty_request;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{Method, StatusCode};
@@ -14,6 +13,8 @@ use peer_model::engine::ContainerOwner;
 use peer_model::ids::NodeId;
 use peer_model::nodes::Liveness;
 use peer_model::tasks::{PastAttempt, Slot, TaskPhase};
+use peer_operations::containers::{ConnectError, ContainerNodes, EngineConnection, TaskEngine};
+use peer_operations::engine_proxy::{self, send_on};
 use serde_json::json;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -405,7 +406,7 @@ async fn stream_reaches_only_listed_routes_of_own_tasks() {
     ] {
         let response = send_on(
             connect_to_node2(server.dir.path()),
-            empty_request(method, &path),
+            engine_proxy::empty_request(method, &path),
         )
         .await
         .unwrap();

@@ -1,7 +1,6 @@
 //! Fake agent that applies each request immediately, in memory.
 
 use super::views;
-use crate::backend::{Backend, HttpsSnapshot, Selection, Snapshot, SnapshotScope};
 use futures_util::future::{BoxFuture, ready};
 use parking_lot::Mutex;
 use peer_api_types::{CanaryStatus, RunList};
@@ -19,6 +18,8 @@ use peer_model::time::WallTime;
 use peer_model::trust::access::{ApiClient, UnsealedApiCa};
 use peer_model::trust::{JoinToken, Role, TokenState};
 use peer_network::table::Address;
+use peer_operations::backend::{Backend, HttpsSnapshot};
+use peer_operations::{Selection, Snapshot, SnapshotScope};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -393,7 +394,7 @@ impl Backend for FakeAgent {
     fn rebalance_plan(
         &self,
         _: Vec<ServiceId>,
-    ) -> BoxFuture<'_, Result<crate::backend::RebalancePlan, RequestError>> {
+    ) -> BoxFuture<'_, Result<peer_operations::backend::RebalancePlan, RequestError>> {
         Box::pin(ready(Ok(Vec::new())))
     }
 

@@ -9,14 +9,12 @@ mod http;
 mod jobs;
 mod passthrough;
 mod remote_access;
+#[path = "../../../../node/operations/src/views.rs"]
 pub mod views;
 mod visualizer;
 
 use super::{Api, ApiConfig, ApiDependencies, serve, socket};
 use crate::events::EventLog;
-use crate::logs::{LogItem, LogLine, LogRequest, LogSource, LogStream};
-use crate::network_probe::{ProbeError, ProbeReport, Routers};
-use crate::volumes::{Connection, VolumeNodes};
 use fake::FakeAgent;
 use futures_util::future::{BoxFuture, ready};
 use peer_engine::{Bridges, DockerEngine};
@@ -24,6 +22,10 @@ use peer_mesh::{DataPlane, MeshView, PortTotals, PortView, ReplicaState, Replica
 use peer_model::engine::ContainerOwner;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::{PortOptions, Protocol};
+use peer_operations::backups::BackupContext;
+use peer_operations::logs::{LogItem, LogLine, LogRequest, LogSource, LogStream};
+use peer_operations::networks::probe::{ProbeError, ProbeReport, Routers};
+use peer_operations::volumes::{Connection, Coordinator, VolumeNodes};
 use peer_routing::RouteTable;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -150,13 +152,17 @@ impl Routers for FakeRouters {
 
 struct HealthyNodes;
 
-impl crate::doctor::NodeChecks for HealthyNodes {
-    fn check_hosts(&self) -> BoxFuture<'_, Vec<crate::doctor::Finding>> {
+impl peer_operations::doctor::NodeChecks for HealthyNodes {
+    fn check_hosts(&self) -> BoxFuture<'_, Vec<peer_operations::doctor::Finding>> {
         Box::pin(ready(Vec::new()))
     }
 
-    fn check(&self, _: NodeId, _: SocketAddr) -> BoxFuture<'_, Option<crate::doctor::NodeReport>> {
-        Box::pin(ready(Some(crate::doctor::NodeReport::default())))
+    fn check(
+        &self,
+        _: NodeId,
+        _: SocketAddr,
+    ) -> BoxFuture<'_, Option<peer_operations::doctor::NodeReport>> {
+        Box::pin(ready(Some(peer_operations::doctor::NodeReport::default())))
     }
 }
 
@@ -188,6 +194,8 @@ impl Server {
             engine,
             agent_version: "0.1.0".to_owned(),
         };
+        let volumes = Coordinator::new(agent.clone(), Arc::new(UnreachableVolumes), stop.clone());
+        let containers = Arc::new(containers::FakeNodes(dir.path().to_owned()));
         let deps = ApiDependencies {
             logs: Arc::new(FakeLogs),
             events: events.clone(),
@@ -197,11 +205,12 @@ impl Server {
             mesh: Arc::new(FakeDataPlane),
             routers: Arc::new(FakeRouters),
             doctor: Arc::new(HealthyNodes),
-            volumes: Arc::new(UnreachableVolumes),
+            backups: BackupContext::new(volumes.clone(), containers.clone()),
+            volumes,
             images: None,
             net: None,
             forwards: None,
-            containers: Arc::new(containers::FakeNodes(dir.path().to_owned())),
+            containers,
             mesh_description: "userspace".to_owned(),
             bridges,
         };

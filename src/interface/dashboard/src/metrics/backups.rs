@@ -1,9 +1,9 @@
 //! Metrics of backups and alerts. A volume has no series before its first successful backup.
 
 use super::scrape::{Scrape, labels};
-use peer_api::Snapshot;
 use peer_model::alerts::Alert;
 use peer_model::time::WallTime;
+use peer_operations::Snapshot;
 use std::collections::BTreeMap;
 
 /// Adds the latest backup of each volume, and the number of active alerts.

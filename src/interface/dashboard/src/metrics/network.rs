@@ -2,9 +2,9 @@
 
 use super::scrape::{Scrape, labels};
 use crate::address_use::{self, AddressUse};
-use peer_api::Snapshot;
 use peer_netd::RouterStats;
 use peer_network::NetworkTable;
+use peer_operations::Snapshot;
 
 /// The number of entries in each part of a [`NetworkTable`].
 pub type TableSizes = [(&'static str, usize); 4];

@@ -1,8 +1,6 @@
 //! Metrics that are read from the core, the data plane and the operating system at scrape time.
 
 use super::scrape::{Labels, Scrape, labels};
-use peer_api::Snapshot;
-use peer_api::images::traffic;
 use peer_core::view::{ClusterView, HealthView, LogStatus, NodeView, ServiceView};
 use peer_io_util::clock::wall;
 use peer_mesh::{MeshView, PortView};
@@ -11,6 +9,8 @@ use peer_model::nodes::disk::DiskSpace;
 use peer_model::spec::Protocol;
 use peer_model::tasks::TaskPhase;
 use peer_model::trust::Role;
+use peer_operations::Snapshot;
+use peer_operations::images::traffic;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use std::collections::BTreeMap;

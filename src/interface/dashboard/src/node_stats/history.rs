@@ -7,10 +7,10 @@
 use super::Usage;
 use super::machine::UsageSampler;
 use parking_lot::{Mutex, MutexGuard};
-use peer_api::agent_handle::AgentHandle;
 use peer_engine::AnyEngine;
 use peer_engine::usage::ContainerUsage;
 use peer_model::ids::{NodeId, PublicId};
+use peer_operations::agent_handle::AgentHandle;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -14,11 +14,11 @@ pub use history::{INTERVAL, UsageHistory, UsagePoint};
 
 use history::HistoryRecorder;
 use machine::UsageSampler;
-use peer_api::agent_handle::AgentHandle;
 use peer_core::view::MemberHealth;
 use peer_engine::AnyEngine;
 use peer_io_util::task;
 use peer_model::ids::{NodeId, PublicId};
+use peer_operations::agent_handle::AgentHandle;
 use peer_transport::Net;
 use serde::{Deserialize, Serialize};
 use std::io;

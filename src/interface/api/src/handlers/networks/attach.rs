@@ -5,9 +5,9 @@
 //! container, and checks afterwards that no removal was decided before the claim arrived. Without a
 //! quorum, both checks use the local state, so a container can still start.
 
-use crate::passthrough::{EngineProxy, FetchError, empty_request};
+use crate::passthrough::empty_request;
 use crate::response::{ApiError, ApiResult};
-use crate::{Api, consistency};
+use crate::{Api, consistency, passthrough};
 use axum::extract::Request;
 use axum::http::{Method, StatusCode};
 use peer_api_types::{ResourceKind, percent_encode};
@@ -15,6 +15,7 @@ use peer_core::io::RequestError;
 use peer_engine::Bridges;
 use peer_engine::docker::networks::Bridge;
 use peer_model::secrets::ObjectKind;
+use peer_operations::engine_proxy::{EngineProxy, FetchError};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
@@ -41,7 +42,7 @@ pub async fn start_container(
     request: Request,
 ) -> ApiResult {
     if routed_bridges(api).is_none() {
-        return engine.forward(request).await;
+        return passthrough::forward(engine, request).await;
     }
 
     let path = format!("/containers/{}", percent_encode(reference));
@@ -68,13 +69,13 @@ pub async fn attach(
     undo: Request,
 ) -> ApiResult {
     let Some(bridges) = routed_bridges(api).filter(|_| !networks.is_empty()) else {
-        return engine.forward(request).await;
+        return passthrough::forward(engine, request).await;
     };
 
     let mut used = bridges.list().await.map_err(|error| unchecked(&error))?;
     used.retain(|bridge| networks.contains(&bridge.name));
     if used.is_empty() {
-        return engine.forward(request).await;
+        return passthrough::forward(engine, request).await;
     }
 
     let _claims: Vec<_> = used
@@ -83,7 +84,7 @@ pub async fn attach(
         .collect();
     check_networks_exist(api, &used).await?;
 
-    let response = engine.forward(request).await?;
+    let response = passthrough::forward(engine, request).await?;
     if !response.status().is_success() {
         return Ok(response);
     }
@@ -116,7 +117,7 @@ fn unchecked(cause: &impl Display) -> ApiError {
 
 /// Sends `undo`, and returns true if the container is no longer attached.
 async fn is_undone(engine: &EngineProxy, undo: Request) -> bool {
-    let Ok(response) = engine.forward(undo).await else {
+    let Ok(response) = passthrough::forward(engine, undo).await else {
         return false;
     };
 

@@ -5,12 +5,12 @@
 //! saw the bridge would take it for a local network of the same name.
 
 use crate::Api;
-use crate::backend::SnapshotScope;
-use crate::passthrough::EngineProxy;
 use crate::render::networks::driver;
 use crate::render::raw_object::RawObject;
 use peer_api_types::{Network, percent_encode};
 use peer_model::engine::LABEL_NETWORK;
+use peer_operations::SnapshotScope;
+use peer_operations::engine_proxy::EngineProxy;
 use std::collections::BTreeSet;
 
 /// Returns whether an entry of the engine's network list is a bridge.

@@ -1,12 +1,12 @@
 //! Handlers for `/peer/network`: the cluster's network settings and the connectivity check.
 
-use crate::backend::SnapshotScope;
+use crate::Api;
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
-use crate::{Api, network_check};
 use peer_api_types::{ClusterNetworkSettings, NetworkCreateRequest};
 use peer_core::io::Request as CoreRequest;
 use peer_model::networks::NetworkSettingsChange;
+use peer_operations::{SnapshotScope, networks};
 
 /// Handles `GET /peer/network/settings`.
 pub async fn settings(api: &Api) -> ApiResult {
@@ -57,5 +57,5 @@ async fn check_no_network_requires_encryption(api: &Api) -> Result<(), ApiError>
 /// Handles `GET /peer/network/check`: makes every node probe all others.
 pub async fn check(api: &Api) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
-    response::ok(&network_check::probe_all(api, &snapshot).await)
+    response::ok(&networks::check::probe_all(&*api.deps.routers, &snapshot).await)
 }

@@ -10,17 +10,15 @@ pub mod bridges;
 pub mod cluster_network;
 pub mod standalone;
 
-use crate::backend::SnapshotScope;
 use crate::filters::Filters;
 use crate::handlers::services;
-use crate::passthrough::{self, FetchError};
 use crate::render::networks::{
     driver, ipam_driver, network, predefined_network, requested_subnets,
 };
 use crate::render::raw_object::RawObject;
 use crate::request::{self, ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult, FAILED_PRECONDITION};
-use crate::{Api, consistency, lookup};
+use crate::{Api, consistency, lookup, passthrough};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::StatusCode;
@@ -39,6 +37,8 @@ use peer_model::limits::MAX_API_BODY_BYTES;
 use peer_model::networks::{INGRESS_NETWORK, NETWORK_MTU, NetworkSpec, OVERLAY, is_node_local};
 use peer_model::secrets::ObjectKind;
 use peer_model::spec::{BRIDGE_NETWORK, HOST_NETWORK, SpecError, SwarmError};
+use peer_operations::SnapshotScope;
+use peer_operations::engine_proxy::{self, FetchError};
 use serde::Serialize;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -193,7 +193,7 @@ pub async fn prune(api: &Api, request: Request) -> ApiResult {
     let mut deleted = Vec::new();
     if let Some(engine) = &api.engine {
         let bridge_names = bridges::names(engine).await;
-        let response = engine.forward(request).await?;
+        let response = passthrough::forward(engine, request).await?;
         if response.status() != StatusCode::OK {
             return Ok(response);
         }
@@ -295,7 +295,7 @@ fn has_labels(filters: &Filters, key: &str, labels: &BTreeMap<String, String>) -
 /// Forwards a request to the engine, if this node has one.
 pub async fn forward(api: &Api, segments: &[&str], request: Request) -> ApiResult {
     if let Some(engine) = &api.engine {
-        return engine.forward(request).await;
+        return passthrough::forward(engine, request).await;
     }
 
     let method = request.method().clone();
@@ -384,7 +384,7 @@ pub async fn list(api: &Api, request: Request) -> ApiResult {
         let engine_networks: Vec<RawObject> = match engine.get_json(&path).await {
             Ok(networks) => networks,
             // The engine rejects a filter. Relay its error.
-            Err(FetchError::Status(_)) => return engine.forward(request).await,
+            Err(FetchError::Status(_)) => return passthrough::forward(engine, request).await,
             Err(reason) => {
                 let reason =
                     format!("the Docker Engine of this node cannot list its networks: {reason}");
@@ -478,7 +478,7 @@ async fn local_bridge(api: &Api, view: &NetworkView) -> Option<Network> {
         Some(bridges) => {
             // A cluster network must be readable while the engine does not respond.
             let lookup = bridges.engine_name(&view.object.name);
-            tokio::time::timeout(passthrough::REQUEST_TIMEOUT, lookup)
+            tokio::time::timeout(engine_proxy::REQUEST_TIMEOUT, lookup)
                 .await
                 .ok()?
         }

@@ -5,15 +5,14 @@
 //! a cluster network also gets the router as its first DNS server. The engine driver redirects the
 //! queries of a container that is connected later.
 
-use crate::Api;
-use crate::backend::SnapshotScope;
 use crate::containers::with_cluster_network_ids;
 use crate::handlers::networks::attach::attach;
 use crate::handlers::networks::{PREDEFINED, forward, ingress_error};
-use crate::passthrough::{EngineProxy, empty_request};
+use crate::passthrough::empty_request;
 use crate::render::raw_object::RawObject;
 use crate::request::{self, ParsedRequest};
 use crate::response::{ApiError, ApiResult};
+use crate::{Api, passthrough};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderValue, Method, StatusCode, header};
@@ -27,6 +26,8 @@ use peer_model::networks::{INGRESS_NETWORK, OverlayAttachment, is_node_local};
 use peer_model::secrets::{Object, ObjectKind, ResolvedNetwork};
 use peer_model::spec::DnsConfig;
 use peer_network::table::Target;
+use peer_operations::SnapshotScope;
+use peer_operations::engine_proxy::EngineProxy;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -224,8 +225,7 @@ pub async fn create_container(api: &Api, engine: &EngineProxy, request: Request)
     let call = ParsedRequest::read(Request::from_parts(parts.clone(), body)).await?;
     // Let the engine report an invalid body.
     let Some(mut container) = RawObject::parse(&call.body) else {
-        return engine
-            .forward(Request::from_parts(parts, Body::from(call.body)))
+        return passthrough::forward(engine, Request::from_parts(parts, Body::from(call.body)))
             .await;
     };
 
@@ -252,7 +252,7 @@ pub async fn create_container(api: &Api, engine: &EngineProxy, request: Request)
     let body = serde_json::to_string(&container).unwrap_or(call.body);
     let mut request = Request::from_parts(parts, Body::from(body));
     request.headers_mut().remove(header::CONTENT_LENGTH);
-    engine.forward(request).await
+    passthrough::forward(engine, request).await
 }
 
 /// Returns the networks of a new container by name, each with the container's static address.
@@ -304,7 +304,7 @@ pub async fn forward_container_query(
     engine: &EngineProxy,
     request: Request,
 ) -> ApiResult {
-    with_cluster_network_ids(api, engine.forward(request).await?).await
+    with_cluster_network_ids(api, passthrough::forward(engine, request).await?).await
 }
 
 /// Makes the cluster networks among `endpoints` available on this node. `endpoints` maps a

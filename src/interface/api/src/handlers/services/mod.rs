@@ -2,19 +2,19 @@
 
 pub mod rebalance;
 
-use crate::backend::{Selection, Snapshot, SnapshotScope};
 use crate::filters::Filters;
 use crate::handlers::networks;
 use crate::render::networks::NetworkIndex;
 use crate::request::{ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult};
-use crate::volumes::existing;
 use crate::{Api, lookup, render};
 use axum::http::StatusCode;
 use peer_api_types::{ErrorCode, Warning};
 use peer_core::io::{Request as CoreRequest, RequestError, WriteReceipt};
 use peer_identity::random;
 use peer_model::spec::{CanonicalSpec, SpecError, SwarmError};
+use peer_operations::volumes::existing;
+use peer_operations::{Selection, Snapshot, SnapshotScope};
 
 const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
 
@@ -22,7 +22,10 @@ const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
 pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
     let filters = Filters::from_query(query, FILTERS)?;
-    let selection = Selection::FilteredServices(filters.clone());
+    let selected = filters.clone();
+    let selection = Selection::FilteredServices(Box::new(move |service, spec| {
+        selected.matches_service(service, spec)
+    }));
     let snapshot = api
         .backend
         .select(SnapshotScope::SERVICES, selection)
@@ -150,7 +153,7 @@ pub async fn create(api: &Api, call: &ParsedRequest) -> ApiResult {
     spec.ensure_name(random_name);
 
     let spec_json = spec.to_string();
-    let existing_volumes = existing::search(api, &spec_json).await?;
+    let existing_volumes = existing::search(&api.deps.volumes, &spec_json).await?;
 
     let request = CoreRequest::CreateService {
         spec_json,
@@ -195,7 +198,11 @@ pub async fn update(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult
 
     let (spec, warnings) = read_spec(api, call).await?;
     let spec_json = spec.to_string();
-    existing::bind(api, existing::search(api, &spec_json).await?).await?;
+    existing::bind(
+        &api.deps.volumes,
+        existing::search(&api.deps.volumes, &spec_json).await?,
+    )
+    .await?;
 
     let request = CoreRequest::UpdateService {
         id,

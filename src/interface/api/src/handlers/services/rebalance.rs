@@ -1,6 +1,5 @@
 //! Handlers for `/peer/rebalance` and `/peer/settings`.
 
-use crate::backend::{Snapshot, SnapshotScope};
 use crate::handlers::trust::autolock;
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
@@ -14,6 +13,7 @@ use peer_core::view::ServiceView;
 use peer_model::services::rebalance::{Moves, RebalancePolicy};
 use peer_model::spec::Mode;
 use peer_model::tasks::Slot;
+use peer_operations::{Snapshot, SnapshotScope};
 
 /// Handles `POST /peer/rebalance`: plans the moves of the selected services and starts them.
 pub async fn rebalance(api: &Api, call: &ParsedRequest) -> ApiResult {

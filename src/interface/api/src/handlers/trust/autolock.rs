@@ -1,13 +1,13 @@
 //! Handlers for autolock on a node that is not locked. `standby` serves a locked node.
 
 use crate::Api;
-use crate::backend::SnapshotScope;
 use crate::response::{self, ApiError, ApiResult};
 use axum::http::StatusCode;
 use peer_api_types::UnlockKeyResponse;
 use peer_core::Autolock;
 use peer_core::io::Request;
 use peer_identity::random;
+use peer_operations::SnapshotScope;
 
 /// Handles `GET /swarm/unlockkey`.
 pub async fn unlock_key(api: &Api) -> ApiResult {

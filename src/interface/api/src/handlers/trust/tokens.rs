@@ -6,7 +6,6 @@
 //! swarm join-token --rotate`.
 
 use crate::Api;
-use crate::backend::{Snapshot, SnapshotScope};
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
 use peer_api_types::{
@@ -21,6 +20,7 @@ use peer_model::ids::ClusterId;
 use peer_model::trust::{
     DEFAULT_TOKEN_LIFETIME, JoinToken, MAX_TOKEN_LIFETIME, MAX_TOKEN_USES, Role, TokenState,
 };
+use peer_operations::{Snapshot, SnapshotScope};
 use std::time::Duration;
 use tokio::time::Instant;
 

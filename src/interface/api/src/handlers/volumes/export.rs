@@ -63,9 +63,9 @@ fn trailer(result: &str) -> Result<Frame<Bytes>, InvalidHeaderValue> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::volumes::VolumeError;
     use axum::http::Request;
     use http_body_util::BodyExt;
+    use peer_operations::volumes::VolumeError;
 
     #[tokio::test]
     async fn late_failure_aborts_body_unless_client_accepts_trailers() {

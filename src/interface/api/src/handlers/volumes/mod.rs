@@ -2,16 +2,13 @@
 
 pub(crate) mod export;
 
-use crate::backend::SnapshotScope;
-use crate::passthrough::EngineProxy;
 use crate::request::{ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult};
-use crate::volumes::transfer::{self, ExportItem, Transfer};
-use crate::volumes::{Endpoint, VolumeError, mounted_names};
-use crate::{Api, Snapshot, lookup};
+use crate::{Api, lookup, passthrough};
 use axum::extract::Request;
 use axum::http::HeaderMap;
 use axum::http::header::CONTENT_LENGTH;
+use axum::response::Response;
 use futures_util::{StreamExt, stream};
 use peer_api_types::{
     TransferStage, Volume, VolumeCopy, VolumeList, VolumeProgress, VolumeState, Warning,
@@ -24,9 +21,14 @@ use peer_io_util::task;
 use peer_model::ids::NodeId;
 use peer_model::nodes::Availability;
 use peer_model::volumes::is_valid_volume_name;
+use peer_operations::engine_proxy::EngineProxy;
+use peer_operations::volumes::transfer::{self, ExportItem, Transfer, TransferReport};
+use peer_operations::volumes::{Endpoint, VolumeError, mounted_names};
+use peer_operations::{Snapshot, SnapshotScope};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
 /// The number of nodes that are queried at the same time.
@@ -175,7 +177,7 @@ async fn list_node(
     deadline: Instant,
 ) -> Option<NodeVolumes> {
     let endpoint = Endpoint::of(node)?;
-    let listing = transfer::list(api, &endpoint);
+    let listing = transfer::list(&api.deps.volumes, &endpoint);
     let volumes = timeout_at(deadline, listing).await.ok()?.ok()?;
 
     let has_bindings = snapshot
@@ -184,7 +186,7 @@ async fn list_node(
         .any(|view| view.binding.node == node.id);
     let mut lost = Vec::new();
     if has_bindings {
-        let checking = transfer::losses(api, &endpoint);
+        let checking = transfer::losses(&api.deps.volumes, &endpoint);
         lost.extend(timeout_at(deadline, checking).await.ok()?.ok()?.into_keys());
     }
 
@@ -339,7 +341,7 @@ pub async fn remove_from_engine(
     name: &str,
     request: Request,
 ) -> ApiResult {
-    let response = engine.forward(request).await?;
+    let response = passthrough::forward(engine, request).await?;
     if !response.status().is_success() || api.backend.is_worker() {
         return Ok(response);
     }
@@ -375,7 +377,7 @@ async fn release_if_unused(api: &Api, name: &str) -> Result<(), ApiError> {
 pub async fn plan_drain(api: &Api, node: &str) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
     let node = lookup::node(&snapshot, node)?.id;
-    response::ok(&transfer::plan_drain(api, &snapshot, node).await?)
+    response::ok(&transfer::plan_drain(&api.deps.volumes, &snapshot, node).await?)
 }
 
 /// Handles `POST /peer/volumes/NAME/move`.
@@ -414,18 +416,20 @@ pub async fn move_to_node(api: &Arc<Api>, name: &str, call: &ParsedRequest) -> A
     }
 
     let transfer = match node {
-        Some(node) if no_copy => Transfer::plan_rebind(api, &snapshot, name, node).await?,
-        node => Transfer::plan_move(api, &snapshot, name, node, replace).await?,
+        Some(node) if no_copy => {
+            Transfer::plan_rebind(&api.deps.volumes, &snapshot, name, node).await?
+        }
+        node => Transfer::plan_move(&api.deps.volumes, &snapshot, name, node, replace).await?,
     };
-    Ok(response::json_lines(
-        transfer.start(api.clone(), Vec::new()),
+    Ok(progress_response(
+        transfer.start(api.deps.volumes.clone(), Vec::new()),
     ))
 }
 
 /// Handles `POST /peer/volumes/NAME/import`. The body is a tar archive of any size.
 pub async fn import(api: &Arc<Api>, name: &str, request: Request) -> ApiResult {
     let (parts, body) = request.into_parts();
-    let mut upload = body.into_data_stream();
+    let mut upload = crate::request::upload(body);
     let planning = async {
         if !is_valid_volume_name(name) {
             return Err(ApiError::from(RequestError::InvalidVolumeName));
@@ -436,18 +440,19 @@ pub async fn import(api: &Arc<Api>, name: &str, request: Request) -> ApiResult {
         let node = node_parameter(&snapshot, &query, "node")?;
         let replace = query.flag("replace");
         let bytes = archive_bytes(&query, &parts.headers)?;
-        let transfer = Transfer::plan_import(api, &snapshot, name, node, replace, bytes).await?;
+        let transfer =
+            Transfer::plan_import(&api.deps.volumes, &snapshot, name, node, replace, bytes).await?;
         transfer.check_upload(&mut upload).await?;
         Ok(transfer)
     };
 
     match planning.await {
         Ok(transfer) => {
-            let reports = transfer.start(api.clone(), vec![upload]);
-            Ok(response::json_lines(reports))
+            let reports = transfer.start(api.deps.volumes.clone(), vec![upload]);
+            Ok(progress_response(reports))
         }
         Err(error) => {
-            task::spawn(transfer::discard_upload(upload));
+            task::spawn(peer_operations::discard_upload(upload));
             Err(error)
         }
     }
@@ -469,8 +474,13 @@ pub async fn export(api: &Arc<Api>, name: &str, call: &ParsedRequest) -> ApiResu
     let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
     binding(api, &snapshot, name).await?;
 
-    let mut items =
-        transfer::start_export(api.clone(), &snapshot, name, call.query.flag("live")).await?;
+    let mut items = transfer::start_export(
+        api.deps.volumes.clone(),
+        &snapshot,
+        name,
+        call.query.flag("live"),
+    )
+    .await?;
 
     let parts = stream::poll_fn(move |context| {
         items
@@ -483,4 +493,12 @@ pub async fn export(api: &Arc<Api>, name: &str, call: &ParsedRequest) -> ApiResu
 /// Converts the end of an export's channel to an error. A complete export ends with its own item.
 fn or_stopped(item: Option<ExportItem>) -> ExportItem {
     item.unwrap_or(Err(VolumeError::Request(RequestError::Stopping)))
+}
+
+/// Builds the response that streams the reports of a transfer.
+pub fn progress_response(reports: mpsc::Receiver<TransferReport>) -> Response {
+    response::json_lines(reports, |report| VolumeProgress {
+        error: report.error.map(|error| *ApiError::from(error).body),
+        ..report.progress
+    })
 }

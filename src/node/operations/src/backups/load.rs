@@ -1,0 +1,440 @@
+//! Turns a dump into the files of its volumes.
+//!
+//! The restore command runs in a new, empty *instance* of the service, which no client can reach.
+//! That instance is then stopped, and its files take the path of any other archive.
+//!
+//! # Invariants
+//!
+//! - A load changes no volume, no binding and no task of the service.
+//! - The instance is an attached command, so the leader stops it if this agent is lost.
+
+use super::command::{CommandError, TaskCommand};
+use super::container::{Inspected, TaskContainer};
+use crate::backups::BackupContext;
+use crate::engine_proxy::body;
+use crate::volumes::Endpoint;
+use crate::{Selection, Snapshot, SnapshotScope, Upload};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use http_body_util::BodyExt;
+use peer_core::io::{Request, RequestError, RunSignal};
+use peer_core::view::TaskView;
+use peer_model::backups::RepositoryRequest;
+use peer_model::ids::ServiceId;
+use peer_model::spec::{DUMP_VOLUME_LABEL, DumpedVolume};
+use peer_model::tasks::TaskPhase;
+use peer_restic::Download;
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// How long the instance may wait for a node.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long it may take to start or to stop. That includes the pull of its image.
+const TASK_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// How long the load waits for a listening port if the image exposes one, and otherwise.
+const EXPOSED_PORT_WAIT: Duration = Duration::from_secs(5 * 60);
+const UNKNOWN_PORT_WAIT: Duration = Duration::from_secs(15);
+/// A database opens its port shortly before it accepts connections.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+/// The exit code of a process that SIGKILL has ended.
+const KILLED: i64 = 137;
+/// The size of a tar archive that has only its top directory.
+const EMPTY_ARCHIVE_BYTES: usize = 3 * 512;
+
+/// The reason why a dump was not loaded.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    #[error("the new instance of the service did not run: {0}")]
+    NotRunning(String),
+    #[error("the restore command failed: {0}")]
+    RestoreCommand(CommandError),
+    #[error("the new instance of the service failed: {0}")]
+    Instance(#[from] CommandError),
+    #[error(
+        "the new instance of the service was killed before it had stopped, so its files may lack \
+         data: set the service's stop_signal, or raise its stop_grace_period or its memory limit"
+    )]
+    Killed,
+    #[error(
+        "the service has no volume at {0}: set the label {DUMP_VOLUME_LABEL} to the path of its data"
+    )]
+    NoVolume(String),
+    #[error(
+        "most of the loaded data is in the image's volume at {found}, and not at {expected}: set \
+         the label {DUMP_VOLUME_LABEL} to the paths that the dump stands for"
+    )]
+    DataElsewhere { expected: String, found: String },
+    #[error(
+        "{0} is still empty after the restore command: correct that command, or set the label \
+         {DUMP_VOLUME_LABEL} to the path of the data"
+    )]
+    Empty(String),
+    #[error(transparent)]
+    Request(#[from] RequestError),
+}
+
+/// The parameters of one load.
+pub struct LoadPlan {
+    pub restore_command: String,
+    /// The volumes whose data is in the dump.
+    pub volumes: Vec<DumpedVolume>,
+    /// True if a label names those volumes.
+    pub is_labelled: bool,
+}
+
+/// The job of a new instance. [`Self::remove`] must follow.
+pub struct Instance {
+    context: Arc<BackupContext>,
+    job: ServiceId,
+}
+
+impl Instance {
+    /// Creates an instance of the service of `volume`. This must not be cancelled.
+    pub async fn create(context: &Arc<BackupContext>, volume: &str) -> Result<Self, LoadError> {
+        let request = RepositoryRequest::StartLoad(volume.to_owned());
+        let receipt = context.agent.request(request.into()).await?;
+
+        let job = receipt.id.parse();
+        Ok(Self {
+            context: context.clone(),
+            job: job.map_err(|_| RequestError::not_found("job", &receipt.id))?,
+        })
+    }
+
+    /// Removes the job with its container and its data.
+    pub async fn remove(self) {
+        let request = Request::RemoveService {
+            id: self.job,
+            created: None,
+        };
+        if let Err(error) = self.context.agent.request(request).await {
+            tracing::warn!(job = %self.job, %error, "cannot remove the job that loaded a dump");
+        }
+    }
+
+    /// Loads `dump`, and returns the archive of each volume by its name. They can be read, one after
+    /// the other, until the instance is removed. `sent` counts the loaded bytes.
+    pub async fn load(
+        &self,
+        plan: &LoadPlan,
+        dump: Download,
+        sent: &AtomicU64,
+    ) -> Result<BTreeMap<String, Upload>, LoadError> {
+        tokio::select! {
+            result = self.run(plan, dump, sent) => result,
+            never = self.keep_alive() => match never {},
+        }
+    }
+
+    /// Lets the task start, and keeps the leader from stopping it.
+    async fn keep_alive(&self) -> ! {
+        loop {
+            let request = Request::SignalRun {
+                id: self.job,
+                signal: RunSignal::Start,
+            };
+            // If the signals keep failing, the task is stopped, and the load reports that.
+            let _ = self.context.agent.request(request).await;
+            sleep(KEEP_ALIVE_INTERVAL).await;
+        }
+    }
+
+    async fn run(
+        &self,
+        plan: &LoadPlan,
+        dump: Download,
+        sent: &AtomicU64,
+    ) -> Result<BTreeMap<String, Upload>, LoadError> {
+        let (task, node) = self.wait_until_running().await?;
+        let container = TaskContainer::of_task(&task, node, &self.context).await?;
+        let inspected = container.inspect().await?;
+
+        let of_image = image_volumes(&inspected, &task);
+        let mut paths = BTreeMap::new();
+        for volume in &plan.volumes {
+            let path = volume_path(volume, &inspected, &of_image)?;
+            paths.insert(volume.name.clone(), path);
+        }
+
+        wait_for_port(&container, &inspected).await?;
+        let loading = TaskCommand::feed(&container, &plan.restore_command, dump, sent);
+        loading.await.map_err(LoadError::RestoreCommand)?;
+
+        if !plan.is_labelled {
+            for path in paths.values() {
+                check_has_most_data(&container, path, &of_image).await?;
+            }
+        }
+        self.stop(&container).await?;
+        check_not_empty(&container, &paths).await?;
+
+        let archives = paths.into_iter();
+        Ok(archives
+            .map(|(name, path)| (name, lazy_archive(container.clone(), path)))
+            .collect())
+    }
+
+    async fn snapshot(&self) -> Result<Snapshot, RequestError> {
+        let selection = Selection::service(self.job);
+        self.context
+            .agent
+            .select(SnapshotScope::ALL, selection)
+            .await
+    }
+
+    /// Waits until the task runs, and has passed its health check if it has one.
+    async fn wait_until_running(&self) -> Result<(TaskView, Endpoint), LoadError> {
+        let started = Instant::now();
+
+        loop {
+            let snapshot = self.snapshot().await?;
+
+            // A removed job with the same name may still have its task.
+            let mut services = snapshot.services.iter();
+            let job = services.find(|view| view.service.id == self.job);
+            let revision = job.map(|view| view.service.current);
+            let mut tasks = snapshot.tasks.iter();
+            let task = tasks.find(|view| Some(view.task.revision) == revision);
+
+            if let Some(task) = task
+                && task.is_running()
+                && let Some(node) = task.task.node.and_then(|node| snapshot.node(node))
+                && let Some(endpoint) = Endpoint::of(node)
+            {
+                return Ok((task.clone(), endpoint));
+            }
+
+            if let Some(reason) = reason_to_give_up(task, started.elapsed()) {
+                return Err(LoadError::NotRunning(reason));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Stops the instance, and checks that it had the time to write its files.
+    async fn stop(&self, container: &TaskContainer) -> Result<(), LoadError> {
+        // An instance that has crashed may have lost what the command has sent.
+        if !container.inspect().await?.state.running {
+            let reason = "it exited during the load".to_owned();
+            return Err(LoadError::NotRunning(reason));
+        }
+
+        let request = Request::CancelRun {
+            id: self.job,
+            number: 1,
+        };
+        self.context.agent.request(request).await?;
+
+        let deadline = Instant::now() + TASK_TIMEOUT;
+        let stopped = loop {
+            let inspected = container.inspect().await?;
+            if !inspected.state.running {
+                break inspected;
+            }
+            if Instant::now() >= deadline {
+                return Err(CommandError::TimedOut(TASK_TIMEOUT).into());
+            }
+            sleep(POLL_INTERVAL).await;
+        };
+
+        let signal = stopped.config.stop_signal.unwrap_or_default();
+        let stops_by_kill = matches!(signal.as_str(), "KILL" | "SIGKILL" | "9");
+        if stopped.state.exit_code == KILLED && !stops_by_kill {
+            return Err(LoadError::Killed);
+        }
+        Ok(())
+    }
+}
+
+/// Returns why a task that does not run after `waited` never will.
+fn reason_to_give_up(task: Option<&TaskView>, waited: Duration) -> Option<String> {
+    let Some(view) = task else {
+        return (waited >= PLACEMENT_TIMEOUT).then(|| "the leader created no task".to_owned());
+    };
+    if view.task.node.is_none() {
+        return (waited >= PLACEMENT_TIMEOUT).then(|| view.task.message.clone());
+    }
+    if !view.task.desired.is_live() && view.status.is_none() {
+        return Some(view.task.message.clone());
+    }
+
+    let status = view.status.as_ref();
+    if let Some(status) = status.filter(|status| status.phase > TaskPhase::Running) {
+        return Some(match status.error.as_str() {
+            "" => "it exited before the load".to_owned(),
+            error => error.to_owned(),
+        });
+    }
+    if let Some(reason) = &view.stale_reason {
+        return Some(reason.clone());
+    }
+
+    let message = status.map_or("", |status| &status.message);
+    (waited >= TASK_TIMEOUT).then(|| format!("it did not start in time: {message}"))
+}
+
+/// Returns the paths of the container's volumes that only the image declares.
+fn image_volumes<'a>(inspected: &'a Inspected, task: &TaskView) -> Vec<&'a str> {
+    let mut paths = Vec::new();
+    for point in &inspected.mounts {
+        let mut declared = task
+            .spec
+            .iter()
+            .flat_map(|spec| &spec.task.container.mounts);
+        let is_declared =
+            declared.any(|mount| Path::new(&mount.target) == Path::new(&point.destination));
+
+        if point.kind == "volume" && !is_declared {
+            paths.push(point.destination.as_str());
+        }
+    }
+    paths
+}
+
+/// Returns the path of `volume` in the instance.
+fn volume_path(
+    volume: &DumpedVolume,
+    inspected: &Inspected,
+    of_image: &[&str],
+) -> Result<String, LoadError> {
+    let mut points = inspected.mounts.iter();
+    match (&volume.path, of_image) {
+        (None, [only]) => Ok((*only).to_owned()),
+        (None, _) => Err(LoadError::NoVolume("a single path of its image".to_owned())),
+        (Some(path), _) if points.any(|point| Path::new(&point.destination) == Path::new(path)) => {
+            Ok(path.clone())
+        }
+        (Some(path), _) => Err(LoadError::NoVolume(path.clone())),
+    }
+}
+
+/// Waits until the instance listens for other containers, or for as long as that is likely.
+///
+/// The usual images initialize their database with a temporary server that accepts only local
+/// clients. It can pass a health check, and it stops in the middle of a load.
+async fn wait_for_port(container: &TaskContainer, inspected: &Inspected) -> Result<(), LoadError> {
+    let mut exposed = inspected.config.exposed_ports.iter().flatten();
+    let max_wait = if exposed.any(|(port, _)| port.ends_with("/tcp")) {
+        EXPOSED_PORT_WAIT
+    } else {
+        UNKNOWN_PORT_WAIT
+    };
+
+    let started = Instant::now();
+    while started.elapsed() < max_wait {
+        let script = "cat /proc/net/tcp /proc/net/tcp6 2>/dev/null || true";
+        if has_public_listener(&TaskCommand::output(container, script).await?) {
+            sleep(SETTLE_TIME).await;
+            break;
+        }
+        sleep(Duration::from_secs(1)).await;
+    }
+    Ok(())
+}
+
+/// Returns true if the kernel's table of TCP sockets has a listener on all addresses.
+fn has_public_listener(table: &str) -> bool {
+    const LISTENING: &str = "0A";
+
+    table.lines().any(|line| {
+        let fields = Vec::from_iter(line.split_whitespace());
+        let [_, local, _, LISTENING, ..] = fields[..] else {
+            return false;
+        };
+        local.trim_start_matches('0').starts_with(':')
+    })
+}
+
+/// Detects a volume at the wrong path, beside which the image's own volume has the data.
+async fn check_has_most_data(
+    container: &TaskContainer,
+    path: &str,
+    of_image: &[&str],
+) -> Result<(), LoadError> {
+    for other in of_image.iter().filter(|other| **other != path) {
+        if kibibytes(container, other).await? > kibibytes(container, path).await? {
+            return Err(LoadError::DataElsewhere {
+                expected: path.to_owned(),
+                found: (*other).to_owned(),
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Returns the size of a directory without the volumes below it, or 0 if the image cannot measure.
+async fn kibibytes(container: &TaskContainer, path: &str) -> Result<u64, CommandError> {
+    // `du -x` would count them too, because all volumes are on one file system.
+    let inspected = container.inspect().await?;
+    let mut size = du(container, path).await?;
+
+    for point in &inspected.mounts {
+        let below = Path::new(&point.destination);
+        if below.starts_with(path) && below != Path::new(path) {
+            size = size.saturating_sub(du(container, &point.destination).await?);
+        }
+    }
+    Ok(size)
+}
+
+async fn du(container: &TaskContainer, path: &str) -> Result<u64, CommandError> {
+    let quoted = path.replace('\'', r"'\''");
+    let script = format!("du -sk '{quoted}' 2>/dev/null || true");
+
+    let output = TaskCommand::output(container, &script).await?;
+    let number = output.split_whitespace().next().unwrap_or_default();
+    Ok(number.parse().unwrap_or(0))
+}
+
+/// Fails unless one of the directories has a file.
+async fn check_not_empty(
+    container: &TaskContainer,
+    paths: &BTreeMap<String, String>,
+) -> Result<(), LoadError> {
+    for path in paths.values() {
+        let archive = container.archive(path).await?;
+
+        // A longer archive exceeds the limit. A broken one fails again when it is copied.
+        let reading = body::read(archive, EMPTY_ARCHIVE_BYTES);
+        if reading.await.is_err() {
+            return Ok(());
+        }
+    }
+
+    let paths = Vec::from_iter(paths.values().map(String::as_str));
+    Err(LoadError::Empty(paths.join(" and ")))
+}
+
+/// Returns the archive of a directory. The request is sent when the first part is needed.
+fn lazy_archive(container: TaskContainer, path: String) -> Upload {
+    let opening = async move {
+        let archive = container.archive(&path).await.map_err(io::Error::other)?;
+        Ok::<_, io::Error>(archive.into_data_stream())
+    };
+    stream::once(opening).try_flatten().boxed()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn temporary_server_on_loopback_is_no_public_listener() {
+        let table = |local: &str, state: &str| {
+            format!("  sl  local_address rem_address st\n   0: {local} 00000000:0000 {state} 0 0\n")
+        };
+
+        assert!(!has_public_listener(&table("0100007F:6989", "0A")));
+        assert!(!has_public_listener(&table("00000000:1538", "07")));
+        assert!(has_public_listener(&table("00000000:1538", "0A")));
+
+        let ipv6 = format!("{}:0CEA", "0".repeat(32));
+        assert!(has_public_listener(&table(&ipv6, "0A")));
+    }
+}

@@ -1,0 +1,45 @@
+//! The work of an agent that needs the engines or the agents of other nodes.
+//!
+//! The API and the dashboard start an operation and render its result. Each feature has a client
+//! for the node that received the request, and a server for the streams of other agents.
+//!
+//! - [`volumes`] lists, moves, exports and imports volumes.
+//! - [`backups`] runs the backups that the leader has assigned, and restores snapshots.
+//! - [`images`] copies images between nodes.
+//! - [`containers`] connects to the container of any task, and to its ports.
+//! - [`logs`] reads and merges the logs of tasks.
+//! - [`networks`] probes the paths between nodes.
+//! - [`doctor`] checks the machines and the cluster.
+//!
+//! All of them reach the core through an [`AgentHandle`], and read a [`Snapshot`] of it.
+//! [`engine_proxy`] sends HTTP requests to a Docker Engine.
+//!
+//! Imports go in one direction: `doctor` uses `volumes` and `networks`, and `backups` uses `volumes`
+//! and `containers`. No other feature uses another.
+
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O; the bans protect the sans-IO crates"
+)]
+
+pub mod agent_handle;
+pub mod attempts;
+pub mod backend;
+pub mod backups;
+pub mod containers;
+pub mod doctor;
+pub mod engine_proxy;
+mod error;
+pub mod images;
+pub mod logs;
+pub mod networks;
+mod upload;
+#[cfg(test)]
+mod views;
+pub mod volumes;
+
+pub use agent_handle::AgentHandle;
+pub use backend::{Selection, Snapshot, SnapshotScope};
+pub use error::OperationError;
+pub use upload::{Upload, discard_upload};

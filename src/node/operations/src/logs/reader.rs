@@ -1,0 +1,405 @@
+//! Reader for the logs of a service or a task, from all nodes that run its containers.
+//!
+//! In follow mode, it adds new tasks and retries the nodes that have failed.
+
+use super::{LogItem, LogLine, LogRequest, LogSource, LogStream, merge};
+use crate::OperationError;
+use crate::agent_handle::AgentHandle;
+use crate::backend::{Backend, Selection, Snapshot, SnapshotScope};
+use peer_core::view::{NodeView, TaskView};
+use peer_io_util::task;
+use peer_model::ids::{NodeId, PublicId, ServiceId, TaskId};
+use peer_model::nodes::Liveness;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// How often a `follow` request checks for new tasks and recovered nodes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before retrying a node that failed.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Capacity of the channels toward the client.
+const QUEUE_CAPACITY: usize = 64;
+
+/// Opens the merged logs of a service's tasks. The task list of `request` must be empty.
+///
+/// # Errors
+/// Fails if the service does not exist or the agent has stopped.
+pub async fn read_service(
+    agent: AgentHandle,
+    source: Arc<dyn LogSource>,
+    service: ServiceId,
+    request: LogRequest,
+) -> Result<LogStream, OperationError> {
+    let snapshot = agent
+        .select(SnapshotScope::ALL, Selection::service(service))
+        .await?;
+    let mut services = snapshot.services.iter();
+    let Some(view) = services.find(|view| view.service.id == service) else {
+        return Err(OperationError::NotFound(format!(
+            "service {service} not found"
+        )));
+    };
+
+    let target = LogTarget::Service(view.service.public_id());
+    let reader = LogReader::new(target, request, Arc::new(agent), source);
+    Ok(reader.spawn(snapshot, |item, _, _| item, CancellationToken::new()))
+}
+
+/// The tasks whose logs are read.
+#[derive(Clone, Copy)]
+pub enum LogTarget {
+    /// All tasks of a service.
+    Service(PublicId),
+    /// One task.
+    Task(TaskId),
+}
+
+impl LogTarget {
+    fn includes(self, view: &TaskView) -> bool {
+        match self {
+            LogTarget::Service(id) => view.service_id == id,
+            LogTarget::Task(id) => view.task.id == id,
+        }
+    }
+}
+
+/// The background task that reads logs from all nodes for one client.
+pub struct LogReader {
+    target: LogTarget,
+    /// Template for the per-node requests. Its task list is empty.
+    request: LogRequest,
+    /// When the request arrived, in nanoseconds since the Unix epoch.
+    started_ns: u64,
+    backend: Arc<dyn Backend>,
+    source: Arc<dyn LogSource>,
+    nodes: BTreeMap<NodeId, NodeStreamState>,
+    /// The tasks whose logs were already requested.
+    tasks: BTreeMap<TaskId, TaskOrigin>,
+}
+
+/// The node and the service of a task.
+#[derive(Clone, Copy)]
+struct TaskOrigin {
+    node: NodeId,
+    service: PublicId,
+}
+
+/// A request that is about to be sent to one node.
+struct NodeRequest {
+    request: LogRequest,
+    /// Whether it replaces a stream that has failed.
+    is_retry: bool,
+}
+
+/// The state of the log streams from one node.
+#[derive(Default)]
+struct NodeStreamState {
+    /// Timestamp of the latest line, in nanoseconds. 0 before the first line.
+    last_line_ns: u64,
+    /// The last error reported to the client.
+    last_error: String,
+    /// When to retry after a failure.
+    retry_at: Option<Instant>,
+    /// Has strong references while a stream from this node is open.
+    open: Weak<()>,
+}
+
+impl NodeStreamState {
+    /// Returns whether the retry delay after a failure has passed, and all streams have ended.
+    fn is_retry_due(&self) -> bool {
+        self.retry_at.is_some_and(|at| at <= Instant::now()) && self.open.strong_count() == 0
+    }
+
+    /// Changes a repeated request so that it returns every line that the client has missed.
+    fn resume(&self, request: &mut LogRequest, started_ns: u64) {
+        let since_ns = if self.last_line_ns > 0 {
+            self.last_line_ns + 1
+        } else if request.tail == Some(0) {
+            started_ns
+        } else {
+            // The client has yet to receive the past lines.
+            return;
+        };
+
+        request.since_ns = request.since_ns.max(since_ns);
+        request.tail = None;
+    }
+
+    /// Returns a reference that a new stream holds for as long as it is open.
+    fn mark_open(&mut self) -> Arc<()> {
+        let open = self.open.upgrade().unwrap_or_default();
+        self.open = Arc::downgrade(&open);
+        open
+    }
+}
+
+impl LogReader {
+    /// Creates a reader that sends `request` to each node of `target`.
+    pub fn new(
+        target: LogTarget,
+        request: LogRequest,
+        backend: Arc<dyn Backend>,
+        source: Arc<dyn LogSource>,
+    ) -> Self {
+        Self {
+            target,
+            request,
+            started_ns: super::now_ns(),
+            backend,
+            source,
+            nodes: BTreeMap::new(),
+            tasks: BTreeMap::new(),
+        }
+    }
+
+    /// Starts to read the tasks in `snapshot`. `encode` receives each item with the node and the
+    /// service of its task. Dropping the receiver cancels the read.
+    pub fn spawn<T: Send + 'static>(
+        self,
+        snapshot: Snapshot,
+        encode: impl Fn(LogItem, NodeId, PublicId) -> T + Send + 'static,
+        stop: CancellationToken,
+    ) -> mpsc::Receiver<T> {
+        let (frames, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        task::spawn(self.run(snapshot, encode, frames, stop));
+        receiver
+    }
+
+    async fn run<T>(
+        mut self,
+        snapshot: Snapshot,
+        encode: impl Fn(LogItem, NodeId, PublicId) -> T,
+        frames: mpsc::Sender<T>,
+        stop: CancellationToken,
+    ) {
+        // This channel is unbounded to avoid a deadlock: `merge` accepts no new stream while it
+        // waits for this task to read.
+        let (new_streams, new_stream_receiver) = mpsc::unbounded_channel();
+        let (out, mut items) = mpsc::channel(QUEUE_CAPACITY);
+        let initial_streams = self.open_streams(&snapshot, true);
+        drop(snapshot);
+        task::spawn(merge(initial_streams, new_stream_receiver, out));
+
+        // The merge ends when its streams have ended and this sender is dropped.
+        let mut new_streams = Some(new_streams).filter(|_| self.request.follow);
+        let mut next_poll = Instant::now() + POLL_INTERVAL;
+
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = frames.closed() => return,
+                item = items.recv() => {
+                    let Some(item) = item else { return };
+                    let Some(origin) = self.record(&item) else { continue };
+
+                    let frame = encode(item, origin.node, origin.service);
+                    if frames.send(frame).await.is_err() {
+                        return;
+                    }
+                }
+                () = tokio::time::sleep_until(next_poll), if new_streams.is_some() => {
+                    next_poll = Instant::now() + POLL_INTERVAL;
+                    let polled = self.poll_tasks().await;
+                    let (Some(streams), Some(to_merge)) = (polled, &new_streams) else {
+                        new_streams = None;
+                        continue;
+                    };
+
+                    for stream in streams {
+                        if to_merge.send(stream).is_err() {
+                            return;
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Opens streams for new tasks and recovered nodes. Returns `None` if the service or task is
+    /// gone, or the agent has stopped.
+    async fn poll_tasks(&mut self) -> Option<Vec<LogStream>> {
+        let selection = match self.target {
+            LogTarget::Service(id) => Selection::service(id),
+            LogTarget::Task(id) => Selection::Tasks([id].into()),
+        };
+        let snapshot = self
+            .backend
+            .select(SnapshotScope::ALL, selection)
+            .await
+            .ok()?;
+
+        let exists = match self.target {
+            LogTarget::Service(id) => snapshot
+                .services
+                .iter()
+                .any(|view| view.service.public_id() == id),
+            LogTarget::Task(id) => snapshot.tasks.iter().any(|view| view.task.id == id),
+        };
+        if !exists {
+            return None;
+        }
+
+        Some(self.open_streams(&snapshot, false))
+    }
+
+    /// Opens streams for the tasks that were not requested yet, and retries failed nodes that are
+    /// alive.
+    fn open_streams(&mut self, snapshot: &Snapshot, is_initial: bool) -> Vec<LogStream> {
+        let mut streams = Vec::new();
+
+        for (
+            node,
+            NodeRequest {
+                mut request,
+                is_retry,
+            },
+        ) in self.collect_requests(snapshot)
+        {
+            let state = self.nodes.entry(node).or_default();
+            if is_retry {
+                state.retry_at = None;
+                state.resume(&mut request, self.started_ns);
+            } else if !is_initial {
+                // `tail` applies only to lines from before the request.
+                request.tail = None;
+            }
+
+            let open = state.mark_open();
+            let stream = self.open_node_stream(snapshot.node(node), node, request);
+            streams.push(hold_while_open(stream, open));
+        }
+
+        streams
+    }
+
+    /// Groups by node the tasks that are new, or whose node is due for a retry. Records the new
+    /// ones as requested.
+    fn collect_requests(&mut self, snapshot: &Snapshot) -> BTreeMap<NodeId, NodeRequest> {
+        let mut requests = BTreeMap::new();
+        let target = self.target;
+
+        for view in snapshot.tasks.iter().filter(|view| target.includes(view)) {
+            // An unassigned task has no logs.
+            let Some(node) = view.task.node else { continue };
+
+            let state = self.nodes.entry(node).or_default();
+            let is_alive = |node: &NodeView| node.liveness == Liveness::Alive;
+            let is_retry = state.is_retry_due() && snapshot.node(node).is_some_and(is_alive);
+
+            let origin = TaskOrigin {
+                node,
+                service: view.service_id,
+            };
+            let previous = self.tasks.insert(view.task.id, origin);
+            if previous.is_some() && !is_retry {
+                continue;
+            }
+
+            let entry = requests.entry(node).or_insert_with(|| NodeRequest {
+                request: self.request.clone(),
+                is_retry,
+            });
+            entry.request.tasks.push(view.task.id);
+        }
+
+        requests
+    }
+
+    /// Opens a stream from `node`. If the node is down, the stream has only an error.
+    fn open_node_stream(
+        &self,
+        view: Option<&NodeView>,
+        node: NodeId,
+        request: LogRequest,
+    ) -> LogStream {
+        let reachable = view.filter(|view| view.is_self || view.liveness != Liveness::Down);
+        if let Some(description) = reachable.and_then(|view| view.description.as_ref()) {
+            return self.source.open(node, description.addr, request);
+        }
+
+        let (out, stream) = mpsc::channel(1);
+        if let Some(task) = request.tasks.first() {
+            // This cannot fail: the new channel has capacity for one item.
+            let _ = out.try_send(LogItem::Error {
+                task: *task,
+                reason: "the node is down".to_owned(),
+            });
+        }
+        stream
+    }
+
+    /// Updates the state of the item's node, and returns the item's origin. Returns `None` for a
+    /// repeated error or an unknown task.
+    fn record(&mut self, item: &LogItem) -> Option<TaskOrigin> {
+        let (LogItem::Line(LogLine { task, .. }) | LogItem::Error { task, .. }) = item;
+        let origin = *self.tasks.get(task)?;
+
+        let state = self.nodes.entry(origin.node).or_default();
+        match item {
+            LogItem::Line(line) => {
+                state.last_line_ns = state.last_line_ns.max(line.at_ns);
+
+                // The node has recovered, so its next failure is reported again.
+                if state.retry_at.is_none() {
+                    state.last_error.clear();
+                }
+            }
+            LogItem::Error { reason, .. } => {
+                state.retry_at = Some(Instant::now() + RETRY_DELAY);
+                if state.last_error == *reason {
+                    return None;
+                }
+                state.last_error.clone_from(reason);
+            }
+        }
+
+        Some(origin)
+    }
+}
+
+/// Forwards `stream` and holds `open` until the stream ends.
+fn hold_while_open(mut stream: LogStream, open: Arc<()>) -> LogStream {
+    let (out, forwarded) = mpsc::channel(QUEUE_CAPACITY);
+
+    task::spawn(async move {
+        let _open = open;
+        loop {
+            let item = tokio::select! {
+                item = stream.recv() => item,
+                () = out.closed() => return,
+            };
+            let Some(item) = item else { return };
+
+            if out.send(item).await.is_err() {
+                return;
+            }
+        }
+    });
+
+    forwarded
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_before_the_first_line_returns_all_lines_since_the_request() {
+        let mut request = LogRequest {
+            tasks: Vec::new(),
+            follow: true,
+            stdout: true,
+            stderr: true,
+            since_ns: 0,
+            until_ns: 0,
+            tail: Some(0),
+        };
+
+        NodeStreamState::default().resume(&mut request, 7);
+        assert_eq!((request.since_ns, request.tail), (7, None));
+    }
+}

@@ -1,0 +1,5 @@
+//! Checks of the cluster network. [`probe`] tests the paths from one node, and [`check`] combines
+//! the results of all nodes.
+
+pub mod check;
+pub mod probe;
