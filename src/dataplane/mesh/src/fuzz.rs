@@ -1,9 +1,9 @@
 //! Fuzz entry points for the mesh's parsers. Each asserts a property that must hold for any input.
 
-use super::edge::proxy_header::{self as edge_header, ClientAddresses, Parsed, ProxyHeader};
-use super::edge::request::{Action, EdgeClient, EdgeRequest};
-use super::edge::{forwarded, relay};
 use super::http::{FORWARDED_FOR, validate_request};
+use super::https::proxy_header::{self as edge_header, ClientAddresses, Parsed, ProxyHeader};
+use super::https::request::{Action, EdgeClient, EdgeRequest};
+use super::https::{forwarded, relay};
 use super::routing::RoutingState;
 use super::tcp::canonical;
 use super::tunnel::{self, TunnelKind};

@@ -18,7 +18,7 @@
 //! - `userspace` proxies TCP (`tcp`, `copy`, `proxy_protocol`), HTTP (`http`) and UDP (`udp`,
 //!   `udp_framing`) on the sockets that `listeners` opens. `routing`, `load_balancer` and `retry`
 //!   select a replica, and `connector` reaches it, through a `tunnel` (`tunnel_stream`) if it is on
-//!   another node. `traffic` counts the results during a canary release. `edge` serves the routes
+//!   another node. `traffic` counts the results during a canary release. `https` serves the routes
 //!   on the HTTP and HTTPS ports, also beside the kernel data plane.
 //!
 //! Both report their state with the types in `view`.
@@ -54,12 +54,12 @@
 
 mod connector;
 mod copy;
-mod edge;
 #[cfg(target_os = "linux")]
 pub mod firewall;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 mod http;
+mod https;
 #[cfg(target_os = "linux")]
 pub mod kernel;
 #[cfg(not(target_os = "linux"))]
@@ -86,7 +86,7 @@ mod userspace;
 mod view;
 
 pub use copy::{configure_socket, limit_unsent_bytes};
-pub use edge::flush_access_log;
+pub use https::flush_access_log;
 pub use tunnel::{TUNNEL_TIMEOUT, TunnelFuture, TunnelKind, TunnelOpener};
 pub use userspace::UserspaceDataPlane;
 pub use view::{MeshView, PortTotals, PortView, ReplicaState, ReplicaView, RouteStats};

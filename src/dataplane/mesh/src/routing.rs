@@ -9,7 +9,7 @@
 
 mod tracked;
 
-use super::edge::stats::ActiveRoutes;
+use super::https::stats::ActiveRoutes;
 use super::load_balancer::LoadBalancer;
 use super::traffic::TaskCounters;
 use super::view::{MeshView, PortTotals, PortView, ReplicaState, ReplicaView};

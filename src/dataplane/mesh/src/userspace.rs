@@ -8,8 +8,8 @@
 //! *drain* and *blocked*.
 
 use super::connector::Connector;
-use super::edge::Edge;
 use super::http::{self, NodeBudget, Pool, ProxyContext, RawStream};
+use super::https::Edge;
 use super::listeners::{Listeners, MAX_CONNECTIONS, Ranges, RelayAcceptor, Server};
 use super::routing::RoutingState;
 use super::tunnel::{self, TunnelKind, TunnelOpener};

@@ -3,7 +3,7 @@
 //! The [crate's documentation](crate#terms) defines *backend* and *frontend*.
 
 use super::ClientInfo;
-use crate::edge::request::{EdgeRequest, Forward};
+use crate::https::request::{EdgeRequest, Forward};
 use crate::routing::{RoutingState, Selection};
 use peer_model::ids::TaskId;
 use peer_model::spec::AppProtocol;

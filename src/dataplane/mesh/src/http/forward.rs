@@ -35,7 +35,7 @@ use super::usage::{PrefetchedBody, RequestUsage, Ticket};
 use super::validate::{has_unsupported_coding, validate_request};
 use super::{ClientInfo, ProxyContext};
 use crate::copy::IDLE_TIMEOUT;
-use crate::edge::request::{Action, CLIENT_CLOSED, EdgeRequest, Refusal};
+use crate::https::request::{Action, CLIENT_CLOSED, EdgeRequest, Refusal};
 use crate::retry::{Attempts, MAX_ATTEMPTS};
 use crate::routing::Selection;
 use crate::traffic::{Attempt, RequestOutcome};

@@ -3,7 +3,7 @@
 //! Removes hop-by-hop headers (RFC 9110, 7.6.1) and adds `X-Forwarded-*` headers.
 
 use super::validate::is_number;
-use crate::edge::forwarded::{is_forwarding_header, remove_forged};
+use crate::https::forwarded::{is_forwarding_header, remove_forged};
 use bytes::Bytes;
 use hyper::header::{
     AUTHORIZATION, CONNECTION, CONTENT_LENGTH, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue,

@@ -63,8 +63,8 @@ pub use validate::validate_request;
 
 use super::connector::Connector;
 use super::copy::IDLE_TIMEOUT;
-use super::edge::request::EdgeClient;
-use super::edge::{Admission, log_refused_connection};
+use super::https::request::EdgeClient;
+use super::https::{Admission, log_refused_connection};
 use super::listeners::ConnectionPermits;
 use super::routing::RoutingState;
 use bytes::Bytes;

@@ -2,7 +2,7 @@
 
 use super::ClientInfo;
 use super::body::ResponseBody;
-use crate::edge::request::Refusal;
+use crate::https::request::Refusal;
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue, LOCATION, X_CONTENT_TYPE_OPTIONS};
 use hyper::{Response, StatusCode};

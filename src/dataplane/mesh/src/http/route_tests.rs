@@ -3,7 +3,7 @@
 use super::hostile_tests::{read_head, send};
 use super::tests::{Client, request, server, start_closing_server};
 use crate::DataPlane;
-use crate::edge::request::tests::table_of;
+use crate::https::request::tests::table_of;
 use crate::tests::{LOCALHOST, Mesh, free_port, table, within};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};

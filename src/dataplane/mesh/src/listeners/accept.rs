@@ -2,10 +2,10 @@
 
 use super::socket::Socket;
 use crate::copy::reset_on_close;
-use crate::edge::{Edge, Entrance, Shortage};
 use crate::http::{
     self, ClientInfo, ClientStream, ConnectionUsage, PortBudget, ProxyContext, RawStream,
 };
+use crate::https::{Edge, Entrance, Shortage};
 use crate::tcp::{canonical, proxy_connection};
 use crate::udp;
 use peer_io_util::descriptors;

@@ -15,7 +15,7 @@ mod tests;
 
 pub use accept::{ConnectionPermits, MAX_CONNECTIONS, RelayAcceptor, Server};
 
-use crate::edge::{self, Entrance};
+use crate::https::{self, Entrance};
 use crate::swarm_flows::SwarmFlows;
 use crate::{MeshEventSender, kernel};
 use peer_io_util::held_sockets::{HOLD_TIME, SocketHolder};
@@ -89,7 +89,7 @@ fn desired_sockets(
         desired.insert(*port, addresses);
     }
 
-    for port in edge::ports(table).into_keys() {
+    for port in https::ports(table).into_keys() {
         desired.insert(port, Addresses::Published);
     }
 
@@ -304,7 +304,7 @@ impl Listeners {
     /// Closes the HTTP connections of each port whose purpose has changed. They would otherwise
     /// keep the old one.
     fn update_edge_ports(&mut self, table: &RouteTable) {
-        let current = edge::ports(table);
+        let current = https::ports(table);
 
         for port in current.keys().chain(self.edge_ports.keys()) {
             if current.get(port) != self.edge_ports.get(port) {
