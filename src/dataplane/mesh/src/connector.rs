@@ -5,16 +5,14 @@
 //!
 //! The [crate's documentation](crate#terms) defines *backend* and *tunnel*.
 
-use super::copy::configure_socket;
+use super::local_connect::connect_local;
 use super::stream::MeshStream;
-use super::tunnel::{self, CONNECT_TIMEOUT, TUNNEL_TIMEOUT, TunnelKind, TunnelOpener};
+use super::tunnel::{self, TUNNEL_TIMEOUT, TunnelKind, TunnelOpener};
 use super::tunnel_stream::TunnelStream;
-use peer_io_util::descriptors;
 use peer_routing::{Backend, BackendAddress};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
 /// Opens streams to local and remote replicas.
@@ -56,25 +54,4 @@ impl Connector {
             .await
             .map_err(|_| io::ErrorKind::TimedOut)?
     }
-}
-
-/// Connects to a replica on this node. See [`Connector::connect`] for `has_data`.
-pub(super) async fn connect_local(addr: SocketAddr, has_data: bool) -> io::Result<TcpStream> {
-    let socket = if addr.is_ipv4() {
-        TcpSocket::new_v4()?
-    } else {
-        TcpSocket::new_v6()?
-    };
-    descriptors::check(&socket)?;
-    configure_socket(&socket);
-
-    if has_data {
-        // Delay the handshake's final ACK, so that it shares a packet with the first data.
-        #[cfg(target_os = "linux")]
-        let _ = socket2::SockRef::from(&socket).set_tcp_quickack(false);
-    }
-
-    timeout(CONNECT_TIMEOUT, socket.connect(addr))
-        .await
-        .map_err(|_| io::ErrorKind::TimedOut)?
 }

@@ -1,6 +1,6 @@
 //! Fuzz entry points for the mesh's parsers. Each asserts a property that must hold for any input.
 
-use super::http::{FORWARDED_FOR, validate_request};
+use super::http::{FORWARDED_FOR, remove_forged, validate_request};
 use super::https::proxy_header::{self as edge_header, ClientAddresses, Parsed, ProxyHeader};
 use super::https::request::{Action, EdgeClient, EdgeRequest};
 use super::https::{forwarded, relay};
@@ -303,7 +303,7 @@ pub fn forwarded(bytes: &[u8]) {
         );
     }
 
-    forwarded::remove_forged(&mut headers, false);
+    remove_forged(&mut headers, false);
     for name in headers.keys() {
         // This is how CGI and PHP derive the name of a variable.
         let variable = name

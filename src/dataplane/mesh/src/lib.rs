@@ -52,6 +52,8 @@
     reason = "this crate performs I/O"
 )]
 
+mod client_end;
+mod connection_limits;
 mod connector;
 mod copy;
 #[cfg(target_os = "linux")]
@@ -67,21 +69,29 @@ pub mod kernel;
 pub mod kernel;
 mod listeners;
 mod load_balancer;
+mod local_connect;
 mod proxy_protocol;
 mod retry;
 mod routing;
 mod stream;
 mod swarm_flows;
+#[cfg(target_os = "linux")]
+mod swarm_rules;
+#[cfg(not(target_os = "linux"))]
+#[path = "no_swarm_rules.rs"]
+mod swarm_rules;
 mod tcp;
 #[cfg(test)]
 mod tests;
 mod traffic;
+mod traffic_report;
 mod tunnel;
 mod tunnel_stream;
 #[cfg(all(test, target_os = "linux"))]
 mod tunnel_tests;
 mod udp;
 mod udp_framing;
+mod upload_watch;
 mod userspace;
 mod view;
 

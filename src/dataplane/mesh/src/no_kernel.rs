@@ -4,8 +4,7 @@ use super::{DataPlane, MeshEventSender, TunnelKind, TunnelOpener};
 use peer_io_util::held_sockets::SocketHolder;
 use peer_model::https::CertificateTable;
 use peer_model::ids::{NodeId, TaskId};
-use peer_routing::{Port, RouteTable};
-use std::collections::{BTreeMap, BTreeSet};
+use peer_routing::RouteTable;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -45,16 +44,6 @@ pub async fn docker_uses_nftables() -> bool {
 
 /// Does nothing, because no rules can exist on this platform.
 pub async fn remove_stale_rules() {}
-
-/// Returns no port, because Swarm has no rules on this platform.
-pub(crate) async fn ports_served_by_swarm(_ports: &BTreeSet<Port>) -> BTreeMap<Port, String> {
-    BTreeMap::new()
-}
-
-/// Does nothing, because this platform has no connection tracking.
-pub(crate) fn delete_swarm_udp_flows(_: &BTreeSet<u16>) -> io::Result<()> {
-    Ok(())
-}
 
 impl KernelDataPlane {
     /// Cannot be called, because no [`KernelAccess`] exists on this platform.

@@ -7,9 +7,10 @@
 //! The [crate's documentation](crate#terms) defines *route table*, *backend*, *target*,
 //! *deregistered*, *drain*, *tunnel*, *split*, *frontend* and *blocked*.
 
+mod active_routes;
+mod redirect_loop;
 mod tracked;
 
-use super::https::stats::ActiveRoutes;
 use super::load_balancer::LoadBalancer;
 use super::traffic::TaskCounters;
 use super::view::{MeshView, PortTotals, PortView, ReplicaState, ReplicaView};
@@ -30,6 +31,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracked::ConnectionActivity;
 
+pub use active_routes::{ActiveRoute, ActiveRoutes};
 pub use peer_model::limits::DRAIN_IDLE_TIME;
 pub use tracked::{ByteCounter, TrackedConnection};
 

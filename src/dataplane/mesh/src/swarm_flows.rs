@@ -3,7 +3,7 @@
 //! Each datagram renews its flow's conntrack entry. Without a deletion of that entry, a client would
 //! keep sending to Swarm's ingress network after Swarm has stopped the service.
 
-use super::kernel;
+use super::swarm_rules;
 use peer_model::spec::Protocol;
 use peer_routing::{Port, PortOwner, RouteTable};
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,7 +50,7 @@ impl SwarmFlows {
 
         let numbers = ports.iter().map(|(_, number)| *number).collect();
         let deletion =
-            tokio::task::spawn_blocking(move || kernel::delete_swarm_udp_flows(&numbers));
+            tokio::task::spawn_blocking(move || swarm_rules::delete_swarm_udp_flows(&numbers));
         let result = deletion.await.unwrap_or_else(|error| Err(error.into()));
         self.record(ports, result)
     }

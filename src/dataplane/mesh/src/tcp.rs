@@ -4,12 +4,13 @@ use super::copy::{
     IDLE_TIMEOUT, close_gracefully, copy_with_timeout, cork_until_close, reset_on_close,
 };
 use super::http::ProxyContext;
+use super::local_connect::CONNECT_TIMEOUT;
 use super::proxy_protocol;
 use super::retry::Attempts;
 use super::routing::{RoutingState, Selection, TrackedConnection};
 use super::stream::MeshStream;
 use super::traffic::{TaskCounters, WatchedReplica};
-use super::tunnel::{self, TunnelKind};
+use super::tunnel::TunnelKind;
 use peer_model::spec::PortOptions;
 use peer_routing::{Backend, Port};
 use std::io;
@@ -116,7 +117,7 @@ async fn connect_replica(
 
     if let Some(version) = options.proxy_protocol {
         let header = proxy_protocol::encode(version, from, canonical(client.local_addr()?));
-        timeout(tunnel::CONNECT_TIMEOUT, replica.write_all(&header)).await??;
+        timeout(CONNECT_TIMEOUT, replica.write_all(&header)).await??;
     }
 
     Ok(replica)

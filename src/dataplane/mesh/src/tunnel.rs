@@ -10,8 +10,8 @@
 //!
 //! The [crate's documentation](crate#terms) defines *target*, *deregistered* and *drain*.
 
-use super::connector::connect_local;
 use super::copy::{close_gracefully, copy, reset_on_close};
+use super::local_connect::connect_local;
 use super::routing::{RoutingState, TrackedConnection};
 use super::tunnel_stream::{Carrier, TunnelStream};
 use super::udp_framing;
@@ -64,8 +64,6 @@ const STATUS_CONNECTED: u8 = 0;
 const STATUS_NOT_FOUND: u8 = 1;
 const STATUS_REFUSED: u8 = 2;
 
-/// Time limit for a TCP connect to a replica.
-pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time limit for setting up a tunnel. Includes connecting to the other node if necessary.
 pub const TUNNEL_TIMEOUT: Duration = Duration::from_secs(3);
 

@@ -7,14 +7,15 @@
 //! The [crate's documentation](crate#terms) defines *route table*, *HTTP-aware*, *range*, *tunnel*,
 //! *drain* and *blocked*.
 
+use super::connection_limits::MAX_CONNECTIONS;
 use super::connector::Connector;
 use super::http::{self, NodeBudget, Pool, ProxyContext, RawStream};
 use super::https::Edge;
-use super::listeners::{Listeners, MAX_CONNECTIONS, Ranges, RelayAcceptor, Server};
+use super::listeners::{Listeners, Ranges, RelayAcceptor, Server};
 use super::routing::RoutingState;
 use super::tunnel::{self, TunnelKind, TunnelOpener};
 use super::view::MeshView;
-use super::{DataPlane, MeshEventSender, traffic, udp};
+use super::{DataPlane, MeshEventSender, traffic_report, udp};
 use futures_util::future::BoxFuture;
 use peer_io_util::held_sockets::SocketHolder;
 use peer_model::https::CertificateTable;
@@ -101,7 +102,7 @@ impl UserspaceDataPlane {
         let listen = listeners.run(latest_table);
         tasks.spawn(closing.clone().run_until_cancelled_owned(listen));
 
-        let report_traffic = traffic::report(routing.clone(), events.clone());
+        let report_traffic = traffic_report::report(routing.clone(), events.clone());
         tokio::spawn(stop.clone().run_until_cancelled_owned(report_traffic));
 
         let (drains, drain_queue) = mpsc::unbounded_channel();

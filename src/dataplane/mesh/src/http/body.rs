@@ -3,11 +3,11 @@
 //! To *replay* a body is to send it again in a retry. A [`BodyJudge`] counts the request's result
 //! for the analysis of a canary release.
 
-use super::metered::{Upload, UploadError};
+use super::metered::Upload;
 use super::outcome::BodyJudge;
 use super::pool::PooledConnection;
-use super::upload_watch::UploadWatch;
 use crate::routing::{ByteCounter, TrackedConnection};
+use crate::upload_watch::{UploadError, UploadWatch};
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use std::pin::Pin;

@@ -3,11 +3,11 @@
 use super::ProxyContext;
 use super::body::RequestBody;
 use super::headers::is_idempotent;
-use super::metered::{Upload, UploadError};
+use super::metered::Upload;
 use super::pool::PooledConnection;
 use super::reply::ProxyError;
-use super::upload_watch::{UploadStatus, UploadWatch};
 use crate::routing::TrackedConnection;
+use crate::upload_watch::{UploadError, UploadStatus, UploadWatch};
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::Body;

@@ -22,17 +22,14 @@ use super::body::{RequestBody, ResponseBody};
 use super::client_body::ClientBody;
 use super::destination::Destination;
 use super::discard::is_discardable;
-use super::headers::{
-    InvalidRequest, authenticates_connection, requested_upgrade, rewrite_request,
-};
+use super::headers::{authenticates_connection, requested_upgrade, rewrite_request};
 use super::metered::{Download, Upload};
 use super::outcome::{await_response, is_caused_by_client_or_tunnel, record_response};
 use super::pool::{PooledConnection, read_ahead_bytes, with_handshake_timeout};
 use super::reply::{self, ProxyError};
 use super::response::{ReplicaResponse, proxy_response};
-use super::upload_watch::UploadStatus;
 use super::usage::{PrefetchedBody, RequestUsage, Ticket};
-use super::validate::{has_unsupported_coding, validate_request};
+use super::validate::{InvalidRequest, has_unsupported_coding, validate_request};
 use super::{ClientInfo, ProxyContext};
 use crate::copy::IDLE_TIMEOUT;
 use crate::https::request::{Action, CLIENT_CLOSED, EdgeRequest, Refusal};
@@ -40,6 +37,7 @@ use crate::retry::{Attempts, MAX_ATTEMPTS};
 use crate::routing::Selection;
 use crate::traffic::{Attempt, RequestOutcome};
 use crate::tunnel::TunnelKind;
+use crate::upload_watch::UploadStatus;
 use hyper::body::{Body, Incoming};
 use hyper::client::conn::TrySendError;
 use hyper::header::{CONNECTION, HeaderValue, TRANSFER_ENCODING};

@@ -2,8 +2,8 @@
 //!
 //! Removes hop-by-hop headers (RFC 9110, 7.6.1) and adds `X-Forwarded-*` headers.
 
-use super::validate::is_number;
-use crate::https::forwarded::{is_forwarding_header, remove_forged};
+use super::forged::{is_forwarding_header, remove_forged};
+use super::validate::{InvalidRequest, is_number};
 use bytes::Bytes;
 use hyper::header::{
     AUTHORIZATION, CONNECTION, CONTENT_LENGTH, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue,
@@ -24,39 +24,6 @@ pub const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-pr
 pub const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
-
-/// The reason why a request cannot be forwarded.
-#[derive(Debug, thiserror::Error)]
-pub enum InvalidRequest {
-    #[error("invalid request target")]
-    Target,
-    #[error("invalid authority")]
-    Authority,
-    #[error("invalid Host header")]
-    Host,
-    #[error("missing Host header")]
-    NoHost,
-    #[error("more than one Host header")]
-    SeveralHosts,
-    #[error("the Host header differs from :authority")]
-    HostMismatch,
-    #[error("invalid or repeated Content-Length header")]
-    ContentLength,
-    #[error("a header value starts or ends with whitespace")]
-    Whitespace,
-    #[error("unsupported Transfer-Encoding: use only chunked")]
-    TransferCoding,
-}
-
-impl InvalidRequest {
-    /// Returns the status of the response.
-    pub fn status(&self) -> StatusCode {
-        match self {
-            Self::TransferCoding => StatusCode::NOT_IMPLEMENTED,
-            _ => StatusCode::BAD_REQUEST,
-        }
-    }
-}
 
 /// Returns true if `method` is idempotent (RFC 9110, 9.2.2), so that a request may be retried.
 pub fn is_idempotent(method: &Method) -> bool {

@@ -4,6 +4,7 @@ use super::body::ResponseBody;
 use super::discard::discard_in_background;
 use super::headers::rewrite_trailers;
 use super::usage::{ConnectionUsage, PrefetchedBody, RequestUsage, UploadState};
+use crate::upload_watch::UploadError;
 use bytes::{Buf, Bytes};
 use hyper::Version;
 use hyper::body::{Body, Frame, SizeHint};
@@ -26,17 +27,6 @@ where
         // hyper calls this directly after the service, which has admitted the stream's request.
         self.0.set_stream_task(tokio::spawn(stream).abort_handle());
     }
-}
-
-/// The reason why a client's request body failed.
-#[derive(Debug, thiserror::Error)]
-pub enum UploadError {
-    #[error("cannot read the request body")]
-    Read(#[from] hyper::Error),
-    #[error("the client reset the stream before the end of the request body")]
-    Truncated,
-    #[error("the request body exceeds its limit")]
-    TooLarge,
 }
 
 /// A client's request body.

@@ -27,6 +27,7 @@ mod discard;
 #[cfg(test)]
 mod discard_tests;
 mod early_response;
+mod forged;
 mod forward;
 mod headers;
 #[cfg(test)]
@@ -44,28 +45,27 @@ mod stream_end;
 #[cfg(test)]
 pub mod tests;
 mod tls_input;
-mod upload_watch;
 mod usage;
 mod validate;
 
 pub use budget::{NodeBudget, PortBudget};
 pub use client_body::MAX_BUFFERED_BODIES;
 pub use client_stream::{ClientStream, RawStream};
+pub use forged::remove_forged;
 pub use headers::{FORWARDED_FOR, FORWARDED_PREFIX, FORWARDED_PROTO};
 pub use pool::{ClientLeases, Pool, TUNNEL_WINDOW_BYTES};
 pub use stall::STALL_TIMEOUT;
-pub use stream_end::ClientEnd;
-pub use upload_watch::{UploadStatus, UploadWatch};
 pub use usage::{ConnectionUsage, StreamBuffers, UsageSummary};
 pub use validate::is_server_wide;
 #[cfg(feature = "fuzz")]
 pub use validate::validate_request;
 
+use super::client_end::ClientEnd;
+use super::connection_limits::ConnectionPermits;
 use super::connector::Connector;
 use super::copy::IDLE_TIMEOUT;
 use super::https::request::EdgeClient;
 use super::https::{Admission, log_refused_connection};
-use super::listeners::ConnectionPermits;
 use super::routing::RoutingState;
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;

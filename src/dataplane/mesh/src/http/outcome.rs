@@ -221,10 +221,9 @@ pub fn is_caused_by_client_or_tunnel(error: &hyper::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::UploadWatch;
-    use crate::http::metered::UploadError;
     use crate::routing::RoutingState;
     use crate::tests::{LOCALHOST, table, with_split};
+    use crate::upload_watch::{UploadError, UploadWatch};
     use peer_model::spec::Protocol;
     use peer_routing::MeshEvent;
     use std::sync::Arc;
@@ -298,7 +297,7 @@ mod tests {
         let routing = RoutingState::new();
         let (sender, mut events) = tokio::sync::mpsc::channel(1);
         drop(routing.replace_table(with_split(table(80, &[80]), 1, 100)));
-        tokio::spawn(crate::traffic::report(routing.clone(), sender));
+        tokio::spawn(crate::traffic_report::report(routing.clone(), sender));
         let mut attempt = Attempt::start(
             routing
                 .select((Protocol::Tcp, 80), LOCALHOST, &[])

@@ -6,8 +6,8 @@
 //! After a protocol upgrade, a stream that is dropped before its FIN was sent is reset.
 
 use super::early_response::ReadBeforeFailure;
+use crate::client_end::ClientEnd;
 use crate::stream::MeshStream;
-use futures_util::task::AtomicWaker;
 use parking_lot::{Mutex, MutexGuard};
 use std::io;
 use std::pin::Pin;
@@ -15,33 +15,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-
-/// The state of a client's connection.
-#[derive(Default)]
-pub struct ClientEnd {
-    has_sent_fin: AtomicBool,
-    is_upgraded: AtomicBool,
-    /// Wakes the connection to the replica that has the client's request.
-    replica: AtomicWaker,
-}
-
-impl ClientEnd {
-    /// Records that the client sends nothing more.
-    pub fn record_fin(&self) {
-        self.has_sent_fin.store(true, Ordering::Release);
-        self.replica.wake();
-    }
-
-    /// Returns true after [`Self::record_fin`].
-    pub fn has_sent_fin(&self) -> bool {
-        self.has_sent_fin.load(Ordering::Acquire)
-    }
-
-    /// Returns true after [`ReplicaEnd::record_upgrade`].
-    pub fn is_upgraded(&self) -> bool {
-        self.is_upgraded.load(Ordering::Acquire)
-    }
-}
 
 /// The request that uses a connection to a replica.
 struct Exchange {
@@ -95,7 +68,7 @@ impl ReplicaEnd {
         let mut state = self.lock();
         state.is_upgraded = true;
         if let Some(exchange) = state.exchange.take() {
-            exchange.client.is_upgraded.store(true, Ordering::Release);
+            exchange.client.record_upgrade();
         }
     }
 
@@ -112,7 +85,7 @@ impl ReplicaEnd {
         let Some(exchange) = &state.exchange else {
             return false;
         };
-        exchange.client.replica.register(cx.waker());
+        exchange.client.wake_on_fin(cx.waker());
 
         let is_request_written = exchange.has_started && exchange.all_sent.load(Ordering::Relaxed);
         if state.has_sent_fin || !is_request_written || !exchange.client.has_sent_fin() {

@@ -3,11 +3,43 @@
 //! The proxy refuses a message that a replica could interpret differently, or that it could forward
 //! only by dropping a part of its meaning. hyper has already refused invalid syntax and framing.
 
-use super::headers::InvalidRequest;
 use hyper::header::{CONTENT_LENGTH, HOST, HeaderMap, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
 use hyper::http::uri::Authority;
-use hyper::{Method, Uri, Version};
+use hyper::{Method, StatusCode, Uri, Version};
+
+/// The reason why a request cannot be forwarded.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidRequest {
+    #[error("invalid request target")]
+    Target,
+    #[error("invalid authority")]
+    Authority,
+    #[error("invalid Host header")]
+    Host,
+    #[error("missing Host header")]
+    NoHost,
+    #[error("more than one Host header")]
+    SeveralHosts,
+    #[error("the Host header differs from :authority")]
+    HostMismatch,
+    #[error("invalid or repeated Content-Length header")]
+    ContentLength,
+    #[error("a header value starts or ends with whitespace")]
+    Whitespace,
+    #[error("unsupported Transfer-Encoding: use only chunked")]
+    TransferCoding,
+}
+
+impl InvalidRequest {
+    /// Returns the status of the response.
+    pub fn status(&self) -> StatusCode {
+        match self {
+            Self::TransferCoding => StatusCode::NOT_IMPLEMENTED,
+            _ => StatusCode::BAD_REQUEST,
+        }
+    }
+}
 
 /// Checks the head of a request other than `CONNECT`.
 pub fn validate_request(parts: &Parts) -> Result<(), InvalidRequest> {

@@ -10,6 +10,7 @@
 //! Each source keeps an equal share of a full port. An attacker with as many addresses as the port
 //! has connections can still evict every connection that is newer than its own.
 
+use crate::connection_limits::Shortage;
 use crate::http::{ConnectionUsage, UsageSummary};
 use parking_lot::{Mutex, MutexGuard};
 use peer_io_util::conn_limit::source_network;
@@ -29,25 +30,14 @@ const NEWEST_DIVISOR: usize = 8;
 /// in a moment. Otherwise a browser that loads a page would rank above an attacker's idle stream.
 const NEW_REQUESTS_DIVISOR: usize = 8;
 
-/// What a port is running out of.
-#[derive(Clone, Copy)]
-pub enum Shortage {
-    /// Connections or file descriptors.
-    Connections,
-    /// Its memory budget.
-    Memory,
-}
-
-impl Shortage {
-    /// Returns how much the eviction of a connection would help.
-    fn amount_of(self, summary: &UsageSummary) -> usize {
-        match self {
-            Self::Connections => 1,
-            Self::Memory if summary.has_only_new_requests => {
-                summary.charged_bytes.div_ceil(NEW_REQUESTS_DIVISOR)
-            }
-            Self::Memory => summary.charged_bytes,
+/// Returns how much the eviction of a connection would relieve `shortage`.
+fn relief(shortage: Shortage, summary: &UsageSummary) -> usize {
+    match shortage {
+        Shortage::Connections => 1,
+        Shortage::Memory if summary.has_only_new_requests => {
+            summary.charged_bytes.div_ceil(NEW_REQUESTS_DIVISOR)
         }
+        Shortage::Memory => summary.charged_bytes,
     }
 }
 
@@ -156,7 +146,7 @@ impl State {
 
         for (&id, connection) in self.connections.iter().take(count - spared) {
             let summary = connection.usage.summary(now);
-            let amount = shortage.amount_of(&summary);
+            let amount = relief(shortage, &summary);
             if amount == 0 {
                 continue;
             }

@@ -3,53 +3,9 @@
 //! Anyone can send them to the edge, so they count only if the sender is a trusted proxy.
 
 use crate::http::{FORWARDED_FOR, FORWARDED_PROTO};
-use hyper::header::{HeaderMap, HeaderName};
+use hyper::header::HeaderMap;
 use peer_model::https::edge::EdgeSettings;
 use std::net::{IpAddr, SocketAddr};
-
-const PROXY: HeaderName = HeaderName::from_static("proxy");
-
-/// Removes the forwarding headers that a replica must not believe.
-///
-/// CGI and WSGI servers read `X_Real_IP` as `X-Real-IP`, and PHP also `X.Real.IP`. A proxy passes
-/// such a spelling on from its client, so it is removed even if the sender is trusted.
-pub fn remove_forged(headers: &mut HeaderMap, is_trusted_proxy: bool) {
-    let forged: Vec<HeaderName> = headers
-        .keys()
-        .filter(|name| is_forwarding_header(name.as_str()))
-        .filter(|name| !is_trusted_proxy || name.as_str().contains(is_unusual_separator))
-        .cloned()
-        .collect();
-
-    for name in forged {
-        headers.remove(name);
-    }
-
-    // CGI turns this into `HTTP_PROXY`, which diverts the replica's own requests (CVE-2016-5385).
-    headers.remove(PROXY);
-}
-
-fn is_separator(character: char) -> bool {
-    !character.is_ascii_alphanumeric()
-}
-
-fn is_unusual_separator(character: char) -> bool {
-    is_separator(character) && character != '-'
-}
-
-/// Returns true for `Forwarded`, `X-Real-IP` and `X-Forwarded-*`, with any separators.
-pub fn is_forwarding_header(name: &str) -> bool {
-    let mut words = name.split(is_separator);
-    match words.next() {
-        Some("forwarded") => words.next().is_none(),
-        Some("x") => match words.next() {
-            Some("forwarded") => true,
-            Some("real") => words.eq(["ip"]),
-            _ => false,
-        },
-        _ => false,
-    }
-}
 
 /// Returns the client of a request from the trusted proxy `sender`.
 ///

@@ -16,16 +16,15 @@ mod challenge;
 mod connection_tests;
 pub mod forwarded;
 pub mod proxy_header;
-pub mod redirect_loop;
 pub mod relay;
 mod relayed_clients;
 pub mod request;
-pub mod stats;
 mod tls;
 
 pub use access_log::{flush_access_log, log_refused_connection};
-pub use admission::{Admission, Shortage};
+pub use admission::Admission;
 
+use crate::connection_limits::Shortage;
 use crate::http::{self, ClientInfo, ClientStream, ProxyContext, RawStream};
 use crate::tcp::canonical;
 use crate::tunnel::TunnelOpener;

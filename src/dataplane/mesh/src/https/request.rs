@@ -23,9 +23,8 @@ pub mod tests;
 use super::access_log::AccessEntry;
 use super::challenge::{self, CHALLENGE_PREFIX};
 use super::forwarded;
-use super::stats::{ActiveRoute, ActiveRoutes};
-use crate::http::{FORWARDED_PREFIX, FORWARDED_PROTO, is_server_wide};
-use crate::routing::RoutingState;
+use crate::http::{FORWARDED_PREFIX, FORWARDED_PROTO, is_server_wide, remove_forged};
+use crate::routing::{ActiveRoute, ActiveRoutes, RoutingState};
 use hyper::body::Body;
 use hyper::header::{HOST, HeaderMap, HeaderValue, STRICT_TRANSPORT_SECURITY};
 use hyper::http::request::Parts;
@@ -202,7 +201,7 @@ impl EdgeRequest {
 
     /// Removes forged headers and sets the replica's path. Call this before the proxy's rewriting.
     pub fn sanitize(&self, parts: &mut Parts) -> Result<(), Refusal> {
-        forwarded::remove_forged(&mut parts.headers, self.is_trusted_proxy);
+        remove_forged(&mut parts.headers, self.is_trusted_proxy);
 
         if let Action::Forward(forward) = &self.action
             && let Some(target) = &forward.target

@@ -46,7 +46,6 @@ use crate::listeners::Ranges;
 pub use error::AcquireError;
 use error::SyncError;
 use futures_util::future::BoxFuture;
-pub(crate) use handover::{delete_swarm_udp_flows, ports_served_by_swarm};
 use host::RulesLock;
 pub use host::{acquire, check_support, docker_uses_nftables};
 use peer_io_util::held_sockets::SocketHolder;

@@ -1,11 +1,14 @@
-//! The tasks that serve the sockets of published ports and of the edge, and their limits.
+//! The tasks that serve the sockets of published ports and of the edge.
 
 use super::socket::Socket;
+use crate::connection_limits::{
+    ConnectionLimits, ConnectionPermits, SHARE_POLL_INTERVAL, Shortage,
+};
 use crate::copy::reset_on_close;
 use crate::http::{
     self, ClientInfo, ClientStream, ConnectionUsage, PortBudget, ProxyContext, RawStream,
 };
-use crate::https::{Edge, Entrance, Shortage};
+use crate::https::{Edge, Entrance};
 use crate::tcp::{canonical, proxy_connection};
 use crate::udp;
 use peer_io_util::descriptors;
@@ -16,26 +19,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::Instant;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-
-/// Maximum number of concurrent connections through this node's mesh.
-pub const MAX_CONNECTIONS: usize = 16_384;
-/// Maximum number of concurrent connections per port. It is below the node's limit, so that one
-/// port cannot starve the others.
-const MAX_PORT_CONNECTIONS: usize = 12_288;
-/// A port may have this many connections for each one that the node has left, so that several full
-/// ports cannot starve the others either.
-const PORT_CONNECTIONS_PER_FREE: usize = 3;
-/// The edge starts to evict connections when a port could grow by less than one in this many. An
-/// evicted connection takes a moment to close, and new clients should not wait for that.
-const EDGE_HEADROOM_DIVISOR: usize = 16;
-/// Interval between checks whether a port is below its share of the connections again.
-const SHARE_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Minimum interval between warnings that a port has reached a connection limit.
-const LIMIT_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the sockets of all ports need to serve their clients.
 #[derive(Clone)]
@@ -44,7 +30,7 @@ pub struct Server {
     pub context: Arc<ProxyContext>,
     /// Serves the connections to the HTTP and HTTPS ports.
     pub edge: Arc<Edge>,
-    /// Enforces [`MAX_CONNECTIONS`].
+    /// Enforces [`crate::connection_limits::MAX_CONNECTIONS`].
     pub connection_permits: Arc<Semaphore>,
     /// Limits on UDP flows.
     pub udp_limits: udp::FlowLimits,
@@ -92,12 +78,7 @@ impl Server {
     }
 
     fn limits(&self, port: u16) -> ConnectionLimits {
-        ConnectionLimits {
-            port,
-            port_permits: Arc::new(Semaphore::new(MAX_PORT_CONNECTIONS)),
-            node_permits: self.connection_permits.clone(),
-            last_warning: None,
-        }
+        ConnectionLimits::new(port, self.connection_permits.clone())
     }
 }
 
@@ -304,132 +285,5 @@ impl Acceptor {
             proxy_connection(stream, port, from, to, &context, connecting).await;
             drop(permits);
         });
-    }
-}
-
-/// The per-port and per-node connection limits of one listener.
-struct ConnectionLimits {
-    port: u16,
-    port_permits: Arc<Semaphore>,
-    node_permits: Arc<Semaphore>,
-    last_warning: Option<Instant>,
-}
-
-/// Counts one connection against both limits until it is dropped.
-pub struct ConnectionPermits {
-    _port: OwnedSemaphorePermit,
-    _node: OwnedSemaphorePermit,
-}
-
-impl ConnectionLimits {
-    /// Waits for a permit from both limits. Meanwhile, new clients wait in the listener's backlog.
-    async fn acquire(&mut self) -> Option<ConnectionPermits> {
-        self.warn_if_reached();
-        while self.exceeds_share() {
-            tokio::time::sleep(SHARE_POLL_INTERVAL).await;
-        }
-
-        Some(ConnectionPermits {
-            _port: self.port_permits.clone().acquire_owned().await.ok()?,
-            _node: self.node_permits.clone().acquire_owned().await.ok()?,
-        })
-    }
-
-    /// Like [`Self::acquire`], but returns `None` instead of waiting.
-    fn try_acquire(&self) -> Option<ConnectionPermits> {
-        if self.exceeds_share() {
-            return None;
-        }
-
-        Some(ConnectionPermits {
-            _port: self.port_permits.clone().try_acquire_owned().ok()?,
-            _node: self.node_permits.clone().try_acquire_owned().ok()?,
-        })
-    }
-
-    /// Returns true if the port has little or no room left.
-    fn is_nearly_reached(&self) -> bool {
-        let open = MAX_PORT_CONNECTIONS - self.port_permits.available_permits();
-        let share = PORT_CONNECTIONS_PER_FREE * self.node_permits.available_permits();
-
-        open + open / EDGE_HEADROOM_DIVISOR >= share.min(MAX_PORT_CONNECTIONS)
-    }
-
-    /// Returns true if the port must leave the node's remaining connections to other ports.
-    fn exceeds_share(&self) -> bool {
-        let open = MAX_PORT_CONNECTIONS - self.port_permits.available_permits();
-        open > PORT_CONNECTIONS_PER_FREE * self.node_permits.available_permits()
-    }
-
-    /// Logs that a limit is reached, at most once per [`LIMIT_WARNING_INTERVAL`].
-    fn warn_if_reached(&mut self) {
-        let scope = if self.port_permits.available_permits() == 0 {
-            "this port"
-        } else if self.node_permits.available_permits() == 0 || self.exceeds_share() {
-            "this node's mesh"
-        } else {
-            return;
-        };
-
-        let since_warning = self.last_warning.map(|at| at.elapsed());
-        if since_warning.is_some_and(|elapsed| elapsed < LIMIT_WARNING_INTERVAL) {
-            return;
-        }
-
-        self.last_warning = Some(Instant::now());
-        tracing::warn!(
-            port = self.port,
-            "{scope} has reached its connection limit ({MAX_PORT_CONNECTIONS} per port, \
-             {MAX_CONNECTIONS} per node); new connections must wait"
-        );
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use tokio::time::timeout;
-
-    #[tokio::test(start_paused = true)]
-    async fn full_ports_leave_connections_for_another_port() {
-        let node_permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-        let mut held = Vec::new();
-
-        for share in [12_288, 3_072, 768] {
-            let mut limits = ConnectionLimits {
-                port: 80,
-                port_permits: Arc::new(Semaphore::new(MAX_PORT_CONNECTIONS)),
-                node_permits: node_permits.clone(),
-                last_warning: None,
-            };
-
-            let before = held.len();
-            while let Ok(permits) = timeout(Duration::from_secs(1), limits.acquire()).await {
-                held.push(permits);
-            }
-
-            let accepted = held.len() - before;
-            assert!(accepted.abs_diff(share) <= 1, "{accepted} of {share}");
-        }
-    }
-
-    #[test]
-    fn port_is_nearly_full_shortly_before_clients_must_wait() {
-        for node_limit in [MAX_CONNECTIONS, 1_000] {
-            let limits = ConnectionLimits {
-                port: 443,
-                port_permits: Arc::new(Semaphore::new(MAX_PORT_CONNECTIONS)),
-                node_permits: Arc::new(Semaphore::new(node_limit)),
-                last_warning: None,
-            };
-
-            let mut held = Vec::new();
-            while !limits.is_nearly_reached() {
-                held.push(limits.try_acquire().unwrap());
-            }
-
-            let room: Vec<_> = std::iter::from_fn(|| limits.try_acquire()).collect();
-            assert!((held.len() / 100..held.len() / 10).contains(&room.len()));
-        }
     }
 }

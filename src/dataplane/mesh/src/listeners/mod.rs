@@ -13,11 +13,11 @@ mod socket_set;
 #[cfg(test)]
 mod tests;
 
-pub use accept::{ConnectionPermits, MAX_CONNECTIONS, RelayAcceptor, Server};
+pub use accept::{RelayAcceptor, Server};
 
 use crate::https::{self, Entrance};
 use crate::swarm_flows::SwarmFlows;
-use crate::{MeshEventSender, kernel};
+use crate::{MeshEventSender, swarm_rules};
 use peer_io_util::held_sockets::{HOLD_TIME, SocketHolder};
 use peer_model::limits::MAX_PROXIED_RANGE;
 use peer_model::spec::PortAccess;
@@ -336,7 +336,7 @@ impl Listeners {
         }
 
         // Swarm's rule runs before any socket, so a deleted flow would return to Swarm.
-        let mut reasons = kernel::ports_served_by_swarm(&pending).await;
+        let mut reasons = swarm_rules::ports_served_by_swarm(&pending).await;
         pending.retain(|port| !reasons.contains_key(port));
 
         let failures = self.swarm_flows.delete(pending).await;

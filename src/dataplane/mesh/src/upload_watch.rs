@@ -3,10 +3,20 @@
 //! hyper owns the body while a request is sent. It reports neither that it waits for the body, nor,
 //! with HTTP/2, that the body has failed. Both would otherwise look like faults of the replica.
 
-use super::metered::UploadError;
 use parking_lot::{Mutex, MutexGuard};
 use std::task::Poll;
 use tokio::time::Instant;
+
+/// The reason why a client's request body failed.
+#[derive(Debug, thiserror::Error)]
+pub enum UploadError {
+    #[error("cannot read the request body")]
+    Read(#[from] hyper::Error),
+    #[error("the client reset the stream before the end of the request body")]
+    Truncated,
+    #[error("the request body exceeds its limit")]
+    TooLarge,
+}
 
 /// The result of the reads from a client's body so far.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
