@@ -18,8 +18,9 @@
 //! - `userspace` proxies TCP (`tcp`, `copy`, `proxy_protocol`), HTTP (`http`) and UDP (`udp`,
 //!   `udp_framing`) on the sockets that `listeners` opens. `routing`, `load_balancer` and `retry`
 //!   select a replica, and `connector` reaches it, through a `tunnel` (`tunnel_stream`) if it is on
-//!   another node. `traffic` counts the results during a canary release. `https` serves the routes
-//!   on the HTTP and HTTPS ports, also beside the kernel data plane.
+//!   another node. `traffic` counts the results during a canary release. `https` is the *edge*: it
+//!   serves the routes on the HTTP and HTTPS ports, also beside the kernel data plane. `stack`
+//!   lists the layers that an HTTP request passes.
 //!
 //! Both report their state with the types in `view`.
 //!
@@ -73,6 +74,7 @@ mod local_connect;
 mod proxy_protocol;
 mod retry;
 mod routing;
+mod stack;
 mod stream;
 mod swarm_flows;
 #[cfg(target_os = "linux")]

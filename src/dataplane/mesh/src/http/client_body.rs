@@ -10,10 +10,10 @@ use crate::routing::TrackedConnection;
 use crate::upload_watch::{UploadError, UploadStatus, UploadWatch};
 use bytes::Bytes;
 use http_body_util::BodyExt;
+use hyper::Request;
 use hyper::body::Body;
 use hyper::header::EXPECT;
 use hyper::http::request::Parts;
-use hyper::{Request, StatusCode};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -73,10 +73,7 @@ impl ClientBody {
                 }
             }
             Ok(Err(_)) => Err(ProxyError::incomplete_body()),
-            Err(_) => Err(ProxyError::new(
-                StatusCode::REQUEST_TIMEOUT,
-                "timed out reading the request body",
-            )),
+            Err(_) => Err(ProxyError::body_timed_out()),
         }
     }
 

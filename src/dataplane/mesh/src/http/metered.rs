@@ -3,7 +3,7 @@
 use super::body::ResponseBody;
 use super::discard::discard_in_background;
 use super::headers::rewrite_trailers;
-use super::usage::{ConnectionUsage, PrefetchedBody, RequestUsage, UploadState};
+use super::usage::{ConnectionUsage, PrefetchedBody, RequestUsage, Ticket, UploadState};
 use crate::upload_watch::UploadError;
 use bytes::{Buf, Bytes};
 use hyper::Version;
@@ -31,38 +31,54 @@ where
 
 /// A client's request body.
 pub struct Upload {
-    /// Absent only while the upload is dropped.
+    /// Absent after [`Self::take`], and while the upload is dropped.
     body: Option<PrefetchedBody>,
     is_h2: bool,
     /// True if the rest of the body is discarded when the upload is dropped.
     is_discardable: bool,
     /// How many more bytes the body may have.
     remaining_bytes: u64,
-    /// `None` once the body has ended.
+    /// `None` until the request is admitted, and once the body has ended.
     usage: Option<Arc<RequestUsage>>,
 }
 
 impl Upload {
-    /// Wraps the `body` of a request that arrived with `version`.
-    pub fn new(
-        body: PrefetchedBody,
-        version: Version,
-        is_discardable: bool,
-        usage: &Arc<RequestUsage>,
-    ) -> Self {
-        let mut upload = Self {
+    /// Wraps the `body` of a request that arrived with `version`. Until its request is admitted,
+    /// the body is neither counted nor discarded.
+    pub fn new(body: PrefetchedBody, version: Version, is_discardable: bool) -> Self {
+        Self {
             body: Some(body),
             is_h2: version == Version::HTTP_2,
             is_discardable,
             remaining_bytes: u64::MAX,
             usage: None,
-        };
-
-        if !upload.is_end_stream() {
-            upload.usage = Some(usage.clone());
-            upload.record(0, UploadState::AwaitingReplica);
         }
-        upload
+    }
+
+    /// Waits until the request may start, and counts the body from then on. Returns `None` if the
+    /// request must be refused.
+    pub async fn wait_for_turn(&mut self, ticket: Ticket) -> Option<Arc<RequestUsage>> {
+        let usage = ticket.wait(self.body.as_mut()?).await?;
+
+        if !self.is_end_stream() {
+            self.usage = Some(usage.clone());
+            self.record(0, UploadState::AwaitingReplica);
+        }
+        Some(usage)
+    }
+
+    /// Moves the content into a new upload, and leaves this one empty.
+    pub fn take(&mut self) -> Self {
+        Self {
+            body: self.body.take(),
+            usage: self.usage.take(),
+            ..*self
+        }
+    }
+
+    /// Returns true if the rest of an admitted body is discarded when it is not needed.
+    pub fn is_discardable(&self) -> bool {
+        self.is_discardable
     }
 
     /// Makes the body fail after `max_bytes`.

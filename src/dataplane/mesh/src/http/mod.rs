@@ -1,4 +1,4 @@
-//! HTTP reverse proxy for HTTP-aware ports. It balances each request separately.
+//! HTTP reverse proxy for HTTP-aware ports and routes. It balances each request separately.
 //!
 //! The drain invariants apply per request:
 //!
@@ -9,8 +9,8 @@
 //!   requests when the port is removed or the agent stops. It is reset if a private port no longer
 //!   admits the client.
 //!
-//! A request without a response is retried on another replica if that is safe. See [`forward`].
-//! [`validate`] refuses ambiguous requests. [`usage`] and [`budget`] bound what slow clients hold.
+//! This module serves the connections. Each request then passes the [`layers`], in the order of
+//! [`crate::stack`]. [`usage`] and [`budget`] bound what slow clients hold.
 //!
 //! The [crate's documentation](crate#terms) defines *HTTP-aware*, *route table* and *drain*.
 
@@ -22,24 +22,24 @@ mod client_body;
 #[cfg(test)]
 mod client_fault_tests;
 mod client_stream;
-mod destination;
 mod discard;
 #[cfg(test)]
 mod discard_tests;
 mod early_response;
 mod forged;
-mod forward;
 mod headers;
 #[cfg(test)]
 mod hostile_tests;
+pub mod layers;
 mod linger;
 mod metered;
 mod outcome;
 mod pool;
-mod reply;
+pub mod reply;
 mod response;
 #[cfg(test)]
 mod route_tests;
+mod service;
 mod stall;
 mod stream_end;
 #[cfg(test)]
@@ -53,9 +53,12 @@ pub use client_body::MAX_BUFFERED_BODIES;
 pub use client_stream::{ClientStream, RawStream};
 pub use forged::remove_forged;
 pub use headers::{FORWARDED_FOR, FORWARDED_PREFIX, FORWARDED_PROTO};
+pub use metered::Download;
 pub use pool::{ClientLeases, Pool, TUNNEL_WINDOW_BYTES};
+pub use reply::{BODY_TOO_LARGE, CLIENT_CLOSED, ProxyError};
+pub use service::{Connection, Exchange, Handler, ProxyResponse, ProxyResult, Service};
 pub use stall::STALL_TIMEOUT;
-pub use usage::{ConnectionUsage, StreamBuffers, UsageSummary};
+pub use usage::{ConnectionUsage, PrefetchedBody, StreamBuffers, Ticket, UsageSummary};
 pub use validate::is_server_wide;
 #[cfg(feature = "fuzz")]
 pub use validate::validate_request;
@@ -64,8 +67,6 @@ use super::client_end::ClientEnd;
 use super::connection_limits::ConnectionPermits;
 use super::connector::Connector;
 use super::copy::IDLE_TIMEOUT;
-use super::https::request::EdgeClient;
-use super::https::{Admission, log_refused_connection};
 use super::routing::RoutingState;
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
@@ -88,7 +89,6 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use usage::PrefetchedBody;
 
 /// Time limit for receiving a request head, counted from the start of the connection or from the
 /// previous response. It therefore also limits idle keep-alive connections.
@@ -130,12 +130,10 @@ pub struct ProxyContext {
 pub struct ClientInfo {
     /// The listening port.
     pub port: Port,
-    /// Present on a port of the edge, where each request selects a route.
-    pub edge: Option<EdgeClient>,
     /// The client's address.
     pub remote_addr: SocketAddr,
     /// The client's IP address as text. The first request sets it, when the address is final.
-    pub ip_text: OnceLock<Bytes>,
+    ip_text: OnceLock<Bytes>,
     /// The local address to which the client connected.
     pub local_addr: SocketAddr,
     /// The memory that the connection holds, and the progress of its transfers.
@@ -145,12 +143,38 @@ pub struct ClientInfo {
     /// The h2c connections to replicas that its requests are using.
     pub leases: ClientLeases,
     /// Counts the connection against the limits. An upgraded connection keeps it.
-    pub _permits: ConnectionPermits,
-    /// Like `_permits`, for the limits of the edge.
-    pub _admission: Option<Admission>,
+    _permits: ConnectionPermits,
+    /// Like `_permits`, for further limits. See [`Self::hold`].
+    guards: Vec<Box<dyn Send + Sync>>,
 }
 
 impl ClientInfo {
+    /// Describes a new connection from `from` to `to`, whose memory counts against `budget`.
+    pub fn new(
+        port: Port,
+        from: SocketAddr,
+        to: SocketAddr,
+        budget: &Arc<PortBudget>,
+        permits: ConnectionPermits,
+    ) -> Self {
+        Self {
+            port,
+            remote_addr: from,
+            ip_text: OnceLock::new(),
+            local_addr: to,
+            usage: ConnectionUsage::new(budget.clone()),
+            end: Arc::default(),
+            leases: ClientLeases::default(),
+            _permits: permits,
+            guards: Vec::new(),
+        }
+    }
+
+    /// Keeps `guard` until the connection has ended, also after a protocol upgrade.
+    pub fn hold(&mut self, guard: impl Send + Sync + 'static) {
+        self.guards.push(Box::new(guard));
+    }
+
     fn ip_text(&self) -> &Bytes {
         let ip = self.remote_addr.ip().to_canonical();
         self.ip_text.get_or_init(|| Bytes::from(ip.to_string()))
@@ -164,11 +188,13 @@ impl ClientInfo {
     }
 }
 
-/// Serves one client connection. Cancelling `stop` closes it gracefully between requests.
-pub async fn serve(
+/// Passes the requests of one client connection to `handler`. Cancelling `stop` closes the
+/// connection gracefully between requests.
+pub async fn serve<H: Handler>(
     client: ClientStream,
     context: Arc<ProxyContext>,
     client_info: ClientInfo,
+    handler: H,
     stop: CancellationToken,
 ) {
     let activity = Arc::new(ClientActivity {
@@ -189,7 +215,14 @@ pub async fn serve(
         linger: None,
     });
 
-    let client_info = Arc::new(client_info);
+    let shared = Arc::new(Connection {
+        context,
+        client: Arc::new(client_info),
+        handler,
+    });
+    let context = &shared.context;
+    let client_info = &shared.client;
+
     let first_request = Notify::new();
     let service = service_fn(|request: Request<Incoming>| {
         if !activity.received_request.swap(true, Ordering::Relaxed) {
@@ -202,8 +235,7 @@ pub async fn serve(
         // Admit the request before its task is spawned, so that a burst of streams counts at once.
         let ticket = client_info.usage.admit(&request);
         let request = request.map(PrefetchedBody::new);
-        forward::handle_request(context.clone(), client_info.clone(), request, ticket)
-            .map(Ok::<_, !>)
+        H::handle(shared.clone(), request, ticket).map(Ok::<_, !>)
     });
 
     let server = new_server(StreamExecutor(client_info.usage.clone()));
@@ -231,7 +263,7 @@ pub async fn serve(
                 let Err(error) = result else {
                     break false;
                 };
-                log_parse_error(&context.routing, &client_info, &*error);
+                log_parse_error(&shared, &*error);
 
                 // The client detects errors on its own connection. But if the response body failed,
                 // a body that is delimited by end of file would look complete.
@@ -299,20 +331,20 @@ fn is_body_error(error: &(dyn std::error::Error + 'static)) -> bool {
 
 /// Logs `error` if hyper has refused a request head, which the proxy then never receives.
 fn log_parse_error(
-    routing: &RoutingState,
-    client_info: &ClientInfo,
+    connection: &Connection<impl Handler>,
     error: &(dyn std::error::Error + 'static),
 ) {
     if !error.downcast_ref().is_some_and(hyper::Error::is_parse) {
         return;
     }
 
-    let client = client_info.remote_addr.ip();
-    tracing::debug!(port = client_info.port.1, %client, %error, "refused a request head");
+    let client = connection.client.remote_addr.ip();
+    tracing::debug!(port = connection.client.port.1, %client, %error, "refused a request head");
 
-    if client_info.edge.is_some() {
-        log_refused_connection(&routing.table().edge, client, &error);
-    }
+    let routing = &connection.context.routing;
+    connection
+        .handler
+        .record_invalid_head(routing, client, &error);
 }
 
 /// Activity on one client connection.

@@ -1,55 +1,76 @@
 //! The responses that the proxy generates itself.
 
-use super::ClientInfo;
 use super::body::ResponseBody;
-use crate::https::request::Refusal;
+use super::validate::InvalidRequest;
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue, LOCATION, X_CONTENT_TYPE_OPTIONS};
 use hyper::{Response, StatusCode};
+use std::borrow::Cow;
 
 const PLAIN_TEXT: &str = "text/plain; charset=utf-8";
+
+/// The text of the error for a request body that exceeds its limit.
+pub const BODY_TOO_LARGE: &str = "the request body is larger than the route allows";
+
+/// The status that is recorded if the client leaves before its response, as in nginx.
+pub const CLIENT_CLOSED: StatusCode = match StatusCode::from_u16(499) {
+    Ok(status) => status,
+    Err(_) => StatusCode::BAD_REQUEST,
+};
 
 /// A failure that is returned to the client as an HTTP error response.
 pub struct ProxyError {
     /// The status of the response.
     pub status: StatusCode,
     /// The text of the response.
-    pub reason: String,
+    pub reason: Cow<'static, str>,
+    /// What has failed.
+    pub subject: ErrorSubject,
+}
+
+/// What a [`ProxyError`] is about.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ErrorSubject {
+    /// The proxy cannot forward the request, or no replica has responded.
+    Forwarding,
+    /// The client has not delivered an acceptable body.
+    RequestBody,
 }
 
 impl ProxyError {
-    /// Creates an error.
-    pub fn new(status: StatusCode, reason: impl Into<String>) -> Self {
+    /// Creates an error about forwarding.
+    pub fn new(status: StatusCode, reason: impl Into<Cow<'static, str>>) -> Self {
         Self {
             status,
             reason: reason.into(),
+            subject: ErrorSubject::Forwarding,
         }
     }
 
-    /// Creates an error whose text starts with the published port. An error of a route has no port,
-    /// because readers would take the port of the edge for the route's target.
-    pub fn on_port(client_info: &ClientInfo, status: StatusCode, reason: &str) -> Self {
-        if client_info.edge.is_some() {
-            return Self::new(status, reason);
+    fn of_body(status: StatusCode, reason: &'static str) -> Self {
+        Self {
+            status,
+            reason: reason.into(),
+            subject: ErrorSubject::RequestBody,
         }
-
-        let (_, port) = client_info.port;
-        Self::new(status, format!("port {port}: {reason}"))
     }
 
     /// Creates the error for a body that the client has aborted.
     pub fn incomplete_body() -> Self {
-        Self::new(StatusCode::BAD_REQUEST, "the request body is incomplete")
+        Self::of_body(StatusCode::BAD_REQUEST, "the request body is incomplete")
     }
 
-    /// Replaces a text that describes the cluster, and not the request, with the status.
-    pub fn without_internals(self) -> Self {
-        match self.status {
-            StatusCode::BAD_GATEWAY
-            | StatusCode::SERVICE_UNAVAILABLE
-            | StatusCode::GATEWAY_TIMEOUT => Self::new(self.status, self.status.to_string()),
-            _ => self,
-        }
+    /// Creates the error for a body that exceeds its limit.
+    pub fn body_too_large() -> Self {
+        Self::of_body(StatusCode::PAYLOAD_TOO_LARGE, BODY_TOO_LARGE)
+    }
+
+    /// Creates the error for a body that has not arrived in time.
+    pub fn body_timed_out() -> Self {
+        Self::of_body(
+            StatusCode::REQUEST_TIMEOUT,
+            "timed out reading the request body",
+        )
     }
 
     /// Returns a response with one line of text.
@@ -59,9 +80,9 @@ impl ProxyError {
     }
 }
 
-impl From<Refusal> for ProxyError {
-    fn from(refusal: Refusal) -> Self {
-        Self::new(refusal.status(), refusal.to_string())
+impl From<InvalidRequest> for ProxyError {
+    fn from(reason: InvalidRequest) -> Self {
+        Self::new(reason.status(), format!("invalid request: {reason}"))
     }
 }
 

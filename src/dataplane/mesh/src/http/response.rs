@@ -5,8 +5,7 @@ use super::headers::rewrite_response;
 use super::outcome::BodyJudge;
 use super::pool::PooledConnection;
 use super::reply::ProxyError;
-use super::usage::RequestUsage;
-use super::{ClientInfo, ProxyContext};
+use super::service::{Exchange, ProxyResult};
 use crate::copy::copy;
 use crate::routing::TrackedConnection;
 use crate::traffic::{Attempt, RequestOutcome};
@@ -14,7 +13,6 @@ use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper::{Response, StatusCode, Version};
 use hyper_util::rt::TokioIo;
-use std::sync::Arc;
 
 /// The head of a replica's response, with the resources that its body needs.
 pub struct ReplicaResponse {
@@ -31,12 +29,10 @@ pub struct ReplicaResponse {
 /// Converts a replica's response into the response for the client. Streams the body, or starts
 /// copying bytes after a protocol upgrade. `client_upgrade` is present if the client requested one.
 pub fn proxy_response(
-    context: &ProxyContext,
-    client_info: &Arc<ClientInfo>,
+    exchange: &Exchange<'_>,
     replica_response: ReplicaResponse,
-    usage: &Arc<RequestUsage>,
     client_upgrade: Option<OnUpgrade>,
-) -> Result<Response<ResponseBody>, ProxyError> {
+) -> ProxyResult {
     let ReplicaResponse {
         mut response,
         connection,
@@ -65,7 +61,7 @@ pub fn proxy_response(
         attempt.finish(RequestOutcome::Error);
         let status = StatusCode::BAD_GATEWAY;
         let reason = "the replica switched protocols without an upgrade request";
-        return Err(ProxyError::on_port(client_info, status, reason));
+        return Err(ProxyError::new(status, reason));
     };
 
     if let Some(end) = pooled.end() {
@@ -74,10 +70,10 @@ pub fn proxy_response(
 
     attempt.finish(RequestOutcome::Success);
     let replica_upgrade = hyper::upgrade::on(&mut response);
-    let client_info = client_info.clone();
-    let usage = usage.clone();
-    let routing = context.routing.clone();
-    let stop = context.stop.clone();
+    let client_info = exchange.client.clone();
+    let usage = exchange.usage().cloned();
+    let routing = exchange.context.routing.clone();
+    let stop = exchange.context.stop.clone();
     tokio::spawn(async move {
         tokio::select! {
             () = relay_upgraded(connection, client_upgrade, replica_upgrade) => {}

@@ -1,8 +1,9 @@
 //! The edge: this node's HTTP and HTTPS ports, which serve the routes.
 //!
 //! A connection passes [`admission`], [`proxy_header`] and [`tls`], and is then served like one on
-//! an HTTP-aware port. [`request`] selects the route of each request. A worker that has no key for
-//! the host passes the encrypted connection to a full node with [`relay`].
+//! an HTTP-aware port. [`request`] selects the route of each request, and [`layers`] apply it. A
+//! worker that has no key for the host passes the encrypted connection to a full node with
+//! [`relay`].
 //!
 //! Invariant: only the peer of a TCP connection can be a trusted proxy. An address from a PROXY
 //! header or from a worker never makes forwarding headers count.
@@ -15,6 +16,7 @@ mod challenge;
 #[cfg(test)]
 mod connection_tests;
 pub mod forwarded;
+pub mod layers;
 pub mod proxy_header;
 pub mod relay;
 mod relayed_clients;
@@ -22,13 +24,12 @@ pub mod request;
 mod tls;
 
 pub use access_log::{flush_access_log, log_refused_connection};
-pub use admission::Admission;
 
 use crate::connection_limits::Shortage;
-use crate::http::{self, ClientInfo, ClientStream, ProxyContext, RawStream};
+use crate::http::{self, ClientInfo, ClientStream, Handler, ProxyContext, RawStream};
 use crate::tcp::canonical;
 use crate::tunnel::TunnelOpener;
-use admission::Admissions;
+use admission::{Admission, Admissions};
 use peer_model::https::CertificateTable;
 use peer_model::https::edge::EdgeSettings;
 use peer_model::ids::NodeId;
@@ -92,7 +93,7 @@ pub fn ports(table: &RouteTable) -> BTreeMap<Port, Entrance> {
 /// The result of a connection's handshake.
 enum Opened {
     /// This node serves the requests.
-    Local(ClientStream),
+    Local(ClientStream, EdgeClient),
     /// A full node has accepted the connection.
     Relayed {
         client: Box<RawStream>,
@@ -135,11 +136,12 @@ impl Edge {
 
     /// Serves a stream of `worker`. Its request replaces the addresses in `info`. The worker can
     /// cancel `stop`, so no other connection may share that token.
-    pub async fn serve_relay(
+    pub async fn serve_relay<H: Handler>(
         self: Arc<Self>,
         worker: NodeId,
         mut stream: RawStream,
         mut info: ClientInfo,
+        new_handler: fn(EdgeClient) -> H,
         stop: CancellationToken,
     ) {
         let Some(accepted) = stop.run_until_cancelled(relay::accept(&mut stream)).await else {
@@ -151,7 +153,8 @@ impl Edge {
                 set_addresses(&mut info, client);
                 let _registration = self.relayed_clients.register(worker, client, stop.clone());
                 let edge = self.clone();
-                edge.serve(Entrance::Relay, stream, info, stop).await;
+                edge.serve(Entrance::Relay, stream, info, new_handler, stop)
+                    .await;
             }
             Ok(RelayRequest::Close(client)) => {
                 self.relayed_clients.close(worker, client);
@@ -161,12 +164,14 @@ impl Edge {
         }
     }
 
-    /// Serves one connection. Cancelling `stop` closes it gracefully between requests.
-    pub async fn serve(
+    /// Serves one connection. After its handshake, `new_handler` creates the receiver of its
+    /// requests. Cancelling `stop` closes it gracefully between requests.
+    pub async fn serve<H: Handler>(
         self: Arc<Self>,
         entrance: Entrance,
         stream: RawStream,
         mut info: ClientInfo,
+        new_handler: fn(EdgeClient) -> H,
         stop: CancellationToken,
     ) {
         let routing = &self.context.routing;
@@ -195,9 +200,10 @@ impl Edge {
         };
 
         match opened {
-            Opened::Local(stream) => {
-                info._admission = Some(admission);
-                http::serve(stream, self.context.clone(), info, stop).await;
+            Opened::Local(stream, client) => {
+                info.hold(admission);
+                let handler = new_handler(client);
+                http::serve(stream, self.context.clone(), info, handler, stop).await;
             }
             Opened::Relayed {
                 client,
@@ -234,11 +240,11 @@ impl Edge {
         }
 
         if entrance == Entrance::Http {
-            info.edge = Some(EdgeClient {
+            let client = EdgeClient {
                 certificate_hosts: None,
                 is_trusted_proxy,
-            });
-            return Ok(Opened::Local(ClientStream::Plain(Box::new(stream))));
+            };
+            return Ok(Opened::Local(ClientStream::Plain(Box::new(stream)), client));
         }
 
         info.usage.set_buffers(tls::buffers(entrance));
@@ -259,11 +265,11 @@ impl Edge {
         };
 
         let stream = self.tls.accept(hello, &site).await?;
-        info.edge = Some(EdgeClient {
+        let client = EdgeClient {
             certificate_hosts: Some(site.hosts),
             is_trusted_proxy,
-        });
-        Ok(Opened::Local(stream))
+        };
+        Ok(Opened::Local(stream, client))
     }
 
     /// Returns true if a full node may have a certificate for `host` that this node lacks.

@@ -1,4 +1,4 @@
-//! The edge's handling of one request: the lookup of its route, and what that route does with it.
+//! The lookup of a request's route, which decides what [`super::layers`] do with the request.
 //!
 //! The route is looked up for each request, and a request in progress keeps the one that it found.
 //! A change of a route therefore closes no connection and no stream.
@@ -23,13 +23,13 @@ pub mod tests;
 use super::access_log::AccessEntry;
 use super::challenge::{self, CHALLENGE_PREFIX};
 use super::forwarded;
-use crate::http::{FORWARDED_PREFIX, FORWARDED_PROTO, is_server_wide, remove_forged};
+use crate::http::{BODY_TOO_LARGE, CLIENT_CLOSED, ProxyError, is_server_wide, remove_forged};
 use crate::routing::{ActiveRoute, ActiveRoutes, RoutingState};
 use hyper::body::Body;
-use hyper::header::{HOST, HeaderMap, HeaderValue, STRICT_TRANSPORT_SECURITY};
+use hyper::header::{HOST, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::http::uri::PathAndQuery;
-use hyper::{Request, Response, StatusCode, Uri};
+use hyper::{Request, StatusCode, Uri};
 use peer_model::https::host::{HostName, MAX_HOST_BYTES, parent_domain};
 use peer_model::https::url_path::{PathError, normalize_path, strip_path_prefix};
 use peer_model::spec::{PlainHttp, ProxyRoute, RouteAction, TlsMode};
@@ -38,12 +38,6 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 use std::sync::Arc;
 use tokio::time::Instant;
-
-/// The status that is recorded if the client leaves before its response, as in nginx.
-pub const CLIENT_CLOSED: StatusCode = match StatusCode::from_u16(499) {
-    Ok(status) => status,
-    Err(_) => StatusCode::BAD_REQUEST,
-};
 
 /// The path for the health checks of load balancers, which often cannot set the host.
 pub const HEALTH_PATH: &str = "/.peer/health";
@@ -64,9 +58,9 @@ pub struct EdgeRequest {
     pub action: Action,
     /// The client's address. Behind a trusted proxy, it is the one that the proxy reports.
     pub client_ip: IpAddr,
-    route: Option<Arc<ActiveRoute>>,
     /// True if the client has used TLS, to the edge or to a trusted proxy.
-    is_secure: bool,
+    pub is_secure: bool,
+    route: Option<Arc<ActiveRoute>>,
     is_trusted_proxy: bool,
     started: Instant,
     status: StatusCode,
@@ -115,7 +109,7 @@ pub enum Refusal {
     NoRoute,
     #[error("invalid ACME token")]
     InvalidToken,
-    #[error("the request body is larger than the route allows")]
+    #[error("{}", BODY_TOO_LARGE)]
     BodyTooLarge,
     #[error(
         "the request came through a proxy that ends TLS and is not trusted, so a redirect to HTTPS \
@@ -135,6 +129,12 @@ impl Refusal {
             Self::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Self::RedirectLoop => StatusCode::LOOP_DETECTED,
         }
+    }
+}
+
+impl From<Refusal> for ProxyError {
+    fn from(refusal: Refusal) -> Self {
+        Self::new(refusal.status(), refusal.to_string())
     }
 }
 
@@ -194,7 +194,12 @@ impl EdgeRequest {
         }
     }
 
-    /// Returns the route that has matched.
+    /// Returns the route that has matched, with what its requests share.
+    pub fn route(&self) -> Option<&ActiveRoute> {
+        self.route.as_deref()
+    }
+
+    /// Returns the definition of the route that has matched.
     pub fn served(&self) -> Option<&ServedRoute> {
         self.route.as_ref().map(|route| route.served.as_ref())
     }
@@ -213,25 +218,6 @@ impl EdgeRequest {
         Ok(())
     }
 
-    /// Adds the headers that describe the client's URL. Call this after the proxy's rewriting, so
-    /// that a client cannot remove them by listing them in `Connection`.
-    pub fn add_headers(&self, headers: &mut HeaderMap) {
-        let scheme = if self.is_secure { "https" } else { "http" };
-        headers.insert(FORWARDED_PROTO, HeaderValue::from_static(scheme));
-
-        if let Some(prefix) = self.stripped_prefix()
-            && let Ok(prefix) = HeaderValue::from_str(prefix)
-        {
-            headers.insert(FORWARDED_PREFIX, prefix);
-        }
-    }
-
-    fn stripped_prefix(&self) -> Option<&str> {
-        let route = &self.served()?.route;
-        let is_stripped = route.proxy()?.strip_path && route.path != "/";
-        is_stripped.then_some(route.path.as_str())
-    }
-
     /// Records for the access log why the proxy responds with an error of its own.
     pub fn record_error(&mut self, reason: &str) {
         if let Some(entry) = &mut self.log {
@@ -239,18 +225,9 @@ impl EdgeRequest {
         }
     }
 
-    /// Adds the route's headers to `response`, and counts and logs the request.
-    pub fn finish<B>(mut self, response: &mut Response<B>) {
-        self.status = response.status();
-
-        // The header is forbidden without TLS (RFC 6797, 7.2).
-        if self.is_secure
-            && let Some(route) = &self.route
-            && let Some(hsts) = &route.hsts
-        {
-            let headers = response.headers_mut();
-            headers.insert(STRICT_TRANSPORT_SECURITY, hsts.clone());
-        }
+    /// Records the status of the response. Without one, the request counts as [`CLIENT_CLOSED`].
+    pub fn record_status(&mut self, status: StatusCode) {
+        self.status = status;
     }
 }
 

@@ -1,21 +1,20 @@
-//! The tasks that serve the sockets of published ports and of the edge.
+//! The tasks that serve the listening sockets. A TCP socket has an accept loop, which enforces the
+//! limits, and passes each connection to a [`PortProxy`].
 
+use super::port_proxy::{Client, PortProxy, Relief};
 use super::socket::Socket;
 use crate::connection_limits::{
     ConnectionLimits, ConnectionPermits, SHARE_POLL_INTERVAL, Shortage,
 };
 use crate::copy::reset_on_close;
-use crate::http::{
-    self, ClientInfo, ClientStream, ConnectionUsage, PortBudget, ProxyContext, RawStream,
-};
-use crate::https::{Edge, Entrance};
-use crate::tcp::{canonical, proxy_connection};
+use crate::http::ProxyContext;
+use crate::https::Edge;
+use crate::routing::RoutingState;
+use crate::tcp::canonical;
 use crate::udp;
 use peer_io_util::descriptors;
-use peer_model::ids::NodeId;
-use peer_model::spec::Protocol;
 use peer_routing::Port;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
@@ -64,10 +63,8 @@ impl Server {
                 let limits = self.limits(port.1);
                 let acceptor = Acceptor {
                     port,
-                    budget: PortBudget::new(context.budget.clone()),
-                    context,
-                    edge: self.edge.clone(),
-                    tasks: self.tasks.clone(),
+                    routing: context.routing.clone(),
+                    proxy: PortProxy::new(port, context, self.edge.clone(), self.tasks.clone()),
                     stop: stop.clone(),
                 };
                 self.tasks.spawn(acceptor.run(listener.clone(), limits));
@@ -77,98 +74,18 @@ impl Server {
         stop
     }
 
-    fn limits(&self, port: u16) -> ConnectionLimits {
+    /// Returns new limits for `port`, within those of the node.
+    pub(super) fn limits(&self, port: u16) -> ConnectionLimits {
         ConnectionLimits::new(port, self.connection_permits.clone())
-    }
-}
-
-/// Accepts the TLS connections that workers relay. Together, they have the limits of one port.
-pub struct RelayAcceptor {
-    server: Server,
-    limits: ConnectionLimits,
-    budget: Arc<PortBudget>,
-}
-
-impl RelayAcceptor {
-    /// Creates an acceptor that shares the node's limits with the ports of `server`.
-    pub fn new(server: Server) -> Self {
-        Self {
-            // The port's number appears only in the warning of a listener that has to wait.
-            limits: server.limits(0),
-            budget: PortBudget::new(server.context.budget.clone()),
-            server,
-        }
-    }
-
-    /// Serves a stream of `worker`, or else closes it, so that the worker tries another node.
-    pub fn accept(&self, worker: NodeId, stream: RawStream) {
-        let server = &self.server;
-        let table = server.context.routing.table();
-        if server.closing.is_cancelled() || table.hosts.is_empty() {
-            return;
-        }
-
-        if self.budget.is_nearly_full() {
-            server.edge.make_room(Shortage::Memory);
-        }
-        if self.limits.is_nearly_reached() {
-            server.edge.make_room(Shortage::Connections);
-        }
-        let Some(permits) = self.limits.try_acquire() else {
-            return;
-        };
-
-        let port = (Protocol::Tcp, table.edge.https_port);
-        let unknown = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-        let info = client_info(port, unknown, unknown, &self.budget, permits);
-
-        let edge = server.edge.clone();
-        let stop = server.closing.child_token();
-        server
-            .tasks
-            .spawn(edge.serve_relay(worker, stream, info, stop));
-    }
-}
-
-/// Describes a new HTTP connection from `from` to `to`.
-fn client_info(
-    port: Port,
-    from: SocketAddr,
-    to: SocketAddr,
-    budget: &Arc<PortBudget>,
-    permits: ConnectionPermits,
-) -> ClientInfo {
-    ClientInfo {
-        port,
-        remote_addr: from,
-        ip_text: Default::default(),
-        local_addr: to,
-        usage: ConnectionUsage::new(budget.clone()),
-        end: Arc::default(),
-        leases: Default::default(),
-        _permits: permits,
-        edge: None,
-        _admission: None,
     }
 }
 
 /// The accept loop of one TCP socket.
 struct Acceptor {
     port: Port,
-    context: Arc<ProxyContext>,
-    edge: Arc<Edge>,
-    budget: Arc<PortBudget>,
-    tasks: TaskTracker,
+    routing: Arc<RoutingState>,
+    proxy: PortProxy,
     stop: CancellationToken,
-}
-
-/// A connection that its port admits.
-struct Client {
-    stream: TcpStream,
-    /// The client's address.
-    from: SocketAddr,
-    /// The address to which the client connected.
-    to: SocketAddr,
 }
 
 impl Acceptor {
@@ -207,23 +124,21 @@ impl Acceptor {
             let Some(permits) = permits else {
                 return;
             };
-            self.dispatch(client, permits);
+            self.proxy.serve(client, permits, &self.stop);
         }
     }
 
-    /// Returns the entrance of the edge at this port. That can change with each route table.
-    fn entrance(&self) -> Option<Entrance> {
-        Entrance::at(&self.context.routing.table(), self.port)
-    }
-
-    /// Waits until `limits` allow another connection. The edge evicts connections to that end.
+    /// Waits until `limits` allow another connection. Before that, the proxy may make room.
     async fn acquire(&self, limits: &mut ConnectionLimits) -> Option<ConnectionPermits> {
-        if self.budget.is_nearly_full() && self.entrance().is_some() {
-            self.edge.make_room(Shortage::Memory);
+        if self.proxy.is_short_of_memory() {
+            self.proxy.make_room(Shortage::Memory);
         }
 
-        while limits.is_nearly_reached() && self.entrance().is_some() {
-            self.edge.make_room(Shortage::Connections);
+        while limits.is_nearly_reached() {
+            match self.proxy.make_room(Shortage::Connections) {
+                Relief::Evicting => {}
+                Relief::Unavailable => break,
+            }
             if let Some(permits) = limits.try_acquire() {
                 return Some(permits);
             }
@@ -241,49 +156,18 @@ impl Acceptor {
         let to = canonical(stream.local_addr().ok()?);
         let from = canonical(from);
 
-        if !self.context.routing.admits(self.port, from.ip(), to.ip()) {
+        if !self.routing.admits(self.port, from.ip(), to.ip()) {
             reset_on_close(&stream);
             return None;
         }
 
         if descriptors::check(&stream).is_err() {
-            // This frees a descriptor for the next client.
-            if self.entrance().is_some() {
-                self.edge.make_room(Shortage::Connections);
-            }
+            // An eviction frees a descriptor for the next client.
+            self.proxy.make_room(Shortage::Connections);
             reset_on_close(&stream);
             return None;
         }
 
         Some(Client { stream, from, to })
-    }
-
-    /// Passes an accepted connection to the proxy for its kind of port.
-    fn dispatch(&self, client: Client, permits: ConnectionPermits) {
-        let Client { stream, from, to } = client;
-        let port = self.port;
-        let context = self.context.clone();
-
-        if let Some(entrance) = self.entrance() {
-            let info = client_info(port, from, to, &self.budget, permits);
-            let edge = self.edge.clone();
-            let serve = edge.serve(entrance, RawStream::tcp(stream), info, self.stop.clone());
-            self.tasks.spawn(serve);
-            return;
-        }
-
-        if context.routing.options(port).is_http() {
-            let info = client_info(port, from, to, &self.budget, permits);
-            let stream = ClientStream::Plain(Box::new(RawStream::tcp(stream)));
-            let serve = http::serve(stream, context, info, self.stop.clone());
-            self.tasks.spawn(serve);
-            return;
-        }
-
-        let connecting = self.tasks.token();
-        tokio::spawn(async move {
-            proxy_connection(stream, port, from, to, &context, connecting).await;
-            drop(permits);
-        });
     }
 }

@@ -8,12 +8,15 @@
 //! *blocked*.
 
 mod accept;
+mod port_proxy;
+mod relay;
 mod socket;
 mod socket_set;
 #[cfg(test)]
 mod tests;
 
-pub use accept::{RelayAcceptor, Server};
+pub use accept::Server;
+pub use relay::RelayAcceptor;
 
 use crate::https::{self, Entrance};
 use crate::swarm_flows::SwarmFlows;

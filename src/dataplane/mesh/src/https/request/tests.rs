@@ -1,8 +1,10 @@
 //! Tests of the decisions about requests, and of the counters of routes.
 
 use super::*;
+use crate::https::layers::hsts;
 use bytes::Bytes;
 use http_body_util::Full;
+use hyper::header::{HeaderMap, STRICT_TRANSPORT_SECURITY};
 use peer_model::https::CertificateTable;
 use peer_model::https::edge::EdgeSettings;
 use peer_model::ids::{NodeId, ServiceId};
@@ -316,9 +318,9 @@ fn client_is_the_last_forwarded_address_that_is_no_trusted_proxy() {
 #[test]
 fn hsts_is_sent_only_over_tls() {
     let hsts = |client: &EdgeClient| {
-        let mut response = Response::new(());
-        decide(client, &get("a.test", "/", &[])).finish(&mut response);
-        response.headers_mut().remove(STRICT_TRANSPORT_SECURITY)
+        let mut headers = HeaderMap::new();
+        hsts::add_header(&decide(client, &get("a.test", "/", &[])), &mut headers);
+        headers.remove(STRICT_TRANSPORT_SECURITY)
     };
 
     assert_eq!(hsts(&tls("a.test")).unwrap(), "max-age=3600");
@@ -332,9 +334,10 @@ fn counters_survive_changes_and_end_with_their_route() {
     let start = || EdgeRequest::new(&routing, &PLAIN, SENDER.into(), &get("a.test", "/", &[]));
 
     activate("host=a.test,target=1");
-    let in_progress = start();
+    let mut in_progress = start();
     activate("host=a.test,target=2,sticky=source");
-    in_progress.finish(&mut Response::new(()));
+    in_progress.record_status(StatusCode::OK);
+    drop(in_progress);
 
     // This client leaves before its response.
     drop(start());

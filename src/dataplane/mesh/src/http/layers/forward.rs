@@ -1,0 +1,187 @@
+//! The last layer, which sends a request to the selected replica.
+//!
+//! The [crate's documentation](crate#terms) defines *tunnel* and *route table*.
+
+use super::dispatch::{BreakCause, Dispatch, DispatchResult, Failure, ResponseHead};
+use crate::http::body::RequestBody;
+use crate::http::headers::authenticates_connection;
+use crate::http::outcome::await_response;
+use crate::http::pool::{PooledConnection, read_ahead_bytes, with_handshake_timeout};
+use crate::http::validate::has_unsupported_coding;
+use crate::http::{Exchange, ProxyError, Service};
+use crate::tunnel::TunnelKind;
+use crate::upload_watch::UploadStatus;
+use hyper::body::{Body, Incoming};
+use hyper::client::conn::TrySendError;
+use hyper::{Request, Response, StatusCode};
+
+/// Sends a request on a pooled or a new connection, and waits for the head of the response.
+pub struct Forward;
+
+impl Service<Dispatch<'_>> for Forward {
+    type Output = DispatchResult;
+
+    async fn call(
+        &self,
+        dispatch: &mut Dispatch<'_>,
+        exchange: &mut Exchange<'_>,
+    ) -> DispatchResult {
+        let routing = &exchange.context.routing;
+
+        dispatch.connection.set_blocks_drain(true);
+        let mut pooled = connect(dispatch, exchange).await?;
+
+        // The replica's node now tracks this request and delays the replica's stop until the
+        // response is complete. The route table update no longer needs to wait for it.
+        drop(dispatch.connect_guard.take());
+
+        let head = &exchange.head;
+        pooled.is_single_use = authenticates_connection(&head.headers);
+        let request = dispatch
+            .body
+            .build_request(head, &dispatch.connection, &pooled);
+        if let Some(end) = pooled.end() {
+            end.attach(exchange.client.end.clone(), pooled.all_sent());
+        }
+
+        let attempt = &mut dispatch.attempt;
+        let is_upload_alive = || {
+            exchange
+                .usage()
+                .is_some_and(|usage| usage.is_upload_alive())
+        };
+        let result = tokio::select! {
+            result = await_response(pooled.sender.send(request), attempt, is_upload_alive) => result,
+            // A tunnel is slow to detect a dead node, so also watch the membership state.
+            () = routing.wait_for_node_down(&dispatch.backend), if dispatch.body.is_replayable() => {
+                close_idle_connections(dispatch, exchange);
+                return Err(Failure::NodeDown);
+            }
+        };
+
+        match result {
+            Ok(Ok(response)) if has_undecodable_body(&response) => Err(Failure::UndecodableBody),
+            Ok(Ok(response)) => {
+                record_read_ahead(dispatch, exchange, &response);
+                Ok(ResponseHead { response, pooled })
+            }
+            Ok(Err(error)) => Err(handle_send_error(dispatch, exchange, &pooled, error)),
+            Err(_elapsed) => Err(Failure::TimedOut),
+        }
+    }
+}
+
+/// Takes a connection to the replica from the pool, or opens a new one.
+async fn connect(
+    dispatch: &Dispatch<'_>,
+    exchange: &Exchange<'_>,
+) -> Result<PooledConnection, Failure> {
+    let pool = &exchange.context.pool;
+    let leases = &exchange.client.leases;
+
+    let pooled = pool.take(dispatch.frontend, &dispatch.backend, dispatch.h2, leases);
+    if let Some(pooled) = pooled.await {
+        return Ok(pooled);
+    }
+
+    // The future is large. Without the box, every request would allocate and copy it.
+    Box::pin(open_connection(dispatch, exchange)).await
+}
+
+/// Connects to the replica, and performs the HTTP handshake.
+async fn open_connection(
+    dispatch: &Dispatch<'_>,
+    exchange: &Exchange<'_>,
+) -> Result<PooledConnection, Failure> {
+    let connector = &exchange.context.connector;
+    let pool = &exchange.context.pool;
+    let leases = &exchange.client.leases;
+    let backend = &dispatch.backend;
+
+    let connected = connector.connect(backend, TunnelKind::Requests, true).await;
+    let stream = connected.map_err(Failure::Unreachable)?;
+
+    let handshake = pool.open(dispatch.frontend, backend, dispatch.h2, leases, stream);
+    let pooled = with_handshake_timeout(handshake).await;
+    pooled.ok_or(Failure::Handshake)
+}
+
+/// Returns the reason why `pooled` failed before the response began. Takes back a body that was not
+/// sent.
+fn handle_send_error(
+    dispatch: &mut Dispatch<'_>,
+    exchange: &Exchange<'_>,
+    pooled: &PooledConnection,
+    mut error: TrySendError<Request<RequestBody>>,
+) -> Failure {
+    let upload = dispatch.body.status();
+    if let Some(error) = error_of_upload(upload) {
+        return Failure::Upload(error);
+    }
+
+    let has_passed_fin = pooled.end().is_some_and(|end| !end.detach());
+    if has_passed_fin && exchange.client.end.has_sent_fin() {
+        return Failure::Broken(BreakCause::ClientClosed, error.into_error());
+    }
+    if upload == UploadStatus::AwaitingClient {
+        return Failure::Broken(BreakCause::SlowUpload, error.into_error());
+    }
+
+    close_idle_connections(dispatch, exchange);
+
+    let can_resend = match error.take_message() {
+        Some(unsent) => {
+            dispatch.body.restore(unsent.into_body());
+            true
+        }
+        // A malformed response shows that the replica has processed the request.
+        None => !error.error().is_parse() && dispatch.body.is_replayable(),
+    };
+
+    let cause = if !can_resend {
+        BreakCause::ReplicaFailedMidRequest
+    } else if pooled.is_reused && dispatch.excuses_stale_connection {
+        BreakCause::StaleConnection
+    } else {
+        BreakCause::ReplicaFailed
+    };
+    Failure::Broken(cause, error.into_error())
+}
+
+/// Closes the replica's pooled connections, which have probably failed too.
+fn close_idle_connections(dispatch: &Dispatch<'_>, exchange: &Exchange<'_>) {
+    let pool = &exchange.context.pool;
+    pool.evict(dispatch.frontend, dispatch.backend.task);
+}
+
+/// Records how much of `response` the agent holds if the client does not read it.
+fn record_read_ahead(
+    dispatch: &Dispatch<'_>,
+    exchange: &Exchange<'_>,
+    response: &Response<Incoming>,
+) {
+    let mut bytes = read_ahead_bytes(&dispatch.backend, dispatch.h2);
+    if response.status() != StatusCode::SWITCHING_PROTOCOLS
+        && let Some(length) = response.body().size_hint().exact()
+    {
+        bytes = bytes.min(usize::try_from(length).unwrap_or(usize::MAX));
+    }
+
+    if let Some(usage) = exchange.usage() {
+        usage.set_read_ahead(bytes);
+    }
+}
+
+/// Returns the error for a client whose request body has failed.
+fn error_of_upload(upload: UploadStatus) -> Option<ProxyError> {
+    match upload {
+        UploadStatus::Incomplete => Some(ProxyError::incomplete_body()),
+        UploadStatus::TooLarge => Some(ProxyError::body_too_large()),
+        UploadStatus::Undelayed | UploadStatus::AwaitingClient | UploadStatus::ResumedAt(_) => None,
+    }
+}
+
+/// Returns true if the response's body has a transfer coding that the client would not learn of.
+fn has_undecodable_body(response: &Response<Incoming>) -> bool {
+    !response.body().is_end_stream() && has_unsupported_coding(response.headers())
+}
