@@ -3,6 +3,13 @@
 //! A client that has sent its FIN may be gone, or may wait for its response. The proxy cannot tell
 //! which, so the replica gets the FIN too, and decides as it would without a proxy.
 //!
+//! hyper owns the stream to the replica, so the FIN is sent from within that stream:
+//!
+//! 1. The request attaches its client to the [`ReplicaEnd`], and then passes itself to hyper.
+//! 2. hyper writes the request, and flushes whenever its own buffer is empty.
+//! 3. A flush sends the FIN if the whole request is written and the client has sent its own.
+//!    Otherwise the client's FIN wakes hyper's task, which flushes again.
+//!
 //! After a protocol upgrade, a stream that is dropped before its FIN was sent is reset.
 
 use super::early_response::ReadBeforeFailure;
@@ -16,21 +23,76 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+/// What a connection to a replica carries.
+#[derive(Default)]
+enum Phase {
+    /// No request.
+    #[default]
+    Idle,
+    /// A request whose response has not ended.
+    Request(AttachedRequest),
+    /// Another protocol. The copy loop passes each FIN.
+    Upgraded,
+}
+
 /// The request that uses a connection to a replica.
-struct Exchange {
+struct AttachedRequest {
     client: Arc<ClientEnd>,
-    /// Set when hyper has taken the whole request body.
+    /// Set when hyper has taken the whole request body. It is also set if there is none.
     all_sent: Arc<AtomicBool>,
-    /// True once a part of the request has been written.
-    has_started: bool,
+    progress: RequestProgress,
+}
+
+#[derive(PartialEq, Eq)]
+enum RequestProgress {
+    /// hyper has written nothing of the request. It can flush before it has seen the request.
+    Queued,
+    /// hyper has written at least a part.
+    Started,
+}
+
+impl AttachedRequest {
+    /// Returns true if the whole request is written. This is valid only during a flush, when
+    /// hyper's buffer is empty.
+    fn is_written(&self) -> bool {
+        self.progress == RequestProgress::Started && self.all_sent.load(Ordering::Relaxed)
+    }
+}
+
+/// The direction from the proxy to the replica.
+#[derive(Default, PartialEq, Eq)]
+enum WriteHalf {
+    #[default]
+    Open,
+    /// The FIN has been sent, or [`ControlledStream`] is sending it.
+    Closed,
 }
 
 #[derive(Default)]
 struct ReplicaState {
-    exchange: Option<Exchange>,
-    has_sent_fin: bool,
+    phase: Phase,
+    write_half: WriteHalf,
+    /// True after a failed write, which [`ReadBeforeFailure`] hides from hyper.
     has_failed: bool,
-    is_upgraded: bool,
+}
+
+impl ReplicaState {
+    /// Closes the write half. Only the first call makes the FIN due.
+    fn close(&mut self) -> Fin {
+        match std::mem::replace(&mut self.write_half, WriteHalf::Closed) {
+            WriteHalf::Open => Fin::Due,
+            WriteHalf::Closed => Fin::NotDue,
+        }
+    }
+}
+
+/// Whether a [`ControlledStream`] has to send its FIN.
+#[derive(PartialEq, Eq)]
+enum Fin {
+    /// The write half is open, or the FIN has been sent.
+    NotDue,
+    /// The FIN must be sent. It may have to wait for room in a tunnel.
+    Due,
 }
 
 /// A handle to an HTTP/1.1 connection to a replica. Clones share their state.
@@ -44,18 +106,20 @@ impl ReplicaEnd {
 
     /// Makes the FIN of `client` follow its request. Call this before the request is sent.
     pub fn attach(&self, client: Arc<ClientEnd>, all_sent: Arc<AtomicBool>) {
-        self.lock().exchange = Some(Exchange {
+        self.lock().phase = Phase::Request(AttachedRequest {
             client,
             all_sent,
-            has_started: false,
+            progress: RequestProgress::Queued,
         });
     }
 
     /// Undoes [`Self::attach`]. Returns true if the connection can carry another request.
     pub fn detach(&self) -> bool {
         let mut state = self.lock();
-        state.exchange = None;
-        !state.has_sent_fin
+        if let Phase::Request(_) = state.phase {
+            state.phase = Phase::Idle;
+        }
+        state.write_half == WriteHalf::Open
     }
 
     /// Returns true if a write has failed, which hyper may not have learned yet.
@@ -63,37 +127,34 @@ impl ReplicaEnd {
         self.lock().has_failed
     }
 
-    /// Records that both connections have switched protocols. The copy loop then passes each FIN.
+    /// Records that both connections have switched protocols.
     pub fn record_upgrade(&self) {
-        let mut state = self.lock();
-        state.is_upgraded = true;
-        if let Some(exchange) = state.exchange.take() {
-            exchange.client.record_upgrade();
+        let earlier = std::mem::replace(&mut self.lock().phase, Phase::Upgraded);
+        if let Phase::Request(request) = earlier {
+            request.client.record_upgrade();
         }
     }
 
     fn record_write(&self) {
-        if let Some(exchange) = &mut self.lock().exchange {
-            exchange.has_started = true;
+        if let Phase::Request(request) = &mut self.lock().phase {
+            request.progress = RequestProgress::Started;
         }
     }
 
-    /// Returns true once, when the client's FIN must be sent. Otherwise the task is woken when the
-    /// FIN arrives.
-    fn take_fin(&self, cx: &Context<'_>) -> bool {
+    /// Closes the write half if the client's FIN may follow its request now. Otherwise the task is
+    /// woken when that FIN arrives. Call this only during a flush.
+    fn close_after_client(&self, cx: &Context<'_>) -> Fin {
+        // One lock covers the check and the change, so that `detach` cannot come between them.
         let mut state = self.lock();
-        let Some(exchange) = &state.exchange else {
-            return false;
+        let Phase::Request(request) = &state.phase else {
+            return Fin::NotDue;
         };
-        exchange.client.wake_on_fin(cx.waker());
+        request.client.wake_on_fin(cx.waker());
 
-        let is_request_written = exchange.has_started && exchange.all_sent.load(Ordering::Relaxed);
-        if state.has_sent_fin || !is_request_written || !exchange.client.has_sent_fin() {
-            return false;
+        if !request.is_written() || !request.client.has_sent_fin() {
+            return Fin::NotDue;
         }
-
-        state.has_sent_fin = true;
-        true
+        state.close()
     }
 }
 
@@ -101,8 +162,7 @@ impl ReplicaEnd {
 pub struct ControlledStream {
     inner: ReadBeforeFailure<MeshStream>,
     end: ReplicaEnd,
-    /// True while the FIN waits for room in a tunnel.
-    is_fin_pending: bool,
+    fin: Fin,
 }
 
 impl ControlledStream {
@@ -111,17 +171,17 @@ impl ControlledStream {
         Self {
             inner: ReadBeforeFailure::new(stream),
             end,
-            is_fin_pending: false,
+            fin: Fin::NotDue,
         }
     }
 
-    fn poll_pending_fin(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.is_fin_pending {
+    fn poll_due_fin(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.fin == Fin::NotDue {
             return Poll::Ready(Ok(()));
         }
 
         let result = ready!(Pin::new(&mut self.inner).poll_shutdown(cx));
-        self.is_fin_pending = false;
+        self.fin = Fin::NotDue;
         Poll::Ready(result)
     }
 }
@@ -129,7 +189,7 @@ impl ControlledStream {
 impl Drop for ControlledStream {
     fn drop(&mut self) {
         let state = self.end.lock();
-        if state.is_upgraded && !state.has_sent_fin {
+        if matches!(state.phase, Phase::Upgraded) && state.write_half == WriteHalf::Open {
             self.inner.stream.reset_on_close();
         }
     }
@@ -164,22 +224,22 @@ impl AsyncWrite for ControlledStream {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.inner).poll_flush(cx))?;
 
-        if self.end.take_fin(cx) {
-            self.is_fin_pending = true;
+        if self.end.close_after_client(cx) == Fin::Due {
+            self.fin = Fin::Due;
         }
 
         // If the FIN has to wait, a later flush sends it. The next read reports a failure.
-        let _ = self.poll_pending_fin(cx);
+        let _ = self.poll_due_fin(cx);
         Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let was_sent = std::mem::replace(&mut self.end.lock().has_sent_fin, true);
-        if !was_sent {
-            self.is_fin_pending = true;
+        let fin = self.end.lock().close();
+        if fin == Fin::Due {
+            self.fin = Fin::Due;
         }
 
-        self.poll_pending_fin(cx)
+        self.poll_due_fin(cx)
     }
 }
 
