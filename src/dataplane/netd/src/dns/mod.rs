@@ -204,7 +204,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, resolver: Arc<Resolver>) {
     }
 }
 
-/// Responds to a UDP query, or forwards it in the background.
+/// Responds to a UDP query, or resolves it in the background.
 fn answer_datagram(
     socket: &Arc<UdpSocket>,
     resolver: &Arc<Resolver>,
@@ -215,7 +215,7 @@ fn answer_datagram(
     match resolver.resolve(query, *client.ip(), Protocol::Udp) {
         Action::Ignore => {}
         Action::Respond(response) => send_response(socket, &response, client.into()),
-        Action::Forward(request) => {
+        Action::Defer(request, step) => {
             let Some(slot) = limiter.try_acquire((*client.ip()).into()) else {
                 send_response(socket, &resolver.fail(&request), client.into());
                 return;
@@ -227,7 +227,7 @@ fn answer_datagram(
                 let response = tokio::select! {
                     biased;
                     () = slot.evicted() => resolver.fail(&request),
-                    response = resolver.forward(&request, *client.ip()) => response,
+                    response = resolver.resume(&request, step, *client.ip()) => response,
                 };
                 send_response(&socket, &response, client.into());
             });
@@ -276,7 +276,7 @@ async fn serve_connection(
         let response = match resolver.resolve(&query, client, Protocol::Tcp) {
             Action::Ignore => return Ok(()),
             Action::Respond(response) => response,
-            Action::Forward(request) => resolver.forward(&request, client).await,
+            Action::Defer(request, step) => resolver.resume(&request, step, client).await,
         };
         timeout(TCP_TIMEOUT, write_frame(&mut stream, &response)).await??;
     }
@@ -286,7 +286,17 @@ async fn serve_connection(
 enum Action {
     Ignore,
     Respond(Vec<u8>),
-    Forward(Box<Request>),
+    /// The response takes time. [`Resolver::resume`] returns it.
+    Defer(Box<Request>, SlowStep),
+}
+
+/// The next step of a query that the table cannot answer at once.
+#[derive(Clone, Copy)]
+enum SlowStep {
+    /// Waits for the client's entry in the table, which may then answer the query.
+    AwaitClient,
+    /// Sends the query to an upstream server.
+    Forward,
 }
 
 #[derive(Default)]
@@ -349,12 +359,12 @@ impl Resolver {
         };
 
         if self.depends_on_unknown_client(&request, client) {
-            return Action::Forward(Box::new(request));
+            return Action::Defer(Box::new(request), SlowStep::AwaitClient);
         }
 
         match self.respond(&request, client) {
             Some(response) => Action::Respond(response),
-            None => Action::Forward(Box::new(request)),
+            None => Action::Defer(Box::new(request), SlowStep::Forward),
         }
     }
 
@@ -409,17 +419,30 @@ impl Resolver {
         Some(response)
     }
 
-    /// Returns the response of an upstream server, or SERVFAIL if none responds. The query of an
-    /// unknown client first waits for that client's entry, and the table may then answer it.
-    async fn forward(&self, request: &Request, client: Ipv4Addr) -> Vec<u8> {
+    /// Returns the response to a query that [`Self::resolve`] has deferred.
+    async fn resume(&self, request: &Request, step: SlowStep, client: Ipv4Addr) -> Vec<u8> {
+        if let SlowStep::AwaitClient = step {
+            self.await_client(request, client).await;
+
+            if let Some(response) = self.respond(request, client) {
+                return response;
+            }
+        }
+
+        self.forward(request, client).await
+    }
+
+    /// Waits until `request` no longer depends on an unknown client, or for
+    /// [`UNKNOWN_CLIENT_TIMEOUT`].
+    async fn await_client(&self, request: &Request, client: Ipv4Addr) {
         let deadline = Instant::now() + UNKNOWN_CLIENT_TIMEOUT;
         while self.depends_on_unknown_client(request, client) && Instant::now() < deadline {
             sleep(UNKNOWN_CLIENT_POLL_INTERVAL).await;
         }
-        if let Some(response) = self.respond(request, client) {
-            return response;
-        }
+    }
 
+    /// Returns the response of an upstream server, or SERVFAIL if none responds.
+    async fn forward(&self, request: &Request, client: Ipv4Addr) -> Vec<u8> {
         let own = own_servers(&self.table(), client);
         let Some(response) = self.upstream.forward(request, &own).await else {
             return self.fail(request);

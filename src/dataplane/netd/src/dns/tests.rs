@@ -449,7 +449,7 @@ proptest! {
                 prop_assert!(response.len() <= 4_096 && response[..2] == bytes[..2]);
                 prop_assert!(Message::from_vec(&response).is_ok());
             }
-            Action::Forward(request) => prop_assert!(request.relay(7, &request.with_id(7)).is_none()),
+            Action::Defer(request, _) => prop_assert!(request.relay(7, &request.with_id(7)).is_none()),
         }
     }
 }
