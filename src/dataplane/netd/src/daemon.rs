@@ -20,6 +20,7 @@ use ipnet::Ipv4Net;
 use peer_io_util::clock::aligned_interval;
 use peer_io_util::held_sockets::HOLD_TIME;
 use peer_io_util::task;
+use peer_model::backoff::Backoff;
 use peer_model::ids::ObjectId;
 use peer_model::problem::NodeProblem;
 use peer_network::table::{AmbiguousName, Target};
@@ -41,8 +42,11 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 const CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// Time from a change in the node's namespace to the repair. It combines bursts of changes.
 const REPAIR_DELAY: Duration = Duration::from_millis(250);
-/// Delay before the first retry after a failure. It doubles up to [`CHECK_INTERVAL`].
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The delays between retries after a failure.
+const RETRY_BACKOFF: Backoff = Backoff {
+    first: Duration::from_millis(100),
+    max: CHECK_INTERVAL,
+};
 /// The daemon exits if updating the kernel takes this long. The agent then starts a new one.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(120);
 /// The number of warnings that are kept while no agent is connected.
@@ -148,7 +152,7 @@ async fn serve_agents(
         tokio::select! {
             accepted = listener.accept() => {
                 let Ok((mut stream, _)) = accepted else {
-                    sleep(RETRY_DELAY).await;
+                    sleep(RETRY_BACKOFF.first).await;
                     continue;
                 };
                 if !process::is_trusted(&stream) {
@@ -293,7 +297,7 @@ async fn run(
             .await
             .map_err(|_| io::Error::other("updating the router timed out"))??;
         if daemon.failure.is_some() {
-            repair_at.get_or_insert(Instant::now() + daemon.retry_delay);
+            repair_at.get_or_insert(Instant::now() + RETRY_BACKOFF.delay(daemon.retries));
         }
     }
 }
@@ -335,7 +339,8 @@ struct Daemon {
     ambiguous_names: Option<Vec<AmbiguousName>>,
     /// The error of the last [`Daemon::sync`], if it failed.
     failure: Option<String>,
-    retry_delay: Duration,
+    /// The number of retries since the first of the latest failures.
+    retries: u32,
 }
 
 impl Daemon {
@@ -372,7 +377,7 @@ impl Daemon {
             routes: None,
             ambiguous_names: None,
             failure: None,
-            retry_delay: RETRY_DELAY,
+            retries: 0,
         })
     }
 
@@ -578,13 +583,13 @@ impl Daemon {
         });
     }
 
-    /// Updates the delay before a retry, and reports `failure` if it differs from the previous one.
+    /// Counts the retries, and reports `failure` if it differs from the previous one.
     fn record_result(&mut self, failure: Option<String>) {
         let has_failed_before = self.failure.is_some();
-        self.retry_delay = if has_failed_before {
-            CHECK_INTERVAL.min(self.retry_delay * 2)
+        self.retries = if has_failed_before {
+            self.retries.saturating_add(1)
         } else {
-            RETRY_DELAY
+            0
         };
 
         if failure == self.failure {
