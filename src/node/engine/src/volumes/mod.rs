@@ -511,13 +511,13 @@ impl Volumes {
         let root = self.docker()?.volume_directory(name).await?;
 
         let directory = root.clone();
-        let quiet_since = on_disk("flushing the volume to disk", move || {
+        let change_times = on_disk("flushing the volume to disk", move || {
             pre_copy::prepare(&directory)
         })
         .await?;
 
         pre_copy::run(out, move |writer| {
-            PreCopy::write(root, id, quiet_since, writer)
+            PreCopy::write(root, id, change_times, writer)
         })
         .await
     }

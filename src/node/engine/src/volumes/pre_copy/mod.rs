@@ -95,6 +95,26 @@ impl FileVersion {
     }
 }
 
+/// Whether the change times of a file system reveal a file's next change.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum ChangeTimes {
+    /// They do for each file whose last change was before this time.
+    ReliableBefore(SystemTime),
+    /// The file system is unknown, so the pre-copy omits every file.
+    Unreliable,
+}
+
+impl ChangeTimes {
+    fn reveal_next_change(self, metadata: &Metadata) -> bool {
+        let Self::ReliableBefore(quiet_since) = self else {
+            return false;
+        };
+
+        let changed = Duration::from_secs(metadata.ctime().unsigned_abs());
+        changed < quiet_since.duration_since(UNIX_EPOCH).unwrap_or_default()
+    }
+}
+
 /// The files that the first pass through a volume has sent.
 pub struct PreCopy {
     root: PathBuf,
@@ -104,14 +124,14 @@ pub struct PreCopy {
 }
 
 impl PreCopy {
-    /// Writes the first pass through `root`. `quiet_since` is the result of [`prepare`], and `id`
+    /// Writes the first pass through `root`. `change_times` is the result of [`prepare`], and `id`
     /// makes the name of the temporary directory unique.
     ///
     /// Files that cannot be read are left to the final pass, which reports the error if it remains.
     pub(super) fn write(
         root: PathBuf,
         id: u64,
-        quiet_since: SystemTime,
+        change_times: ChangeTimes,
         writer: &mut ArchiveWriter,
     ) -> io::Result<Self> {
         let mut pre_copy = Self {
@@ -129,7 +149,7 @@ impl PreCopy {
 
             if let Ok(entry) = entry
                 && entry.metadata.dev() == top.metadata.dev()
-                && is_worth_copying(&entry.metadata, quiet_since)
+                && is_worth_copying(&entry.metadata, change_times)
             {
                 pre_copy.add(&entry, writer)?;
             }
@@ -260,20 +280,19 @@ pub(super) fn has_known_file_system(directory: &Path) -> bool {
         .is_ok_and(|found| KNOWN_FILE_SYSTEMS.contains(&found.f_type.into()))
 }
 
-/// Flushes the file system of `root`. If a file's last change was before the returned time, its next
-/// one will be visible. That is never the case on an unknown file system.
-pub(super) fn prepare(root: &Path) -> io::Result<SystemTime> {
+/// Flushes the file system of `root`, and returns for which files the change time can be trusted.
+pub(super) fn prepare(root: &Path) -> io::Result<ChangeTimes> {
     if !has_known_file_system(root) {
-        return Ok(UNIX_EPOCH);
+        return Ok(ChangeTimes::Unreliable);
     }
 
     let quiet_since = SystemTime::now() - QUIET_TIME;
     super::flush(root)?;
-    Ok(quiet_since)
+    Ok(ChangeTimes::ReliableBefore(quiet_since))
 }
 
 /// Returns whether the pre-copy of a file is safe and saves time.
-fn is_worth_copying(metadata: &Metadata, quiet_since: SystemTime) -> bool {
+fn is_worth_copying(metadata: &Metadata, change_times: ChangeTimes) -> bool {
     if !metadata.is_file() || metadata.len() < MIN_FILE_BYTES {
         return false;
     }
@@ -283,8 +302,7 @@ fn is_worth_copying(metadata: &Metadata, quiet_since: SystemTime) -> bool {
         return false;
     }
 
-    let changed = Duration::from_secs(metadata.ctime().unsigned_abs());
-    changed < quiet_since.duration_since(UNIX_EPOCH).unwrap_or_default()
+    change_times.reveal_next_change(metadata)
 }
 
 fn show_progress(entries: usize, writer: &mut ArchiveWriter) -> io::Result<()> {

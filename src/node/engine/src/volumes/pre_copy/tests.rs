@@ -58,7 +58,8 @@ async fn collect<T: Send + 'static>(
 /// the number of large files in the final pass.
 async fn copy(root: &Path, during: &str, after: &str) -> usize {
     let path = root.to_owned();
-    let pass = |writer: &mut _| PreCopy::write(path, 7, SystemTime::now(), writer);
+    let change_times = ChangeTimes::ReliableBefore(SystemTime::now());
+    let pass = move |writer: &mut _| PreCopy::write(path, 7, change_times, writer);
     let (pre_copy, mut archive) = collect(pass, || drop(sh(root, during))).await;
 
     sh(root, after);
@@ -116,7 +117,8 @@ async fn file_that_changes_during_its_read_is_sent_again() {
 async fn file_that_shrinks_in_the_final_pass_fails_the_archive() {
     let dir = volume("a", "truncate -s 4M a");
     let path = dir.path().to_owned();
-    let passes = |writer: &mut _| PreCopy::write(path, 7, UNIX_EPOCH, writer)?.finish(writer);
+    let passes =
+        |writer: &mut _| PreCopy::write(path, 7, ChangeTimes::Unreliable, writer)?.finish(writer);
 
     let (result, archive) = collect(passes, || drop(sh(dir.path(), "echo >a"))).await;
 
@@ -133,7 +135,9 @@ fn recent_and_setuid_files_are_left_to_the_final_pass() {
         &metadata("recent"),
         prepare(dir.path()).unwrap()
     ));
-    assert!(!is_worth_copying(&metadata("setuid"), SystemTime::now()));
+
+    let change_times = ChangeTimes::ReliableBefore(SystemTime::now());
+    assert!(!is_worth_copying(&metadata("setuid"), change_times));
 }
 
 #[test]
