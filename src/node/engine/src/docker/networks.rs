@@ -12,10 +12,15 @@
 //! A bridge has its network's name. While the engine is in a Swarm, a new bridge gets a suffix,
 //! because Swarm can create an overlay of the same name on any node at any time.
 
+mod conflict;
+mod state;
+
+pub(super) use state::NetworkState;
+
 use super::attachments::{self, NetworkClaim, NetworkRequest};
-use super::bridge_spec::{self, LABEL_BLOCK, LABEL_SETTINGS};
+use super::bridge_spec;
 use super::stale_bridges;
-use super::{CALL_TIMEOUT, DockerEngine, create, lock, refused, routes, status, to_op_error};
+use super::{CALL_TIMEOUT, DockerEngine, create, refused, routes, status, to_op_error};
 use bollard::models::{
     ContainerSummary, ContainerSummaryStateEnum as ListState, LocalNodeState, Mount, Network,
     NetworkConnectRequest, NetworkCreateRequest, NetworkDisconnectRequest, NetworkInspect,
@@ -23,29 +28,26 @@ use bollard::models::{
 use bollard::query_parameters::{
     InspectNetworkOptions, ListContainersOptionsBuilder, ListNetworksOptions,
 };
+use conflict::{Conflict, Removal};
 use futures_util::future::{BoxFuture, try_join_all};
-use parking_lot::Mutex as StdMutex;
 use peer_io_util::task;
 use peer_model::engine::{
     ContainerOwner, ContainerPlan, LABEL_CLUSTER, LABEL_NETWORK, LABEL_TASK, OpError,
 };
 use peer_model::ids::ObjectId;
-use peer_model::networks::{Attachments, Ipv4Net, bridge_name, is_node_local, overlaps};
+use peer_model::networks::{Attachments, Ipv4Net, is_node_local, overlaps};
 use peer_model::secrets::ResolvedNetwork;
 use peer_model::spec::DnsConfig;
-use std::collections::{HashMap, VecDeque};
+use state::{ChangeGuard, Lookup};
+use std::collections::HashMap;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 /// The only overlay driver option that also applies to a bridge.
 pub const MTU: &str = "com.docker.network.driver.mtu";
-
-/// How many removed bridges [`Bridges::network_of`] still recognizes. The engine keeps this many
-/// events.
-const MAX_REMOVED_BRIDGES: usize = 256;
 
 /// Returns the name of a network's bridge on an engine that is also in a Swarm.
 pub fn name_beside_swarm(network: &str) -> String {
@@ -61,30 +63,6 @@ pub struct Router {
     pub connect: Box<dyn Fn(ObjectId) -> ConnectFuture + Send + Sync>,
     /// A directory for the `resolv.conf` files of containers. It must persist across reboots.
     pub resolv_conf_dir: PathBuf,
-}
-
-/// The driver's state for managing bridges.
-#[derive(Default)]
-pub(super) struct NetworkState {
-    /// Serializes the creation and removal of networks.
-    change_lock: Mutex<()>,
-    /// The networks of containers that are being created. They must not be removed as unused before
-    /// the container is attached. Names are added only under `change_lock`.
-    reserved: StdMutex<Vec<String>>,
-    router: StdMutex<Option<Arc<Router>>>,
-    /// The latest bridges that were removed, oldest first.
-    removed: StdMutex<VecDeque<Bridge>>,
-    /// The ids of the engine's networks when [`Bridges::network_of`] last listed them. A bridge has
-    /// its cluster network, which never changes.
-    listed: StdMutex<HashMap<String, Option<ObjectId>>>,
-}
-
-impl NetworkState {
-    fn network_of_removed(&self, id: &str) -> Option<ObjectId> {
-        let removed = lock(&self.removed);
-        let bridge = removed.iter().find(|bridge| bridge.id == id)?;
-        Some(bridge.network)
-    }
 }
 
 /// A network of the engine that implements a cluster network.
@@ -118,11 +96,8 @@ impl NetworkGuard {
 
 impl Drop for NetworkGuard {
     fn drop(&mut self) {
-        let mut reservations = lock(&self.engine.inner.networks.reserved);
         for (_, name) in &self.names {
-            if let Some(index) = reservations.iter().position(|reserved| reserved == name) {
-                reservations.swap_remove(index);
-            }
+            self.engine.inner.networks.release(name);
         }
     }
 }
@@ -149,7 +124,7 @@ impl Bridges {
         reports: mpsc::Sender<Attachments>,
         stop: CancellationToken,
     ) {
-        *lock(&self.engine.inner.networks.router) = router.map(Arc::new);
+        self.engine.inner.networks.set_router(router);
 
         if self.has_router() {
             let watcher = attachments::watch(self.engine.clone(), self.owner, reports);
@@ -210,26 +185,14 @@ impl Bridges {
     /// Fails if `id` is new, and the engine does not list its networks.
     pub async fn network_of(&self, id: &str) -> Result<Option<ObjectId>, OpError> {
         let state = &self.engine.inner.networks;
-        let cached = lock(&state.listed).get(id).copied();
-        if let Some(network) = cached {
-            return Ok(network);
-        }
-        if let Some(network) = state.network_of_removed(id) {
-            return Ok(Some(network));
+        match state.look_up(id) {
+            Lookup::Bridge(network) => return Ok(Some(network)),
+            Lookup::OtherNetwork => return Ok(None),
+            Lookup::Unknown => {}
         }
 
-        let mut listed = HashMap::new();
-        for network in self.engine.list_networks().await? {
-            let cluster_network = network.bridge().map(|bridge| bridge.network);
-            listed.insert(network.id, cluster_network);
-        }
-
-        // A bridge is recorded before it is removed, so it is in at least one of the two lists.
-        let network = *listed
-            .entry(id.to_owned())
-            .or_insert_with(|| state.network_of_removed(id));
-        *lock(&state.listed) = listed;
-        Ok(network)
+        let networks = self.engine.list_networks().await?;
+        Ok(state.record_listing(networks, id))
     }
 
     /// Removes the network if no local container uses it.
@@ -249,7 +212,7 @@ impl Bridges {
         // The directory exists only if a container has needed it.
         let _ = std::fs::remove_dir_all(&router.resolv_conf_dir);
 
-        let _lock = self.engine.inner.networks.change_lock.lock().await;
+        let _changes = self.engine.inner.networks.lock_changes().await;
 
         // After a failure, the other bridges are still removed. The first error is returned.
         let mut result = Ok(());
@@ -343,19 +306,17 @@ impl From<NetworkInspect> for EngineNetwork {
     }
 }
 
-/// Why a bridge is removed. This decides whether stopped standalone containers keep it: they cannot
-/// start again without it.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Removal {
-    /// Its network may still exist, so they keep it.
-    Optional,
-    /// Its network was removed or replaced, so they do not.
-    Obsolete,
+/// What became of the network that had the name of a required bridge.
+enum Existing {
+    /// It can serve as the bridge.
+    Kept,
+    /// It was in conflict with the bridge, and has been removed.
+    Removed,
 }
 
 impl DockerEngine {
     pub(super) fn router(&self) -> Option<Arc<Router>> {
-        lock(&self.inner.networks.router).clone()
+        self.inner.networks.router()
     }
 
     /// Creates the missing networks, waits for the router to connect to them, and returns a guard
@@ -375,19 +336,19 @@ impl DockerEngine {
         }
 
         // One lock for all networks lets each container start as soon as its own bridges exist.
-        let change_lock = state.change_lock.lock().await;
+        let changes = state.lock_changes().await;
         for network in networks {
             let name = self.choose_name(&network.name).await?;
             let renamed = ResolvedNetwork {
                 name: name.clone(),
                 ..network.clone()
             };
-            self.ensure_network(owner, &renamed).await?;
+            self.ensure_network(&changes, owner, &renamed).await?;
 
-            lock(&state.reserved).push(name.clone());
+            state.reserve(&changes, name.clone());
             guard.names.push((network.name.clone(), name));
         }
-        drop(change_lock);
+        drop(changes);
 
         let routed = networks.iter().filter(|network| network.overlay.is_some());
         try_join_all(routed.map(|network| self.connect_router(network))).await?;
@@ -433,9 +394,10 @@ impl DockerEngine {
         })
     }
 
-    /// Creates a network unless a usable one exists. The caller must hold the change lock.
+    /// Creates a network unless a usable one exists.
     async fn ensure_network(
         &self,
+        changes: &ChangeGuard<'_>,
         owner: ContainerOwner,
         network: &ResolvedNetwork,
     ) -> Result<(), OpError> {
@@ -455,13 +417,15 @@ impl DockerEngine {
 
         for is_last_attempt in [false, true] {
             if let Some(existing) = self.network(&network.name).await? {
-                let was_kept = self.keep_or_remove(&existing, network, &request).await?;
-                if was_kept {
-                    return Ok(());
+                let resolved = self.resolve_conflict(changes, &existing, network, &request);
+                match resolved.await? {
+                    Existing::Kept => return Ok(()),
+                    Existing::Removed => {}
                 }
             }
             if let Some(overlay) = &network.overlay {
-                self.make_room(network, overlay.subnet.prefix).await?;
+                self.make_room(changes, network, overlay.subnet.prefix)
+                    .await?;
             }
 
             let client = self.client(CALL_TIMEOUT)?;
@@ -492,84 +456,39 @@ impl DockerEngine {
         })
     }
 
-    /// Returns true if `existing` can serve as the bridge of `network`. Otherwise removes it, or
-    /// fails if that is not possible.
-    async fn keep_or_remove(
+    /// Removes `existing` if it differs from the bridge that `network` needs. Fails if it can be
+    /// neither removed nor used.
+    async fn resolve_conflict(
         &self,
+        changes: &ChangeGuard<'_>,
         existing: &EngineNetwork,
         network: &ResolvedNetwork,
         request: &NetworkCreateRequest,
-    ) -> Result<bool, OpError> {
-        let name = &network.name;
+    ) -> Result<Existing, OpError> {
+        let has_router = self.router().is_some();
+        let Some(conflict) = Conflict::find(existing, network, request, has_router) else {
+            return Ok(Existing::Kept);
+        };
 
-        // Another network has the same name.
-        if !existing.has_label_of(request, LABEL_NETWORK) {
-            // A node with a router has the engine to itself, so such a bridge is left from an
-            // earlier cluster.
-            if network.overlay.is_some() && existing.labels.contains_key(LABEL_NETWORK) {
-                let was_removed = self.remove_if_idle(existing, Removal::Obsolete).await?;
-                if was_removed {
-                    return Ok(false);
-                }
-            }
-            return Err(refused(format!(
-                "a local network named {name} conflicts with the cluster network: remove or rename \
-                 it, for example with `docker compose down`"
-            )));
-        }
-
-        // The network was created again with other settings.
-        if !existing.has_label_of(request, LABEL_SETTINGS) {
-            let was_removed = self.remove_if_idle(existing, Removal::Obsolete).await?;
+        if let Some(removal) = conflict.removal() {
+            let was_removed = self.remove_if_idle(changes, existing, removal).await?;
             if was_removed {
-                return Ok(false);
-            }
-            return Err(OpError::Busy(format!(
-                "network {name} has new settings, but containers on this node still use the old \
-                 network: stop them; `docker network inspect {name}` on the node lists them"
-            )));
-        }
-
-        // The engine creates a deleted bridge device again only with the network.
-        let is_routed = network.overlay.is_some() && self.router().is_some();
-        if is_routed && routes::lacks_device(&bridge_name(network.id)) {
-            let was_removed = self.remove_if_idle(existing, Removal::Obsolete).await?;
-            if was_removed {
-                return Ok(false);
-            }
-            return Err(OpError::Busy(format!(
-                "the bridge device of network {name} was deleted, but containers on this node \
-                 still use the network: stop them; `docker network inspect {name}` on the node \
-                 lists them"
-            )));
-        }
-
-        // This node has another block of addresses for standalone containers.
-        if !existing.has_label_of(request, LABEL_BLOCK) {
-            let was_removed = self.remove_if_idle(existing, Removal::Optional).await?;
-            if was_removed {
-                return Ok(false);
-            }
-
-            // A static address does not depend on the block.
-            let needs_block = network
-                .overlay
-                .as_ref()
-                .is_some_and(|overlay| overlay.address.is_none());
-            if needs_block {
-                return Err(refused(format!(
-                    "this node has new addresses on network {name}, which it can use once it has \
-                     no container on that network: set --ip, or use another node"
-                )));
+                return Ok(Existing::Removed);
             }
         }
 
-        Ok(true)
+        conflict.check_tolerable(network)?;
+        Ok(Existing::Kept)
     }
 
     /// Removes stale bridge devices, and idle cluster bridges that overlap `subnet`. Fails if a
-    /// route or a bridge in use conflicts with it. The caller must hold the change lock.
-    async fn make_room(&self, network: &ResolvedNetwork, subnet: Ipv4Net) -> Result<(), OpError> {
+    /// route or a bridge in use conflicts with it.
+    async fn make_room(
+        &self,
+        changes: &ChangeGuard<'_>,
+        network: &ResolvedNetwork,
+        subnet: Ipv4Net,
+    ) -> Result<(), OpError> {
         let name = &network.name;
 
         // Only a node with a router has the engine to itself, and in its own namespace.
@@ -601,7 +520,9 @@ impl DockerEngine {
                 return Err(OpError::Refused(conflict));
             }
 
-            let was_removed = self.remove_if_idle(&other, Removal::Obsolete).await?;
+            let was_removed = self
+                .remove_if_idle(changes, &other, Removal::Obsolete)
+                .await?;
             if !was_removed {
                 return Err(OpError::Busy(conflict));
             }
@@ -670,8 +591,8 @@ impl DockerEngine {
     /// idle bridge is harmless, and is removed when it is in the way.
     pub(super) async fn remove_unused_networks(&self, owner: ContainerOwner, names: Vec<String>) {
         for name in names {
-            let _lock = self.inner.networks.change_lock.lock().await;
-            if let Err(error) = self.remove_unused_network(owner, &name).await {
+            let changes = self.inner.networks.lock_changes().await;
+            if let Err(error) = self.remove_unused_network(&changes, owner, &name).await {
                 tracing::debug!(
                     network = name,
                     %error,
@@ -683,26 +604,28 @@ impl DockerEngine {
 
     async fn remove_unused_network(
         &self,
+        changes: &ChangeGuard<'_>,
         owner: ContainerOwner,
         name: &str,
     ) -> Result<(), OpError> {
         if let Some(network) = self.network(name).await?
             && network.belongs_to(owner)
         {
-            self.remove_if_idle(&network, Removal::Optional).await?;
+            self.remove_if_idle(changes, &network, Removal::Optional)
+                .await?;
         }
         Ok(())
     }
 
-    /// Removes the network. Returns `false` if a container uses it or is about to. The caller must
-    /// hold the change lock.
+    /// Removes the network. Returns `false` if a container uses it or is about to.
     async fn remove_if_idle(
         &self,
+        changes: &ChangeGuard<'_>,
         network: &EngineNetwork,
         removal: Removal,
     ) -> Result<bool, OpError> {
-        let is_reserved = lock(&self.inner.networks.reserved).contains(&network.name);
-        if is_reserved {
+        let state = &self.inner.networks;
+        if state.is_reserved(changes, &network.name) {
             return Ok(false);
         }
 
@@ -714,21 +637,12 @@ impl DockerEngine {
             return Ok(false);
         }
 
-        self.record_removal(network);
+        state.record_removal(network);
         self.client(CALL_TIMEOUT)?
             .remove_network(&network.id)
             .await
             .map_err(|error| to_op_error(&error))?;
         Ok(true)
-    }
-
-    /// Remembers a bridge, because the engine's events about it have no labels.
-    fn record_removal(&self, network: &EngineNetwork) {
-        let mut removed = lock(&self.inner.networks.removed);
-        removed.extend(network.bridge());
-        if removed.len() > MAX_REMOVED_BRIDGES {
-            removed.pop_front();
-        }
     }
 
     async fn disconnect_and_remove(
