@@ -1,11 +1,11 @@
 //! The body of a client's request, across the attempts to forward it.
 
 use super::ProxyContext;
-use super::body::RequestBody;
 use super::headers::is_idempotent;
-use super::metered::Upload;
 use super::pool::PooledConnection;
 use super::reply::ProxyError;
+use super::request_body::RequestBody;
+use super::upload::Upload;
 use crate::routing::TrackedConnection;
 use crate::upload_watch::{UploadError, UploadStatus, UploadWatch};
 use bytes::Bytes;

@@ -14,7 +14,6 @@
 //!
 //! The [crate's documentation](crate#terms) defines *HTTP-aware*, *route table* and *drain*.
 
-mod body;
 mod budget;
 #[cfg(test)]
 mod canary_tests;
@@ -36,7 +35,9 @@ mod metered;
 mod outcome;
 mod pool;
 pub mod reply;
+mod request_body;
 mod response;
+mod response_body;
 #[cfg(test)]
 mod route_tests;
 mod service;
@@ -45,6 +46,7 @@ mod stream_end;
 #[cfg(test)]
 pub mod tests;
 mod tls_input;
+mod upload;
 mod usage;
 mod validate;
 

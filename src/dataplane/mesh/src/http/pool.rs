@@ -13,8 +13,8 @@ mod lease;
 
 pub use lease::ClientLeases;
 
-use super::body::RequestBody;
 use super::early_response::ReadBeforeFailure;
+use super::request_body::RequestBody;
 use super::stream_end::{ControlledStream, ReplicaEnd};
 use crate::routing::RoutingState;
 use crate::stream::MeshStream;

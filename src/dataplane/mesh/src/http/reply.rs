@@ -1,6 +1,6 @@
 //! The responses that the proxy generates itself.
 
-use super::body::ResponseBody;
+use super::response_body::ResponseBody;
 use super::validate::InvalidRequest;
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue, LOCATION, X_CONTENT_TYPE_OPTIONS};

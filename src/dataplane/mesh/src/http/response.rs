@@ -1,10 +1,10 @@
 //! Forwarding of a replica's response to the client, including protocol upgrades.
 
-use super::body::{InFlight, ProxiedBody, ResponseBody};
 use super::headers::rewrite_response;
 use super::outcome::BodyJudge;
 use super::pool::PooledConnection;
 use super::reply::ProxyError;
+use super::response_body::{InFlight, ProxiedBody, ResponseBody};
 use super::service::{Exchange, ProxyResult};
 use crate::copy::copy;
 use crate::routing::TrackedConnection;

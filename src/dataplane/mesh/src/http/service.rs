@@ -3,10 +3,11 @@
 //! Unlike tower's `Service`, a layer borrows the request and its own state. It therefore needs no
 //! clone and no boxed future, and the request is not copied into the future of each layer.
 
-use super::body::ResponseBody;
 use super::discard::is_discardable;
-use super::metered::{Download, Upload};
+use super::metered::Download;
 use super::reply::ProxyError;
+use super::response_body::ResponseBody;
+use super::upload::Upload;
 use super::usage::{PrefetchedBody, RequestUsage, Ticket};
 use super::{ClientInfo, ProxyContext};
 use crate::routing::RoutingState;

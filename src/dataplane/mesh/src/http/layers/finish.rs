@@ -1,6 +1,6 @@
 //! The layer that fits a response to the client's connection.
 
-use crate::http::body::ResponseBody;
+use crate::http::response_body::ResponseBody;
 use crate::http::{Exchange, ProxyResponse, Service};
 use hyper::body::Body;
 use hyper::header::{CONNECTION, HeaderValue};

@@ -3,10 +3,10 @@
 //! The [crate's documentation](crate#terms) defines *tunnel* and *route table*.
 
 use super::dispatch::{BreakCause, Dispatch, DispatchResult, Failure, ResponseHead};
-use crate::http::body::RequestBody;
 use crate::http::headers::authenticates_connection;
 use crate::http::outcome::await_response;
 use crate::http::pool::{PooledConnection, read_ahead_bytes, with_handshake_timeout};
+use crate::http::request_body::RequestBody;
 use crate::http::validate::has_unsupported_coding;
 use crate::http::{Exchange, ProxyError, Service};
 use crate::tunnel::TunnelKind;

@@ -8,7 +8,7 @@
 //! request, and closes after its last one. Any other connection returns to the pool at that point.
 
 use super::{IdleSender, MAX_STREAMS, Pool, PoolKey};
-use crate::http::body::RequestBody;
+use crate::http::request_body::RequestBody;
 use hyper::client::conn::http2::SendRequest;
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::atomic::{AtomicBool, Ordering};
