@@ -121,7 +121,7 @@ impl Routes {
 
 /// Starts a message about the tunnel's route to `prefix`.
 fn route_builder(device: u32, prefix: Ipv4Net) -> RouteMessageBuilder<Ipv4Addr> {
-    RouteMessageBuilder::<Ipv4Addr>::new()
+    RouteMessageBuilder::<Ipv4Addr>::new_static()
         .destination_prefix(prefix.addr(), prefix.prefix_len())
         .output_interface(device)
         .protocol(PROTOCOL)

@@ -148,7 +148,7 @@ impl Netlink {
         }
         self.add_address(link, address).await?;
 
-        let route = RouteMessageBuilder::<Ipv4Addr>::new()
+        let route = RouteMessageBuilder::<Ipv4Addr>::new_static()
             .destination_prefix(address.network(), address.prefix_len())
             .output_interface(link.index)
             .scope(RouteScope::Link)
@@ -273,7 +273,7 @@ impl Links {
         }
         self.host.restore(&link, host_address).await?;
 
-        let route = RouteMessageBuilder::<Ipv4Addr>::new()
+        let route = RouteMessageBuilder::<Ipv4Addr>::new_static()
             .destination_prefix(subnet.network(), subnet.prefix_len())
             .output_interface(link.index)
             .gateway(router)
@@ -366,7 +366,7 @@ impl Links {
 
     /// Adds or replaces the route to `address`, or deletes it.
     pub async fn set_route(&self, address: Ipv4Addr, route: Option<LocalRoute>) -> io::Result<()> {
-        let message = RouteMessageBuilder::<Ipv4Addr>::new()
+        let message = RouteMessageBuilder::<Ipv4Addr>::new_static()
             .destination_prefix(address, 32)
             .priority(ROUTE_METRIC);
         let message = match route {
