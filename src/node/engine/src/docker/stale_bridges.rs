@@ -93,15 +93,9 @@ fn has_overlapping_route(device: &str, subnet: Ipv4Net) -> bool {
 /// Returns the names of the ports of `bridge`, except the one that leads to the router.
 #[cfg(target_os = "linux")]
 async fn foreign_ports(bridge: &str) -> io::Result<Vec<String>> {
-    use futures_util::TryStreamExt;
-    use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
+    use rtnetlink::packet_route::link::LinkAttribute;
 
-    let (connection, handle, _) = rtnetlink::new_connection()?;
-    task::spawn(connection);
-
-    let dump = handle.link().dump().execute();
-    let links = dump.try_collect::<Vec<LinkMessage>>().await;
-    let links = links.map_err(|error| io::Error::other(error.to_string()))?;
+    let links = list_links().await?;
 
     // The engine may have been removing the device.
     let name = LinkAttribute::IfName(bridge.to_owned());
@@ -123,6 +117,29 @@ async fn foreign_ports(bridge: &str) -> io::Result<Vec<String>> {
         }
     }
     Ok(names)
+}
+
+/// Lists the node's network devices.
+#[cfg(target_os = "linux")]
+async fn list_links() -> io::Result<Vec<rtnetlink::packet_route::link::LinkMessage>> {
+    use futures_util::TryStreamExt;
+
+    const MAX_ATTEMPTS: usize = 10;
+
+    let mut attempts = 0;
+    loop {
+        // A socket refuses another dump while the rest of an interrupted one is unread.
+        let (connection, handle, _) = rtnetlink::new_connection()?;
+        task::spawn(connection);
+
+        attempts += 1;
+        match handle.link().dump().execute().try_collect().await {
+            // The kernel interrupts a dump when a device appears or disappears, as it does for each
+            // container.
+            Err(rtnetlink::Error::IncompleteDump) if attempts < MAX_ATTEMPTS => {}
+            result => return result.map_err(|error| io::Error::other(error.to_string())),
+        }
+    }
 }
 
 #[cfg(not(target_os = "linux"))]
