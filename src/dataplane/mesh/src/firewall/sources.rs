@@ -5,20 +5,25 @@ use peer_model::networks::Ipv4Net;
 use rangemap::RangeInclusiveSet;
 use serde_json::Value;
 use std::net::Ipv4Addr;
+use std::ops::RangeInclusive;
 
 /// A set of IPv4 addresses, as numbers.
 pub type Sources = RangeInclusiveSet<u32>;
 
 /// Returns the set of all addresses.
 pub fn all_sources() -> Sources {
-    Sources::from_iter([0..=u32::MAX])
+    from_range(0..=u32::MAX)
+}
+
+fn from_range(range: RangeInclusive<u32>) -> Sources {
+    Sources::from_iter([range])
 }
 
 /// Parses `ADDRESS/LENGTH`.
 pub(super) fn parse_network(text: &str) -> Option<Sources> {
     let network: Ipv4Net = text.parse().ok()?;
     let range = network.network().to_bits()..=network.broadcast().to_bits();
-    Some(Sources::from_iter([range]))
+    Some(from_range(range))
 }
 
 /// Parses the right side of a comparison with an address. Returns `None` for a named set.
@@ -38,7 +43,7 @@ pub(super) fn from_nft(value: &Value) -> Option<Sources> {
 
     let first: Ipv4Addr = value["range"][0].as_str()?.parse().ok()?;
     let last: Ipv4Addr = value["range"][1].as_str()?.parse().ok()?;
-    (first <= last).then(|| Sources::from_iter([first.to_bits()..=last.to_bits()]))
+    (first <= last).then(|| from_range(first.to_bits()..=last.to_bits()))
 }
 
 /// Adds a condition on the source to those that a rule already has.
