@@ -14,7 +14,8 @@
 //! - API access: `context` selects the agent, and `client` sends the requests. `remote` connects
 //!   over TLS, and `ssh` over SSH. `hosts` installs and upgrades agents over SSH.
 //! - Output: `console` writes results to stdout and everything else to stderr. `list`, `table`,
-//!   `inspect`, `template` and `units` format results. `error` defines the errors.
+//!   `inspect`, `template` and `units` format results. `error` defines the errors, and
+//!   `error_paths` translates the agent's field paths to flags and Compose keys.
 //! - Shared by several commands: `progress` waits for a rollout, `tasks` prints tasks, `spec_diff`
 //!   compares specs, and `transfer` uploads archives and follows their progress. `local_engine`
 //!   runs the `docker` program. `user_file` reads files up to a size limit.
@@ -46,6 +47,7 @@ mod console;
 mod context;
 mod doctor;
 mod error;
+mod error_paths;
 mod events;
 #[cfg(test)]
 mod fixtures;

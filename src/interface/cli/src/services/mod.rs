@@ -4,7 +4,6 @@
 mod canary;
 mod cancel;
 mod create;
-mod error_paths;
 mod exec;
 pub mod flags;
 mod history;
@@ -26,9 +25,6 @@ mod tests;
 mod update;
 pub mod values;
 
-#[cfg(test)]
-pub use error_paths::fields_with_flags;
-pub use error_paths::{label_key, last_field_name, lookup_field};
 pub use logs::FrameDecoder;
 pub use suggestion::suggest_full_name;
 pub use values::parse_pair;
@@ -39,10 +35,10 @@ use super::error::{CliError, combine_errors};
 use super::progress::{self, Operation, WaitOptions};
 use super::spec_diff;
 use super::tasks;
+use crate::error_paths::flags::{SpecCommand, translate_error, translate_warnings};
 use crate::https;
 use crate::images::reference;
 use clap::{Args, Subcommand};
-use error_paths::{SpecCommand, translate_error, translate_warnings};
 use flags::{CommandOptions, WaitArgs};
 use peer_api_types::{
     CreateResponse, Service, ServiceSpec, UpdateResponse, UpdateState, percent_encode,

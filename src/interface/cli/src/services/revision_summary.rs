@@ -1,7 +1,7 @@
 //! One-line summary of what a revision changed, for `service history`. Each change is named after
 //! its flag. Replica counts and constraints also show their values.
 
-use super::error_paths::short_name;
+use crate::error_paths::flags::short_name;
 use crate::images::reference::familiar_name;
 use crate::spec_diff::{Difference, differences};
 use peer_api_types::ServiceSpec;

@@ -1,7 +1,6 @@
 //! The API writes of `peer stack deploy`. Each executes one part of a [`Plan`].
 
 use super::applied::AppliedChanges;
-use super::error_paths::{self, resource_error, service_error};
 use super::images::BUILT_LABEL;
 use super::plan::{
     ObjectAction, ObjectPlan, ObjectVersion, ObjectVersions, Plan, ServiceAction, ServicePlan,
@@ -9,6 +8,7 @@ use super::plan::{
 use crate::client::{ApiError, Client, service_path, with_query};
 use crate::console::Console;
 use crate::error::CliError;
+use crate::error_paths::compose_keys::{self, resource_error, service_error};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{
@@ -79,7 +79,7 @@ impl Writer<'_> {
             .await
             .map_err(|error| resource_error(error, &format!("networks.{}", network.short_name)))?;
         self.applied.record(format!("created network {name}"));
-        error_paths::print_network_warnings(&response, console);
+        compose_keys::print_network_warnings(&response, console);
         Ok(())
     }
 
@@ -209,7 +209,7 @@ impl Writer<'_> {
             self.applied
                 .services
                 .record(name, stamp, response.peer_revision);
-            error_paths::print_warnings(&response.warnings, short_name, console);
+            compose_keys::print_warnings(&response.warnings, short_name, console);
             return Ok(response.peer_revision);
         };
 
@@ -223,7 +223,7 @@ impl Writer<'_> {
         self.applied
             .services
             .record(name, stamp, response.peer_revision);
-        error_paths::print_warnings(&response.warnings, short_name, console);
+        compose_keys::print_warnings(&response.warnings, short_name, console);
         Ok(response.peer_revision)
     }
 

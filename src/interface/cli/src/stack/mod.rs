@@ -9,7 +9,6 @@ mod apply;
 mod build;
 mod dependency;
 mod diff;
-mod error_paths;
 mod failure_logs;
 mod folder;
 mod hooks;

@@ -3,8 +3,8 @@
 //! A deploy writes one service at a time. Without this check, a mistake in the last service would
 //! be found only after the migrations have run and the other services have been updated.
 
-use super::error_paths::spec_error;
 use crate::error::{CliError, combine_errors};
+use crate::error_paths::compose_keys::spec_error;
 use peer_api_types::{Node, Service, ServiceSpec};
 use peer_compose::Stack;
 use peer_model::images::normalize_arch;

@@ -4,10 +4,10 @@ mod groups;
 
 pub use groups::label_volume_groups;
 
-use super::error_paths::spec_error;
 use super::validate::parse;
 use crate::client::Client;
 use crate::error::{CliError, combine_errors};
+use crate::error_paths::compose_keys::spec_error;
 use crate::volumes::volume_path;
 use peer_api_types::{Service, Volume, VolumeList, VolumeState};
 use peer_compose::Stack;

@@ -1,203 +1,34 @@
-//! Translation of the JSON paths in API errors and warnings to Compose keys.
-//!
-//! `service::error_paths` does the same for command-line flags.
+//! Replaces the field paths in errors and warnings with Compose keys.
 
+use super::table::ComposeKey;
+use super::{label_key, last_field_name, look_up};
 use crate::client::ApiError;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::services::{label_key, last_field_name, lookup_field};
 use peer_api_types::{NetworkCreateResponse, Warnings};
 use peer_model::spec::SpecError;
 
 const INVALID_TEMPLATE: &str =
     r#"a value is not a valid template: write {{"{{"}} for a literal {{"#;
 
-/// Maps a `ServiceSpec` path to the key within a Compose service.
-///
-/// A `[]` suffix means that list indexes are the same in both, so the index is shown. A path must
-/// come before any path that is a prefix of it.
-const COMPOSE_KEYS: [(&str, &str); 77] = [
-    ("Name", ""),
-    ("Labels.peer.devices", "devices"),
-    ("Labels.peer.privileged", "privileged"),
-    ("Labels.peer.shm-size", "shm_size"),
-    ("Labels.peer.gpus", "gpus"),
-    ("Labels", "deploy.labels"),
-    ("Mode.Replicated.Replicas", "deploy.replicas"),
-    ("Mode.ReplicatedJob", "deploy.replicas"),
-    ("Mode", "deploy.mode"),
-    ("TaskTemplate.ContainerSpec.Image", "image"),
-    ("TaskTemplate.ContainerSpec.Command", "entrypoint"),
-    ("TaskTemplate.ContainerSpec.Args", "command"),
-    ("TaskTemplate.ContainerSpec.Labels", "labels"),
-    ("TaskTemplate.ContainerSpec.Env", "environment"),
-    ("TaskTemplate.ContainerSpec.Hostname", "hostname"),
-    ("TaskTemplate.ContainerSpec.Dir", "working_dir"),
-    ("TaskTemplate.ContainerSpec.User", "user"),
-    ("TaskTemplate.ContainerSpec.Isolation", "isolation"),
-    ("TaskTemplate.ContainerSpec.Init", "init"),
-    ("TaskTemplate.ContainerSpec.TTY", "tty"),
-    ("TaskTemplate.ContainerSpec.ReadOnly", "read_only"),
-    ("TaskTemplate.ContainerSpec.Groups", "group_add[]"),
-    ("TaskTemplate.ContainerSpec.StopSignal", "stop_signal"),
-    (
-        "TaskTemplate.ContainerSpec.StopGracePeriod",
-        "stop_grace_period",
-    ),
-    ("TaskTemplate.ContainerSpec.Mounts", "volumes"),
-    (
-        "TaskTemplate.ContainerSpec.Healthcheck.Test",
-        "healthcheck.test",
-    ),
-    (
-        "TaskTemplate.ContainerSpec.Healthcheck.Interval",
-        "healthcheck.interval",
-    ),
-    (
-        "TaskTemplate.ContainerSpec.Healthcheck.Timeout",
-        "healthcheck.timeout",
-    ),
-    (
-        "TaskTemplate.ContainerSpec.Healthcheck.Retries",
-        "healthcheck.retries",
-    ),
-    (
-        "TaskTemplate.ContainerSpec.Healthcheck.StartPeriod",
-        "healthcheck.start_period",
-    ),
-    (
-        "TaskTemplate.ContainerSpec.Healthcheck.StartInterval",
-        "healthcheck.start_interval",
-    ),
-    ("TaskTemplate.ContainerSpec.Healthcheck", "healthcheck"),
-    ("TaskTemplate.ContainerSpec.HealthCheck", "healthcheck"),
-    ("TaskTemplate.ContainerSpec.Hosts", "extra_hosts"),
-    (
-        "TaskTemplate.ContainerSpec.DNSConfig.Search",
-        "dns_search[]",
-    ),
-    ("TaskTemplate.ContainerSpec.DNSConfig.Options", "dns_opt[]"),
-    ("TaskTemplate.ContainerSpec.DNSConfig.Nameservers", "dns[]"),
-    ("TaskTemplate.ContainerSpec.DNSConfig", "dns"),
-    ("TaskTemplate.ContainerSpec.Secrets", "secrets"),
-    ("TaskTemplate.ContainerSpec.Configs", "configs"),
-    ("TaskTemplate.ContainerSpec.Sysctls", "sysctls"),
-    ("TaskTemplate.ContainerSpec.Ulimits", "ulimits"),
-    ("TaskTemplate.ContainerSpec.CapabilityAdd", "cap_add"),
-    ("TaskTemplate.ContainerSpec.CapabilityDrop", "cap_drop"),
-    ("TaskTemplate.ContainerSpec.Privileges", "security_opt"),
-    ("TaskTemplate.ContainerSpec.OomScoreAdj", "oom_score_adj"),
-    (
-        "TaskTemplate.Resources.Limits.NanoCPUs",
-        "deploy.resources.limits.cpus",
-    ),
-    (
-        "TaskTemplate.Resources.Limits.MemoryBytes",
-        "deploy.resources.limits.memory",
-    ),
-    (
-        "TaskTemplate.Resources.Limits.Pids",
-        "deploy.resources.limits.pids",
-    ),
-    (
-        "TaskTemplate.Resources.Reservations.NanoCPUs",
-        "deploy.resources.reservations.cpus",
-    ),
-    (
-        "TaskTemplate.Resources.Reservations.MemoryBytes",
-        "deploy.resources.reservations.memory",
-    ),
-    (
-        "TaskTemplate.Resources.Reservations.GenericResources",
-        "deploy.resources.reservations.generic_resources",
-    ),
-    (
-        "TaskTemplate.RestartPolicy.Condition",
-        "deploy.restart_policy.condition",
-    ),
-    (
-        "TaskTemplate.RestartPolicy.Delay",
-        "deploy.restart_policy.delay",
-    ),
-    (
-        "TaskTemplate.RestartPolicy.MaxAttempts",
-        "deploy.restart_policy.max_attempts",
-    ),
-    (
-        "TaskTemplate.RestartPolicy.Window",
-        "deploy.restart_policy.window",
-    ),
-    (
-        "TaskTemplate.Placement.Constraints",
-        "deploy.placement.constraints[]",
-    ),
-    (
-        "TaskTemplate.Placement.Preferences",
-        "deploy.placement.preferences[]",
-    ),
-    (
-        "TaskTemplate.Placement.MaxReplicas",
-        "deploy.placement.max_replicas_per_node",
-    ),
-    ("TaskTemplate.LogDriver.Options", "logging.options"),
-    ("TaskTemplate.LogDriver", "logging.driver"),
-    ("TaskTemplate.Networks", "networks"),
-    ("Networks", "networks"),
-    (
-        "UpdateConfig.Parallelism",
-        "deploy.update_config.parallelism",
-    ),
-    ("UpdateConfig.Delay", "deploy.update_config.delay"),
-    (
-        "UpdateConfig.FailureAction",
-        "deploy.update_config.failure_action",
-    ),
-    ("UpdateConfig.Monitor", "deploy.update_config.monitor"),
-    (
-        "UpdateConfig.MaxFailureRatio",
-        "deploy.update_config.max_failure_ratio",
-    ),
-    ("UpdateConfig.Order", "deploy.update_config.order"),
-    (
-        "RollbackConfig.Parallelism",
-        "deploy.rollback_config.parallelism",
-    ),
-    ("RollbackConfig.Delay", "deploy.rollback_config.delay"),
-    (
-        "RollbackConfig.FailureAction",
-        "deploy.rollback_config.failure_action",
-    ),
-    ("RollbackConfig.Monitor", "deploy.rollback_config.monitor"),
-    (
-        "RollbackConfig.MaxFailureRatio",
-        "deploy.rollback_config.max_failure_ratio",
-    ),
-    ("RollbackConfig.Order", "deploy.rollback_config.order"),
-    ("EndpointSpec.Ports", "ports"),
-    ("EndpointSpec.Mode", "deploy.endpoint_mode"),
-];
-
 /// Returns `<key path>: <reason>` for a message about `field`, or `None` if the field has no key.
 fn message_with_key((field, reason): (&str, &str), service: &str) -> Option<String> {
-    let (key, rest) = lookup_field(&COMPOSE_KEYS, field)?;
+    let (key, rest) = look_up(field, |row| row.key)?;
     let (index, subpath) = match rest.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((index, subpath)) => (Some(index), subpath),
         None => (None, rest),
     };
 
-    let mut key_path = format!("services.{service}");
-    if !key.is_empty() {
-        key_path.push('.');
-        key_path.push_str(key.trim_end_matches("[]"));
-    }
-    if key.ends_with("[]")
-        && let Some(index) = index
-    {
-        key_path.push_str(&format!("[{index}]"));
-    }
+    let key_path = match (key, index) {
+        (ComposeKey::Service, _) => format!("services.{service}"),
+        (ComposeKey::Indexed(key), Some(index)) => format!("services.{service}.{key}[{index}]"),
+        (ComposeKey::Indexed(key) | ComposeKey::Plain(key), _) => {
+            format!("services.{service}.{key}")
+        }
+    };
 
     // The error of a template quotes a part of the value, which may be a password.
-    if key == "environment" && reason.contains('"') {
+    if key == ComposeKey::Plain("environment") && reason.contains('"') {
         return Some(format!("{key_path}: {INVALID_TEMPLATE}"));
     }
 
@@ -285,6 +116,7 @@ pub fn print_network_warnings(response: &NetworkCreateResponse, console: &mut Co
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error_paths::table::ROWS;
     use crate::testing::console;
     use peer_api_types::{ErrorBody, ErrorCode, Warning, WarningCode};
     use peer_compose::{LoadOptions, Variables, load};
@@ -295,23 +127,23 @@ mod tests {
     }
 
     #[test]
-    fn table_keys_are_valid_and_not_shadowed() {
+    fn every_table_entry_is_a_valid_key() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("c.yml");
-        for (n, (path, key)) in COMPOSE_KEYS.iter().enumerate() {
-            let parts = key
-                .trim_end_matches("[]")
-                .split('.')
-                .filter(|part| !part.is_empty());
-            let inner = parts
-                .rev()
+        for row in ROWS {
+            let Some(ComposeKey::Plain(key) | ComposeKey::Indexed(key)) = row.key else {
+                continue;
+            };
+
+            let inner = key
+                .rsplit('.')
                 .fold(Value::Null, |inner, part| json!({ part: inner }));
             let mut service = json!({ "image": "x" });
             service
                 .as_object_mut()
                 .unwrap()
                 .extend(inner.as_object().cloned().unwrap_or_default());
-            if *key == "image" {
+            if key == "image" {
                 service["image"] = json!("x");
             }
             // JSON is valid YAML.
@@ -325,21 +157,6 @@ mod tests {
                 env_files: &[],
             };
             load(&options).unwrap_or_else(|error| panic!("{key}: {error}"));
-            let shadowed_by = COMPOSE_KEYS[..n].iter().find(|(prefix, _)| {
-                path.strip_prefix(prefix)
-                    .is_some_and(|r| r.starts_with('.'))
-            });
-            assert_eq!(shadowed_by, None, "{path} is shadowed by an earlier entry");
-        }
-    }
-
-    #[test]
-    fn every_field_that_has_a_flag_has_a_key() {
-        for path in crate::services::fields_with_flags() {
-            assert!(
-                translate_message(&format!("{path}: no"), "web").is_some(),
-                "{path}"
-            );
         }
     }
 
