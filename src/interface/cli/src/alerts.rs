@@ -1,10 +1,10 @@
 //! `peer alert`: the active alerts, and the webhooks that receive them.
 
 use crate::client::Client;
-use crate::cluster_backup::read_credential;
 use crate::console::Console;
 use crate::error::CliError;
 use crate::list::{self, ListArgs, Row};
+use crate::user_file::read_credential;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use peer_api_types::{

@@ -4,6 +4,7 @@ use crate::backups::repositories;
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
+use crate::user_file::{MAX_KEY_FILE_BYTES, file_error, read_file};
 use crate::{backups, hidden_input};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -17,12 +18,9 @@ use peer_restic::{Content, Restic, Snapshot};
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs::File;
-use std::io::{self, IsTerminal, Read, Write};
+use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
-
-/// The maximum size of a file with a passphrase or with keys.
-const MAX_KEY_FILE_BYTES: usize = 64 * 1024;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -377,43 +375,6 @@ fn select_snapshot<'a>(
                 .hint(format!("select one with --restore-snapshot: {}", Vec::from_iter(choices).join(", "))))
         }
     }
-}
-
-/// Reads a small text file that the flag `flag` names.
-pub fn read_text(flag: &str, path: &Path) -> Result<String, CliError> {
-    peer_compose::decode_text(&read_file(flag, path, MAX_KEY_FILE_BYTES)?)
-        .map_err(|error| file_error(flag, path, error))
-}
-
-/// Reads a file that has one credential, without the white space around it.
-pub fn read_credential(flag: &str, path: &Path) -> Result<String, CliError> {
-    match read_text(flag, path)?.trim() {
-        "" => Err(file_error(flag, path, "the file is empty")),
-        text => Ok(text.to_owned()),
-    }
-}
-
-/// Returns an error about the file that the flag `flag` names.
-pub fn file_error(flag: &str, path: &Path, reason: impl Display) -> CliError {
-    CliError::new(format!("{flag} {}: {reason}", path.display()))
-}
-
-fn read_file(flag: &str, path: &Path, max_bytes: usize) -> Result<Vec<u8>, CliError> {
-    // Reading one more byte detects a file that is too large.
-    let mut content = Vec::new();
-    File::open(path)
-        .and_then(|file| file.take(max_bytes as u64 + 1).read_to_end(&mut content))
-        .map_err(|error| file_error(flag, path, error))?;
-
-    if content.len() > max_bytes {
-        return Err(file_error(
-            flag,
-            path,
-            format!("the file is larger than the limit of {max_bytes} bytes"),
-        ));
-    }
-
-    Ok(content)
 }
 
 fn read_passphrase(flag: &str, path: &Path) -> Result<String, CliError> {

@@ -4,9 +4,8 @@
 //!
 //! All output is [escaped](escape), except for that of the methods whose name ends in `raw`.
 
-pub mod escape;
-
 use super::error::{CliError, colours_enabled};
+use crate::escape;
 use peer_api_types::Warnings;
 use std::collections::BTreeSet;
 use std::io::{BufRead, IsTerminal, Write};

@@ -108,7 +108,7 @@ impl DockerSettings {
             return None;
         }
 
-        let config = crate::read_user_file(self.dir.join("config.json")).ok()?;
+        let config = crate::user_file::read_user_file(self.dir.join("config.json")).ok()?;
         let ConfigFile { current_context } = serde_json::from_str(&config).ok()?;
         let spec = self
             .load("the current Docker context", &current_context)
@@ -127,7 +127,7 @@ impl DockerSettings {
 
         let id = hex::encode(digest(&SHA256, name.as_bytes()));
         let path = self.dir.join("contexts/meta").join(&id).join("meta.json");
-        let text = crate::read_user_file(&path).map_err(|error| match error.kind() {
+        let text = crate::user_file::read_user_file(&path).map_err(|error| match error.kind() {
             std::io::ErrorKind::NotFound => context_error(source, name, "no such Docker context"),
             _ => context_error(source, name, &format!("{}: {error}", path.display())),
         })?;

@@ -1,6 +1,6 @@
 //! The CLI's error type and exit codes.
 
-use crate::console::escape;
+use crate::escape;
 use std::io::{IsTerminal, Write};
 
 /// A command failure: a message, an optional hint on what to do next, and an exit code.

@@ -1,8 +1,9 @@
 //! `peer events`: streams events from the cluster and the local Docker Engine in Docker's format.
 
 use super::client::{Client, ResponseStream, with_optional_query};
-use super::console::{Console, escape};
+use super::console::Console;
 use super::error::CliError;
+use super::escape;
 use super::list::{encode_filters, parse_filter};
 use super::template::FormatTemplate;
 use super::units::{Since, parse_since};

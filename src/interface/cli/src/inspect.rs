@@ -4,8 +4,9 @@
 //! version of the CLI has no type for.
 
 use crate::client::parse_response;
-use crate::console::{Console, escape};
+use crate::console::Console;
 use crate::error::CliError;
+use crate::escape;
 use crate::template;
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;

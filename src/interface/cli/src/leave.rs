@@ -2,12 +2,12 @@
 //!
 //! The agent then erases the node's keys and state, and exits or returns to standby.
 
-use super::client::{ApiError, ApiResult, Client, with_query};
+use super::client::{
+    ApiError, ApiResult, Client, POLL_INTERVAL, node_path, update_node, with_query,
+};
 use super::console::Console;
 use super::error::CliError;
 use super::list::encode_filters;
-use super::progress;
-use crate::nodes;
 use clap::Args;
 use peer_api_types::{
     Availability, ClusterStatus, ErrorCode, Node, NodeRole, Task, UpdateResponse,
@@ -74,8 +74,7 @@ pub async fn leave(
         // Unlike the request above, this one fails if the node has been reactivated or has become
         // the last node meanwhile.
         let query = [("force", "1"), ("version", &version)];
-        once.delete(&with_query(&nodes::node_path(id), &query))
-            .await
+        once.delete(&with_query(&node_path(id), &query)).await
     };
     if let Err(error) = &removal
         && error.is(ErrorCode::OutOfSequence)
@@ -230,7 +229,7 @@ async fn status_after_discovery(client: &Client) -> ApiResult<ClusterStatus> {
             return Ok(status);
         }
 
-        tokio::time::sleep(progress::POLL_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -252,7 +251,7 @@ async fn drain(
     client: &Client,
     console: &mut Console,
 ) -> Result<u64, CliError> {
-    nodes::update(
+    update_node(
         id,
         |spec| {
             spec.availability = Availability::Drain;
@@ -327,14 +326,14 @@ async fn wait_until_drained(
         if timeout.is_some_and(|timeout| started.elapsed() >= Duration::from_nanos(timeout.0)) {
             return Ok(None);
         }
-        tokio::time::sleep(progress::POLL_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the node, or fails if another client has ended the drain. The tasks would then stay, and
 /// the node would leave unexpectedly whenever it next became empty.
 async fn check_still_drained(id: &str, client: &Client) -> Result<Node, CliError> {
-    let node: Node = client.get(&nodes::node_path(id)).await?;
+    let node: Node = client.get(&node_path(id)).await?;
     if node.spec.availability == Availability::Drain {
         return Ok(node);
     }
@@ -408,7 +407,7 @@ async fn wait_for_exit(client: &Client) -> AgentState {
             Err(error) if error.is(ErrorCode::Standby) => return AgentState::OnStandby,
             _ => {}
         }
-        tokio::time::sleep(progress::POLL_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 
     AgentState::Running

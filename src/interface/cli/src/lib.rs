@@ -8,17 +8,21 @@
 //!   `volumes`, `backups`, `cluster_backup`, `images`, `secrets`, `alerts` and `trust`.
 //! - Other commands: `cluster`, `leave`, `migrate`, `events`, `audit`, `queue`, `doctor` and
 //!   `completions`.
-//! - Arguments: this file builds the command tree. `unsupported_flags` explains Docker flags that
-//!   `peer` lacks, and `completer` completes names in the shell. `command_flags` has `--queue` and
-//!   `--request-id`.
+//! - Arguments: this file builds the command tree, to which `global_flags` adds `--host`, `--queue`
+//!   and others. `flag_values` parses values, `unsupported_flags` explains Docker flags that `peer`
+//!   lacks, and `completer` completes names in the shell.
 //! - API access: `context` selects the agent, and `client` sends the requests. `remote` connects
-//!   over TLS, and `ssh` over SSH. `hosts` installs and upgrades agents over SSH.
-//! - Output: `console` writes results to stdout and everything else to stderr. `list`, `table`,
-//!   `inspect`, `template` and `units` format results. `error` defines the errors, and
-//!   `error_paths` translates the agent's field paths to flags and Compose keys.
-//! - Shared by several commands: `progress` waits for a rollout, `tasks` prints tasks, `spec_diff`
-//!   compares specs, and `transfer` uploads archives and follows their progress. `local_engine`
-//!   runs the `docker` program. `user_file` reads files up to a size limit.
+//!   over TLS, and `ssh` over SSH to `dial_stdio`. `hosts` installs and upgrades agents over SSH.
+//! - Output: `console` writes results to stdout and everything else to stderr, both through
+//!   `escape`. `list`, `table`, `inspect`, `template` and `units` format results.
+//! - Errors: `error` defines them. `error_paths` translates the agent's field paths to flags and
+//!   Compose keys, and `suggestion` finds the service that the user may have meant.
+//! - Shared by several commands: `progress` waits for a rollout, `tasks` prints tasks, `logs` prints
+//!   their logs, and `session` connects a terminal to one. `spec_diff` compares specs, and
+//!   `transfer` follows the copy of an archive. `local_engine` runs the `docker` program.
+//!   `user_file` reads files up to a size limit.
+//!
+//! No two of these modules import each other, directly or through others.
 //!
 //! Exit codes: 0 success, 1 failure, 2 usage error, 3 the agent's node was removed, 4 the change was
 //! queued, 5 the outcome of a change is unknown, 6 the agent's node has left, 130 interrupted.
@@ -40,17 +44,20 @@ mod canary;
 mod client;
 mod cluster;
 mod cluster_backup;
-mod command_flags;
 mod completer;
 mod completions;
 mod console;
 mod context;
+mod dial_stdio;
 mod doctor;
 mod error;
 mod error_paths;
+mod escape;
 mod events;
 #[cfg(test)]
 mod fixtures;
+mod flag_values;
+mod global_flags;
 mod hidden_input;
 mod hosts;
 mod https;
@@ -60,6 +67,7 @@ mod jobs;
 mod leave;
 mod list;
 mod local_engine;
+mod logs;
 mod migrate;
 mod networks;
 mod nodes;
@@ -69,9 +77,11 @@ mod queue;
 mod remote;
 mod secrets;
 mod services;
+mod session;
 mod spec_diff;
 mod ssh;
 mod stack;
+mod suggestion;
 mod table;
 mod tasks;
 mod template;
@@ -89,17 +99,18 @@ pub use cluster_backup::RestoreArgs;
 pub use console::Console;
 pub use doctor::{MachineCheck, MachineOptions};
 pub use error::{CliError, colours_enabled};
+pub use flag_values::parse_pair;
 pub use networks::{AddressPoolArgs, Switch};
-pub use services::parse_pair;
 pub use user_file::read_user_file;
 
-use clap::builder::{Resettable, ValueParser};
+use clap::builder::Resettable;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::parser::ValueSource;
-use clap::{Arg, ArgAction, ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use client::{CommandPolicy, HostSpec, error_for_unsent_retry};
 use context::AgentChoice;
-use remote::TlsFiles;
+use global_flags::{
+    CONTEXT_ARG, HOST_ARG, command_flags, host_spec, innermost, tls_files, with_global_flags,
+};
 use std::ffi::OsString;
 
 const EXAMPLES: &str = "\
@@ -175,7 +186,7 @@ enum Command {
     Migrate(migrate::MigrateArgs),
     Completions(completions::CompletionsArgs),
     Man(completions::ManArgs),
-    DialStdio(ssh::dial_stdio::DialStdioArgs),
+    DialStdio(dial_stdio::DialStdioArgs),
     ProveIdentity(hosts::proof::ProveIdentityArgs),
 }
 
@@ -271,7 +282,7 @@ fn run_client(
             let socket = client
                 .socket()
                 .ok_or_else(|| CliError::usage("dial-stdio requires a unix socket"))?;
-            ssh::dial_stdio::run(&args, socket)
+            dial_stdio::run(&args, socket)
         }
         command => {
             let client = Client::for_host(agent.resolve()?.as_ref())?
@@ -434,121 +445,6 @@ fn help_if_subcommand_missing(error: clap::Error, command: &clap::Command) -> cl
         .unwrap_or(error)
 }
 
-const HOST_ARG: &str = "daemon-host";
-const CONTEXT_ARG: &str = "context";
-
-/// Adds `-H/--host` and the other global flags to a command and all its subcommands.
-///
-/// Commands where the docker CLI uses `--host` for something else (`service create`) get only `-H`.
-/// A global clap argument cannot make that exception.
-fn with_global_flags(command: clap::Command) -> clap::Command {
-    let is_root = command.get_name() == "peer";
-    let host = host_arg(&command, is_root);
-
-    // Only the top-level help shows these flags.
-    let others = context_and_tls_args()
-        .into_iter()
-        .chain(command_flags::args())
-        .map(|arg| arg.hide(!is_root));
-
-    command
-        .arg(host)
-        .args(others)
-        .mut_subcommands(with_global_flags)
-}
-
-/// Returns true if `id` belongs to a flag that [`with_global_flags`] adds.
-fn is_global_flag(id: &str) -> bool {
-    let mut others = context_and_tls_args()
-        .into_iter()
-        .chain(command_flags::args());
-    id == HOST_ARG || others.any(|arg| arg.get_id().as_str() == id)
-}
-
-/// Returns the flag `-H/--host` for `command`. Only the root command reads `PEER_HOST`.
-fn host_arg(command: &clap::Command, is_root: bool) -> Arg {
-    let mut arg = Arg::new(HOST_ARG)
-        .short('H')
-        .value_name("AGENT")
-        .value_parser(ValueParser::string())
-        .help(
-            "Agent to connect to: unix:///PATH, ssh://USER@HOST or tcp://HOST:PORT \
-             [env: PEER_HOST]",
-        )
-        .help_heading("Global options")
-        .display_order(1_000);
-
-    let long_name_in_use = command
-        .get_arguments()
-        .any(|arg| arg.get_long() == Some("host"));
-    if !long_name_in_use {
-        arg = arg.long("host");
-    }
-    if is_root {
-        arg = arg.env("PEER_HOST").hide_env(true);
-    }
-
-    arg
-}
-
-fn context_and_tls_args() -> [Arg; 5] {
-    [
-        global_flag(
-            CONTEXT_ARG,
-            "Docker context that names the agent [env: DOCKER_CONTEXT]",
-        )
-        .value_name("CONTEXT"),
-        global_file_flag(
-            CA_ARG,
-            "CA certificate of the cluster, for -H tcp://HOST:PORT [env: PEER_CERT_PATH]",
-        ),
-        global_file_flag(
-            CERT_ARG,
-            "Client certificate from peer cert issue, for -H tcp://HOST:PORT",
-        ),
-        global_file_flag(KEY_ARG, "Client key, for -H tcp://HOST:PORT"),
-        global_flag(
-            "tlsverify",
-            "Accepted for docker compatibility; TLS is always verified",
-        )
-        .action(ArgAction::SetTrue),
-    ]
-}
-
-fn global_flag(name: &'static str, help: &'static str) -> Arg {
-    Arg::new(name)
-        .long(name)
-        .help(help)
-        .help_heading("Global options")
-        .display_order(1_001)
-}
-
-fn global_file_flag(name: &'static str, help: &'static str) -> Arg {
-    global_flag(name, help)
-        .value_name("FILE")
-        .value_parser(ValueParser::path_buf())
-}
-
-const CA_ARG: &str = "tlscacert";
-const CERT_ARG: &str = "tlscert";
-const KEY_ARG: &str = "tlskey";
-
-fn tls_files(matches: &ArgMatches) -> TlsFiles {
-    TlsFiles {
-        ca: innermost(matches, CA_ARG),
-        cert: innermost(matches, CERT_ARG),
-        key: innermost(matches, KEY_ARG),
-    }
-}
-
-/// Returns the value of a flag from the innermost command that has one.
-fn innermost<T: Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str) -> Option<T> {
-    let inner = matches
-        .subcommand()
-        .and_then(|(_, inner)| innermost(inner, id));
-    inner.or_else(|| matches.try_get_one::<T>(id).ok().flatten().cloned())
-}
-
 /// Makes the last value win if a single-value flag is repeated, as in the docker CLI. Scripts rely
 /// on this to override defaults. List flags still accumulate.
 fn allow_repeated_flags(command: clap::Command) -> clap::Command {
@@ -564,29 +460,6 @@ fn allow_hyphen_values(command: clap::Command) -> clap::Command {
         let takes_value =
             arg.get_action().takes_values() && !arg.is_positional() && !arg.is_require_equals_set();
         arg.allow_hyphen_values(takes_value)
-    })
-}
-
-/// Returns the host from the innermost command that specifies one.
-fn host_spec(matches: &ArgMatches) -> Option<HostSpec> {
-    if let Some((_, inner)) = matches.subcommand()
-        && let Some(spec) = host_spec(inner)
-    {
-        return Some(spec);
-    }
-
-    let host = matches.try_get_one::<String>(HOST_ARG).ok().flatten()?;
-    let from_env = matches.value_source(HOST_ARG) == Some(ValueSource::EnvVariable);
-
-    // An empty variable counts as unset.
-    if from_env && host.is_empty() {
-        return None;
-    }
-
-    Some(HostSpec {
-        host: host.clone(),
-        source: if from_env { "PEER_HOST" } else { "--host" },
-        tls: TlsFiles::default(),
     })
 }
 

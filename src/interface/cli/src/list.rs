@@ -1,7 +1,8 @@
 //! Filters and output formats shared by the `ls` and `ps` commands: table, ids, JSON or template.
 
-use super::console::{Console, escape};
+use super::console::Console;
 use super::error::CliError;
+use super::escape;
 use super::table;
 use super::template::FormatTemplate;
 use clap::Args;

@@ -3,7 +3,7 @@
 //! The subcommands match the docker CLI. The additional `update` subcommand stores new content and
 //! rolls it out to each service according to that service's update policy.
 
-use super::client::{Client, no_such, with_optional_query};
+use super::client::{Client, POLL_INTERVAL, no_such, with_optional_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::inspect::{InspectFormat, print_objects};
@@ -11,7 +11,7 @@ use super::list::{self, FilteredListArgs, Row};
 use super::progress::{self, Operation, WaitOptions};
 use super::table::natural_cmp;
 use super::units::{format_ago, format_timestamp};
-use crate::services::parse_pair;
+use crate::flag_values::parse_pair;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
@@ -471,7 +471,7 @@ async fn update(
             revision: None,
             operation: Operation::Deploy,
             options: WaitOptions::new(args.quiet, None),
-            poll_interval: progress::POLL_INTERVAL,
+            poll_interval: POLL_INTERVAL,
         };
         if let Err(error) = progress::wait(&target, client, console).await {
             let is_interrupt = error.is_interrupt();

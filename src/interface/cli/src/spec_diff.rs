@@ -1,7 +1,6 @@
 //! Field-by-field diff of two service specs. Both specs are normalized first, so values that Docker
 //! treats as equivalent do not differ.
 
-use crate::stack::BUILT_LABEL;
 use peer_api_types::{
     ContainerSpec, EndpointSpec, FailureAction, ResolutionMode, ServiceSpec, TaskSpec, omit_empty,
 };
@@ -9,6 +8,10 @@ use peer_compose::DEPLOY_STAMP_LABEL;
 use peer_model::spec::CanonicalSpec;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// Service label that marks an image as built by the deploy. Like the deploy's timestamp, it is
+/// written together with other changes, and is no change itself.
+pub const BUILT_LABEL: &str = "com.peer.stack.built";
 
 /// A field that is set in only one spec, or that has different values in the two specs.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Table layout of the docker CLI. Columns are at least three spaces apart, and at least ten
 //! characters wide including that gap. The last column is not padded.
 
-use crate::console::escape;
+use crate::escape;
 use std::cmp::Ordering;
 
 const GAP: usize = 3;

@@ -4,8 +4,8 @@
 //! The escapes `\t` and `\n` are expanded. A feature that the `go-template` crate does not support
 //! causes an error that names it. Users can then use `--format json` with a JSON tool.
 
-use super::console::escape;
 use super::error::CliError;
+use super::escape;
 use go_template::{RenderContext, Template};
 use serde_json::Value;
 

@@ -122,6 +122,14 @@ pub fn capitalize(text: &str) -> String {
     first + &chars.as_str().to_lowercase()
 }
 
+/// Formats an RFC 3339 time in whole seconds. Other text is returned unchanged.
+pub fn format_time(text: &str) -> String {
+    match text.parse::<jiff::Timestamp>() {
+        Ok(time) => time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string(),
+        Err(_) => text.to_owned(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -2,14 +2,13 @@
 
 pub(crate) mod repositories;
 
-use crate::client::{Client, with_optional_query};
+use crate::client::{Client, query_flag, with_optional_query};
 use crate::console::Console;
 use crate::error::{CliError, combine_errors};
-use crate::jobs::format_time;
 use crate::list::{self, ListArgs, Row};
 use crate::transfer::IDLE_TIMEOUT;
-use crate::volumes::parse_volume;
-use crate::volumes::{ExportSource, action_path, flag, save, transfer};
+use crate::transfer::volumes::{ExportSource, action_path, parse_volume, save, transfer};
+use crate::units::format_time;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use peer_api_types::{BackupSnapshot, Repo, RestorePlan, Volume, VolumeList, VolumeState};
@@ -382,7 +381,7 @@ async fn plan(
             "snapshot",
             args.snapshot.as_deref().filter(|id| *id != "latest"),
         ),
-        ("companions", Some(flag(!args.is_copy()))),
+        ("companions", Some(query_flag(!args.is_copy()))),
     ];
     let path = with_optional_query("/peer/restore-plan", &parameters);
     let plan: RestorePlan = client.get_with_timeout(&path, None, IDLE_TIMEOUT).await?;
@@ -419,7 +418,7 @@ async fn write_volumes(
         ("volumes", Some(pairs.as_str())),
         ("repo", snapshots.first().map(|first| first.repo.as_str())),
         ("node", args.node.as_deref()),
-        ("replace", Some(flag(args.replace))),
+        ("replace", Some(query_flag(args.replace))),
     ];
     transfer(
         &with_optional_query("/peer/restore", &parameters),

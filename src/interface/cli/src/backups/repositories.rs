@@ -1,13 +1,12 @@
 //! `peer volume repo`, and the wait for an operation on a repository.
 
-use crate::client::{Client, no_such, with_query};
-use crate::cluster_backup::{file_error, read_credential, read_text};
+use crate::client::{Client, no_such, query_flag, with_query};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::list::{self, ListArgs, Row};
 use crate::transfer::StatusLine;
 use crate::units::format_ago;
-use crate::volumes::flag;
+use crate::user_file::{file_error, read_credential, read_text};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use peer_api_types::{
@@ -112,7 +111,7 @@ pub async fn run(
         }) => {
             let path = with_query(
                 &format!("{}/check", path(name)),
-                &[("read-data", flag(*read_data))],
+                &[("read-data", query_flag(*read_data))],
             );
             run_operation(&path, client, console).await?;
             console.line(&format!("{name}: no errors were found"))

@@ -6,21 +6,24 @@
 
 mod commands;
 mod error;
+mod objects;
 mod socket;
+mod upload;
 
 pub use commands::CommandPolicy;
 pub(crate) use commands::error_for_unsent_retry;
 pub use error::{ApiError, ApiResult, no_such};
+pub use objects::{fetch_service, node_path, service_path, update_node};
 pub use socket::{
     SYSTEM_SOCKET, connect_error, default_agent_socket, default_data_dir, has_local_agent,
     parse_socket_path,
 };
+pub use upload::{UPLOAD_PART_BYTES, Upload};
 
 use super::console::Console;
 use super::error::CliError;
 use super::remote::{RemoteAgent, TlsFiles};
 use super::ssh::{Session, SshAgent};
-use super::transfer::Upload;
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderMap, HeaderValue, TE, UPGRADE};
@@ -43,6 +46,13 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::task::JoinHandle;
+
+/// Default time between two polls.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(150);
+
+/// How long the agent may be unreachable before a wait fails. This is long enough for an agent
+/// restart.
+pub const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Maximum size of a response body. Large enough for 10,000 tasks with a large spec each.
 const MAX_RESPONSE_BYTES: usize = 256 * 1024 * 1024;
@@ -707,11 +717,6 @@ fn connection_lost(error: &hyper::Error) -> ApiError {
     ApiError::Unreachable { error, sent: true }
 }
 
-/// Returns the API path of a service, given its name or id.
-pub fn service_path(service: &str) -> String {
-    format!("/services/{}", percent_encode(service))
-}
-
 /// Appends URL-encoded query parameters: `with_query("/services", &[("status", "true")])`.
 pub fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
     let mut out = path.to_owned();
@@ -732,6 +737,11 @@ pub fn with_optional_query(path: &str, parameters: &[(&str, Option<&str>)]) -> S
         .filter_map(|&(key, value)| Some((key, value?)))
         .collect();
     with_query(path, &present)
+}
+
+/// Returns a boolean as the value of a query parameter.
+pub fn query_flag(is_set: bool) -> &'static str {
+    if is_set { "1" } else { "0" }
 }
 
 #[cfg(test)]

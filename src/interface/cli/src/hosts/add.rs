@@ -6,10 +6,9 @@ use super::shell::{HostShell, Installation, Platform};
 use super::{
     SSH_LABEL, close_all, display_name, find_quorum_problem, interruptible, wait_until_healthy,
 };
-use crate::client::{Client, with_query};
+use crate::client::{Client, node_path, update_node, with_query};
 use crate::console::Console;
 use crate::error::CliError;
-use crate::nodes;
 use crate::ssh::{Destination, SshAgent, printable_line};
 use clap::Args;
 use peer_api_types::{
@@ -57,7 +56,7 @@ pub struct AddArgs {
     )]
     role: Option<String>,
     /// Add a label to the nodes
-    #[arg(long, value_name = "KEY=VALUE", value_parser = crate::services::parse_pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = crate::flag_values::parse_pair)]
     label: Vec<(String, String)>,
     /// Address advertised to other nodes; with several hosts, an interface such as eth1
     #[arg(long, value_name = "IP|INTERFACE[:PORT]", value_parser = parse_advertise_addr)]
@@ -389,7 +388,7 @@ impl NodeAdder<'_> {
             spec.labels.extend(self.args.label.iter().cloned());
             Ok(())
         };
-        nodes::update(&node.id, edit, client, console).await?;
+        update_node(&node.id, edit, client, console).await?;
         Ok(())
     }
 }
@@ -494,7 +493,7 @@ async fn revoke_admission(token_id: &str, client: &Client) -> Result<(), CliErro
 
     for node in client.get::<Vec<Node>>("/nodes").await? {
         if is_admitted_by(&node, token_id) {
-            let path = with_query(&nodes::node_path(&node.id), &[("force", "1")]);
+            let path = with_query(&node_path(&node.id), &[("force", "1")]);
             let _: UpdateResponse = client.delete(&path).await?;
         }
     }

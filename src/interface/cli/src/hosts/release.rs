@@ -52,7 +52,7 @@ impl ReleaseFile {
 
     fn verify_checksum(&self) -> Result<(), CliError> {
         let path = &self.path;
-        let checksums = crate::read_user_file(path.with_file_name(CHECKSUMS))
+        let checksums = crate::user_file::read_user_file(path.with_file_name(CHECKSUMS))
             .map_err(|error| file_error(path, format!("cannot read {CHECKSUMS}: {error}")))?;
 
         // `sha256sum` marks a name with a space or an asterisk.

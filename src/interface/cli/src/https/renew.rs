@@ -2,9 +2,10 @@
 
 use super::{CERTIFICATES_PATH, is_ordered, print_warnings, whole_seconds};
 use crate::client::{ApiResult, Client, with_query};
+use crate::client::{POLL_INTERVAL, UNREACHABLE_TIMEOUT};
 use crate::console::Console;
 use crate::error::CliError;
-use crate::progress::{POLL_INTERVAL, ProgressDisplay, UNREACHABLE_TIMEOUT, WaitOptions};
+use crate::progress::{ProgressDisplay, WaitOptions};
 use clap::Args;
 use peer_api_types::{TlsCertificate, TlsWriteResponse};
 use peer_model::https::host::HostName;

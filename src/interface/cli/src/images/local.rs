@@ -3,9 +3,9 @@
 //! The containerd store keeps several platforms under one id. Unless a command selects one, the
 //! engine describes and exports the platform that suits its own machine.
 
+use crate::client::UPLOAD_PART_BYTES;
 use crate::error::CliError;
 use crate::local_engine::docker;
-use crate::transfer::UPLOAD_PART_BYTES;
 use futures_util::{StreamExt, stream};
 use hyper::body::Bytes;
 use peer_api_types::ImageLayers;

@@ -4,16 +4,16 @@
 //! user's `docker build`, whichever context or `DOCKER_HOST` selects it.
 
 mod local;
+pub mod platform;
 pub(crate) mod reference;
 
 pub use local::LocalImage;
 
-use super::client::{ApiError, Client, ResponseStream, parse_response, with_query};
+use super::client::{ApiError, Client, ResponseStream, Upload, parse_response, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::list::{self, ListArgs, Row};
-use super::stack::{node_platforms, parse_platform};
-use super::transfer::{IDLE_TIMEOUT, ProgressLines, StatusLine, Upload, reported_failure};
+use super::transfer::{IDLE_TIMEOUT, ProgressLines, StatusLine, reported_failure};
 use super::units::format_ago;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
@@ -24,6 +24,7 @@ use peer_api_types::{
 use peer_engine::images::{ContentImage, ImageArchive, ImageError, pack};
 use peer_model::images::ImageRef;
 use peer_model::units::format_size;
+use platform::{node_platforms, parse_platform};
 use std::time::Instant;
 use tokio::sync::mpsc;
 

@@ -2,7 +2,7 @@
 //!
 //! Each flag sets one label. The agent validates the values, and its errors name the flag.
 
-use crate::services::flags::set_label;
+use crate::flag_values::set_label;
 use clap::Args;
 use peer_api_types::ServiceSpec;
 use peer_model::spec::{

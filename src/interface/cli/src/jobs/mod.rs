@@ -1,13 +1,16 @@
-//! Reads the runs of scheduled jobs, pre-start hooks and one-off commands.
+//! Scheduled jobs, pre-start hooks and one-off commands. This file reads their runs, and the
+//! submodules have their commands and flags.
 
-pub(crate) mod flags;
+pub mod cancel;
+pub mod flags;
 pub mod one_off;
-pub(crate) mod runs;
+pub mod one_shot;
+pub mod runs;
 
-use crate::client::{ApiResult, Client, service_path};
+use crate::client::{ApiResult, Client, POLL_INTERVAL, UNREACHABLE_TIMEOUT, service_path};
 use crate::error::CliError;
-use crate::progress::{POLL_INTERVAL, UNREACHABLE_TIMEOUT};
 use crate::tasks::error;
+use crate::units::format_time;
 use peer_api_types::{
     RunCreated, RunList, RunState, RunStatus, Service, ServiceSpec, percent_encode,
 };
@@ -80,14 +83,6 @@ pub fn describe_next(job: &Service, list: &RunList) -> String {
     match &list.next {
         Some(next) => format!("Job {name} runs next at {}", format_time(next)),
         None => format!("Job {name} has no planned run"),
-    }
-}
-
-/// Formats an RFC 3339 time in whole seconds. Other text is returned unchanged.
-pub fn format_time(text: &str) -> String {
-    match text.parse::<jiff::Timestamp>() {
-        Ok(time) => time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string(),
-        Err(_) => text.to_owned(),
     }
 }
 

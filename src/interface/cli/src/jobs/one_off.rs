@@ -10,16 +10,16 @@
 //! - Exit status 0 needs the run's committed result. Without a terminal, it also needs all of the
 //!   output, which may be a database's dump.
 
-use crate::client::{ApiError, ApiResult, Client};
+use crate::client::{ApiError, ApiResult, Client, POLL_INTERVAL};
 use crate::console::Console;
 use crate::error::CliError;
+use crate::flag_values::parse_env;
 use crate::images::reference;
 use crate::jobs;
 use crate::jobs::RunRef;
-use crate::progress::POLL_INTERVAL;
-use crate::services::session::{Session, SessionEnd, StandardInput, follow_window_size};
-use crate::services::values::parse_env;
-use crate::services::{logs, suggest_full_name};
+use crate::logs;
+use crate::session::{Session, SessionEnd, StandardInput, follow_window_size};
+use crate::suggestion::suggest_full_name;
 use clap::Args;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;

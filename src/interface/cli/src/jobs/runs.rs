@@ -1,14 +1,15 @@
 //! `peer service runs` and `peer service trigger`.
 
-use crate::client::Client;
+use crate::client::{Client, POLL_INTERVAL, fetch_service};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::jobs;
-use crate::jobs::{RunRef, format_time};
+use crate::jobs::RunRef;
 use crate::list::{ListArgs, Row, print_rows};
-use crate::progress::POLL_INTERVAL;
-use crate::services::{fetch_service, logs, suggest_full_name};
+use crate::logs;
+use crate::suggestion::suggest_full_name;
 use crate::tasks::error;
+use crate::units::format_time;
 use clap::Args;
 use peer_api_types::{RunCreated, RunState, RunStatus};
 use peer_model::units::Nanos;

@@ -7,7 +7,7 @@
 
 use super::cluster_client::{ClusterClient, Deadline, POLL_INTERVAL, is_running, last_error};
 use crate::error::CliError;
-use crate::services::FrameDecoder;
+use crate::logs::FrameDecoder;
 use peer_api_types::{
     ContainerSpec, Driver, FileTarget, Mount, MountType, Object, Placement, RestartCondition,
     RestartPolicy, SecretReference, ServiceSpec, TaskSpec,

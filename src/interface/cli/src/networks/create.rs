@@ -3,7 +3,7 @@
 use crate::client::{ApiError, Client};
 use crate::console::Console;
 use crate::error::CliError;
-use crate::services::parse_pair;
+use crate::flag_values::parse_pair;
 use clap::Args;
 use peer_api_types::{
     Ipam, IpamConfig, NetworkConfigReference, NetworkCreateRequest, NetworkCreateResponse, Scope,

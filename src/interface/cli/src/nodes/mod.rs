@@ -2,7 +2,9 @@
 
 mod inspect;
 
-use super::client::{ApiResult, Client, no_such, with_optional_query, with_query};
+use super::client::{
+    ApiResult, Client, no_such, node_path, update_node, with_optional_query, with_query,
+};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::list::{self, FilteredListArgs, Row};
@@ -13,11 +15,7 @@ use crate::volumes;
 use clap::{Args, Subcommand};
 use peer_api_types::{
     Availability, Node, NodeRole, NodeSpec, NodeState, SystemInfo, UpdateResponse, Volume,
-    percent_encode,
 };
-
-/// Maximum number of attempts for an update that conflicts with concurrent writes.
-const MAX_UPDATE_ATTEMPTS: usize = 4;
 
 /// Manage nodes
 #[derive(Debug, Subcommand)]
@@ -129,7 +127,7 @@ pub struct Update {
     #[arg(value_parser = ["full", "manager", "worker"], hide_possible_values = true)]
     role: Option<String>,
     /// Add or update a node label
-    #[arg(long, value_name = "KEY=VALUE", value_parser = crate::services::parse_pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = crate::flag_values::parse_pair)]
     label_add: Vec<(String, String)>,
     /// Remove a node label
     #[arg(long, value_name = "KEY")]
@@ -208,7 +206,7 @@ async fn run_update(args: &Update, client: &Client, console: &mut Console) -> Re
             .map_err(|error| error.hint(hint))?;
     }
 
-    update(&args.node, |spec| args.edit(spec), client, console).await?;
+    update_node(&args.node, |spec| args.edit(spec), client, console).await?;
     console.line(&args.node)?;
 
     if is_drain {
@@ -264,7 +262,7 @@ async fn set_role(
             spec.role = role.clone();
             Ok(())
         };
-        update(node, edit, client, console).await?;
+        update_node(node, edit, client, console).await?;
         console.line(&format!("Node {node} {verb} to {name}."))?;
     }
 
@@ -313,11 +311,6 @@ fn drain_notice(node: &str, is_down: bool, nodes: &[Node]) -> String {
          active (see: peer node ls)"
             .to_owned()
     }
-}
-
-/// Returns the API path of a node, given its hostname or id, or `self`.
-pub fn node_path(node: &str) -> String {
-    format!("/nodes/{}", percent_encode(node))
 }
 
 const HEADER: [&str; 6] = [
@@ -461,41 +454,6 @@ impl Update {
         }
 
         Ok(())
-    }
-}
-
-/// Reads the node's spec, applies `edit` and writes it back. Retries if another client updated the
-/// node in between.
-pub async fn update(
-    node: &str,
-    edit: impl Fn(&mut NodeSpec) -> Result<(), CliError>,
-    client: &Client,
-    console: &mut Console,
-) -> Result<(), CliError> {
-    let mut attempt = 1;
-    loop {
-        let Node {
-            id,
-            version,
-            mut spec,
-            ..
-        } = client.get(&node_path(node)).await?;
-        edit(&mut spec)?;
-
-        let path = with_query(
-            &format!("{}/update", node_path(&id)),
-            &[("version", &version.index.to_string())],
-        );
-        match client.post::<UpdateResponse>(&path, &spec).await {
-            Err(error) if error.is_out_of_sequence() && attempt < MAX_UPDATE_ATTEMPTS => {
-                attempt += 1
-            }
-            Err(error) => return Err(error.into()),
-            Ok(response) => {
-                console.print_warnings(&response.warnings);
-                return Ok(());
-            }
-        }
     }
 }
 

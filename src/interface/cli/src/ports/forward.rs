@@ -5,7 +5,7 @@
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::services::suggest_full_name;
+use crate::suggestion::suggest_full_name;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use peer_api_types::percent_encode;

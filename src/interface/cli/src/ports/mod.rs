@@ -11,8 +11,8 @@ use super::console::Console;
 use super::error::CliError;
 use super::list::{self, FilteredListArgs, Row, short_id};
 use clap::{Args, Subcommand};
-use peer_api_types::{ForwardingPath, Mesh, MeshPort, MeshReplica};
-use std::collections::BTreeMap;
+use peer_api_types::{ForwardingPath, Mesh, MeshPort, MeshReplica, Node, Service};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Inspect the routing mesh
 #[derive(Debug, Subcommand)]
@@ -236,9 +236,35 @@ fn row(port: &MeshPort, replica: ReplicaCells) -> Row {
     row
 }
 
+/// Returns a warning for each published port that a live node cannot open. This is not an error,
+/// because other nodes can still serve the port.
+pub(crate) fn blocked_port_warnings(service: &Service, nodes: &[Node]) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for node in nodes.iter().filter(|node| !node.is_down()) {
+        let Some(status) = &node.peer_status else {
+            continue;
+        };
+
+        // One entry covers both protocols of a number, and its reason names them.
+        let ports = service.endpoint.ports.iter();
+        let numbers: BTreeSet<_> = ports.map(|port| port.published()).collect();
+        for port in numbers {
+            if let Some(reason) = status.blocked_ports.get(&port) {
+                warnings.push(format!(
+                    "published port {port} cannot be opened on {}: {reason}",
+                    node.hostname()
+                ));
+            }
+        }
+    }
+
+    warnings
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::from_json;
     use crate::testing::{FakeAgent, console};
     use serde_json::{Value, json};
 
@@ -324,6 +350,23 @@ mod tests {
                 .unwrap_err()
                 .message()
                 .contains("expected port, service")
+        );
+    }
+
+    #[test]
+    fn blocked_port_warning_names_node() {
+        let service = json!({ "Endpoint": { "Ports": [{ "PublishedPort": 7373 }, { "PublishedPort": 80 }] } });
+        let node = |name: &str, state: &str| {
+            json!({ "Description": { "Hostname": name }, "Status": { "State": state },
+        "PeerStatus": { "BlockedPorts": { "7373": "address in use", "9": "of another service" } } })
+        };
+        let nodes = [
+            from_json(node("node1", "ready")),
+            from_json(node("node2", "down")),
+        ];
+        assert_eq!(
+            blocked_port_warnings(&from_json(service), &nodes),
+            ["published port 7373 cannot be opened on node1: address in use"]
         );
     }
 }

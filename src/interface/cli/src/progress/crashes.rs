@@ -5,7 +5,7 @@
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::services::FrameDecoder;
+use crate::logs::FrameDecoder;
 use crate::tasks::error;
 use peer_api_types::{Task, TaskState, percent_encode};
 use peer_model::masking::Masker;

@@ -1,8 +1,9 @@
 //! Progress display. On a terminal, the lines are redrawn in place. Otherwise each line is printed
 //! whenever it changes.
 
-use crate::console::{Console, escape};
+use crate::console::Console;
 use crate::error::CliError;
+use crate::escape;
 
 /// ANSI sequences that turn a terminal's line wrapping off and on.
 const NO_WRAP: &str = "\x1b[?7l";

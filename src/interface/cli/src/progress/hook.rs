@@ -8,7 +8,7 @@ use super::verdict::ServicePoll;
 use crate::client::{ApiResult, Client};
 use crate::error::CliError;
 use crate::jobs;
-use crate::services::FrameDecoder;
+use crate::logs::FrameDecoder;
 use crate::tasks::error;
 use peer_api_types::{RunState, Service, Task, UpdateState, VerdictState, percent_encode};
 use peer_model::spec::{DEFAULT_PRE_START_TIMEOUT, PRE_START_TIMEOUT_LABEL};

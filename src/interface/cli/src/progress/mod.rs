@@ -20,11 +20,12 @@ pub use display::ProgressDisplay;
 pub use hook::HookProgress;
 pub use verdict::{Milestone, has_reached};
 
-use super::client::{ApiError, Client, with_query};
+use super::client::{ApiError, Client, POLL_INTERVAL, UNREACHABLE_TIMEOUT, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::list::encode_filters;
 use crate::jobs;
+use crate::ports::blocked_port_warnings;
 use crate::tasks::error;
 use canary::CanaryProgress;
 use counts::{MAX_ERROR_CHARS, RolloutState, TaskCounts, awaited_node};
@@ -39,11 +40,6 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use verdict::{ServicePoll, recovery_command};
 
-/// Default time between two polls.
-pub const POLL_INTERVAL: Duration = Duration::from_millis(150);
-/// How long the agent may be unreachable before the wait fails. This is long enough for an agent
-/// restart.
-pub const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long after the countdown the display mentions that the verdict is still outstanding.
 const VERDICT_SLACK: Duration = Duration::from_secs(1);
 const HINT_LINE: &str = "hint";
@@ -818,31 +814,6 @@ fn count_running_slots(tasks: &[&Task]) -> u64 {
         .map(|task| task.slot)
         .collect();
     slots.len() as u64
-}
-
-/// Returns a warning for each published port that a live node cannot open. This is not an error,
-/// because other nodes can still serve the port.
-pub(crate) fn blocked_port_warnings(service: &Service, nodes: &[Node]) -> Vec<String> {
-    let mut warnings = Vec::new();
-    for node in nodes.iter().filter(|node| !node.is_down()) {
-        let Some(status) = &node.peer_status else {
-            continue;
-        };
-
-        // One entry covers both protocols of a number, and its reason names them.
-        let ports = service.endpoint.ports.iter();
-        let numbers: BTreeSet<_> = ports.map(|port| port.published()).collect();
-        for port in numbers {
-            if let Some(reason) = status.blocked_ports.get(&port) {
-                warnings.push(format!(
-                    "published port {port} cannot be opened on {}: {reason}",
-                    node.hostname()
-                ));
-            }
-        }
-    }
-
-    warnings
 }
 
 fn monitor_period(service: &Service) -> Duration {

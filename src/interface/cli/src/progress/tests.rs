@@ -525,24 +525,6 @@ async fn wait_fails_after_automatic_rollback_has_ended() {
     }
 }
 
-#[test]
-fn blocked_port_warning_names_node() {
-    let service =
-        json!({ "Endpoint": { "Ports": [{ "PublishedPort": 7373 }, { "PublishedPort": 80 }] } });
-    let node = |name: &str, state: &str| {
-        json!({ "Description": { "Hostname": name }, "Status": { "State": state },
-        "PeerStatus": { "BlockedPorts": { "7373": "address in use", "9": "of another service" } } })
-    };
-    let nodes = [
-        from_json(node("node1", "ready")),
-        from_json(node("node2", "down")),
-    ];
-    assert_eq!(
-        blocked_port_warnings(&from_json(service), &nodes),
-        ["published port 7373 cannot be opened on node1: address in use"]
-    );
-}
-
 #[tokio::test]
 async fn global_service_shows_number_of_nodes_that_leader_reports() {
     let global = |tasks: &[&'static str]| PollState {

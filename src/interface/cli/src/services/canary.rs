@@ -1,11 +1,12 @@
 //! The flags that set a canary policy, and `peer service promote` and `peer service abort`.
 
-use super::flags::{WaitArgs, edit_list, set_label};
+use super::flags::{WaitArgs, edit_list};
 use super::{AcceptedWrite, fetch_service};
 use crate::canary;
 use crate::client::{Client, with_optional_query};
 use crate::console::Console;
 use crate::error::CliError;
+use crate::flag_values::set_label;
 use crate::progress::Operation;
 use clap::Args;
 use peer_api_types::{PortConfig, PublishMode, ServiceSpec, UpdateResponse, percent_encode};

@@ -1,9 +1,10 @@
 //! `peer service create`: converts flags to the same `ServiceSpec` that the docker CLI sends.
 
-use super::flags::{ServiceFlags, set_label};
+use super::flags::ServiceFlags;
 use super::references::ReferenceArgs;
-use super::{mounts, routes, values};
+use super::{mounts, routes};
 use crate::error::CliError;
+use crate::flag_values::{self, set_label};
 use clap::Args;
 use peer_api_types::{
     ContainerSpec, DnsConfig, EndpointSpec, GenericResource, ModeKind, Mount, Placement,
@@ -63,16 +64,16 @@ pub struct Create {
     #[arg(long, value_name = "ROUTE", value_parser = Route::parse)]
     route: Vec<Route>,
     /// Set an environment variable (KEY alone copies the value from the current environment)
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = values::parse_env)]
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = flag_values::parse_env)]
     env: Vec<String>,
     /// Read environment variables from a file
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
     /// Add a service label
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = values::parse_pair)]
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = flag_values::parse_pair)]
     label: Vec<(String, String)>,
     /// Add a container label
-    #[arg(long, value_name = "KEY=VALUE", value_parser = values::parse_pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = flag_values::parse_pair)]
     container_label: Vec<(String, String)>,
     /// Attach a filesystem mount (type=bind|volume|tmpfs,source=…,target=…[,readonly][,…])
     #[arg(long, value_name = "MOUNT", value_parser = mounts::parse)]
@@ -81,7 +82,7 @@ pub struct Create {
     #[arg(
         long,
         value_name = "EXPRESSION",
-        value_parser = values::parse_constraint,
+        value_parser = flag_values::parse_constraint,
         help_heading = "Resources and placement"
     )]
     constraint: Vec<String>,
@@ -89,7 +90,7 @@ pub struct Create {
     #[arg(
         long,
         value_name = "KIND=NUMBER",
-        value_parser = values::parse_generic_resource,
+        value_parser = flag_values::parse_generic_resource,
         help_heading = "Resources and placement"
     )]
     generic_resource: Vec<(String, u64)>,
@@ -97,12 +98,12 @@ pub struct Create {
     #[arg(
         long,
         value_name = "PREFERENCE",
-        value_parser = values::parse_spread,
+        value_parser = flag_values::parse_spread,
         help_heading = "Resources and placement"
     )]
     placement_pref: Vec<String>,
     /// Set a custom DNS server
-    #[arg(long, value_name = "IP", value_parser = values::parse_ip)]
+    #[arg(long, value_name = "IP", value_parser = flag_values::parse_ip)]
     dns: Vec<String>,
     /// Set a custom DNS search domain
     #[arg(long, value_name = "DOMAIN")]
@@ -111,10 +112,10 @@ pub struct Create {
     #[arg(long, value_name = "OPTION")]
     dns_option: Vec<String>,
     /// Add a custom host-to-IP mapping (e.g. db:10.0.0.9)
-    #[arg(long, value_name = "HOST:IP", value_parser = values::parse_host)]
+    #[arg(long, value_name = "HOST:IP", value_parser = flag_values::parse_host)]
     pub host: Vec<String>,
     /// Set a sysctl option (e.g. net.core.somaxconn=1024)
-    #[arg(long, value_name = "KEY=VALUE", value_parser = values::parse_pair_with_value)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = flag_values::parse_pair_with_value)]
     sysctl: Vec<(String, String)>,
     /// Set a ulimit (e.g. nofile=1024:2048)
     #[arg(long, value_name = "LIMIT", value_parser = parse_ulimit)]
@@ -276,7 +277,7 @@ impl Create {
     fn environment(&self) -> Result<Vec<String>, CliError> {
         let mut env = Vec::new();
         for file in &self.env_file {
-            let variables = values::read_env_file(file).map_err(|error| {
+            let variables = flag_values::read_env_file(file).map_err(|error| {
                 CliError::new(format!("--env-file {}: {error}", file.display())).hint(
                     "expected a file with one KEY=VALUE per line; use --env to set a single \
                      variable",
@@ -286,7 +287,7 @@ impl Create {
         }
 
         env.extend(self.env.iter().cloned());
-        Ok(values::dedup_env(env))
+        Ok(flag_values::dedup_env(env))
     }
 
     /// Fails if two mounts have the same target.

@@ -3,10 +3,10 @@
 //! The command uses Docker's exec routes with the task's id, and the agent forwards them.
 
 use super::running::{self, RunningTask};
-use super::session::{Session, SessionEnd, StandardInput, follow_window_size};
-use super::values::parse_env;
 use crate::client::Client;
 use crate::error::CliError;
+use crate::flag_values::parse_env;
+use crate::session::{Session, SessionEnd, StandardInput, follow_window_size};
 use clap::Args;
 use peer_api_types::percent_encode;
 use serde::{Deserialize, Serialize};

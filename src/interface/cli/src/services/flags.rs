@@ -3,8 +3,8 @@
 //! An omitted flag leaves the spec unchanged, so `create` applies the same code to an empty spec.
 
 use super::canary::CanaryFlags;
-use super::values;
 use crate::error::CliError;
+use crate::flag_values::{self, set_label};
 use crate::jobs::flags::RunFlags;
 use clap::{ArgAction, Args};
 use peer_api_types::{
@@ -21,10 +21,10 @@ use std::collections::BTreeSet;
 #[derive(Debug, Default, Args)]
 pub struct ServiceFlags {
     /// Number of tasks (for a job, the number of tasks that must complete)
-    #[arg(long, value_name = "N", value_parser = values::parse_count::<u64>)]
+    #[arg(long, value_name = "N", value_parser = flag_values::parse_count::<u64>)]
     pub replicas: Option<u64>,
     /// Number of job tasks to run concurrently (default: all)
-    #[arg(long, value_name = "N", value_parser = values::parse_count::<u64>)]
+    #[arg(long, value_name = "N", value_parser = flag_values::parse_count::<u64>)]
     max_concurrent: Option<u64>,
     /// Username or UID (NAME|UID[:GROUP|GID])
     #[arg(short, long)]
@@ -101,11 +101,11 @@ pub struct ServiceFlags {
     #[arg(long, value_name = "BYTES")]
     shm_size: Option<Bytes>,
     /// GPUs to add to the containers: all, a number, or device=ID[,ID...] (none to remove)
-    #[arg(long, value_name = "GPUS", value_parser = values::parse_gpus)]
+    #[arg(long, value_name = "GPUS", value_parser = flag_values::parse_gpus)]
     gpus: Option<String>,
     /// Run at most one instance of each task: stop a task after its node has been disconnected from
     /// the cluster for this long, and do not replace it earlier (e.g. 30s; none to disable)
-    #[arg(long, value_name = "DURATION", value_parser = values::parse_stop_after_disconnect)]
+    #[arg(long, value_name = "DURATION", value_parser = flag_values::parse_stop_after_disconnect)]
     stop_after_disconnect: Option<String>,
     /// Tune the out-of-memory killer's preference (-1000 to 1000; higher scores are killed first)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(-1000..=1000))]
@@ -114,7 +114,7 @@ pub struct ServiceFlags {
     #[arg(long, value_name = "DRIVER")]
     log_driver: Option<String>,
     /// Set a logging driver option
-    #[arg(long, value_name = "KEY=VALUE", value_parser = values::parse_pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = flag_values::parse_pair)]
     log_opt: Vec<(String, String)>,
     /// Endpoint mode: vip or dnsrr
     #[arg(long, value_name = "MODE", value_parser = ["vip", "dnsrr"], hide = true)]
@@ -133,7 +133,7 @@ pub struct ServiceFlags {
     #[arg(
         long,
         value_name = "N",
-        value_parser = values::parse_count::<u32>,
+        value_parser = flag_values::parse_count::<u32>,
         help_heading = "Health"
     )]
     health_retries: Option<u32>,
@@ -165,7 +165,7 @@ pub struct ServiceFlags {
     #[arg(
         long,
         value_name = "N",
-        value_parser = values::parse_count::<u64>,
+        value_parser = flag_values::parse_count::<u64>,
         help_heading = "Resources and placement"
     )]
     limit_pids: Option<u64>,
@@ -179,7 +179,7 @@ pub struct ServiceFlags {
     #[arg(
         long,
         value_name = "N",
-        value_parser = values::parse_count::<u64>,
+        value_parser = flag_values::parse_count::<u64>,
         help_heading = "Resources and placement"
     )]
     replicas_max_per_node: Option<u64>,
@@ -200,7 +200,7 @@ pub struct ServiceFlags {
     #[arg(
         long,
         value_name = "N",
-        value_parser = values::parse_count::<u64>,
+        value_parser = flag_values::parse_count::<u64>,
         help_heading = "Restart"
     )]
     restart_max_attempts: Option<u64>,
@@ -212,7 +212,7 @@ pub struct ServiceFlags {
     #[arg(
         long,
         value_name = "N",
-        value_parser = values::parse_count::<u64>,
+        value_parser = flag_values::parse_count::<u64>,
         help_heading = "Updates"
     )]
     update_parallelism: Option<u64>,
@@ -241,7 +241,7 @@ pub struct ServiceFlags {
     #[arg(long, value_name = "DURATION", help_heading = "Updates")]
     update_monitor: Option<Nanos>,
     /// Failure rate to tolerate during an update (default 0)
-    #[arg(long, value_name = "RATIO", value_parser = values::parse_ratio, help_heading = "Updates")]
+    #[arg(long, value_name = "RATIO", value_parser = flag_values::parse_ratio, help_heading = "Updates")]
     update_max_failure_ratio: Option<f64>,
     #[command(flatten)]
     canary: CanaryFlags,
@@ -250,7 +250,7 @@ pub struct ServiceFlags {
     #[arg(
         long,
         value_name = "N",
-        value_parser = values::parse_count::<u64>,
+        value_parser = flag_values::parse_count::<u64>,
         help_heading = "Rollbacks"
     )]
     rollback_parallelism: Option<u64>,
@@ -282,7 +282,7 @@ pub struct ServiceFlags {
     #[arg(
         long,
         value_name = "RATIO",
-        value_parser = values::parse_ratio,
+        value_parser = flag_values::parse_ratio,
         help_heading = "Rollbacks"
     )]
     rollback_max_failure_ratio: Option<f64>,
@@ -751,15 +751,6 @@ fn set<T>(field: &mut Option<T>, flag: Option<T>) {
 fn set_or_clear<T: Default + PartialEq>(field: &mut Option<T>, flag: Option<T>) {
     if let Some(value) = flag {
         *field = omit_empty(value);
-    }
-}
-
-/// Sets a service label, or removes it if `value` is empty.
-pub fn set_label(spec: &mut ServiceSpec, key: &str, value: &str) {
-    if value.is_empty() {
-        spec.labels_mut().remove(key);
-    } else {
-        spec.labels_mut().insert(key.to_owned(), value.to_owned());
     }
 }
 

@@ -2,42 +2,37 @@
 //! read-only commands are in submodules.
 
 mod canary;
-mod cancel;
 mod create;
 mod exec;
 pub mod flags;
 mod history;
 mod inspect;
 pub mod list;
-pub mod logs;
+mod logs;
 mod mounts;
-pub mod one_shot;
 mod rebalance;
 mod references;
 mod revision_summary;
 mod routes;
 mod running;
-pub mod session;
 mod stats;
-mod suggestion;
 #[cfg(test)]
 mod tests;
 mod update;
-pub mod values;
 
-pub use logs::FrameDecoder;
-pub use suggestion::suggest_full_name;
-pub use values::parse_pair;
-
-use super::client::{ApiError, ApiResult, Client, no_such, service_path, with_query};
+use super::client::{
+    ApiError, Client, POLL_INTERVAL, fetch_service, no_such, service_path, with_query,
+};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::progress::{self, Operation, WaitOptions};
 use super::spec_diff;
 use super::tasks;
 use crate::error_paths::flags::{SpecCommand, translate_error, translate_warnings};
+use crate::flag_values;
 use crate::https;
 use crate::images::reference;
+use crate::jobs::{cancel, one_shot};
 use clap::{Args, Subcommand};
 use flags::{CommandOptions, WaitArgs};
 use peer_api_types::{
@@ -116,7 +111,7 @@ Examples:
 #[command(after_help = SCALE_EXAMPLES)]
 pub struct Scale {
     /// Name or ID of a service, and the desired number of tasks
-    #[arg(value_name = "SERVICE=N", required = true, value_parser = values::parse_scale)]
+    #[arg(value_name = "SERVICE=N", required = true, value_parser = flag_values::parse_scale)]
     services: Vec<(String, u64)>,
     #[command(flatten)]
     wait_args: WaitArgs,
@@ -135,7 +130,7 @@ pub struct Rollback {
     #[arg(value_name = "SERVICE")]
     service: String,
     /// Revision number to roll back to (default: the previous revision)
-    #[arg(long, value_name = "REVISION", value_parser = values::parse_revision)]
+    #[arg(long, value_name = "REVISION", value_parser = flag_values::parse_revision)]
     to: Option<String>,
     #[command(flatten)]
     wait_args: WaitArgs,
@@ -472,10 +467,6 @@ fn copy_image(from: &ServiceSpec, to: &mut ServiceSpec) {
     }
 }
 
-pub async fn fetch_service(name_or_id: &str, client: &Client) -> ApiResult<Service> {
-    client.get(&service_path(name_or_id)).await
-}
-
 async fn scale(args: &Scale, client: &Client, console: &mut Console) -> Result<(), CliError> {
     // Scale all services before waiting for any.
     let mut to_wait_for = Vec::new();
@@ -691,7 +682,7 @@ impl AcceptedWrite<'_> {
             revision: self.revision,
             operation: self.operation,
             options: WaitOptions::new(wait_args.quiet == Some(true), wait_args.timeout),
-            poll_interval: progress::POLL_INTERVAL,
+            poll_interval: POLL_INTERVAL,
         };
         progress::wait(&target, client, console).await
     }

@@ -1,10 +1,10 @@
 //! `peer service rebalance`.
 
 use super::flags::WaitArgs;
-use crate::client::{Client, service_path};
+use crate::client::{Client, POLL_INTERVAL, service_path};
 use crate::console::Console;
 use crate::error::{CliError, combine_errors};
-use crate::progress::{self, Operation, POLL_INTERVAL, WaitOptions, WaitTarget};
+use crate::progress::{self, Operation, WaitOptions, WaitTarget};
 use crate::table::format_table;
 use clap::{Args, ValueEnum};
 use peer_api_types::{

@@ -1,11 +1,11 @@
 //! `peer service update`: applies flags to the service's current spec. Fields that no flag affects
 //! are preserved, including unknown fields.
 
-use super::flags::{ServiceFlags, edit_list, set_label};
+use super::flags::{ServiceFlags, edit_list};
 use super::references::ReferenceEdits;
-use super::values::env_name;
-use super::{mounts, routes, values};
+use super::{mounts, routes};
 use crate::error::CliError;
+use crate::flag_values::{self, env_name, set_label};
 use clap::Args;
 use peer_api_types::{
     ContainerSpec, GenericResource, Mount, PlacementPreference, PortConfig, ServiceSpec, StringMap,
@@ -65,19 +65,19 @@ pub struct Update {
 struct ListEdits {
     /// Add or update an environment variable (KEY alone copies the value from the current
     /// environment)
-    #[arg(long, value_name = "KEY=VALUE", value_parser = values::parse_env)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = flag_values::parse_env)]
     env_add: Vec<String>,
     /// Remove an environment variable
     #[arg(long, value_name = "KEY")]
     env_rm: Vec<String>,
     /// Add or update a service label
-    #[arg(long, value_name = "KEY=VALUE", value_parser = values::parse_pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = flag_values::parse_pair)]
     label_add: Vec<(String, String)>,
     /// Remove a service label by its key
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
     /// Add or update a container label
-    #[arg(long, value_name = "KEY=VALUE", value_parser = values::parse_pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = flag_values::parse_pair)]
     container_label_add: Vec<(String, String)>,
     /// Remove a container label by its key
     #[arg(long, value_name = "KEY")]
@@ -105,25 +105,25 @@ struct ListEdits {
     #[arg(long, value_name = "HOST[/PATH]")]
     route_rm: Vec<RouteAddress>,
     /// Add a placement constraint
-    #[arg(long, value_name = "EXPRESSION", value_parser = values::parse_constraint)]
+    #[arg(long, value_name = "EXPRESSION", value_parser = flag_values::parse_constraint)]
     constraint_add: Vec<String>,
     /// Remove a placement constraint
     #[arg(long, value_name = "EXPRESSION")]
     constraint_rm: Vec<String>,
     /// Add or update a reservation of a user-defined resource (e.g. gpu=2)
-    #[arg(long, value_name = "KIND=NUMBER", value_parser = values::parse_generic_resource)]
+    #[arg(long, value_name = "KIND=NUMBER", value_parser = flag_values::parse_generic_resource)]
     generic_resource_add: Vec<(String, u64)>,
     /// Remove a reservation of a user-defined resource
     #[arg(long, value_name = "KIND")]
     generic_resource_rm: Vec<String>,
     /// Add a placement preference
-    #[arg(long, value_name = "PREFERENCE", value_parser = values::parse_spread)]
+    #[arg(long, value_name = "PREFERENCE", value_parser = flag_values::parse_spread)]
     placement_pref_add: Vec<String>,
     /// Remove a placement preference
-    #[arg(long, value_name = "PREFERENCE", value_parser = values::parse_spread)]
+    #[arg(long, value_name = "PREFERENCE", value_parser = flag_values::parse_spread)]
     placement_pref_rm: Vec<String>,
     /// Add a custom DNS server
-    #[arg(long, value_name = "IP", value_parser = values::parse_ip)]
+    #[arg(long, value_name = "IP", value_parser = flag_values::parse_ip)]
     dns_add: Vec<String>,
     /// Remove a custom DNS server
     #[arg(long, value_name = "IP")]
@@ -141,13 +141,13 @@ struct ListEdits {
     #[arg(long, value_name = "OPTION")]
     dns_option_rm: Vec<String>,
     /// Add a custom host-to-IP mapping (e.g. db:10.0.0.9)
-    #[arg(long, value_name = "HOST:IP", value_parser = values::parse_host)]
+    #[arg(long, value_name = "HOST:IP", value_parser = flag_values::parse_host)]
     host_add: Vec<String>,
     /// Remove the custom host-to-IP mappings of a host (HOST:IP removes only that mapping)
     #[arg(long, value_name = "HOST")]
     host_rm: Vec<String>,
     /// Add or update a sysctl option
-    #[arg(long, value_name = "KEY=VALUE", value_parser = values::parse_pair_with_value)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = flag_values::parse_pair_with_value)]
     sysctl_add: Vec<(String, String)>,
     /// Remove a sysctl option
     #[arg(long, value_name = "KEY")]

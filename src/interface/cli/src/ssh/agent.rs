@@ -2,8 +2,7 @@
 
 use super::multiplex::Multiplexer;
 use super::{
-    Destination, MAX_NOISE_BYTES, Session, dial_stdio, last_line, printable, quote, read_stderr,
-    spawn_error,
+    Destination, MAX_NOISE_BYTES, Session, last_line, printable, quote, read_stderr, spawn_error,
 };
 use crate::error::CliError;
 use std::io;
@@ -15,6 +14,13 @@ use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 use tokio::process::Child;
 use tokio::sync::Mutex;
+
+/// Separates the output of the shell's startup files from the agent's response. A client that has
+/// not received it has not sent its request yet.
+pub const CONNECTED: &[u8] = b"peer dial-stdio: connected\n";
+
+/// Takes the place of [`CONNECTED`] with `peer dial-stdio --multiplex`.
+pub const MULTIPLEXED: &[u8] = b"peer dial-stdio: multiplexed\n";
 
 /// The exit status of a shell that does not find a command.
 const COMMAND_NOT_FOUND: i32 = 127;
@@ -135,10 +141,10 @@ impl SshAgent {
             && let Ok(byte) = stream.read_u8().await
         {
             received.push(byte);
-            if received.ends_with(dial_stdio::CONNECTED) {
+            if received.ends_with(CONNECTED) {
                 return Ok(Relay::Single(stream));
             }
-            if received.ends_with(dial_stdio::MULTIPLEXED) {
+            if received.ends_with(MULTIPLEXED) {
                 return Ok(Relay::Multiplexed(stream));
             }
         }

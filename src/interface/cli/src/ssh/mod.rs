@@ -6,14 +6,13 @@
 
 mod agent;
 mod destination;
-pub mod dial_stdio;
-mod multiplex;
+pub mod multiplex;
 
-pub use agent::SshAgent;
+pub use agent::{CONNECTED, MULTIPLEXED, SshAgent};
 pub use destination::Destination;
 
-use crate::console::escape;
 use crate::error::CliError;
+use crate::escape;
 use std::fs::{File, Permissions};
 use std::io::{self, IsTerminal, Read, Write};
 use std::os::unix::fs::PermissionsExt;

@@ -1,7 +1,6 @@
 //! The API writes of `peer stack deploy`. Each executes one part of a [`Plan`].
 
 use super::applied::AppliedChanges;
-use super::images::BUILT_LABEL;
 use super::plan::{
     ObjectAction, ObjectPlan, ObjectVersion, ObjectVersions, Plan, ServiceAction, ServicePlan,
 };
@@ -9,6 +8,7 @@ use crate::client::{ApiError, Client, service_path, with_query};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::error_paths::compose_keys::{self, resource_error, service_error};
+use crate::spec_diff::BUILT_LABEL;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{

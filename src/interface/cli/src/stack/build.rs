@@ -12,12 +12,12 @@ mod run;
 pub use builder::Builder;
 
 use super::folder::Project;
-use super::platform::{check_platform_exists, parse_platform};
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
 use crate::images;
 use crate::images::LocalImage;
+use crate::images::platform::{check_platform_exists, parse_platform};
 use crate::local_engine;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;

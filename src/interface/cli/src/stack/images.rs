@@ -12,13 +12,10 @@ use crate::client::{ApiError, Client, service_path, with_query};
 use crate::console::Console;
 use crate::images::reference;
 use crate::images::reference::Registries;
+use crate::spec_diff::BUILT_LABEL;
 use peer_api_types::{Service, ServiceSpec, VerdictState, VolumeList, VolumeState};
 use peer_compose::IMAGE_LABEL;
 use std::collections::BTreeSet;
-
-/// Service label that marks an image as built by the deploy. Like the deploy's timestamp, it is
-/// written together with other changes, and is no change itself.
-pub const BUILT_LABEL: &str = "com.peer.stack.built";
 
 /// The services that have a bound volume. A spec does not show this, because an image can declare
 /// a volume. The list is read at its first use, which queries every node.

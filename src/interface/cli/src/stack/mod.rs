@@ -25,10 +25,8 @@ mod validate;
 mod volumes;
 
 pub use folder::{FolderArgs, deploy_folder, print_project};
-pub use images::BUILT_LABEL;
-pub use platform::{node_platforms, parse_platform};
 
-use super::client::{Client, no_such, with_query};
+use super::client::{Client, POLL_INTERVAL, no_such, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::list::{self, FilteredListArgs, Row};
@@ -730,7 +728,7 @@ async fn wait_until_stopped(
         console.note_once(&format!(
             "Waiting for the tasks of stack {stack} to stop: {remaining} left"
         ));
-        tokio::time::sleep(progress::POLL_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -4,12 +4,12 @@ use super::applied::AppliedChanges;
 use super::hooks::{failed_step_logs_command, hook_state};
 use super::images::{BoundServices, may_have_upgraded_data};
 use super::{DeployArgs, RollbackArgs, deployed_services, no_such_stack};
-use crate::client::{Client, with_query};
+use crate::client::{Client, POLL_INTERVAL, with_query};
 use crate::console::Console;
 use crate::error::{CliError, combine_errors};
+use crate::jobs::one_shot::is_repeated_by_rollback;
 use crate::jobs::{has_hook, is_suspended};
 use crate::progress::{self, Operation, WaitOptions, WaitTarget};
-use crate::services::one_shot::is_repeated_by_rollback;
 use jiff::Timestamp;
 use peer_api_types::{
     Revision, RunState, Service, ServiceSpec, UpdateResponse, UpdateState, percent_encode,
@@ -377,7 +377,7 @@ impl<'a> Rollback<'a> {
                 revision: reverted.revision,
                 operation: reverted.operation,
                 options,
-                poll_interval: progress::POLL_INTERVAL,
+                poll_interval: POLL_INTERVAL,
             })
             .collect();
 

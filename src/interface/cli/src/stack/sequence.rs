@@ -13,14 +13,12 @@ use super::dependency::{DependencyWait, Readiness};
 use super::hooks;
 use super::plan::{ObjectVersions, Plan, ServiceAction, ServicePlan};
 use super::route_moves::{needs_task_for_route, reverses_redirect, share_route};
-use crate::client::Client;
+use crate::client::{Client, POLL_INTERVAL};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::https::routes::routes_of;
 use crate::jobs::has_hook;
-use crate::progress::{
-    CrashPolicy, HookProgress, Operation, POLL_INTERVAL, WaitOptions, WaitTarget,
-};
+use crate::progress::{CrashPolicy, HookProgress, Operation, WaitOptions, WaitTarget};
 use peer_api_types::{MountType, PublishMode, Service, ServiceSpec};
 use peer_compose::{Condition, Dependency};
 use peer_model::networks::fixed_addresses;

@@ -8,7 +8,7 @@ use super::validate::parse;
 use crate::client::Client;
 use crate::error::{CliError, combine_errors};
 use crate::error_paths::compose_keys::spec_error;
-use crate::volumes::volume_path;
+use crate::transfer::volumes::volume_path;
 use peer_api_types::{Service, Volume, VolumeList, VolumeState};
 use peer_compose::Stack;
 use peer_model::spec::{ServiceSpec, SpecError};

@@ -84,7 +84,7 @@ pub async fn print_tasks(
 
     // No task shows that a node cannot open a port of the routing mesh.
     for service in services.iter().filter(|service| ids.contains(&service.id)) {
-        for warning in crate::progress::blocked_port_warnings(service, &nodes) {
+        for warning in crate::ports::blocked_port_warnings(service, &nodes) {
             console.warn(&warning);
         }
     }

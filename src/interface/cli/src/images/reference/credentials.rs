@@ -99,7 +99,7 @@ fn from_config_file(registry: &str) -> Result<Option<String>, CliError> {
     let file = config_file();
     let origin = file.display().to_string();
 
-    let config = match crate::read_user_file(&file) {
+    let config = match crate::user_file::read_user_file(&file) {
         Ok(text) => DockerConfig::parse(&text, &origin)?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(CliError::new(format!("cannot read {origin}: {error}"))),

@@ -4,9 +4,9 @@
 //! With `--multiplex`, it prints [`MULTIPLEXED`], and then relays [many connections](multiplex).
 //! Clients of other releases depend on all of this.
 
-use super::multiplex;
 use crate::client::connect_error;
 use crate::error::CliError;
+use crate::ssh::{CONNECTED, MULTIPLEXED, multiplex};
 use clap::Args;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
@@ -15,12 +15,6 @@ use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
-
-/// Separates the output of the shell's startup files from the agent's response. A client that has
-/// not received it has not sent its request yet.
-pub const CONNECTED: &[u8] = b"peer dial-stdio: connected\n";
-/// Takes the place of [`CONNECTED`] with `--multiplex`.
-pub const MULTIPLEXED: &[u8] = b"peer dial-stdio: multiplexed\n";
 
 /// Connect standard input and output to the agent's socket
 #[derive(Debug, Args)]

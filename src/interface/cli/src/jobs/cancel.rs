@@ -2,12 +2,12 @@
 //!
 //! Unless the command is detached, exit status 0 means that the run's tasks have stopped.
 
-use super::{fetch_service, suggest_full_name};
-use crate::client::Client;
+use crate::client::{Client, fetch_service};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::jobs;
 use crate::jobs::RunRef;
+use crate::suggestion::suggest_full_name;
 use clap::Args;
 use peer_api_types::{RunCause, RunState, RunStatus};
 use peer_model::units::Nanos;

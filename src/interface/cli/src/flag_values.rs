@@ -1,7 +1,8 @@
-//! Parsers for simple service flag values. Each returns the form that the API uses, or an error for
-//! clap to print.
+//! Parsers for simple flag values. Each returns the form that the API uses, or an error for clap
+//! to print.
 
-use crate::read_user_file;
+use crate::user_file::read_user_file;
+use peer_api_types::ServiceSpec;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
@@ -249,6 +250,15 @@ pub fn parse_ratio(text: &str) -> Result<f64, ValueError> {
         .ok()
         .filter(|ratio| (0.0..=1.0).contains(ratio))
         .ok_or(ValueError::Ratio)
+}
+
+/// Sets a service label, or removes it if `value` is empty.
+pub fn set_label(spec: &mut ServiceSpec, key: &str, value: &str) {
+    if value.is_empty() {
+        spec.labels_mut().remove(key);
+    } else {
+        spec.labels_mut().insert(key.to_owned(), value.to_owned());
+    }
 }
 
 #[cfg(test)]

@@ -1,18 +1,16 @@
-//! The parts that transfers of volumes and of images share: the upload of an archive, the agent's
-//! lines of progress, and their display.
+//! The parts that transfers of volumes and of images share: the agent's lines of progress, and
+//! their display. [`volumes`] has the transfers that `peer volume` shares with backups.
+
+pub mod volumes;
 
 use crate::client::ResponseStream;
-use crate::console::{Console, escape};
+use crate::console::Console;
 use crate::error::CliError;
-use hyper::body::{Body, Bytes, Frame};
+use crate::escape;
+use hyper::body::Bytes;
 use peer_api_types::{ErrorBody, ErrorCode};
 use std::io::IsTerminal;
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
-use tokio::fs::File;
-use tokio::io::{AsyncRead, ReadBuf};
-use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 /// How long the agent may send nothing during a transfer. Its own timeouts are shorter.
@@ -21,57 +19,8 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Moves a terminal's cursor to the start of the line, and erases that line.
 const ERASE_LINE: &str = "\r\x1b[K";
-/// The size of the parts in which an upload is read.
-pub const UPLOAD_PART_BYTES: usize = 256 * 1024;
 /// Maximum size of one line of progress.
 const MAX_LINE_BYTES: usize = 64 * 1024;
-
-/// A request body of unknown length.
-pub enum Upload {
-    /// The content of a file or of standard input.
-    File { input: File, buffer: Vec<u8> },
-    /// The parts that another task produces.
-    Parts(mpsc::Receiver<Bytes>),
-}
-
-impl Upload {
-    /// Creates a body with the content of `input`.
-    pub fn new(input: File) -> Self {
-        Self::File {
-            input,
-            buffer: vec![0; UPLOAD_PART_BYTES],
-        }
-    }
-}
-
-impl Body for Upload {
-    type Data = Bytes;
-    type Error = std::io::Error;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<std::io::Result<Frame<Bytes>>>> {
-        let (input, buffer) = match self.get_mut() {
-            Self::File { input, buffer } => (input, buffer),
-            Self::Parts(parts) => {
-                let part = ready!(parts.poll_recv(context));
-                return Poll::Ready(part.map(|part| Ok(Frame::data(part))));
-            }
-        };
-
-        let mut part = ReadBuf::new(buffer);
-        ready!(Pin::new(input).poll_read(context, &mut part))?;
-
-        // An empty read is the end of the input.
-        let part = part.filled();
-        if part.is_empty() {
-            return Poll::Ready(None);
-        }
-
-        Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(part)))))
-    }
-}
 
 /// Returns the next part of the response to a transfer, or `None` at its end.
 pub async fn next_part(response: &mut ResponseStream) -> Result<Option<Bytes>, CliError> {

@@ -3,9 +3,9 @@
 //! Both flags describe one request. A command whose requests depend on each other, such as
 //! `peer stack deploy`, accepts neither.
 
+use super::{global_flag, innermost, is_global_flag};
 use crate::client::CommandPolicy;
 use crate::error::CliError;
-use crate::{global_flag, innermost, is_global_flag};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches};
 use parking_lot::Mutex;
