@@ -9,16 +9,11 @@ use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt, Limited};
 use hyper::header::{HeaderValue, RETRY_AFTER, USER_AGENT};
 use hyper::{Method, Request, Response, Uri};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::Matcher;
-use hyper_util::rt::TokioExecutor;
 use instant_acme::{Account, AccountBuilder, BodyWrapper, BytesResponse, HttpClient};
-use peer_io_util::tls::crypto_provider;
+use peer_io_util::https_client::{ClientOptions, HttpsClient, Schemes, machine_roots};
 use peer_model::https::AcmeServer;
-use rustls::{CertificateError, ClientConfig, RootCertStore};
+use rustls::{CertificateError, RootCertStore};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use std::error::Error as StdError;
@@ -31,8 +26,6 @@ use tokio_util::sync::CancellationToken;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a TCP connection may take. The CA's addresses share this time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// An older idle connection is not used again, because the CA may be about to close it.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum size of a response's body.
 pub const MAX_RESPONSE_BYTES: usize = 256 * 1024;
 /// A longer `Retry-After` is shortened to this.
@@ -44,17 +37,10 @@ const CLIENT_NAME: &str = concat!("peer/", env!("CARGO_PKG_VERSION"), " instant-
 
 type Body = BodyWrapper<Bytes>;
 
-/// The connections to the CA.
-#[derive(Clone)]
-enum Pool {
-    Direct(Client<HttpsConnector<HttpConnector>, Body>),
-    Proxied(Client<HttpsConnector<Tunnel<HttpConnector>>, Body>),
-}
-
 /// One job's client of the CA. Cheap to clone.
 #[derive(Clone)]
 pub struct CaClient {
-    pool: Pool,
+    https: HttpsClient<Body>,
     directory: String,
     /// The HTTP proxy without its credentials, for error messages.
     proxy: Option<String>,
@@ -73,36 +59,18 @@ impl CaClient {
         let directory = server.directory.parse::<Uri>();
         let directory = directory.map_err(|error| Error::unusable("ACME directory", error))?;
 
-        // Each job reads the roots, so installing them needs no restart of the agent.
-        let native = tokio::task::spawn_blocking(rustls_native_certs::load_native_certs).await;
-        let native = native.unwrap_or_default().certs;
-        let https = HttpsConnectorBuilder::new()
-            .with_tls_config(tls_config(native, server.ca_pem.as_deref())?)
-            .https_only()
-            .enable_http1();
-
-        let mut tcp = HttpConnector::new();
-        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        let mut builder = Client::builder(TokioExecutor::new());
-        builder.pool_idle_timeout(IDLE_TIMEOUT);
-
         let proxy = proxies.intercept(&directory);
-        let pool = match &proxy {
-            Some(proxy) => {
-                let mut tunnel = Tunnel::new(proxy.uri().clone(), tcp);
-                if let Some(credentials) = proxy.basic_auth() {
-                    tunnel = tunnel.with_auth(credentials.clone());
-                }
-                Pool::Proxied(builder.build(https.wrap_connector(tunnel)))
-            }
-            None => {
-                tcp.enforce_http(false);
-                Pool::Direct(builder.build(https.wrap_connector(tcp)))
-            }
+        let options = ClientOptions {
+            roots: trusted_roots(machine_roots().await, server.ca_pem.as_deref())?,
+            schemes: Schemes::HttpsOnly,
+            proxy: proxy.clone(),
+            connect_timeout: CONNECT_TIMEOUT,
         };
+        let https =
+            HttpsClient::new(options).map_err(|error| Error::unusable("TLS library", error))?;
 
         Ok(Self {
-            pool,
+            https,
             directory: server.directory.clone(),
             proxy: proxy.map(|proxy| proxy.uri().to_string()),
             requested_pause_secs: Arc::default(),
@@ -173,11 +141,7 @@ impl CaClient {
         &self,
         request: Request<Body>,
     ) -> Result<Response<Bytes>, Box<dyn StdError + Send + Sync>> {
-        let response = match &self.pool {
-            Pool::Direct(client) => client.request(request),
-            Pool::Proxied(client) => client.request(request),
-        };
-        let (parts, body) = response.await?.into_parts();
+        let (parts, body) = self.https.request(request).await?.into_parts();
 
         let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await?;
         Ok(Response::from_parts(parts, body.to_bytes()))
@@ -213,15 +177,13 @@ impl HttpClient for CaClient {
     }
 }
 
-/// Returns a configuration that trusts both kinds of roots. Either kind may be missing.
-pub fn tls_config(
-    native: Vec<CertificateDer<'static>>,
+/// Adds the roots in `ca_pem` to the machine's. Either kind may be missing, but not both.
+pub fn trusted_roots(
+    mut roots: RootCertStore,
     ca_pem: Option<&str>,
-) -> Result<ClientConfig, Error> {
+) -> Result<RootCertStore, Error> {
     const SUBJECT: &str = "ACME CA file";
 
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(native);
     for root in CertificateDer::pem_slice_iter(ca_pem.unwrap_or_default().as_bytes()) {
         let root = root.map_err(|error| Error::unusable(SUBJECT, error))?;
         roots
@@ -232,11 +194,7 @@ pub fn tls_config(
         return Err(Error::NoRoots);
     }
 
-    let provider = crypto_provider();
-    let builder = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|error| Error::unusable("TLS library", error))?;
-    Ok(builder.with_root_certificates(roots).with_no_client_auth())
+    Ok(roots)
 }
 
 /// Parses a number of seconds or a date (RFC 9110, section 10.2.3).

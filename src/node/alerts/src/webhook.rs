@@ -8,20 +8,15 @@ use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, USER_AGENT};
 use hyper::{Request, Response, StatusCode, Uri};
-use hyper_rustls::HttpsConnectorBuilder;
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::Matcher;
-use hyper_util::rt::TokioExecutor;
 use peer_api_types::{AlertMessage, ReceiverType};
-use peer_io_util::tls::crypto_provider;
+use peer_io_util::https_client::{ClientOptions, HttpsClient, Schemes, machine_roots};
 use peer_model::alerts::Webhook;
 use peer_model::limits::MAX_WEBHOOK_TEXT_BYTES;
 use peer_model::problem::printable;
 use percent_encoding::percent_decode_str;
 use ring::hmac;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::RootCertStore;
 use serde::Deserialize;
 use std::str::FromStr;
 use std::time::Duration;
@@ -220,50 +215,20 @@ fn build_request(
 }
 
 async fn exchange(request: Request<String>) -> Result<Response<Incoming>, DeliveryError> {
-    let is_https = request.uri().scheme_str() == Some("https");
-    let https = HttpsConnectorBuilder::new()
-        .with_tls_config(tls_config(is_https).await?)
-        .https_or_http()
-        .enable_http1();
-
-    let mut tcp = HttpConnector::new();
-    tcp.enforce_http(false);
-    tcp.set_connect_timeout(Some(TIMEOUT));
-    let client = Client::builder(TokioExecutor::new());
-
-    let proxy = if is_https {
-        Matcher::from_env().intercept(request.uri())
-    } else {
-        None
+    let mut options = ClientOptions {
+        roots: RootCertStore::empty(),
+        schemes: Schemes::HttpsOrHttp,
+        proxy: None,
+        connect_timeout: TIMEOUT,
     };
-
-    let response = match proxy {
-        Some(proxy) => {
-            let mut tunnel = Tunnel::new(proxy.uri().clone(), tcp);
-            if let Some(credentials) = proxy.basic_auth() {
-                tunnel = tunnel.with_auth(credentials.clone());
-            }
-            client.build(https.wrap_connector(tunnel)).request(request)
-        }
-        None => client.build(https.wrap_connector(tcp)).request(request),
-    };
-
-    response.await.map_err(|error| root_cause(&error))
-}
-
-/// Reads the roots for each message, so installing one needs no restart of the agent.
-async fn tls_config(needs_roots: bool) -> Result<ClientConfig, DeliveryError> {
-    let mut roots = RootCertStore::empty();
-    if needs_roots {
-        let native = tokio::task::spawn_blocking(rustls_native_certs::load_native_certs).await;
-        roots.add_parsable_certificates(native.unwrap_or_default().certs);
+    if request.uri().scheme_str() == Some("https") {
+        options.roots = machine_roots().await;
+        options.proxy = Matcher::from_env().intercept(request.uri());
     }
 
-    // The operator does not control the server, which may lack TLS 1.3.
-    let builder = ClientConfig::builder_with_provider(crypto_provider())
-        .with_safe_default_protocol_versions()
-        .map_err(|error| root_cause(&error))?;
-    Ok(builder.with_root_certificates(roots).with_no_client_auth())
+    let client = HttpsClient::new(options).map_err(|error| root_cause(&error))?;
+    let response = client.request(request).await;
+    response.map_err(|error| root_cause(&error))
 }
 
 /// Converts an error of the client. Its outer layers only name the step that has failed.

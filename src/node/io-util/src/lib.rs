@@ -7,7 +7,7 @@
 //! [`engine_socket`] keeps connections from starting a stopped engine.
 //! [`descriptors`] keeps some file descriptors in reserve. [`held_sockets`] passes the sockets of
 //! published ports from one agent to the next. [`task`] starts background tasks. [`tls`] selects
-//! the cryptography.
+//! the cryptography, and [`https_client`] connects to servers outside the cluster.
 
 #![allow(
     clippy::disallowed_methods,
@@ -22,6 +22,7 @@ pub mod descriptors;
 pub mod engine_config;
 pub mod engine_socket;
 pub mod held_sockets;
+pub mod https_client;
 pub mod log_names;
 pub mod log_throttle;
 pub mod problems;

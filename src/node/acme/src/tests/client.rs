@@ -1,13 +1,16 @@
 //! Tests of the HTTPS client.
 
 use super::FakeCa;
-use crate::client::{CaClient, MAX_RESPONSE_BYTES, MAX_RETRY_AFTER, parse_retry_after, tls_config};
+use crate::client::{
+    CaClient, MAX_RESPONSE_BYTES, MAX_RETRY_AFTER, parse_retry_after, trusted_roots,
+};
 use crate::error::Error;
 use hyper::Request;
 use hyper::header::HeaderValue;
 use hyper_util::client::proxy::matcher::Matcher;
 use instant_acme::BodyWrapper;
 use peer_model::https::AcmeServer;
+use rustls::RootCertStore;
 use std::time::{Duration, SystemTime};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::TcpListener;
@@ -36,8 +39,11 @@ async fn client_trusts_ca_file_and_names_itself() {
 async fn machine_without_roots_needs_ca_file() {
     let ca = FakeCa::start().await;
 
-    assert!(tls_config(Vec::new(), Some(&ca.root_pem)).is_ok());
-    assert!(matches!(tls_config(Vec::new(), None), Err(Error::NoRoots)));
+    assert!(trusted_roots(RootCertStore::empty(), Some(&ca.root_pem)).is_ok());
+    assert!(matches!(
+        trusted_roots(RootCertStore::empty(), None),
+        Err(Error::NoRoots)
+    ));
 }
 
 #[tokio::test]
