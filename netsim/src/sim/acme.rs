@@ -258,12 +258,13 @@ fn order_failed(job: &OrderJob, kind: FailureKind) -> Step {
     })
 }
 
-/// Replaces the set of jobs of node `n`'s issuer, and starts the new ones.
-pub fn update_jobs(ctx: &mut Context, cluster: &mut Cluster, n: usize, jobs: Vec<AcmeJob>) {
+/// Reads the current jobs of node `n`'s issuer from its core, and starts the new ones.
+pub fn update_jobs(ctx: &mut Context, cluster: &mut Cluster, n: usize) {
     let node = &mut cluster.nodes[n];
     let Some(core) = &node.core else {
         return;
     };
+    let jobs = core.query().acme_jobs();
     let epoch = core.inspect().log().applied().term.epoch;
     let process = node.process();
 

@@ -27,6 +27,7 @@ use peer_core::inspect::PersistedState;
 use peer_core::io::{
     Boot, Effect, Event, FirstBoot, Notice, PersistId, Request, RequestId, Timing,
 };
+use peer_core::work::WorkKind;
 use peer_model::engine::{EngineOp, OpError, OpId};
 use peer_model::ids::{ClusterId, NodeId, TaskId};
 use peer_model::nodes::Availability;
@@ -510,7 +511,9 @@ impl Cluster {
                     .publish(ctx, &mut self.rng, version, table)
             }
             Effect::UpdateCertificates(table) => self.nodes[n].certificates = table,
-            Effect::UpdateAcmeJobs(jobs) => acme::update_jobs(ctx, self, n, jobs),
+            Effect::WorkChanged(WorkKind::Certificates) => acme::update_jobs(ctx, self, n),
+            // The simulator runs no other background task of an agent.
+            Effect::WorkChanged(_) => {}
             Effect::AwaitMeshDrained { task, .. } => self.nodes[n].mesh.await_drained(ctx, task),
             Effect::UpdateNetwork { version, changes } => {
                 let node = &mut self.nodes[n];

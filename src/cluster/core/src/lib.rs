@@ -76,6 +76,7 @@
 //! | `requests` | The dispatch of requests, the wait for replies, the queue, the audit log |
 //! | `leader` | Catching up, deciding commands, planning and granting run permits |
 //! | `controller` | The interface between the leader and the features' controllers |
+//! | [`work`] | The changes that concern each background task of the agent |
 //! | `planning` | The orchestrator's input, and provisional replicas while there is no leader |
 //! | `local` | This node's tasks, run permits and description |
 //! | `routing` | The route and network tables, and deregistration of tasks before they stop |
@@ -130,6 +131,7 @@ pub mod trace;
 mod trust;
 pub mod view;
 mod volumes;
+pub mod work;
 
 pub use boot::BootError;
 pub use cluster_backup::{InvalidBackup, restored_values};
@@ -211,6 +213,7 @@ impl Core {
             queue: &self.requests.queue,
             changes: &self.changes,
             status_ages: &self.status_ages,
+            acme_jobs: self.leader.acme_jobs(),
             now: self.last_now,
         }
     }

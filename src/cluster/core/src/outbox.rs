@@ -21,13 +21,14 @@
 //! - While the disk is failing, the effects in [`bypasses_failing_disk`] do not wait.
 
 use crate::io::{Effect, Notice, PersistId};
+use crate::work::{Change, WorkKind};
 use peer_model::command_log::LogMessage;
 use peer_model::engine::EngineOp;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::{self, MAX_GATED_EFFECTS};
 use peer_model::time::MonoTime;
 use peer_model::wire::message::LeaseMessage;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// The delay from a failed write to its retry.
@@ -47,6 +48,8 @@ pub type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 pub struct Outbox {
     /// The effects that the driver may take.
     ready: VecDeque<Effect>,
+    /// The kinds that have an [`Effect::WorkChanged`] in `ready`.
+    changed_work: BTreeSet<WorkKind>,
     /// The outputs that are held back, in the order in which they will be released.
     gated: VecDeque<Gated>,
     /// The writes that are not yet durable, oldest first.
@@ -190,6 +193,23 @@ impl Outbox {
     /// Queues an effect without waiting. The effect must not imply that anything is durable.
     pub fn push_now(&mut self, effect: Effect) {
         self.ready.push_back(effect);
+    }
+
+    /// Queues an [`Effect::WorkChanged`] without waiting, unless the driver has yet to take one.
+    pub fn announce_work(&mut self, kind: WorkKind) {
+        let is_new = self.changed_work.insert(kind);
+        if is_new {
+            self.push_now(Effect::WorkChanged(kind));
+        }
+    }
+
+    /// Calls [`Outbox::announce_work`] for each kind that depends on `change`.
+    pub(crate) fn announce_change(&mut self, change: Change<'_>) {
+        for kind in WorkKind::ALL {
+            if kind.depends_on(change) {
+                self.announce_work(kind);
+            }
+        }
     }
 
     /// Queues a log entry without waiting.
@@ -369,7 +389,11 @@ impl Outbox {
         limits::shrink_if_empty(&mut self.gated);
         limits::shrink_if_empty(&mut self.outstanding);
 
-        self.ready.pop_front()
+        let effect = self.ready.pop_front()?;
+        if let Effect::WorkChanged(kind) = &effect {
+            self.changed_work.remove(kind);
+        }
+        Some(effect)
     }
 }
 

@@ -15,6 +15,7 @@ use crate::io::{Effect, Notice, RequestId};
 use crate::outbox::Writes;
 use crate::requests::queue;
 use crate::routing::hostnames_on_networks;
+use crate::work::Change;
 use crate::{Core, disk, entries, replication};
 use peer_model::engine::EngineOp;
 use peer_model::ids::{NodeId, TaskId};
@@ -68,6 +69,7 @@ impl Core {
         self.routes.node_changed(node, store);
         self.leader.notify(Notification::LivenessChanged);
         self.certificates.members_changed();
+        self.outbox.announce_change(Change::Liveness);
 
         // Gossip may first report a new or returning member as suspect, so that counts as up too.
         let was_up = matches!(from, Some(Liveness::Alive | Liveness::Suspect));
@@ -331,6 +333,7 @@ impl Core {
     pub(crate) fn refresh_keys(&mut self) {
         self.refresh_keyring();
         self.local.set_keyring(self.cluster.keys.keyring().clone());
+        self.outbox.announce_change(Change::Keyring);
     }
 
     fn refresh_keyring(&mut self) {
@@ -352,6 +355,7 @@ impl Core {
         self.local.record_changed(&key, store);
         self.routes.record_changed(&key, store);
         self.roster.record_changed(&key);
+        self.outbox.announce_change(Change::Record(&key));
 
         // A decision from a higher term makes this node step down (R7).
         if let Some(record) = store.record(&key)

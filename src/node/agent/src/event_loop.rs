@@ -11,9 +11,9 @@ use crate::address::{AdvertisedAddress, Host};
 use crate::autolock::KeyFileUpdater;
 use crate::duplicate::{self, RefusedAgent};
 use crate::inbox::Inbox;
+use crate::issuer::IssuerTask;
 use crate::trace::TraceWriter;
 use crate::{ExitReason, bootstrap, cluster_network};
-use peer_acme::Issuer;
 use peer_api::events::EventLog;
 use peer_api::tls_listener::TlsServer;
 use peer_core::Core;
@@ -67,7 +67,7 @@ pub struct Drivers {
     pub net: Net,
     pub disk: Disk,
     pub engine: EngineHandle,
-    pub issuer: Issuer,
+    pub issuer: IssuerTask,
     pub mesh: Arc<dyn DataPlane>,
     /// `None` if this node does not take part in the cluster network.
     pub router: Option<RouterHandle>,
@@ -199,7 +199,7 @@ impl EventLoop {
             let condition = &self.observers.condition;
             let refused = RefusedAgent::new(&self.core, me, refusal, is_admitted, condition);
             self.end_pending_requests();
-            self.drivers.issuer.update(Vec::new());
+            self.drivers.issuer.cancel();
             refused.run(&mut self.drivers, &mut inputs, &stop).await;
         }
 
@@ -670,7 +670,7 @@ impl EventLoop {
             // The handshakes in progress still need the keys. The data plane ends with the agent.
             Effect::UpdateCertificates(_) if self.removed => {}
             Effect::UpdateCertificates(table) => self.drivers.mesh.set_certificates(table),
-            Effect::UpdateAcmeJobs(jobs) => self.drivers.issuer.update(jobs),
+            Effect::WorkChanged(kind) => self.observers.condition.announce_work(kind),
             Effect::AwaitMeshDrained {
                 task,
                 deregistered_everywhere,

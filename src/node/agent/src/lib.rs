@@ -12,7 +12,8 @@
 //! - `event_loop` passes events to the core and executes its effects. `inbox` orders the
 //!   transport's events for it.
 //! - `admission` handles other nodes' requests to join.
-//! - `issuer` passes the results of certificate orders to the core.
+//! - `issuer` orders certificates, and `notifier` sends alerts. Both subscribe to their
+//!   [work](peer_core::work).
 //! - `seed` finds the cluster of a member through `--join`.
 //! - `address` follows changes of the machine's address, and `duplicate` handles a copied data
 //!   directory.

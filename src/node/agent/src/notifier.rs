@@ -8,6 +8,7 @@ use peer_alerts::{Destination, Tracker};
 use peer_api_types::{AlertMessage, AlertStatus};
 use peer_core::io::RequestError;
 use peer_core::view::{AlertsView, ReceiverView};
+use peer_core::work::WorkKind;
 use peer_io_util::clock::Clock;
 use peer_io_util::task;
 use peer_model::alerts::{Alert, AlertRequest, Incident, NO_QUORUM};
@@ -20,13 +21,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-/// The shortest and the longest pause between two evaluations.
-const MIN_PAUSE: Duration = Duration::from_secs(1);
-const MAX_PAUSE: Duration = Duration::from_secs(5);
-/// Between those bounds, the pause is this multiple of the time of an evaluation.
-const PAUSE_FACTOR: u32 = 100;
+/// How long a step waits for the file of the local incidents.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The wait after a failed delivery.
 const RETRY_BACKOFF: Backoff = Backoff {
     first: Duration::from_secs(1),
@@ -52,18 +50,14 @@ struct ReceiverLink {
 pub async fn run(agent: AgentHandle, clock: Clock, data_dir: PathBuf) {
     let mut links: BTreeMap<String, ReceiverLink> = BTreeMap::new();
     let problems = agent.condition().problems();
+    let mut work = agent.subscribe(WorkKind::Alerts, |query| query.alerts());
+    let mut deadline = None;
 
-    loop {
-        let started = Instant::now();
-        let index = agent.applied_index();
-        let Ok(view) = agent.query(|core| core.query().alerts()).await else {
-            return;
-        };
-
+    while let Ok(view) = work.next(deadline).await {
         let Some(view) = view else {
             links.clear();
             problems.set(ConditionKind::AlertsUndelivered, None);
-            agent.wait_for_entry(index).await;
+            deadline = None;
             continue;
         };
 
@@ -85,7 +79,9 @@ pub async fn run(agent: AgentHandle, clock: Clock, data_dir: PathBuf) {
             .values()
             .filter_map(|link| link.problem.borrow().clone());
         problems.set(ConditionKind::AlertsUndelivered, failures);
-        sleep((started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+
+        // Alerts depend on the time, so the next evaluation follows the subscription's pause.
+        deadline = Some(Instant::now());
     }
 }
 
@@ -337,7 +333,7 @@ impl LocalIncidents {
         }
         self.incidents = incidents;
 
-        if let Ok(Err(error)) = tokio::time::timeout(MAX_PAUSE, self.save()).await {
+        if let Ok(Err(error)) = tokio::time::timeout(SAVE_TIMEOUT, self.save()).await {
             tracing::debug!(%error, "cannot save the incidents of this node");
         }
     }

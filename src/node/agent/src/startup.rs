@@ -572,7 +572,7 @@ impl Startup {
             net: net.clone(),
             disk: parts.disk,
             engine,
-            issuer: crate::issuer::start(handle.clone()),
+            issuer: crate::issuer::IssuerTask::start(handle.clone(), stop),
             mesh,
             router: parts.router,
             bridges,

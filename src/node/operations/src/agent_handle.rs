@@ -3,6 +3,7 @@
 use parking_lot::Mutex;
 use peer_core::Core;
 use peer_core::io::{Fingerprint, Reply, Request, RequestError, RequestOptions, Ticket};
+use peer_core::work::WorkKind;
 use peer_identity::random;
 use peer_io_util::problems::ProblemReporter;
 use peer_model::audit::Actor;
@@ -97,6 +98,8 @@ pub struct AgentCondition {
     failure: OnceLock<RequestError>,
     is_worker: AtomicBool,
     applied_index: watch::Sender<u64>,
+    /// Wakes the subscribers of each kind. The index is the kind's discriminant.
+    work_changes: [watch::Sender<()>; WorkKind::ALL.len()],
     port_forwards: AtomicU64,
     /// `None` until the advertised address differs from that at the agent's start.
     changed_address: Mutex<Option<IpAddr>>,
@@ -130,6 +133,15 @@ impl AgentCondition {
         if *self.applied_index.borrow() != index {
             self.applied_index.send_replace(index);
         }
+    }
+
+    /// Wakes the tasks that have [subscribed](AgentHandle::subscribe) to `kind`.
+    pub fn announce_work(&self, kind: WorkKind) {
+        self.work_changes(kind).send_replace(());
+    }
+
+    pub(crate) fn work_changes(&self, kind: WorkKind) -> &watch::Sender<()> {
+        &self.work_changes[kind as usize]
     }
 
     /// Counts a connection that this node has forwarded to a task for an API client.

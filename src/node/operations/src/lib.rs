@@ -34,6 +34,7 @@ mod error;
 pub mod images;
 pub mod logs;
 pub mod networks;
+pub mod subscription;
 mod upload;
 #[cfg(test)]
 mod views;

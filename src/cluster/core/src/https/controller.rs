@@ -2,8 +2,8 @@
 
 use crate::controller::{Context, Controller, Notification};
 use crate::https::{WallTimer, planner};
-use crate::io::Effect;
 use crate::outbox::Outbox;
+use crate::work::WorkKind;
 use peer_model::https::AcmeJob;
 use peer_model::record::Key;
 use peer_model::time::MonoTime;
@@ -23,6 +23,11 @@ impl AcmeScheduler {
             timer: WallTimer::default(),
             jobs: Vec::new(),
         }
+    }
+
+    /// Returns the jobs of the latest plan.
+    pub fn jobs(&self) -> &[AcmeJob] {
+        &self.jobs
     }
 }
 
@@ -47,7 +52,7 @@ impl Controller for AcmeScheduler {
         false
     }
 
-    /// Plans if that is due, passes the jobs to the issuer, and appends the changes.
+    /// Plans if that is due, announces changed jobs, and appends the changes.
     fn append_entry(&mut self, context: &mut Context<'_>) -> bool {
         if !std::mem::take(&mut self.is_plan_due) {
             return false;
@@ -56,16 +61,16 @@ impl Controller for AcmeScheduler {
         let plan = planner::plan(context.cluster, context.term, context.now.wall);
         self.timer = WallTimer::new(plan.wake_at, context.now);
         if plan.jobs != self.jobs {
-            self.jobs.clone_from(&plan.jobs);
-            context.outbox.push_now(Effect::UpdateAcmeJobs(plan.jobs));
+            self.jobs = plan.jobs;
+            context.outbox.announce_work(WorkKind::Certificates);
         }
         context.append(plan.changes)
     }
 
-    /// Ends all jobs.
+    /// Announces that the jobs end with the term.
     fn stop(&mut self, outbox: &mut Outbox) {
         if !self.jobs.is_empty() {
-            outbox.push_now(Effect::UpdateAcmeJobs(Vec::new()));
+            outbox.announce_work(WorkKind::Certificates);
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Inputs and outputs of the core. The agent and the simulator (the *drivers*) use the same
 //! interface.
 //!
-//! The module holds only plain types. It re-exports the request errors and the ticket, and
-//! imports nothing else from this crate.
+//! The module holds only plain types. It re-exports the request errors and the ticket. Its only
+//! other import from this crate is the kind of work.
 //!
 //! # Terms
 //!
@@ -34,6 +34,7 @@ pub use crate::request_error::{
     AdmissionError, CanaryError, EdgeError, QueueError, RepositoryError, RequestError, RunError,
 };
 pub use crate::ticket::{Fingerprint, InvalidTicket, Ticket};
+use crate::work::WorkKind;
 pub use batch::Batch;
 pub use peer_api_types::{ErrorCode, ResourceKind, Warning, WarningCode};
 use peer_crypto::{NodeSecrets, TokenSecret};
@@ -43,9 +44,7 @@ use peer_model::backups::RepositoryRequest;
 use peer_model::engine::{EngineEvent, EngineOp, OpId};
 use peer_model::https::edge::EdgeSettingsChange;
 use peer_model::https::host::HostName;
-use peer_model::https::{
-    AcmeJob, AcmeReport, AcmeSettingsChange, CertificateTable, UnsealedCertificate,
-};
+use peer_model::https::{AcmeReport, AcmeSettingsChange, CertificateTable, UnsealedCertificate};
 pub use peer_model::ids::PersistId;
 use peer_model::ids::{ClusterId, CommandId, NodeId, ObjectId, ServiceId, TaskId, TokenId};
 use peer_model::limits;
@@ -327,9 +326,9 @@ pub enum Effect {
     /// Replaces the certificates that the data plane serves. The first table of a generation
     /// precedes the first [`Effect::UpdateRoutes`].
     UpdateCertificates(Arc<CertificateTable>),
-    /// Replaces the set of jobs that this node's issuer runs. The set starts empty, and is empty
-    /// while the node is not the leader. The issuer responds with [`Request::ReportAcme`].
-    UpdateAcmeJobs(Vec<AcmeJob>),
+    /// Reports that the [work](crate::work) of this kind may have changed. The driver reads the
+    /// current work with a query.
+    WorkChanged(WorkKind),
     /// Requests a [`MeshEvent::Drained`] as soon as a task has no open connections through this
     /// node's published ports. The router's counterpart is [`Effect::AwaitNetworkDrained`].
     AwaitMeshDrained {
@@ -740,7 +739,7 @@ pub enum Request {
     /// Orders a host's certificate now. It ends the backoff, but not a wait that the CA has
     /// requested. Fails if the cluster does not order for the host.
     RenewCertificate(HostName),
-    /// Records the progress or the result of a job in [`Effect::UpdateAcmeJobs`]. A report that no
+    /// Records the progress or the result of a job in [`crate::Query::acme_jobs`]. A report that no
     /// longer matters fails with [`peer_model::https::TlsError::JobOutdated`].
     ReportAcme(Box<AcmeReport>),
     /// Cancels a request in this node's queue, or deletes its outcome. It needs no quorum.

@@ -15,11 +15,13 @@ use crate::https::controller::AcmeScheduler;
 use std::iter::once;
 use std::time::Duration;
 
-/// The controllers of one term. The first and the last have names, because the leader needs more of
-/// them than the interface.
+/// The controllers of one term. Some have names, because the leader needs more of them than the
+/// interface.
 pub struct Controllers {
     /// Runs first. The leader grants run permits from its table.
     pub tasks: TaskController,
+    /// Runs second. The agent's issuer reads its jobs.
+    pub acme: AcmeScheduler,
     others: Vec<Box<dyn Controller>>,
     /// Runs last. The leader keeps its count of handovers for the next term.
     pub commands: CommandDecider,
@@ -33,12 +35,12 @@ impl Controllers {
         tombstone_retention: Duration,
     ) -> Self {
         let others: Vec<Box<dyn Controller>> = vec![
-            Box::new(AcmeScheduler::new()),
             Box::new(BackupScheduler::default()),
             Box::new(GarbageCollector::new(tombstone_retention)),
         ];
         Self {
             tasks,
+            acme: AcmeScheduler::new(),
             others,
             commands,
         }
@@ -48,6 +50,7 @@ impl Controllers {
     pub fn iter(&self) -> impl Iterator<Item = &dyn Controller> {
         let others = self.others.iter().map(Box::as_ref);
         once(&self.tasks as &dyn Controller)
+            .chain(once(&self.acme as &dyn Controller))
             .chain(others)
             .chain(once(&self.commands as &dyn Controller))
     }
@@ -56,6 +59,7 @@ impl Controllers {
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut (dyn Controller + 'static)> {
         let others = self.others.iter_mut().map(Box::as_mut);
         once(&mut self.tasks as &mut dyn Controller)
+            .chain(once(&mut self.acme as &mut dyn Controller))
             .chain(others)
             .chain(once(&mut self.commands as &mut dyn Controller))
     }

@@ -57,6 +57,7 @@ use clock_check::ClockCheck;
 use commands::{CommandDecider, Handovers};
 use controllers::Controllers;
 use peer_lease::Lease;
+use peer_model::https::AcmeJob;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::nodes::Liveness;
@@ -179,6 +180,14 @@ impl Leader {
         self.state
             .as_ref()
             .is_some_and(|state| state.is_caught_up())
+    }
+
+    /// Returns the jobs that this node's issuer should run.
+    pub fn acme_jobs(&self) -> &[AcmeJob] {
+        match &self.state {
+            Some(state) => state.controllers.acme.jobs(),
+            None => &[],
+        }
     }
 
     /// Returns true if a plan is due, or waits only for the short pause that separates two plans.

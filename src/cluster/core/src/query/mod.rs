@@ -23,6 +23,7 @@ use crate::outbox::Outbox;
 use crate::requests::queue::RequestQueue;
 use crate::routing::Routes;
 use peer_executor::Executor;
+use peer_model::https::AcmeJob;
 use peer_model::ids::ID_TEXT_LEN;
 use peer_model::record::{Hlc, Key, Term, Value};
 use peer_model::time::{Now, WallTime};
@@ -40,6 +41,7 @@ pub struct Query<'a> {
     pub(crate) queue: &'a RequestQueue,
     pub(crate) changes: &'a ChangeTracker,
     pub(crate) status_ages: &'a StatusAges,
+    pub(crate) acme_jobs: &'a [AcmeJob],
     /// The time of the core's latest event.
     pub(crate) now: Now,
 }

@@ -1,5 +1,6 @@
 //! A cluster of several cores, whose network and disks have no delays.
 
+use super::work::WorkChecker;
 use super::*;
 use crate::io::Candidate;
 use peer_model::https::{AcmeJob, CertificateTable};
@@ -63,6 +64,7 @@ pub struct Cluster {
     pub certificates: BTreeMap<usize, Arc<CertificateTable>>,
     /// The jobs that each node's issuer should run.
     pub acme_jobs: BTreeMap<usize, Vec<AcmeJob>>,
+    work: WorkChecker,
 }
 
 /// The state of a node outside its core.
@@ -94,6 +96,7 @@ impl Cluster {
             engine_ops: Vec::new(),
             certificates: BTreeMap::new(),
             acme_jobs: BTreeMap::new(),
+            work: WorkChecker::default(),
         };
 
         cluster.add_machine(Role::Full, None);
@@ -167,6 +170,9 @@ impl Cluster {
         self.cores[i] = Core::boot(self.boot_config(i), self.now_on(i)).unwrap();
         self.stopped.remove(&i);
         self.acme_jobs.remove(&i);
+        for kind in WorkKind::ALL {
+            self.work.allow_change(i, kind);
+        }
         self.connect_engine(i);
     }
 
@@ -281,8 +287,11 @@ impl Cluster {
             Effect::UpdateCertificates(table) => {
                 self.certificates.insert(i, table);
             }
-            Effect::UpdateAcmeJobs(jobs) => {
-                self.acme_jobs.insert(i, jobs);
+            Effect::WorkChanged(kind) => {
+                self.work.allow_change(i, kind);
+                if kind == WorkKind::Certificates {
+                    self.acme_jobs.insert(i, self.cores[i].query().acme_jobs());
+                }
             }
             Effect::Reply { id, reply } => {
                 let earlier = self.replies.insert(id, reply);
@@ -358,6 +367,7 @@ impl Cluster {
             let now = self.now_on(i).mono;
             if self.cores[i].deadline().is_some_and(|at| at <= now) {
                 self.handle(i, Event::Wake);
+                self.work.check(i, &self.cores[i]);
             }
         }
         self.check_lease_holders();

@@ -31,6 +31,7 @@ mod sealing;
 mod services;
 mod versions;
 mod volumes;
+mod work;
 mod workers;
 mod writes;
 
@@ -42,6 +43,7 @@ use crate::inspect::PersistedState;
 use crate::io::{Boot, FirstBoot, Reply, Request, RequestError, RequestId, Timing};
 use crate::io::{Notice, PersistId, RequestOptions, Ticket};
 use crate::shutdown::REMOVAL_TIMEOUT;
+use crate::work::WorkKind;
 use peer_model::engine::EngineInfo;
 use peer_model::engine::{ContainerState, EngineEvent, EngineOp, Health, ObservedContainer, OpId};
 use peer_model::ids::{ClusterId, CommandId, NodeId, ObjectId, ServiceId};
@@ -83,6 +85,7 @@ struct SingleNode {
     ops: Vec<(OpId, EngineOp)>,
     /// The published route tables, oldest first.
     route_tables: Vec<Arc<peer_routing::RouteTable>>,
+    changed_work: Vec<WorkKind>,
     stopped: bool,
     sent: usize,
     /// The id of the latest request whose id the test did not choose.
@@ -108,6 +111,7 @@ impl SingleNode {
             infos: Vec::new(),
             ops: Vec::new(),
             route_tables: Vec::new(),
+            changed_work: Vec::new(),
             stopped: false,
             sent: 0,
             last_request_id: 1_000,
@@ -200,6 +204,7 @@ impl SingleNode {
                 Effect::Send { .. } => self.sent += 1,
                 Effect::Engine { op, operation } => self.ops.push((op, operation)),
                 Effect::UpdateRoutes { table, .. } => self.route_tables.push(table),
+                Effect::WorkChanged(kind) => self.changed_work.push(kind),
                 Effect::Stopped => self.stopped = true,
                 _ => {}
             }

@@ -10,7 +10,7 @@ use crate::https::{Provider, TlsRecords};
 use crate::io::{Warning, WarningCode};
 use crate::query::Query;
 use peer_model::https::host::HostName;
-use peer_model::https::{Certificate, CertificateId};
+use peer_model::https::{AcmeJob, Certificate, CertificateId};
 use peer_model::ids::NodeId;
 use peer_model::record::Term;
 use peer_model::spec::TlsMode;
@@ -106,6 +106,12 @@ impl<'a> OrderReader<'a> {
 }
 
 impl Query<'_> {
+    /// Returns the jobs that this node's issuer should run. There are none unless the node is the
+    /// leader. The issuer responds with [`Request::ReportAcme`](crate::io::Request::ReportAcme).
+    pub fn acme_jobs(&self) -> Vec<AcmeJob> {
+        self.acme_jobs.to_vec()
+    }
+
     /// Returns the ACME settings.
     pub fn acme(&self) -> AcmeView {
         let store = &self.cluster.store;
