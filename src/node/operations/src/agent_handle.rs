@@ -97,7 +97,7 @@ pub struct AgentCondition {
     problems: ProblemReporter,
     failure: OnceLock<RequestError>,
     is_worker: AtomicBool,
-    applied_index: watch::Sender<u64>,
+    applied_index: AtomicU64,
     /// Wakes the subscribers of each kind. The index is the kind's discriminant.
     work_changes: [watch::Sender<()>; WorkKind::ALL.len()],
     port_forwards: AtomicU64,
@@ -130,9 +130,7 @@ impl AgentCondition {
 
     /// Publishes the index of the latest log entry that this node has applied.
     pub fn set_applied_index(&self, index: u64) {
-        if *self.applied_index.borrow() != index {
-            self.applied_index.send_replace(index);
-        }
+        self.applied_index.store(index, Ordering::Relaxed);
     }
 
     /// Wakes the tasks that have [subscribed](AgentHandle::subscribe) to `kind`.
@@ -187,14 +185,7 @@ impl AgentHandle {
     /// Returns the index of the latest log entry that this node has applied. It does not wait for
     /// the agent loop.
     pub fn applied_index(&self) -> u64 {
-        *self.condition.applied_index.borrow()
-    }
-
-    /// Waits until [`Self::applied_index`] differs from `index`.
-    pub async fn wait_for_entry(&self, index: u64) {
-        let mut applied = self.condition.applied_index.subscribe();
-        // This cannot fail, because `self` owns the sender.
-        let _ = applied.wait_for(|applied| *applied != index).await;
+        self.condition.applied_index.load(Ordering::Relaxed)
     }
 
     /// Submits a request and waits for the result.

@@ -12,6 +12,7 @@
 //! - [`doctor`] checks the machines and the cluster.
 //!
 //! All of them reach the core through an [`AgentHandle`], and read a [`Snapshot`] of it.
+//! A background task gets its work through a [`subscription`].
 //! [`engine_proxy`] sends HTTP requests to a Docker Engine.
 //!
 //! Imports go in one direction: `doctor` uses `volumes` and `networks`, and `backups` uses `volumes`

@@ -21,6 +21,7 @@ use crate::agent_handle::AgentHandle;
 use operation::OperationRun;
 use peer_core::io::RequestError;
 use peer_core::view::AssignedOperation;
+use peer_core::work::WorkKind;
 use peer_io_util::task;
 use peer_model::backups::RepositoryRequest;
 use peer_model::problem::{ConditionKind, NodeProblem};
@@ -28,7 +29,7 @@ use peer_restic::{INSTALL_ADVICE, Restic};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 /// The interval between the checks of restic's version while it is unusable, and otherwise.
@@ -56,12 +57,10 @@ async fn follow_assignments(
     agent: &AgentHandle,
 ) -> Result<(), RequestError> {
     let mut runs: BTreeMap<u64, CancellationToken> = BTreeMap::new();
+    let mut work = agent.subscribe(WorkKind::Backups, |query| query.assigned_operations());
 
     loop {
-        let index = agent.applied_index();
-        let assignments = agent
-            .query(|core| core.query().assigned_operations())
-            .await?;
+        let assignments = work.next(None).await?;
 
         let mut previous = std::mem::take(&mut runs);
         for assigned in assignments {
@@ -89,7 +88,6 @@ async fn follow_assignments(
         for cancel in previous.into_values() {
             cancel.cancel();
         }
-        agent.wait_for_entry(index).await;
     }
 }
 
@@ -149,12 +147,19 @@ async fn try_unlock(restic: &Restic) {
 async fn watch_version(agent: &AgentHandle) -> Result<(), RequestError> {
     let kind = ConditionKind::ResticMissing;
     let problems = agent.condition().problems();
+    let mut work = agent.subscribe(WorkKind::Backups, |query| query.needs_restic());
+    let mut check_at = None;
 
     loop {
-        let index = agent.applied_index();
-        if !agent.query(|core| core.query().needs_restic()).await? {
+        let needs_restic = work.next(check_at).await?;
+        if !needs_restic {
             problems.set(kind.clone(), None);
-            agent.wait_for_entry(index).await;
+            check_at = None;
+            continue;
+        }
+
+        // A check starts a process, so a changed operation does not cause one.
+        if check_at.is_some_and(|at| Instant::now() < at) {
             continue;
         }
 
@@ -164,10 +169,10 @@ async fn watch_version(agent: &AgentHandle) -> Result<(), RequestError> {
                 kind.clone(),
                 [NodeProblem::warning(kind.clone(), cause, INSTALL_ADVICE)],
             );
-            sleep(MISSING_CHECK_INTERVAL).await;
+            check_at = Some(Instant::now() + MISSING_CHECK_INTERVAL);
         } else {
             problems.set(kind.clone(), None);
-            sleep(VERSION_CHECK_INTERVAL).await;
+            check_at = Some(Instant::now() + VERSION_CHECK_INTERVAL);
         }
     }
 }

@@ -5,16 +5,18 @@
 
 use crate::agent_handle::AgentHandle;
 use peer_core::view::SpareImage;
+use peer_core::work::WorkKind;
 use peer_engine::DockerEngine;
-use peer_io_util::clock::aligned_interval;
 use peer_model::limits::PULL_TIMEOUT;
 use peer_model::problem::{ConditionKind, NodeProblem, Subject};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// How often the selection is read.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The wait before the first check of an image, because further replicas may be starting.
+const FIRST_CHECK_DELAY: Duration = Duration::from_secs(3);
+/// How long a check runs before disk pressure can end it. It confirms an existing copy sooner.
+const DISK_PRESSURE_GRACE: Duration = Duration::from_secs(2);
 /// How often a copy is checked. It is also the shortest wait after a failure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The wait after a failure, as a multiple of the time that the attempt took. A large download that
@@ -31,11 +33,11 @@ struct Spare {
 /// Holds the selected images until the agent stops.
 pub(super) async fn keep_copies(engine: DockerEngine, agent: AgentHandle) {
     let mut spares: BTreeMap<String, Spare> = BTreeMap::new();
-    let mut ticks = aligned_interval(POLL_INTERVAL);
+    let mut work = agent.subscribe(WorkKind::SpareImages, |query| query.spare_images());
 
     loop {
-        ticks.tick().await;
-        let Ok(selected) = agent.query(|core| core.query().spare_images()).await else {
+        let next_check = spares.values().map(|spare| spare.check_at).min();
+        let Ok(selected) = work.next(next_check).await else {
             return;
         };
 
@@ -47,9 +49,8 @@ pub(super) async fn keep_copies(engine: DockerEngine, agent: AgentHandle) {
 
         let mut problems = Vec::new();
         for image in &selected {
-            // The first check is delayed, because further replicas may be starting.
             let spare = spares.entry(image.image.clone()).or_insert_with(|| Spare {
-                check_at: Instant::now() + POLL_INTERVAL / 2,
+                check_at: Instant::now() + FIRST_CHECK_DELAY,
                 problem: None,
             });
 
@@ -89,10 +90,11 @@ fn wait_after_failure(attempt: Duration) -> Duration {
 
 /// Returns once this node is under disk pressure, or the agent has stopped.
 async fn disk_pressure_begins(agent: &AgentHandle) {
-    loop {
-        sleep(POLL_INTERVAL).await;
-        let has_pressure = agent.query(|core| core.query().has_disk_pressure()).await;
-        if has_pressure.unwrap_or(true) {
+    sleep(DISK_PRESSURE_GRACE).await;
+
+    let mut work = agent.subscribe(WorkKind::SpareImages, |query| query.has_disk_pressure());
+    while let Ok(has_pressure) = work.next(None).await {
+        if has_pressure {
             return;
         }
     }
