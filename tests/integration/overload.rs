@@ -3,7 +3,7 @@
 use crate::support::agent_process::AgentProcess;
 use crate::support::cluster::{deploy, start_cluster};
 use crate::support::http::{self, Connection, Server};
-use crate::support::{free_port, wait_until};
+use crate::support::{address, free_port, wait_until};
 use peer_core::Core;
 use peer_model::tasks::TaskPhase;
 use std::net::SocketAddr;
@@ -72,7 +72,7 @@ async fn flooded_leader_keeps_lease_and_is_not_suspected() {
             .push(AgentProcess::spawn(command.env("PEER_TOKEN", &token), dir.path(), number).await);
     }
 
-    let published = SocketAddr::new(peer_demo::address(1), free_port());
+    let published = SocketAddr::new(address(1), free_port());
     for args in [
         format!(
             "--name web --constraint node.hostname==node2 --publish {}:5000",

@@ -3,10 +3,9 @@
 use crate::support::agent::{start_members, start_with_config};
 use crate::support::agent_process::AgentProcess;
 use crate::support::cli::{CliCommand, wait_for_output};
-use crate::support::{TIMEOUT, free_port, http, wait_until};
+use crate::support::{TIMEOUT, address, free_port, http, wait_until};
 use peer_agent::ExitReason;
 use peer_core::io::{Request, RequestError};
-use peer_demo::address;
 use std::net::SocketAddr;
 use std::path::Path;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

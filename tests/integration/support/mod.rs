@@ -13,7 +13,7 @@ mod ports;
 pub mod tls;
 mod wait;
 
-pub use ports::{free_port, free_tcp_addr, free_udp_addr};
+pub use ports::{address, free_port, free_tcp_addr, free_udp_addr};
 pub use wait::{TIMEOUT, wait_until, wait_until_blocking};
 
 /// Panics unless `program` is in `PATH`.

@@ -1,11 +1,23 @@
 //! Ports that no test in another process can take.
 
-use peer_demo::address;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::Range;
 
 /// Below the ports that the kernel assigns, and below those that a cluster assigns to services.
 const UDP_PORTS: Range<u16> = 20_000..30_000;
+
+/// Returns a loopback address for node `number`. On Linux, each node gets its own address in 127/8,
+/// so all nodes can publish the same ports.
+pub fn address(number: usize) -> IpAddr {
+    let last_octet = u8::try_from(number).unwrap_or(u8::MAX);
+    let ip = IpAddr::V4(Ipv4Addr::new(127, 0, 0, last_octet));
+
+    if TcpListener::bind((ip, 0)).is_ok() {
+        ip
+    } else {
+        IpAddr::V4(Ipv4Addr::LOCALHOST)
+    }
+}
 
 /// Returns a TCP port that has no listener, and reserves it until the process exits.
 pub fn free_port() -> u16 {

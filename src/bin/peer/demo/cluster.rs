@@ -1,7 +1,10 @@
 //! Setup, supervision and teardown of the demo cluster.
 
+use super::addresses::{address, free_tcp_addr};
 use super::chaos::Chaos;
+use super::image::{self, DemoDocker};
 use super::node::{Node, NodeExit, signal};
+use super::temp_dir;
 use super::tour::Tour;
 use super::{DemoArgs, EngineArg};
 use anyhow::{Context, bail, ensure};
@@ -9,8 +12,6 @@ use futures_util::future::try_join_all;
 use peer_agent::{JoinTarget, StartError, ping_engine};
 use peer_api_types::{DashboardResponse, IssueTokenResponse, NodeState, Swarm};
 use peer_cli::{CliError, Client};
-use peer_demo::image::{self, DemoDocker};
-use peer_demo::{address, free_tcp_addr, temp_dir};
 use rustix::process::Signal;
 use std::collections::VecDeque;
 use std::net::TcpListener;

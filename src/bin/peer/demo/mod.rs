@@ -10,17 +10,23 @@ macro_rules! outln {
     ($($text:tt)*) => { $crate::demo::print(&format!($($text)*)) };
 }
 
+mod addresses;
+mod archive;
 mod chaos;
 mod cluster;
+mod greeter;
+mod image;
 mod node;
+mod self_bundle;
+mod temp_dir;
 mod tour;
 
 use super::start::{parse_dashboard, runtime, to_cli_error};
 use crate::logging::{LogArgs, log_to_stderr};
 use clap::Args;
 use cluster::LocalCluster;
+use greeter::Greeter;
 use peer_cli::{CliError, Console};
-use peer_demo::greeter::{self, Greeter};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::str::FromStr;

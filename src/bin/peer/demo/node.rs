@@ -1,9 +1,9 @@
 //! A demo node: an agent that runs as a `peer start` child process.
 
+use super::addresses::{address, free_udp_port};
 use anyhow::{Context, bail};
 use peer_agent::JoinTarget;
 use peer_cli::Client;
-use peer_demo::{address, free_udp_port};
 use rustix::process::{Pid, Signal};
 use std::fs::File;
 use std::net::{IpAddr, SocketAddr};
