@@ -44,7 +44,7 @@ mod logging;
 mod networks;
 mod overload;
 mod peer_cli;
-mod port_forward;
+mod ports;
 mod queue;
 mod reference;
 mod remote_api;
