@@ -17,8 +17,8 @@
 //!   `escape`. `list`, `table`, `inspect`, `template` and `units` format results.
 //! - Errors: `error` defines them. `error_paths` translates the agent's field paths to flags and
 //!   Compose keys, and `suggestion` finds the service that the user may have meant.
-//! - Shared by several commands: `progress` waits for a rollout, `tasks` prints tasks, `logs` prints
-//!   their logs, and `session` connects a terminal to one. `spec_diff` compares specs, and
+//! - Shared by several commands: `progress` waits for a rollout, `tasks` prints tasks, `logs`
+//!   prints their logs, and `session` connects a terminal to one. `spec_diff` compares specs, and
 //!   `transfer` follows the copy of an archive. `local_engine` runs the `docker` program.
 //!   `user_file` reads files up to a size limit.
 //!
