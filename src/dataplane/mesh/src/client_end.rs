@@ -1,4 +1,4 @@
-//! The way in which an HTTP client's connection ends, shared with the tasks that serve its requests.
+//! The end of an HTTP client's connection, as the tasks that serve its requests see it.
 
 use futures_util::task::AtomicWaker;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -15,7 +15,8 @@ use crate::http::layers::{
     ReportError, Retry, RouteToPort, Translate, Validate,
 };
 use crate::http::{
-    Connection, Download, Exchange, Handler, PrefetchedBody, ProxyResponse, Service, Ticket,
+    ClientInfo, Connection, Download, Exchange, Handler, PrefetchedBody, ProxyContext,
+    ProxyResponse, Service, Ticket,
 };
 use crate::https::layers::{
     ApplyRoute, CountResponse, DescribeUrl, HideInternals, Hsts, LimitBody,
@@ -104,9 +105,7 @@ impl Handler for Stack {
                 exchange.finish(response)
             }
             Self::Routes(edge_client) => {
-                let sender = client.remote_addr.ip();
-                let mut target = EdgeRequest::new(&context.routing, edge_client, sender, &request);
-
+                let (mut target, request) = find_route(context, client, edge_client, request);
                 let mut exchange = Exchange::new(context, client, request, ticket);
                 let response = route_stack().call(&mut target, &mut exchange).await;
                 exchange.finish(response)
@@ -120,4 +119,17 @@ impl Handler for Stack {
             Self::Routes(_) => log_refused_connection(&routing.table().edge, client, error),
         }
     }
+}
+
+/// Looks up the route of `request`. It takes and returns the request, because a borrow in an async
+/// function would keep a second copy of it in the task of every stream.
+fn find_route(
+    context: &ProxyContext,
+    client: &ClientInfo,
+    edge_client: &EdgeClient,
+    request: Request<PrefetchedBody>,
+) -> (EdgeRequest, Request<PrefetchedBody>) {
+    let sender = client.remote_addr.ip();
+    let target = EdgeRequest::new(&context.routing, edge_client, sender, &request);
+    (target, request)
 }

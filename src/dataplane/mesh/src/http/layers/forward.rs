@@ -50,10 +50,13 @@ impl Service<Dispatch<'_>> for Forward {
                 .usage()
                 .is_some_and(|usage| usage.is_upload_alive())
         };
+        let is_replayable = dispatch.body.is_replayable();
         let result = tokio::select! {
-            result = await_response(pooled.sender.send(request), attempt, is_upload_alive) => result,
+            result = await_response(pooled.sender.send(request), attempt, is_upload_alive) => {
+                result
+            }
             // A tunnel is slow to detect a dead node, so also watch the membership state.
-            () = routing.wait_for_node_down(&dispatch.backend), if dispatch.body.is_replayable() => {
+            () = routing.wait_for_node_down(&dispatch.backend), if is_replayable => {
                 close_idle_connections(dispatch, exchange);
                 return Err(Failure::NodeDown);
             }

@@ -1,8 +1,8 @@
 //! The driver's state for managing bridges.
 //!
-//! It has two locks. A [`ChangeGuard`] is held across calls to the engine, and a function that needs
-//! one takes it as a parameter. The lock of the [`Records`] is held only within a method of this
-//! module.
+//! It has two locks. A [`ChangeGuard`] is held across calls to the engine, and a function that
+//! needs one takes it as a parameter. The lock of the [`Records`] is held only within a method of
+//! this module.
 
 use super::{Bridge, EngineNetwork, Router};
 use parking_lot::Mutex;
