@@ -27,7 +27,7 @@ pub enum WorkKind {
     /// This node's [operations on repositories](crate::Query::assigned_operations), and whether it
     /// [needs restic](crate::Query::needs_restic).
     Backups,
-    /// The [receivers](crate::Query::receivers) of alerts. The alerts themselves depend on the time.
+    /// The [receivers](crate::Query::receivers) of alerts. The alerts also depend on the time.
     Alerts,
     /// This node's [spare copies](crate::Query::spare_images) of images, and its
     /// [disk pressure](crate::Query::has_disk_pressure).

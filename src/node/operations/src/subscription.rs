@@ -1,7 +1,7 @@
 //! The subscription through which a background task of the agent gets its work.
 //!
-//! [`peer_core::work`] lists the kinds of work, the changes that concern each, and the pause between
-//! two queries.
+//! [`peer_core::work`] lists the kinds of work, the changes that concern each, and the pause
+//! between two queries.
 
 use crate::agent_handle::AgentHandle;
 use peer_core::Query;
@@ -42,7 +42,7 @@ impl<T: Send + 'static> Subscription<T> {
     /// Returns the current work: at once for the first call, and then after a change or at
     /// `deadline`. In both cases it first waits for the end of the [pause](WorkKind::pause_after).
     ///
-    /// The work may be the same as before. This is not cancel-safe: a dropped call may lose a change.
+    /// The work may be the same as before. Not cancel-safe: a dropped call may lose a change.
     ///
     /// # Errors
     ///

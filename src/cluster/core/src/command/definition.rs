@@ -126,8 +126,8 @@ impl<'a> Definition<'a> {
         self
     }
 
-    /// Lets the command wait in the [queue](crate::requests::queue) while there is no quorum. `subject`
-    /// returns what the command changes, or fails if the request names no valid object.
+    /// Lets the command wait in the [queue](crate::requests::queue) while there is no quorum.
+    /// `subject` returns what the command changes, or fails if the request names no valid object.
     ///
     /// A change of nodes, tokens or keys must not be queueable. It decides which machines and
     /// clients are trusted, and an operator must know when that takes effect.

@@ -1,4 +1,4 @@
-//! Who belongs to the cluster and what each member may do: admission, sealing and roles.
+//! The cluster's members and their rights: admission, sealing and roles.
 //! `cluster::keys` holds the cluster keys.
 
 pub(crate) mod autolock;
