@@ -71,7 +71,7 @@ pub async fn admit<'a>(
     headers: &HeaderMap,
 ) -> Result<Admitted<'a>, ApiError> {
     // A worker serves only routes that concern its own machine.
-    let consistency = if api.backend.is_worker() {
+    let consistency = if api.agent.is_worker() {
         Consistency::Local
     } else {
         consistency
@@ -220,7 +220,7 @@ fn parse_ticket(value: &HeaderValue) -> Result<Ticket, ApiError> {
 /// Tries a short barrier. Returns false if this node may lack committed changes.
 pub async fn is_current(api: &Api) -> bool {
     let barrier = Request::Barrier(BarrierKind::Read);
-    api.backend.request(barrier).await.is_ok()
+    api.agent.request(barrier).await.is_ok()
 }
 
 /// Waits for the barrier of a command, in a handler whose route has none.
@@ -230,7 +230,7 @@ pub async fn before_command(api: &Api) -> Result<(), RequestError> {
 
 async fn write_barrier(api: &Api, options: ClientOptions) -> Result<(), RequestError> {
     let barrier = Request::Barrier(BarrierKind::Write);
-    let Err(error) = api.backend.request(barrier).await else {
+    let Err(error) = api.agent.request(barrier).await else {
         return Ok(());
     };
 
@@ -241,7 +241,10 @@ async fn write_barrier(api: &Api, options: ClientOptions) -> Result<(), RequestE
 
     // The core repeats a reply that this node has, and sends nothing.
     if let Some(ticket) = options.ticket
-        && let Ok(Some(_)) = api.backend.command_reply(ticket.command, None).await
+        && let Ok(Some(_)) = api
+            .agent
+            .query(move |core| core.query().reply_to_retry(ticket.command, None))
+            .await
     {
         return Ok(());
     }
@@ -265,10 +268,13 @@ pub async fn earlier_attempt(api: &Api) -> Result<Option<WriteReceipt>, RequestE
     // An earlier attempt may still be on its way. The leader decides each id once, so either that
     // attempt or the withdrawal wins.
     let reply = if ticket.since.is_some() {
-        Some(api.backend.request(Request::Withdraw).await)
+        Some(api.agent.request(Request::Withdraw).await)
     } else {
-        api.backend
-            .command_reply(ticket.command, options.fingerprint)
+        api.agent
+            .query(move |core| {
+                core.query()
+                    .reply_to_retry(ticket.command, options.fingerprint)
+            })
             .await?
     };
 

@@ -64,7 +64,6 @@ use peer_mesh::DataPlane;
 #[cfg(test)]
 use peer_operations::Snapshot;
 use peer_operations::agent_handle::AgentHandle;
-use peer_operations::backend::Backend;
 use peer_operations::backups::BackupContext;
 use peer_operations::containers::{ContainerNodes, ForwardService};
 use peer_operations::doctor::NodeChecks;
@@ -176,7 +175,7 @@ async fn serve_on(
 
 /// State shared by all handlers.
 pub struct Api {
-    pub(crate) backend: Arc<dyn Backend>,
+    pub(crate) agent: AgentHandle,
     pub(crate) engine: Option<EngineProxy>,
     pub(crate) deps: ApiDependencies,
     pub(crate) agent_version: String,
@@ -195,17 +194,8 @@ impl Api {
         deps: ApiDependencies,
         stop: CancellationToken,
     ) -> Arc<Self> {
-        Arc::new(Self::new(config, Arc::new(agent), deps, stop))
-    }
-
-    fn new(
-        config: &ApiConfig,
-        backend: Arc<dyn Backend>,
-        deps: ApiDependencies,
-        stop: CancellationToken,
-    ) -> Self {
-        Self {
-            backend,
+        Arc::new(Self {
+            agent,
             engine: config
                 .engine
                 .clone()
@@ -215,13 +205,13 @@ impl Api {
             recent_reads: RecentReads::default(),
             refusal_log: Default::default(),
             stop,
-        }
+        })
     }
 
     /// Returns the same API without this node's engine, for clients of another machine.
     fn without_engine(&self) -> Arc<Self> {
         Arc::new(Self {
-            backend: self.backend.clone(),
+            agent: self.agent.clone(),
             engine: None,
             deps: self.deps.clone(),
             agent_version: self.agent_version.clone(),
@@ -239,7 +229,7 @@ impl Api {
             response.headers_mut(),
         );
 
-        let log_index = self.backend.applied_index();
+        let log_index = self.agent.applied_index();
         response
             .headers_mut()
             .insert(peer_api_types::LOG_INDEX_HEADER, log_index.into());

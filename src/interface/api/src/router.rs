@@ -62,7 +62,7 @@ async fn respond_locally(
     request: Request,
 ) -> ApiResult {
     // A worker shows only its engine's events and networks.
-    if route.scope == Scope::ClusterAndEngine && api.backend.is_worker() {
+    if route.scope == Scope::ClusterAndEngine && api.agent.is_worker() {
         return networks::forward(api, segments, request).await;
     }
 

@@ -258,7 +258,7 @@ async fn init(switch: &ModeSwitch, call: &ParsedRequest) -> ApiResult {
     // Docker's clients expect both standing tokens.
     let api = switch.member().ok_or_else(|| standby_error(NOT_IN_SWARM))?;
     let write = swarm_settings::write(&spec, port, None, [Role::Full, Role::Worker].into());
-    api.backend.request(write).await.map_err(|error| {
+    api.agent.request(write).await.map_err(|error| {
         ApiError::unavailable(format!(
             "the cluster was created with the default settings and without join tokens: {error}; \
              run `docker swarm update` and `docker swarm join-token --rotate`"

@@ -138,7 +138,7 @@ impl TlsServer {
         slot: ConnectionSlot,
     ) {
         let source = Source { addr, relay: None };
-        if !self.api.backend.is_worker() {
+        if !self.api.agent.is_worker() {
             return self.serve_connection(stream, source, names, slot).await;
         }
 
@@ -163,7 +163,7 @@ impl TlsServer {
         let Some(slot) = self.handshakes.try_acquire(ip) else {
             return;
         };
-        if self.api.backend.is_worker() {
+        if self.api.agent.is_worker() {
             return;
         }
 
@@ -334,7 +334,7 @@ where
 
 /// Returns the client's current role. A node that was demoted serves no client itself.
 async fn current_role(api: &Api, client: &ClientIdentity) -> Result<ClientRole, ApiError> {
-    if api.backend.is_worker() {
+    if api.agent.is_worker() {
         Err(access::not_a_manager())
     } else {
         clients::role_of(api, client).await
@@ -431,7 +431,7 @@ async fn wait_for_loss_of_access(
     loop {
         tokio::time::sleep(check_interval).await;
 
-        if api.backend.is_worker() {
+        if api.agent.is_worker() {
             return "this node is now a worker";
         }
 

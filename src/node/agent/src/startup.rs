@@ -512,7 +512,7 @@ impl Startup {
         // The API, on TCP, on the read-only sockets of tasks and on the agent's socket.
         let containers = Arc::new(services.containers.clone());
         let volumes = Coordinator::new(
-            Arc::new(handle.clone()),
+            handle.clone(),
             Arc::new(services.volumes.clone()),
             stop.clone(),
         );

@@ -26,7 +26,6 @@
 
 pub mod agent_handle;
 pub mod attempts;
-pub mod backend;
 pub mod backups;
 pub mod containers;
 pub mod doctor;
@@ -35,6 +34,7 @@ mod error;
 pub mod images;
 pub mod logs;
 pub mod networks;
+mod snapshot;
 pub mod subscription;
 mod upload;
 #[cfg(test)]
@@ -42,6 +42,6 @@ mod views;
 pub mod volumes;
 
 pub use agent_handle::AgentHandle;
-pub use backend::{Selection, Snapshot, SnapshotScope};
 pub use error::OperationError;
+pub use snapshot::{Selection, ServiceFilter, Snapshot, SnapshotScope};
 pub use upload::{Upload, discard_upload};

@@ -29,8 +29,8 @@ pub const NOW: WallTime = WallTime(1_780_000_000_000);
 pub const CLUSTER: ClusterId = ClusterId::from_u128(42);
 
 /// Puts `n` in the high bits, so that shortened ids differ.
-pub fn node_id(n: u8) -> NodeId {
-    NodeId::from_u128(u128::from(n) << 120)
+pub const fn node_id(n: u8) -> NodeId {
+    NodeId::from_u128((n as u128) << 120)
 }
 
 pub fn node(n: u8, hostname: &str) -> NodeView {

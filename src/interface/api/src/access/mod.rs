@@ -104,7 +104,7 @@ async fn admit<'a>(
     let log = |error: &ApiError| log_refusal(api, &caller.actor, error);
 
     let filter =
-        authorize(caller, api.backend.is_worker(), route, method, segments).inspect_err(log)?;
+        authorize(caller, api.agent.is_worker(), route, method, segments).inspect_err(log)?;
     let admitted = consistency::admit(api, route.consistency, method, segments, headers).await?;
 
     // The barrier may have applied a revocation.

@@ -151,7 +151,7 @@ pub async fn record_access(
         slot,
         detail: detail.to_owned(),
     };
-    api.backend.request(request).await.map_err(|error| {
+    api.agent.request(request).await.map_err(|error| {
         ApiError::unavailable(format!("cannot add this access to the audit log: {error}"))
     })?;
 

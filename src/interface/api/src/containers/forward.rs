@@ -131,7 +131,7 @@ async fn select(api: &Api, target: &str) -> Result<SelectedTask, ApiError> {
         .map(|(end, _)| target[..end].to_owned());
     let names: Vec<String> = splits.chain([target.to_owned()]).collect();
     let selection = Selection::Services(names.clone());
-    let snapshot = api.backend.select(SCOPE, selection).await?;
+    let snapshot = api.agent.select(SCOPE, selection).await?;
 
     let name = names
         .iter()

@@ -80,7 +80,7 @@ pub(crate) fn is_route(method: &str, segments: &[&str]) -> bool {
 pub(crate) async fn dispatch(api: &Api, segments: &[&str], mut request: Request) -> Dispatched {
     let caller = request.extensions().get::<ConnectInfo<Caller>>();
     let is_admin = caller.is_some_and(|caller| caller.role == ClientRole::Admin);
-    if !is_admin || api.backend.is_worker() {
+    if !is_admin || api.agent.is_worker() {
         return Dispatched::Local(request);
     }
     let Some(route) = Route::parse(request.method().as_str(), segments) else {
@@ -257,7 +257,7 @@ async fn connect(
     };
 
     let snapshot = api
-        .backend
+        .agent
         .select(SnapshotScope::NODES, Selection::node(&node.to_string()))
         .await?;
     let hostname = snapshot.hostname(node);

@@ -16,7 +16,10 @@ const MAX_CONTAINERS_BYTES: usize = 64 * 1024 * 1024;
 /// Replaces bridge ids with cluster network ids in an engine's description of containers. Compose
 /// compares these ids and recreates a container if they differ.
 pub async fn with_cluster_network_ids(api: &Api, response: Response) -> ApiResult {
-    let cluster_networks = api.backend.objects(ObjectKind::Network).await?;
+    let cluster_networks = api
+        .agent
+        .query(move |core| core.query().objects(ObjectKind::Network))
+        .await?;
     if cluster_networks.is_empty() || response.status() != StatusCode::OK {
         return Ok(response);
     }

@@ -45,7 +45,7 @@ pub async fn find(api: &Api, route: Route<'_>) -> Result<Option<Destination>, Ap
 
 async fn find_by_container_id(api: &Api, prefix: &str) -> Result<Option<Destination>, ApiError> {
     let selection = Selection::Container(prefix.to_owned());
-    let snapshot = api.backend.select(TASKS, selection).await?;
+    let snapshot = api.agent.select(TASKS, selection).await?;
 
     let has_prefix =
         |row: &TaskRow<'_>| row.container_id().is_some_and(|id| id.starts_with(prefix));
@@ -55,7 +55,7 @@ async fn find_by_container_id(api: &Api, prefix: &str) -> Result<Option<Destinat
 
 async fn find_by_task_id(api: &Api, prefix: &str) -> Result<Option<Destination>, ApiError> {
     let selection = Selection::Task(prefix.to_owned());
-    let snapshot = api.backend.select(TASKS, selection).await?;
+    let snapshot = api.agent.select(TASKS, selection).await?;
 
     let has_prefix = |row: &TaskRow<'_>| row.id.to_string().starts_with(prefix);
     let all_rows = snapshot.tasks.iter().flat_map(rows);
@@ -76,7 +76,7 @@ async fn find_by_name(api: &Api, reference: &str) -> Result<Option<Destination>,
         nodes: true,
         ..TASKS
     };
-    let snapshot = api.backend.select(scope, selection).await?;
+    let snapshot = api.agent.select(scope, selection).await?;
 
     // The longest name that has tasks wins.
     let has_tasks = |name: &&str| snapshot.tasks.iter().any(|view| view.service_name == *name);

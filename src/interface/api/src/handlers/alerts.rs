@@ -22,8 +22,8 @@ const MIN_HEARTBEAT: Duration = Duration::from_secs(1);
 
 /// Handles `GET /peer/alerts`.
 pub async fn active(api: &Api) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::STATUS).await?;
-    let receivers = api.backend.receivers().await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::STATUS).await?;
+    let receivers = api.agent.query(|core| core.query().receivers()).await?;
 
     let mut alerts = Vec::new();
     for Alert { key, message } in Alert::among(&snapshot.conditions) {
@@ -51,13 +51,13 @@ pub async fn active(api: &Api) -> ApiResult {
 /// Handles `GET /peer/receivers`.
 pub async fn list(api: &Api) -> ApiResult {
     let conditions = api
-        .backend
+        .agent
         .snapshot(SnapshotScope::NODE_CONDITIONS)
         .await?
         .conditions;
     let nanos = |duration: Duration| duration.as_nanos() as u64;
 
-    let receivers = api.backend.receivers().await?;
+    let receivers = api.agent.query(|core| core.query().receivers()).await?;
     let mut statuses = Vec::new();
     for (name, receiver) in &receivers {
         let all = receivers.values().map(destination);
@@ -119,7 +119,7 @@ pub async fn add(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
     check_quota(api, &settings, &webhook).await?;
 
     let request = AlertRequest::Add { settings, webhook };
-    response::updated(api.backend.request(request.into()).await?)
+    response::updated(api.agent.request(request.into()).await?)
 }
 
 /// Fails if the heartbeats of a new receiver would use up the quota that alerts need.
@@ -129,7 +129,7 @@ async fn check_quota(
     webhook: &Webhook,
 ) -> Result<(), ApiError> {
     // A repeated request finds its own receiver.
-    let mut others = api.backend.receivers().await?;
+    let mut others = api.agent.query(|core| core.query().receivers()).await?;
     others.remove(&settings.name);
 
     let new = Destination::new(settings, webhook);
@@ -153,13 +153,17 @@ fn destination(receiver: &ReceiverView) -> Destination<'_> {
 /// Handles `DELETE /peer/receivers/NAME`.
 pub async fn remove(api: &Api, name: &str) -> ApiResult {
     let request = AlertRequest::Remove(name.to_owned());
-    response::updated(api.backend.request(request.into()).await?)
+    response::updated(api.agent.request(request.into()).await?)
 }
 
 /// Handles `POST /peer/receivers/NAME/test`. It sends one message from this node.
 pub async fn test(api: &Api, name: &str) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
-    let receiver = api.backend.receivers().await?.remove(name);
+    let snapshot = api.agent.snapshot(SnapshotScope::CLUSTER).await?;
+    let receiver = api
+        .agent
+        .query(|core| core.query().receivers())
+        .await?
+        .remove(name);
     let receiver = receiver.ok_or_else(|| RequestError::not_found(ResourceKind::Receiver, name))?;
 
     let now = wall_time();

@@ -14,7 +14,10 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     let filters =
         Filters::from_query(&call.query, &["action", "client", "node", "object", "type"])?;
 
-    let mut entries = api.backend.audit_log(since).await?;
+    let mut entries = api
+        .agent
+        .query(move |core| core.query().audit_log(since))
+        .await?;
     entries.retain(|entry| matches(&filters, entry));
     response::ok(
         &entries

@@ -15,6 +15,7 @@ use peer_model::spec::check_setting_name;
 use peer_model::volumes::is_valid_volume_name;
 use peer_operations::SnapshotScope;
 use peer_operations::backups::location::LocationCheck;
+use peer_operations::backups::open_repository;
 use peer_operations::backups::restore::{self, DumpRestore, Part, SnapshotPicker};
 use peer_restic::{Download, Error as ResticError, Restic, Snapshot};
 use std::collections::BTreeMap;
@@ -43,7 +44,7 @@ async fn with_timeout<T>(
 
 /// Handles `GET /peer/repos`.
 pub async fn list(api: &Api) -> ApiResult {
-    response::ok(&api.backend.repositories().await?)
+    response::ok(&api.agent.query(|core| core.query().repositories()).await?)
 }
 
 /// Handles `PUT /peer/repos/NAME`. It stores only credentials that open the repository, and only a
@@ -63,7 +64,7 @@ pub async fn add(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
     access
         .validate()
         .map_err(|error| ApiError::invalid(error.to_string()))?;
-    let existing = api.backend.repositories().await?;
+    let existing = api.agent.query(|core| core.query().repositories()).await?;
     if !replace && existing.iter().any(|repository| repository.name == name) {
         return Err(RequestError::already_exists(ResourceKind::Repository, name).into());
     }
@@ -129,7 +130,7 @@ pub async fn schedule_cluster(api: &Api, name: &str, call: &ParsedRequest) -> Ap
 pub async fn operation(api: &Api, id: &str) -> ApiResult {
     crate::consistency::before_command(api).await?;
 
-    let repositories = api.backend.repositories().await?;
+    let repositories = api.agent.query(|core| core.query().repositories()).await?;
     let mut operations = repositories
         .iter()
         .flat_map(|repository| &repository.operations);
@@ -148,7 +149,7 @@ pub async fn cancel(api: &Api, id: &str) -> ApiResult {
 }
 
 async fn update(api: &Api, request: RepositoryRequest) -> ApiResult {
-    response::updated(api.backend.request(request.into()).await?)
+    response::updated(api.agent.request(request.into()).await?)
 }
 
 /// Handles `POST /peer/repos/NAME/check`.
@@ -175,14 +176,12 @@ pub async fn back_up_volume(api: &Api, volume: &str, call: &ParsedRequest) -> Ap
     let consistency = call.query.text("consistency").map(str::parse).transpose();
     let consistency = consistency.map_err(|error| ApiError::invalid_field("consistency", error))?;
 
-    let cluster = api.backend.snapshot(SnapshotScope::ALL).await?;
+    let cluster = api.agent.snapshot(SnapshotScope::ALL).await?;
     binding(api, &cluster, volume).await?;
 
     let volume = volume.to_owned();
     let name = call.query.text("repo").map(str::to_owned);
-    let repository = api
-        .backend
-        .open_repository(name, volume.clone())
+    let repository = open_repository(&api.agent, name, volume.clone())
         .await?
         .name;
     enqueue(
@@ -197,7 +196,7 @@ pub async fn back_up_volume(api: &Api, volume: &str, call: &ParsedRequest) -> Ap
 }
 
 async fn enqueue(api: &Api, request: RepositoryRequest) -> ApiResult {
-    response::created(api.backend.request(request.into()).await?)
+    response::created(api.agent.request(request.into()).await?)
 }
 
 /// The snapshots of one repository.
@@ -214,11 +213,11 @@ impl Listing {
     /// Lists the repository in the parameter `repo`, or else the default one for `volume`.
     async fn read(api: &Api, call: &ParsedRequest, volume: &str) -> Result<Self, ApiError> {
         let name = call.query.text("repo").map(str::to_owned);
-        let repository = api.backend.open_repository(name, volume.to_owned()).await?;
+        let repository = open_repository(&api.agent, name, volume.to_owned()).await?;
 
         let restic = Restic::new(repository.access).await?;
         let snapshots = with_timeout(LIST_TIMEOUT, restic.snapshots()).await?;
-        let cluster = api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster;
+        let cluster = api.agent.snapshot(SnapshotScope::CLUSTER).await?.cluster;
         Ok(Self {
             repository: repository.name,
             cluster: cluster.id.to_string(),
@@ -271,7 +270,7 @@ impl Listing {
 /// Adds the entry for the read of a snapshot to the audit log.
 async fn record_read(api: &Api, snapshot: &Snapshot) -> Result<(), RequestError> {
     let volume = snapshot.volume().unwrap_or_default().to_owned();
-    api.backend
+    api.agent
         .request(Request::RecordSnapshotRead(volume))
         .await?;
     Ok(())
@@ -300,7 +299,7 @@ pub async fn plan_restore(api: &Api, call: &ParsedRequest) -> ApiResult {
     }
 
     let listing = Listing::read(api, call, names[0]).await?;
-    let cluster = api.backend.snapshot(SnapshotScope::ALL).await?;
+    let cluster = api.agent.snapshot(SnapshotScope::ALL).await?;
 
     let companions = restore::companions(&cluster, &names).into_iter();
     let mut scopes = BTreeMap::new();
@@ -308,7 +307,11 @@ pub async fn plan_restore(api: &Api, call: &ParsedRequest) -> ApiResult {
         .map(|view| &*view.binding.name)
         .chain(names.clone())
     {
-        if let Some(scope) = api.backend.dump_scope(name.to_owned()).await? {
+        let volume = name.to_owned();
+        let querying = api
+            .agent
+            .query(move |core| core.query().dump_scope(&volume));
+        if let Some(scope) = querying.await? {
             scopes.insert(name.to_owned(), scope);
         }
     }
@@ -350,7 +353,7 @@ pub async fn restore(api: &Arc<Api>, call: &ParsedRequest) -> ApiResult {
     }
 
     let listing = Listing::read(api, call, "").await?;
-    let cluster = api.backend.snapshot(SnapshotScope::ALL).await?;
+    let cluster = api.agent.snapshot(SnapshotScope::ALL).await?;
     let node = node_parameter(&cluster, &call.query, "node")?;
     let replace = call.query.flag("replace");
 

@@ -13,7 +13,7 @@ use peer_operations::{Selection, SnapshotScope};
 /// Handles `GET /peer/services/ID/canary`.
 pub async fn inspect(api: &Api, service: &str) -> ApiResult {
     let (id, _) = find_active(api, service).await?;
-    match api.backend.canary(id).await? {
+    match api.agent.query(move |core| core.query().canary(id)).await? {
         Some(status) => response::ok(&status),
         None => Err(ApiError::not_found(format!(
             "service {service} has no canary release"
@@ -33,7 +33,7 @@ pub async fn promote(api: &Api, service: &str, call: &ParsedRequest) -> ApiResul
         step: step.or(active.as_ref().map(|canary| canary.step)),
         full: call.query.flag("full"),
     };
-    response::updated(api.backend.request(request).await?)
+    response::updated(api.agent.request(request).await?)
 }
 
 fn parse_step(text: &str) -> Result<u8, ApiError> {
@@ -50,13 +50,13 @@ pub async fn abort(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult 
     let change = named_change(call, active.as_ref());
 
     let request = CoreRequest::AbortCanary { id, change };
-    response::updated(api.backend.request(request).await?)
+    response::updated(api.agent.request(request).await?)
 }
 
 /// Returns a service's id, and its canary release if one is in progress.
 async fn find_active(api: &Api, service: &str) -> Result<(ServiceId, Option<Canary>), ApiError> {
     let snapshot = api
-        .backend
+        .agent
         .select(SnapshotScope::SERVICES, Selection::service(service))
         .await?;
     let view = lookup::service(&snapshot, service)?;

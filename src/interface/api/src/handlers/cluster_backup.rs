@@ -24,14 +24,14 @@ pub async fn create(api: &Api, call: &ParsedRequest) -> ApiResult {
     peer_cluster_backup::check_recipients(&recipients).map_err(invalid)?;
 
     // The audit entry comes first, so that no client gets a backup without one.
-    api.backend.request(Request::RecordBackup).await?;
+    api.agent.request(Request::RecordBackup).await?;
 
     let mut warnings = Vec::new();
     if !consistency::is_current(api).await {
         warnings.push(Warning::new(WarningCode::General, NO_QUORUM));
     }
 
-    let backup = api.backend.backup().await?;
+    let backup = api.agent.query(|core| core.query().backup()).await??;
     let summary = backup.summary();
 
     let encrypting = tokio::task::spawn_blocking(move || {

@@ -56,7 +56,7 @@ fn render(query: peer_core::Query<'_>, image: PushedImage) -> ClusterImage {
 /// Handles `DELETE /peer/images/NAME`.
 pub async fn remove(api: &Api, name: &str) -> ApiResult {
     let request = CoreRequest::RemoveImage(parse_name(name)?);
-    response::updated(api.backend.request(request).await?)
+    response::updated(api.agent.request(request).await?)
 }
 
 /// Returns the response to `GET /distribution/NAME/json` if the path has a pushed image.

@@ -19,7 +19,7 @@ const DEFAULT_COMMAND_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 pub async fn list(api: &Api, service: &str) -> ApiResult {
     let id = find(api, service).await?.id;
 
-    match api.backend.runs(id).await? {
+    match api.agent.query(move |core| core.query().runs(id)).await? {
         Some(runs) => response::ok(&runs),
         None => Err(RequestError::not_found(ResourceKind::Service, service).into()),
     }
@@ -30,7 +30,7 @@ pub async fn trigger(api: &Api, service: &str) -> ApiResult {
     let job = find(api, service).await?;
 
     let request = CoreRequest::TriggerJob { id: job.id };
-    let receipt = api.backend.request(request).await?;
+    let receipt = api.agent.request(request).await?;
     triggered(job.public_id().to_string(), &receipt)
 }
 
@@ -73,7 +73,7 @@ pub async fn run_command(api: &Api, service: &str, call: &ParsedRequest) -> ApiR
             .map_or(DEFAULT_COMMAND_TIMEOUT, Duration::from_nanos),
         is_detached: body.detach,
     };
-    command_created(api.backend.request(request).await?)
+    command_created(api.agent.request(request).await?)
 }
 
 /// Builds the response to a command, which is the only run of a new job.
@@ -97,7 +97,7 @@ pub async fn signal(api: &Api, job: &str, call: &ParsedRequest) -> ApiResult {
     };
 
     let id = find(api, job).await?.id;
-    api.backend
+    api.agent
         .request(CoreRequest::SignalRun { id, signal })
         .await?;
     Ok(response::no_content())
@@ -112,7 +112,7 @@ pub async fn cancel(api: &Api, job: &str, number: &str) -> ApiResult {
     };
 
     let id = find(api, job).await?.id;
-    api.backend
+    api.agent
         .request(CoreRequest::CancelRun { id, number })
         .await?;
     Ok(response::no_content())
@@ -120,10 +120,7 @@ pub async fn cancel(api: &Api, job: &str, number: &str) -> ApiResult {
 
 async fn find(api: &Api, reference: &str) -> Result<Service, ApiError> {
     let selection = Selection::service(reference);
-    let snapshot = api
-        .backend
-        .select(SnapshotScope::SERVICES, selection)
-        .await?;
+    let snapshot = api.agent.select(SnapshotScope::SERVICES, selection).await?;
 
     Ok(lookup::service(&snapshot, reference)?.service.clone())
 }

@@ -27,7 +27,7 @@ const MULTIPLEXED_TYPE_VERSION: ApiVersion = ApiVersion {
 /// Handles `GET /services/ID/logs`.
 pub async fn service_logs(api: &Api, reference: &str, call: &ParsedRequest) -> ApiResult {
     let snapshot = api
-        .backend
+        .agent
         .select(SnapshotScope::ALL, Selection::service(reference))
         .await?;
     let service = lookup::service(&snapshot, reference)?;
@@ -40,7 +40,7 @@ pub async fn service_logs(api: &Api, reference: &str, call: &ParsedRequest) -> A
 /// Handles `GET /tasks/ID/logs`.
 pub async fn task_logs(api: &Api, reference: &str, call: &ParsedRequest) -> ApiResult {
     let snapshot = api
-        .backend
+        .agent
         .select(SnapshotScope::ALL, Selection::Task(reference.to_owned()))
         .await?;
     let all_rows: Vec<TaskRow<'_>> = snapshot.tasks.iter().flat_map(rows).collect();
@@ -70,7 +70,7 @@ fn stream_logs(
     let reader = LogReader::new(
         target,
         params.request.clone(),
-        api.backend.clone(),
+        api.agent.clone(),
         api.deps.logs.clone(),
     );
     let receiver = reader.spawn(

@@ -34,7 +34,7 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     filters.validate("role", &["manager", "full", "worker"])?;
     filters.validate("membership", &["accepted", "pending"])?;
 
-    let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::NODES).await?;
     let nodes: Vec<_> = snapshot
         .nodes
         .iter()
@@ -64,7 +64,7 @@ fn matches(filters: &Filters, node: &NodeView) -> bool {
 /// Handles `GET /nodes/ID`.
 pub async fn inspect(api: &Api, node: &str) -> ApiResult {
     let snapshot = api
-        .backend
+        .agent
         .select(SnapshotScope::NODES, Selection::node(node))
         .await?;
     let node = lookup::node(&snapshot, node)?;
@@ -76,7 +76,7 @@ pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
     let spec: UpdateBody = request::json(&call.body)?;
     let snapshot = api
-        .backend
+        .agent
         .select(SnapshotScope::NODES, Selection::node(node))
         .await?;
     let node = lookup::node(&snapshot, node)?;
@@ -96,7 +96,7 @@ pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
         .map_err(|e| ApiError::from(e).with_swarm_prefix(&swarm_text))?;
 
     let receipt = api
-        .backend
+        .agent
         .request(CoreRequest::UpdateNode {
             id: node.id,
             version: Some(query.version("node", node.index)?),
@@ -112,7 +112,7 @@ pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
 /// Handles `DELETE /nodes/ID`. With the parameter `version`, it fails if the node has changed.
 pub async fn remove(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     let force = call.query.flag("force");
-    let snapshot = api.backend.snapshot(SnapshotScope::VOLUMES).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::VOLUMES).await?;
     let node = lookup::node(&snapshot, node)?;
     let id = node.id;
     let version = call.query.optional_version("node", node.index)?;
@@ -120,7 +120,10 @@ pub async fn remove(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     // The agent stops if it removes its own node, so these queries come first.
     let trust_warnings =
         super::trust::tokens::removal_warnings(api, snapshot.cluster.id, node).await?;
-    let https_warnings = api.backend.https_removal_warnings(id).await?;
+    let https_warnings = api
+        .agent
+        .query(move |core| core.query().https_removal_warnings(id))
+        .await?;
     let removed = request_removal(api, id, version, force).await;
     let mut receipt = removed.map_err(|error| removal_error(id, error))?;
 
@@ -144,7 +147,7 @@ pub async fn remove(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
 async fn request_removal(api: &Api, id: NodeId, version: Option<Hlc>, force: bool) -> Reply {
     if let Some(version) = version {
         let request = CoreRequest::remove_unchanged_node(id, version, force);
-        let reply = api.backend.request(request).await;
+        let reply = api.agent.request(request).await;
 
         // An older leader cannot check the version.
         if !matches!(reply, Err(RequestError::UnknownRequest)) {
@@ -153,7 +156,7 @@ async fn request_removal(api: &Api, id: NodeId, version: Option<Hlc>, force: boo
     }
 
     let request = CoreRequest::RemoveNode { id, force };
-    api.backend.request(request).await
+    api.agent.request(request).await
 }
 
 /// Adds Swarm's text to the error for a node that the cluster cannot do without.

@@ -15,7 +15,7 @@ use peer_operations::{Selection, SnapshotScope};
 
 /// Handles `GET /peer/status`.
 pub async fn status(api: &Api) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::STATUS).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::STATUS).await?;
     let mut status =
         render::cluster::status(&snapshot, &api.agent_version, &api.deps.mesh_description);
     let router = api.deps.routers.local_stats().await;
@@ -27,14 +27,20 @@ pub async fn status(api: &Api) -> ApiResult {
 /// Handles `GET /peer/metrics/token`: returns the token for `/metrics`.
 pub async fn metrics_token(api: &Api) -> ApiResult {
     response::ok(&TokenResponse {
-        token: api.backend.metrics_token().await?,
+        token: api
+            .agent
+            .query(|core| core.query().metrics_token())
+            .await??,
     })
 }
 
 /// Handles `POST /peer/metrics/token/rotate`: returns the new token for `/metrics`.
 pub async fn rotate_metrics_token(api: &Api) -> ApiResult {
-    let receipt = api.backend.request(CoreRequest::RotateMetricsToken).await?;
-    let token = api.backend.metrics_token().await?;
+    let receipt = api.agent.request(CoreRequest::RotateMetricsToken).await?;
+    let token = api
+        .agent
+        .query(|core| core.query().metrics_token())
+        .await??;
     response::ok(&RotateTokenResponse {
         token,
         warnings: Warnings::never_null(receipt.warnings),
@@ -43,19 +49,22 @@ pub async fn rotate_metrics_token(api: &Api) -> ApiResult {
 
 /// Handles `GET /peer/mesh`: returns the published ports as this node's data plane reports them.
 pub async fn mesh(api: &Api) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::ALL).await?;
     response::ok(&render::ports::mesh(&api.deps.mesh.view(), &snapshot))
 }
 
 /// Returns the retained revisions of a service, oldest first.
 pub async fn history(api: &Api, service: &str) -> ApiResult {
     let snapshot = api
-        .backend
+        .agent
         .select(SnapshotScope::SERVICES, Selection::service(service))
         .await?;
     let id = lookup::service(&snapshot, service)?.service.id;
 
-    let revisions = api.backend.revisions(id).await?;
+    let revisions = api
+        .agent
+        .query(move |core| core.query().revisions(id))
+        .await?;
     response::ok(&revisions.iter().map(render_revision).collect::<Vec<_>>())
 }
 
@@ -83,7 +92,7 @@ fn render_revision(view: &RevisionView) -> Revision<RawObject> {
 pub async fn rollback(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
     let snapshot = api
-        .backend
+        .agent
         .select(SnapshotScope::SERVICES, Selection::service(service))
         .await?;
     let view = lookup::service(&snapshot, service)?;
@@ -91,7 +100,10 @@ pub async fn rollback(api: &Api, service: &str, call: &ParsedRequest) -> ApiResu
 
     let to = match query.text("to") {
         Some(reference) => {
-            let revisions = api.backend.revisions(id).await?;
+            let revisions = api
+                .agent
+                .query(move |core| core.query().revisions(id))
+                .await?;
             Some(find_revision(&revisions, &view.service.name, reference)?)
         }
         None => None,
@@ -99,7 +111,7 @@ pub async fn rollback(api: &Api, service: &str, call: &ParsedRequest) -> ApiResu
     let version = query.optional_version("service", view.index)?;
 
     let request = CoreRequest::RollbackService { id, version, to };
-    response::updated(api.backend.request(request).await?)
+    response::updated(api.agent.request(request).await?)
 }
 
 /// Looks up a revision by its number or its change id.
@@ -137,12 +149,12 @@ pub fn dashboard(api: &Api) -> ApiResult {
 /// Handles `POST /peer/recover`: makes this node the only voter, unless there is a quorum. The
 /// client is responsible for warning the operator first.
 pub async fn recover(api: &Api) -> ApiResult {
-    response::updated(api.backend.request(CoreRequest::Recover).await?)
+    response::updated(api.agent.request(CoreRequest::Recover).await?)
 }
 
 /// Handles `POST /peer/stop`: stops the agent.
 pub async fn stop(api: &Api) -> ApiResult {
-    response::updated(api.backend.request(CoreRequest::Stop).await?)
+    response::updated(api.agent.request(CoreRequest::Stop).await?)
 }
 
 /// Handles `GET /peer/doctor`.

@@ -7,7 +7,7 @@ use peer_operations::SnapshotScope;
 
 /// Handles `GET /peer/queue`.
 pub async fn list(api: &Api) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::CLUSTER).await?;
     response::ok(&snapshot.queue)
 }
 
@@ -17,5 +17,5 @@ pub async fn remove(api: &Api, id: &str) -> ApiResult {
         ApiError::invalid("invalid id of a queued request: list the ids with `peer queue ls`")
     })?;
 
-    response::updated(api.backend.request(Request::RemoveQueued(command)).await?)
+    response::updated(api.agent.request(Request::RemoveQueued(command)).await?)
 }

@@ -35,7 +35,10 @@ pub async fn inspect(api: &Api, kind: ObjectKind, reference: &str) -> ApiResult 
 /// Handles `GET /secrets` and `GET /configs`.
 pub async fn list(api: &Api, kind: ObjectKind, call: &ParsedRequest) -> ApiResult {
     let filters = Filters::from_query(&call.query, FILTERS)?;
-    let objects = api.backend.objects(kind).await?;
+    let objects = api
+        .agent
+        .query(move |core| core.query().objects(kind))
+        .await?;
 
     let matching = objects
         .iter()
@@ -64,7 +67,14 @@ fn matches(filters: &Filters, object: &Object) -> bool {
 
 /// Looks up an object by id, name or id prefix.
 pub async fn find(api: &Api, kind: ObjectKind, reference: &str) -> Result<ObjectView, ApiError> {
-    find_in(&api.backend.objects(kind).await?, kind, reference).cloned()
+    find_in(
+        &api.agent
+            .query(move |core| core.query().objects(kind))
+            .await?,
+        kind,
+        reference,
+    )
+    .cloned()
 }
 
 fn find_in<'a>(
@@ -105,7 +115,7 @@ pub async fn create(api: &Api, kind: ObjectKind, call: &ParsedRequest) -> ApiRes
         spec_json: spec,
         data,
     };
-    let mut receipt = api.backend.request(request).await?;
+    let mut receipt = api.agent.request(request).await?;
     receipt.warnings.extend(warnings);
     response::created(receipt)
 }
@@ -150,7 +160,10 @@ pub async fn renew(
 ) -> ApiResult {
     let (request_spec, data) = parse_body(kind, call)?;
     let request_spec = RawObject::parse(&request_spec).unwrap_or_default();
-    let objects = api.backend.objects(kind).await?;
+    let objects = api
+        .agent
+        .query(move |core| core.query().objects(kind))
+        .await?;
     let previous = &find_to_renew(&objects, kind, reference)?.object;
     let versions = Versions::of(previous, &objects);
 
@@ -159,7 +172,7 @@ pub async fn renew(
         Some("false") => BTreeSet::new(),
         _ => versions.views.iter().map(|view| view.object.id).collect(),
     };
-    let snapshot = api.backend.snapshot(SnapshotScope::SERVICES).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::SERVICES).await?;
 
     // Unchanged content creates no new version, unless a service still uses an older version.
     let changes_spec =
@@ -199,7 +212,7 @@ pub async fn renew(
         spec_json,
         data,
     };
-    let receipt = api.backend.request(request).await?;
+    let receipt = api.agent.request(request).await?;
     renewed(api, kind, receipt).await
 }
 
@@ -318,7 +331,7 @@ async fn services_using(
     kind: ObjectKind,
     id: &str,
 ) -> Result<Vec<ServiceRef>, ApiError> {
-    let snapshot = api.backend.snapshot(SnapshotScope::SERVICES).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::SERVICES).await?;
 
     let mut users = Vec::new();
     for view in snapshot.listed_services() {
@@ -419,7 +432,7 @@ pub async fn update(
         version,
         spec_json: json!(spec).to_string(),
     };
-    response::updated(api.backend.request(request).await?)
+    response::updated(api.agent.request(request).await?)
 }
 
 /// Compares `data` with an object's content. Fails if this node cannot unseal that content.
@@ -453,7 +466,7 @@ pub async fn remove(api: &Api, kind: ObjectKind, reference: &str) -> ApiResult {
         id: object.id,
         created: Some(object.created),
     };
-    api.backend.request(request).await?;
+    api.agent.request(request).await?;
     Ok(response::no_content())
 }
 

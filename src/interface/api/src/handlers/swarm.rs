@@ -20,7 +20,7 @@ const STILL_LISTED: &str = "no quorum confirmed that this node left, so the clus
 
 /// Handles `GET /swarm`.
 pub async fn inspect(api: &Api) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::NODES).await?;
     let tokens = super::trust::tokens::standing(api, &snapshot).await?;
     response::ok(&render::cluster::cluster(
         &snapshot,
@@ -32,7 +32,7 @@ pub async fn inspect(api: &Api) -> ApiResult {
 /// Handles `POST /swarm/update`. Rotating a role's token also invalidates its issued tokens.
 pub async fn update(api: &Api, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
-    let cluster = api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster;
+    let cluster = api.agent.snapshot(SnapshotScope::CLUSTER).await?.cluster;
     let spec = swarm_settings::for_update(request::json(&call.body)?)?;
 
     let version = query.version("swarm", cluster.index)?;
@@ -53,7 +53,7 @@ pub async fn update(api: &Api, call: &ParsedRequest) -> ApiResult {
         parts.extend(autolock::change(&cluster.autolock, is_autolock_on)?);
     }
 
-    let mut receipt = api.backend.request(CoreRequest::batch(parts)).await?;
+    let mut receipt = api.agent.request(CoreRequest::batch(parts)).await?;
     receipt.warnings.extend(swarm_settings::warnings(&spec, 0));
     response::updated(receipt)
 }
@@ -82,7 +82,7 @@ pub async fn reject_already_member(api: &Api, call: &ParsedRequest) -> ApiResult
         ));
     }
 
-    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::CLUSTER).await?;
     let cluster = snapshot.cluster.id;
 
     let detail = format!(
@@ -96,7 +96,7 @@ pub async fn reject_already_member(api: &Api, call: &ParsedRequest) -> ApiResult
 /// and its tasks are rescheduled afterwards. Unlike in Swarm, the node is also removed, so `docker
 /// node rm` is not needed. Without a quorum, the node only erases its own state.
 pub async fn leave(api: &Api, call: &ParsedRequest) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::CLUSTER).await?;
     if !call.query.flag("force") && snapshot.cluster.role == Role::Full {
         return Err(ApiError::unavailable(
             "You are attempting to leave the swarm on a node that is participating as a manager. \
@@ -107,15 +107,18 @@ pub async fn leave(api: &Api, call: &ParsedRequest) -> ApiResult {
 
     // The agent stops after the removal, so this query comes first.
     let node = snapshot.cluster.node;
-    let https_warnings = api.backend.https_removal_warnings(node).await?;
+    let https_warnings = api
+        .agent
+        .query(move |core| core.query().https_removal_warnings(node))
+        .await?;
 
-    match api.backend.request(CoreRequest::Leave).await {
+    match api.agent.request(CoreRequest::Leave).await {
         Ok(mut receipt) => {
             receipt.warnings.extend(https_warnings);
             response::updated(receipt)
         }
         Err(RequestError::NoQuorum { .. } | RequestError::OutcomeUnknown { .. }) => {
-            let mut receipt = api.backend.request(CoreRequest::Abandon).await?;
+            let mut receipt = api.agent.request(CoreRequest::Abandon).await?;
             receipt.warnings = vec![Warning::new(WarningCode::General, STILL_LISTED)];
             response::updated(receipt)
         }

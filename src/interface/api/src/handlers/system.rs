@@ -18,7 +18,7 @@ use serde_json::{Map, Value, json};
 
 /// Handles `/_ping` on a member of a cluster.
 pub async fn ping_member(api: &Api) -> ApiResult {
-    let swarm = if api.backend.is_worker() {
+    let swarm = if api.agent.is_worker() {
         "active/worker"
     } else {
         "active/manager"
@@ -195,7 +195,7 @@ fn go_arch() -> &'static str {
 
 /// Handles `GET /info`.
 pub async fn info(api: &Api) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::NODE_CONDITIONS).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::NODE_CONDITIONS).await?;
     let swarm = render::cluster::swarm(&snapshot, &snapshot.cluster.trust_root);
 
     let cluster = &snapshot.cluster;

@@ -32,7 +32,7 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     validate_desired_state(&filters)?;
 
     let snapshot = api
-        .backend
+        .agent
         .select(required_scope(&filters), selection(&filters))
         .await?;
     let task_filter = TaskFilter::new(&filters, &snapshot)?;
@@ -265,7 +265,7 @@ pub async fn inspect(api: &Api, reference: &str) -> ApiResult {
         ..SnapshotScope::NETWORKS
     };
     let snapshot = api
-        .backend
+        .agent
         .select(scope, Selection::Task(reference.to_owned()))
         .await?;
 
@@ -283,4 +283,26 @@ pub async fn inspect(api: &Api, reference: &str) -> ApiResult {
         &mut TemplateCache::default(),
         &mut NetworkIndex::new(&snapshot.networks),
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::views;
+
+    #[test]
+    fn replacement_is_blocked_only_while_old_task_is_on_drained_node() {
+        let mut snapshot = views::snapshot();
+        let id = TaskId::from_u128(99);
+        let mut replacement = snapshot.tasks[0].clone();
+        replacement.task.replaces = Some(replacement.task.id);
+        replacement.task.id = id;
+        replacement.task.node = None;
+        replacement.status = None;
+        snapshot.tasks.push(replacement);
+        assert_eq!(blocked_replacements(&snapshot), BTreeSet::new());
+
+        snapshot.nodes[0].spec.availability = Availability::Drain;
+        assert_eq!(blocked_replacements(&snapshot), BTreeSet::from([id]));
+    }
 }

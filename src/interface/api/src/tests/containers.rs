@@ -12,7 +12,6 @@ use peer_core::io::{ContainerAccess, Request as CoreRequest, RequestError};
 use peer_model::engine::ContainerOwner;
 use peer_model::ids::NodeId;
 use peer_model::nodes::Liveness;
-use peer_model::tasks::{PastAttempt, Slot, TaskPhase};
 use peer_operations::containers::{ConnectError, ContainerNodes, EngineConnection, TaskEngine};
 use peer_operations::engine_proxy::{self, send_on};
 use serde_json::json;
@@ -23,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 /// The containers of `web.2` on node 2: the current one, and that of a past attempt.
 const CURRENT: &str = "76ef44724c03aa";
-const PAST: &str = "76ef44724c03bb";
+const PAST: &str = "76ef44724c0302";
 /// Containers on node 2 that belong to no task, and to a task of another agent.
 const STANDALONE: &str = "aaaaaaaaaaaa";
 const FOREIGN: &str = "bbbbbbbbbbbb";
@@ -79,23 +78,7 @@ async fn start(local_engine: Option<PathBuf>) -> Server {
     let server = Server::start(local_engine).await;
     let listener = UnixListener::bind(server.dir.path().join("node2.sock")).unwrap();
     tokio::spawn(axum::serve(listener, axum::Router::new().fallback(node2_engine)).into_future());
-    {
-        let mut state = server.agent.state.lock();
-        let status = state.tasks[1].status.as_mut().unwrap();
-        let error = String::new();
-        let container_id = Some(PAST.to_owned());
-        let phase = TaskPhase::Failed;
-        let since = views::NOW;
-        status.past_attempts.push(PastAttempt {
-            attempt: 0,
-            phase,
-            since,
-            error,
-            exit_code: None,
-            container_id,
-        });
-        (status.attempt, status.container_id) = (1, Some(CURRENT.to_owned()));
-    }
+    server.cluster().crash_containers(2, CURRENT);
     server
 }
 
@@ -114,7 +97,7 @@ async fn resolve(server: &Server, reference: &str) -> Option<String> {
 #[tokio::test]
 async fn references_select_the_container_of_a_task() {
     let server = start(None).await;
-    let task = views::snapshot().tasks[1].task.id.to_string();
+    let task = server.cluster().task("web", 2).task.id.to_string();
     let name = format!("web.2.{task}");
     let short_name = format!("web.2.{}", &task[..12]);
     for reference in [
@@ -160,8 +143,19 @@ async fn references_select_the_container_of_a_task() {
         "docker inspect must go on to the task"
     );
 
-    server.agent.state.lock().tasks[1].service_name = "web.1".to_owned();
-    assert_eq!(resolve(&server, "web.1.2").await.as_deref(), Some(CURRENT));
+    let on_node2 = |name: &str, mode: &str| {
+        server.cluster().create_service(json!({
+            "Name": name,
+            "TaskTemplate": {
+                "ContainerSpec": { "Image": "greeter:1" },
+                "Placement": { "Constraints": ["node.hostname==node2"] },
+            },
+            "Mode": { mode: {} },
+        }));
+    };
+
+    on_node2("web.1", "Replicated");
+    assert_eq!(resolve(&server, "web.1.1").await.as_deref(), Some(CURRENT));
     assert_eq!(
         server
             .get("/containers/web.1/json")
@@ -172,12 +166,11 @@ async fn references_select_the_container_of_a_task() {
         Some("GET"),
         "a service's name"
     );
-    server.agent.state.lock().tasks[1].service_name = "web".to_owned();
 
-    server.agent.state.lock().tasks[1].task.slot = Slot::Node(views::node_id(2));
+    on_node2("agent", "Global");
     for node in ["node2".to_owned(), views::node_id(2).to_string()] {
         assert_eq!(
-            resolve(&server, &format!("web.{node}")).await.as_deref(),
+            resolve(&server, &format!("agent.{node}")).await.as_deref(),
             Some(CURRENT)
         );
     }
@@ -199,7 +192,7 @@ async fn local_container_takes_precedence_over_a_task() {
     let server = start(Some(engine)).await;
     assert_eq!(resolve(&server, "web.2").await.as_deref(), Some("local"));
     assert!(
-        server.agent.requests.lock().is_empty(),
+        server.cluster().requests.is_empty(),
         "only the containers of tasks are audited"
     );
     server.stop().await;
@@ -222,7 +215,7 @@ async fn audit_has_program_and_path_but_no_arguments() {
         .await;
 
     let mut details = Vec::new();
-    for request in server.agent.requests.lock().iter() {
+    for request in server.cluster().requests.iter() {
         if let CoreRequest::RecordContainerAccess { detail, .. } = request {
             details.push(detail.clone());
         }
@@ -265,9 +258,9 @@ async fn every_exec_is_audited_and_repeated_reads_once() {
         slot: "web.2".to_owned(),
         detail: String::new(),
     });
-    assert_eq!(*server.agent.requests.lock(), expected);
+    assert_eq!(server.cluster().requests, expected);
 
-    *server.agent.next_reply.lock() = Some(Err(RequestError::DiskFailing {
+    server.cluster().next_reply = Some(Err(RequestError::DiskFailing {
         reason: "full".to_owned(),
     }));
     assert!(
@@ -311,7 +304,7 @@ async fn attach_keeps_upgrade_and_is_audited() {
         slot: "web.2".to_owned(),
         detail: String::new(),
     };
-    assert_eq!(*server.agent.requests.lock(), [expected]);
+    assert_eq!(server.cluster().requests, [expected]);
     server.stop().await;
 }
 
@@ -323,10 +316,15 @@ async fn unavailable_node_is_named_in_the_error() {
         message.contains("db.1 is on node node3") && message.contains("without a response"),
         "{message}"
     );
-    server.agent.state.lock().nodes[1].liveness = Liveness::Down;
+
+    server.cluster().power_off(2);
+    server.cluster().run_until(|core| {
+        let node = core.query().node(views::node_id(2));
+        node.is_some_and(|node| node.liveness == Liveness::Down)
+    });
     assert!(
         server
-            .get("/containers/web.2/logs")
+            .get(&format!("/containers/{CURRENT}/logs"))
             .await
             .message()
             .contains("node2, which is down")
@@ -359,12 +357,8 @@ async fn hostile_node_gets_no_credentials_and_cannot_redirect() {
         StatusCode::SERVICE_UNAVAILABLE
     );
 
-    let forged = Some(format!("{CURRENT}/logs?"));
-    server.agent.state.lock().tasks[1]
-        .status
-        .as_mut()
-        .unwrap()
-        .container_id = forged;
+    let forged = format!("{CURRENT}/logs?");
+    server.cluster().crash_containers(2, &forged);
     assert_eq!(
         server.get("/containers/web.2/stats").await.status,
         StatusCode::NOT_FOUND

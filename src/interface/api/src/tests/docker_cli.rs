@@ -2,6 +2,7 @@
 
 use super::Server;
 use std::process::Output;
+use std::time::Duration;
 use tokio::process::Command;
 
 impl Server {
@@ -143,7 +144,7 @@ async fn service_commands_work() {
 
     // Without `-d`, the CLI shows progress and waits until the tasks run.
     let created = server
-        .run("service create --name api --replicas 3 --update-monitor 100ms greeter:1")
+        .run("service create --name api --replicas 3 -p 8080:5000 --update-monitor 100ms greeter:1")
         .await;
     assert!(
         created.contains("verify: Service") && created.contains("converged"),
@@ -168,9 +169,19 @@ async fn service_commands_work() {
         "the replica count defaults to 1: {single}"
     );
 
-    let updated = server.run("service update --image greeter:2 api").await;
+    // The CLI reports convergence only if the update is still monitored at its first poll.
+    let updated = server
+        .run("service update --image greeter:2 --update-monitor 4s api")
+        .await;
     assert!(updated.contains("converged"), "{updated}");
     assert_eq!(row(&server.run("service ls").await, "api")[4], "greeter:2");
+    server.cluster().run(Duration::from_secs(10));
+    let pretty = server.run("service inspect --pretty api").await;
+    assert!(pretty.contains("State:\t\tcompleted"), "{pretty}");
+
+    server
+        .run("service update -d --update-monitor 100ms api")
+        .await;
     assert!(
         server
             .run("service scale api=5")
@@ -184,12 +195,13 @@ async fn service_commands_work() {
     for line in [
         "Name:\t\tapi",
         "Replicas:\t5",
-        "State:\t\tupdating",
         "On failure:\tpause",
-        "PublishedPort = 30000",
+        "PublishedPort = 8080",
     ] {
         assert!(pretty.contains(line), "no {line:?} in\n{pretty}");
     }
+
+    server.run("service update -d --image greeter:3 api").await;
     let rolled_back = server.run("service rollback api").await;
     assert!(
         rolled_back.contains("converged") && rolled_back.contains("rollback"),
@@ -214,18 +226,9 @@ async fn service_commands_work() {
 
 #[tokio::test]
 async fn service_ps_lists_past_attempts_below_task() {
-    use peer_model::tasks::{PastAttempt, TaskPhase};
     let server = start().await;
-    if let Some(status) = &mut server.agent.state.lock().tasks[0].status {
-        status.past_attempts = vec![PastAttempt {
-            attempt: 0,
-            phase: TaskPhase::Failed,
-            since: status.since,
-            error: "task: non-zero exit (1)".to_owned(),
-            exit_code: Some(1),
-            container_id: None,
-        }];
-    }
+    server.cluster().crash_containers(1, "76ef44724c03aa");
+
     let tasks = server.run("service ps web").await;
     let lines: Vec<&str> = tasks.lines().collect();
     assert!(
@@ -254,6 +257,8 @@ async fn version_info_and_swarm_commands_work() {
     ] {
         assert!(info.contains(line), "no {line:?} in\n{info}");
     }
+    // A role has no token before its first rotation.
+    server.run("swarm join-token --rotate worker").await;
     let old_command = server.run("swarm join-token worker").await;
     let new_token = server.run("swarm join-token --rotate -q worker").await;
     assert!(
@@ -334,7 +339,7 @@ async fn secret_and_config_commands_work() {
     assert!(!server.run("secret inspect token").await.contains("Data"));
     {
         // The content is passed only in `data`, which the core seals.
-        let objects = server.agent.objects.lock();
+        let objects = server.cluster().core().query().objects(ObjectKind::Secret);
         let secret = objects
             .iter()
             .find(|view| view.object.kind == ObjectKind::Secret)
@@ -464,7 +469,7 @@ services:
     networks: [front]
     secrets: [token]
     configs: [{source: motd, target: /etc/motd}]
-    volumes: ['data:/data']
+    volumes: ['data:/data:ro']
     deploy: {replicas: 2, labels: {tier: front}}
   back:
     image: greeter:1

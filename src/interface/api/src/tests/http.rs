@@ -7,12 +7,9 @@ use hyper_util::rt::TokioIo;
 use peer_core::io::{
     Request as CoreRequest, RequestError, ResourceKind, Warning, WarningCode, WriteReceipt,
 };
-use peer_core::view::NodeView;
-use peer_model::ids::TaskId;
 use peer_model::limits::MAX_API_BODY_BYTES;
 use peer_model::nodes::Availability;
 use peer_model::record::Hlc;
-use peer_model::tasks::Task;
 use serde_json::{Value, json};
 use std::path::Path;
 use tokio::net::UnixStream;
@@ -105,6 +102,7 @@ async fn mesh_response_includes_names() {
 #[tokio::test]
 async fn ping_reports_api_version() {
     let server = Server::start(None).await;
+    let log = server.cluster().core().query().log_status();
     for method in ["GET", "HEAD"] {
         let response = server.call(method, "/_ping", Body::empty()).await;
         assert_eq!(response.status, StatusCode::OK);
@@ -112,7 +110,10 @@ async fn ping_reports_api_version() {
         assert_eq!(response.headers["ostype"], "linux");
         assert_eq!(response.headers["docker-experimental"], "false");
         assert_eq!(response.headers["swarm"], "active/manager");
-        assert_eq!(response.headers["peer-log-index"], "12");
+        assert_eq!(
+            response.headers["peer-log-index"],
+            log.applied_index.to_string()
+        );
     }
     server.stop().await;
 }
@@ -120,7 +121,12 @@ async fn ping_reports_api_version() {
 #[tokio::test]
 async fn objects_resolve_by_id_name_or_prefix() {
     let server = Server::start(None).await;
-    let id = views::service("web", 2).service.public_id().to_string();
+    let id = server
+        .cluster()
+        .service("web")
+        .service
+        .public_id()
+        .to_string();
     for path in [
         "/services/web".to_owned(),
         format!("/v1.24/services/{id}"),
@@ -151,8 +157,12 @@ async fn service_status_is_included_only_on_request() {
         server.get("/services").await.json()[0].get("ServiceStatus"),
         None
     );
+    let path = format!(
+        "/services?status=true&filters={}",
+        filters(&json!({ "name": ["web"] }))
+    );
     assert_eq!(
-        server.get("/services?status=true").await.json()[0]["ServiceStatus"]["RunningTasks"],
+        server.get(&path).await.json()[0]["ServiceStatus"]["RunningTasks"],
         2
     );
     let with_defaults = server.get("/services/web?insertDefaults=true").await.json();
@@ -165,26 +175,17 @@ async fn service_status_is_included_only_on_request() {
 #[tokio::test]
 async fn up_to_date_filter_hides_replacement_blocked_by_drain() {
     let server = Server::start(None).await;
-    let old = {
-        let mut state = server.agent.state.lock();
-        let old = state.tasks[0].clone();
-        let mut replacement = old.clone();
-        replacement.task = Task {
-            id: TaskId::from_u128(99),
-            node: None,
-            replaces: Some(old.task.id),
-            ..old.task.clone()
-        };
-        replacement.status = None;
-        state.tasks.push(replacement);
-        old.task
-    };
-    let ids = async || {
+    let old = server.cluster().task("web", 1).task;
+    for (n, availability) in [(2, "pause"), (3, "pause"), (1, "drain")] {
+        let node = server.get(&format!("/nodes/node{n}")).await.json();
+        let path = format!("/nodes/node{n}/update?version={}", node["Version"]["Index"]);
+        let spec = json!({ "Role": "manager", "Availability": availability });
+        server.call("POST", &path, spec.to_string()).await;
+    }
+
+    let ids = async |filter: Value| {
         let response = server
-            .get(&format!(
-                "/tasks?filters={}",
-                filters(&json!({ "_up-to-date": ["true"] }))
-            ))
+            .get(&format!("/tasks?filters={}", filters(&filter)))
             .await;
         let tasks = response.json().as_array().unwrap().clone();
         tasks
@@ -192,14 +193,9 @@ async fn up_to_date_filter_hides_replacement_blocked_by_drain() {
             .map(|task| task["ID"].as_str().unwrap().to_owned())
             .collect::<Vec<_>>()
     };
-    assert_eq!(
-        ids().await.len(),
-        4,
-        "the replacement is listed while the node is not drained"
-    );
-    let drain = |node: &mut NodeView| node.spec.availability = Availability::Drain;
-    server.agent.state.lock().nodes.iter_mut().for_each(drain);
-    let remaining = ids().await;
+    assert_eq!(ids(json!({})).await.len(), 4, "the replacement exists");
+
+    let remaining = ids(json!({ "_up-to-date": ["true"] })).await;
     assert!(
         remaining.len() == 3 && remaining.contains(&old.id.to_string()),
         "{remaining:?}"
@@ -210,8 +206,12 @@ async fn up_to_date_filter_hides_replacement_blocked_by_drain() {
 #[tokio::test]
 async fn task_list_applies_docker_filters() {
     let server = Server::start(None).await;
-    server.agent.state.lock().tasks[1].up_to_date = false;
-    let web = views::service("web", 2).service.public_id().to_string();
+    let web = server
+        .cluster()
+        .service("web")
+        .service
+        .public_id()
+        .to_string();
     let count = async |filter: Value| {
         let response = server
             .get(&format!("/v1.41/tasks?filters={}", filters(&filter)))
@@ -223,10 +223,6 @@ async fn task_list_applies_docker_filters() {
             .len()
     };
     assert_eq!(count(json!({ "service": { web.clone(): true } })).await, 2);
-    assert_eq!(
-        count(json!({ "service": { web.clone(): true }, "_up-to-date": { "true": true } })).await,
-        1
-    );
     assert_eq!(
         count(json!({ "service": ["db"], "desired-state": ["running"] })).await,
         1
@@ -255,31 +251,47 @@ async fn task_list_applies_docker_filters() {
         ))
         .await;
     assert_eq!(response.status, StatusCode::NOT_FOUND);
+
+    // The update replaces one task, and then waits for an hour.
+    let mut spec: Value = views::spec_json("web", 2, "greeter:2").parse().unwrap();
+    spec["UpdateConfig"] = json!({ "Parallelism": 1, "Delay": 3_600_000_000_000_u64 });
+    let version = server.cluster().service("web").index.0;
+    let path = format!("/services/web/update?version={version}");
+    server.call("POST", &path, spec.to_string()).await;
+    assert_eq!(
+        count(json!({ "service": { web.clone(): true }, "_up-to-date": { "true": true } })).await,
+        1
+    );
     server.stop().await;
 }
 
 #[tokio::test]
 async fn service_create_passes_canonical_spec_and_warns_of_unknown_field() {
     let server = Server::start(None).await;
-    let text = "{ \"name\":\"new\",\n\"Unheard\": 1.10 }";
+    let text = "{ \"name\":\"new\",\n\"Unheard\": 1.10, \"TaskTemplate\": {\"ContainerSpec\": {\"Image\": \"a\"}} }";
     let request = Request::post("/v1.47/services/create")
         .header("host", "docker")
         .header("x-registry-auth", "e30=");
     let response = send(&server.socket(), request.body(Body::from(text)).unwrap()).await;
     assert_eq!(response.status, StatusCode::CREATED);
-    let id = views::service("new", 1).service.public_id().to_string();
+    let id = server
+        .cluster()
+        .service("new")
+        .service
+        .public_id()
+        .to_string();
     assert_eq!(response.json()["ID"], id);
     assert_eq!(
         response.json()["Warnings"],
         json!(["Unheard: ignored: unknown field"])
     );
-    let canonical = r#"{"Name":"new","Labels":{},"TaskTemplate":{"ForceUpdate":0,"Runtime":"container"},"Mode":{"Replicated":{"Replicas":1}}}"#;
+    let canonical = r#"{"Name":"new","Labels":{},"TaskTemplate":{"ContainerSpec":{"Image":"a","Isolation":"default"},"ForceUpdate":0,"Runtime":"container"},"Mode":{"Replicated":{"Replicas":1}}}"#;
     let expected = CoreRequest::CreateService {
         spec_json: canonical.to_owned(),
         auth: Some("e30=".to_owned()),
         existing_volumes: Vec::new(),
     };
-    assert_eq!(server.agent.last_request(), expected);
+    assert_eq!(server.last_request(), expected);
     server.stop().await;
 }
 
@@ -314,7 +326,7 @@ async fn malformed_requests_do_not_reach_agent() {
         .call("POST", "/services/web/update?version=x", "{}")
         .await;
     assert_eq!(version.status, StatusCode::BAD_REQUEST);
-    assert!(server.agent.requests.lock().is_empty());
+    assert!(server.cluster().requests.is_empty());
     server.stop().await;
 }
 
@@ -349,7 +361,7 @@ async fn unused_body_is_read_before_responding() {
 #[tokio::test]
 async fn service_update_requires_current_version() {
     let server = Server::start(None).await;
-    let view = views::service("web", 2);
+    let view = server.cluster().service("web");
     let path = format!(
         "/services/web/update?registryAuthFrom=spec&version={}",
         view.index.0
@@ -360,7 +372,10 @@ async fn service_update_requires_current_version() {
     let response = server.call("POST", &path, spec.clone()).await;
     assert_eq!(
         (response.status, response.json()),
-        (StatusCode::OK, json!({ "Warnings": null }))
+        (
+            StatusCode::OK,
+            json!({ "PeerRevision": 2, "Warnings": null })
+        )
     );
     let id = view.service.id;
     let expected = CoreRequest::UpdateService {
@@ -369,7 +384,7 @@ async fn service_update_requires_current_version() {
         spec_json: spec.clone(),
         auth: None,
     };
-    assert_eq!(server.agent.last_request(), expected);
+    assert_eq!(server.last_request(), expected);
 
     let stale = server.call("POST", &path, spec).await;
     assert_eq!(stale.status, StatusCode::INTERNAL_SERVER_ERROR);
@@ -378,7 +393,7 @@ async fn service_update_requires_current_version() {
         "rpc error: code = Unknown desc = update out of sequence"
     );
 
-    let index = view.index.0 + 1;
+    let index = server.cluster().service("web").index.0;
     server
         .call(
             "POST",
@@ -387,11 +402,11 @@ async fn service_update_requires_current_version() {
         )
         .await;
     assert_eq!(
-        server.agent.last_request(),
+        server.last_request(),
         CoreRequest::RollbackService {
             id,
             version: Some(Hlc(index)),
-            to: Some(views::revision_id(1))
+            to: Some(view.service.current)
         }
     );
     let invalid = server
@@ -433,13 +448,13 @@ async fn agent_errors_and_warnings_reach_client() {
             json!({ "message": "the agent is stopping", "PeerCode": "unavailable" }),
         ),
     ] {
-        *server.agent.next_reply.lock() = Some(Err(error));
-        let response = server.call("DELETE", "/services/web", Body::empty()).await;
+        server.cluster().next_reply = Some(Err(error));
+        let response = server.call("POST", "/peer/stop", Body::empty()).await;
         assert_eq!((response.status, response.json()), (status, body));
     }
     let text = "a warning of the core";
     let warnings = vec![Warning::new(WarningCode::General, text)];
-    *server.agent.next_reply.lock() = Some(Ok(WriteReceipt {
+    server.cluster().next_reply = Some(Ok(WriteReceipt {
         id: "x".to_owned(),
         index: Hlc(1),
         revision: None,
@@ -456,7 +471,13 @@ async fn agent_errors_and_warnings_reach_client() {
 #[tokio::test]
 async fn node_can_be_updated_demoted_and_removed() {
     let server = Server::start(None).await;
-    let index = views::node(2, "node2").index;
+    let index = server
+        .cluster()
+        .core()
+        .query()
+        .node(views::node_id(2))
+        .unwrap()
+        .index;
     let path = format!("/v1.41/nodes/node2/update?version={}", index.0);
     let drain = r#"{"Labels":{"zone":"a"},"Role":"manager","Availability":"drain"}"#;
     assert_eq!(
@@ -469,7 +490,7 @@ async fn node_can_be_updated_demoted_and_removed() {
         availability,
         labels,
         ..
-    } = server.agent.last_request()
+    } = server.last_request()
     else {
         panic!("an update")
     };
@@ -552,6 +573,14 @@ async fn api_versions_1_24_to_1_50_are_accepted() {
 #[tokio::test]
 async fn swarm_endpoints_work_or_suggest_alternative() {
     let server = Server::start(None).await;
+    let update_path = || {
+        let version = server.cluster().core().query().cluster().index.0;
+        format!("/swarm/update?version={version}")
+    };
+
+    // A role has no token before its first rotation.
+    let rotate = update_path() + "&rotateWorkerToken=true&rotateManagerToken=true";
+    server.call("POST", &rotate, "{}").await;
     let swarm = server.get("/swarm").await.json();
     assert!(
         swarm["JoinTokens"]["Worker"]
@@ -569,17 +598,10 @@ async fn swarm_endpoints_work_or_suggest_alternative() {
     let leave = server.call("POST", "/swarm/leave", Body::empty()).await;
     assert_eq!(leave.status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(leave.message().contains("peer leave"));
+
+    let rotate = update_path() + "&rotateWorkerToken=true&rotateManagerToken=false";
     assert_eq!(
-        server
-            .call("POST", "/swarm/leave?force=1", Body::empty())
-            .await
-            .status,
-        StatusCode::OK
-    );
-    assert_eq!(server.agent.last_request(), CoreRequest::Leave);
-    let rotate = "/swarm/update?rotateWorkerToken=true&rotateManagerToken=false&version=1";
-    assert_eq!(
-        server.call("POST", rotate, "{}").await.status,
+        server.call("POST", &rotate, "{}").await.status,
         StatusCode::OK
     );
     let tokens = server.get("/swarm").await.json()["JoinTokens"].take();
@@ -589,13 +611,13 @@ async fn swarm_endpoints_work_or_suggest_alternative() {
     spec["Orchestration"]["TaskHistoryRetentionLimit"] = 3.into();
     assert_eq!(
         server
-            .call("POST", "/swarm/update?version=1", spec.to_string())
+            .call("POST", &update_path(), spec.to_string())
             .await
             .status,
         StatusCode::OK
     );
     assert!(matches!(
-        server.agent.last_request(),
+        server.last_request(),
         CoreRequest::UpdateSwarm {
             task_history: 2,
             ..
@@ -604,7 +626,7 @@ async fn swarm_endpoints_work_or_suggest_alternative() {
     assert_eq!(server.get("/swarm").await.json()["Spec"], spec);
     spec["Dispatcher"]["HeartbeatPeriod"] = 7.into();
     let tuned = server
-        .call("POST", "/swarm/update?version=1", spec.to_string())
+        .call("POST", &update_path(), spec.to_string())
         .await
         .json();
     assert_eq!(
@@ -615,6 +637,15 @@ async fn swarm_endpoints_work_or_suggest_alternative() {
         server.get("/info").await.json()["Warnings"][0],
         format!("WARNING: {}", tuned["Warnings"][0].as_str().unwrap())
     );
+
+    assert_eq!(
+        server
+            .call("POST", "/swarm/leave?force=1", Body::empty())
+            .await
+            .status,
+        StatusCode::OK
+    );
+    assert_eq!(server.last_request(), CoreRequest::Leave);
     server.stop().await;
 }
 
@@ -647,9 +678,17 @@ async fn peer_endpoints_work() {
         );
     }
     assert!(matches!(
-        server.agent.last_request(),
+        server.last_request(),
         CoreRequest::CreateToken { max_uses: None, .. }
     ));
+
+    let first = server.cluster().service("web");
+    let update = Request::post(format!("/services/web/update?version={}", first.index.0))
+        .header("host", "docker")
+        .header("x-registry-auth", "c2VjcmV0");
+    let spec = Body::from(views::spec_json("web", 2, "greeter:2"));
+    let updated = send(&server.socket(), update.body(spec).unwrap()).await;
+    assert_eq!(updated.status, StatusCode::OK);
 
     let history = server.get("/peer/services/web/history").await;
     assert_eq!(
@@ -665,22 +704,6 @@ async fn peer_endpoints_work() {
         "credentials are never shown"
     );
 
-    assert_eq!(
-        server
-            .call("POST", "/peer/services/web/rollback?to=1", Body::empty())
-            .await
-            .status,
-        StatusCode::OK
-    );
-    let id = views::service("web", 2).service.id;
-    assert_eq!(
-        server.agent.last_request(),
-        CoreRequest::RollbackService {
-            id,
-            version: None,
-            to: Some(views::revision_id(1))
-        }
-    );
     let missing = server
         .call("POST", "/peer/services/web/rollback?to=9", Body::empty())
         .await;
@@ -688,7 +711,23 @@ async fn peer_endpoints_work() {
         missing.message(),
         "service web has no revision 9 (available revisions: 1, 2)"
     );
-    let change = history.json()[0]["Change"].as_str().unwrap().to_owned();
+    assert_eq!(
+        server
+            .call("POST", "/peer/services/web/rollback?to=1", Body::empty())
+            .await
+            .status,
+        StatusCode::OK
+    );
+    let id = server.cluster().service("web").service.id;
+    assert_eq!(
+        server.last_request(),
+        CoreRequest::RollbackService {
+            id,
+            version: None,
+            to: Some(first.service.current)
+        }
+    );
+    let change = history.json()[1]["Change"].as_str().unwrap().to_owned();
     let by_change = format!("/peer/services/web/rollback?to={change}");
     assert_eq!(
         server.call("POST", &by_change, Body::empty()).await.status,
@@ -696,13 +735,13 @@ async fn peer_endpoints_work() {
     );
 
     server.call("POST", "/peer/recover", Body::empty()).await;
-    assert_eq!(server.agent.last_request(), CoreRequest::Recover);
-    server.call("POST", "/peer/stop", Body::empty()).await;
-    assert_eq!(server.agent.last_request(), CoreRequest::Stop);
+    assert_eq!(server.last_request(), CoreRequest::Recover);
     assert_eq!(
         server.get("/peer/nonsense").await.status,
         StatusCode::NOT_FOUND
     );
+    server.call("POST", "/peer/stop", Body::empty()).await;
+    assert_eq!(server.last_request(), CoreRequest::Stop);
     server.stop().await;
 }
 

@@ -1,46 +1,66 @@
 //! Tests of the endpoints for scheduled jobs, pre-start hooks and one-off commands.
 
+use super::Server;
 use super::http::filters;
-use super::{Server, views};
 use crate::access::check_and_route;
 use crate::caller::Caller;
 use crate::passthrough::empty_request;
 use axum::extract::ConnectInfo;
 use axum::http::{Method, StatusCode};
-use peer_core::io::{Request as CoreRequest, WriteReceipt};
+use peer_core::io::Request as CoreRequest;
 use peer_model::audit::Actor;
-use peer_model::jobs::{Run, RunCause};
-use peer_model::record::Hlc;
-use peer_model::spec::{Mode, OneOff};
+use peer_model::services::Service;
+use peer_model::spec::OneOff;
 use peer_model::trust::access::ClientRole;
 use serde_json::json;
-use std::sync::Arc;
 use std::time::Duration;
 
-fn reply_with_id(server: &Server, id: &str) {
-    let receipt = WriteReceipt {
-        id: id.to_owned(),
-        index: Hlc(0),
-        revision: None,
-        warnings: Vec::new(),
-    };
-    *server.agent.next_reply.lock() = Some(Ok(receipt));
+/// Creates the scheduled job `report`.
+fn create_job(server: &Server) {
+    server.cluster().create_service(json!({
+        "Name": "report",
+        "Labels": { "peer.schedule": "@yearly" },
+        "TaskTemplate": { "ContainerSpec": { "Image": "greeter:1" } },
+        "Mode": { "ReplicatedJob": {} },
+    }));
+}
+
+/// Returns the job of the one-off command that runs in `web`.
+fn command_job(server: &Server) -> Service {
+    let services = server.cluster().core().query().services();
+    let job = services
+        .into_iter()
+        .find(|view| view.service.owner.is_some());
+    job.unwrap().service
 }
 
 #[tokio::test]
 async fn trigger_and_command_return_job_and_number() {
     let server = Server::start(None).await;
-    let web = views::service("web", 1).service;
+    let web = server.cluster().service("web").service;
 
-    reply_with_id(&server, "7");
-    let triggered = server.call("POST", "/peer/services/web/trigger", "").await;
-    let job_id = web.public_id().to_string();
-    assert_eq!(triggered.json(), json!({"JobID": job_id, "Number": 7}));
+    create_job(&server);
 
-    reply_with_id(&server, "job");
+    let job_id = server
+        .cluster()
+        .service("report")
+        .service
+        .public_id()
+        .to_string();
+    for number in [1, 2] {
+        let triggered = server
+            .call("POST", "/peer/services/report/trigger", "")
+            .await;
+        assert_eq!(triggered.json(), json!({"JobID": job_id, "Number": number}));
+
+        let cancel = format!("/peer/services/report/runs/{number}/cancel");
+        server.call("POST", &cancel, "").await;
+    }
+
     let body = r#"{"Cmd": ["sh"], "OpenStdin": true}"#;
     let created = server.call("POST", "/peer/services/web/run", body).await;
-    assert_eq!(created.json(), json!({"JobID": "job", "Number": 1}));
+    let job_id = command_job(&server).public_id().to_string();
+    assert_eq!(created.json(), json!({"JobID": job_id, "Number": 1}));
 
     let command = OneOff {
         command: vec!["sh".to_owned()],
@@ -53,7 +73,7 @@ async fn trigger_and_command_return_job_and_number() {
         timeout: Duration::from_secs(3_600),
         is_detached: false,
     };
-    assert_eq!(server.agent.last_request(), expected);
+    assert_eq!(server.last_request(), expected);
     server.stop().await;
 }
 
@@ -71,7 +91,7 @@ async fn invalid_image_or_signal_sends_no_request() {
         assert_eq!(response.status, StatusCode::BAD_REQUEST, "{body}");
     }
 
-    assert!(server.agent.requests.lock().is_empty());
+    assert!(server.cluster().requests.is_empty());
     server.stop().await;
 }
 
@@ -105,57 +125,52 @@ async fn read_only_client_only_lists_runs() {
 #[tokio::test]
 async fn owned_job_is_listed_only_by_whole_name_or_id() {
     let server = Server::start(None).await;
-    let mut job = views::service("web.run-1", 1);
-    job.service.owner = Some(views::service("web", 1).service.id);
-    let id = job.service.public_id().to_string();
-    server.agent.state.lock().services = vec![job];
+    server
+        .call("POST", "/peer/services/web/run", r#"{"Cmd": ["sh"]}"#)
+        .await;
+    let job = command_job(&server);
+    let id = job.public_id().to_string();
 
-    for (filter, count) in [
-        (json!({}), 0),
-        (json!({"name": ["web"]}), 0),
-        (json!({"label": ["tier"]}), 0),
-        (json!({"name": ["web.run-1"]}), 1),
-        (json!({"id": [id]}), 1),
+    for (filter, is_listed) in [
+        (json!({}), false),
+        (json!({"name": ["web"]}), false),
+        (json!({"label": ["tier"]}), false),
+        (json!({"name": [job.name]}), true),
+        (json!({"id": [id]}), true),
     ] {
         let path = format!("/services?filters={}", filters(&filter));
         let listed = server.get(&path).await.json();
-        assert_eq!(listed.as_array().unwrap().len(), count, "{filter}");
+        let mut services = listed.as_array().unwrap().iter();
+        assert_eq!(
+            services.any(|service| service["ID"] == id),
+            is_listed,
+            "{filter}"
+        );
     }
 
-    assert_eq!(
-        server.get("/services/web.run-1").await.status,
-        StatusCode::OK
-    );
+    let inspected = server.get(&format!("/services/{}", job.name)).await;
+    assert_eq!(inspected.status, StatusCode::OK);
     server.stop().await;
 }
 
 #[tokio::test]
 async fn job_iteration_matches_only_tasks_of_current_run() {
     let server = Server::start(None).await;
-    let mut job = views::service("report", 1);
-    Arc::make_mut(&mut job.spec).mode = Mode::ReplicatedJob {
-        concurrent: 1,
-        total: 1,
-    };
-    job.current_run = Some(Run {
-        number: 2,
-        ..Run::new(
-            job.effective,
-            RunCause::Schedule,
-            views::NOW,
-            Duration::ZERO,
-        )
-    });
-    server.agent.state.lock().services = vec![job.clone()];
+    create_job(&server);
+    for action in ["trigger", "runs/1/cancel", "trigger"] {
+        let path = format!("/peer/services/report/{action}");
+        assert!(server.call("POST", &path, "").await.status.is_success());
+    }
     let service = server.get("/services/report").await.json();
 
+    let tasks = server.cluster().core().query().tasks();
     for (number, is_current) in [(1, false), (2, true)] {
-        let mut view = views::task(&job, 1, 1, views::node_id(1));
-        view.task.run = Some(number);
-        server.agent.state.lock().tasks = vec![view];
+        let view = tasks.iter().find(|view| view.task.run == Some(number));
+        let path = format!("/tasks/{}", view.unwrap().task.id);
 
-        let tasks = server.get("/tasks").await.json();
-        let is_same = tasks[0]["JobIteration"] == service["JobStatus"]["JobIteration"];
+        let task = server.get(&path).await.json();
+        assert!(task["JobIteration"].is_object(), "{task}");
+        let is_same = task["JobIteration"] == service["JobStatus"]["JobIteration"];
         assert_eq!(is_same, is_current, "run {number}");
     }
     server.stop().await;

@@ -1,10 +1,10 @@
-//! Tests of the whole API over a real unix socket, with a fake agent.
+//! Tests of the whole API over a real unix socket, on real cores.
 
 mod bridges;
+mod cluster;
 mod containers;
 mod docker_cli;
 mod events;
-mod fake;
 mod http;
 mod jobs;
 mod passthrough;
@@ -15,8 +15,11 @@ mod visualizer;
 
 use super::{Api, ApiConfig, ApiDependencies, serve, socket};
 use crate::events::EventLog;
-use fake::FakeAgent;
+use cluster::Cluster;
 use futures_util::future::{BoxFuture, ready};
+use parking_lot::{Mutex, MutexGuard};
+use peer_core::io::Request;
+use peer_core::view::TaskView;
 use peer_engine::{Bridges, DockerEngine};
 use peer_mesh::{DataPlane, MeshView, PortTotals, PortView, ReplicaState, ReplicaView, TunnelKind};
 use peer_model::engine::ContainerOwner;
@@ -74,8 +77,8 @@ impl VolumeNodes for UnreachableVolumes {
     }
 }
 
-/// Fake data plane that serves the first service's port with one routable and one draining replica.
-struct FakeDataPlane;
+/// Fake data plane that serves the port of `web`. Its first task is routable, and the second drains.
+struct FakeDataPlane([TaskView; 2]);
 
 impl DataPlane for FakeDataPlane {
     fn apply(&self, _: u64, _: Arc<RouteTable>) {}
@@ -96,10 +99,9 @@ impl DataPlane for FakeDataPlane {
     ) {
     }
     fn view(&self) -> MeshView {
-        let snapshot = views::snapshot();
         let replica = |n: usize, state| ReplicaView {
-            task: snapshot.tasks[n].task.id,
-            node: snapshot.tasks[n].task.node.unwrap(),
+            task: self.0[n].task.id,
+            node: self.0[n].task.node.unwrap(),
             target: 5000,
             local: n == 0,
             state,
@@ -170,7 +172,7 @@ impl peer_operations::doctor::NodeChecks for HealthyNodes {
 struct Server {
     api: Arc<Api>,
     dir: tempfile::TempDir,
-    agent: Arc<FakeAgent>,
+    cluster: Arc<Mutex<Cluster>>,
     events: EventLog,
     stop: CancellationToken,
     serving: JoinHandle<anyhow::Result<()>>,
@@ -179,7 +181,11 @@ struct Server {
 impl Server {
     async fn start(engine: Option<PathBuf>) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let agent = Arc::new(FakeAgent::new(views::snapshot()));
+        let cluster = Cluster::new();
+        let mesh = FakeDataPlane([cluster.task("web", 1), cluster.task("web", 2)]);
+        let cluster = Arc::new(Mutex::new(cluster));
+        let agent = cluster::start_agent(cluster.clone());
+
         let stop = CancellationToken::new();
         let events = EventLog::default();
         let owner = ContainerOwner {
@@ -202,7 +208,7 @@ impl Server {
             dashboard_link: Some(std::sync::Arc::new(|| {
                 "http://127.0.0.1:7373/#token=t".to_owned()
             })),
-            mesh: Arc::new(FakeDataPlane),
+            mesh: Arc::new(mesh),
             routers: Arc::new(FakeRouters),
             doctor: Arc::new(HealthyNodes),
             backups: BackupContext::new(volumes.clone(), containers.clone()),
@@ -215,18 +221,29 @@ impl Server {
             bridges,
         };
         let bound = socket::bind(&config.socket).await.unwrap();
-        let api = Arc::new(Api::new(&config, agent.clone(), deps, stop.clone()));
+        let api = Api::for_agent(&config, agent, deps, stop.clone());
         let serving = tokio::spawn(serve(bound, api.clone()));
         let server = Self {
             api,
             dir,
-            agent,
+            cluster,
             events,
             stop,
             serving,
         };
         server.wait_until_reachable().await;
         server
+    }
+
+    /// Locks the cluster. The API waits until the guard is dropped.
+    fn cluster(&self) -> MutexGuard<'_, Cluster> {
+        self.cluster.lock()
+    }
+
+    /// Returns the API's latest request to the core.
+    fn last_request(&self) -> Request {
+        let last = self.cluster().requests.last().cloned();
+        last.expect("the core has received a request")
     }
 
     fn socket(&self) -> PathBuf {

@@ -418,7 +418,7 @@ async fn add_client(server: &Server, name: &str, expires: WallTime) -> ClientIde
         name: name.to_owned(),
         certificate,
     };
-    server.api.backend.request(request).await.unwrap();
+    server.api.agent.request(request).await.unwrap();
     ClientIdentity {
         name: name.to_owned(),
         fingerprint: certificate.fingerprint,

@@ -3,7 +3,7 @@
 use super::http::TestResponse;
 use super::{Server, views};
 use axum::http::StatusCode;
-use peer_core::io::{Request, RequestError, ResourceKind};
+use peer_core::io::Request;
 use peer_identity::certs::issue_server;
 use peer_model::https::edge::EdgeSettingsChange;
 use peer_model::https::{AcmeSettingsChange, SecretText, UnsealedExternalAccount};
@@ -26,7 +26,7 @@ async fn settings_of_edge_and_acme_change_in_one_batch() {
 
     change_settings(&server, &body).await;
 
-    let Request::Batch(batch) = server.agent.last_request() else {
+    let Request::Batch(batch) = server.last_request() else {
         panic!("the request is not a batch");
     };
     let parts: Vec<Request> = batch.parts().flatten().collect();
@@ -76,7 +76,7 @@ async fn empty_key_id_removes_external_account() {
 
     change_settings(&server, &json!({ "AcmeEabKeyId": "" })).await;
 
-    let request = server.agent.last_request();
+    let request = server.last_request();
     assert!(matches!(request, Request::UpdateAcmeSettings(change) if change.eab == Some(None)));
     server.stop().await;
 }
@@ -113,7 +113,7 @@ async fn invalid_setting_names_its_field_and_changes_nothing() {
 
     let misspelled = change_settings(&server, &json!({ "Email": "a@b" })).await;
     assert_eq!(misspelled.status, StatusCode::BAD_REQUEST);
-    assert!(server.agent.requests.lock().is_empty());
+    assert!(server.cluster().requests.is_empty());
     server.stop().await;
 }
 
@@ -127,13 +127,13 @@ async fn certificate_is_submitted_only_with_its_own_key() {
     let body = json!({ "Chain": site.chain_pem, "Key": issue().key_pem });
     let response = server.call("PUT", path, body.to_string()).await;
     assert_eq!(response.json()["PeerField"], "Key");
-    assert!(server.agent.requests.lock().is_empty());
+    assert!(server.cluster().requests.is_empty());
 
     let body = json!({ "Chain": site.chain_pem, "Key": site.key_pem });
     let response = server.call("PUT", path, body.to_string()).await;
     assert_eq!(response.status, StatusCode::OK);
 
-    let Request::AddCertificate { name, certificate } = server.agent.last_request() else {
+    let Request::AddCertificate { name, certificate } = server.last_request() else {
         panic!("the request adds no certificate");
     };
     assert_eq!(name, "own");
@@ -144,14 +144,11 @@ async fn certificate_is_submitted_only_with_its_own_key() {
 #[tokio::test]
 async fn removal_of_unknown_certificate_is_not_found() {
     let server = Server::start(None).await;
-    let error = RequestError::not_found(ResourceKind::Certificate, "*.example.com");
-    *server.agent.next_reply.lock() = Some(Err(error));
-
     let path = "/peer/tls/certificates/%2A.example.com";
     let response = server.call("DELETE", path, "").await;
 
     assert_eq!(response.status, StatusCode::NOT_FOUND);
-    let request = server.agent.last_request();
+    let request = server.last_request();
     assert!(matches!(request, Request::RemoveCertificate(name) if name == "*.example.com"));
     server.stop().await;
 }
@@ -165,7 +162,7 @@ async fn renewal_requires_a_host_name() {
 
     let path = "/peer/tls/renew?host=App.Example.com";
     server.call("POST", path, "").await;
-    let Request::RenewCertificate(host) = server.agent.last_request() else {
+    let Request::RenewCertificate(host) = server.last_request() else {
         panic!("the request renews no certificate");
     };
     assert_eq!(host.as_str(), "app.example.com");

@@ -3,10 +3,9 @@
 //! The visualizer polls unversioned, unfiltered list endpoints every second. This test checks every
 //! field that its server.js and src/data-provider.js read.
 
-use super::{Server, views};
+use super::Server;
 use axum::http::StatusCode;
-use peer_model::tasks::TaskPhase;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
     object
@@ -19,18 +18,16 @@ fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
 async fn responses_have_all_fields_visualizer_reads() {
     let server = Server::start(None).await;
     // Add a task without a container. A missing `ContainerStatus` used to crash the visualizer.
-    {
-        let mut state = server.agent.state.lock();
-        let mut waiting = views::task(&state.services[0].clone(), 9, 77, views::node_id(1));
-        waiting.task.node = None;
-        waiting.status = None;
-        state.tasks.push(waiting);
-        assert!(state.tasks.iter().any(|task| {
-            task.status
-                .as_ref()
-                .is_some_and(|s| s.phase == TaskPhase::Running)
-        }));
-    }
+    server.cluster().create_service(json!({
+        "Name": "waiting",
+        "TaskTemplate": {
+            "ContainerSpec": { "Image": "greeter:1" },
+            "Placement": { "Constraints": ["node.hostname==none"] },
+        },
+    }));
+    assert_eq!(server.cluster().task("waiting", 1).task.node, None);
+    assert!(server.cluster().task("web", 1).is_running());
+
     let list = async |path: &str| {
         let response = server.get(path).await;
         assert_eq!(response.status, StatusCode::OK, "{path}");

@@ -183,7 +183,10 @@ async fn add_secrets(
         return Ok(());
     }
 
-    let secrets = context.agent.objects(ObjectKind::Secret).await;
+    let secrets = context
+        .agent
+        .query(move |core| core.query().objects(ObjectKind::Secret))
+        .await;
     for view in secrets.map_err(unreachable)? {
         if mounted
             .iter()

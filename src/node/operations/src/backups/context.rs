@@ -1,13 +1,13 @@
 //! The parts of the agent that backups and restores use.
 
-use crate::backend::Backend;
+use crate::AgentHandle;
 use crate::containers::ContainerNodes;
 use crate::volumes::Coordinator;
 use std::sync::Arc;
 
 /// Access to the core, and to the volumes and the containers of any node.
 pub struct BackupContext {
-    pub(super) agent: Arc<dyn Backend>,
+    pub(super) agent: AgentHandle,
     pub(super) coordinator: Arc<Coordinator>,
     pub(super) containers: Arc<dyn ContainerNodes>,
 }

@@ -20,7 +20,7 @@ pub use context::BackupContext;
 use crate::agent_handle::AgentHandle;
 use operation::OperationRun;
 use peer_core::io::RequestError;
-use peer_core::view::AssignedOperation;
+use peer_core::view::{AssignedOperation, OpenRepository};
 use peer_core::work::WorkKind;
 use peer_io_util::task;
 use peer_model::backups::RepositoryRequest;
@@ -125,10 +125,7 @@ async fn remove_own_locks(
         .query(|core| core.query().repositories_to_unlock())
         .await?
     {
-        let repository = context
-            .agent
-            .open_repository(Some(name), String::new())
-            .await?;
+        let repository = open_repository(&context.agent, Some(name), String::new()).await?;
         if let Ok(restic) = Restic::new(repository.access).await {
             try_unlock(&restic).await;
         }
@@ -175,4 +172,20 @@ async fn watch_version(agent: &AgentHandle) -> Result<(), RequestError> {
             check_at = Some(Instant::now() + VERSION_CHECK_INTERVAL);
         }
     }
+}
+
+/// Returns the repository `name`, or else the default one for `volume`.
+pub async fn open_repository(
+    agent: &AgentHandle,
+    name: Option<String>,
+    volume: String,
+) -> Result<OpenRepository, RequestError> {
+    let opening = agent.query(move |core| {
+        let name = match name {
+            Some(name) => name,
+            None => core.query().default_repository(&volume)?,
+        };
+        core.query().open_repository(&name)
+    });
+    opening.await?
 }

@@ -9,7 +9,7 @@
 
 use super::command::{CommandError, TaskCommand};
 use super::container::TaskContainer;
-use super::try_unlock;
+use super::{open_repository, try_unlock};
 use crate::SnapshotScope;
 use crate::backups::BackupContext;
 use crate::volumes::hold::Holds;
@@ -152,11 +152,7 @@ impl<'a> OperationRun<'a> {
 
     async fn restic(&self) -> Result<Restic, OperationError> {
         let name = Some(self.assigned.repository.clone());
-        let repository = self
-            .context
-            .agent
-            .open_repository(name, String::new())
-            .await?;
+        let repository = open_repository(&self.context.agent, name, String::new()).await?;
         Ok(Restic::new(repository.access).await?)
     }
 
@@ -325,7 +321,13 @@ impl<'a> OperationRun<'a> {
     }
 
     async fn write_cluster(&self, uploads: &mut [Upload]) -> Result<(), OperationError> {
-        let plaintext = peer_cluster_backup::encode(&self.context.agent.backup().await?)?;
+        let plaintext = peer_cluster_backup::encode(
+            &self
+                .context
+                .agent
+                .query(|core| core.query().backup())
+                .await??,
+        )?;
         if plaintext.len() > MAX_BACKUP_BYTES {
             return Err(peer_cluster_backup::BackupError::TooLarge.into());
         }

@@ -1,7 +1,7 @@
 //! Findings that are derived from the nodes' reports and the network probes.
 
 use super::NodeReport;
-use crate::backend::Snapshot;
+use crate::Snapshot;
 use peer_api_types::{Check, CheckedPath, Finding, NetworkCheck, PathState, Severity};
 use peer_core::view::NodeView;
 use peer_model::ids::NodeId;

@@ -33,10 +33,9 @@ pub use machine::Machine;
 pub use peer_api_types::{Check, Finding};
 pub use stream::{DoctorService, NodeChecks, NodeReport};
 
-use crate::backend::{Snapshot, SnapshotScope};
-use crate::networks;
 use crate::networks::probe::Routers;
 use crate::volumes::Coordinator;
+use crate::{Snapshot, SnapshotScope, networks};
 use futures_util::StreamExt;
 use peer_api_types::Diagnosis;
 use peer_core::io::RequestError;
@@ -102,7 +101,13 @@ pub async fn diagnose(
     findings.extend(host_findings);
     findings.extend(move_notes);
     if !machine_only {
-        findings.extend(backups::notes(&snapshot, &agent.repositories().await?).await);
+        findings.extend(
+            backups::notes(
+                &snapshot,
+                &agent.query(|core| core.query().repositories()).await?,
+            )
+            .await,
+        );
     }
     if let Some(network) = &network {
         findings.extend(cluster::cluster_findings(&snapshot, &reports, network));

@@ -6,8 +6,8 @@
 //! The server may be a worker, so the client limits and cleans everything that it receives.
 
 use super::{Machine, cluster, hosts, systems, targets};
+use crate::SnapshotScope;
 use crate::agent_handle::AgentHandle;
-use crate::backend::{Backend, SnapshotScope};
 use futures_util::future::BoxFuture;
 use peer_api_types::{Check, Condition, ConditionKind, Finding, Severity, Subject};
 use peer_core::io::{BarrierKind, Request};

@@ -2,7 +2,7 @@
 
 use super::cluster::{self, Reports};
 use super::{NodeReport, group};
-use crate::backend::Snapshot;
+use crate::Snapshot;
 use crate::views::{self, node_id};
 use peer_api_types::{
     Check, CheckedPath, Condition, ConditionKind, Finding, NetworkCheck, PathState, Severity,

@@ -3,9 +3,8 @@
 //! In follow mode, it adds new tasks and retries the nodes that have failed.
 
 use super::{LogItem, LogLine, LogRequest, LogSource, LogStream, merge};
-use crate::OperationError;
 use crate::agent_handle::AgentHandle;
-use crate::backend::{Backend, Selection, Snapshot, SnapshotScope};
+use crate::{OperationError, Selection, Snapshot, SnapshotScope};
 use peer_core::view::{NodeView, TaskView};
 use peer_io_util::task;
 use peer_model::ids::{NodeId, PublicId, ServiceId, TaskId};
@@ -45,7 +44,7 @@ pub async fn read_service(
     };
 
     let target = LogTarget::Service(view.service.public_id());
-    let reader = LogReader::new(target, request, Arc::new(agent), source);
+    let reader = LogReader::new(target, request, agent, source);
     Ok(reader.spawn(snapshot, |item, _, _| item, CancellationToken::new()))
 }
 
@@ -74,7 +73,7 @@ pub struct LogReader {
     request: LogRequest,
     /// When the request arrived, in nanoseconds since the Unix epoch.
     started_ns: u64,
-    backend: Arc<dyn Backend>,
+    agent: AgentHandle,
     source: Arc<dyn LogSource>,
     nodes: BTreeMap<NodeId, NodeStreamState>,
     /// The tasks whose logs were already requested.
@@ -142,14 +141,14 @@ impl LogReader {
     pub fn new(
         target: LogTarget,
         request: LogRequest,
-        backend: Arc<dyn Backend>,
+        agent: AgentHandle,
         source: Arc<dyn LogSource>,
     ) -> Self {
         Self {
             target,
             request,
             started_ns: super::now_ns(),
-            backend,
+            agent,
             source,
             nodes: BTreeMap::new(),
             tasks: BTreeMap::new(),
@@ -227,7 +226,7 @@ impl LogReader {
             LogTarget::Task(id) => Selection::Tasks([id].into()),
         };
         let snapshot = self
-            .backend
+            .agent
             .select(SnapshotScope::ALL, selection)
             .await
             .ok()?;

@@ -4,7 +4,7 @@
 //! `TunnelBlocked` if the other node's agent responds but its router does not, and `Blocked` if
 //! neither responds.
 
-use crate::backend::Snapshot;
+use crate::Snapshot;
 use crate::networks::probe::{PathProbe, ProbeError, ProbeReport, Routers};
 use futures_util::{StreamExt, stream};
 use peer_api_types::{CheckedNode, CheckedPath, NetworkCheck, PathState};

@@ -2,8 +2,8 @@
 
 use super::locks::NameLocks;
 use super::protocol::VolumeNodes;
+use crate::AgentHandle;
 use crate::agent_handle::{ACTOR, current_actor};
-use crate::backend::Backend;
 use peer_io_util::task;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -11,7 +11,7 @@ use tracing::Instrument;
 
 /// Reads and writes the volumes of any node, and changes their bindings. An agent has one.
 pub struct Coordinator {
-    pub(crate) agent: Arc<dyn Backend>,
+    pub(crate) agent: AgentHandle,
     pub(crate) nodes: Arc<dyn VolumeNodes>,
     /// The volumes whose transfer this node is coordinating.
     pub(super) transfers: NameLocks,
@@ -21,7 +21,7 @@ pub struct Coordinator {
 impl Coordinator {
     /// Creates a coordinator whose transfers end when `stop` is cancelled.
     pub fn new(
-        agent: Arc<dyn Backend>,
+        agent: AgentHandle,
         nodes: Arc<dyn VolumeNodes>,
         stop: CancellationToken,
     ) -> Arc<Self> {

@@ -129,11 +129,14 @@ async fn is_undone(engine: &EngineProxy, undo: Request) -> bool {
 /// Fails if the cluster network of one of `bridges` no longer exists, or if that is unknown.
 async fn check_networks_exist(api: &Api, bridges: &[Bridge]) -> Result<(), ApiError> {
     // A worker has no barrier. A full node without a quorum continues with its own state.
-    if !api.backend.is_worker() {
+    if !api.agent.is_worker() {
         consistency::is_current(api).await;
     }
 
-    let networks = api.backend.objects(ObjectKind::Network).await?;
+    let networks = api
+        .agent
+        .query(move |core| core.query().objects(ObjectKind::Network))
+        .await?;
     for bridge in bridges {
         if !networks.iter().any(|view| view.object.id == bridge.network) {
             return Err(RequestError::not_found(ResourceKind::Network, &bridge.name).into());

@@ -72,7 +72,7 @@ async fn translate_event(api: &Api, line: &str) -> Option<String> {
         return None;
     }
 
-    let snapshot = api.backend.snapshot(SnapshotScope::NETWORKS).await.ok()?;
+    let snapshot = api.agent.snapshot(SnapshotScope::NETWORKS).await.ok()?;
     let networks = snapshot.networks;
     let view = networks.iter().find(|view| view.object.id == network)?;
     event.edit_object("Actor", |actor| {

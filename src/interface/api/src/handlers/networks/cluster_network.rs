@@ -10,7 +10,7 @@ use peer_operations::{SnapshotScope, networks};
 
 /// Handles `GET /peer/network/settings`.
 pub async fn settings(api: &Api) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::CLUSTER).await?;
     let settings = snapshot.network_status.settings;
 
     let pools = settings.address_pools.iter().map(ToString::to_string);
@@ -30,12 +30,12 @@ pub async fn update_settings(api: &Api, call: &ParsedRequest) -> ApiResult {
     }
 
     let request = CoreRequest::SetNetworkSettings(change);
-    response::updated(api.backend.request(request).await?)
+    response::updated(api.agent.request(request).await?)
 }
 
 /// Fails if encryption is on, and a network was created with the option `encrypted`.
 async fn check_no_network_requires_encryption(api: &Api) -> Result<(), ApiError> {
-    let snapshot = api.backend.snapshot(SnapshotScope::NETWORKS).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::NETWORKS).await?;
     if !snapshot.network_status.settings.encrypted {
         return Ok(());
     }
@@ -56,6 +56,6 @@ async fn check_no_network_requires_encryption(api: &Api) -> Result<(), ApiError>
 
 /// Handles `GET /peer/network/check`: makes every node probe all others.
 pub async fn check(api: &Api) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::NODES).await?;
     response::ok(&networks::check::probe_all(&*api.deps.routers, &snapshot).await)
 }

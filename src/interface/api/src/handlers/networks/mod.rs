@@ -120,7 +120,7 @@ async fn is_engine_network(api: &Api, reference: &str) -> Result<bool, ApiError>
 /// Removes a cluster network, and its bridge on this node.
 async fn remove(api: &Api, view: &NetworkView) -> Result<(), RequestError> {
     if view.is_ingress {
-        api.backend.request(CoreRequest::RemoveIngress).await?;
+        api.agent.request(CoreRequest::RemoveIngress).await?;
         return Ok(());
     }
 
@@ -129,7 +129,7 @@ async fn remove(api: &Api, view: &NetworkView) -> Result<(), RequestError> {
         id: view.object.id,
         created: Some(view.object.created),
     };
-    api.backend.request(request).await?;
+    api.agent.request(request).await?;
 
     if let Some(bridges) = &api.deps.bridges {
         bridges.remove_if_unused(&view.object.name).await;
@@ -154,7 +154,7 @@ async fn removal_error(api: &Api, view: &NetworkView, error: RequestError) -> Ap
 
 /// Returns `service ID` for one of the services with these names.
 async fn describe_first_service(api: &Api, names: &[String]) -> String {
-    let snapshot = api.backend.snapshot(SnapshotScope::SERVICES).await;
+    let snapshot = api.agent.snapshot(SnapshotScope::SERVICES).await;
     let services = snapshot.map(|all| all.services).unwrap_or_default();
 
     match services
@@ -309,11 +309,7 @@ pub async fn forward(api: &Api, segments: &[&str], request: Request) -> ApiResul
 }
 
 async fn networks(api: &Api) -> Result<Vec<NetworkView>, ApiError> {
-    Ok(api
-        .backend
-        .snapshot(SnapshotScope::NETWORKS)
-        .await?
-        .networks)
+    Ok(api.agent.snapshot(SnapshotScope::NETWORKS).await?.networks)
 }
 
 /// Looks up a cluster network. Returns `None` if the engine must handle `reference` instead.
@@ -496,7 +492,7 @@ async fn peers(api: &Api, network: ObjectId) -> Result<Vec<NetworkPeer>, ApiErro
         tasks: true,
         ..SnapshotScope::NODES
     };
-    let snapshot = api.backend.snapshot(scope).await?;
+    let snapshot = api.agent.snapshot(scope).await?;
 
     let users: BTreeSet<NodeId> = snapshot
         .tasks
@@ -767,7 +763,7 @@ async fn validate_cluster_network(
 
     check_config_from(spec)?;
     let ignored = if driver == OVERLAY {
-        let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+        let snapshot = api.agent.snapshot(SnapshotScope::CLUSTER).await?;
         validate_overlay(spec, snapshot.network_status.settings.encrypted)?
     } else {
         validate_node_local(spec)?
@@ -808,7 +804,7 @@ async fn create_cluster_network(
             data: Vec::new(),
         }
     };
-    let mut receipt = api.backend.request(request).await?;
+    let mut receipt = api.agent.request(request).await?;
 
     // After a timeout the network exists anyway, and gets its subnet when there is a leader.
     let is_overlay = spec.driver.as_deref() == Some(OVERLAY);

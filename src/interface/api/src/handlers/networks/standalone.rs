@@ -17,14 +17,16 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use peer_api_types::{NetworkCreateRequest, percent_encode};
+use peer_core::Core;
 use peer_core::view::ObjectView;
 use peer_engine::Bridges;
 use peer_engine::docker::networks::{NetworkGuard, name_beside_swarm};
 use peer_engine::docker::{NetworkRequest, dns};
 use peer_model::ids::ObjectId;
-use peer_model::networks::{INGRESS_NETWORK, OverlayAttachment, is_node_local};
+use peer_model::networks::{INGRESS_NETWORK, Ipv4Net, OverlayAttachment, is_node_local};
 use peer_model::secrets::{Object, ObjectKind, ResolvedNetwork};
 use peer_model::spec::DnsConfig;
+use peer_network::table::Address;
 use peer_network::table::Target;
 use peer_operations::SnapshotScope;
 use peer_operations::engine_proxy::EngineProxy;
@@ -168,7 +170,10 @@ pub async fn disconnect(
 }
 
 async fn networks(api: &Api) -> Result<Vec<ObjectView>, ApiError> {
-    Ok(api.backend.objects(ObjectKind::Network).await?)
+    Ok(api
+        .agent
+        .query(move |core| core.query().objects(ObjectKind::Network))
+        .await?)
 }
 
 /// Converts a cluster network's id, or the abbreviation that `docker network ls` prints, to its
@@ -397,7 +402,11 @@ async fn await_attachment(
     let deadline = Instant::now() + ALLOCATION_TIMEOUT;
 
     while Instant::now() < deadline {
-        let Some(attachment) = api.backend.standalone_attachment(network.id).await? else {
+        let id = network.id;
+        let querying = api
+            .agent
+            .query(move |core| core.query().standalone_attachment(id));
+        let Some(attachment) = querying.await? else {
             sleep(ALLOCATION_POLL_INTERVAL).await;
             continue;
         };
@@ -416,7 +425,7 @@ async fn await_attachment(
         });
     }
 
-    let cluster = api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster;
+    let cluster = api.agent.snapshot(SnapshotScope::CLUSTER).await?.cluster;
     let reason = if cluster.leader.is_some() && cluster.has_quorum {
         format!(
             "the leader has not allocated any; check that the network has a subnet with peer \
@@ -436,7 +445,11 @@ async fn check_static_address(
     network: ObjectId,
     address: Ipv4Addr,
 ) -> Result<(), ApiError> {
-    match api.backend.network_address(address).await? {
+    match api
+        .agent
+        .query(move |core| table_entry(core, address))
+        .await?
+    {
         Some(entry)
             if entry.network == network && !matches!(entry.target, Target::Container(_)) =>
         {
@@ -501,4 +514,11 @@ fn mounts_resolv_conf(binds: &[String], mounts: &[RawObject]) -> bool {
     bind_targets
         .chain(mount_targets)
         .any(|target| target == dns::RESOLV_CONF)
+}
+
+/// Returns the most specific entry of this node's network table that covers `address`.
+fn table_entry(core: &Core, address: Ipv4Addr) -> Option<Address> {
+    let addresses = &core.query().network_table()?.addresses;
+    let mut prefixes = std::iter::successors(Some(Ipv4Net::from(address)), Ipv4Net::supernet);
+    prefixes.find_map(|prefix| addresses.get(&prefix)).cloned()
 }

@@ -26,10 +26,7 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     let selection = Selection::FilteredServices(Box::new(move |service, spec| {
         selected.matches_service(service, spec)
     }));
-    let snapshot = api
-        .backend
-        .select(SnapshotScope::SERVICES, selection)
-        .await?;
+    let snapshot = api.agent.select(SnapshotScope::SERVICES, selection).await?;
 
     let matching = snapshot
         .services
@@ -47,7 +44,7 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
 
 async fn snapshot(api: &Api, service: &str) -> Result<Snapshot, ApiError> {
     Ok(api
-        .backend
+        .agent
         .select(SnapshotScope::SERVICES, Selection::service(service))
         .await?)
 }
@@ -105,7 +102,7 @@ async fn write(
     request: CoreRequest,
     warnings: Vec<Warning>,
 ) -> Result<WriteReceipt, ApiError> {
-    let mut receipt = api.backend.request(request).await.map_err(to_api_error)?;
+    let mut receipt = api.agent.request(request).await.map_err(to_api_error)?;
     receipt.warnings.splice(..0, warnings);
     Ok(receipt)
 }
@@ -238,5 +235,5 @@ pub async fn remove(api: &Api, service: &str) -> ApiResult {
         id: service.id,
         created: Some(service.created),
     };
-    response::updated(api.backend.request(request).await?)
+    response::updated(api.agent.request(request).await?)
 }

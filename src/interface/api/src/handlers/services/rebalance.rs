@@ -25,11 +25,12 @@ pub async fn rebalance(api: &Api, call: &ParsedRequest) -> ApiResult {
         ));
     }
 
-    let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::ALL).await?;
     let services = select_services(&snapshot, &body)?;
+    let ids = Vec::from_iter(services.iter().map(|view| view.service.id));
     let plans = api
-        .backend
-        .rebalance_plan(services.iter().map(|view| view.service.id).collect())
+        .agent
+        .query(move |core| core.query().rebalance_plan(&ids))
         .await?;
 
     let mut results = Vec::new();
@@ -55,7 +56,7 @@ pub async fn rebalance(api: &Api, call: &ParsedRequest) -> ApiResult {
 
     let mut warnings = Vec::new();
     if !parts.is_empty() {
-        warnings = api.backend.request(Request::batch(parts)).await?.warnings;
+        warnings = api.agent.request(Request::batch(parts)).await?.warnings;
     }
 
     response::ok(&RebalanceResponse {
@@ -111,7 +112,7 @@ fn render_moves(moves: &Moves, snapshot: &Snapshot) -> Vec<TaskMove> {
 
 /// Handles `GET /peer/settings`.
 pub async fn settings(api: &Api) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::CLUSTER).await?;
     let rebalance = Some(snapshot.cluster.rebalance_policy.as_str().to_owned());
     response::ok(&ClusterSettings {
         rebalance,
@@ -138,5 +139,5 @@ pub async fn update_settings(api: &Api, call: &ParsedRequest) -> ApiResult {
     if parts.is_empty() {
         return response::ok(&UpdateResponse::default());
     }
-    response::updated(api.backend.request(Request::batch(parts)).await?)
+    response::updated(api.agent.request(Request::batch(parts)).await?)
 }

@@ -41,12 +41,12 @@ pub async fn rotate(api: &Api) -> ApiResult {
         return Err(ApiError::new(StatusCode::CONFLICT, reason));
     }
 
-    response::updated(api.backend.request(replace_key()?).await?)
+    response::updated(api.agent.request(replace_key()?).await?)
 }
 
 /// Returns the cluster's autolock setting.
 pub async fn current(api: &Api) -> Result<Autolock, ApiError> {
-    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::CLUSTER).await?;
     Ok(snapshot.cluster.autolock)
 }
 

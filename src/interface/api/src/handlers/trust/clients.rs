@@ -25,7 +25,7 @@ impl From<CertError> for ApiError {
 /// Lists the known clients. The backend returns them sorted by name.
 pub async fn list(api: &Api) -> ApiResult {
     let now = wall_time();
-    let clients = api.backend.api_clients(None).await?;
+    let clients = api.agent.query(|core| core.query().api_clients()).await?;
 
     let rendered: Vec<_> = clients
         .into_iter()
@@ -86,7 +86,7 @@ pub async fn issue(api: &Api, call: &ParsedRequest) -> ApiResult {
         name: name.clone(),
         certificate,
     };
-    let receipt = api.backend.request(request).await?;
+    let receipt = api.agent.request(request).await?;
 
     // The receipt of a retry can be that of an earlier attempt, which stored another key.
     let identity = ClientIdentity {
@@ -122,7 +122,7 @@ pub async fn revoke(api: &Api, name: &str) -> ApiResult {
     let request = CoreRequest::RevokeClient {
         name: name.to_owned(),
     };
-    let receipt = api.backend.request(request).await?;
+    let receipt = api.agent.request(request).await?;
     tracing::info!(client = name, "revoked the certificates of an API client");
 
     response::ok(&UpdateResponse {
@@ -147,7 +147,7 @@ fn validate_name(name: &str) -> Result<(), ApiError> {
 
 /// Returns the API's CA with its key.
 pub async fn current_ca(api: &Api) -> Result<UnsealedApiCa, ApiError> {
-    api.backend.api_ca().await?.ok_or_else(|| {
+    api.agent.query(|core| core.query().api_ca()).await?.ok_or_else(|| {
         ApiError::unavailable(
             "this node has not received the API's CA: try again in a moment, or create one with \
              `peer cluster rotate-keys`",
@@ -157,7 +157,11 @@ pub async fn current_ca(api: &Api) -> Result<UnsealedApiCa, ApiError> {
 
 /// Returns the role of a client. Returns 403 unless its key is listed and has not expired.
 pub async fn role_of(api: &Api, client: &ClientIdentity) -> Result<ClientRole, ApiError> {
-    let listed = api.backend.api_clients(Some(client.name.clone())).await?;
+    let name = client.name.clone();
+    let listed = api
+        .agent
+        .query(move |core| core.query().api_client(&name).cloned())
+        .await?;
     let mut certificates = listed.iter().flat_map(|listed| &listed.certificates);
     let found = certificates.find(|certificate| certificate.fingerprint == client.fingerprint);
 
@@ -178,7 +182,7 @@ pub async fn role_of(api: &Api, client: &ClientIdentity) -> Result<ClientRole, A
 /// Handles `POST /peer/rotate-keys`.
 pub async fn rotate(api: &Api) -> ApiResult {
     let request = CoreRequest::batch(key_rotation(api).await?);
-    let receipt = api.backend.request(request).await?;
+    let receipt = api.agent.request(request).await?;
     tracing::info!("rotated the cluster key and the API's CA, and requested new node keys");
 
     response::ok(&UpdateResponse {
@@ -190,7 +194,7 @@ pub async fn rotate(api: &Api) -> ApiResult {
 /// Returns the parts of a batch that replace the cluster key, the API's CA and the nodes' keys.
 pub async fn key_rotation(api: &Api) -> Result<Vec<CoreRequest>, ApiError> {
     // The previous CA cross-signs the new one, so clients that trust it accept the new CA too.
-    let previous = api.backend.api_ca().await?;
+    let previous = api.agent.query(|core| core.query().api_ca()).await?;
     let ca = certs::new_ca(previous.as_ref(), wall_time())?;
     let replaces = previous.map(|previous| previous.cert_pem);
 

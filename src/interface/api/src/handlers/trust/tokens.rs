@@ -83,7 +83,7 @@ impl TokenOptions {
 
 /// Handles `GET /peer/tokens`: lists the issued tokens, oldest first.
 pub async fn list(api: &Api) -> ApiResult {
-    let tokens = api.backend.join_tokens().await?;
+    let tokens = api.agent.query(|core| core.query().join_tokens()).await?;
     response::ok(&tokens.iter().map(render).collect::<Vec<_>>())
 }
 
@@ -120,7 +120,7 @@ async fn create(api: &Api, options: TokenOptions, mut parts: Vec<CoreRequest>) -
         max_uses,
     } = options;
 
-    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::CLUSTER).await?;
     let (token, secret) = Token::generate(snapshot.cluster.id)
         .map_err(|error| ApiError::unavailable(error.to_string()))?;
 
@@ -130,7 +130,7 @@ async fn create(api: &Api, options: TokenOptions, mut parts: Vec<CoreRequest>) -
         lifetime,
         max_uses,
     });
-    let receipt = api.backend.request(CoreRequest::batch(parts)).await?;
+    let receipt = api.agent.request(CoreRequest::batch(parts)).await?;
 
     // The receipt of a retry can be that of an earlier attempt, which stored another token.
     let id = token.id();
@@ -143,7 +143,7 @@ async fn create(api: &Api, options: TokenOptions, mut parts: Vec<CoreRequest>) -
     }
 
     // The core has computed the time of expiry.
-    let tokens = api.backend.join_tokens().await?;
+    let tokens = api.agent.query(|core| core.query().join_tokens()).await?;
     let stored = tokens.iter().find(|(stored, _)| stored.id() == id);
 
     response::ok(&IssueTokenResponse {
@@ -159,7 +159,7 @@ async fn create(api: &Api, options: TokenOptions, mut parts: Vec<CoreRequest>) -
 
 /// Handles `POST /peer/tokens/ID/revoke`. A unique prefix of the id is enough.
 pub async fn revoke(api: &Api, prefix: &str) -> ApiResult {
-    let tokens = api.backend.join_tokens().await?;
+    let tokens = api.agent.query(|core| core.query().join_tokens()).await?;
     let matching: Vec<_> = tokens
         .iter()
         .map(|(token, _)| token.id())
@@ -181,7 +181,7 @@ pub async fn revoke(api: &Api, prefix: &str) -> ApiResult {
         }
     };
 
-    response::updated(api.backend.request(CoreRequest::RevokeToken { id }).await?)
+    response::updated(api.agent.request(CoreRequest::RevokeToken { id }).await?)
 }
 
 /// Returns the tokens of `GET /swarm`. A role whose token is unavailable gets a placeholder, so that
@@ -198,8 +198,14 @@ pub async fn standing(api: &Api, snapshot: &Snapshot) -> Result<JoinTokens, Requ
     };
 
     loop {
-        let full = api.backend.standing_token(Role::Full).await?;
-        let worker = api.backend.standing_token(Role::Worker).await?;
+        let full = api
+            .agent
+            .query(|core| core.query().standing_token(Role::Full).ok())
+            .await?;
+        let worker = api
+            .agent
+            .query(|core| core.query().standing_token(Role::Worker).ok())
+            .await?;
         if full.is_some() || worker.is_some() || Instant::now() >= deadline {
             return Ok(JoinTokens {
                 worker: render(worker),
@@ -238,8 +244,11 @@ pub async fn removal_warnings(
 
     let mut messages = Vec::new();
     if let Some(id) = admission.and_then(|admission| admission.token) {
-        let issued = api.backend.join_tokens().await?;
-        let standing = api.backend.standing_token(Role::Worker).await?;
+        let issued = api.agent.query(|core| core.query().join_tokens()).await?;
+        let standing = api
+            .agent
+            .query(|core| core.query().standing_token(Role::Worker).ok())
+            .await?;
         let is_valid_issued = issued
             .iter()
             .any(|(token, state)| token.id() == id && *state == TokenState::Valid);

@@ -38,7 +38,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Handles `GET /peer/volumes`. With `node`, lists only that node's bindings and queries no engine.
 pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::ALL).await?;
     let Some(node) = node_parameter(&snapshot, &call.query, "node")? else {
         let mut list = collect(api, &snapshot).await;
         list.volumes.retain(concerns_cluster);
@@ -57,7 +57,7 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
 
 /// Handles `GET /peer/volumes/NAME`.
 pub async fn inspect(api: &Api, name: &str) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::ALL).await?;
     match find_listed(api, &snapshot, name).await {
         Some(volume) => response::ok(&volume),
         None => Err(RequestError::not_found(ResourceKind::Volume, name).into()),
@@ -296,13 +296,13 @@ async fn check_release(
 
 /// Handles `POST /peer/volumes/NAME/release`.
 pub async fn release(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::ALL).await?;
     let view = binding(api, &snapshot, name).await?;
     if !call.query.flag("force") {
         check_release(api, &snapshot, view).await?;
     }
 
-    let mut receipt = api.backend.request(release_request(view)).await?;
+    let mut receipt = api.agent.request(release_request(view)).await?;
     let warning = Warning::new(WarningCode::General, release_warning(view, &snapshot));
     receipt.warnings.push(warning);
     response::updated(receipt)
@@ -342,7 +342,7 @@ pub async fn remove_from_engine(
     request: Request,
 ) -> ApiResult {
     let response = passthrough::forward(engine, request).await?;
-    if !response.status().is_success() || api.backend.is_worker() {
+    if !response.status().is_success() || api.agent.is_worker() {
         return Ok(response);
     }
 
@@ -355,7 +355,7 @@ pub async fn remove_from_engine(
 
 /// Releases a volume if it is bound to this node, and no service uses it.
 async fn release_if_unused(api: &Api, name: &str) -> Result<(), ApiError> {
-    let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::ALL).await?;
     let Some(view) = snapshot.volume(name) else {
         return Ok(());
     };
@@ -369,20 +369,20 @@ async fn release_if_unused(api: &Api, name: &str) -> Result<(), ApiError> {
     }
 
     check_release(api, &snapshot, view).await?;
-    api.backend.request(release_request(view)).await?;
+    api.agent.request(release_request(view)).await?;
     Ok(())
 }
 
 /// Handles `GET /peer/nodes/ID/volume-moves`.
 pub async fn plan_drain(api: &Api, node: &str) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::ALL).await?;
     let node = lookup::node(&snapshot, node)?.id;
     response::ok(&transfer::plan_drain(&api.deps.volumes, &snapshot, node).await?)
 }
 
 /// Handles `POST /peer/volumes/NAME/move`.
 pub async fn move_to_node(api: &Arc<Api>, name: &str, call: &ParsedRequest) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::ALL).await?;
 
     // With `from`, a volume that is no longer on that node needs no move.
     let from = node_parameter(&snapshot, &call.query, "from")?;
@@ -436,7 +436,7 @@ pub async fn import(api: &Arc<Api>, name: &str, request: Request) -> ApiResult {
         }
 
         let query = Query::from_uri(&parts.uri)?;
-        let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+        let snapshot = api.agent.snapshot(SnapshotScope::ALL).await?;
         let node = node_parameter(&snapshot, &query, "node")?;
         let replace = query.flag("replace");
         let bytes = archive_bytes(&query, &parts.headers)?;
@@ -471,7 +471,7 @@ fn archive_bytes(query: &Query, headers: &HeaderMap) -> Result<u64, ApiError> {
 
 /// Handles `POST /peer/volumes/NAME/export`.
 pub async fn export(api: &Arc<Api>, name: &str, call: &ParsedRequest) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+    let snapshot = api.agent.snapshot(SnapshotScope::ALL).await?;
     binding(api, &snapshot, name).await?;
 
     let mut items = transfer::start_export(

@@ -76,7 +76,11 @@ impl DumpRestore {
                 continue;
             }
 
-            let scope = context.agent.dump_scope(part.source().to_owned()).await?;
+            let volume = part.source().to_owned();
+            let scope = context
+                .agent
+                .query(move |core| core.query().dump_scope(&volume))
+                .await?;
             let plan = load_plan(part, scope)?;
             check_is_complete(part, &plan, &parts)?;
             loads.push(Load {

@@ -1,36 +1,18 @@
-//! The handlers' interface to the agent: cluster snapshots and write requests.
-//!
-//! A snapshot is taken in a single query, so it is consistent. [`Backend`] is a trait so that tests
-//! can use a fake agent.
+//! A copy of the core's objects. It is taken in a single query, so it is consistent.
 
 use crate::agent_handle::{AgentHandle, relaying_worker};
 use crate::attempts;
-use futures_util::future::BoxFuture;
-use peer_api_types::{CanaryStatus, Condition, QueuedRequest, Repo, RunList, Warning};
-use peer_core::io::{Fingerprint, Reply, Request, RequestError};
+use peer_api_types::{Condition, QueuedRequest};
+use peer_core::io::RequestError;
 use peer_core::view::{
-    AcmeView, CertificateView, ClusterView, DumpScope, HostCertificateView, LogStatus,
-    NetworkStatusView, NetworkView, NodeView, ObjectView, OpenRepository, RebalanceError,
-    ReceiverView, RevisionView, RouteView, ServiceView, TaskView, VolumeView,
+    ClusterView, LogStatus, NetworkStatusView, NetworkView, NodeView, ServiceView, TaskView,
+    VolumeView,
 };
 use peer_core::{Core, Query};
-use peer_crypto::TokenSecret;
-use peer_model::audit::AuditEntry;
-use peer_model::cluster_backup::Backup;
-use peer_model::https::edge::EdgeSettings;
-use peer_model::https::host::HostName;
-use peer_model::ids::{CommandId, NodeId, ObjectId, ServiceId, TaskId};
-use peer_model::networks::{Ipv4Net, OverlayAttachment};
-use peer_model::secrets::ObjectKind;
+use peer_model::ids::{NodeId, ObjectId, TaskId};
 use peer_model::services::Service;
-use peer_model::services::rebalance::Moves;
 use peer_model::spec::{Protocol, PublishMode, ServiceSpec};
-use peer_model::time::WallTime;
-use peer_model::trust::access::{ApiClient, UnsealedApiCa};
-use peer_model::trust::{JoinToken, Role, TokenState};
-use peer_network::table::Address;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
 
 /// Selects the lists to include in a [`Snapshot`]. The other lists stay empty, which keeps polling
 /// cheap.
@@ -346,149 +328,18 @@ impl Snapshot {
     }
 }
 
-/// The routes, their certificates and their settings at one instant. It contains no key.
-pub struct HttpsSnapshot {
-    /// All routes, ordered by host and path.
-    pub routes: Vec<RouteView>,
-    /// The certificate of each host that has a route with TLS.
-    pub host_certificates: BTreeMap<HostName, HostCertificateView>,
-    /// The stored certificates, and those that hosts wait for.
-    pub certificates: Vec<CertificateView>,
-    /// The settings with which the cluster orders certificates.
-    pub acme: AcmeView,
-    /// The settings of the listeners that serve the routes.
-    pub edge: EdgeSettings,
-}
-
-/// The result of [`peer_core::Query::rebalance_plan`]: one entry for each service.
-pub type RebalancePlan = Vec<Result<Moves, RebalanceError>>;
-
-/// The agent operations that the handlers use. Every method fails once the agent has stopped.
-pub trait Backend: Send + Sync + 'static {
+impl AgentHandle {
     /// Returns a snapshot with the lists selected by `scope`.
-    fn snapshot(&self, scope: SnapshotScope) -> BoxFuture<'_, Result<Snapshot, RequestError>> {
-        self.select(scope, Selection::All)
+    pub async fn snapshot(&self, scope: SnapshotScope) -> Result<Snapshot, RequestError> {
+        self.select(scope, Selection::All).await
     }
 
     /// Returns a snapshot whose lists contain at least the selected objects.
-    fn select(
-        &self,
-        scope: SnapshotScope,
-        selection: Selection,
-    ) -> BoxFuture<'_, Result<Snapshot, RequestError>>;
-
-    /// Returns the retained revisions of a service, oldest first.
-    fn revisions(
-        &self,
-        service: ServiceId,
-    ) -> BoxFuture<'_, Result<Vec<RevisionView>, RequestError>>;
-
-    /// Returns a service's latest canary release, with its samples.
-    fn canary(
-        &self,
-        service: ServiceId,
-    ) -> BoxFuture<'_, Result<Option<CanaryStatus>, RequestError>>;
-
-    /// Returns the runs of a service and of the jobs that it owns, unless the service is gone.
-    fn runs(&self, service: ServiceId) -> BoxFuture<'_, Result<Option<RunList>, RequestError>>;
-
-    /// Returns the routes, their certificates and their settings.
-    fn https(&self) -> BoxFuture<'_, Result<HttpsSnapshot, RequestError>>;
-
-    /// Returns what the removal of `node` means for the routes and their certificates.
-    fn https_removal_warnings(
-        &self,
-        node: NodeId,
-    ) -> BoxFuture<'_, Result<Vec<Warning>, RequestError>>;
-
-    /// Plans the rebalancing of these services.
-    fn rebalance_plan(
-        &self,
-        services: Vec<ServiceId>,
-    ) -> BoxFuture<'_, Result<RebalancePlan, RequestError>>;
-
-    /// Returns how a standalone container joins `network`, once this node has its addresses there.
-    fn standalone_attachment(
-        &self,
-        network: ObjectId,
-    ) -> BoxFuture<'_, Result<Option<OverlayAttachment>, RequestError>>;
-
-    /// Returns the most specific entry of this node's network table that covers `address`.
-    fn network_address(
-        &self,
-        address: Ipv4Addr,
-    ) -> BoxFuture<'_, Result<Option<Address>, RequestError>>;
-
-    /// Returns all objects of one kind, ordered by id.
-    fn objects(&self, kind: ObjectKind) -> BoxFuture<'_, Result<Vec<ObjectView>, RequestError>>;
-
-    /// Returns the client of the TCP API with this name, or all clients, sorted by name.
-    fn api_clients(
-        &self,
-        name: Option<String>,
-    ) -> BoxFuture<'_, Result<Vec<ApiClient>, RequestError>>;
-
-    /// Returns the API's CA, if this node has it and can unseal its key.
-    fn api_ca(&self) -> BoxFuture<'_, Result<Option<UnsealedApiCa>, RequestError>>;
-
-    /// Returns the restic repositories, sorted by name.
-    fn repositories(&self) -> BoxFuture<'_, Result<Vec<Repo>, RequestError>>;
-
-    /// Returns the repository `name`, or else the default one for `volume`.
-    fn open_repository(
-        &self,
-        name: Option<String>,
-        volume: String,
-    ) -> BoxFuture<'_, Result<OpenRepository, RequestError>>;
-
-    /// Returns how the slot that has `volume` relates to its dump, if its service has one.
-    fn dump_scope(&self, volume: String) -> BoxFuture<'_, Result<Option<DumpScope>, RequestError>>;
-
-    /// Returns the receivers of alerts by name.
-    fn receivers(&self) -> BoxFuture<'_, Result<BTreeMap<String, ReceiverView>, RequestError>>;
-
-    /// Returns whether this node is a worker.
-    fn is_worker(&self) -> bool;
-
-    /// Returns the index of the latest log entry that this node has applied.
-    fn applied_index(&self) -> u64;
-
-    /// Returns the audit log from the time `since` on, oldest entry first.
-    fn audit_log(&self, since: WallTime) -> BoxFuture<'_, Result<Vec<AuditEntry>, RequestError>>;
-
-    /// Returns everything that operators have defined, in plaintext.
-    fn backup(&self) -> BoxFuture<'_, Result<Backup, RequestError>>;
-
-    /// Returns the token for `/metrics`. Fails on a worker.
-    fn metrics_token(&self) -> BoxFuture<'_, Result<String, RequestError>>;
-
-    /// Returns the issued join tokens with their states, oldest first.
-    fn join_tokens(&self) -> BoxFuture<'_, Result<Vec<(JoinToken, TokenState)>, RequestError>>;
-
-    /// Returns the secret of a role's standing token, or `None` while the cluster key is
-    /// unavailable.
-    fn standing_token(
-        &self,
-        role: Role,
-    ) -> BoxFuture<'_, Result<Option<TokenSecret>, RequestError>>;
-
-    /// Returns the reply to a request with this id, if this node has applied or queued the id.
-    fn command_reply(
-        &self,
-        id: CommandId,
-        fingerprint: Option<Fingerprint>,
-    ) -> BoxFuture<'_, Result<Option<Reply>, RequestError>>;
-
-    /// Submits a request and waits for the result.
-    fn request(&self, request: Request) -> BoxFuture<'_, Reply>;
-}
-
-impl Backend for AgentHandle {
-    fn select(
+    pub async fn select(
         &self,
         scope: SnapshotScope,
         mut selection: Selection,
-    ) -> BoxFuture<'_, Result<Snapshot, RequestError>> {
+    ) -> Result<Snapshot, RequestError> {
         // For a relayed client, the local node (`self`) is the worker that it connected to.
         let relay = relaying_worker();
         if let (Some(worker), Selection::Nodes(references)) = (relay, &mut selection) {
@@ -499,7 +350,7 @@ impl Backend for AgentHandle {
             }
         }
 
-        Box::pin(self.query(move |core| {
+        self.query(move |core| {
             let mut snapshot = Snapshot::capture_selection(core, scope, selection);
 
             if let Some(worker) = relay {
@@ -510,155 +361,7 @@ impl Backend for AgentHandle {
             }
 
             snapshot
-        }))
-    }
-
-    fn revisions(
-        &self,
-        service: ServiceId,
-    ) -> BoxFuture<'_, Result<Vec<RevisionView>, RequestError>> {
-        Box::pin(self.query(move |core| core.query().revisions(service)))
-    }
-
-    fn canary(
-        &self,
-        service: ServiceId,
-    ) -> BoxFuture<'_, Result<Option<CanaryStatus>, RequestError>> {
-        Box::pin(self.query(move |core| core.query().canary(service)))
-    }
-
-    fn runs(&self, service: ServiceId) -> BoxFuture<'_, Result<Option<RunList>, RequestError>> {
-        Box::pin(self.query(move |core| core.query().runs(service)))
-    }
-
-    fn https(&self) -> BoxFuture<'_, Result<HttpsSnapshot, RequestError>> {
-        Box::pin(self.query(|core| HttpsSnapshot {
-            routes: core.query().routes(),
-            host_certificates: core.query().host_certificates(),
-            certificates: core.query().certificates(),
-            acme: core.query().acme(),
-            edge: core.query().edge_settings(),
-        }))
-    }
-
-    fn https_removal_warnings(
-        &self,
-        node: NodeId,
-    ) -> BoxFuture<'_, Result<Vec<Warning>, RequestError>> {
-        Box::pin(self.query(move |core| core.query().https_removal_warnings(node)))
-    }
-
-    fn metrics_token(&self) -> BoxFuture<'_, Result<String, RequestError>> {
-        Box::pin(async { self.query(|core| core.query().metrics_token()).await? })
-    }
-
-    fn rebalance_plan(
-        &self,
-        services: Vec<ServiceId>,
-    ) -> BoxFuture<'_, Result<RebalancePlan, RequestError>> {
-        Box::pin(self.query(move |core| core.query().rebalance_plan(&services)))
-    }
-
-    fn standalone_attachment(
-        &self,
-        network: ObjectId,
-    ) -> BoxFuture<'_, Result<Option<OverlayAttachment>, RequestError>> {
-        Box::pin(self.query(move |core| core.query().standalone_attachment(network)))
-    }
-
-    fn network_address(
-        &self,
-        address: Ipv4Addr,
-    ) -> BoxFuture<'_, Result<Option<Address>, RequestError>> {
-        Box::pin(self.query(move |core| {
-            let addresses = &core.query().network_table()?.addresses;
-            let mut prefixes =
-                std::iter::successors(Some(Ipv4Net::from(address)), Ipv4Net::supernet);
-            prefixes.find_map(|prefix| addresses.get(&prefix)).cloned()
-        }))
-    }
-
-    fn objects(&self, kind: ObjectKind) -> BoxFuture<'_, Result<Vec<ObjectView>, RequestError>> {
-        Box::pin(self.query(move |core| core.query().objects(kind)))
-    }
-
-    fn api_clients(
-        &self,
-        name: Option<String>,
-    ) -> BoxFuture<'_, Result<Vec<ApiClient>, RequestError>> {
-        Box::pin(self.query(move |core| match name {
-            Some(name) => Vec::from_iter(core.query().api_client(&name).cloned()),
-            None => core.query().api_clients(),
-        }))
-    }
-
-    fn api_ca(&self) -> BoxFuture<'_, Result<Option<UnsealedApiCa>, RequestError>> {
-        Box::pin(self.query(|core| core.query().api_ca()))
-    }
-
-    fn repositories(&self) -> BoxFuture<'_, Result<Vec<Repo>, RequestError>> {
-        Box::pin(self.query(|core| core.query().repositories()))
-    }
-
-    fn open_repository(
-        &self,
-        name: Option<String>,
-        volume: String,
-    ) -> BoxFuture<'_, Result<OpenRepository, RequestError>> {
-        let opening = self.query(move |core| {
-            let name = match name {
-                Some(name) => name,
-                None => core.query().default_repository(&volume)?,
-            };
-            core.query().open_repository(&name)
-        });
-        Box::pin(async { opening.await? })
-    }
-
-    fn dump_scope(&self, volume: String) -> BoxFuture<'_, Result<Option<DumpScope>, RequestError>> {
-        Box::pin(self.query(move |core| core.query().dump_scope(&volume)))
-    }
-
-    fn receivers(&self) -> BoxFuture<'_, Result<BTreeMap<String, ReceiverView>, RequestError>> {
-        Box::pin(self.query(|core| core.query().receivers()))
-    }
-
-    fn is_worker(&self) -> bool {
-        AgentHandle::is_worker(self)
-    }
-
-    fn applied_index(&self) -> u64 {
-        AgentHandle::applied_index(self)
-    }
-
-    fn audit_log(&self, since: WallTime) -> BoxFuture<'_, Result<Vec<AuditEntry>, RequestError>> {
-        Box::pin(self.query(move |core| core.query().audit_log(since)))
-    }
-
-    fn backup(&self) -> BoxFuture<'_, Result<Backup, RequestError>> {
-        Box::pin(async { self.query(|core| core.query().backup()).await? })
-    }
-
-    fn join_tokens(&self) -> BoxFuture<'_, Result<Vec<(JoinToken, TokenState)>, RequestError>> {
-        Box::pin(self.query(|core| core.query().join_tokens()))
-    }
-
-    fn standing_token(
-        &self,
-        role: Role,
-    ) -> BoxFuture<'_, Result<Option<TokenSecret>, RequestError>> {
-        Box::pin(self.query(move |core| core.query().standing_token(role).ok()))
-    }
-
-    fn command_reply(
-        &self,
-        id: CommandId,
-        fingerprint: Option<Fingerprint>,
-    ) -> BoxFuture<'_, Result<Option<Reply>, RequestError>> {
-        Box::pin(self.query(move |core| core.query().reply_to_retry(id, fingerprint)))
-    }
-
-    fn request(&self, request: Request) -> BoxFuture<'_, Reply> {
-        Box::pin(AgentHandle::request(self, request))
+        })
+        .await
     }
 }
