@@ -6,7 +6,7 @@
 //! A forwarded request or its response changes only where it refers to a cluster network.
 //!
 //! - Listeners: `socket`, [`read_only_socket`] and [`tls_listener`], which uses [`server_tls`] and
-//!   [`relay`]. `mode_switch` selects `standby` or `router`, depending on whether the node is a
+//!   [`relay`]. `mode_switch` selects its `standby` or `router`, depending on whether the node is a
 //!   member of a cluster. [`http_server`] has their limits.
 //! - Routes: [`routes`] has the table with each route's permission, consistency and handler.
 //! - Permissions: `access` checks every request of a `caller` before it is routed.
@@ -48,7 +48,6 @@ mod router;
 pub mod routes;
 pub mod server_tls;
 mod socket;
-mod standby;
 mod swarm_settings;
 #[cfg(test)]
 mod tests;
@@ -58,7 +57,9 @@ use crate::containers::RecentReads;
 use crate::events::EventLog;
 pub use access::not_a_manager;
 use axum::response::Response;
-pub use mode_switch::ModeSwitch;
+pub use mode_switch::{
+    BootstrapParams, ModeSwitch, SWARM_SUBNET_SIZE, StandbyCommand, StandbyRequest,
+};
 use peer_engine::Bridges;
 use peer_mesh::DataPlane;
 #[cfg(test)]
@@ -73,7 +74,6 @@ use peer_operations::logs::LogSource;
 use peer_operations::networks::probe::Routers;
 use peer_operations::volumes::Coordinator;
 pub use response::{ApiError, ApiResult, ok};
-pub use standby::{BootstrapParams, SWARM_SUBNET_SIZE, StandbyCommand, StandbyRequest};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;

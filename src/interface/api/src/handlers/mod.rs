@@ -17,6 +17,7 @@ pub mod nodes;
 pub mod peer;
 pub mod queue;
 pub mod secrets;
+mod service_error;
 pub mod services;
 pub mod swarm;
 pub mod system;

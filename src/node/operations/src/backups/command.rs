@@ -4,6 +4,7 @@
 //! ended. `command.sh` makes up for both. It ends the output with a *trailer*, which has a random
 //! marker and the exit status, and it runs until the agent has read that trailer.
 
+use super::command_error::{CommandError, start_error, unreachable};
 use super::container::{TaskContainer, read_json};
 use super::stderr::ErrorOutput;
 use crate::backups::BackupContext;
@@ -35,40 +36,6 @@ const MAX_OUTPUT_BYTES: usize = 1024 * 1024;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How the engine's message starts if it cannot start a process. It arrives as standard output.
 const START_FAILURE: &[u8] = b"OCI runtime exec failed";
-
-/// The reason why a command failed.
-#[derive(Debug, thiserror::Error)]
-pub enum CommandError {
-    #[error("the service has no running task on the volume")]
-    NoTask,
-    #[error("its task is unreachable: {0}")]
-    Unreachable(String),
-    #[error("it needs a running container with `sh`: {0}")]
-    NotStarted(String),
-    #[error("it exited with status {status}{}{errors}", if errors.is_empty() { "" } else { ": " })]
-    Failed { status: u16, errors: String },
-    #[error("it did not end within {} s", .0.as_secs())]
-    TimedOut(Duration),
-    #[error("it exited with status 0, but a statement failed: {0}")]
-    FailedStatement(String),
-    #[error("its input is incomplete: {0}")]
-    Input(peer_restic::Error),
-}
-
-pub fn unreachable(error: impl ToString) -> CommandError {
-    CommandError::Unreachable(error.to_string())
-}
-
-/// Converts the engine's reason for not starting a command. If the container exits during the
-/// request, only the text says so.
-pub fn start_error(message: &str) -> CommandError {
-    const EXITED: [&str; 3] = ["is not running", "in a stopped", "that has stopped"];
-
-    if EXITED.iter().any(|text| message.contains(text)) {
-        return CommandError::NoTask;
-    }
-    CommandError::NotStarted(message.to_owned())
-}
 
 #[derive(Deserialize)]
 struct CreatedExec {

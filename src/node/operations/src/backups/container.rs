@@ -1,6 +1,6 @@
 //! A task's container on any node, in which the commands of a backup or a restore run.
 
-use super::command::{CommandError, start_error, unreachable};
+use super::command_error::{CommandError, start_error, unreachable};
 use crate::backups::BackupContext;
 use crate::containers::ConnectError;
 use crate::engine_proxy::body::{self, Body};

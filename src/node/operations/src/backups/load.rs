@@ -8,7 +8,8 @@
 //! - A load changes no volume, no binding and no task of the service.
 //! - The instance is an attached command, so the leader stops it if this agent is lost.
 
-use super::command::{CommandError, TaskCommand};
+use super::command::TaskCommand;
+use super::command_error::CommandError;
 use super::container::{Inspected, TaskContainer};
 use crate::backups::BackupContext;
 use crate::engine_proxy::body;

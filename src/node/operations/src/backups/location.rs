@@ -3,8 +3,8 @@
 //! A path or a loopback address may lead to network storage or to a tunnel. A second machine that
 //! finds the same repository there shows that.
 
+use crate::volumes::coordinator::exchange;
 use crate::volumes::protocol::Request;
-use crate::volumes::transfer::exchange;
 use crate::volumes::{Coordinator, Endpoint};
 use crate::{OperationError, SnapshotScope};
 use futures_util::StreamExt;

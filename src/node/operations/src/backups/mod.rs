@@ -7,6 +7,7 @@
 //! new repository.
 
 mod command;
+mod command_error;
 mod container;
 mod context;
 mod load;

@@ -7,7 +7,8 @@
 //!   once, so that it survives a failed copy of the task's other volumes.
 //! - A failure, a timeout or a cancellation skips neither the end of the holds nor the post-command.
 
-use super::command::{CommandError, TaskCommand};
+use super::command::TaskCommand;
+use super::command_error::CommandError;
 use super::container::TaskContainer;
 use super::{open_repository, try_unlock};
 use crate::SnapshotScope;

@@ -1,6 +1,6 @@
 //! Findings that are derived from the nodes' reports and the network probes.
 
-use super::NodeReport;
+use super::node_report::{NodeReport, clean_text};
 use crate::Snapshot;
 use peer_api_types::{Check, CheckedPath, Finding, NetworkCheck, PathState, Severity};
 use peer_core::view::NodeView;
@@ -262,7 +262,7 @@ fn incomplete_probes(reports: &Reports, network: &NetworkCheck) -> Vec<Finding> 
         if let Some(error) = &node.error
             && responded.contains(&node.id)
         {
-            let error = super::stream::clean_text(error);
+            let error = clean_text(error);
             let problem = format!("the node did not probe its paths: {error}");
             findings.push(Finding::warning(Check::Ports, problem, fix).on(&node.hostname));
         }

@@ -2,10 +2,8 @@
 //!
 //! An agent runs them for its own node. Without an agent, the `peer doctor` process runs them.
 
-use crate::engine_proxy::{
-    ApiVersion, EngineProxy, FALLBACK_API_VERSION, FetchError, empty_request,
-};
-use hyper::http::Method;
+use super::engine::{ENGINE_TIMEOUT, get};
+use crate::engine_proxy::{ApiVersion, EngineProxy, FALLBACK_API_VERSION};
 use peer_api_types::{Check, Finding, SystemVersion};
 use peer_engine::DockerEngine;
 use peer_mesh::DataPlane;
@@ -13,15 +11,11 @@ use peer_model::nodes::disk::DiskSpace;
 use peer_model::units::format_size;
 use rustix::fs::StatVfsMountFlags;
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
-
-/// Timeout for each request to the engine.
-const ENGINE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The agent's options that determine what it needs from its machine.
 #[derive(Debug, Clone)]
@@ -69,7 +63,7 @@ impl Machine {
 
     #[cfg(target_os = "linux")]
     async fn check_units(&self) -> Vec<Finding> {
-        super::units::check(self).await
+        super::units::check(&self.data_dir, self.engine.as_deref()).await
     }
 
     #[cfg(not(target_os = "linux"))]
@@ -218,16 +212,6 @@ fn connection_finding(socket: &Path, error: &std::io::Error) -> Finding {
     let path = socket.display();
     let problem = format!("cannot connect to the Docker Engine at {path}: {reason}");
     Finding::error(Check::Engine, problem, fix)
-}
-
-/// Sends a GET request to the engine, and parses the response.
-pub(super) async fn get<T: DeserializeOwned>(
-    engine: &EngineProxy,
-    path: &str,
-) -> Result<T, FetchError> {
-    let request = empty_request(Method::GET, path);
-    let body = engine.fetch_body(request, ENGINE_TIMEOUT).await?;
-    Ok(serde_json::from_slice(&body)?)
 }
 
 /// Checks the file system of the data directory, or of its closest ancestor that exists.

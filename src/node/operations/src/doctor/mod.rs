@@ -14,11 +14,13 @@
 
 mod backups;
 mod cluster;
+mod engine;
 #[cfg(target_os = "linux")]
 mod firewall;
 pub mod hosts;
 mod machine;
 mod moves;
+mod node_report;
 #[cfg(target_os = "linux")]
 mod published_ports;
 mod stream;
@@ -30,8 +32,9 @@ mod tests;
 mod units;
 
 pub use machine::Machine;
+pub use node_report::NodeReport;
 pub use peer_api_types::{Check, Finding};
-pub use stream::{DoctorService, NodeChecks, NodeReport};
+pub use stream::{DoctorService, NodeChecks};
 
 use crate::networks::probe::Routers;
 use crate::volumes::Coordinator;

@@ -5,6 +5,7 @@
 //!
 //! The server may be a worker, so the client limits and cleans everything that it receives.
 
+use super::node_report::{NodeReport, clean_text};
 use super::{Machine, cluster, hosts, systems, targets};
 use crate::SnapshotScope;
 use crate::agent_handle::AgentHandle;
@@ -25,8 +26,6 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 const MAX_FINDINGS: usize = 32;
-/// Maximum length of each text of a finding.
-const MAX_TEXT_CHARS: usize = 500;
 /// Maximum number of checks that run on this node at the same time. Further requests wait.
 const MAX_CONCURRENT_CHECKS: usize = 2;
 /// Timeout for connecting to a node and receiving its clock.
@@ -59,16 +58,6 @@ enum DoctorResponse {
     Clock(u64),
     /// The findings as a JSON array. JSON lets a later release add checks and fields.
     Findings(String),
-}
-
-/// The result of one node's checks.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct NodeReport {
-    /// How far the node's clock is at least ahead of the local clock, in milliseconds. Negative if
-    /// it is behind.
-    pub clock_offset_ms: i64,
-    /// The node's problems, without node names.
-    pub findings: Vec<Finding>,
 }
 
 /// Access to the checks of all nodes. It is a trait so that tests can use fake nodes.
@@ -325,17 +314,10 @@ fn clean_finding(finding: Finding) -> Finding {
     }
 }
 
-/// Shortens a text from another node, and removes its control characters.
-pub(super) fn clean_text(text: &str) -> String {
-    text.chars()
-        .filter(|c| !c.is_control())
-        .take(MAX_TEXT_CHARS)
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::doctor::node_report::MAX_TEXT_CHARS;
 
     #[test]
     fn clock_offset_excludes_round_trip() {

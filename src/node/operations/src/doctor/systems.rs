@@ -2,7 +2,7 @@
 //!
 //! The engine describes the machine, because an agent in a container has another distribution.
 
-use super::machine::get;
+use super::engine::get;
 use crate::engine_proxy::EngineProxy;
 use peer_api_types::{Check, Finding, Severity};
 use serde::Deserialize;

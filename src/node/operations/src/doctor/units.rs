@@ -2,7 +2,6 @@
 //!
 //! A machine without systemd, or on which `systemctl` fails, has no findings.
 
-use super::Machine;
 use peer_api_types::{Check, Finding};
 use std::path::Path;
 
@@ -16,15 +15,15 @@ const STATE_DIRECTORY: &str = "/var/lib/peer";
 const EXIT_STATE_DIRECTORY: &str = "238";
 
 /// Checks that systemd can start the agent, and starts it at boot.
-pub(super) async fn check(machine: &Machine) -> Vec<Finding> {
+pub(super) async fn check(data_dir: &Path, engine_socket: Option<&Path>) -> Vec<Finding> {
     if !peer_netd::runs_in_agent_unit() {
-        let finding = check_state_directory(&machine.data_dir).await;
+        let finding = check_state_directory(data_dir).await;
         return finding.into_iter().collect();
     }
 
     let (agent, engine) = tokio::join!(
         check_enabled(Check::Agent, AGENT_UNIT),
-        check_engine_enabled(machine.engine.as_deref())
+        check_engine_enabled(engine_socket)
     );
     agent.into_iter().chain(engine).collect()
 }

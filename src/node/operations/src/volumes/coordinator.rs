@@ -1,11 +1,15 @@
 //! The state of the node that coordinates transfers.
 
+use super::VolumeError;
 use super::locks::NameLocks;
-use super::protocol::VolumeNodes;
+use super::protocol::{Endpoint, Message, Request, VolumeNodes};
 use crate::AgentHandle;
 use crate::agent_handle::{ACTOR, current_actor};
 use peer_io_util::task;
+use std::io;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
@@ -44,4 +48,27 @@ impl Coordinator {
                 .in_current_span(),
         );
     }
+}
+
+/// Sends a request that copies no data, and returns its response.
+pub(crate) async fn exchange(
+    coordinator: &Coordinator,
+    node: &Endpoint,
+    request: Request,
+    max_wait: Duration,
+) -> Result<Message, VolumeError> {
+    let querying = async {
+        let mut connection = node.send(&*coordinator.nodes, request).await?;
+        loop {
+            match connection.reader.next().await? {
+                Message::Progress(_) => {}
+                response => return Ok::<_, VolumeError>(response),
+            }
+        }
+    };
+
+    let result = timeout(max_wait, querying)
+        .await
+        .unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()));
+    result.map_err(|error| error.on_node(&node.host))
 }

@@ -6,6 +6,7 @@
 //! volume's tasks.
 
 use super::VolumeService;
+use super::protocol::Losses;
 use super::server::{STAGING_PREFIX, discard};
 use peer_core::io::RequestError;
 use peer_engine::{AnyEngine, ChangeStream, Engine, LiveRestoreStream};
@@ -16,15 +17,11 @@ use peer_model::ids::TaskId;
 use peer_model::problem::{ConditionKind, Severity};
 use peer_model::volumes::names::{directory_of, is_anonymous_volume};
 use peer_model::volumes::{DataLoss, VolumeBinding};
-use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::sleep;
 
 /// The pause between two checks of all bound volumes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
-
-/// The bound volumes whose data a node does not have, by name.
-pub type Losses = BTreeMap<String, DataLoss>;
 
 impl VolumeService {
     /// Checks the bound volumes until the agent stops.

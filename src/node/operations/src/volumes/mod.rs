@@ -15,7 +15,7 @@
 //! A move never changes the source. The binding changes last, and only if the hold under which the
 //! copy was made is still in force.
 
-mod coordinator;
+pub(crate) mod coordinator;
 mod error;
 pub mod existing;
 mod guard;
@@ -62,7 +62,7 @@ pub struct VolumeService {
     /// The volumes that a request is reading or writing.
     locks: NameLocks,
     /// The result of the latest check of the bound volumes.
-    losses: Arc<Mutex<guard::Losses>>,
+    losses: Arc<Mutex<protocol::Losses>>,
     running: Arc<Semaphore>,
     stop: CancellationToken,
 }

@@ -12,7 +12,6 @@
 //! tasks stopped while the data is copied. The hold's version acts as a fencing token.
 
 use super::VolumeError;
-use super::guard::Losses;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use peer_engine::volumes::{LocalVolume, PreCopyRole, VolumeSettings};
@@ -20,8 +19,10 @@ use peer_model::backups::RepositoryAccess;
 use peer_model::ids::NodeId;
 use peer_model::nodes::disk::DiskSpace;
 use peer_model::record::Hlc;
+use peer_model::volumes::DataLoss;
 use peer_transport::stream::{FrameLimits, read_message, write_message};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -42,6 +43,9 @@ const SEND_LIMITS: FrameLimits = FrameLimits {
 };
 /// The most data in one frame. The rest of the frame is for the message's encoding.
 const MAX_DATA_BYTES: usize = LIMITS.max_bytes - 16;
+
+/// The bound volumes whose data a node does not have, by name.
+pub type Losses = BTreeMap<String, DataLoss>;
 
 /// A node to connect to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

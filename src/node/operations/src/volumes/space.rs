@@ -3,8 +3,8 @@
 //! A copy must leave its destination free of disk pressure, or the task could not start there.
 
 use super::VolumeError;
+use super::coordinator::exchange;
 use super::protocol::{Endpoint, Message, Request, Usage, unexpected_message};
-use super::transfer::exchange;
 use crate::volumes::Coordinator;
 use peer_model::ids::NodeId;
 use peer_model::units::format_size;

@@ -11,7 +11,7 @@ pub mod cluster_network;
 pub mod standalone;
 
 use crate::filters::Filters;
-use crate::handlers::services;
+use crate::handlers::service_error;
 use crate::render::networks::{
     driver, ipam_driver, network, predefined_network, requested_subnets,
 };
@@ -876,7 +876,7 @@ fn explicit_ingress_error(name: &str) -> ApiError {
         "TaskTemplate.Networks",
         "the ingress network is built in: publish a port instead",
     );
-    services::to_api_error(
+    service_error::to_api_error(
         error
             .in_swarm(SwarmError::InvalidArgument, swarm_text)
             .into(),

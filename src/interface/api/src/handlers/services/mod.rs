@@ -2,6 +2,7 @@
 
 pub mod rebalance;
 
+use super::service_error::to_api_error;
 use crate::filters::Filters;
 use crate::handlers::networks;
 use crate::render::networks::NetworkIndex;
@@ -12,7 +13,7 @@ use axum::http::StatusCode;
 use peer_api_types::{ErrorCode, Warning};
 use peer_core::io::{Request as CoreRequest, RequestError, WriteReceipt};
 use peer_identity::random;
-use peer_model::spec::{CanonicalSpec, SpecError, SwarmError};
+use peer_model::spec::CanonicalSpec;
 use peer_operations::volumes::existing;
 use peer_operations::{Selection, Snapshot, SnapshotScope};
 
@@ -105,42 +106,6 @@ async fn write(
     let mut receipt = api.agent.request(request).await.map_err(to_api_error)?;
     receipt.warnings.splice(..0, warnings);
     Ok(receipt)
-}
-
-/// Converts the error of a service request. If Swarm has an error for the same request, the result
-/// has its status, and its text comes first.
-pub fn to_api_error(error: RequestError) -> ApiError {
-    let (class, text) = match &error {
-        RequestError::InvalidSpec(SpecError {
-            swarm: Some(swarm), ..
-        }) => swarm.clone(),
-        RequestError::ReferenceNotFound { kind, name, .. } => (
-            SwarmError::InvalidArgument,
-            format!("{} not found: {name}", kind.as_str()),
-        ),
-        _ => return error.into(),
-    };
-
-    let (status, prefix) = match class {
-        SwarmError::Conversion => (StatusCode::BAD_REQUEST, ""),
-        SwarmError::InvalidArgument => (
-            StatusCode::BAD_REQUEST,
-            "rpc error: code = InvalidArgument desc = ",
-        ),
-        SwarmError::Unimplemented => (
-            StatusCode::NOT_IMPLEMENTED,
-            "rpc error: code = Unimplemented desc = ",
-        ),
-        SwarmError::Unknown => (
-            StatusCode::INTERNAL_SERVER_ERROR,
-            "rpc error: code = Unknown desc = ",
-        ),
-    };
-
-    ApiError {
-        status,
-        ..ApiError::from(error).with_swarm_prefix(&format!("{prefix}{text}"))
-    }
 }
 
 /// Handles `POST /services/create`.

@@ -9,9 +9,10 @@ mod export;
 pub use export::{ExportItem, start_export};
 
 use super::VolumeError;
-use super::guard::Losses;
+use super::coordinator::exchange;
 use super::hold::{Holds, check_interruptible};
 use super::placement::{PlannedTask, check_node, group, rank_nodes, services_of_all};
+use super::protocol::Losses;
 use super::protocol::{Endpoint, IDLE_TIMEOUT, Message, Request, WriteRequest, unexpected_message};
 use super::server::{check_readable, check_replaceable, needs_staging};
 use super::space::{NewCopy, SpacePlan};
@@ -31,7 +32,6 @@ use peer_model::volumes::names::{directory_of, is_inside};
 use peer_model::volumes::{DataLoss, HoldPurpose, UNSELECTED_NODE};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -64,29 +64,6 @@ impl From<VolumeProgress> for TransferReport {
             error: None,
         }
     }
-}
-
-/// Sends a request that copies no data, and returns its response.
-pub(crate) async fn exchange(
-    coordinator: &Coordinator,
-    node: &Endpoint,
-    request: Request,
-    max_wait: Duration,
-) -> Result<Message, VolumeError> {
-    let querying = async {
-        let mut connection = node.send(&*coordinator.nodes, request).await?;
-        loop {
-            match connection.reader.next().await? {
-                Message::Progress(_) => {}
-                response => return Ok::<_, VolumeError>(response),
-            }
-        }
-    };
-
-    let result = timeout(max_wait, querying)
-        .await
-        .unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()));
-    result.map_err(|error| error.on_node(&node.host))
 }
 
 /// Sends a request whose response is a list of volumes.

@@ -2,9 +2,12 @@
 //!
 //! The socket is bound once and stays open while the node joins and leaves clusters. The mode is
 //! checked for each request, even on an open connection. A member serves the full API; a node on
-//! standby serves only [`super::standby`]. So does a locked node, until it is unlocked.
+//! standby serves only `standby`. So does a locked node, until it is unlocked.
 
-use super::standby::{self, StandbyRequest};
+mod standby;
+
+pub use standby::{BootstrapParams, SWARM_SUBNET_SIZE, StandbyCommand, StandbyRequest};
+
 use super::{Api, ApiConfig, request, router, serve_on, socket};
 use axum::extract::{Request, State};
 use axum::response::Response;
@@ -26,11 +29,11 @@ pub struct ModeSwitch {
     /// The member API, or `None` while the node is on standby.
     member: watch::Sender<Option<Arc<Api>>>,
     is_locked: AtomicBool,
-    pub(super) engine: Option<EngineProxy>,
-    pub(super) hostname: String,
-    pub(super) agent_version: String,
-    pub(super) requests: mpsc::Sender<StandbyRequest>,
-    pub(super) stop: CancellationToken,
+    engine: Option<EngineProxy>,
+    hostname: String,
+    agent_version: String,
+    requests: mpsc::Sender<StandbyRequest>,
+    stop: CancellationToken,
 }
 
 impl ModeSwitch {
@@ -78,7 +81,7 @@ impl ModeSwitch {
     }
 
     /// Returns the member API, or `None` while the node is on standby.
-    pub(super) fn member(&self) -> Option<Arc<Api>> {
+    fn member(&self) -> Option<Arc<Api>> {
         self.member.borrow().clone()
     }
 
@@ -87,7 +90,7 @@ impl ModeSwitch {
         self.is_locked.store(is_locked, Ordering::Relaxed);
     }
 
-    pub(super) fn is_locked(&self) -> bool {
+    fn is_locked(&self) -> bool {
         self.is_locked.load(Ordering::Relaxed)
     }
 

@@ -4,13 +4,13 @@
 //! unrelated to swarms are forwarded to the local engine. A locked node behaves in the same way,
 //! but accepts `swarm unlock` instead.
 
-use super::handlers::{swarm, system};
-use super::mode_switch::ModeSwitch;
-use super::request::{self, ParsedRequest};
-use super::response::{self, ApiError, ApiResult};
-use super::routes::{self, Standby};
-use super::{passthrough, router, swarm_settings};
+use super::ModeSwitch;
 use crate::handlers::trust::autolock;
+use crate::handlers::{swarm, system};
+use crate::request::{self, ParsedRequest};
+use crate::response::{self, ApiError, ApiResult};
+use crate::routes::{self, Standby};
+use crate::{passthrough, router, swarm_settings};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
