@@ -14,11 +14,12 @@ use super::{Handler, Permission, Route, Row, Scope, Standby, replies};
 use crate::consistency::Consistency;
 use crate::containers::forward;
 use crate::handlers::networks::{cluster_network, standalone};
-use crate::handlers::services::rebalance;
+use crate::handlers::services::{history, rebalance};
 use crate::handlers::trust::{autolock, clients, identity, tokens};
 use crate::handlers::{
-    alerts, audit, backups, canary, cluster_backup, engine, events, https, images, jobs, logs,
-    networks, nodes, peer, queue, secrets, services, swarm, system, tasks, volumes,
+    alerts, audit, backups, canary, cluster, cluster_backup, dashboard, doctor, engine, events,
+    https, images, jobs, logs, networks, nodes, ports, queue, secrets, services, swarm, system,
+    tasks, volumes,
 };
 use peer_model::networks::INGRESS_NETWORK;
 use peer_model::secrets::ObjectKind;
@@ -93,11 +94,11 @@ routes! {
     ("POST", ["swarm", "unlock"]): Admin, Local, ThisNode, standby Unlock
         => Parsed(|_, _| ready(autolock::unlock()));
     ("GET", ["peer", "status"]): AllRedacted, Local, AnyNode
-        => Parsed(|api, _| peer::status(api));
+        => Parsed(|api, _| cluster::status(api));
     ("GET", ["peer", "dashboard"]): Admin, Local, ThisNode
-        => Parsed(|api, _| ready(peer::dashboard(api)));
+        => Parsed(|api, _| ready(dashboard::link(api)));
     ("GET", ["peer", "doctor"]): Admin, Local, AnyNode
-        => Parsed(|api, _| peer::doctor(api));
+        => Parsed(|api, _| doctor::diagnose(api));
     ("GET", ["peer", "audit"]): AllRedacted, Read, Cluster
         => Parsed(|api, call| audit::list(api, call));
     ("GET", ["peer", "queue"]): Admin, Local, Cluster
@@ -105,9 +106,9 @@ routes! {
     ("DELETE", ["peer", "queue", id]): Admin, Local, Cluster
         => Parsed(|api, _| queue::remove(api, id));
     ("POST", ["peer", "recover"]): Admin, Local, Cluster
-        => Parsed(|api, _| peer::recover(api));
+        => Parsed(|api, _| cluster::recover(api));
     ("POST", ["peer", "stop"]): Admin, Local, ThisNode, standby Stop
-        => Parsed(|api, _| peer::stop(api));
+        => Parsed(|api, _| cluster::stop(api));
     ("GET", ["peer", "settings"]): AllRedacted, Read, Cluster
         => Parsed(|api, _| rebalance::settings(api));
     ("POST", ["peer", "settings"]): Admin, Command(updated), Cluster
@@ -133,9 +134,9 @@ routes! {
     ("GET", ["tasks", task]): AllRedacted, Read, Cluster
         => Parsed(|api, _| tasks::inspect(api, task));
     ("GET", ["peer", "services", service, "history"]): AllRedacted, Read, Cluster
-        => Parsed(|api, _| peer::history(api, service));
+        => Parsed(|api, _| history::history(api, service));
     ("POST", ["peer", "services", service, "rollback"]): Admin, Command(updated), Cluster
-        => Parsed(|api, call| peer::rollback(api, service, call));
+        => Parsed(|api, call| history::rollback(api, service, call));
     ("POST", ["peer", "rebalance"]): Admin, Command(updated), Cluster
         => Parsed(|api, call| rebalance::rebalance(api, call));
     ("GET", ["peer", "forward", target]): Admin, Read, Cluster
@@ -215,9 +216,9 @@ routes! {
     ("POST", ["peer", "unlock-key", "rotate"]): Admin, Command(updated), Cluster
         => Parsed(|api, _| autolock::rotate(api));
     ("GET", ["peer", "metrics", "token"]): Admin, Read, Cluster
-        => Parsed(|api, _| peer::metrics_token(api));
+        => Parsed(|api, _| dashboard::metrics_token(api));
     ("POST", ["peer", "metrics", "token", "rotate"]): Admin, Command(updated), Cluster
-        => Parsed(|api, _| peer::rotate_metrics_token(api));
+        => Parsed(|api, _| dashboard::rotate_metrics_token(api));
 
     // HTTPS
     ("GET", ["peer", "routes"]): AllRedacted, Read, Cluster
@@ -313,7 +314,7 @@ routes! {
     ("POST", ["peer", "network", "settings"]): Admin, Command(updated), Cluster
         => Parsed(|api, call| cluster_network::update_settings(api, call));
     ("GET", ["peer", "mesh"]): AllRedacted, Local, ThisFullNode
-        => Parsed(|api, _| peer::mesh(api));
+        => Parsed(|api, _| ports::mesh(api));
 
     // Networks. Each belongs either to the cluster or to the engine, so the handler decides.
     ("GET", ["networks"]): AllRedacted, Read, ClusterAndEngine, standby Forward

@@ -6,9 +6,9 @@ mod containers;
 mod docker_cli;
 mod events;
 mod http;
+mod https;
 mod jobs;
 mod passthrough;
-mod remote_access;
 #[path = "../../../../node/operations/src/views.rs"]
 pub mod views;
 mod visualizer;

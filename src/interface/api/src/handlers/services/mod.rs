@@ -1,5 +1,6 @@
 //! Handlers for `/services`.
 
+pub mod history;
 pub mod rebalance;
 
 use super::service_error::to_api_error;

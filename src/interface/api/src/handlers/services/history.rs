@@ -1,57 +1,16 @@
-//! Handlers for `/peer`: operations that Docker's API does not have.
+//! Handlers for the revisions of a service: `/peer/services/{id}/history` and `rollback`.
 
 use crate::render::raw_object::RawObject;
 use crate::render::spec::spec;
 use crate::request::ParsedRequest;
 use crate::response::{self, ApiError, ApiResult};
-use crate::{Api, lookup, render};
-use peer_api_types::{DashboardResponse, Revision, RotateTokenResponse, TokenResponse, Warnings};
+use crate::{Api, lookup};
+use peer_api_types::Revision;
 use peer_core::cluster_events::change_id;
 use peer_core::io::Request as CoreRequest;
 use peer_core::view::RevisionView;
 use peer_model::record::RevisionId;
-use peer_operations::doctor::diagnose;
 use peer_operations::{Selection, SnapshotScope};
-
-/// Handles `GET /peer/status`.
-pub async fn status(api: &Api) -> ApiResult {
-    let snapshot = api.agent.snapshot(SnapshotScope::STATUS).await?;
-    let mut status =
-        render::cluster::status(&snapshot, &api.agent_version, &api.deps.mesh_description);
-    let router = api.deps.routers.local_stats().await;
-    status.network.tunnel = router.map(|stats| stats.tunnel).unwrap_or_default();
-
-    response::ok(&status)
-}
-
-/// Handles `GET /peer/metrics/token`: returns the token for `/metrics`.
-pub async fn metrics_token(api: &Api) -> ApiResult {
-    response::ok(&TokenResponse {
-        token: api
-            .agent
-            .query(|core| core.query().metrics_token())
-            .await??,
-    })
-}
-
-/// Handles `POST /peer/metrics/token/rotate`: returns the new token for `/metrics`.
-pub async fn rotate_metrics_token(api: &Api) -> ApiResult {
-    let receipt = api.agent.request(CoreRequest::RotateMetricsToken).await?;
-    let token = api
-        .agent
-        .query(|core| core.query().metrics_token())
-        .await??;
-    response::ok(&RotateTokenResponse {
-        token,
-        warnings: Warnings::never_null(receipt.warnings),
-    })
-}
-
-/// Handles `GET /peer/mesh`: returns the published ports as this node's data plane reports them.
-pub async fn mesh(api: &Api) -> ApiResult {
-    let snapshot = api.agent.snapshot(SnapshotScope::ALL).await?;
-    response::ok(&render::ports::mesh(&api.deps.mesh.view(), &snapshot))
-}
 
 /// Returns the retained revisions of a service, oldest first.
 pub async fn history(api: &Api, service: &str) -> ApiResult {
@@ -133,34 +92,6 @@ fn find_revision(
         "service {service} has no revision {reference} (available revisions: {})",
         retained.join(", ")
     )))
-}
-
-/// Handles `GET /peer/dashboard`: returns the dashboard link, including its token.
-pub fn dashboard(api: &Api) -> ApiResult {
-    match &api.deps.dashboard_link {
-        Some(link) => response::ok(&DashboardResponse { link: link() }),
-        None => Err(ApiError::not_found(
-            "the dashboard is not running on this node: start the agent with --dashboard IP:PORT; \
-             if that flag is already set, check the agent's log",
-        )),
-    }
-}
-
-/// Handles `POST /peer/recover`: makes this node the only voter, unless there is a quorum. The
-/// client is responsible for warning the operator first.
-pub async fn recover(api: &Api) -> ApiResult {
-    response::updated(api.agent.request(CoreRequest::Recover).await?)
-}
-
-/// Handles `POST /peer/stop`: stops the agent.
-pub async fn stop(api: &Api) -> ApiResult {
-    response::updated(api.agent.request(CoreRequest::Stop).await?)
-}
-
-/// Handles `GET /peer/doctor`.
-pub async fn doctor(api: &Api) -> ApiResult {
-    let deps = &api.deps;
-    response::ok(&diagnose(&*deps.doctor, &*deps.routers, &deps.volumes).await?)
 }
 
 #[cfg(test)]
