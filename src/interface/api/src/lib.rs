@@ -115,13 +115,13 @@ pub struct ApiDependencies {
     pub volumes: Arc<Coordinator>,
     /// Restores snapshots.
     pub backups: Arc<BackupContext>,
-    /// The distribution of images. Tests with a fake agent have none.
+    /// The distribution of images. The API's own tests have none.
     pub images: Option<Arc<ImageService>>,
-    /// The transport, which has the node's current signing key. Tests with a fake agent have none.
+    /// The transport, which has the node's current signing key. The API's own tests have none.
     pub net: Option<peer_transport::Net>,
     /// Connects to the containers of any node's tasks.
     pub containers: Arc<dyn ContainerNodes>,
-    /// Connects to the ports of any node's tasks. Tests with a fake agent have none.
+    /// Connects to the ports of any node's tasks. The API's own tests have none.
     pub forwards: Option<ForwardService>,
     /// A human-readable description of the data plane.
     pub mesh_description: String,

@@ -546,7 +546,7 @@ impl Startup {
         }
 
         // Backups and alerts.
-        start_backups(backups, handle.clone());
+        start_backups(backups);
         let notifying = crate::notifier::run(
             handle.clone(),
             self.clock.clone(),

@@ -41,22 +41,20 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts the background tasks, which end when the agent stops.
-pub fn start_backups(context: Arc<BackupContext>, agent: AgentHandle) {
+pub fn start_backups(context: Arc<BackupContext>) {
     let stop = context.coordinator.stop.clone();
     task::spawn(stop.run_until_cancelled_owned(async move {
         tokio::join!(
-            remove_own_locks(&context, &agent),
-            watch_version(&agent),
-            follow_assignments(&context, &agent)
+            remove_own_locks(&context),
+            watch_version(&context.agent),
+            follow_assignments(&context)
         )
     }));
 }
 
 /// Starts and cancels the runs as the assignments change. Fails once the agent has stopped.
-async fn follow_assignments(
-    context: &Arc<BackupContext>,
-    agent: &AgentHandle,
-) -> Result<(), RequestError> {
+async fn follow_assignments(context: &Arc<BackupContext>) -> Result<(), RequestError> {
+    let agent = &context.agent;
     let mut runs: BTreeMap<u64, CancellationToken> = BTreeMap::new();
     let mut work = agent.subscribe(WorkKind::Backups, |query| query.assigned_operations());
 
@@ -118,10 +116,8 @@ async fn run_and_report(
 
 /// Removes the locks that an earlier run of this agent may have left. Only on this machine can
 /// restic see that their processes are dead.
-async fn remove_own_locks(
-    context: &BackupContext,
-    agent: &AgentHandle,
-) -> Result<(), RequestError> {
+async fn remove_own_locks(context: &BackupContext) -> Result<(), RequestError> {
+    let agent = &context.agent;
     for name in agent
         .query(|core| core.query().repositories_to_unlock())
         .await?

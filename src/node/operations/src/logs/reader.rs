@@ -184,7 +184,7 @@ impl LogReader {
         task::spawn(merge(initial_streams, new_stream_receiver, out));
 
         // The merge ends when its streams have ended and this sender is dropped.
-        let mut new_streams = Some(new_streams).filter(|_| self.request.follow);
+        let mut new_streams = self.request.follow.then_some(new_streams);
         let mut next_poll = Instant::now() + POLL_INTERVAL;
 
         loop {
