@@ -15,8 +15,8 @@
 //! A background task gets its work through a [`subscription`].
 //! [`engine_proxy`] sends HTTP requests to a Docker Engine.
 //!
-//! Imports go in one direction: `doctor` uses `volumes` and `networks`, and `backups` uses `volumes`
-//! and `containers`. No other feature uses another.
+//! Imports go in one direction: `doctor` uses `volumes` and `networks`, and `backups` uses
+//! `volumes` and `containers`. No other feature uses another.
 
 #![allow(
     clippy::disallowed_methods,

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! - Every request has exactly one [`Route`]. It determines both the checks and the handler, so the
+//! - Every request has exactly one `Route`. It determines both the checks and the handler, so the
 //!   two cannot interpret a path differently.
 //! - A request that the table does not list is closed to read-only clients. Under a path of the
 //!   agent it reaches no handler, and under any other path it goes to the local engine.

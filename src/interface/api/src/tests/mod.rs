@@ -77,7 +77,8 @@ impl VolumeNodes for UnreachableVolumes {
     }
 }
 
-/// Fake data plane that serves the port of `web`. Its first task is routable, and the second drains.
+/// Fake data plane that serves the port of `web`. Its first task is routable, and the second
+/// drains.
 struct FakeDataPlane([TaskView; 2]);
 
 impl DataPlane for FakeDataPlane {

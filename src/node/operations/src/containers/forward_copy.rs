@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(60);
 const BUFFER_BYTES: usize = 8 * 1024;
 
-/// Copies data until both directions have ended, or until [`HALF_CLOSED_TIMEOUT`] expires.
+/// Copies data until both directions have ended, or until `HALF_CLOSED_TIMEOUT` expires.
 pub async fn copy_both_ways(client: impl Duplex, task: impl Duplex) -> io::Result<()> {
     let (mut from_client, to_client) = tokio::io::split(client);
     let (from_task, mut to_task) = tokio::io::split(task);
