@@ -62,8 +62,8 @@ async fn stack_deploy_update_and_remove_leave_no_objects() {
     }
 
     // No node stores the secret in plain text or base64.
-    for index in 0..3 {
-        let state = cli.demo.configs[index].data_dir.join("state.redb");
+    for (index, config) in cli.demo.configs.iter().enumerate() {
+        let state = config.data_dir.join("state.redb");
         let bytes =
             std::fs::read(&state).unwrap_or_else(|error| panic!("{}: {error}", state.display()));
         let contains = |needle: &[u8]| bytes.windows(needle.len()).any(|window| window == needle);

@@ -22,7 +22,7 @@ async fn credentials_of(cli: &CliHarness, name: String) -> Value {
         let query = core.query();
         let mut services = query.services().into_iter();
         let view = services.find(|view| view.service.name == name)?;
-        query.registry_auth(view.service.id, view.effective)
+        query.registry_auth(view.service.id, view.service.current)
     });
 
     let Some(header) = header.await else {

@@ -162,6 +162,7 @@ impl TraceBuilder {
             pre_start: None,
             restriction: None,
             blocked_revisions: Vec::new(),
+            rejection: None,
             rolled_back: false,
             retired_ports: Vec::new(),
             ports: Vec::new(),

@@ -252,6 +252,10 @@ pub fn apply_change(
             spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(image);
             spec["Labels"][CANARY_LABEL] = json!(steps);
         }
+        Change::ImageAndPort { image, port } => {
+            spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(image);
+            *spec.pointer_mut("/EndpointSpec/Ports/0/PublishedPort")? = json!(port);
+        }
         Change::Replicas(replicas) => {
             let replicated = spec["Mode"].get_mut("Replicated")?;
             replicated["Replicas"] = json!(replicas);

@@ -24,6 +24,7 @@ mod jobs;
 mod long;
 mod regressions;
 mod releases;
+mod rollback;
 mod short;
 mod simulator;
 mod sweeps;

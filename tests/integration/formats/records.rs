@@ -278,6 +278,7 @@ fn service_samples() -> Vec<(Key, Value)> {
             },
         }],
         rolled_back: true,
+        rejection: None,
         retired_ports: Vec::new(),
         ports: vec![PublishedPort {
             name: "dns".into(),

@@ -204,12 +204,7 @@ fn settled_spec(state: &NodeState, service: &Service) -> Result<ServiceSpec, Unm
         return Err(UnmetCondition::new("U4", reason));
     }
 
-    // After an automatic rollback, the tasks do not run the service's current revision.
-    let revision = match rollout {
-        Some(rollout) => rollout.target(service.rolled_back),
-        None => service.current,
-    };
-    let Some(json) = state.spec_json(service.id, revision) else {
+    let Some(json) = state.spec_json(service.id, service.current) else {
         let reason = format!("the desired spec of service {name} is missing");
         return Err(UnmetCondition::new("P6", reason));
     };

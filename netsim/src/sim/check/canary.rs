@@ -161,7 +161,7 @@ impl CanaryChecker {
 
     /// Records whether a new version of a service is a rollback, or only scales it.
     fn record_service(&mut self, core: &Core, service: &Service) {
-        if service.rolled_back {
+        if service.is_manual_rollback() {
             self.redeployed.insert(service.current);
             return;
         }

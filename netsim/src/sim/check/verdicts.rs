@@ -36,7 +36,7 @@ fn objection(core: &Core, progress: &Progress) -> Option<String> {
     }
 
     if let Some(rollout) = &view.rollout
-        && (rollout.completed.is_none() || view.effective != view.service.current)
+        && (rollout.completed.is_none() || view.service.rejection.is_some())
     {
         return Some(format!("its rollout is {}", rollout.state.as_str()));
     }

@@ -495,6 +495,13 @@ pub enum Change {
         /// The steps, or `off`.
         steps: String,
     },
+    /// Sets the image, and the number under which the first port is published.
+    ImageAndPort {
+        /// The image name.
+        image: String,
+        /// The published port.
+        port: u16,
+    },
     /// Sets the number of replicas. Does not apply to a global service.
     Replicas(u64),
     /// Replaces all tasks, like `docker service update --force`.

@@ -203,6 +203,11 @@ fn capture_service(
     // run. The revision that the rollout aimed for stays in the history.
     let stored_current = service.current;
     let mut service = service.clone();
+    if let Some(rejection) = service.rejection.take() {
+        service.rolled_back = false;
+        service.before_last_write = Some(rejection.revision);
+        service.previous = None;
+    }
     if current != service.current {
         // The record's ports are those of the revision that is being replaced here.
         service.ports = cluster.specs.ports_of(&service, current).into_owned();
@@ -316,8 +321,7 @@ fn revision_to_restore(service: &Service, cluster: &ClusterState) -> RevisionId 
         return stable;
     }
 
-    // This differs from `service.current` after an automatic rollback.
-    cluster.store.effective_revision(service)
+    service.current
 }
 
 /// Converts a revision that is in plaintext form.

@@ -49,19 +49,15 @@ impl<'a> Inspector<'a> {
         &self.core.cluster.store
     }
 
-    /// Returns the ports of a service's effective revision.
+    /// Returns the ports of a service's current revision.
     pub fn ports(self, service: &Service) -> Vec<PublishedPort> {
-        self.core
-            .cluster
-            .specs
-            .effective_ports(service, self.store())
-            .into_owned()
+        service.ports.clone()
     }
 
-    /// Returns the routes of a service's effective revision.
+    /// Returns the routes of a service's current revision.
     pub fn routes(self, service: &Service) -> &'a [Route] {
         let specs = &self.core.cluster.specs;
-        specs.effective_routes(service, self.store())
+        specs.routes(service)
     }
 
     /// Returns this node's part in the election of a leader.

@@ -38,9 +38,8 @@
 //!   with which a node sends its new records at once.
 //! - To *deregister* a task is to remove it from the routes of every node. It then *drains*: it
 //!   finishes its open connections before it is stopped.
-//! - A *revision* is one immutable version of a service's spec. The *effective* revision is the one
-//!   that the service should run: the operator's latest choice, or the target of an automatic
-//!   rollback.
+//! - A *revision* is one immutable version of a service's spec. The *current* revision is the one
+//!   that the service should run.
 //! - A task is *live* if its desired state is `Ready` or `Running`.
 //! - In the submodules, `is_injected(Bug::..)` enables a known bug, to check that the simulator
 //!   detects it. It is false in production.
@@ -761,9 +760,9 @@ impl Core {
             MeshEvent::Drained { task } => self.drain_networks(task, now),
             MeshEvent::Traffic(counts) => self.traffic.record(&counts, &self.cluster, now.mono),
             MeshEvent::PortsBlocked(ports) => {
-                let ClusterState { store, specs, .. } = &mut self.cluster;
+                let store = &mut self.cluster.store;
                 self.description
-                    .set_blocked_ports(ports, store, specs, &mut self.outbox, now);
+                    .set_blocked_ports(ports, store, &mut self.outbox, now);
             }
             MeshEvent::EdgePortsBlocked(ports) => {
                 let store = &mut self.cluster.store;
@@ -771,9 +770,9 @@ impl Core {
                     .set_blocked_edge_ports(&ports, store, &mut self.outbox, now);
             }
             MeshEvent::PortsUnmatched(ports) => {
-                let ClusterState { store, specs, .. } = &mut self.cluster;
+                let store = &mut self.cluster.store;
                 self.description
-                    .set_unmatched_ports(&ports, store, specs, &mut self.outbox, now);
+                    .set_unmatched_ports(&ports, store, &mut self.outbox, now);
             }
             // With direct ports, nodes forward to each other's published ports. A firewall can
             // block that.

@@ -219,7 +219,7 @@ fn successor_revision(task: &Task, store: &Store) -> Option<RevisionId> {
         .rollout(service.id)
         .filter(|rollout| rollout.to == service.current);
 
-    stable_revision_of_slot(rollout, task.slot).or_else(|| Some(store.effective_revision(service)))
+    stable_revision_of_slot(rollout, task.slot).or(Some(service.current))
 }
 
 /// Returns true if the service has a task that fits on no node.

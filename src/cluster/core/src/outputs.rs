@@ -343,6 +343,19 @@ impl Core {
 
     /// Notifies all components that the record of `key` was written or deleted.
     pub(crate) fn on_record_changed(&mut self, key: Key, now: Now) {
+        // The migration needs the spec of a new revision, and the components need its result.
+        if let Key::Revision(service, revision) = key {
+            let ClusterState { store, specs, .. } = &mut self.cluster;
+            specs.revision_changed(service, revision, store, &mut self.outbox);
+        }
+        if let Some(service) = crate::services::migration::refresh(&key, &mut self.cluster) {
+            self.notify_components(Key::Service(service), now);
+        }
+
+        self.notify_components(key, now);
+    }
+
+    fn notify_components(&mut self, key: Key, now: Now) {
         if self.cluster.keys.depends_on(&key) {
             self.refresh_keys();
         }
@@ -371,15 +384,11 @@ impl Core {
     fn act_on_record(&mut self, key: Key, now: Now) {
         let ClusterState {
             store,
-            specs,
             members,
             lease,
             ..
         } = &mut self.cluster;
         match key {
-            Key::Revision(service, revision) => {
-                specs.revision_changed(service, revision, store, &mut self.outbox)
-            }
             // This node is the only writer of its description. Overwrite a stale or forged version.
             Key::NodeDescription(node) if node == members.me() => {
                 self.description.write(store, now)

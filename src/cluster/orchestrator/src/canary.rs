@@ -55,7 +55,7 @@ enum StepProgress {
 }
 
 /// The reason to roll a release back.
-struct Rejection {
+struct CanaryFailure {
     outcome: CanaryOutcome,
     /// The text for the rollout's message.
     reason: String,
@@ -153,14 +153,9 @@ impl ServiceReconciler<'_> {
             return None;
         }
 
-        let is_continued = if stored.rejection_reason().is_some() {
-            self.is_based_on_same_tasks(spec)
-        } else {
-            let old_steps = old_spec.canary.as_ref().map(|policy| &policy.steps);
-            let new_steps = spec.canary.as_ref().map(|policy| &policy.steps);
-            stored.active_canary().is_some() && old_steps == new_steps
-        };
-        if !is_continued {
+        let old_steps = old_spec.canary.as_ref().map(|policy| &policy.steps);
+        let new_steps = spec.canary.as_ref().map(|policy| &policy.steps);
+        if stored.active_canary().is_none() || old_steps != new_steps {
             return None;
         }
 
@@ -168,21 +163,6 @@ impl ServiceReconciler<'_> {
             to: self.service.current,
             ..stored.clone()
         })
-    }
-
-    /// Returns whether the operator's last write was based on a revision with the same tasks as
-    /// `spec`.
-    ///
-    /// After a release was rejected, such a write is not a retry: the node that accepted it had not
-    /// received the rollback. Its base may be another such write, which the leader has never
-    /// planned.
-    fn is_based_on_same_tasks(&self, spec: &ServiceSpec) -> bool {
-        let Some(base) = self.service.before_last_write else {
-            return false;
-        };
-        self.specs
-            .get(&base)
-            .is_some_and(|base_spec| !spec.needs_replacement(base_spec))
     }
 
     /// Returns the release of a new rollout. This is a new release if the policy applies, and
@@ -359,10 +339,10 @@ impl ServiceReconciler<'_> {
     /// Returns whether an ended task stays in the history although its slot is gone. The tasks of a
     /// rejected release do, so that the operator can read their errors and logs.
     pub(super) fn is_of_rejected_canary(&self, task: &Task) -> bool {
-        let Some(rollout) = &self.rollout else {
+        let Some(rejection) = &self.service.rejection else {
             return false;
         };
-        rollout.rejection_reason().is_some() && !self.needs_replacement(task, rollout.to)
+        rejection.canary_outcome.is_some() && !self.needs_replacement(task, rejection.revision)
     }
 
     // ---- Steps
@@ -557,10 +537,10 @@ impl ServiceReconciler<'_> {
         spec: &ServiceSpec,
         policy: &CanaryPolicy,
         soft_state: &SoftState,
-    ) -> Option<Rejection> {
+    ) -> Option<CanaryFailure> {
         let command = self.input.records.canary_command(self.service.id);
         if canary.is_aborted_by(command) {
-            return Some(Rejection {
+            return Some(CanaryFailure {
                 outcome: CanaryOutcome::Aborted,
                 reason: "the canary was aborted".to_owned(),
             });
@@ -573,7 +553,7 @@ impl ServiceReconciler<'_> {
             self.first_canary_failure(canary, spec, soft_state)?
         };
 
-        Some(Rejection {
+        Some(CanaryFailure {
             outcome: CanaryOutcome::RolledBack,
             reason,
         })
@@ -692,14 +672,14 @@ impl ServiceReconciler<'_> {
 
     /// Rolls the active release back because of a failure outside of its tasks.
     pub(super) fn fail_canary(&mut self, reason: String) {
-        self.reject_canary(&Rejection {
+        self.reject_canary(&CanaryFailure {
             outcome: CanaryOutcome::RolledBack,
             reason,
         });
     }
 
-    /// Withdraws the traffic from the release and starts the automatic rollback.
-    fn reject_canary(&mut self, rejection: &Rejection) {
+    /// Withdraws the traffic from the release and requests the automatic rollback.
+    fn reject_canary(&mut self, rejection: &CanaryFailure) {
         let Some(rollout) = &mut self.rollout else {
             return;
         };
@@ -707,12 +687,11 @@ impl ServiceReconciler<'_> {
         if let Some(canary) = rollout.canary.take() {
             rollout.canary = Some(canary.withdrawn(rejection.outcome, self.now.wall));
         }
-        if !is_injected(Bug::AbortedCanarySpreads) {
-            rollout.reject(&rejection.reason);
+        if let Some(stable) = rollout.from
+            && !is_injected(Bug::AbortedCanarySpreads)
+        {
+            self.roll_back(stable, &rejection.reason, Some(rejection.outcome));
         }
-
-        // The stable tasks already run the rollback target, but the rollback did not create them.
-        self.exclude_up_to_date_tasks();
     }
 
     /// Makes the canary slots ordinary ones. The service then has too many slots, so it loses as

@@ -8,7 +8,7 @@
 use peer_model::canary::{Canary, CanaryCommand, Verdict};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::jobs::{JobRuns, PreStartState};
+use peer_model::jobs::{JobRuns, PreStartRun, PreStartState};
 use peer_model::record::RevisionId;
 use peer_model::secrets::FileRef;
 use peer_model::services::Service;
@@ -154,7 +154,12 @@ impl<'a> ReconcileInput<'a> {
 
     /// Returns the state of the hook that the service's current revision waits for.
     pub(super) fn pre_start_state(&self, service: &Service) -> PreStartState {
-        match service.pre_start {
+        self.hook_state(service, service.pre_start)
+    }
+
+    /// Returns the state of one of the service's hooks. The absence of a hook counts as passed.
+    pub(super) fn hook_state(&self, service: &Service, hook: Option<PreStartRun>) -> PreStartState {
+        match hook {
             Some(hook) if !is_injected(Bug::IgnoresPreStart) => {
                 hook.state(self.runs_of(service.id, hook.job))
             }

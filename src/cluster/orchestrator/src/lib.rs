@@ -14,7 +14,8 @@
 //! | `slots` | Selects the slots that a service should have, and groups their tasks by role |
 //! | `placement` | Assigns tasks to nodes |
 //! | `task_overlay` | Collects the changes of tasks |
-//! | `rollout_status` | Starts, pauses, rolls back and completes an update |
+//! | `rollout_status` | Starts, pauses and completes an update |
+//! | `rollback` | Requests the automatic rollback of a failed update, and starts its rollout |
 //! | `served_ports`, `route_targets` | The ports that a release must open |
 //! | `failing_disk` | Withdraws the tasks that a node cannot start |
 //! | `progress` | The verdict on a service: in progress, converged or failed |
@@ -88,6 +89,7 @@ mod provisional;
 mod rebalance;
 mod replacement_rules;
 mod reservations;
+mod rollback;
 mod rolling_update;
 mod rollout_status;
 mod route_targets;
@@ -114,6 +116,7 @@ pub use orchestrator::Orchestrator;
 pub use provisional::provisional_tasks;
 pub use rebalance::{RebalanceError, plan_rebalance};
 pub use replacement_rules::moves_at_shutdown;
+pub use rollback::RollbackRequest;
 
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -178,6 +181,9 @@ pub enum Change {
     PutRebalance(Rebalance),
     /// Updates the runs of a job. The caller stores them only once they are committed.
     PutRuns(JobRuns),
+    /// Requests an automatic rollback. The service is not reconciled until the caller has committed
+    /// it, or has called [`Orchestrator::rollback_failed`].
+    RollBack(RollbackRequest),
 }
 
 /// The state that the services of one plan share.
@@ -213,8 +219,10 @@ struct ServiceReconciler<'a> {
     stored_rollout: Option<&'a Rollout>,
     /// The rollout of the service's current revision, including the changes so far.
     rollout: Option<Rollout>,
-    /// Why the automatic rollback of the current revision started, if it has.
-    rollback_cause: Option<String>,
+    /// The automatic rollback that this reconciliation requests in place of all other changes.
+    rollback_request: Option<RollbackRequest>,
+    /// Why the caller has just refused the automatic rollback of the current revision, if it has.
+    rollback_refusal: Option<String>,
     volumes: &'a mut VolumeTable,
     /// The remaining moves of the service's rebalancing, including the changes so far.
     moves: Moves,
@@ -296,7 +304,8 @@ impl<'a> ServiceReconciler<'a> {
             failures_by_node: RefCell::default(),
             stored_rollout: input.records.rollout(service.id),
             rollout: input.current_rollout(service).cloned(),
-            rollback_cause: None,
+            rollback_request: None,
+            rollback_refusal: None,
             volumes,
             moves,
             has_recorded_runs: input.has_recorded_runs(service),
@@ -321,9 +330,13 @@ impl<'a> ServiceReconciler<'a> {
             return Err(NeedsAllSlots);
         }
 
+        if self.awaits_rollback(soft_state) {
+            return Ok(());
+        }
+
         self.index_failures();
         let initial_state = self.rollout_state();
-        self.pause_if_rollback_target_missing(soft_state);
+        self.pause_if_stable_spec_missing(soft_state);
 
         // Wait until the specs that the slots need have been replicated to this node.
         let Some(spec) = self.specs.get(&self.target_revision()) else {
@@ -347,29 +360,30 @@ impl<'a> ServiceReconciler<'a> {
             self.follow_pre_start(spec);
             self.advance_canary(spec, soft_state);
             self.count_failures(soft_state);
-            self.record_rollback_cause();
+            if let Some(request) = self.rollback_request.take() {
+                soft_state.await_rollback(&request);
+                plan.changes.push(Change::RollBack(request));
+                return Ok(());
+            }
             self.require_all_slots_if_rollout_changed(initial_state)?;
 
-            // The failures may have triggered a rollback to a revision with different slots, and a
-            // canary release has its own slots. Recompute the slots before stopping any task.
-            let target = self.specs.get(&self.target_revision()).unwrap_or(spec);
-            if has_canary || !Arc::ptr_eq(target, spec) {
-                self.update_desired_slots(target)?;
+            // A canary release has its own slots. Recompute them before stopping any task.
+            if has_canary {
+                self.update_desired_slots(spec)?;
             }
 
-            self.stop_undesired_slots(target);
-            self.reconcile_slots(target, soft_state, new_id);
+            self.stop_undesired_slots(spec);
+            self.reconcile_slots(spec, soft_state, new_id);
             self.bind_volumes();
             self.release_canary_slots(soft_state);
-            self.finish_rollout(target, soft_state);
+            self.finish_rollout(spec, soft_state);
         }
 
         self.reap(soft_state);
         self.index_capacity_waits();
         self.index_volumes();
 
-        let target = self.specs.get(&self.target_revision()).unwrap_or(spec);
-        plan.progress.extend(self.judge(target, soft_state));
+        plan.progress.extend(self.judge(spec, soft_state));
         self.emit(plan);
         Ok(())
     }
@@ -435,12 +449,8 @@ impl<'a> ServiceReconciler<'a> {
 
     /// Returns the revision that all slots should run in the end.
     fn target_revision(&self) -> RevisionId {
-        if let Some(run) = self.active_run {
-            return run.revision;
-        }
-
-        match &self.rollout {
-            Some(rollout) => rollout.target(self.service.rolled_back),
+        match self.active_run {
+            Some(run) => run.revision,
             None => self.service.current,
         }
     }

@@ -37,7 +37,9 @@ impl ServiceReconciler<'_> {
             return Some(current.revision);
         }
 
-        (self.pre_start == PreStartState::Passed).then_some(rollout.to)
+        let hook = self.service.requested_hook();
+        let has_passed = self.input.hook_state(self.service, hook) == PreStartState::Passed;
+        has_passed.then(|| self.service.requested())
     }
 
     /// Returns whether the task has finished the work of the revision from before a rollout that
@@ -69,6 +71,6 @@ impl ServiceReconciler<'_> {
     }
 
     fn is_rolled_back_automatically(&self) -> bool {
-        self.target_revision() != self.service.current
+        self.service.rejection.is_some()
     }
 }

@@ -83,6 +83,17 @@ impl Orchestrator {
         self.changes.scopes.add(service, Scope::All);
     }
 
+    /// Reports that a [`Change::RollBack`] is not committed. `refusal` is the reason why it is
+    /// invalid, or `None` if an operator has changed the service first.
+    pub fn rollback_failed(&mut self, service: ServiceId, refusal: Option<String>) {
+        let rollbacks = &mut self.soft_state.rollbacks;
+        match rollbacks.get_mut(&service) {
+            Some(pending) if refusal.is_some() => pending.refusal = refusal,
+            _ => drop(rollbacks.remove(&service)),
+        }
+        self.service_changed(service);
+    }
+
     /// Reports a change of a service's rebalancing.
     pub fn moves_changed(&mut self, service: ServiceId) {
         // Every reconciliation of a service visits the slots that move.
@@ -179,6 +190,7 @@ impl Orchestrator {
                 // The service was removed. Drop its timer for a rollback revision that has not
                 // arrived, and remove its remaining tasks.
                 soft_state.forget_missing_rollback_target(id);
+                soft_state.rollbacks.remove(&id);
                 task_reaper::reap_orphans(id, &scope, soft_state, &mut context, plan);
                 continue;
             };

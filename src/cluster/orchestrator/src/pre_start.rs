@@ -26,7 +26,7 @@ const WAITING: &str = "waiting for ";
 impl ServiceReconciler<'_> {
     /// Returns whether the target revision must not run, because its hook has not succeeded.
     pub(super) fn awaits_pre_start(&self) -> bool {
-        self.pre_start != PreStartState::Passed && self.target_revision() == self.service.current
+        self.pre_start != PreStartState::Passed
     }
 
     /// Returns the revision for new tasks while the target revision waits for its hook.

@@ -85,7 +85,7 @@ impl<'a> ServiceReconciler<'a> {
 
         let progress = Progress {
             service: self.service.id,
-            revision: self.service.current,
+            revision: self.service.requested(),
             updated: self.service.updated,
             outcomes: self.outcomes(&rollout),
             rollout,
@@ -93,7 +93,7 @@ impl<'a> ServiceReconciler<'a> {
             slots: u32::try_from(slots).unwrap_or(u32::MAX),
             is_complete: has_converged && self.index.count(Mark::Completed) == slots,
             warning: self.warning(spec, slots),
-            rollback_cause: self.rollback_cause.clone(),
+            rollback_cause: self.rollback_cause(),
         };
         self.unless_stored(progress)
     }
@@ -120,10 +120,10 @@ impl<'a> ServiceReconciler<'a> {
         (stored != Some(&progress)).then_some(progress)
     }
 
-    /// Returns the stored record, if it is about the service's current revision.
+    /// Returns the stored record, if it is about the service's requested revision.
     fn stored_progress(&self) -> Option<&'a Progress> {
         let stored = self.input.records.progress(self.service.id)?;
-        (stored.revision == self.service.current).then_some(stored)
+        (stored.revision == self.service.requested()).then_some(stored)
     }
 
     // ---- Slots
@@ -236,11 +236,11 @@ impl<'a> ServiceReconciler<'a> {
         ended.is_some() && !self.is_overdue(Some(task.slot), ended, EXIT_CODE_WAIT)
     }
 
-    /// Returns whether the current revision has replaced a task that outlasted its grace period.
+    /// Returns whether the requested revision has replaced a task that outlasted its grace period.
     fn was_predecessor_killed(&self, slot: Slot) -> bool {
         self.tasks
             .live_in_slot(slot)
-            .filter(|task| task.in_rollout && task.revision == self.service.current)
+            .filter(|task| task.in_rollout && task.revision == self.service.requested())
             .filter_map(|task| self.tasks.status(task.replaces?))
             .any(|old| old.phase == TaskPhase::Shutdown && old.exit_code == Some(KILLED_EXIT_CODE))
     }
@@ -404,7 +404,7 @@ impl<'a> ServiceReconciler<'a> {
         RolloutVerdict::Converged
     }
 
-    /// Returns the verdict on the service's current revision.
+    /// Returns the verdict on the service's requested revision.
     fn rollout_verdict(&self, tasks: &RolloutVerdict) -> RolloutVerdict {
         let Some(rollout) = &self.rollout else {
             return tasks.clone();
@@ -425,30 +425,21 @@ impl<'a> ServiceReconciler<'a> {
                 RolloutVerdict::RollbackPaused(self.failure_cause(rollout))
             }
             (RolloutState::Completed | RolloutState::RollbackCompleted, _) => {
-                match &self.rollback_cause {
-                    Some(cause) => RolloutVerdict::RolledBack(cause.clone()),
+                match self.rollback_cause() {
+                    Some(cause) => RolloutVerdict::RolledBack(cause),
                     None => tasks.clone(),
                 }
             }
         }
     }
 
-    /// Records the cause of an automatic rollback. This must precede the rollback's completion,
-    /// which replaces the rollout's message.
-    pub(super) fn record_rollback_cause(&mut self) {
-        let Some(rollout) = &self.rollout else { return };
-        if self.target_revision() == rollout.to {
-            return;
-        }
-
-        let stored = self
-            .stored_progress()
-            .and_then(|stored| stored.rollback_cause.clone());
-        self.rollback_cause = Some(stored.unwrap_or_else(|| self.failure_cause(rollout)));
+    /// Returns why the requested revision was rolled back automatically, if it was.
+    fn rollback_cause(&self) -> Option<String> {
+        Some(self.service.rejection.as_ref()?.cause.clone())
     }
 
     /// Returns the message of a failed rollout, with the error of the task that it names.
-    fn failure_cause(&self, rollout: &Rollout) -> String {
+    pub(super) fn failure_cause(&self, rollout: &Rollout) -> String {
         let message = &rollout.message;
         let failed_task = rollout
             .failed_task()
@@ -519,9 +510,9 @@ impl<'a> ServiceReconciler<'a> {
 
     // ---- History
 
-    /// Returns the outcomes of the service's revisions, given the `verdict` on its current one.
+    /// Returns the outcomes of the service's revisions, given the `verdict` on its requested one.
     fn outcomes(&self, verdict: &RolloutVerdict) -> Vec<Outcome> {
-        let revision = self.service.current;
+        let revision = self.service.requested();
         let mut outcomes = match self.input.records.progress(self.service.id) {
             Some(stored) if stored.revision == revision => stored.outcomes.clone(),
             Some(stored) => self.outcomes_after_change(stored),
@@ -566,21 +557,21 @@ impl<'a> ServiceReconciler<'a> {
             (None, Some(cause)) => Some(RolloutVerdict::RolledBack(cause.clone())),
             (None, None) => self
                 .service
-                .rolled_back
+                .is_manual_rollback()
                 .then_some(RolloutVerdict::Superseded),
         };
         if let Some(verdict) = verdict {
             outcomes.push(Outcome {
                 revision: stored.revision,
                 verdict,
-                was_reverted: self.service.rolled_back,
+                was_reverted: self.service.is_manual_rollback(),
             });
         }
 
         // A rollback selects an earlier revision again, which then needs a new outcome.
         outcomes
             .into_iter()
-            .filter(|outcome| outcome.revision != self.service.current)
+            .filter(|outcome| outcome.revision != self.service.requested())
             .filter(|outcome| self.specs.contains_key(&outcome.revision))
             .filter(|outcome| !self.service.is_revision_of_predecessor(outcome.revision))
             .collect()

@@ -109,7 +109,7 @@ impl<'a> Vacancy<'a> {
     /// Returns the service's vacancy, if it may and must get a provisional replica.
     fn of(service: &Service, input: &ReconcileInput<'a>, now: WallTime) -> Option<Self> {
         let rollout = input.current_rollout(service);
-        let target = rollout.map_or(service.current, |r| r.target(service.rolled_back));
+        let target = service.current;
         let target_spec = input.specs.get(&target)?;
 
         let ignores_state = is_injected(Bug::ProvisionalIgnoresState)

@@ -144,7 +144,7 @@ struct Distribution<'a> {
 impl<'a> Distribution<'a> {
     fn of(service: &Service, input: &'a ReconcileInput) -> Result<Self, RebalanceError> {
         let rollout = input.current_rollout(service);
-        let revision = rollout.map_or(service.current, |r| r.target(service.rolled_back));
+        let revision = service.current;
         let spec = input
             .specs
             .get(&revision)

@@ -1,15 +1,12 @@
-//! The status of a rollout: start, failure counting, pause, rollback and completion.
+//! The status of a rollout: start, failure counting, pause and completion.
 //!
 //! The rollout record does not store which slots are updated. That is derived from the revisions
 //! that the slots run. The record has only the inputs of the failure ratio, `failed` and `total`.
 //! The tasks themselves are replaced in `rolling_update`.
 //!
-//! A rollout leads `from` the last good revision `to` the service's current one. An automatic
-//! rollback keeps both, and changes the rollout's state. A task has `in_rollout` set if a rollout
-//! created it. Its failure counts against the rollout until it has run for the *monitor period*.
-//!
-//! The *target* is `to`, except after an automatic rollback has started, when it is `from`. A
-//! manual rollback changes the service's current revision, so its target is `to`.
+//! A rollout leads `from` the last good revision `to` the service's current one, its *target*. A
+//! task has `in_rollout` set if a rollout created it. Its failure counts against the rollout until
+//! it has run for the *monitor period*.
 //!
 //! `self.stored_rollout` is the record before this reconciliation, and may belong to an earlier
 //! revision. `self.rollout` is the rollout of the current revision, with the changes so far.
@@ -69,6 +66,10 @@ impl ServiceReconciler<'_> {
     /// must list the canary slots until their tasks have stopped.
     pub(super) fn begin_rollout(&mut self, spec: &ServiceSpec, soft_state: &mut SoftState) {
         if self.rollout.is_some() {
+            return;
+        }
+        if let Some(rejection) = &self.service.rejection {
+            self.begin_automatic_rollback(rejection);
             return;
         }
 
@@ -380,9 +381,7 @@ impl ServiceReconciler<'_> {
             return;
         };
 
-        let has_rollback_target = rollout
-            .from
-            .is_some_and(|from| self.specs.contains_key(&from));
+        let target = rollout.from.filter(|from| self.specs.contains_key(from));
 
         match action {
             FailureAction::Continue => {}
@@ -391,15 +390,8 @@ impl ServiceReconciler<'_> {
                 rollout.state = RolloutState::RollbackPaused;
                 rollout.message = format!("rollback paused {reason}");
             }
-            FailureAction::Rollback if has_rollback_target => {
-                let updated_tasks = self.tasks.live().filter(|task| task.revision == rollout.to);
-                rollout.total = u32::try_from(updated_tasks.count()).unwrap_or(u32::MAX);
-                rollout.state = RolloutState::RollbackStarted;
-                rollout.message = format!("update rolled back {reason}");
-                rollout.failed.clear();
-
-                // Tasks that already run the rollback target were not created by the rollback.
-                self.exclude_up_to_date_tasks();
+            FailureAction::Rollback if let Some(target) = target => {
+                self.roll_back(target, reason, None)
             }
             FailureAction::Pause | FailureAction::Rollback => {
                 rollout.state = RolloutState::Paused;
@@ -425,16 +417,13 @@ impl ServiceReconciler<'_> {
         format!("due to a timeout ({cause}) while placing task {id}")
     }
 
-    /// Pauses the update if its rollback target is still missing after a grace period.
+    /// Pauses a canary release if its stable revision is still missing after a grace period.
     ///
     /// A rollout's record is not in the command log, so it can name a revision that a forced
     /// recovery has discarded. An operator must then intervene.
-    pub(super) fn pause_if_rollback_target_missing(&mut self, soft_state: &mut SoftState) {
-        // The stable spec is that of `from`, which the other slots run during a canary release.
-        let lacks_needed_spec =
-            !self.specs.contains_key(&self.target_revision()) || self.is_stable_spec_missing();
+    pub(super) fn pause_if_stable_spec_missing(&mut self, soft_state: &mut SoftState) {
         let has_current_spec = self.specs.contains_key(&self.service.current);
-        if !lacks_needed_spec || !has_current_spec {
+        if !self.is_stable_spec_missing() || !has_current_spec {
             soft_state.forget_missing_rollback_target(self.service.id);
             return;
         }
@@ -449,8 +438,8 @@ impl ServiceReconciler<'_> {
         self.rollout = Some(Rollout {
             from: None,
             state: RolloutState::Paused,
-            // A checked invariant forbids a rollout to go from a rollback back to an update. The
-            // check identifies a rollout by `to` and `started`, so this must be a new rollout.
+            // A checked invariant forbids a rollout to change its `from`. The check identifies a
+            // rollout by `to` and `started`, so this must be a new rollout.
             started: self.now.wall.max(WallTime(old.started.0 + 1)),
             message: "update paused: it failed, and the previous revision is no longer available"
                 .to_owned(),

@@ -11,6 +11,7 @@
 //! automatically. The other times of automatic rebalancing are derived from it.
 
 use super::fencing::PermitTable;
+use super::rollback::{PendingRollback, RollbackRequest};
 use super::{ENGINE_GRACE, ReconcileInput, Records, TaskFilter};
 use peer_model::canary::Canary;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
@@ -70,6 +71,8 @@ pub(super) struct SoftState {
     pub reschedule_limiter: RescheduleLimiter,
     /// Run permits of at-most-once tasks.
     pub permits: PermitTable,
+    /// The automatic rollbacks whose result no reconciliation has seen yet.
+    pub rollbacks: BTreeMap<ServiceId, PendingRollback>,
 }
 
 /// The time at which a task entered each of its current states. `None` if it is not in that state.
@@ -288,6 +291,15 @@ impl SoftState {
     /// reconcile that slot.
     pub(super) fn forget_task(&mut self, task: TaskId) -> Option<(ServiceId, Slot)> {
         self.tasks.remove(&task)?.slot
+    }
+
+    /// Suspends the reconciliation of a service until `request` has a result.
+    pub(super) fn await_rollback(&mut self, request: &RollbackRequest) {
+        let pending = PendingRollback {
+            rejected: request.rejection.revision,
+            refusal: None,
+        };
+        self.rollbacks.insert(request.service, pending);
     }
 
     /// Records that the service's rollback target is missing, and returns since when it is.

@@ -89,6 +89,8 @@ struct Harness {
     unstoppable: BTreeSet<TaskId>,
     /// Nodes on which every attempt fails.
     broken_nodes: BTreeSet<NodeId>,
+    /// The reason for which every automatic rollback is refused.
+    rollback_refusal: Option<&'static str>,
 }
 
 /// The input of the last reconciliation.
@@ -217,6 +219,7 @@ impl Harness {
             pre_start: None,
             restriction: None,
             blocked_revisions: Vec::new(),
+            rejection: None,
             rolled_back: false,
             retired_ports: Vec::new(),
             ports: Vec::new(),
@@ -244,6 +247,7 @@ impl Harness {
             behavior: |_| Behavior::Serves,
             unstoppable: BTreeSet::new(),
             broken_nodes: BTreeSet::new(),
+            rollback_refusal: None,
         }
     }
 
@@ -251,16 +255,36 @@ impl Harness {
         self.deploy_spec(deploy.spec())
     }
 
-    fn deploy_spec(&mut self, spec: ServiceSpec) -> RevisionId {
-        let revision = RevisionId {
-            hlc: Hlc(self.service.current.hlc.0 + 1),
+    fn next_revision(&self) -> RevisionId {
+        RevisionId {
+            hlc: Hlc(self.service.requested().hlc.0 + 1),
             author: id(1),
-        };
+        }
+    }
+
+    fn deploy_spec(&mut self, spec: ServiceSpec) -> RevisionId {
+        let revision = self.next_revision();
         self.specs.insert(revision, Arc::new(spec));
         self.service.previous = Some(self.service.current);
         self.service.current = revision;
         self.service.rolled_back = false;
+        self.service.rejection = None;
         revision
+    }
+
+    /// Commits an automatic rollback like the core, unless the test has set a refusal.
+    fn decide_rollback(&mut self, request: RollbackRequest) {
+        if let Some(refusal) = self.rollback_refusal {
+            let refusal = Some(refusal.to_owned());
+            self.orchestrator.rollback_failed(request.service, refusal);
+            return;
+        }
+
+        self.service.current = request.target;
+        self.service.before_last_write = None;
+        self.service.rolled_back = true;
+        self.service.pre_start = None;
+        self.service.rejection = Some(request.rejection);
     }
 
     fn now(&self) -> Now {
@@ -469,6 +493,7 @@ impl Harness {
             .any(|c| matches!(c, Change::PutRebalance(r) if is_new(&r.moves)));
         let needs_second_plan = starts_moves || self.places_task_on_volume(&plan);
 
+        let mut rollback = None;
         for change in plan.changes {
             match change {
                 Change::PutTask(task) => drop(self.tasks.insert(task.id, task)),
@@ -484,8 +509,14 @@ impl Harness {
                         .insert(binding.name.clone(), binding);
                 }
                 Change::PutRebalance(rebalance) => self.placement.moves = rebalance.moves,
+                Change::RollBack(request) => rollback = Some(request),
                 Change::PutRuns(runs) => drop(self.runs.uncommitted.insert(runs.job, runs)),
             }
+        }
+        if let Some(request) = rollback {
+            assert_eq!(self.plan().changes, [], "the service must await the result");
+            self.decide_rollback(request);
+            return self.reconcile_and_apply();
         }
         if needs_second_plan {
             return self.reconcile_and_apply();

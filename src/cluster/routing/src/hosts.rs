@@ -1,7 +1,7 @@
 //! The routes of each host, and the rule that selects one for a request.
 //!
 //! Invariant: a host and a path lead to one service. The leader refuses a second route for them,
-//! but an automatic rollback can restore one. The service that was created first then has them.
+//! but a rollback of format version 1 can restore one. The oldest service then has them.
 //!
 //! The [crate's documentation](crate#terms) defines *route* and *frontend*.
 

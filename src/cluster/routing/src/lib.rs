@@ -247,7 +247,7 @@ impl RouteTable {
     /// Returns the TCP port on which the edge must serve plain HTTP.
     ///
     /// There is none without a route. There is also none while a service publishes the port, which
-    /// only an automatic rollback can cause.
+    /// only a rollback of format version 1 can cause.
     pub fn http_port(&self) -> Option<u16> {
         self.edge_port(self.edge.http_port)
     }

@@ -32,8 +32,8 @@ use std::sync::Arc;
 pub struct Router {
     me: NodeId,
     service_routes: BTreeMap<ServiceId, ServiceRoutes>,
-    /// The services that publish each port, oldest first. An automatic rollback can restore a port
-    /// that another service has taken since. The service that was created first gets the port.
+    /// The services that publish each port, oldest first. A rollback of format version 1 can
+    /// restore a port that another service has taken since. The oldest service gets the port.
     publishers: BTreeMap<Port, BTreeSet<Publisher>>,
     /// The last port of each range in `publishers`.
     ranges: BTreeMap<(Port, Publisher), u16>,

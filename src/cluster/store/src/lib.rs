@@ -57,10 +57,12 @@ mod tests;
 
 use delta::PartialDelta;
 use early_records::EarlyRecords;
-use peer_model::ids::NodeId;
+use peer_model::ids::{NodeId, ServiceId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits;
 use peer_model::record::{Hlc, Key, LogId, Record, Stamp, Term, Value};
+use peer_model::services::Service;
+use peer_model::services::rollout::Rollout;
 use peer_model::time::{MonoTime, Now, WallTime};
 use peer_model::wire::codec::{self, CodecError};
 use peer_model::wire::envelope::Writer;
@@ -96,6 +98,15 @@ pub type DiskWrite = (Vec<u8>, Option<Vec<u8>>);
 /// one process, can use it to share one copy of identical records.
 pub type RecordAllocator = fn(Record) -> Arc<Record>;
 
+/// The records of a service that are stored in an earlier format, converted to the current one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MigratedService {
+    /// The value of [`Store::service`] and [`Store::services`].
+    pub service: Service,
+    /// The value of [`Store::rollout`].
+    pub rollout: Rollout,
+}
+
 /// One node's replica of all records. It performs no I/O: the caller executes the [`Output`]s.
 pub struct Store {
     me: NodeId,
@@ -103,6 +114,8 @@ pub struct Store {
     /// The current version of each key, indexed by log position. Deltas are built from this index.
     by_log: BTreeMap<Position, Arc<Record>>,
     allocator: RecordAllocator,
+    /// See [`Store::set_migrated_service`].
+    migrated_services: BTreeMap<ServiceId, MigratedService>,
 
     // Replication.
     versions: VersionTracker,
@@ -262,6 +275,7 @@ impl Store {
             me,
             records: RecordIndex::new(seed),
             by_log: BTreeMap::new(),
+            migrated_services: BTreeMap::new(),
             allocator,
             versions: VersionTracker::default(),
             peer_progress: PeerProgress::default(),

@@ -3,8 +3,8 @@
 //! The [model's documentation](peer_model#terms) defines the kinds of records, such as *revision*,
 //! *rollout*, *binding* and *admission*.
 
-use super::Store;
 use super::records::KeyKind;
+use super::{MigratedService, Store};
 use peer_model::alerts::{Incident, Receiver};
 use peer_model::audit::AuditEntry;
 use peer_model::backups::{BackupStatus, Repository, RepositoryWork, Target};
@@ -49,7 +49,7 @@ impl Store {
     pub fn services(&self) -> impl Iterator<Item = &Service> {
         let values = self.records.values(KeyKind::Service);
         values.filter_map(|value| match value {
-            Value::Service(service) => Some(service),
+            Value::Service(service) => Some(self.migrated(service)),
             _ => None,
         })
     }
@@ -62,9 +62,38 @@ impl Store {
     /// Returns the service with this id.
     pub fn service(&self, id: ServiceId) -> Option<&Service> {
         match self.get(&Key::Service(id))? {
-            Value::Service(service) => Some(service),
+            Value::Service(service) => Some(self.migrated(service)),
             _ => None,
         }
+    }
+
+    /// Returns the converted form of a stored service, if it has one.
+    fn migrated<'a>(&'a self, stored: &'a Service) -> &'a Service {
+        match self.migrated_services.get(&stored.id) {
+            Some(migrated) => &migrated.service,
+            None => stored,
+        }
+    }
+
+    /// Sets the values that lookups return in place of a service's records. They are neither stored
+    /// nor replicated. Returns true if they have changed.
+    pub fn set_migrated_service(&mut self, id: ServiceId, values: Option<MigratedService>) -> bool {
+        if self.migrated_services.get(&id) == values.as_ref() {
+            return false;
+        }
+
+        match values {
+            Some(values) => self.migrated_services.insert(id, values),
+            None => self.migrated_services.remove(&id),
+        };
+        true
+    }
+
+    /// Iterates over the services of [`Self::set_migrated_service`].
+    pub fn migrated_services(&self) -> impl Iterator<Item = &Service> {
+        self.migrated_services
+            .values()
+            .map(|values| &values.service)
     }
 
     /// Iterates over the services that publish a port, in id order. A service that publishes it in
@@ -112,6 +141,10 @@ impl Store {
 
     /// Returns the latest rollout of `service`.
     pub fn rollout(&self, service: ServiceId) -> Option<&Rollout> {
+        if let Some(migrated) = self.migrated_services.get(&service) {
+            return Some(&migrated.rollout);
+        }
+
         match self.get(&Key::Rollout(service))? {
             Value::Rollout(rollout) => Some(rollout),
             _ => None,
@@ -171,6 +204,14 @@ impl Store {
     /// Returns the state of the hook that the service's current revision waits for.
     pub fn pre_start_state(&self, service: &Service) -> PreStartState {
         match service.pre_start {
+            Some(hook) => self.hook_state(service, hook),
+            None => PreStartState::Passed,
+        }
+    }
+
+    /// Returns the state of [`Service::requested_hook`].
+    pub fn requested_hook_state(&self, service: &Service) -> PreStartState {
+        match service.requested_hook() {
             Some(hook) => self.hook_state(service, hook),
             None => PreStartState::Passed,
         }

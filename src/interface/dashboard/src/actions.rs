@@ -217,7 +217,7 @@ async fn stored_credentials(
     }
 
     let service = view.service.id;
-    let revision = view.effective;
+    let revision = view.service.current;
     let auth = dashboard
         .agent
         .query(move |core| core.query().registry_auth(service, revision))

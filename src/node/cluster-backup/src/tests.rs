@@ -54,6 +54,7 @@ fn sample(secret: Vec<u8>) -> Backup {
         pre_start: None,
         restriction: None,
         blocked_revisions: Vec::new(),
+        rejection: None,
         rolled_back: true,
         retired_ports: Vec::new(),
         ports: peer_model::spec::parse(SPEC).unwrap().ports,

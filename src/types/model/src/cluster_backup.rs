@@ -155,7 +155,7 @@ pub struct BackupObject {
 /// A service and its history.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupService {
-    /// The service. After an automatic rollback, `current` is the target of that rollback.
+    /// The service. Its `current` is the revision that it should run after a restore.
     pub service: Service,
     /// The retained revisions, oldest first.
     pub revisions: Vec<BackupRevision>,

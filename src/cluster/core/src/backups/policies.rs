@@ -1,6 +1,6 @@
 //! The backups that the labels of the services and the settings of the repositories define.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use peer_model::backups::{BackupJob, Repository, Retention, Target};
 use peer_model::ids::ServiceId;
 use peer_model::services::Service;
@@ -56,9 +56,7 @@ pub struct ScheduledBackup<'a> {
 /// Iterates over the services that operators have created, with the specs that they should run.
 pub fn services(cluster: &ClusterState) -> impl Iterator<Item = (&Service, &ServiceSpec)> {
     cluster.store.listed_services().filter_map(|service| {
-        let spec = cluster
-            .specs
-            .get(cluster.store.effective_revision(service))?;
+        let spec = cluster.specs.get(service.current)?;
         Some((service, spec.as_ref()))
     })
 }

@@ -14,7 +14,7 @@
 //! - A command names its release, so it never affects a later one.
 //! - An abort is final: the release cannot be promoted afterwards.
 
-use crate::cluster::{SpecCache, StoreExt};
+use crate::cluster::SpecCache;
 use crate::cluster_events::change_id;
 use crate::command::definition::Definition;
 use crate::command::pins::PinTarget;
@@ -81,7 +81,7 @@ pub fn check_stable_ports(
     if new.canary.is_none() {
         return Ok(());
     }
-    let stable = stable_in_progress.unwrap_or_else(|| store.effective_revision(service));
+    let stable = stable_in_progress.unwrap_or(service.current);
     let Some(stable_spec) = specs.get(stable) else {
         return Ok(());
     };

@@ -67,11 +67,11 @@ impl Query<'_> {
         };
 
         // Scaling creates a revision, and the history is bounded. Scaling during a long release can
-        // therefore push its first revision out of the history. The revision that is being rolled
-        // out has the same steps.
+        // therefore push its first revision out of the history. The latest requested revision has
+        // the same steps.
         let mut steps = self.canary_steps(id);
         if steps.is_none() && canary.is_some() {
-            steps = rollout.and_then(|rollout| self.canary_steps(rollout.to));
+            steps = self.canary_steps(service.requested());
         }
         let steps = steps.unwrap_or_default();
 

@@ -13,9 +13,8 @@ use peer_model::ids::{NodeId, ObjectId, PublicId, ServiceId, TokenId};
 use peer_model::limits;
 use peer_model::networks::{Attachments, NetworkSettings, NodeBlocks, Subnet, VirtualIps};
 use peer_model::nodes::{NodeDescription, NodeSpec};
-use peer_model::record::{ClusterSettings, Hlc, Key, RevisionId, Term, Value};
+use peer_model::record::{ClusterSettings, Hlc, Key, Term, Value};
 use peer_model::secrets::Object;
-use peer_model::services::Service;
 use peer_model::services::rebalance::{Moves, RebalancePolicy};
 use peer_model::tasks::Task;
 use peer_model::time::WallTime;
@@ -47,10 +46,6 @@ pub trait StoreExt {
 
     /// Returns how many finished tasks each slot keeps.
     fn task_history(&self) -> usize;
-
-    /// Returns the revision that the service should run: the target of an automatic rollback, or
-    /// else the operator's choice.
-    fn effective_revision(&self, service: &Service) -> RevisionId;
 
     /// Returns the public id of a task's service. A task that outlives its service keeps that
     /// service's id, even if a new service has the same name.
@@ -259,25 +254,6 @@ impl StoreExt for Store {
             Some(Value::TaskHistoryLimit(tasks)) => *tasks as usize,
             _ => limits::DEFAULT_TASK_HISTORY,
         }
-    }
-
-    fn effective_revision(&self, service: &Service) -> RevisionId {
-        // A rollout to any other revision belongs to an earlier update.
-        let rollout = self
-            .rollout(service.id)
-            .filter(|rollout| rollout.to == service.current);
-        let Some(rollout) = rollout else {
-            return service.current;
-        };
-
-        // The rollback target may have been deleted. See `pause_if_rollback_target_missing`
-        // in `peer-orchestrator`.
-        let target = rollout.target(service.rolled_back);
-        if self.revision(service.id, target).is_none() {
-            return service.current;
-        }
-
-        target
     }
 
     fn public_service_id(&self, task: &Task) -> PublicId {

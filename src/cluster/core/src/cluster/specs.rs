@@ -96,7 +96,7 @@ impl SpecCache {
         let status = store.status_of(task);
 
         spec.all_claims(
-            self.effective(task.service, store).unwrap_or(spec),
+            self.current(task.service, store).unwrap_or(spec),
             store.public_service_id(task),
             task.slot,
             store,
@@ -105,8 +105,8 @@ impl SpecCache {
     }
 
     /// Returns the spec that a service should run.
-    pub fn effective(&self, service: ServiceId, store: &Store) -> Option<&Arc<ServiceSpec>> {
-        self.get(store.effective_revision(store.service(service)?))
+    pub fn current(&self, service: ServiceId, store: &Store) -> Option<&Arc<ServiceSpec>> {
+        self.get(store.service(service)?.current)
     }
 
     /// Drops the specs whose revisions were deleted. The specs of a removed service stay until its

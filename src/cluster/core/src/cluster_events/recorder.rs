@@ -473,7 +473,7 @@ impl EventRecorder {
         }
 
         let has_same_state =
-            old.is_some_and(|old| old.to == rollout.to && old.state == rollout.state);
+            old.is_some_and(|old| is_continued_by(old, rollout) && old.state == rollout.state);
         if !has_same_state {
             let state = rollout.state.as_str();
             let update =
@@ -699,9 +699,19 @@ fn reported_state(
     }
 }
 
+/// Returns true if `new` is a later version of the rollout `old`, or its automatic rollback.
+fn is_continued_by(old: &Rollout, new: &Rollout) -> bool {
+    old.to == new.to || (old.started == new.started && is_return_to_origin(new))
+}
+
+/// Returns true for a rollback to the revision that the service ran before a failed update.
+fn is_return_to_origin(rollout: &Rollout) -> bool {
+    rollout.state.is_rollback() && rollout.from == Some(rollout.to)
+}
+
 /// Returns true if a task of the rollout has failed since its `old` version.
 fn has_new_failure(old: Option<&Rollout>, rollout: &Rollout) -> bool {
-    let Some(old) = old.filter(|old| old.to == rollout.to) else {
+    let Some(old) = old.filter(|old| is_continued_by(old, rollout)) else {
         return !rollout.failed.is_empty();
     };
     if old.failed.len() < rollout.failed.len() {
@@ -739,10 +749,17 @@ fn rollout_event(action: &'static str, service: &Service, rollout: &Rollout) -> 
         None => String::new(),
     };
 
+    // An automatic rollback belongs to the change that has failed.
+    let change = if is_return_to_origin(rollout) {
+        service.requested()
+    } else {
+        rollout.to
+    };
+
     EventBuilder::new(ClusterEventKind::Rollout, action, service.public_id())
         .with("seconds", seconds)
         .with("name", &service.name)
-        .with("change", change_id(rollout.to))
+        .with("change", change_id(change))
         .with("message", &rollout.message)
         .with("total", rollout.total)
         .with("failed", rollout.failed.len())

@@ -1,5 +1,6 @@
 //! The types with which a feature defines its commands. [`crate::requests`] carries them out.
 
+pub mod audit;
 pub mod definition;
 pub mod pins;
 pub mod write;

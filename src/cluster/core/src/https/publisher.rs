@@ -107,8 +107,7 @@ impl CertificatePublisher {
                 self.hosts.new_revisions.push(*revision);
                 self.hosts.is_dirty = true;
             }
-            // An automatic rollback changes the revision in effect.
-            Key::Service(_) | Key::Rollout(_) => self.hosts.is_dirty = true,
+            Key::Service(_) => self.hosts.is_dirty = true,
             Key::NodeSpec(node) | Key::Admission(node) if *node == cluster.me() => {
                 self.is_dirty = true
             }

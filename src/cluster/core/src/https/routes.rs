@@ -1,10 +1,6 @@
 //! The HTTP routes of the services.
-//!
-//! A service has the routes of its *effective* revision: the operator's latest choice, or the
-//! target of an automatic rollback. They therefore depend on the records of the service, of its
-//! revisions and of its rollout.
 
-use crate::cluster::{ClusterState, SpecCache, StoreExt};
+use crate::cluster::{ClusterState, SpecCache};
 use peer_model::https::host::HostName;
 use peer_model::services::Service;
 use peer_model::spec::{Route, TlsMode};
@@ -12,9 +8,9 @@ use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl SpecCache {
-    /// Returns the routes of the service's effective revision, or none while its spec is missing.
-    pub fn effective_routes(&self, service: &Service, store: &Store) -> &[Route] {
-        match self.get(store.effective_revision(service)) {
+    /// Returns the routes of the service's current revision, or none while its spec is missing.
+    pub fn routes(&self, service: &Service) -> &[Route] {
+        match self.get(service.current) {
             Some(spec) => &spec.routes,
             None => &[],
         }
@@ -26,7 +22,7 @@ impl SpecCache {
         store: &'a Store,
     ) -> impl Iterator<Item = (&'a Service, &'a Route)> {
         store.services().flat_map(move |service| {
-            let routes = self.effective_routes(service, store);
+            let routes = self.routes(service);
             routes.iter().map(move |route| (service, route))
         })
     }

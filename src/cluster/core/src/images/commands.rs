@@ -1,7 +1,7 @@
 //! Validation of the requests that change pushed images. Such an image is stored on the cluster's
 //! nodes instead of in a registry, and its record maps its name to its versions.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::command::definition::Definition;
 use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, ResourceKind};
@@ -109,8 +109,7 @@ fn uses_image(service: &Service, image: &PushedImage, cluster: &ClusterState) ->
     }
 
     // An owned job never runs a revision again.
-    let effective = cluster.store.effective_revision(service);
-    service.owner.is_none() && revision_uses_image(effective, image, cluster)
+    service.owner.is_none() && revision_uses_image(service.current, image, cluster)
 }
 
 fn revision_uses_image(revision: RevisionId, image: &PushedImage, cluster: &ClusterState) -> bool {

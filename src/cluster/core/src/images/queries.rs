@@ -147,7 +147,7 @@ impl Query<'_> {
         }
 
         for service in store.listed_services() {
-            let revision = store.effective_revision(service);
+            let revision = service.current;
             let Some(spec) = specs.get(revision) else {
                 continue;
             };

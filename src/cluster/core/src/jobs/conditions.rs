@@ -2,7 +2,7 @@
 //!
 //! The job of a hook or a command is internal, so its conditions have its owner as their subject.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::jobs::summary::{last_attempt, last_success, was_not_carried_out};
 use crate::query::Query;
 use crate::tasks::health::{LiveTask, TaskHealth};
@@ -38,17 +38,6 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     }
 }
 
-/// Returns the state of the hook that holds back the revision that the service should run. After an
-/// automatic rollback, no hook does.
-pub fn awaited_hook(query: &Query<'_>, service: &Service) -> PreStartState {
-    let store = &query.cluster.store;
-    if store.effective_revision(service) != service.current {
-        return PreStartState::Passed;
-    }
-
-    store.pre_start_state(service)
-}
-
 /// Returns the name of the owned job to which the service's tasks must leave a volume.
 pub fn volume_borrower<'a>(query: &Query<'a>, service: &Service) -> Option<&'a str> {
     let ClusterState { store, specs, .. } = query.cluster;
@@ -74,7 +63,7 @@ fn failed_hook(query: &Query<'_>, service: &Service) -> Option<Condition> {
     let name = &service.name;
     let subject = Subject::service(name);
 
-    match awaited_hook(query, service) {
+    match query.cluster.store.pre_start_state(service) {
         PreStartState::Passed | PreStartState::Running(_) => None,
         PreStartState::Failed(cause) => Some(Condition::error(
             ConditionKind::PreStartFailed,

@@ -10,7 +10,7 @@
 //! - While a hook has not succeeded, the owner's `previous` revision is one that needs no hook.
 
 use super::commands::{check_unowned, is_command};
-use crate::cluster::{Changes, StoreExt};
+use crate::cluster::Changes;
 use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, ResourceKind, RunError, Warning, WarningCode};
 use crate::services::commands::{ServiceValidator, current_revision};
@@ -29,7 +29,7 @@ use std::time::Duration;
 pub(crate) enum HookAction {
     /// The hook runs for the new revision.
     Run,
-    /// The new revision waits for the same runs as the current one.
+    /// The new revision waits for the same runs as the requested one.
     Keep,
     /// The new revision waits for nothing.
     Drop,
@@ -70,7 +70,6 @@ impl ServiceValidator<'_> {
     /// Returns true if the service should run a revision whose hook has not succeeded.
     pub(crate) fn awaits_pre_start(&self, service: &Service) -> bool {
         self.store.pre_start_state(service) != PreStartState::Passed
-            && self.store.effective_revision(service) == service.current
     }
 
     /// Decides about the hook for an update of `service` to `new`. Both specs are in stored form.
@@ -119,7 +118,7 @@ impl ServiceValidator<'_> {
         old: Option<&ServiceSpec>,
         new: &ServiceSpec,
     ) -> bool {
-        let PreStartState::Unknown(_) = self.store.pre_start_state(service) else {
+        let PreStartState::Unknown(_) = self.store.requested_hook_state(service) else {
             return false;
         };
         if old.is_none_or(|old| old.task.force_update != new.task.force_update) {
@@ -127,10 +126,12 @@ impl ServiceValidator<'_> {
         }
 
         // After the rollback of a canary release, `old` is not the spec for which the hook ran.
-        self.specs.get(service.current).is_some_and(|attempted| {
-            attempted.task.container.image == new.task.container.image
-                && hook_steps(attempted) == hook_steps(new)
-        })
+        self.specs
+            .get(service.requested())
+            .is_some_and(|attempted| {
+                attempted.task.container.image == new.task.container.image
+                    && hook_steps(attempted) == hook_steps(new)
+            })
     }
 
     /// Queues the steps of `hook` for `revision`, and makes `owner` wait for them.
@@ -198,8 +199,7 @@ impl ServiceValidator<'_> {
         }
 
         let owner = self.find_unowned(id, None)?;
-        let effective = self.store.effective_revision(&owner);
-        let serving = self.rollback_target(&owner, effective, false);
+        let serving = self.rollback_target(&owner, false);
         let Some(revision) = self.store.revision(id, serving).cloned() else {
             return Err(RequestError::not_found(ResourceKind::Service, &owner.name));
         };
@@ -221,8 +221,7 @@ impl ServiceValidator<'_> {
         now: Now,
     ) -> Result<ValidatedWrite, RequestError> {
         let owner = self.find_unowned(id, None)?;
-        let effective = self.store.effective_revision(&owner);
-        let Some(revision) = self.store.revision(id, effective).cloned() else {
+        let Some(revision) = self.store.revision(id, owner.current).cloned() else {
             return Err(RequestError::not_found(ResourceKind::Service, &owner.name));
         };
 

@@ -65,11 +65,11 @@ impl<'a> Query<'a> {
         store.job_runs(job)?.next_instant(schedule, self.now.wall)
     }
 
-    /// Returns the step of the hook that the current revision waits for, or that has failed.
+    /// Returns the step of the hook that the requested revision waits for, or that has failed.
     fn unsuccessful_step(&self, service: &Service) -> Option<RunStatus> {
         let store = &self.cluster.store;
-        let hook = service.pre_start?;
-        let message = match store.pre_start_state(service) {
+        let hook = service.requested_hook()?;
+        let message = match store.requested_hook_state(service) {
             PreStartState::Passed => return None,
             PreStartState::Running(text)
             | PreStartState::Failed(text)

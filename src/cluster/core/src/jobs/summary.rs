@@ -55,7 +55,8 @@ impl Query<'_> {
         let ClusterState { store, specs, .. } = self.cluster;
         let schedule = specs.get(service.current)?.schedule.as_ref();
         let recent = self.summarize_recent_runs(service);
-        if schedule.is_none() && service.pre_start.is_none() && recent.is_empty() {
+        let hook = service.requested_hook();
+        if schedule.is_none() && hook.is_none() && recent.is_empty() {
             return None;
         }
 
@@ -67,7 +68,7 @@ impl Query<'_> {
             next: self.next_instant(service),
             last_success: runs.and_then(last_success),
             last_attempt: runs.and_then(last_attempt).cloned(),
-            pre_start: service.pre_start.map(|_| store.pre_start_state(service)),
+            pre_start: hook.map(|_| store.requested_hook_state(service)),
             recent,
         })
     }

@@ -471,6 +471,7 @@ fn revisions_beyond_history(service: &Service, store: &Store) -> Vec<RevisionId>
 
     let referenced = [
         Some(service.current),
+        Some(service.requested()),
         service.previous,
         service.before_last_write,
     ];

@@ -24,6 +24,7 @@ use crate::io::Notice;
 use crate::outbox::Outbox;
 use crate::planning;
 use crate::planning::addresses::{self, ChangedRecords};
+use crate::services::rollback::roll_back_automatically;
 use peer_model::canary::STEP_ACTION;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::invariants;
@@ -36,7 +37,7 @@ use peer_model::spec::ServiceSpec;
 use peer_model::tasks::Task;
 use peer_model::time::{MonoTime, Now, earlier_deadline};
 use peer_network::allocator::{Allocator, Writes};
-use peer_orchestrator::{Change, Orchestrator, PermitTable, Plan, ReconcileInput};
+use peer_orchestrator::{Change, Orchestrator, PermitTable, Plan, ReconcileInput, RollbackRequest};
 use peer_scheduler::NodeInfo;
 use peer_store::Store;
 use rand::rngs::ChaCha8Rng;
@@ -72,6 +73,8 @@ pub struct Planner {
     is_paused: bool,
     /// The planned changes of ordered records that are not in the log yet.
     ordered: BTreeMap<Key, OrderedChange>,
+    /// The requested automatic rollbacks that are not in the log yet.
+    rollbacks: BTreeMap<ServiceId, RollbackRequest>,
     /// True from a plan that changes an ordered record until that change is applied or dropped.
     awaits_entry: bool,
     /// The results of the canary analysis.
@@ -107,6 +110,8 @@ struct PlanWrites {
     decisions: Writes,
     /// Changes of records that operators write too. They go through the command log.
     ordered: Vec<(Key, Value)>,
+    /// Requests for automatic rollbacks, which are validated when the log is free.
+    rollbacks: Vec<RollbackRequest>,
     /// Deletions of task statuses. Statuses belong to other nodes, so these have no term.
     status_deletions: Writes,
 }
@@ -129,6 +134,7 @@ impl Planner {
             rebalance_delay,
             is_paused: false,
             ordered: BTreeMap::new(),
+            rollbacks: BTreeMap::new(),
             awaits_entry: false,
             assessments: BTreeMap::new(),
             nodes: None,
@@ -140,6 +146,30 @@ impl Planner {
     /// Stops or resumes planning.
     pub fn set_paused(&mut self, is_paused: bool) {
         self.is_paused = is_paused;
+    }
+
+    /// Returns the changes of the next valid automatic rollback, if there is one. The log must have
+    /// no uncommitted entry.
+    pub fn take_rollback(&mut self, cluster: &mut ClusterState, now: Now) -> Changes {
+        while let Some((id, request)) = self.rollbacks.pop_first() {
+            let current = cluster.store.service(id).map(|service| service.current);
+
+            let mut refusal = None;
+            if current == Some(request.rejection.revision) {
+                match roll_back_automatically(request, cluster, now) {
+                    Ok(changes) => {
+                        self.awaits_entry = true;
+                        return changes;
+                    }
+                    Err(error) => refusal = Some(error.to_string()),
+                }
+            }
+
+            self.orchestrator.rollback_failed(id, refusal);
+            self.schedule();
+        }
+
+        Changes::new()
     }
 
     /// Returns the planned changes for the next entry. The log must have no uncommitted entry.
@@ -379,6 +409,11 @@ impl Planner {
             self.awaits_entry = true;
         }
 
+        for request in writes.rollbacks {
+            self.rollbacks.insert(request.service, request);
+            self.awaits_entry = true;
+        }
+
         let seq_before = cluster.store.own_seq();
         cluster.store.write(writes.decisions, self.term, now);
         cluster
@@ -546,6 +581,7 @@ impl PlanWrites {
                 let key = Key::Volume(binding.name.clone());
                 self.ordered.push((key, Value::Volume(binding)));
             }
+            Change::RollBack(request) => self.rollbacks.push(request),
             Change::PutRuns(runs) => {
                 let key = runs.key();
                 self.ordered.push((key, Value::JobRuns(Box::new(runs))));

@@ -8,7 +8,7 @@
 //!
 //! Invariant: the values in memory are authoritative. A stored record that differs is overwritten.
 
-use crate::cluster::{SpecCache, StoreExt};
+use crate::cluster::StoreExt;
 use crate::io::Boot;
 use crate::outbox::Outbox;
 use peer_model::engine::EngineInfo;
@@ -247,11 +247,10 @@ impl LocalDescription {
         &mut self,
         ports: BTreeMap<u16, String>,
         store: &mut Store,
-        specs: &SpecCache,
         outbox: &mut Outbox,
         now: Now,
     ) {
-        self.log_blocked_ports(&ports, store, specs, outbox);
+        self.log_blocked_ports(&ports, store, outbox);
         self.description.blocked_ports = ports;
         self.write(store, now);
     }
@@ -291,13 +290,12 @@ impl LocalDescription {
         &mut self,
         ports: &BTreeSet<u16>,
         store: &mut Store,
-        specs: &SpecCache,
         outbox: &mut Outbox,
         now: Now,
     ) {
         let mut problems = Vec::new();
         for &port in ports.iter().take(MAX_PROBLEMS_PER_KIND) {
-            let Some(service) = publisher_of(port, store, specs) else {
+            let Some(service) = publisher_of(port, store) else {
                 continue;
             };
 
@@ -314,19 +312,13 @@ impl LocalDescription {
     }
 
     /// Logs how `ports`, with the reason for each, differ from the ports in the description.
-    fn log_blocked_ports(
-        &self,
-        ports: &BTreeMap<u16, String>,
-        store: &Store,
-        specs: &SpecCache,
-        outbox: &mut Outbox,
-    ) {
+    fn log_blocked_ports(&self, ports: &BTreeMap<u16, String>, store: &Store, outbox: &mut Outbox) {
         let old = &self.description.blocked_ports;
 
         for (&port, reason) in ports {
             if old.get(&port) != Some(reason) {
-                let name = describe_published(port, store, specs)
-                    .unwrap_or_else(|| format!("port {port}"));
+                let name =
+                    describe_published(port, store).unwrap_or_else(|| format!("port {port}"));
                 outbox.warn(format!("{name} cannot be opened on this node: {reason}"));
             }
         }
@@ -334,7 +326,7 @@ impl LocalDescription {
         // A port also leaves the list when it is no longer published. Do not report it as open.
         for &port in old.keys() {
             if !ports.contains_key(&port)
-                && let Some(name) = describe_published(port, store, specs)
+                && let Some(name) = describe_published(port, store)
             {
                 outbox.inform(format!("{name} is open now"));
             }
@@ -354,17 +346,14 @@ fn blocked_edge_port(port: u16, reason: &str) -> NodeProblem {
 }
 
 /// Returns "port N of service S", or `None` if no service publishes the port.
-fn describe_published(number: u16, store: &Store, specs: &SpecCache) -> Option<String> {
-    let service = publisher_of(number, store, specs)?;
+fn describe_published(number: u16, store: &Store) -> Option<String> {
+    let service = publisher_of(number, store)?;
     Some(format!("port {number} of service {}", service.name))
 }
 
 /// Returns a service that publishes the port.
-fn publisher_of<'a>(number: u16, store: &'a Store, specs: &SpecCache) -> Option<&'a Service> {
-    store.services().find(|service| {
-        // These are the ports of the revision that the service should run, including the
-        // automatically assigned ones.
-        let ports = specs.effective_ports(service, store);
-        ports.iter().any(|port| port.published == number)
-    })
+fn publisher_of(number: u16, store: &Store) -> Option<&Service> {
+    store
+        .services()
+        .find(|service| service.ports.iter().any(|port| port.published == number))
 }

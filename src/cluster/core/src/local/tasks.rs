@@ -7,8 +7,6 @@
 //! An *assignment* is everything that the executor needs to run one task: its spec, its decrypted
 //! files, its networks and its volumes. A volume is *bound* to the node that has its data, and is
 //! *held* while that data is copied. A task is *live* if its desired state is `Ready` or `Running`.
-//! A service's *effective* revision is the one that it should run: the operator's latest choice, or
-//! the target of an automatic rollback.
 //!
 //! # Invariants
 //!
@@ -34,7 +32,7 @@ use peer_model::engine::ContainerOwner;
 use peer_model::ids::{ClusterId, NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::problem::NodeProblem;
-use peer_model::record::{Key, RevisionId, Term, Value};
+use peer_model::record::{Key, Term, Value};
 use peer_model::secrets::{ResolvedFile, ResolvedNetwork};
 use peer_model::services::Service;
 use peer_model::spec::{PublishMode, ServiceSpec};
@@ -77,8 +75,6 @@ pub struct LocalTasks {
     inputs: BTreeMap<TaskId, Vec<Key>>,
     /// The inverse of `inputs`.
     dependents: BTreeSet<(Key, TaskId)>,
-    /// The effective revision of each service when its tasks were last marked.
-    effective_revisions: BTreeMap<ServiceId, RevisionId>,
     served_ports: ServedPortsIndex,
 }
 
@@ -115,7 +111,6 @@ impl LocalTasks {
             changed: Vec::new(),
             inputs: BTreeMap::new(),
             dependents: BTreeSet::new(),
-            effective_revisions: BTreeMap::new(),
             served_ports: ServedPortsIndex::default(),
         }
     }
@@ -199,33 +194,15 @@ impl LocalTasks {
                     self.changed.push(id);
                 }
             }
-            Key::Service(id) | Key::Rollout(id) | Key::Revision(id, _)
-                if let Some(service) = store.service(id) =>
-            {
-                self.service_changed(service, key, store);
+            Key::Service(id) | Key::Revision(id, _) if store.service(id).is_some() => {
+                self.mark_dependents(&Key::Service(id));
+                self.mark_dependents(key);
             }
             // The tasks of a removed service are not marked. They keep their ports, so that they
             // are deregistered before they stop.
-            Key::Service(id) => {
-                self.effective_revisions.remove(&id);
-            }
+            Key::Service(_) => {}
             _ => self.mark_dependents(key),
         }
-    }
-
-    /// Marks the tasks of `service`, after a change of its record, its rollout or a revision.
-    fn service_changed(&mut self, service: &Service, key: &Key, store: &Store) {
-        let effective = store.effective_revision(service);
-        let previous = self.effective_revisions.insert(service.id, effective);
-
-        // A rollout changes often. It matters only if a rollback changes the effective revision,
-        // on which the ports, the routes and the claimed volumes depend.
-        if matches!(key, Key::Rollout(_)) && previous == Some(effective) {
-            return;
-        }
-
-        self.mark_dependents(&Key::Service(service.id));
-        self.mark_dependents(key);
     }
 
     /// Marks the tasks that have `key` among their inputs.
@@ -277,14 +254,13 @@ impl LocalTasks {
         // The task's record can arrive before the service's. Its own spec then supplies the ports
         // and the routes.
         let service = store.service(task.service);
-        let published = service.map(|service| specs.effective_ports(service, store));
-        let ports = match (&published, spec) {
-            (Some(published), _) => published.as_ref(),
+        let ports = match (service, spec) {
+            (Some(service), _) => service.ports.as_slice(),
             (None, Some(spec)) => spec.ports.as_slice(),
             (None, None) => &[],
         };
-        let effective = service.and_then(|service| specs.get(store.effective_revision(service)));
-        let route_targets = match effective.or(spec) {
+        let current_spec = service.and_then(|service| specs.get(service.current));
+        let route_targets = match current_spec.or(spec) {
             Some(spec) => spec.route_targets(),
             None => BTreeSet::new(),
         };
@@ -352,8 +328,8 @@ impl LocalTasks {
             create_blocked: config.create_blocked.or(data_wait.clone()),
             start_blocked: data_wait.or(start_blocked),
             volumes: written,
-            anonymous_volumes: anonymous_volumes(effective.or(spec), stored_status),
-            volume_owner: volume_owner(service, effective),
+            anonymous_volumes: anonymous_volumes(current_spec.or(spec), stored_status),
+            volume_owner: volume_owner(service, current_spec),
             stored_status: stored_status.cloned(),
         };
         self.executor.assign(assignment, now);

@@ -164,8 +164,11 @@ pub fn define_remove_ingress() -> Definition<'static> {
 /// Validates the removal of the ingress network. Its subnet stays allocated.
 fn remove_ingress(cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
     for service in cluster.store.services() {
-        let ports = cluster.specs.effective_ports(service, &cluster.store);
-        if ports.iter().any(|port| port.mode == PublishMode::Ingress) {
+        if service
+            .ports
+            .iter()
+            .any(|port| port.mode == PublishMode::Ingress)
+        {
             return Err(RequestError::IngressInUse {
                 service: service.name.clone(),
                 id: service.public_id(),

@@ -206,10 +206,10 @@ fn blocked_port(port: u16, reason: &str, hostname: &str, service: Option<&str>) 
 
 /// Returns the name of a service that publishes each port.
 fn port_owners(cluster: &ClusterState) -> BTreeMap<u16, &str> {
-    let ClusterState { store, specs, .. } = cluster;
+    let store = &cluster.store;
     let mut owners = BTreeMap::new();
     for service in store.services() {
-        for port in specs.effective_ports(service, store).iter() {
+        for port in service.ports.iter() {
             owners.insert(port.published, service.name.as_str());
         }
     }

@@ -4,7 +4,7 @@
 //! derived from its name, so a removed service of the same name, its *predecessor*, had the same
 //! id.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::images::commands::images_of;
 use crate::query::Query;
 use peer_model::images::pushed::PushedImage;
@@ -85,9 +85,6 @@ impl Query<'_> {
     fn is_essential(&self, service: &Service, revision: RevisionId) -> bool {
         let store = &self.cluster.store;
         if revision == service.current || Some(revision) == service.previous {
-            return true;
-        }
-        if revision == store.effective_revision(service) {
             return true;
         }
 

@@ -199,7 +199,7 @@ fn networks_of(revision: RevisionId, cluster: &ClusterState) -> Vec<ObjectId> {
 
 /// Returns which addresses a service needs, or `None` while its spec is missing.
 fn needs_of(service: &Service, cluster: &ClusterState) -> Option<ServiceNeeds> {
-    let revision = cluster.store.effective_revision(service);
+    let revision = service.current;
     let spec = cluster.specs.get(revision)?;
     let ports = cluster.specs.ports_of(service, revision);
 

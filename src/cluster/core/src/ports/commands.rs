@@ -3,12 +3,8 @@
 //! An *ingress* port is open on every node, so it belongs to one service. A port in *host* mode is
 //! open only on the nodes of its tasks, so several services may share it.
 //!
-//! An automatic rollback passes no check, so it can restore a port that another service has taken
-//! meanwhile. `routing` detects and reports that.
-//!
 //! A *dynamic* port is an ingress port that the spec publishes as 0, and that gets a free number
-//! here. An automatic rollback changes a service's ports without rewriting its record (see
-//! [`SpecCache::ports_of`]).
+//! here.
 
 use crate::cluster::{Members, SpecCache, StoreExt};
 use crate::io::RequestError;
@@ -19,49 +15,28 @@ use peer_model::services::Service;
 use peer_model::spec::{self, PublishMode, PublishedPort, ServiceSpec};
 use peer_routing::Port;
 use peer_store::Store;
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The range from which published ports are assigned automatically. It is the same as Swarm's.
 const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 
-/// Finds the services that publish a port. The store's index has the ports of the records, so it
-/// does not apply to services whose ports an automatic rollback has changed.
+/// Finds the services that publish a port, or have reserved it for a rollback.
 struct PortUsers<'a> {
     store: &'a Store,
-    /// The services for which the store's index is wrong.
-    rolled_back: BTreeSet<ServiceId>,
-    /// The ports that those services really publish, and the ports that are reserved for a rollback.
-    restored: BTreeMap<Port, Vec<(&'a Service, PublishMode)>>,
+    reserved: BTreeMap<Port, Vec<(&'a Service, PublishMode)>>,
 }
 
 impl<'a> PortUsers<'a> {
-    fn new(store: &'a Store, specs: &SpecCache) -> Self {
-        let mut rolled_back = BTreeSet::new();
-        let mut restored: BTreeMap<Port, Vec<_>> = BTreeMap::new();
+    fn new(store: &'a Store) -> Self {
+        let mut reserved: BTreeMap<Port, Vec<_>> = BTreeMap::new();
         for service in store.services() {
             for port in reserved_ports(service, store) {
-                let users = restored.entry((port.protocol, port.published)).or_default();
-                users.push((service, port.mode));
-            }
-
-            // Borrowed ports are those of the record.
-            let Cow::Owned(ports) = specs.effective_ports(service, store) else {
-                continue;
-            };
-
-            rolled_back.insert(service.id);
-            for port in ports {
-                let users = restored.entry((port.protocol, port.published)).or_default();
+                let users = reserved.entry((port.protocol, port.published)).or_default();
                 users.push((service, port.mode));
             }
         }
 
-        Self {
-            store,
-            rolled_back,
-            restored,
-        }
+        Self { store, reserved }
     }
 
     /// Returns the services other than `own` that publish a port, each with its mode.
@@ -70,14 +45,11 @@ impl<'a> PortUsers<'a> {
         (protocol, number): Port,
         own: ServiceId,
     ) -> impl Iterator<Item = (&'a Service, PublishMode)> {
-        let indexed = self
-            .store
-            .services_on_port(protocol, number)
-            .filter(|(service, _)| !self.rolled_back.contains(&service.id));
-        let restored = self.restored.get(&(protocol, number)).into_iter().flatten();
+        let reserved = self.reserved.get(&(protocol, number)).into_iter().flatten();
 
-        indexed
-            .chain(restored.copied())
+        self.store
+            .services_on_port(protocol, number)
+            .chain(reserved.copied())
             .filter(move |(service, _)| service.id != own)
     }
 }
@@ -89,7 +61,6 @@ pub fn assign_ports(
     requested: &[PublishedPort],
     previous: &[PublishedPort],
     store: &Store,
-    specs: &SpecCache,
     members: &Members,
 ) -> Result<Vec<PublishedPort>, RequestError> {
     if requested.is_empty() {
@@ -104,9 +75,9 @@ pub fn assign_ports(
     }
     check_agent_ports(requested, members)?;
 
-    // The ports that the service already has are not checked. If a rollback has given the same
-    // port to another service, this one must remain updatable.
-    let users = PortUsers::new(store, specs);
+    // The ports that the service already has are not checked. If another service has the same
+    // port (see `services::migration`), this one must remain updatable.
+    let users = PortUsers::new(store);
     let already_published: BTreeSet<_> = previous
         .iter()
         .map(|port| (port.protocol, port.published, port.mode))
@@ -213,14 +184,13 @@ pub fn check_cluster_ports(
     let new_count = count_ingress_ports(spec, ports);
     let old_count = store
         .service(id)
-        .map_or(0, |service| count_published(service, store, specs));
+        .map_or(0, |service| count_published(service, specs));
     if new_count <= old_count {
         return Ok(());
     }
 
     // An upper bound is cheaper than the exact count, and is usually far below the limit.
-    let restored_count = PortUsers::new(store, specs).restored.len();
-    let upper_bound = new_count + store.published_port_count() + restored_count;
+    let upper_bound = new_count + store.published_port_count();
     if upper_bound <= MAX_CLUSTER_PORTS {
         return Ok(());
     }
@@ -228,7 +198,7 @@ pub fn check_cluster_ports(
     let others_count: usize = store
         .services()
         .filter(|service| service.id != id)
-        .map(|service| count_published(service, store, specs))
+        .map(|service| count_published(service, specs))
         .sum();
     let total = new_count + others_count;
     if total > MAX_CLUSTER_PORTS {
@@ -250,10 +220,9 @@ fn count_ingress_ports(spec: &ServiceSpec, ports: &[PublishedPort]) -> usize {
 }
 
 /// Returns the number of separate ingress ports that a service publishes now.
-fn count_published(service: &Service, store: &Store, specs: &SpecCache) -> usize {
-    let revision = store.effective_revision(service);
-    match specs.get(revision) {
-        Some(spec) => count_ingress_ports(spec, &specs.ports_of(service, revision)),
+fn count_published(service: &Service, specs: &SpecCache) -> usize {
+    match specs.get(service.current) {
+        Some(spec) => count_ingress_ports(spec, &service.ports),
         None => 0,
     }
 }

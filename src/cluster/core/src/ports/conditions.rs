@@ -7,9 +7,7 @@ use crate::query::Query;
 use crate::query::describe::{age, list};
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::ids::NodeId;
-use peer_model::record::Key;
 use peer_model::services::Service;
-use peer_model::time::WallTime;
 use peer_routing::Port;
 use std::time::Duration;
 
@@ -33,13 +31,10 @@ impl PendingRestriction {
             return None;
         }
 
-        let cluster = query.cluster;
-        let restriction = cluster
-            .specs
-            .effective_restriction(service, &cluster.store)?;
+        let restriction = service.restriction.as_ref()?;
         Some(Self {
             nodes,
-            ports: restriction.ports,
+            ports: restriction.ports.clone(),
         })
     }
 
@@ -100,20 +95,8 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
 
 /// Returns true if the node is reachable, and the service has only just changed.
 fn is_awaited(query: &Query<'_>, service: &Service, node: NodeId) -> bool {
-    let is_recent = age(query, last_change(query, service)) < APPLY_GRACE;
+    let is_recent = age(query, service.updated) < APPLY_GRACE;
     is_recent && query.cluster.members.is_reachable(node)
-}
-
-/// Returns the latest time at which the service's ports may have changed.
-fn last_change(query: &Query<'_>, service: &Service) -> WallTime {
-    let store = &query.cluster.store;
-    if store.effective_revision(service) == service.current {
-        return service.updated;
-    }
-
-    // An automatic rollback writes only the rollout.
-    let rollout = store.record(&Key::Rollout(service.id));
-    rollout.map_or(service.updated, |record| record.stamp.hlc.wall())
 }
 
 /// Returns true if the node is new. It writes its description before it has any route table.

@@ -1,17 +1,13 @@
 //! The ports that a service publishes.
 //!
-//! [`Service::ports`] belongs to the current revision. An automatic rollback does not rewrite that
-//! record, so every node derives the ports of the restored revision in the same way.
-//!
-//! The *current* revision is the operator's latest choice. The *restored* revision is an earlier
-//! one to which the service returns. The *effective* revision is the one that the service should
-//! run: the restored one after an automatic rollback, and otherwise the current one.
+//! [`Service::ports`] belongs to the current revision. The *restored* revision is an earlier one to
+//! which a rollback returns.
 //!
 //! A *dynamic* port has no published number in its spec, and gets a free one when the service is
 //! written. A revision does not store that number. If an update removes or changes such a port, the
 //! record keeps it in [`Service::retired_ports`]. A port's *target* is the port in the container.
 
-use crate::cluster::{SpecCache, StoreExt};
+use crate::cluster::SpecCache;
 use peer_model::record::RevisionId;
 use peer_model::services::Service;
 use peer_model::spec::{Protocol, PublishMode, PublishedPort};
@@ -23,31 +19,11 @@ use std::collections::BTreeSet;
 type PortNumber = (Protocol, u16);
 
 impl SpecCache {
-    /// Returns the ports of the service's effective revision. See [`SpecCache::ports_of`].
-    pub fn effective_ports<'a>(
-        &self,
-        service: &'a Service,
-        store: &Store,
-    ) -> Cow<'a, [PublishedPort]> {
-        self.ports_of(service, store.effective_revision(service))
-    }
-
-    /// Iterates over the services whose effective revision publishes this TCP port, in any mode.
-    pub fn tcp_publishers<'a>(
-        &'a self,
-        port: u16,
-        store: &'a Store,
-    ) -> impl Iterator<Item = &'a Service> {
-        store
-            .services()
-            .filter(move |service| publishes_tcp(&self.effective_ports(service, store), port))
-    }
-
     /// Returns the ports that the service publishes if it returns to `revision`. The result is
     /// borrowed if they are those of the record.
     ///
     /// A dynamic port has no number in its spec, and takes the one that it had. If the record has
-    /// none, the port is omitted, because only an operator's API request can assign a free number.
+    /// none, the port is omitted, because only a write of the service can assign a free number.
     pub fn ports_of<'a>(
         &self,
         service: &'a Service,
@@ -75,6 +51,13 @@ impl SpecCache {
         ports.retain(|port| !lacks_number(port));
         Cow::Owned(ports)
     }
+}
+
+/// Iterates over the services that publish this TCP port, in any mode.
+pub fn tcp_publishers(port: u16, store: &Store) -> impl Iterator<Item = &Service> {
+    store
+        .services()
+        .filter(move |service| publishes_tcp(&service.ports, port))
 }
 
 /// Gives each dynamic port in `ports` the number that the service has, or had, for its target.

@@ -3,12 +3,11 @@
 //! [`Restriction`] defines *restriction*. Only the ports of the routing mesh count. A port in
 //! host mode changes together with its task.
 
-use crate::cluster::{SpecCache, StoreExt};
+use crate::cluster::SpecCache;
 use peer_model::record::RevisionId;
-use peer_model::services::{Restriction, Service};
+use peer_model::services::Service;
 use peer_model::spec::{PortAccess, PublishedPort, ServiceSpec};
 use peer_routing::Port;
-use peer_store::Store;
 use std::collections::BTreeMap;
 
 /// The ports that the routing mesh opens for a service, each with its `listen` and `allow`.
@@ -47,19 +46,5 @@ impl SpecCache {
             Some(spec) => Exposure::new(spec, &self.ports_of(service, revision)),
             None => Exposure::default(),
         }
-    }
-
-    /// Returns the service's latest restriction, which may be an automatic rollback.
-    pub fn effective_restriction(&self, service: &Service, store: &Store) -> Option<Restriction> {
-        let effective = store.effective_revision(service);
-        if effective == service.current {
-            return service.restriction.clone();
-        }
-
-        // An automatic rollback does not rewrite the record, so every node derives the same id.
-        let rejected = self.exposure(service, service.current);
-        let ports = rejected.restricted_ports(&self.exposure(service, effective));
-        let recorded = service.restriction.as_ref();
-        Restriction::after(recorded, ports, service.updated).or_else(|| recorded.cloned())
     }
 }

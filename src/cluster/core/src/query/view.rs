@@ -3,8 +3,8 @@
 //!
 //! # Terms
 //!
-//! - A *revision* is one version of a service's spec. A service's *effective* revision is the one
-//!   that it should run: the operator's latest choice, or the target of an automatic rollback.
+//! - A *revision* is one version of a service's spec. A service's *current* revision is the one
+//!   that it should run.
 //! - A *rollout* replaces a service's tasks with those of another revision.
 //! - A volume's *binding* names the node that has its data. A task *claims* the node-local volumes
 //!   that belong to its slot alone.
@@ -36,14 +36,11 @@ use std::sync::Arc;
 /// A service with its spec and task counts.
 #[derive(Debug, Clone)]
 pub struct ServiceView {
-    /// The service's record, with the ports of the effective revision.
+    /// The service's record.
     pub service: Service,
-    /// Docker's `Version.Index`. Only operator writes change it.
+    /// Docker's `Version.Index`. Only operators' writes and automatic rollbacks change it.
     pub index: Hlc,
-    /// The revision that the service should run: `service.current`, or the target of an automatic
-    /// rollback.
-    pub effective: RevisionId,
-    /// Docker's `ServiceSpec` of the effective revision. On a node without the cluster key, a
+    /// Docker's `ServiceSpec` of the current revision. On a node without the cluster key, a
     /// placeholder stands for its environment.
     pub spec_json: String,
     /// The parsed form of `spec_json`, always with a placeholder for the environment.
@@ -98,7 +95,7 @@ impl ServiceView {
 pub struct RevisionView {
     /// The revision's record. Its spec has the environment if this node has the cluster key.
     pub revision: Revision,
-    /// True if this is the service's effective revision.
+    /// True if this is the service's current revision.
     pub current: bool,
     /// True if the latest rollback, or an earlier one by an operator, moved away from this revision.
     pub rolled_back_from: bool,
@@ -160,7 +157,7 @@ pub struct TaskView {
     pub spec_json: Option<Arc<str>>,
     /// The parsed form of `spec_json`, with a placeholder for the environment.
     pub spec: Option<Arc<ServiceSpec>>,
-    /// True if the task matches the service's effective revision (Docker's `_up-to-date` filter).
+    /// True if the task matches the service's current revision (Docker's `_up-to-date` filter).
     pub up_to_date: bool,
     /// The reason why `status` may be stale, such as "node web3 is down".
     pub stale_reason: Option<String>,
@@ -381,7 +378,7 @@ pub struct LocalRouteTarget {
     pub address: SocketAddr,
 }
 
-/// A conflict that an automatic rollback has caused. It is displayed as a clause.
+/// A conflict that a rollback of format version 1 has caused. It is displayed as a clause.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RouteConflict {
     /// An older service has a route for the same host and path.

@@ -94,7 +94,7 @@ pub fn route(request: &Request) -> Route<'_> {
             auth,
         } => services::define_update(*id, *version, spec_json, auth.as_deref()),
         Request::RollbackService { id, version, to } => {
-            services::define_roll_back(*id, *version, *to)
+            crate::services::rollback::define_roll_back(*id, *version, *to)
         }
         Request::RemoveService { id, created } => services::define_remove(*id, *created),
         Request::PromoteCanary {

@@ -13,7 +13,6 @@
 //! - Success means that a majority of the voters has the change on disk. Every error other than
 //!   "outcome unknown" means that it never takes effect.
 
-mod audit;
 mod batch;
 mod dispatch;
 pub mod open;
@@ -25,10 +24,10 @@ pub use open::OpenRequests;
 
 use crate::cluster::{Changes, ClusterState};
 use crate::command::Command;
+use crate::command::audit::AuditDraft;
 use crate::command::definition::{Context, Definition, Sender};
 use crate::command::write::ValidatedWrite;
 use crate::io::{Request, RequestError};
-use audit::AuditDraft;
 use dispatch::route;
 use peer_model::ids::NodeId;
 use peer_model::record::Key;

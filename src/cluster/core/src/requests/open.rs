@@ -11,10 +11,10 @@
 //!
 //! Invariant: once a command may have been sent, the reply is the leader's or "outcome unknown".
 
-use super::audit::AuditDraft;
 use super::queue::{self, RequestQueue};
 use crate::cluster::{ClusterState, StoreExt};
 use crate::command::Command;
+use crate::command::audit::AuditDraft;
 use crate::command::definition::ReplyKind;
 use crate::entries;
 use crate::io::{

@@ -11,9 +11,9 @@
 //!   contain it. A restart therefore cannot apply it twice, or report it as expired.
 //! - At most one request is sent and undecided, so requests take effect in order.
 
-use super::audit::printable;
 use crate::cluster::ClusterState;
 use crate::command::Command;
+use crate::command::audit::printable;
 use crate::command::definition::{Definition, QueueSubject};
 use crate::disk;
 use crate::entries;

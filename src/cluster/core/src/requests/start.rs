@@ -3,13 +3,13 @@
 //! [`route`] decides whether this node carries out the request by itself, or sends it to the leader
 //! as a command.
 
-use super::audit::AuditDraft;
 use super::dispatch::{LocalWrite, Route, route};
 use super::open::{self, Recovery, Submission};
 use super::{check_origin, queue};
 use crate::Core;
 use crate::cluster::ClusterState;
 use crate::command::Command;
+use crate::command::audit::AuditDraft;
 use crate::command::definition::Definition;
 use crate::command::pins::Pin;
 use crate::io::{Request, RequestError, RequestId, RequestOptions, Ticket};

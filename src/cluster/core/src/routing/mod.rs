@@ -94,8 +94,6 @@ pub struct Routes {
     host_mode_ports: HostModePorts,
     /// The service of each task. A deleted task's record no longer names it.
     service_of: BTreeMap<TaskId, ServiceId>,
-    /// The services whose routes are those of an automatic rollback's target.
-    rolled_back: BTreeSet<ServiceId>,
     /// The services that have routes, each with the result of [`last_converged_revision`] from
     /// which its backends were computed.
     converged_revisions: BTreeMap<ServiceId, Option<RevisionId>>,
@@ -143,7 +141,6 @@ impl Routes {
             router: Router::new(me),
             host_mode_ports: HostModePorts::new(me),
             service_of: BTreeMap::new(),
-            rolled_back: BTreeSet::new(),
             converged_revisions: BTreeMap::new(),
             restrictions: Restrictions::default(),
             dirty_services: BTreeSet::new(),
@@ -171,8 +168,7 @@ impl Routes {
             Key::Task(id) | Key::TaskStatus(id) => self.mark_task(id, store),
             // The revision contains the service's routes and the options for its ports.
             Key::Service(id) | Key::Revision(id, _) => self.mark_service(id),
-            // A rollout changes with every replaced task, but matters only in these two cases.
-            Key::Rollout(id) if self.involves_rollback(id, store) => self.mark_service(id),
+            // A rollout changes with every replaced task, but matters only for a canary release.
             Key::Rollout(id) | Key::CanaryCommand(id) if self.involves_canary(id, store) => {
                 self.mark_service(id)
             }
@@ -204,11 +200,6 @@ impl Routes {
         for task in store.tasks_on(node) {
             self.record_changed(&Key::Task(task.id), store);
         }
-    }
-
-    /// Returns true if the service's routes are, or should be, those of an automatic rollback.
-    fn involves_rollback(&self, service: ServiceId, store: &Store) -> bool {
-        self.rolled_back.contains(&service) || is_rolled_back(service, store)
     }
 
     /// Returns true if the service's routes have, or should have, a share for canary tasks.
@@ -554,24 +545,19 @@ impl Routes {
         executor: &Executor,
     ) -> bool {
         let store = &cluster.store;
-        if is_rolled_back(id, store) {
-            self.rolled_back.insert(id);
-        } else {
-            self.rolled_back.remove(&id);
-        }
         self.converged_revisions.remove(&id);
 
         let Some(service) = store.service(id) else {
             return self.remove_routes(id);
         };
-        let ports = cluster.specs.effective_ports(service, store);
-        let routes = cluster.specs.effective_routes(service, store);
+        let ports = &service.ports;
+        let routes = cluster.specs.routes(service);
         if routes.is_empty() && !ports.iter().any(peer_routing::is_routed) {
             return self.remove_routes(id);
         }
 
         // Only the spec shows which ports are private, so no port may open without it.
-        let Some(spec) = cluster.specs.get(store.effective_revision(service)) else {
+        let Some(spec) = cluster.specs.get(service.current) else {
             return false;
         };
 
@@ -587,10 +573,10 @@ impl Routes {
         let published = ServicePorts {
             name: &service.name,
             created: service.created,
-            ports: &ports,
-            options: port_options(service, &ports, cluster),
+            ports: ports,
+            options: port_options(service, ports, cluster),
             routes,
-            access: port_access(spec, &ports),
+            access: port_access(spec, ports),
             canary: canary_traffic(id, store),
             handover: PortOwner::from_labels(&spec.labels),
         };
@@ -635,8 +621,8 @@ impl Routes {
         })
     }
 
-    /// Logs new port conflicts. They occur when an automatic rollback restores a port that another
-    /// service has taken meanwhile, and make the later service unreachable on that port.
+    /// Logs new port conflicts. A rollback of format version 1 can restore a port that another
+    /// service has taken meanwhile. The later service is then unreachable on that port.
     fn log_port_conflicts(&mut self, store: &Store, outbox: &mut Outbox) {
         let conflicts = self.router.conflicts();
         for (&(port, later), &first) in conflicts {
@@ -686,17 +672,16 @@ impl Routes {
             return false;
         };
 
-        let ports = cluster.specs.effective_ports(service, store);
         let has_emptied_port = |port: &PublishedPort| {
             let frontend = Frontend::Port((port.protocol, port.published));
             self.has_emptied(frontend, port.target, id, store)
         };
-        if ports.iter().any(has_emptied_port) {
+        if service.ports.iter().any(has_emptied_port) {
             return true;
         }
 
         let previous = previous_targets(task, store, &cluster.specs);
-        for route in cluster.specs.effective_routes(service, store) {
+        for route in cluster.specs.routes(service) {
             let Some(to) = RouteTarget::of(service.id, route) else {
                 continue;
             };
@@ -796,13 +781,13 @@ fn port_conflict_message(
     )
 }
 
-/// Returns the options of the ports that do not use the defaults, from the effective spec.
+/// Returns the options of the ports that do not use the defaults, from the current spec.
 fn port_options(
     service: &Service,
     ports: &[PublishedPort],
     cluster: &ClusterState,
 ) -> BTreeMap<Port, PortOptions> {
-    let Some(spec) = cluster.specs.get(cluster.store.effective_revision(service)) else {
+    let Some(spec) = cluster.specs.get(service.current) else {
         return BTreeMap::new();
     };
 
@@ -821,13 +806,6 @@ fn port_access(spec: &ServiceSpec, ports: &[PublishedPort]) -> BTreeMap<Port, Po
         .map(|port| ((port.protocol, port.published), spec.port_access(port)))
         .filter(|(_, access)| access.is_private())
         .collect()
-}
-
-/// Returns true if an automatic rollback has replaced the service's current revision.
-fn is_rolled_back(service: ServiceId, store: &Store) -> bool {
-    store
-        .service(service)
-        .is_some_and(|service| store.effective_revision(service) != service.current)
 }
 
 /// Returns the service's latest canary release, if its rollout has one.

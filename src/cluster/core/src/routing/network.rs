@@ -167,12 +167,7 @@ impl NetworkRoutes {
             Key::Service(id) | Key::Revision(id, _) => {
                 self.dirty_services.insert(id);
             }
-            // An automatic rollback changes the service's aliases.
-            Key::Rollout(id) => {
-                self.dirty_names.insert(id);
-                self.canary_changed(id, store);
-            }
-            Key::CanaryCommand(id) => self.canary_changed(id, store),
+            Key::Rollout(id) | Key::CanaryCommand(id) => self.canary_changed(id, store),
             Key::VirtualIps(id) => {
                 self.dirty_names.insert(id);
             }
@@ -697,10 +692,7 @@ impl NetworkRoutes {
             .store
             .virtual_ips(id)
             .map(|record| &record.addresses);
-        let revision = cluster
-            .store
-            .service(id)
-            .map(|service| cluster.store.effective_revision(service));
+        let revision = cluster.store.service(id).map(|service| service.current);
         let spec = revision.and_then(|revision| cluster.specs.get(revision));
 
         let input = ServiceInput {
@@ -724,7 +716,7 @@ impl NetworkRoutes {
 
         // The names of an old revision resolve until its last task has been replaced.
         let mut revisions = self.live_revisions_of(id);
-        revisions.insert(cluster.store.effective_revision(service));
+        revisions.insert(service.current);
         let specs = revisions
             .into_iter()
             .filter_map(|revision| cluster.specs.get(revision));
@@ -891,7 +883,7 @@ pub fn hostnames_on_networks(plan: &ContainerPlan, cluster: &ClusterState) -> BT
     let me = cluster.me();
     let resolver = Resolver::new(cluster.id, store);
     for service in store.services() {
-        let Some(spec) = cluster.specs.get(store.effective_revision(service)) else {
+        let Some(spec) = cluster.specs.get(service.current) else {
             continue;
         };
         let Some(text) = &spec.task.container.hostname else {

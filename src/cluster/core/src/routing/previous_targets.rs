@@ -10,7 +10,7 @@
 //! - A task receives requests on a previous target only if a probe has found that port open.
 //! - A target that a converged revision has replaced is no previous target.
 
-use crate::cluster::{SpecCache, StoreExt};
+use crate::cluster::SpecCache;
 use peer_model::ids::ServiceId;
 use peer_model::limits::MAX_ROUTE_TARGETS;
 use peer_model::record::RevisionId;
@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct TargetMove {
     /// The target in an earlier revision.
     pub from: u16,
-    /// The target in the effective revision.
+    /// The target in the current revision.
     pub to: u16,
 }
 
@@ -54,14 +54,13 @@ pub fn target_moves(task: &Task, store: &Store, specs: &SpecCache) -> Vec<Target
     let Some(own_spec) = specs.get(task.revision) else {
         return moves;
     };
-    let routes = specs.effective_routes(service, store);
+    let routes = specs.routes(service);
     if routes.is_empty() {
         return moves;
     }
 
-    let effective = store.effective_revision(service);
     for revision in recent_revisions(service.id, store) {
-        if revision == effective || service.is_revision_of_predecessor(revision) {
+        if revision == service.current || service.is_revision_of_predecessor(revision) {
             continue;
         }
 

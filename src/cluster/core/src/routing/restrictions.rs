@@ -95,8 +95,8 @@ fn routed_restriction(id: ServiceId, cluster: &ClusterState) -> Option<Restricti
     let service = store.service(id)?;
 
     // Without the spec, the table keeps the service's earlier ports.
-    specs.get(store.effective_revision(service))?;
+    specs.get(service.current)?;
 
-    let restriction = specs.effective_restriction(service, store)?;
+    let restriction = service.restriction.as_ref()?;
     Some(restriction.id)
 }

@@ -1,9 +1,7 @@
 //! Validation of the requests that change services.
 //!
-//! A service's record names its `current` revision, which is the operator's latest choice, and the
-//! `previous` one, which is the target of a manual rollback. An automatic rollback does not rewrite
-//! that record. The *effective* revision, which the service should run, can therefore differ from
-//! `current`.
+//! A service's record names its `current` revision, which it should run, and the `previous` one,
+//! which is the target of a [rollback](super::rollback).
 //!
 //! A service's id is derived from its name. A removed service of the same name, its *predecessor*,
 //! thus had the same id. Its revisions are recognized by their age.
@@ -21,14 +19,14 @@
 use crate::backups::conditions::ineffective_backup_labels;
 use crate::canary::commands::{check_running_tasks, check_stable_ports};
 use crate::cluster::references::Resolver;
-use crate::cluster::{Changes, ClusterState, Members, SpecCache, StoreExt};
+use crate::cluster::{Changes, ClusterState, Members, SpecCache};
 use crate::command::definition::{Definition, QueueSubject, ReplyKind};
 use crate::command::pins::PinTarget;
 use crate::command::write::ValidatedWrite;
 use crate::https::commands::routes::{
     RouteCheck, certificate_warnings, changed_target_warning, shared_route_warning,
 };
-use crate::io::{RequestError, ResourceKind, RunError, Warning, WarningCode};
+use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
 use crate::jobs::commands::{check_unowned, schedule_changes, unscheduled_warning};
 use crate::jobs::owned::{HookAction, idle_hook_warning};
 use crate::planning::node_infos;
@@ -101,20 +99,6 @@ pub fn define_update<'a>(
     .confidential()
 }
 
-/// Defines an operator's rollback.
-pub fn define_roll_back(
-    id: ServiceId,
-    version: Option<Hlc>,
-    to: Option<RevisionId>,
-) -> Definition<'static> {
-    Definition::new("service.rollback", move |context| {
-        ServiceValidator::new(context.cluster).roll_back(id, version, to, context.now)
-    })
-    .pinned_to(PinTarget::Service(id).unless_versioned(version))
-    .queueable(move |cluster| Ok(queue_subject(id, &cluster.store)))
-    .with_reply(ReplyKind::Service)
-}
-
 /// Defines the removal of a service. It checks `created` instead of a pin.
 pub fn define_remove(id: ServiceId, created: Option<WallTime>) -> Definition<'static> {
     Definition::new("service.remove", move |context| {
@@ -124,7 +108,7 @@ pub fn define_remove(id: ServiceId, created: Option<WallTime>) -> Definition<'st
 }
 
 /// Returns the subject of a queued command for an existing service.
-fn queue_subject(id: ServiceId, store: &Store) -> QueueSubject {
+pub(super) fn queue_subject(id: ServiceId, store: &Store) -> QueueSubject {
     let service = store.service(id);
     let name = service.map_or_else(|| id.to_string(), |service| service.name.clone());
     QueueSubject::new(name, Key::Service(id))
@@ -138,7 +122,7 @@ pub struct ServiceValidator<'a> {
     pub(crate) specs: &'a SpecCache,
     members: &'a Members,
     pub(crate) keyring: &'a Keyring,
-    nodes: BTreeMap<NodeId, NodeInfo>,
+    pub(super) nodes: BTreeMap<NodeId, NodeInfo>,
 }
 
 /// A requested spec in the form in which it is stored, with a placeholder for the environment.
@@ -309,8 +293,7 @@ impl<'a> ServiceValidator<'a> {
         now: Now,
     ) -> Result<ValidatedWrite, RequestError> {
         let mut service = self.find_unowned(id, version)?;
-        let effective = self.store.effective_revision(&service);
-        let old_spec = self.specs.get(effective).map(Arc::as_ref);
+        let old_spec = self.specs.get(service.current).map(Arc::as_ref);
 
         let (spec, mut warnings) = spec::parse_with_warnings(&spec_json)?;
         check_immutable_fields(&service, old_spec, &spec)?;
@@ -331,7 +314,7 @@ impl<'a> ServiceValidator<'a> {
         ));
         warnings.extend(shared_route_warning(id, &spec, self.store, self.specs));
         warnings.extend(old_spec.and_then(|old| changed_target_warning(old, &spec)));
-        let ports = self.assign_ports(id, &spec, &self.own_ports(&service, effective))?;
+        let ports = self.assign_ports(id, &spec, &self.own_ports(&service))?;
 
         let new = self.seal(id, spec, spec_json, auth)?;
         let stable = self.stable_revision(&service);
@@ -344,7 +327,7 @@ impl<'a> ServiceValidator<'a> {
             self.store,
             self.specs,
         )?;
-        let target = self.rollback_target(&service, effective, false);
+        let target = self.rollback_target(&service, false);
         check_rollback_target(
             &service,
             target,
@@ -355,7 +338,7 @@ impl<'a> ServiceValidator<'a> {
         )?;
 
         // Do not repeat the warnings that were already reported for the old spec.
-        self.drop_known_warnings(&mut warnings, id, effective);
+        self.drop_known_warnings(&mut warnings, id, service.current);
         let old_lacked_workers =
             old_spec.is_some_and(|old| self.missing_workers_warning(old).is_some());
         if !old_lacked_workers && let Some(warning) = self.missing_workers_warning(&new.parsed) {
@@ -366,40 +349,38 @@ impl<'a> ServiceValidator<'a> {
         warnings.extend(about_labels);
         warnings.extend(self.change_access(&mut service, &new.parsed, &ports, now));
 
-        service.retired_ports = self.retired_ports(&service, effective, &new.parsed, &ports);
+        service.retired_ports = self.retired_ports(&service, &new.parsed, &ports);
         service.ports = ports;
-        service.before_last_write = Some(effective);
+        service.before_last_write = Some(service.current);
         service.updated = now.wall;
         let action = self.hook_action(&service, old_spec, &new.parsed);
         warnings.extend(idle_hook_warning(old_spec, &new.parsed, action));
         warnings.extend(unscheduled_warning(old_spec, &new.parsed));
         let runs = schedule_changes(&service, old_spec, &new.parsed, self.store, now.wall);
 
-        let write = self.write_update(service, effective, new, action, now)?;
+        let write = self.write_update(service, new, action, now)?;
         Ok(write.with(runs, warnings).with(released, Vec::new()))
     }
 
-    /// Returns the write of a valid update from the revision `effective`. It has a new revision
-    /// only if the update needs one.
+    /// Returns the write of a valid update. It has a new revision only if the update needs one.
     fn write_update(
         &mut self,
         mut service: Service,
-        effective: RevisionId,
         mut new: StoredSpec,
         action: HookAction,
         now: Now,
     ) -> Result<ValidatedWrite, RequestError> {
-        let old = self.store.revision(service.id, effective);
+        let old = self.store.revision(service.id, service.current);
 
         // An engine sends the credentials to whichever registry the image names.
-        let old_spec = self.specs.get(effective);
+        let old_spec = self.specs.get(service.current);
         let has_other_registry = old_spec.is_some_and(|old| registry(old) != registry(&new.parsed));
         if new.registry_auth.is_none() && !has_other_registry {
             new.registry_auth = old.and_then(|old| old.registry_auth.clone());
         }
 
         // The parsed specs are compared, because the docker CLI re-encodes the JSON that it read.
-        let is_same_spec = self.specs.get(effective).map(Arc::as_ref) == Some(&new.parsed);
+        let is_same_spec = self.specs.get(service.current).map(Arc::as_ref) == Some(&new.parsed);
 
         // A new revision retries a failed update. It also runs a job again, as every update does in
         // Swarm. In all other cases, an update may get by with the existing revision.
@@ -413,7 +394,7 @@ impl<'a> ServiceValidator<'a> {
             }
 
             // New credentials alone create no revision, because they affect only future pulls.
-            if !is_same_auth && is_same_spec && effective == service.current {
+            if !is_same_auth && is_same_spec {
                 let revision = Revision {
                     registry_auth: new.registry_auth,
                     ..old.clone()
@@ -424,11 +405,15 @@ impl<'a> ServiceValidator<'a> {
 
         // A revision whose hook has not succeeded is no rollback target.
         if !self.awaits_pre_start(&service) {
-            service.previous = Some(self.rollback_target(&service, effective, is_same_spec));
+            service.previous = Some(self.rollback_target(&service, is_same_spec));
         }
         service.blocked_revisions = self.store.blocked_revisions(&service);
+        if action == HookAction::Keep {
+            service.pre_start = service.requested_hook();
+        }
         service.current = self.new_revision(service.id, now);
         service.rolled_back = false;
+        service.rejection = None;
 
         self.write_revision(service, new, action, now)
     }
@@ -439,23 +424,22 @@ impl<'a> ServiceValidator<'a> {
         (rollout.to == service.current).then_some(rollout)
     }
 
-    /// Returns true if the rollout of the current revision was paused or rolled back.
+    /// Returns true if the latest update was paused or rolled back.
     fn has_failed_update(&self, service: &Service) -> bool {
+        if service.rejection.is_some() {
+            return true;
+        }
+
         self.current_rollout(service)
             .is_some_and(|rollout| rollout.state.is_paused() || rollout.state.is_rollback())
     }
 
-    /// Returns the revision to which a rollback returns after an update from `effective`.
+    /// Returns the revision to which a rollback returns after an update of `service`.
     ///
-    /// `is_same_spec` is true if the update repeats the spec of `effective`.
-    pub(crate) fn rollback_target(
-        &self,
-        service: &Service,
-        effective: RevisionId,
-        is_same_spec: bool,
-    ) -> RevisionId {
+    /// `is_same_spec` is true if the update repeats the current spec.
+    pub(crate) fn rollback_target(&self, service: &Service, is_same_spec: bool) -> RevisionId {
         if self.awaits_pre_start(service) {
-            return service.previous.unwrap_or(effective);
+            return service.previous.unwrap_or(service.current);
         }
 
         // A paused update or a canary release never completed, so the target is the revision that
@@ -475,12 +459,12 @@ impl<'a> ServiceValidator<'a> {
             return previous;
         }
 
-        effective
+        service.current
     }
 
     /// Returns the stable revision of a canary release that is in its steps. It is the rollback
     /// target, even if the service was scaled or updated again since the release began.
-    fn stable_revision(&self, service: &Service) -> Option<RevisionId> {
+    pub(super) fn stable_revision(&self, service: &Service) -> Option<RevisionId> {
         let rollout = self.store.rollout(service.id)?;
         if rollout.active_canary().is_none() || service.rolled_back {
             return None;
@@ -514,18 +498,15 @@ impl<'a> ServiceValidator<'a> {
 
     /// Sets the restriction of the otherwise unchanged `service` for a change to `new` and its
     /// `ports`. Returns the warnings about ports that the change opens or cannot close everywhere.
-    fn change_access(
+    pub(super) fn change_access(
         &self,
         service: &mut Service,
         new: &ServiceSpec,
         ports: &[PublishedPort],
         now: Now,
     ) -> Vec<Warning> {
-        let old = self.store.effective_revision(service);
+        let old = service.current;
         let mut warnings = Vec::from_iter(opening_warning(service, old, new, ports, self.specs));
-
-        // The write ends an automatic rollback, so the record must take over its restriction.
-        service.restriction = self.specs.effective_restriction(service, self.store);
 
         let before = self.specs.exposure(service, old);
         let restricted = before.restricted_ports(&Exposure::new(new, ports));
@@ -560,91 +541,6 @@ impl<'a> ServiceValidator<'a> {
         ))
     }
 
-    /// Validates a return to the revision `to`, or to the previous revision.
-    pub fn roll_back(
-        &mut self,
-        id: ServiceId,
-        version: Option<Hlc>,
-        to: Option<RevisionId>,
-        now: Now,
-    ) -> Result<ValidatedWrite, RequestError> {
-        let mut service = self.find_unowned(id, version)?;
-        let effective = self.store.effective_revision(&service);
-        let old_spec = self.specs.get(effective).map(Arc::as_ref);
-
-        let previous = self.stable_revision(&service).or(service.previous);
-        let Some(target) = to.or(previous.filter(|previous| *previous != effective)) else {
-            return Err(no_previous_spec(&service.name));
-        };
-        let Some(spec) = self.restorable_spec(&service, target) else {
-            return Err(no_previous_spec(&service.name));
-        };
-
-        service.blocked_revisions = self.store.blocked_revisions(&service);
-        let mut blocked = service.blocked_revisions.iter();
-        if blocked.any(|entry| entry.revision == target) {
-            return Err(RunError::PreStartNotPassed(service.name).into());
-        }
-
-        self.check_references(spec, old_spec, None)?;
-        check_writers(
-            spec,
-            old_spec,
-            self.store,
-            self.specs,
-            self.keyring,
-            &self.nodes,
-        )?;
-
-        let ports = self.assign_ports(id, spec, &self.own_ports(&service, effective))?;
-        let warnings = self.change_access(&mut service, spec, &ports, now);
-
-        service.retired_ports = self.retired_ports(&service, effective, spec, &ports);
-        service.ports = ports;
-        service.before_last_write = Some(effective);
-        service.rolled_back = true;
-        service.updated = now.wall;
-
-        // Docker's rollback after an update that changed nothing also changes nothing.
-        if old_spec != Some(spec) && !self.awaits_pre_start(&service) {
-            service.previous = Some(effective);
-        }
-
-        let mut runs = self.drop_pre_start(&mut service, now.wall);
-        runs.extend(schedule_changes(
-            &service, old_spec, spec, self.store, now.wall,
-        ));
-
-        // A revision that an automatic rollback has rejected is still `current`. It needs a new id
-        // to start a rollout with its own failure count. So does a job, whose revision is one run.
-        let was_rejected = target == service.current && target != effective;
-        if (was_rejected || spec.mode.is_job())
-            && let Some(old) = self.store.revision(id, target).cloned()
-        {
-            let revision = Revision {
-                id: self.new_revision(id, now),
-                created: now.wall,
-                ..old
-            };
-            service.current = revision.id;
-            return Ok(write_service(service, Some(revision)).with(runs, warnings));
-        }
-
-        service.current = target;
-        Ok(write_service(service, None).with(runs, warnings))
-    }
-
-    /// Returns the spec of `revision`, if the service can return to that revision.
-    fn restorable_spec(&self, service: &Service, revision: RevisionId) -> Option<&'a ServiceSpec> {
-        // The spec may still be cached although its record was deleted.
-        self.store.revision(service.id, revision)?;
-        if service.is_revision_of_predecessor(revision) {
-            return None;
-        }
-
-        self.specs.get(revision).map(Arc::as_ref)
-    }
-
     /// Validates the removal of a service.
     pub fn remove(
         &self,
@@ -669,8 +565,7 @@ impl<'a> ServiceValidator<'a> {
         deletions.extend(self.removal_of_runs(&service)?);
 
         // No record remains to track the removal of the ports, so this warning is the only report.
-        let effective = self.store.effective_revision(&service);
-        let exposure = self.specs.exposure(&service, effective);
+        let exposure = self.specs.exposure(&service, service.current);
         let removed = exposure.restricted_ports(&Exposure::default());
         let warning = absent_nodes_warning(&removed, self.members, self.store);
 
@@ -703,11 +598,10 @@ impl<'a> ServiceValidator<'a> {
                 warnings.push(stable_revision_warning(&service, object));
             }
 
-            let effective = self.store.effective_revision(&service);
-            let Some(spec) = self.specs.get(effective) else {
+            let Some(spec) = self.specs.get(service.current) else {
                 continue;
             };
-            let Some(revision) = self.store.revision(service.id, effective) else {
+            let Some(revision) = self.store.revision(service.id, service.current) else {
                 continue;
             };
             if !uses_file(spec, object.kind, old) {
@@ -769,7 +663,7 @@ impl<'a> ServiceValidator<'a> {
             return revisions;
         }
 
-        revisions.insert(self.store.effective_revision(service));
+        revisions.insert(service.current);
 
         // Until its hook has succeeded, the service gets new tasks of its previous revision.
         if self.awaits_pre_start(service) {
@@ -787,7 +681,6 @@ impl<'a> ServiceValidator<'a> {
             return revisions;
         }
 
-        revisions.insert(service.current);
         for task in self.store.tasks_of(service.id) {
             if task.desired.is_live() {
                 revisions.insert(task.revision);
@@ -804,27 +697,24 @@ impl<'a> ServiceValidator<'a> {
         revisions
     }
 
-    /// Returns the ports that the service publishes with its `effective` revision, followed by those
-    /// that are reserved for it.
-    fn own_ports(&self, service: &Service, effective: RevisionId) -> Vec<PublishedPort> {
-        let mut ports = self.specs.ports_of(service, effective).into_owned();
+    /// Returns the ports that the service publishes, followed by those that are reserved for it.
+    pub(super) fn own_ports(&self, service: &Service) -> Vec<PublishedPort> {
+        let mut ports = service.ports.clone();
         ports.extend_from_slice(reserved_ports(service, self.store));
         ports
     }
 
-    /// Returns the service's retired ports after a change from `effective` to the spec `new`, which
-    /// publishes `new_ports`.
-    fn retired_ports(
+    /// Returns the service's retired ports after a change to the spec `new`, which publishes
+    /// `new_ports`.
+    pub(super) fn retired_ports(
         &self,
         service: &Service,
-        effective: RevisionId,
         new: &ServiceSpec,
         new_ports: &[PublishedPort],
     ) -> Vec<PublishedPort> {
         let mut candidates = reserved_ports(service, self.store).to_vec();
-        if let Some(old) = self.specs.get(effective) {
-            let old_ports = self.specs.ports_of(service, effective);
-            candidates.extend(dynamic_ports(&old.ports, &old_ports));
+        if let Some(old) = self.specs.get(service.current) {
+            candidates.extend(dynamic_ports(&old.ports, &service.ports));
         }
 
         // The ports that stay dynamic are not retired, and no port is retired twice.
@@ -844,20 +734,13 @@ impl<'a> ServiceValidator<'a> {
 
     /// Validates the spec's ports and routes, and returns the ports with their numbers. `previous`
     /// are the ports that the service publishes now.
-    fn assign_ports(
+    pub(super) fn assign_ports(
         &self,
         id: ServiceId,
         spec: &ServiceSpec,
         previous: &[PublishedPort],
     ) -> Result<Vec<PublishedPort>, RequestError> {
-        let ports = assign_ports(
-            id,
-            &spec.ports,
-            previous,
-            self.store,
-            self.specs,
-            self.members,
-        )?;
+        let ports = assign_ports(id, &spec.ports, previous, self.store, self.members)?;
         check_cluster_ports(id, spec, &ports, self.store, self.specs)?;
 
         let routes = RouteCheck {
@@ -875,8 +758,8 @@ impl<'a> ServiceValidator<'a> {
     /// `new_object` is an object that the same write creates.
     ///
     /// The id of a removed object does not refer to a new object of the same name. The exception is
-    /// an id that the `old` spec already has: an automatic rollback can return to such a spec.
-    fn check_references(
+    /// an id that the `old` spec already has: see [`super::migration`].
+    pub(super) fn check_references(
         &self,
         spec: &ServiceSpec,
         old: Option<&ServiceSpec>,
@@ -975,7 +858,7 @@ impl<'a> ServiceValidator<'a> {
     }
 
     /// Allocates the id of a new revision. The counter of its timestamp is the revision's number.
-    fn new_revision(&mut self, service: ServiceId, now: Now) -> RevisionId {
+    pub(super) fn new_revision(&mut self, service: ServiceId, now: Now) -> RevisionId {
         self.new_revision_after(service, &[], now)
     }
 
@@ -1110,12 +993,6 @@ fn registry(spec: &ServiceSpec) -> &str {
     ImageRef::parse(&spec.task.container.image).registry()
 }
 
-fn no_previous_spec(name: &str) -> RequestError {
-    RequestError::NoPreviousSpec {
-        service: name.to_owned(),
-    }
-}
-
 /// Returns the record of a revision that was just made the service's current one.
 pub(crate) fn current_revision(service: &Service, spec: StoredSpec) -> Revision {
     Revision {
@@ -1132,7 +1009,7 @@ pub(crate) fn current_revision(service: &Service, spec: StoredSpec) -> Revision 
 
 /// Returns the write of a service. The revision comes first in the log, so a node that has the
 /// service also has its spec.
-fn write_service(service: Service, revision: Option<Revision>) -> ValidatedWrite {
+pub(super) fn write_service(service: Service, revision: Option<Revision>) -> ValidatedWrite {
     let id = service.public_id();
     let key = Key::Service(service.id);
 

@@ -5,7 +5,7 @@
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::https::conditions::routes::unreachable_route;
-use crate::jobs::conditions::{awaited_hook, volume_borrower};
+use crate::jobs::conditions::volume_borrower;
 use crate::planning::node_info;
 use crate::query::Query;
 use crate::query::describe::{age, list, phase_age};
@@ -37,7 +37,7 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     let drained = drained_nodes(query);
 
     for service in store.services() {
-        let Some(spec) = specs.get(store.effective_revision(service)) else {
+        let Some(spec) = specs.get(service.current) else {
             continue;
         };
 
@@ -143,11 +143,9 @@ impl Tally {
 struct ServiceSurvey<'a> {
     query: Query<'a>,
     service: &'a Service,
-    /// The revision that the service should run.
-    effective: RevisionId,
-    /// The spec of the effective revision.
+    /// The spec of the current revision.
     spec: &'a ServiceSpec,
-    /// The state of the hook that holds back the effective revision.
+    /// The state of the hook that holds back the current revision.
     hook: PreStartState,
     /// The owned job that has one of the service's volumes to itself.
     volume_borrower: Option<&'a str>,
@@ -184,9 +182,8 @@ impl<'a> ServiceSurvey<'a> {
         let mut survey = Self {
             query,
             service,
-            effective: query.cluster.store.effective_revision(service),
             spec,
-            hook: awaited_hook(&query, service),
+            hook: query.cluster.store.pre_start_state(service),
             volume_borrower: volume_borrower(&query, service),
             slots: 0,
             crash_loops: Tally::default(),
@@ -385,7 +382,7 @@ impl<'a> ServiceSurvey<'a> {
     }
 
     fn is_up_to_date(&self, task: &Task) -> bool {
-        self.query.is_up_to_date(task, self.effective)
+        self.query.is_up_to_date(task, self.service.current)
     }
 
     fn live_task<'t>(&'t self, task: &'t Task, slot: &'t [&'t Task]) -> LiveTask<'t> {
@@ -630,31 +627,28 @@ impl<'a> ServiceSurvey<'a> {
 
     /// Returns why the cluster has rolled the last update back, if it has.
     fn automatic_rollback_cause(&self) -> Option<String> {
-        let rollout = self.rollout()?;
-        if self.effective == self.service.current || rollout.state.is_paused() {
+        let rejection = self.service.rejection.as_ref()?;
+
+        // A paused rollback has its own condition.
+        if self
+            .rollout()
+            .is_some_and(|rollout| rollout.state.is_paused())
+        {
             return None;
         }
 
         // An operator has requested this rollback.
-        let outcome = rollout.canary.as_ref().and_then(|canary| canary.outcome);
-        if outcome == Some(CanaryOutcome::Aborted) {
+        if rejection.canary_outcome == Some(CanaryOutcome::Aborted) {
             return None;
         }
 
-        // A completed rollback replaces the rollout's message, so prefer the verdict's cause.
-        let progress = self.query.cluster.store.progress(self.service.id);
-        let cause = progress
-            .filter(|progress| progress.revision == self.service.current)
-            .and_then(|progress| progress.rollback_cause.clone())
-            .unwrap_or_else(|| self.rollout_failure(rollout));
-
-        Some(cause)
+        Some(rejection.cause.clone())
     }
 
     /// Returns the failure from which a stack's service was rolled back on request. A failed deploy
     /// makes that request by itself, often in a pipeline.
     fn failed_deploy_cause(&self) -> Option<String> {
-        if !self.service.rolled_back || !self.spec.labels.contains_key(STACK_LABEL) {
+        if !self.service.is_manual_rollback() || !self.spec.labels.contains_key(STACK_LABEL) {
             return None;
         }
 

@@ -2,5 +2,7 @@
 
 pub(crate) mod commands;
 pub(crate) mod conditions;
+pub(crate) mod migration;
 pub(crate) mod progress;
 pub(crate) mod queries;
+pub(crate) mod rollback;

@@ -3,7 +3,7 @@
 //! A node can have a change of a service before it has the leader's reaction. The service is then
 //! in progress, whatever the stored verdict is.
 
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::ClusterState;
 use crate::ports::conditions::PendingRestriction;
 use crate::query::Query;
 use peer_api_types::{ServiceProgress, VerdictState};
@@ -15,7 +15,7 @@ use peer_model::tasks::TaskStatus;
 impl Query<'_> {
     /// Returns the verdicts on the service's latest change.
     pub(crate) fn service_progress(&self, service: &Service) -> ServiceProgress {
-        let revision = service.current.number();
+        let revision = service.requested().number();
         let Some(progress) = self.latest_progress(service) else {
             return ServiceProgress {
                 revision,
@@ -66,11 +66,11 @@ impl Query<'_> {
     /// Returns true if the container of an up-to-date task has started.
     fn has_started_task(&self, service: &Service) -> bool {
         let store = &self.cluster.store;
-        let effective = store.effective_revision(service);
+        let current = service.current;
 
         store
             .tasks_of(service.id)
-            .filter(|task| task.desired.is_live() && self.is_up_to_date(task, effective))
+            .filter(|task| task.desired.is_live() && self.is_up_to_date(task, current))
             .filter_map(|task| store.status_of(task))
             .any(TaskStatus::has_started)
     }
@@ -81,14 +81,14 @@ impl Query<'_> {
             Some(progress) => progress.rollout.clone(),
             None => RolloutVerdict::InProgress,
         };
-        if id == service.current {
+        if id == service.requested() {
             return latest;
         }
 
         let progress = self.cluster.store.progress(service.id);
         match progress.and_then(|progress| progress.outcome(id)) {
             Some(outcome) => outcome.verdict.clone(),
-            None if self.is_continued_by_current(service, id) => latest,
+            None if self.is_continued_by_latest(service, id) => latest,
             None => RolloutVerdict::Superseded,
         }
     }
@@ -100,16 +100,16 @@ impl Query<'_> {
         outcome.is_some_and(|outcome| outcome.was_reverted)
     }
 
-    /// Returns true if the current revision still delivers what the revision `id` requested, as it
+    /// Returns true if the latest update still delivers what the revision `id` requested, as it
     /// does after scaling during an update.
-    fn is_continued_by_current(&self, service: &Service, id: RevisionId) -> bool {
+    fn is_continued_by_latest(&self, service: &Service, id: RevisionId) -> bool {
         let ClusterState { store, specs, .. } = self.cluster;
-        let (Some(earlier), Some(current)) = (specs.get(id), specs.get(service.current)) else {
+        let (Some(earlier), Some(current)) = (specs.get(id), specs.get(service.requested())) else {
             return false;
         };
 
         // Each revision of a job is a separate run.
-        if service.rolled_back || current.mode.is_job() {
+        if service.is_manual_rollback() || current.mode.is_job() {
             return false;
         }
         if current.task != earlier.task || current.ports != earlier.ports {

@@ -2,8 +2,8 @@
 //!
 //! # Terms
 //!
-//! - A *revision* is one version of a service's spec. A service's *effective* revision is the one
-//!   that it should run: the operator's latest choice, or the target of an automatic rollback.
+//! - A *revision* is one version of a service's spec. A service's *current* revision is the one
+//!   that it should run.
 //! - A *rollout* replaces a service's tasks with those of another revision.
 //! - A service's id is derived from its name, so a removed service of the same name, its
 //!   *predecessor*, had the same id.
@@ -69,7 +69,7 @@ impl TaskCounts {
 }
 
 impl Query<'_> {
-    /// Returns all services whose effective revision has arrived.
+    /// Returns all services whose current revision has arrived.
     pub fn services(&self) -> Vec<ServiceView> {
         self.cluster
             .store
@@ -78,7 +78,7 @@ impl Query<'_> {
             .collect()
     }
 
-    /// Returns a service, or `None` if it does not exist or its effective revision has not arrived.
+    /// Returns a service, or `None` if it does not exist or its current revision has not arrived.
     pub fn service(&self, id: ServiceId) -> Option<ServiceView> {
         let service = self.cluster.store.service(id)?;
         let mut counts = TaskCounts::default();
@@ -88,7 +88,7 @@ impl Query<'_> {
         self.service_view(service, &counts)
     }
 
-    /// Returns the ids of the services that satisfy `matches`, given their effective spec.
+    /// Returns the ids of the services that satisfy `matches`, given their current spec.
     pub fn filter_services(
         &self,
         matches: impl Fn(&Service, &ServiceSpec) -> bool,
@@ -96,7 +96,7 @@ impl Query<'_> {
         let ClusterState { store, specs, .. } = self.cluster;
         let mut ids = Vec::new();
         for service in store.services() {
-            if let Some(spec) = specs.get(store.effective_revision(service))
+            if let Some(spec) = specs.get(service.current)
                 && matches(service, spec)
             {
                 ids.push(service.id);
@@ -169,14 +169,11 @@ impl Query<'_> {
     /// Builds a service's view. Returns `None` until the revision's record has arrived.
     fn service_view(&self, service: &Service, counts: &TaskCounts) -> Option<ServiceView> {
         let ClusterState { store, specs, .. } = self.cluster;
-        let effective = store.effective_revision(service);
-        let revision = store.revision(service.id, effective)?;
-        let spec = specs.get(effective)?.clone();
+        let current = service.current;
+        let revision = store.revision(service.id, current)?;
+        let spec = specs.get(current)?.clone();
 
-        // As in Swarm, there is no previous spec after an automatic rollback.
-        let previous = service
-            .before_last_write
-            .filter(|_| effective == service.current);
+        let previous = service.before_last_write;
         let rollback_target = service.previous.filter(|id| Some(*id) != previous);
         let spec_json_of = |id| Some(self.spec_json(store.revision(service.id, id)?));
 
@@ -195,9 +192,7 @@ impl Query<'_> {
                 .restored_progress()
                 .map_or(0, |run| run.completed.len());
             let restored = u32::try_from(restored).unwrap_or(u32::MAX);
-            counts
-                .completed_of(effective, None)
-                .saturating_add(restored)
+            counts.completed_of(current, None).saturating_add(restored)
         } else {
             0
         };
@@ -206,12 +201,8 @@ impl Query<'_> {
         let latest_canary = self.latest_canary(service);
 
         Some(ServiceView {
-            service: Service {
-                ports: specs.ports_of(service, effective).into_owned(),
-                ..service.clone()
-            },
+            service: service.clone(),
             index: self.index(&Key::Service(service.id)),
-            effective,
             spec_json: self.spec_json(revision),
             spec,
             previous: previous.and_then(|id| Some((id, spec_json_of(id)?))),
@@ -262,13 +253,12 @@ impl Query<'_> {
         let Some(service) = store.service(id) else {
             return Vec::new();
         };
-        let effective = store.effective_revision(service);
-        let rolled_back_from = self.rolled_back_from(service).filter(|id| *id != effective);
-        let fallback = self.fallback(service).filter(|id| *id != effective);
+        let current = service.current;
+        let rolled_back_from = self.rolled_back_from(service).filter(|id| *id != current);
+        let fallback = self.fallback(service).filter(|id| *id != current);
 
         // Only an update replaces a revision. A manual or automatic rollback does not.
-        let was_updated = !service.rolled_back && service.current == effective;
-        let replaced = service.previous.filter(|_| was_updated);
+        let replaced = service.previous.filter(|_| !service.rolled_back);
 
         store
             .revisions(id)
@@ -278,7 +268,7 @@ impl Query<'_> {
                     spec_json: self.spec_json(revision),
                     ..revision.clone()
                 },
-                current: revision.id == effective,
+                current: revision.id == current,
                 rolled_back_from: rolled_back_from == Some(revision.id)
                     || self.was_reverted(service, revision.id),
                 verdict: self.revision_verdict(service, revision.id),
@@ -292,16 +282,18 @@ impl Query<'_> {
     /// Returns the revision that a manual or automatic rollback moved away from, until the next
     /// update.
     fn rolled_back_from(&self, service: &Service) -> Option<RevisionId> {
-        if service.rolled_back {
-            // A revision whose hook has not succeeded does not become `previous`.
-            if service.previous == Some(service.current) {
-                return Some(service.blocked_revisions.last()?.revision);
-            }
-            return service.previous;
+        if let Some(rejection) = &service.rejection {
+            return Some(rejection.revision);
+        }
+        if !service.rolled_back {
+            return None;
         }
 
-        let rollout = self.current_rollout(service)?;
-        rollout.state.is_rollback().then_some(rollout.to)
+        // A revision whose hook has not succeeded does not become `previous`.
+        if service.previous == Some(service.current) {
+            return Some(service.blocked_revisions.last()?.revision);
+        }
+        service.previous
     }
 
     /// Returns the revision that an unfinished rollout started from, if its tasks still run. Uses
@@ -330,10 +322,10 @@ impl Query<'_> {
         None
     }
 
-    /// Returns a service's name and the change id of its current revision.
+    /// Returns a service's name and the change id of its requested revision.
     pub fn change_of_service(&self, id: ServiceId) -> Option<(String, String)> {
         let service = self.cluster.store.service(id)?;
-        let change = cluster_events::change_id(service.current);
+        let change = cluster_events::change_id(service.requested());
         Some((service.name.clone(), change))
     }
 }

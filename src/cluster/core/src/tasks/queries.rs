@@ -1,8 +1,6 @@
 //! Queries for tasks.
 //!
-//! A service's *effective* revision is the one that it should run: the operator's latest choice, or
-//! the target of an automatic rollback. A *change id* names the revision that created a task, as in
-//! [`cluster_events::change_id`].
+//! A *change id* names the revision that created a task, as in [`cluster_events::change_id`].
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::cluster_events;
@@ -18,8 +16,8 @@ use std::sync::Arc;
 /// The part of a [`TaskView`] that all tasks of one revision share.
 #[derive(Clone)]
 struct SharedByRevision {
-    /// The effective revision of the tasks' service, unless the service was removed.
-    effective: Option<RevisionId>,
+    /// The current revision of the tasks' service, unless the service was removed.
+    current: Option<RevisionId>,
     spec_json: Option<Arc<str>>,
 }
 
@@ -99,7 +97,7 @@ impl<'a> Query<'a> {
         let revision = store.revision(task.service, task.revision);
 
         SharedByRevision {
-            effective: service.map(|service| store.effective_revision(service)),
+            current: service.map(|service| service.current),
             spec_json: revision.map(|revision| self.spec_json(revision).into()),
         }
     }
@@ -117,21 +115,21 @@ impl<'a> Query<'a> {
             spec_json: shared.spec_json,
             spec: specs.get(task.revision).cloned(),
             up_to_date: shared
-                .effective
-                .is_some_and(|effective| self.is_up_to_date(task, effective)),
+                .current
+                .is_some_and(|current| self.is_up_to_date(task, current)),
             stale_reason: self.stale_reason(task),
             is_lost: self.is_lost(task),
         }
     }
 
-    /// Returns true if the task need not be replaced to run its service's `effective` revision.
-    pub(crate) fn is_up_to_date(&self, task: &Task, effective: RevisionId) -> bool {
-        if task.revision == effective {
+    /// Returns true if the task need not be replaced to run its service's `current` revision.
+    pub(crate) fn is_up_to_date(&self, task: &Task, current: RevisionId) -> bool {
+        if task.revision == current {
             return true;
         }
 
         let ClusterState { store, specs, .. } = self.cluster;
-        let Some(desired) = specs.get(effective) else {
+        let Some(desired) = specs.get(current) else {
             return false;
         };
         let Some(spec) = specs.get(task.revision) else {

@@ -120,6 +120,10 @@ impl Scenario {
             ..self.cluster.store(0).rollout(service).unwrap().clone()
         };
         self.decide(Key::Rollout(service), Value::Rollout(rollout));
+
+        // A rollback in only this record has format version 1, which the core converts.
+        let cluster = &mut self.cluster.cores[0].cluster;
+        crate::services::migration::refresh(&Key::Rollout(service), cluster);
     }
 
     /// Lets the old task run, and gives up its successor, whose image is missing.

@@ -120,7 +120,7 @@ fn host_port_conflicts_with_ingress_port() {
     assert_eq!(chosen, 30_001);
 }
 
-/// An automatic rollback can cause such a conflict.
+/// A rollback of format version 1 can cause such a conflict.
 #[test]
 fn service_with_port_conflict_gets_warning_and_stays_updatable() {
     let mut node = SingleNode::new_leader();

@@ -2,7 +2,10 @@
 
 use super::conditions::texts;
 use super::*;
+use crate::services::rollback::roll_back_automatically;
 use peer_model::canary::{Canary, CanaryPhase};
+use peer_model::services::Rejection;
+use peer_orchestrator::RollbackRequest;
 
 const CANARY: &str = r#""peer.canary": "0:manual""#;
 
@@ -52,7 +55,32 @@ impl Web {
         reply
     }
 
+    /// Commits the rollback of the latest update, as the leader does after its failure.
     fn roll_back_automatically(&mut self) {
+        let now = self.node.now();
+        let cluster = &mut self.node.core.cluster;
+        let request = RollbackRequest {
+            service: self.id,
+            target: self.stable,
+            rejection: Rejection {
+                revision: cluster.store.service(self.id).unwrap().current,
+                message: String::new(),
+                cause: String::new(),
+                pre_start: None,
+                canary_outcome: None,
+            },
+        };
+
+        let changes = roll_back_automatically(request, cluster, now).unwrap();
+        let term = cluster.lease.held_term(now.mono).unwrap();
+        let stamp = crate::entries::next_stamp(term, cluster, now);
+        let entry = crate::entries::encode_changes(changes, stamp, cluster.log.last().index + 1);
+        cluster.log.append(entry, now.mono);
+        self.node.advance(Duration::from_millis(100));
+    }
+
+    /// Writes the rollback of the latest update as a leader of format version 1 does.
+    fn roll_back_in_format_1(&mut self) {
         let current = self
             .node
             .core
@@ -150,6 +178,50 @@ fn automatic_rollback_restores_ports_options_and_reservations() {
         web.update("web:2", &[(81, 6000)], "").unwrap_err().code(),
         io::ErrorCode::PortInUse
     );
+}
+
+#[test]
+fn rollback_of_format_1_is_committed_with_its_ports_even_if_one_is_taken() {
+    let mut web = Web::create(&[(80, 5000), (0, 7000)], "");
+    web.update("web:2", &[(81, 6000)], "").unwrap();
+    web.node.publish("other", "80/tcp/ingress").unwrap();
+    let rejected = web.node.core.query().service(web.id).unwrap();
+
+    web.roll_back_in_format_1();
+    web.node.advance(Duration::from_millis(100));
+
+    web.assert_ports(&[(80, 5000), (30_000, 7000)]);
+    let view = web.node.core.query().service(web.id).unwrap();
+    assert!(view.index > rejected.index);
+    assert_eq!(view.service.current, web.stable);
+    assert_eq!(view.service.requested(), rejected.service.current);
+
+    let store = &web.node.core.cluster.store;
+    let stored = store.get(&Key::Service(web.id));
+    assert_eq!(stored, Some(&Value::Service(view.service)));
+    assert_eq!(store.rollout(web.id).unwrap().to, web.stable);
+}
+
+#[test]
+fn abort_pauses_the_update_if_a_stable_port_is_taken() {
+    let preview = r#""peer.port.8081": "preview=true""#;
+    let mut web = Web::create(&[(80, 5000), (8081, 5000)], preview);
+    web.update("web:2", &[(80, 5000)], CANARY).unwrap();
+    web.node.publish("other", "8081/tcp/ingress").unwrap();
+
+    let abort = Request::AbortCanary {
+        id: web.id,
+        change: None,
+    };
+    web.node.request(abort).unwrap();
+    for _ in 0..2 {
+        web.node.advance(Duration::from_millis(100));
+    }
+
+    assert_eq!(web.canary().unwrap().phase, CanaryPhase::Aborted);
+    let rollout = web.node.core.cluster.store.rollout(web.id).unwrap();
+    assert_eq!(rollout.state, RolloutState::Paused);
+    assert!(rollout.message.contains("8081"), "{}", rollout.message);
 }
 
 const PRIVATE: &str = r#""peer.port.80": "listen=127.0.0.1""#;
@@ -269,7 +341,10 @@ fn abort_closes_and_frees_the_preview_port() {
             change: None,
         })
         .unwrap();
-    web.node.advance(Duration::from_millis(100));
+    // One plan requests the rollback, and the next one starts it.
+    for _ in 0..2 {
+        web.node.advance(Duration::from_millis(100));
+    }
     assert_eq!(web.canary().unwrap().phase, CanaryPhase::Aborted);
     web.assert_ports(&[(80, 5000)]);
     web.node.publish("other", "8081/tcp/ingress").unwrap();

@@ -556,7 +556,7 @@ fn credentials_do_not_follow_a_service_to_another_registry() {
         node.request(update).unwrap();
 
         let query = node.core.query();
-        let revision = query.service(id).unwrap().effective;
+        let revision = query.service(id).unwrap().service.current;
         assert_eq!(query.registry_auth(id, revision).as_deref(), expected);
     }
 }

@@ -58,7 +58,7 @@ fn second_instance(query: &Query<'_>, view: &VolumeView) -> Option<Condition> {
         let Some(service) = store.service(ServiceId::from_name(query.cluster.id, name)) else {
             continue;
         };
-        let Some(spec) = specs.get(store.effective_revision(service)) else {
+        let Some(spec) = specs.get(service.current) else {
             continue;
         };
 

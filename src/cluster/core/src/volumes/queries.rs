@@ -72,7 +72,7 @@ impl Query<'_> {
             let is_owned = store
                 .service(task.service)
                 .is_some_and(|service| service.owner.is_some());
-            let spec = specs.effective(task.service, store);
+            let spec = specs.current(task.service, store);
             let has_run = store.status_of(task).is_some_and(TaskStatus::has_run);
             has_run && !is_owned && spec.is_some_and(|spec| spec.keeps_anonymous_volumes())
         });
@@ -176,7 +176,7 @@ impl Query<'_> {
     fn add_claims_of_services(&self, views: &mut BTreeMap<&str, VolumeView>) {
         let ClusterState { store, specs, .. } = self.cluster;
         for service in store.listed_services() {
-            let Some(spec) = specs.get(store.effective_revision(service)) else {
+            let Some(spec) = specs.get(service.current) else {
                 continue;
             };
 
@@ -223,7 +223,7 @@ impl Query<'_> {
         let ClusterState { store, specs, .. } = self.cluster;
         let node = task.node?;
         let problem = self.unavailability(node)?;
-        let spec = specs.effective(task.service, store)?;
+        let spec = specs.current(task.service, store)?;
 
         let volumes = specs.slot_volumes(task, store);
         let mut bound = volumes

@@ -21,7 +21,7 @@ pub fn check_data(
     store: &Store,
     specs: &SpecCache,
 ) -> Result<(), RequestError> {
-    let old = service.and_then(|service| specs.effective(service.id, store));
+    let old = service.and_then(|service| specs.current(service.id, store));
     let old = old.map(AsRef::as_ref);
 
     new.check_replicas(&earlier_specs(service, store, specs))?;
@@ -72,7 +72,7 @@ pub fn release_disowned(
     store: &Store,
     specs: &SpecCache,
 ) -> Changes {
-    let old = specs.effective(service.id, store);
+    let old = specs.current(service.id, store);
     if !new.is_labelled_stateless() || old.is_none_or(|old| old.is_labelled_stateless()) {
         return Changes::new();
     }
@@ -96,7 +96,7 @@ pub fn release_disowned(
 
 /// Returns the volumes that the slots of a service bind.
 fn written_volumes(service: &Service, store: &Store, specs: &SpecCache) -> BTreeSet<String> {
-    let Some(spec) = specs.effective(service.id, store) else {
+    let Some(spec) = specs.current(service.id, store) else {
         return BTreeSet::new();
     };
 

@@ -5,7 +5,7 @@
 //! directory is refused. So is a service that would get a second, empty volume of the same name.
 
 use super::spec_changes::MOUNTS_FIELD;
-use crate::cluster::{SpecCache, StoreExt};
+use crate::cluster::SpecCache;
 use crate::io::{RequestError, Warning, WarningCode};
 use crate::trust::sealing::open_spec;
 use peer_crypto::Keyring;
@@ -32,7 +32,7 @@ pub fn check_writers(
 
     let mut warning = None;
     for service in store.services() {
-        let Some(other) = specs.get(store.effective_revision(service)) else {
+        let Some(other) = specs.get(service.current) else {
             continue;
         };
         if service.name == new.name {
@@ -127,7 +127,7 @@ fn has_claim(spec: &ServiceSpec, volume: &str) -> bool {
 
 /// Returns the spec that a service should run, with its environment instead of the placeholder.
 fn spec_with_env(service: &Service, store: &Store, keyring: &Keyring) -> Option<ServiceSpec> {
-    let revision = store.revision(service.id, store.effective_revision(service))?;
+    let revision = store.revision(service.id, service.current)?;
     let json = open_spec(revision, keyring).ok()?;
     spec::parse(&json).ok()
 }

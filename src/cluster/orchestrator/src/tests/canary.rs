@@ -31,14 +31,13 @@ impl Harness {
             .rollout
             .as_ref()
             .filter(|r| r.to == self.service.current);
-        let effective =
-            rollout.map_or(self.service.current, |r| r.target(self.service.rolled_back));
+        let current = self.service.current;
         let stable = rollout
             .filter(|r| r.active_canary().is_some())
             .and_then(|r| r.from);
         let revision = self.deploy_spec(spec);
         (self.service.previous, self.service.before_last_write) =
-            (stable.or(Some(effective)), Some(effective));
+            (stable.or(Some(current)), Some(current));
         revision
     }
 
@@ -679,6 +678,7 @@ fn manual_rollback_ends_the_release() {
     let service = &mut harness.service;
     (service.current, service.previous) = (service.previous.unwrap(), Some(service.current));
     service.rolled_back = true;
+    service.rejection = None;
     harness.reconcile_and_apply();
     assert_eq!(harness.canary().traffic_share(None), Some(0));
     harness.assert_rolled_back(CanaryOutcome::Aborted);
@@ -688,6 +688,7 @@ fn manual_rollback_ends_the_release() {
 fn abort_after_manual_rollback_to_the_canary_revision_does_not_spread_it() {
     let mut harness = in_first_step(MANUAL);
     harness.service.rolled_back = true;
+    harness.service.rejection = None;
     harness.command(0, true);
     harness.assert_rolled_back(CanaryOutcome::Aborted);
 }
@@ -710,9 +711,7 @@ fn update_during_the_rollback_starts_from_the_stable_revision() {
 #[test]
 fn scaling_that_crosses_an_abort_does_not_restart_the_release() {
     let mut harness = in_first_step(MANUAL);
-    let rejected = harness.service.current;
     harness.command(0, true);
-    harness.assert_rolled_back(CanaryOutcome::Aborted);
     harness.update(
         Deployment {
             replicas: 6,
@@ -720,7 +719,6 @@ fn scaling_that_crosses_an_abort_does_not_restart_the_release() {
         }
         .spec(),
     );
-    harness.service.before_last_write = Some(rejected);
     harness.run_for(STEP);
     harness.assert_rolled_back(CanaryOutcome::Aborted);
 }

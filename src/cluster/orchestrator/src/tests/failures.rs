@@ -347,6 +347,7 @@ fn outage_does_not_count_as_failure_on_node() {
         let first = harness.service.previous.unwrap();
         harness.service.previous = Some(std::mem::replace(&mut harness.service.current, first));
         harness.service.rolled_back = true;
+        harness.service.rejection = None;
         harness.run_ticks(60);
         let count_on = |node| {
             harness

@@ -56,15 +56,13 @@ fn apply_event(harness: &mut Harness, event: &TestEvent, policy: &Deployment) {
         TestEvent::RollBack => {
             if let Some(previous) = harness.service.previous {
                 harness.service.previous = Some(harness.service.current);
-                let revision = RevisionId {
-                    hlc: Hlc(harness.service.current.hlc.0 + 1),
-                    author: id(1),
-                };
+                let revision = harness.next_revision();
                 harness
                     .specs
                     .insert(revision, harness.specs[&previous].clone());
                 harness.service.current = revision;
                 harness.service.rolled_back = true;
+                harness.service.rejection = None;
             }
         }
         TestEvent::NodeDown(n) => update_node(harness, *n, |n| n.liveness = Liveness::Down),

@@ -99,6 +99,7 @@ fn failed_update_during_manual_rollback_restores_rollback_target() {
         });
         (harness.service.current, harness.service.previous) = (first, Some(second));
         harness.service.rolled_back = true;
+        harness.service.rejection = None;
         harness.run_until("the rollback replaces a task", |s| {
             s.serving_count(first) == 1
         });
@@ -117,9 +118,9 @@ fn failed_update_during_manual_rollback_restores_rollback_target() {
 }
 
 #[test]
-fn update_pauses_when_rollback_target_is_missing() {
+fn update_pauses_when_its_rollback_is_refused() {
     let mut harness = Harness::running(4, &Deployment::default());
-    let old = harness.service.current;
+    harness.rollback_refusal = Some("port 80 is taken");
     harness.behavior = |tag| {
         if tag == "2" {
             Behavior::Crashes
@@ -132,45 +133,15 @@ fn update_pauses_when_rollback_target_is_missing() {
         failure_action: "rollback",
         ..Deployment::default()
     });
-    harness.run_until("the rollback", |s| {
-        s.rollout_state() == Some(RolloutState::RollbackStarted)
-    });
-    let spec = harness.specs.remove(&old).unwrap();
-    harness.run_ticks(90);
-    assert_eq!(
-        harness.rollout_state(),
-        Some(RolloutState::RollbackStarted),
-        "the record may only be delayed"
-    );
+
     harness.run_until("the update pauses", |s| {
         s.rollout_state() == Some(RolloutState::Paused)
     });
-    let message = harness.rollout.as_ref().unwrap().message.clone();
-    assert_eq!(
-        message,
-        "update paused: it failed, and the previous revision is no longer available"
-    );
-    harness.run_ticks(100);
-    assert_eq!(
-        harness.serving_count(old),
-        3,
-        "serving tasks are left alone"
-    );
-    // The rollback does not resume if the record arrives late. The next deployment recovers the
-    // service.
-    harness.specs.insert(old, spec);
-    harness.run_ticks(100);
-    assert_eq!(
-        (harness.rollout_state(), harness.service.current),
-        (Some(RolloutState::Paused), new)
-    );
-    harness.deploy(&Deployment {
-        tag: "3",
-        ..Deployment::default()
-    });
-    harness.run_until("the update", |s| {
-        s.rollout_state() == Some(RolloutState::Completed)
-    });
+
+    let rollout = harness.rollout.as_ref().unwrap();
+    assert!(rollout.message.contains("port 80 is taken"), "{rollout:?}");
+    assert!(rollout.failed.contains(&rollout.failed_task().unwrap()));
+    assert_eq!(harness.service.current, new);
 }
 
 /// Swarm overwrites the status of a paused rollback with "update completed".

@@ -183,6 +183,7 @@ fn rollback_does_not_wait_for_a_port() {
     harness.service.current = old;
     harness.service.previous = Some(new);
     harness.service.rolled_back = true;
+    harness.service.rejection = None;
     harness.run_with_probes(3 * MONITOR);
 
     assert_eq!(harness.verdict(), RolloutVerdict::Converged);

@@ -57,8 +57,8 @@ pub fn service(
 fn job_status(view: &ServiceView) -> JobStatus {
     let Some(run) = &view.current_run else {
         return JobStatus {
-            job_iteration: job_iteration(view.effective, None),
-            last_execution: view.effective.hlc.wall().rfc3339(),
+            job_iteration: job_iteration(view.service.current, None),
+            last_execution: view.service.current.hlc.wall().rfc3339(),
         };
     };
 

@@ -1,6 +1,6 @@
 //! The interface between the leader and its issuer: jobs go out, and reports come back.
 //!
-//! The core emits the whole set of jobs that should run. The issuer starts each [`JobId`] once, and
+//! The core lists the whole set of jobs that should run. The issuer starts each [`JobId`] once, and
 //! ignores later changes of that job's fields. Every job ends with a report, which the issuer
 //! repeats until the cluster has accepted or refused it.
 //!

@@ -2,8 +2,8 @@
 //!
 //! The parsed form of a revision is [`crate::spec::ServiceSpec`].
 //!
-//! An operator's rollback changes [`Service::current`]. An *automatic rollback* does not: the
-//! leader records it in the rollout. See [`crate::services::rollout::Rollout::target`].
+//! Every rollback is a write of the [`Service`]. An *automatic rollback* is one that the leader
+//! commits after an update has failed. It also stores a [`Rejection`].
 //!
 //! The [crate's documentation](crate#terms) defines *revision*, *rollout* and *sealed*.
 
@@ -12,6 +12,7 @@ pub mod rebalance;
 pub mod rollout;
 
 use crate::audit::Actor;
+use crate::canary::CanaryOutcome;
 use crate::ids::{PublicId, ServiceId};
 use crate::jobs::PreStartRun;
 use crate::record::{Key, RevisionId};
@@ -42,12 +43,13 @@ pub struct Service {
     /// `current` replaced, except that it skips paused updates and updates that change nothing.
     pub previous: Option<RevisionId>,
     /// The revision that was in effect before the last update or rollback, which is Swarm's
-    /// `PreviousSpec`. After an update that changes nothing, it can equal `current`.
+    /// `PreviousSpec`. After an update that changes nothing, it can equal `current`. As in Swarm,
+    /// there is none after an automatic rollback.
     pub before_last_write: Option<RevisionId>,
-    /// True if an operator's rollback set `current`.
+    /// True if a rollback set `current`.
     pub rolled_back: bool,
-    /// The published ports of `current`, even after an automatic rollback. Every port that the spec
-    /// leaves as 0 has an assigned number here.
+    /// The published ports of `current`. Every port that the spec leaves as 0 has an assigned number
+    /// here.
     pub ports: Vec<PublishedPort>,
     /// The ports with an automatically assigned number that were removed or changed since the
     /// service last converged. A rollback restores these numbers. No other service gets them until
@@ -56,7 +58,7 @@ pub struct Service {
     /// After a restore from a backup, the slots that must not run again.
     #[serde(default)]
     pub restored_run: Option<RestoredRun>,
-    /// The latest restriction of the ports, up to the last update or operator's rollback.
+    /// The latest restriction of the ports.
     #[serde(default)]
     pub restriction: Option<Restriction>,
     /// For the job of a pre-start hook or of a one-off command, the service that it belongs to. Such
@@ -71,6 +73,30 @@ pub struct Service {
     /// rollback runs no hook, so it must not return to one of them.
     #[serde(default)]
     pub blocked_revisions: Vec<BlockedRevision>,
+    /// The failed update, if an automatic rollback set `current`.
+    ///
+    /// The record's [envelope](crate::wire::envelope) appends it as version 2. To an agent of
+    /// version 1, the record looks like an operator's rollback.
+    #[serde(skip)]
+    pub rejection: Option<Rejection>,
+}
+
+/// The protocol version that added [`Service::rejection`].
+pub const REJECTION_SINCE: u16 = 2;
+
+/// An update that has failed and must be rolled back.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rejection {
+    /// The revision of the update.
+    pub revision: RevisionId,
+    /// The message of the rollback's rollout.
+    pub message: String,
+    /// The message with the error of the task that it names. That task is deleted in time.
+    pub cause: String,
+    /// The hook of the revision, whether or not it has succeeded.
+    pub pre_start: Option<PreStartRun>,
+    /// How the update's canary release ends, if it was in its steps.
+    pub canary_outcome: Option<CanaryOutcome>,
 }
 
 /// A revision that must not run unless its pre-start hook succeeds.
@@ -115,9 +141,8 @@ impl Restriction {
 /// The id names the change and not its result. A node that has applied the same options earlier may
 /// have opened the port since, and may have failed before it could report that.
 ///
-/// A node's description lists one id for each restricted service. One number for all services
-/// cannot replace that list: automatic rollbacks spread by gossip, so nodes apply restrictions in
-/// different orders. An entry takes 25 bytes, so a worker's description has room for about 10,000.
+/// A node's description lists one id for each restricted service. An entry takes 25 bytes, so a
+/// worker's description has room for about 10,000.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestrictionId(pub u64);
 
@@ -168,7 +193,30 @@ impl Service {
             blocked_revisions: Vec::new(),
             owner: None,
             pre_start: None,
+            rejection: None,
         }
+    }
+
+    /// Returns the revision that an operator selected last, on which clients await a verdict. It is
+    /// not `current` if its update was rolled back automatically.
+    pub fn requested(&self) -> RevisionId {
+        match &self.rejection {
+            Some(rejection) => rejection.revision,
+            None => self.current,
+        }
+    }
+
+    /// Returns the pre-start hook of the [requested](Self::requested) revision.
+    pub fn requested_hook(&self) -> Option<PreStartRun> {
+        match &self.rejection {
+            Some(rejection) => rejection.pre_start,
+            None => self.pre_start,
+        }
+    }
+
+    /// Returns true if an operator's rollback set `current`.
+    pub fn is_manual_rollback(&self) -> bool {
+        self.rolled_back && self.rejection.is_none()
     }
 
     /// Returns the id that clients see.

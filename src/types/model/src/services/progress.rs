@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 pub struct Progress {
     /// The service.
     pub service: ServiceId,
-    /// The service's `current` revision that the leader has judged.
+    /// The service's [requested](Service::requested) revision, which the leader has judged.
     pub revision: RevisionId,
     /// The service's `updated` time. It distinguishes changes that select the same revision.
     pub updated: WallTime,
@@ -72,7 +72,7 @@ pub struct Outcome {
 impl Progress {
     /// Returns true if the leader wrote this record after it saw the latest change of `service`.
     pub fn is_about(&self, service: &Service) -> bool {
-        self.revision == service.current && self.updated == service.updated
+        self.revision == service.requested() && self.updated == service.updated
     }
 
     /// Returns how the rollout of a revision ended, if it has.

@@ -28,7 +28,7 @@ pub struct Rollout {
     /// The service that is being updated.
     pub service: ServiceId,
     /// The revision that ran before. An automatic rollback returns to it, and lost tasks are
-    /// recreated from it while the update is paused.
+    /// recreated from it while the rollout is paused. In an automatic rollback, it equals `to`.
     pub from: Option<RevisionId>,
     /// The service's `current` revision when this rollout started.
     pub to: RevisionId,
@@ -131,14 +131,22 @@ impl Rollout {
             .filter(|canary| canary.phase.is_active())
     }
 
-    /// Starts the automatic rollback of the canary release.
-    pub fn reject(&mut self, reason: &str) {
-        self.state = RolloutState::RollbackStarted;
-        self.message = format!("{REJECTED}{reason}");
+    /// Converts an automatic rollback of format version 1, which keeps the `from` and `to` of the
+    /// failed update, to a rollout of the `restored` revision.
+    pub fn restoring(&self, restored: RevisionId) -> Self {
+        Self {
+            from: Some(restored),
+            to: restored,
+            ..self.clone()
+        }
     }
 
-    /// Returns the reason that was passed to [`Rollout::reject`], if this rollout is such a
-    /// rollback.
+    /// Returns the message of the automatic rollback of a canary release.
+    pub fn rejection_message(reason: &str) -> String {
+        format!("{REJECTED}{reason}")
+    }
+
+    /// Returns the reason in a [`Rollout::rejection_message`], if this rollout is such a rollback.
     pub fn rejection_reason(&self) -> Option<&str> {
         self.message.strip_prefix(REJECTED)
     }
@@ -155,20 +163,5 @@ impl Rollout {
     /// leader ends such a `message` with the task's id, and no other message ends with a task id.
     pub fn failed_task(&self) -> Option<TaskId> {
         self.message.rsplit(' ').next()?.parse().ok()
-    }
-
-    /// Returns the revision that the slots should run: `to`, or `from` after an automatic rollback
-    /// has started.
-    ///
-    /// `manual` is true if an operator requested the rollback. A manual rollback changes the
-    /// service's `current` revision, so its target is `to`. It never overrides the rejection of a
-    /// canary release.
-    pub fn target(&self, manual: bool) -> RevisionId {
-        let is_automatic = !manual || self.rejection_reason().is_some();
-
-        match self.from {
-            Some(from) if self.state.is_rollback() && is_automatic => from,
-            _ => self.to,
-        }
     }
 }

@@ -22,7 +22,7 @@ use super::version::Feature;
 use crate::ids::NodeId;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::record::{Key, Record, Stamp, Value};
-use crate::services::Revision;
+use crate::services::{REJECTION_SINCE, Revision};
 use crate::spec::{DUMP_VOLUME_LABEL, RESTORE_COMMAND_LABEL};
 use crate::volumes::DERIVED_VOLUMES_SINCE;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
@@ -258,26 +258,32 @@ impl Value {
                 version: DERIVED_VOLUMES_SINCE,
                 bytes: codec::encode_nested(&status.anonymous_volumes),
             }),
+            Value::Service(service) if let Some(rejection) = &service.rejection => Some(RawValue {
+                version: REJECTION_SINCE,
+                bytes: codec::encode_nested(&Some(rejection)),
+            }),
             _ => None,
         }
     }
 
     /// Reads the [`Self::appended_fields`] from the start of `extension`, and returns the rest.
     fn read_appended_fields(&mut self, extension: Box<RawValue>) -> Option<Box<RawValue>> {
-        let Value::TaskStatus(status) = self else {
-            return Some(extension);
+        let (version, rest) = match self {
+            Value::TaskStatus(status) => {
+                let rest = read_appended(&extension.bytes, &mut status.anonymous_volumes);
+                (DERIVED_VOLUMES_SINCE, rest)
+            }
+            Value::Service(service) => {
+                let rest = read_appended(&extension.bytes, &mut service.rejection);
+                (REJECTION_SINCE, rest)
+            }
+            _ => return Some(extension),
         };
-        let Ok((paths, rest)) = codec::decode_headerless::<Vec<String>>(&extension.bytes) else {
+        let Some(rest) = rest else {
             return Some(extension);
         };
 
-        // An empty list is not encoded again, so its bytes must stay in the extension.
-        if paths.is_empty() {
-            return Some(extension);
-        }
-        status.anonymous_volumes = paths;
-
-        if extension.version == DERIVED_VOLUMES_SINCE && rest.is_empty() {
+        if extension.version == version && rest.is_empty() {
             return None;
         }
         Some(Box::new(RawValue {
@@ -285,6 +291,21 @@ impl Value {
             bytes: rest.to_vec(),
         }))
     }
+}
+
+/// Decodes `field` from the start of `bytes`, and returns the rest. Returns `None` if the field is
+/// malformed or has its default value. That value is not encoded again, so its bytes must be kept.
+fn read_appended<'a, T>(bytes: &'a [u8], field: &mut T) -> Option<&'a [u8]>
+where
+    T: de::DeserializeOwned + Default + PartialEq,
+{
+    let (value, rest) = codec::decode_headerless::<T>(bytes).ok()?;
+    if value == T::default() {
+        return None;
+    }
+
+    *field = value;
+    Some(rest)
 }
 
 impl RawValue {
@@ -453,6 +474,37 @@ mod tests {
     use super::*;
     use crate::record::{Hlc, Term};
     use proptest::prelude::*;
+
+    #[test]
+    fn service_has_version_2_only_with_a_rejection() {
+        let revision = crate::record::RevisionId {
+            hlc: Hlc(1),
+            author: NodeId::from_u128(2),
+        };
+        let id = crate::ids::ServiceId::from_u128(1);
+        let mut service =
+            crate::services::Service::new(id, "web".to_owned(), revision, Default::default());
+        let first = Value::Service(service.clone()).to_raw();
+        assert_eq!(first.version, 1);
+
+        service.rejection = Some(crate::services::Rejection {
+            revision,
+            message: "m".to_owned(),
+            cause: "c".to_owned(),
+            pre_start: None,
+            canary_outcome: Some(crate::canary::CanaryOutcome::Aborted),
+        });
+        let value = Value::Service(service);
+        let second = value.to_raw();
+        let appended = [
+            &b"\x01"[..],
+            &codec::encode_nested(&revision),
+            b"\x01m\x01c\x00\x01\x02",
+        ];
+        assert_eq!(second.version, 2);
+        assert_eq!(second.bytes, [first.bytes, appended.concat()].concat());
+        assert_eq!(Value::from_raw(&Key::Service(id), second), (value, None));
+    }
 
     #[test]
     fn status_has_version_2_only_with_anonymous_volumes() {

@@ -11,16 +11,16 @@
 //!   `peer stack deploy` checks its files itself, so it may also create one, and gets no warning.
 //! - While the cluster has a route, no service publishes a TCP port of the edge, in any mode.
 //!
-//! An automatic rollback passes no check, so it can break both. The route table then selects a
-//! winner, and a condition reports it. A service is checked only for what it adds, so that it
-//! remains updatable in that state.
+//! An unchecked rollback (see [`crate::services::migration`]) can have broken both. The route table
+//! then selects a winner, and a condition reports it. A service is checked only for what it adds,
+//! so that it remains updatable in that state.
 
 use crate::cluster::{Changes, ClusterState, SpecCache, StoreExt};
 use crate::command::definition::Definition;
 use crate::command::write::ValidatedWrite;
 use crate::https::{Provider, TlsRecords};
 use crate::io::{EdgeError, RequestError, Warning, WarningCode};
-use crate::ports::published::publishes_tcp;
+use crate::ports::published::{publishes_tcp, tcp_publishers};
 use crate::routing::moves_between;
 use peer_model::https::edge::{EdgeSettings, EdgeSettingsChange};
 use peer_model::https::host::HostName;
@@ -79,7 +79,7 @@ impl<'a> RouteCheck<'a> {
                 self.check_published_edge_port(port)?;
             }
             if !added.is_empty() {
-                check_unpublished(port, Some(self.id), self.store, self.specs)?;
+                check_unpublished(port, Some(self.id), self.store)?;
             }
         }
         Ok(())
@@ -87,7 +87,7 @@ impl<'a> RouteCheck<'a> {
 
     fn old_routes(&self) -> &'a [Route] {
         match self.store.service(self.id) {
-            Some(service) => self.specs.effective_routes(service, self.store),
+            Some(service) => self.specs.routes(service),
             None => &[],
         }
     }
@@ -143,7 +143,7 @@ impl<'a> RouteCheck<'a> {
             return false;
         }
 
-        let spec = self.specs.get(self.store.effective_revision(other));
+        let spec = self.specs.get(other.current);
         spec.is_some_and(|other| self.spec.is_in_stack_of(other))
     }
 
@@ -194,7 +194,7 @@ impl<'a> RouteCheck<'a> {
         }
 
         if let Some(service) = self.store.service(self.id)
-            && publishes_tcp(&self.specs.effective_ports(service, self.store), port)
+            && publishes_tcp(&service.ports, port)
         {
             return Ok(());
         }
@@ -247,13 +247,8 @@ fn exact_host_route<'a>(
 }
 
 /// Fails if a service other than `own` publishes the TCP port `port`.
-fn check_unpublished(
-    port: u16,
-    own: Option<ServiceId>,
-    store: &Store,
-    specs: &SpecCache,
-) -> Result<(), EdgeError> {
-    let mut publishers = specs.tcp_publishers(port, store);
+fn check_unpublished(port: u16, own: Option<ServiceId>, store: &Store) -> Result<(), EdgeError> {
+    let mut publishers = tcp_publishers(port, store);
     match publishers.find(|service| Some(service.id) != own) {
         Some(service) => Err(EdgeError::PortPublished {
             port,
@@ -280,7 +275,7 @@ fn is_from_stack_deploy(
         return true;
     };
 
-    let old = specs.get(store.effective_revision(service));
+    let old = specs.get(service.current);
     old.is_some_and(|old| old.labels.get(DEPLOY_STAMP_LABEL) != Some(stamp))
 }
 
@@ -445,7 +440,7 @@ fn update_settings(
     let has_routes = specs.all_routes(store).next().is_some();
     for port in new.ports() {
         if has_routes && !old_ports.contains(&port) {
-            check_unpublished(port, None, store, specs)?;
+            check_unpublished(port, None, store)?;
         }
     }
 

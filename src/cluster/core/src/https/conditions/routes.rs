@@ -1,6 +1,5 @@
 //! Conditions of HTTP routes. A service has at most one of each cause, which names one route.
 
-use crate::cluster::ClusterState;
 use crate::query::Query;
 use crate::query::view::RouteConflict;
 use peer_api_types::{Condition, ConditionKind, Subject};
@@ -9,7 +8,7 @@ use peer_model::spec::ServiceSpec;
 use peer_routing::RouteTarget;
 use std::collections::BTreeSet;
 
-/// Adds the conflicts that automatic rollbacks have caused.
+/// Adds the conflicts that [unchecked rollbacks](crate::services::migration) have caused.
 pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     conditions.extend(published_edge_port(query));
 
@@ -34,8 +33,7 @@ fn published_edge_port(query: &Query<'_>) -> Option<Condition> {
 }
 
 fn lost_route(query: &Query<'_>, service: &Service) -> Option<Condition> {
-    let ClusterState { store, specs, .. } = query.cluster;
-    let mut routes = specs.effective_routes(service, store).iter();
+    let mut routes = query.cluster.specs.routes(service).iter();
     let (route, conflict) =
         routes.find_map(|route| Some((route, query.address_conflict(service, route)?)))?;
 

@@ -1,6 +1,7 @@
 //! Queries for HTTP routes and the settings of the edge, which serves them.
 
 use crate::cluster::{ClusterState, StoreExt};
+use crate::ports::published::tcp_publishers;
 use crate::query::Query;
 use crate::query::view::{BlockedNode, LocalRouteTarget, RouteConflict, RouteView};
 use peer_model::https::edge::EdgeSettings;
@@ -164,13 +165,13 @@ impl Query<'_> {
 
     /// Returns the conflict if the cluster has routes, and a service publishes a port of the edge.
     pub(crate) fn edge_port_conflict(&self) -> Option<RouteConflict> {
-        let ClusterState { store, specs, .. } = self.cluster;
+        let store = &self.cluster.store;
         if self.routes.router_table().hosts.is_empty() {
             return None;
         }
 
         store.edge_settings().ports().into_iter().find_map(|port| {
-            let publisher = specs.tcp_publishers(port, store).next()?;
+            let publisher = tcp_publishers(port, store).next()?;
             Some(RouteConflict::Port {
                 port,
                 service: publisher.name.clone(),

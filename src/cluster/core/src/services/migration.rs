@@ -1,0 +1,109 @@
+//! Migration of the automatic rollbacks of format version 1.
+//!
+//! A leader of that version does not write the service. It only changes the state of the failed
+//! update's rollout, whose `from` is then the revision to run.
+//!
+//! Every node converts such a pair of records when it loads or receives them, and reads the result
+//! in their place. A cluster therefore works while its leader is still of version 1. A later leader
+//! commits the converted services before it plans or decides a command.
+//!
+//! Such a rollback is *unchecked*. It may have restored a port or a route that another service has
+//! taken, or a reference to a removed secret. The conversion keeps that state, because its tasks
+//! already run.
+//!
+//! Invariant: the result has the ports and the restriction that an agent of version 1 derives.
+
+use crate::cluster::{Changes, ClusterState, SpecCache};
+use peer_model::ids::ServiceId;
+use peer_model::record::{Key, RevisionId, Value};
+use peer_model::services::rollout::Rollout;
+use peer_model::services::{Rejection, Restriction, Service};
+use peer_store::{MigratedService, Store};
+
+/// Updates the conversion that depends on the record of `key`. Returns its service if the result
+/// has changed.
+pub fn refresh(key: &Key, cluster: &mut ClusterState) -> Option<ServiceId> {
+    let (Key::Service(id) | Key::Rollout(id) | Key::Progress(id) | Key::Revision(id, _)) = *key
+    else {
+        return None;
+    };
+
+    let migrated = convert(id, &cluster.store, &cluster.specs);
+    let has_changed = cluster.store.set_migrated_service(id, migrated);
+    has_changed.then_some(id)
+}
+
+/// Returns the write of one converted service, or nothing if all are committed. Several large
+/// records might not fit into one entry.
+pub fn next_changes(store: &Store) -> Changes {
+    store
+        .migrated_services()
+        .take(1)
+        .map(|service| {
+            let value = Value::Service(service.clone());
+            (Key::Service(service.id), Some(value))
+        })
+        .collect()
+}
+
+/// Returns the records after the service's rollback, if only its rollout shows one.
+fn convert(id: ServiceId, store: &Store, specs: &SpecCache) -> Option<MigratedService> {
+    let Some(Value::Service(stored)) = store.get(&Key::Service(id)) else {
+        return None;
+    };
+    let Some(Value::Rollout(rollout)) = store.get(&Key::Rollout(id)) else {
+        return None;
+    };
+    let restored = restored_revision(stored, rollout)?;
+    store.revision(id, restored)?;
+
+    let closed = specs
+        .exposure(stored, stored.current)
+        .restricted_ports(&specs.exposure(stored, restored));
+    let restriction = Restriction::after(stored.restriction.as_ref(), closed, stored.updated);
+
+    // A completed rollback has replaced the rollout's message.
+    let cause = store
+        .progress(id)
+        .filter(|progress| progress.revision == stored.current)
+        .and_then(|progress| progress.rollback_cause.clone());
+    let canary = rollout.canary.as_ref();
+    let rejection = Rejection {
+        revision: stored.current,
+        message: rollout.message.clone(),
+        cause: cause.unwrap_or_else(|| rollout.message.clone()),
+        pre_start: stored.pre_start,
+        canary_outcome: rollout
+            .rejection_reason()
+            .and(canary)
+            .and_then(|canary| canary.outcome),
+    };
+
+    let service = Service {
+        current: restored,
+        before_last_write: None,
+        rolled_back: true,
+        ports: specs.ports_of(stored, restored).into_owned(),
+        restriction: restriction.or_else(|| stored.restriction.clone()),
+        pre_start: None,
+        blocked_revisions: store.blocked_revisions(stored),
+        rejection: Some(rejection),
+        ..stored.clone()
+    };
+    let rollout = rollout.restoring(restored);
+    Some(MigratedService { service, rollout })
+}
+
+/// Returns the revision to which `rollout` returns the service, unless the record names it.
+fn restored_revision(service: &Service, rollout: &Rollout) -> Option<RevisionId> {
+    if rollout.to != service.current || !rollout.state.is_rollback() {
+        return None;
+    }
+
+    // A manual rollback has written the service, but does not undo the rejection of a release.
+    if service.rolled_back && rollout.rejection_reason().is_none() {
+        return None;
+    }
+
+    rollout.from.filter(|from| *from != service.current)
+}

@@ -1,0 +1,207 @@
+//! Validation of rollbacks.
+//!
+//! An operator requests a *manual* rollback. The orchestrator requests an *automatic* one after an
+//! update has failed. Both pass the same checks, and both give the service a new version.
+
+use super::commands::{ServiceValidator, queue_subject, write_service};
+use crate::cluster::{Changes, ClusterState};
+use crate::command::audit::AuditDraft;
+use crate::command::definition::{Definition, ReplyKind};
+use crate::command::pins::PinTarget;
+use crate::command::write::ValidatedWrite;
+use crate::io::{RequestError, RunError, Warning};
+use crate::jobs::commands::schedule_changes;
+use crate::ports::published::dynamic_ports;
+use crate::volumes::writers::check_writers;
+use peer_model::audit::Actor;
+use peer_model::ids::ServiceId;
+use peer_model::record::{Hlc, RevisionId};
+use peer_model::services::{Revision, Service};
+use peer_model::spec::ServiceSpec;
+use peer_model::time::Now;
+use peer_orchestrator::RollbackRequest;
+use std::sync::Arc;
+
+/// The action of a rollback in the audit log.
+const ACTION: &str = "service.rollback";
+
+/// Defines a manual rollback.
+pub fn define_roll_back(
+    id: ServiceId,
+    version: Option<Hlc>,
+    to: Option<RevisionId>,
+) -> Definition<'static> {
+    Definition::new(ACTION, move |context| {
+        ServiceValidator::new(context.cluster).roll_back(id, version, to, context.now)
+    })
+    .pinned_to(PinTarget::Service(id).unless_versioned(version))
+    .queueable(move |cluster| Ok(queue_subject(id, &cluster.store)))
+    .with_reply(ReplyKind::Service)
+}
+
+/// Validates an automatic rollback, and returns the changes of its entry. The service's current
+/// revision must be the rejected one.
+pub fn roll_back_automatically(
+    request: RollbackRequest,
+    cluster: &mut ClusterState,
+    now: Now,
+) -> Result<Changes, RequestError> {
+    let validator = ServiceValidator::new(cluster);
+    let old = validator.find_unowned(request.service, None)?;
+    let restored = validator.restore(&old, request.target, now)?;
+
+    // `previous` stays, so that a manual rollback does not return to the rejected revision.
+    let service = Service {
+        before_last_write: None,
+        rejection: Some(request.rejection),
+        ..restored.service
+    };
+    let mut write = write_service(service, None).with(restored.runs, Vec::new());
+    write.check_size()?;
+
+    let actor = Actor {
+        client: "peer".to_owned(),
+        source: "automatic".to_owned(),
+    };
+    AuditDraft::new(ACTION.to_owned(), &actor).attach(&mut write, cluster.me(), cluster, now);
+    Ok(write.changes)
+}
+
+/// A valid return of a service to one of its revisions.
+struct Restoration {
+    /// The new record, except for the fields that depend on who requested the rollback.
+    service: Service,
+    /// The changes of the runs of its hook and its schedule.
+    runs: Changes,
+    warnings: Vec<Warning>,
+}
+
+impl<'a> ServiceValidator<'a> {
+    /// Validates a manual return to the revision `to`, or to the previous revision.
+    fn roll_back(
+        &mut self,
+        id: ServiceId,
+        version: Option<Hlc>,
+        to: Option<RevisionId>,
+        now: Now,
+    ) -> Result<ValidatedWrite, RequestError> {
+        let old = self.find_unowned(id, version)?;
+        let previous = self.stable_revision(&old).or(old.previous);
+        let Some(target) = to.or(previous.filter(|previous| *previous != old.current)) else {
+            return Err(no_previous_spec(&old));
+        };
+
+        let Restoration {
+            mut service,
+            runs,
+            warnings,
+        } = self.restore(&old, target, now)?;
+        service.before_last_write = Some(old.current);
+
+        // Docker's rollback after an update that changed nothing also changes nothing.
+        let changes_spec = self.specs.get(old.current) != self.specs.get(target);
+        if changes_spec && !self.awaits_pre_start(&old) {
+            service.previous = Some(old.current);
+        }
+
+        let mut revision = None;
+        if self.needs_copy(&old, target)
+            && let Some(original) = self.store.revision(id, target).cloned()
+        {
+            service.current = self.new_revision(id, now);
+            revision = Some(Revision {
+                id: service.current,
+                created: now.wall,
+                ..original
+            });
+        }
+        Ok(write_service(service, revision).with(runs, warnings))
+    }
+
+    /// Returns true if a manual rollback to `target` needs a copy of that revision with a new id.
+    fn needs_copy(&self, service: &Service, target: RevisionId) -> bool {
+        // A revision of a job is one run.
+        if self
+            .specs
+            .get(target)
+            .is_some_and(|spec| spec.mode.is_job())
+        {
+            return true;
+        }
+
+        // After an automatic rollback, the rejected revision has its verdict, and the restored one
+        // has its rollout. The copy gets its own of both.
+        service.rejection.is_some() && [service.current, service.requested()].contains(&target)
+    }
+
+    /// Checks that the service `old` can return to the revision `target`.
+    fn restore(
+        &self,
+        old: &Service,
+        target: RevisionId,
+        now: Now,
+    ) -> Result<Restoration, RequestError> {
+        let old_spec = self.specs.get(old.current).map(Arc::as_ref);
+        let Some(spec) = self.restorable_spec(old, target) else {
+            return Err(no_previous_spec(old));
+        };
+
+        let mut service = old.clone();
+        service.blocked_revisions = self.store.blocked_revisions(old);
+        let mut blocked = service.blocked_revisions.iter();
+        if blocked.any(|entry| entry.revision == target) {
+            return Err(RunError::PreStartNotPassed(service.name).into());
+        }
+
+        self.check_references(spec, old_spec, None)?;
+        check_writers(
+            spec,
+            old_spec,
+            self.store,
+            self.specs,
+            self.keyring,
+            &self.nodes,
+        )?;
+
+        // A dynamic port prefers the number that it had in `target` to the one that it has now.
+        let mut own_ports = dynamic_ports(&spec.ports, &self.specs.ports_of(old, target));
+        own_ports.extend(self.own_ports(old));
+
+        let ports = self.assign_ports(old.id, spec, &own_ports)?;
+        let warnings = self.change_access(&mut service, spec, &ports, now);
+        service.retired_ports = self.retired_ports(old, spec, &ports);
+        service.ports = ports;
+
+        service.current = target;
+        service.rolled_back = true;
+        service.rejection = None;
+        service.updated = now.wall;
+
+        let mut runs = self.drop_pre_start(&mut service, now.wall);
+        runs.extend(schedule_changes(
+            &service, old_spec, spec, self.store, now.wall,
+        ));
+        Ok(Restoration {
+            service,
+            runs,
+            warnings,
+        })
+    }
+
+    /// Returns the spec of `revision`, if the service can return to that revision.
+    fn restorable_spec(&self, service: &Service, revision: RevisionId) -> Option<&'a ServiceSpec> {
+        // The spec may still be cached although its record was deleted.
+        self.store.revision(service.id, revision)?;
+        if service.is_revision_of_predecessor(revision) {
+            return None;
+        }
+
+        self.specs.get(revision).map(Arc::as_ref)
+    }
+}
+
+fn no_previous_spec(service: &Service) -> RequestError {
+    RequestError::NoPreviousSpec {
+        service: service.name.clone(),
+    }
+}

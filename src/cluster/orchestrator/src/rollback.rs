@@ -1,0 +1,146 @@
+//! Automatic rollbacks.
+//!
+//! A rollback changes the service's record, so it goes through the command log. When an update
+//! fails, the orchestrator only requests the rollback. The caller validates it like an operator's.
+//! If the caller commits it, the next reconciliation starts its rollout. If the caller refuses it,
+//! the next reconciliation detects the failure again, and pauses the update.
+//!
+//! # Invariants
+//!
+//! - A reconciliation that requests a rollback changes nothing else. A new leader therefore detects
+//!   the same failure if the request was lost.
+//! - The service is not reconciled between the request and its result. The update thus cannot
+//!   succeed while its rollback waits for the log.
+
+use super::ServiceReconciler;
+use super::soft_state::SoftState;
+use peer_model::canary::CanaryOutcome;
+use peer_model::ids::ServiceId;
+use peer_model::record::RevisionId;
+use peer_model::services::Rejection;
+use peer_model::services::rollout::{Rollout, RolloutState};
+use std::collections::BTreeSet;
+
+/// A request to return a service to the revision from before its failed update.
+#[derive(Debug, Clone, PartialEq)]
+pub struct RollbackRequest {
+    /// The service.
+    pub service: ServiceId,
+    /// The revision to return to.
+    pub target: RevisionId,
+    /// The failed update. The request is obsolete once the service has another revision.
+    pub rejection: Rejection,
+}
+
+/// The state of a service's [`RollbackRequest`].
+#[derive(Debug, Clone)]
+pub(super) struct PendingRollback {
+    pub rejected: RevisionId,
+    /// Why the caller has refused the request, if it has.
+    pub refusal: Option<String>,
+}
+
+impl ServiceReconciler<'_> {
+    /// Returns whether the rollback of the current revision waits for its result. Takes the result
+    /// out of `soft_state` if there is one.
+    pub(super) fn awaits_rollback(&mut self, soft_state: &mut SoftState) -> bool {
+        let Some(pending) = soft_state.rollbacks.get_mut(&self.service.id) else {
+            return false;
+        };
+
+        if pending.rejected == self.service.current {
+            self.rollback_refusal = pending.refusal.take();
+            if self.rollback_refusal.is_none() {
+                return true;
+            }
+        }
+
+        soft_state.rollbacks.remove(&self.service.id);
+        false
+    }
+
+    /// Requests the rollback of the current update to `target`. If the caller has refused that,
+    /// pauses the update instead.
+    ///
+    /// `reason` ends the message. `canary_outcome` is set if a canary release is in its steps.
+    pub(super) fn roll_back(
+        &mut self,
+        target: RevisionId,
+        reason: &str,
+        canary_outcome: Option<CanaryOutcome>,
+    ) {
+        let Some(rollout) = &mut self.rollout else {
+            return;
+        };
+
+        if let Some(refusal) = &self.rollback_refusal {
+            let separator = if canary_outcome.is_some() { ":" } else { "" };
+            rollout.state = RolloutState::Paused;
+            rollout.message =
+                format!("update paused (cannot roll back: {refusal}){separator} {reason}");
+            return;
+        }
+
+        // The request discards these changes. They end the update for the rest of this visit.
+        rollout.state = RolloutState::RollbackStarted;
+        rollout.message = match canary_outcome {
+            Some(_) => Rollout::rejection_message(reason),
+            None => format!("update rolled back {reason}"),
+        };
+
+        let rollout = rollout.clone();
+        self.rollback_request = Some(RollbackRequest {
+            service: self.service.id,
+            target,
+            rejection: Rejection {
+                revision: self.service.current,
+                cause: self.failure_cause(&rollout),
+                message: rollout.message,
+                pre_start: self.service.pre_start,
+                canary_outcome,
+            },
+        });
+    }
+
+    /// Starts the rollout of a committed automatic rollback. Clients see it as a continuation of
+    /// the failed update, so it keeps that update's start time and canary release.
+    pub(super) fn begin_automatic_rollback(&mut self, rejection: &Rejection) {
+        let restored = self.service.current;
+        let update = self
+            .stored_rollout
+            .filter(|stored| stored.to == rejection.revision);
+
+        // A leader of format version 1 has begun the rollback within the update's record.
+        if let Some(begun) = update.filter(|update| update.state.is_rollback()) {
+            self.rollout = Some(begun.restoring(restored));
+            return;
+        }
+
+        let outcome = rejection.canary_outcome;
+        let canary = match self.canary_in_progress() {
+            Some(canary) => {
+                let outcome = outcome.unwrap_or(CanaryOutcome::Superseded);
+                Some(canary.clone().withdrawn(outcome, self.now.wall))
+            }
+            None => update.and_then(|update| update.canary.clone()),
+        };
+
+        let live = self.tasks.live();
+        let to_replace = live.filter(|task| task.revision == rejection.revision);
+        self.rollout = Some(Rollout {
+            service: self.service.id,
+            from: Some(restored),
+            to: restored,
+            state: RolloutState::RollbackStarted,
+            started: update.map_or(self.now.wall, |update| update.started),
+            completed: None,
+            message: rejection.message.clone(),
+            total: u32::try_from(to_replace.count()).unwrap_or(u32::MAX),
+            failed: BTreeSet::new(),
+            canary,
+        });
+
+        // Tasks that already run the restored revision were not created by the rollback.
+        self.exclude_up_to_date_tasks();
+    }
+}
