@@ -573,7 +573,7 @@ impl Routes {
         let published = ServicePorts {
             name: &service.name,
             created: service.created,
-            ports: ports,
+            ports,
             options: port_options(service, ports, cluster),
             routes,
             access: port_access(spec, ports),
