@@ -38,11 +38,6 @@ fn assert_rolled_back(cluster: &Cluster) {
     }
 }
 
-fn version(cluster: &Cluster) -> String {
-    let format = "{{.Version.Index}}";
-    cluster.peer(1, &["service", "inspect", "--format", format, "web"])
-}
-
 /// `PEER_TEST_OLD_RELEASE` is the program of a release whose rollbacks do not write the service.
 #[test]
 fn upgrade_from_old_release_keeps_rollback_and_restarts_no_task() {
@@ -65,12 +60,11 @@ fn upgrade_from_old_release_keeps_rollback_and_restarts_no_task() {
             .collect()
     };
     let before = containers();
-    let old_version = version(&cluster);
 
-    // The leader is last, so new agents first follow an old leader.
+    // A new agent first follows an old leader. The election then has agents of both releases.
     let leader = cluster.leader(1).expect("the cluster should have a leader");
-    let followers = (1..=NODES).filter(|node| *node != leader);
-    for node in followers.chain([leader]) {
+    let first = 1 + leader % NODES;
+    for node in [first, leader, 1 + first % NODES] {
         let load = start_load(1 + node % NODES, PORT);
         cluster.lab.install(node, &new_release);
         cluster.restart_agent(node);
@@ -80,10 +74,6 @@ fn upgrade_from_old_release_keeps_rollback_and_restarts_no_task() {
         load.stop();
     }
 
-    cluster.wait_until(1, "the new leader has committed the rollback", || {
-        version(&cluster) != old_version
-    });
-    assert_rolled_back(&cluster);
     assert_eq!(containers(), before);
 
     fail_update(&cluster, 2);

@@ -339,10 +339,12 @@ impl ServiceReconciler<'_> {
     /// Returns whether an ended task stays in the history although its slot is gone. The tasks of a
     /// rejected release do, so that the operator can read their errors and logs.
     pub(super) fn is_of_rejected_canary(&self, task: &Task) -> bool {
-        let Some(rejection) = &self.service.rejection else {
-            return false;
+        let is_rejected = match &self.service.rejection {
+            Some(rejection) => rejection.canary_outcome.is_some(),
+            // The rollback of the release was refused.
+            None => self.is_rollout_paused() && task.is_canary,
         };
-        rejection.canary_outcome.is_some() && !self.needs_replacement(task, rejection.revision)
+        is_rejected && !self.needs_replacement(task, self.service.requested())
     }
 
     // ---- Steps

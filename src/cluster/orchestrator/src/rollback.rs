@@ -110,12 +110,6 @@ impl ServiceReconciler<'_> {
             .stored_rollout
             .filter(|stored| stored.to == rejection.revision);
 
-        // A leader of format version 1 has begun the rollback within the update's record.
-        if let Some(begun) = update.filter(|update| update.state.is_rollback()) {
-            self.rollout = Some(begun.restoring(restored));
-            return;
-        }
-
         let outcome = rejection.canary_outcome;
         let canary = match self.canary_in_progress() {
             Some(canary) => {

@@ -89,11 +89,9 @@ impl Store {
         true
     }
 
-    /// Iterates over the services of [`Self::set_migrated_service`].
-    pub fn migrated_services(&self) -> impl Iterator<Item = &Service> {
-        self.migrated_services
-            .values()
-            .map(|values| &values.service)
+    /// Returns the values of [`Self::set_migrated_service`].
+    pub fn migrated_service(&self, id: ServiceId) -> Option<&MigratedService> {
+        self.migrated_services.get(&id)
     }
 
     /// Iterates over the services that publish a port, in id order. A service that publishes it in
@@ -103,12 +101,32 @@ impl Store {
         protocol: Protocol,
         port: u16,
     ) -> impl Iterator<Item = (&Service, PublishMode)> {
-        self.records.services_on_port(protocol, port)
+        // The index has the ports of the stored records.
+        let indexed = self.records.services_on_port(protocol, port);
+        let mut services: Vec<(&Service, PublishMode)> = indexed
+            .filter(|(service, _)| !self.migrated_services.contains_key(&service.id))
+            .collect();
+
+        for MigratedService { service, .. } in self.migrated_services.values() {
+            let modes = service
+                .ports
+                .iter()
+                .filter(|each| (each.protocol, each.published) == (protocol, port))
+                .map(|each| each.mode);
+            if let Some(mode) = modes.min_by_key(|mode| *mode != PublishMode::Ingress) {
+                services.push((service, mode));
+            }
+        }
+
+        services.sort_by_key(|(service, _)| service.id);
+        services.into_iter()
     }
 
-    /// Returns the number of pairs of a port and a service that publishes it.
+    /// Returns an upper bound of the number of pairs of a port and a service that publishes it.
     pub fn published_port_count(&self) -> usize {
-        self.records.port_count()
+        let migrated = self.migrated_services.values();
+        let restored: usize = migrated.map(|values| values.service.ports.len()).sum();
+        self.records.port_count() + restored
     }
 
     /// Iterates over the revisions of `service`, oldest first.

@@ -158,7 +158,7 @@ impl<'a> Definition<'a> {
         self
     }
 
-    /// Exempts the command's write from the [feature gate](crate::requests::versions).
+    /// Exempts the command's write from the [feature gate](super::versions).
     pub fn without_feature_gate(mut self) -> Self {
         self.skips_feature_gate = true;
         self

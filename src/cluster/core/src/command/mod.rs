@@ -3,6 +3,7 @@
 pub mod audit;
 pub mod definition;
 pub mod pins;
+pub mod versions;
 pub mod write;
 
 use crate::io::{Fingerprint, Request};

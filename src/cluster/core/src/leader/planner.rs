@@ -24,6 +24,7 @@ use crate::io::Notice;
 use crate::outbox::Outbox;
 use crate::planning;
 use crate::planning::addresses::{self, ChangedRecords};
+use crate::services::migration;
 use crate::services::rollback::roll_back_automatically;
 use peer_model::canary::STEP_ACTION;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
@@ -573,6 +574,7 @@ impl PlanWrites {
                 debug_assert_rollout_moves_forward(&rollout, store);
                 log_rollout_state(&rollout, store, outbox);
 
+                let rollout = migration::stored_form(rollout, store);
                 let key = Key::Rollout(rollout.service);
                 self.decisions.push((key, Some(Value::Rollout(rollout))));
             }

@@ -4,7 +4,6 @@ use super::former_nodes;
 use super::planner::Planner;
 use crate::canary::CanaryMonitor;
 use crate::controller::{Context, Controller, Notification};
-use crate::services::migration;
 use peer_model::record::Key;
 use peer_model::time::{MonoTime, earlier_deadline};
 
@@ -27,8 +26,8 @@ impl TaskController {
         }
     }
 
-    /// Gives new nodes the labels and the availability of former nodes. Returns true if it appended
-    /// an entry.
+    /// Gives new nodes the labels and the availability of former nodes, and pauses the planner
+    /// until they have them. Returns true if it appended an entry.
     fn inherit_node_settings(&mut self, context: &mut Context<'_>) -> bool {
         if !self.is_inheritance_check_due {
             return false;
@@ -36,6 +35,7 @@ impl TaskController {
 
         let changes = former_nodes::inheritance_changes(context.cluster, context.now);
         self.is_inheritance_check_due = !changes.is_empty();
+        self.planner.set_paused(self.is_inheritance_check_due);
 
         if !context.cluster.log.can_append() {
             return false;
@@ -82,12 +82,8 @@ impl Controller for TaskController {
             self.planner.set_assessment(service, assessment);
         }
 
-        // A new node must have its inherited settings before it gets tasks. A plan would replace
-        // the rollout from which a migrated service is derived.
+        // A new node must have its inherited settings before it gets tasks.
         let mut progressed = self.inherit_node_settings(context);
-        let is_migrating = context.cluster.store.migrated_services().next().is_some();
-        self.planner
-            .set_paused(self.is_inheritance_check_due || is_migrating);
 
         self.planner.observe_clock(context.cluster, now);
         if self.planner.is_due(now.mono) {
@@ -99,10 +95,6 @@ impl Controller for TaskController {
     }
 
     fn append_entry(&mut self, context: &mut Context<'_>) -> bool {
-        if context.append(migration::next_changes(&context.cluster.store)) {
-            return true;
-        }
-
         let rollback = self.planner.take_rollback(context.cluster, context.now);
         if context.append(rollback) {
             return true;

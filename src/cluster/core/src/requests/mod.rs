@@ -18,7 +18,6 @@ mod dispatch;
 pub mod open;
 pub mod queue;
 mod start;
-mod versions;
 
 pub use open::OpenRequests;
 
@@ -26,6 +25,7 @@ use crate::cluster::{Changes, ClusterState};
 use crate::command::Command;
 use crate::command::audit::AuditDraft;
 use crate::command::definition::{Context, Definition, Sender};
+use crate::command::versions;
 use crate::command::write::ValidatedWrite;
 use crate::io::{Request, RequestError};
 use dispatch::route;

@@ -4,8 +4,8 @@
 //! update's rollout, whose `from` is then the revision to run.
 //!
 //! Every node converts such a pair of records when it loads or receives them, and reads the result
-//! in their place. A cluster therefore works while its leader is still of version 1. A later leader
-//! commits the converted services before it plans or decides a command.
+//! in their place. The records keep their format until an operator changes the service, so agents
+//! of both versions can follow and lead in any order.
 //!
 //! Such a rollback is *unchecked*. It may have restored a port or a route that another service has
 //! taken, or a reference to a removed secret. The conversion keeps that state, because its tasks
@@ -13,7 +13,7 @@
 //!
 //! Invariant: the result has the ports and the restriction that an agent of version 1 derives.
 
-use crate::cluster::{Changes, ClusterState, SpecCache};
+use crate::cluster::{ClusterState, SpecCache};
 use peer_model::ids::ServiceId;
 use peer_model::record::{Key, RevisionId, Value};
 use peer_model::services::rollout::Rollout;
@@ -33,17 +33,12 @@ pub fn refresh(key: &Key, cluster: &mut ClusterState) -> Option<ServiceId> {
     has_changed.then_some(id)
 }
 
-/// Returns the write of one converted service, or nothing if all are committed. Several large
-/// records might not fit into one entry.
-pub fn next_changes(store: &Store) -> Changes {
-    store
-        .migrated_services()
-        .take(1)
-        .map(|service| {
-            let value = Value::Service(service.clone());
-            (Key::Service(service.id), Some(value))
-        })
-        .collect()
+/// Returns the form in which the leader stores a new version of a rollout.
+pub fn stored_form(mut rollout: Rollout, store: &Store) -> Rollout {
+    if let Some(migrated) = store.migrated_service(rollout.service) {
+        rollout.to = migrated.service.requested();
+    }
+    rollout
 }
 
 /// Returns the records after the service's rollback, if only its rollout shows one.
@@ -90,7 +85,10 @@ fn convert(id: ServiceId, store: &Store, specs: &SpecCache) -> Option<MigratedSe
         rejection: Some(rejection),
         ..stored.clone()
     };
-    let rollout = rollout.restoring(restored);
+    let rollout = Rollout {
+        to: restored,
+        ..rollout.clone()
+    };
     Some(MigratedService { service, rollout })
 }
 

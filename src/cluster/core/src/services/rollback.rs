@@ -8,6 +8,7 @@ use crate::cluster::{Changes, ClusterState};
 use crate::command::audit::AuditDraft;
 use crate::command::definition::{Definition, ReplyKind};
 use crate::command::pins::PinTarget;
+use crate::command::versions::require_features;
 use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, RunError, Warning};
 use crate::jobs::commands::schedule_changes;
@@ -50,14 +51,17 @@ pub fn roll_back_automatically(
     let old = validator.find_unowned(request.service, None)?;
     let restored = validator.restore(&old, request.target, now)?;
 
-    // `previous` stays, so that a manual rollback does not return to the rejected revision.
+    // `previous` stays, so that a manual rollback does not return to the rejected revision. The
+    // hook's remaining steps still run, so that a migration does not end halfway.
     let service = Service {
         before_last_write: None,
+        pre_start: None,
         rejection: Some(request.rejection),
         ..restored.service
     };
     let mut write = write_service(service, None).with(restored.runs, Vec::new());
     write.check_size()?;
+    require_features(&mut write.changes, cluster)?;
 
     let actor = Actor {
         client: "peer".to_owned(),
@@ -71,7 +75,7 @@ pub fn roll_back_automatically(
 struct Restoration {
     /// The new record, except for the fields that depend on who requested the rollback.
     service: Service,
-    /// The changes of the runs of its hook and its schedule.
+    /// The changes of the runs of its schedule.
     runs: Changes,
     warnings: Vec<Warning>,
 }
@@ -93,9 +97,10 @@ impl<'a> ServiceValidator<'a> {
 
         let Restoration {
             mut service,
-            runs,
+            mut runs,
             warnings,
         } = self.restore(&old, target, now)?;
+        runs.extend(self.drop_pre_start(&mut service, now.wall));
         service.before_last_write = Some(old.current);
 
         // Docker's rollback after an update that changed nothing also changes nothing.
@@ -177,10 +182,7 @@ impl<'a> ServiceValidator<'a> {
         service.rejection = None;
         service.updated = now.wall;
 
-        let mut runs = self.drop_pre_start(&mut service, now.wall);
-        runs.extend(schedule_changes(
-            &service, old_spec, spec, self.store, now.wall,
-        ));
+        let runs = schedule_changes(&service, old_spec, spec, self.store, now.wall);
         Ok(Restoration {
             service,
             runs,

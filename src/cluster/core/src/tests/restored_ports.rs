@@ -181,7 +181,7 @@ fn automatic_rollback_restores_ports_options_and_reservations() {
 }
 
 #[test]
-fn rollback_of_format_1_is_committed_with_its_ports_even_if_one_is_taken() {
+fn rollback_of_format_1_restores_its_ports_and_keeps_its_format() {
     let mut web = Web::create(&[(80, 5000), (0, 7000)], "");
     web.update("web:2", &[(81, 6000)], "").unwrap();
     web.node.publish("other", "80/tcp/ingress").unwrap();
@@ -192,14 +192,27 @@ fn rollback_of_format_1_is_committed_with_its_ports_even_if_one_is_taken() {
 
     web.assert_ports(&[(80, 5000), (30_000, 7000)]);
     let view = web.node.core.query().service(web.id).unwrap();
-    assert!(view.index > rejected.index);
     assert_eq!(view.service.current, web.stable);
     assert_eq!(view.service.requested(), rejected.service.current);
 
+    let error = web.node.publish("a", "30000/tcp/ingress").unwrap_err();
+    assert_eq!(error.code(), io::ErrorCode::PortInUse);
+    web.node.publish("b", "81/tcp/ingress").unwrap();
+
+    // The leader has completed the rollback in the form that an older agent can read.
+    let mut engine = Engine::new();
+    let reachable = EngineEvent::Reachable(EngineInfo::default());
+    web.node.handle(Event::Engine(reachable));
+    for _ in 0..3 {
+        web.run(&mut engine);
+    }
     let store = &web.node.core.cluster.store;
-    let stored = store.get(&Key::Service(web.id));
-    assert_eq!(stored, Some(&Value::Service(view.service)));
-    assert_eq!(store.rollout(web.id).unwrap().to, web.stable);
+    let Some(Value::Rollout(stored)) = store.get(&Key::Rollout(web.id)) else {
+        panic!("the rollout should exist");
+    };
+    assert_eq!(stored.state, RolloutState::RollbackCompleted);
+    assert_eq!(stored.to, rejected.service.current);
+    assert_eq!(store.index(&Key::Service(web.id)), Some(rejected.index));
 }
 
 #[test]

@@ -13,7 +13,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{
     CreateResponse, NetworkCreateResponse, Object, ObjectSpec, RenewResponse, Scope, Service,
-    UpdateResponse, VERSION_OF_LABEL, percent_encode,
+    ServiceSpec, UpdateResponse, VERSION_OF_LABEL, percent_encode,
 };
 use peer_compose::{Content, DEPLOY_STAMP_LABEL};
 use peer_model::networks::OVERLAY;
@@ -214,9 +214,8 @@ impl Writer<'_> {
         };
 
         console.line(&format!("Updating service {name}"))?;
-        let response: UpdateResponse = self
-            .client
-            .post_with_auth(&update_path(old, auth), &spec, auth)
+        let response = self
+            .update(old, &spec, auth)
             .await
             .map_err(|error| service_error(error, short_name))?;
         self.applied.record(format!("updated service {name}"));
@@ -225,6 +224,32 @@ impl Writer<'_> {
             .record(name, stamp, response.peer_revision);
         compose_keys::print_warnings(&response.warnings, short_name, console);
         Ok(response.peer_revision)
+    }
+
+    /// Replaces the spec of the service `old`. Fails if another client has changed it since.
+    async fn update(
+        &self,
+        old: &Service,
+        spec: &ServiceSpec,
+        auth: Option<&str>,
+    ) -> Result<UpdateResponse, ApiError> {
+        let client = self.client;
+        let conflict = match client
+            .post_with_auth(&update_path(old, auth), spec, auth)
+            .await
+        {
+            Err(error) if error.is_out_of_sequence() => error,
+            result => return result,
+        };
+
+        // This deploy may be the repair of an update that has failed meanwhile.
+        let new: Service = client.get(&service_path(&old.id)).await?;
+        if !was_only_rolled_back(old, &new) {
+            return Err(conflict);
+        }
+        client
+            .post_with_auth(&update_path(&new, auth), spec, auth)
+            .await
     }
 
     /// The same spec keeps its stamp, so that a rollback of this deploy skips the service.
@@ -258,6 +283,18 @@ impl Writer<'_> {
     }
 }
 
+/// Returns true if `new` is the result of the automatic rollback of the update that `old` shows.
+fn was_only_rolled_back(old: &Service, new: &Service) -> bool {
+    let (Some(update), Some(rollback)) = (&old.update_status, &new.update_status) else {
+        return false;
+    };
+
+    // An automatic rollback leaves no previous spec, and keeps the start time of its update.
+    rollback.state.is_rollback()
+        && new.previous_spec.is_none()
+        && rollback.started_at == update.started_at
+}
+
 fn object_spec(content: &Content) -> ObjectSpec {
     let mut spec = ObjectSpec {
         labels: Some(content.labels.clone()),
@@ -288,4 +325,33 @@ fn update_path(old: &Service, auth: Option<&str>) -> String {
     }
 
     with_query(&format!("{}/update", service_path(&old.id)), &parameters)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn service(state: &str, started_at: &str, has_previous_spec: bool) -> Service {
+        let status = json!({"State": state, "StartedAt": started_at});
+        Service {
+            update_status: serde_json::from_value(status).unwrap(),
+            previous_spec: has_previous_spec.then(Default::default),
+            ..Service::default()
+        }
+    }
+
+    #[test]
+    fn conflict_is_retried_only_after_automatic_rollback_of_known_update() {
+        let old = service("updating", "1", true);
+
+        for (new, expected) in [
+            (service("rollback_started", "1", false), true),
+            (service("rollback_completed", "2", false), false),
+            (service("rollback_started", "1", true), false),
+            (service("updating", "1", true), false),
+        ] {
+            assert_eq!(was_only_rolled_back(&old, &new), expected, "{new:?}");
+        }
+    }
 }

@@ -75,8 +75,7 @@ pub struct Service {
     pub blocked_revisions: Vec<BlockedRevision>,
     /// The failed update, if an automatic rollback set `current`.
     ///
-    /// The record's [envelope](crate::wire::envelope) appends it as version 2. To an agent of
-    /// version 1, the record looks like an operator's rollback.
+    /// The record's [envelope](crate::wire::envelope) appends it as version 2.
     #[serde(skip)]
     pub rejection: Option<Rejection>,
 }

@@ -131,16 +131,6 @@ impl Rollout {
             .filter(|canary| canary.phase.is_active())
     }
 
-    /// Converts an automatic rollback of format version 1, which keeps the `from` and `to` of the
-    /// failed update, to a rollout of the `restored` revision.
-    pub fn restoring(&self, restored: RevisionId) -> Self {
-        Self {
-            from: Some(restored),
-            to: restored,
-            ..self.clone()
-        }
-    }
-
     /// Returns the message of the automatic rollback of a canary release.
     pub fn rejection_message(reason: &str) -> String {
         format!("{REJECTED}{reason}")

@@ -22,7 +22,7 @@ use super::version::Feature;
 use crate::ids::NodeId;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::record::{Key, Record, Stamp, Value};
-use crate::services::{REJECTION_SINCE, Revision};
+use crate::services::{REJECTION_SINCE, Revision, Service};
 use crate::spec::{DUMP_VOLUME_LABEL, RESTORE_COMMAND_LABEL};
 use crate::volumes::DERIVED_VOLUMES_SINCE;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
@@ -195,7 +195,7 @@ macro_rules! record_kinds {
 record_kinds! {
     1 => Cluster, version 1, Feature::BASE;
     2 => NodeSpec(node), version 1, Feature::BASE;
-    3 => Service(service), version 1, Feature::BASE;
+    3 => Service(service), version 1, service_feature;
     4 => Object(kind, id), version 1, Feature::BASE;
     5 => TaskHistoryLimit, version 1, Feature::BASE;
     6 => NetworkSettings, version 1, Feature::BASE;
@@ -313,6 +313,18 @@ impl RawValue {
     fn append(&mut self, later: &RawValue) {
         self.version = later.version;
         self.bytes.extend(&later.bytes);
+    }
+}
+
+/// A leader of version 1 would take an automatic rollback for an operator's, and would run a
+/// completed one-shot task again.
+fn service_feature(service: &Service) -> Feature {
+    match service.rejection {
+        Some(_) => Feature {
+            name: "an automatic rollback",
+            since: REJECTION_SINCE,
+        },
+        None => Feature::BASE,
     }
 }
 
@@ -482,8 +494,7 @@ mod tests {
             author: NodeId::from_u128(2),
         };
         let id = crate::ids::ServiceId::from_u128(1);
-        let mut service =
-            crate::services::Service::new(id, "web".to_owned(), revision, Default::default());
+        let mut service = Service::new(id, "web".to_owned(), revision, Default::default());
         let first = Value::Service(service.clone()).to_raw();
         assert_eq!(first.version, 1);
 
