@@ -89,7 +89,9 @@ pub type ServiceFilter = Box<dyn Fn(&Service, &ServiceSpec) -> bool + Send>;
 /// Narrows the lists of a [`Snapshot`], so that its cost depends on the response and not on the
 /// size of the cluster.
 ///
-/// A snapshot contains every object that a reference can mean. The caller resolves the reference.
+/// A *reference* is an id, a name or an id prefix. The snapshot contains every object that it can
+/// mean, and the caller resolves any ambiguity.
+///
 /// With any selection but [`Selection::All`], the networks are those that the listed services and
 /// tasks use, and there are no volumes and no conditions.
 pub enum Selection {
@@ -309,6 +311,7 @@ impl Snapshot {
     pub fn port_owners(&self) -> BTreeMap<(Protocol, u16), &str> {
         let mut owners = BTreeMap::new();
 
+        // In reverse, so that the first service wins if several have the same port.
         for view in self.services.iter().rev() {
             for group in view.spec.port_groups(&view.service.ports) {
                 let port = (group.first.protocol, group.first.published);
@@ -340,7 +343,8 @@ impl AgentHandle {
         scope: SnapshotScope,
         mut selection: Selection,
     ) -> Result<Snapshot, RequestError> {
-        // For a relayed client, the local node (`self`) is the worker that it connected to.
+        // A worker relays its API clients to a full node. For such a client, the local node
+        // (`self`) is that worker and not this node.
         let relay = relaying_worker();
         if let (Some(worker), Selection::Nodes(references)) = (relay, &mut selection) {
             for reference in references {

@@ -118,6 +118,7 @@ impl NodeStreamState {
         let since_ns = if self.last_line_ns > 0 {
             self.last_line_ns + 1
         } else if request.tail == Some(0) {
+            // The client requested only the lines that are written after its request.
             started_ns
         } else {
             // The client has yet to receive the past lines.
@@ -179,11 +180,13 @@ impl LogReader {
         // waits for this task to read.
         let (new_streams, new_stream_receiver) = mpsc::unbounded_channel();
         let (out, mut items) = mpsc::channel(QUEUE_CAPACITY);
-        let initial_streams = self.open_streams(&snapshot, true);
+        let is_initial = true;
+        let initial_streams = self.open_streams(&snapshot, is_initial);
         drop(snapshot);
         task::spawn(merge(initial_streams, new_stream_receiver, out));
 
-        // The merge ends when its streams have ended and this sender is dropped.
+        // The merge ends when its streams have ended and this sender is dropped. The sender is
+        // therefore kept only in follow mode, and only while the service or task exists.
         let mut new_streams = self.request.follow.then_some(new_streams);
         let mut next_poll = Instant::now() + POLL_INTERVAL;
 
@@ -202,8 +205,9 @@ impl LogReader {
                 }
                 () = tokio::time::sleep_until(next_poll), if new_streams.is_some() => {
                     next_poll = Instant::now() + POLL_INTERVAL;
-                    let polled = self.poll_tasks().await;
+                    let polled = self.open_new_streams().await;
                     let (Some(streams), Some(to_merge)) = (polled, &new_streams) else {
+                        // No further task can appear. The open streams are still read to the end.
                         new_streams = None;
                         continue;
                     };
@@ -220,7 +224,7 @@ impl LogReader {
 
     /// Opens streams for new tasks and recovered nodes. Returns `None` if the service or task is
     /// gone, or the agent has stopped.
-    async fn poll_tasks(&mut self) -> Option<Vec<LogStream>> {
+    async fn open_new_streams(&mut self) -> Option<Vec<LogStream>> {
         let selection = match self.target {
             LogTarget::Service(id) => Selection::service(id),
             LogTarget::Task(id) => Selection::Tasks([id].into()),
@@ -242,22 +246,21 @@ impl LogReader {
             return None;
         }
 
-        Some(self.open_streams(&snapshot, false))
+        let is_initial = false;
+        Some(self.open_streams(&snapshot, is_initial))
     }
 
     /// Opens streams for the tasks that were not requested yet, and retries failed nodes that are
-    /// alive.
+    /// alive. `is_initial` is true for the tasks that existed when the client's request arrived.
     fn open_streams(&mut self, snapshot: &Snapshot, is_initial: bool) -> Vec<LogStream> {
         let mut streams = Vec::new();
 
-        for (
-            node,
-            NodeRequest {
+        for (node, node_request) in self.collect_requests(snapshot) {
+            let NodeRequest {
                 mut request,
                 is_retry,
-            },
-        ) in self.collect_requests(snapshot)
-        {
+            } = node_request;
+
             let state = self.nodes.entry(node).or_default();
             if is_retry {
                 state.retry_at = None;
@@ -293,8 +296,8 @@ impl LogReader {
                 node,
                 service: view.service_id,
             };
-            let previous = self.tasks.insert(view.task.id, origin);
-            if previous.is_some() && !is_retry {
+            let was_requested = self.tasks.insert(view.task.id, origin).is_some();
+            if was_requested && !is_retry {
                 continue;
             }
 

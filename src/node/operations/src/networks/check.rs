@@ -74,7 +74,10 @@ fn summarize(nodes: &[NodeView], reports: &BTreeMap<NodeId, ProbeReport>) -> Net
     for (index, first) in routers.iter().enumerate() {
         for second in &routers[index + 1..] {
             let probes = [probe(first, second), probe(second, first)];
-            if let Some((state, mtu)) = count_pair(&mut check, probes) {
+            let worst = probes.into_iter().flatten().filter_map(problem).min();
+            add_to_totals(&mut check, probes, worst.as_ref().map(|(state, _)| state));
+
+            if let Some((state, mtu)) = worst {
                 problems.push(PathProblem {
                     state,
                     nodes: [*first, *second],
@@ -112,12 +115,13 @@ struct PathProblem {
     mtu: Option<u16>,
 }
 
-/// Adds the probes of both directions of one path to the totals. Returns the worse [`problem`]. If
-/// only one direction was probed, its result counts for the pair.
-fn count_pair(
+/// Adds the probes of both directions of one path to the totals. `worst` is the worse of their
+/// problems. If only one direction was probed, its result counts for the pair.
+fn add_to_totals(
     check: &mut NetworkCheck,
     probes: [Option<&PathProbe>; 2],
-) -> Option<(PathState, Option<u16>)> {
+    worst: Option<&PathState>,
+) {
     for probe in probes {
         if let Some(PathProbe::Works { round_trip, .. }) = probe {
             let nanos = round_trip.as_nanos().try_into().unwrap_or(u64::MAX);
@@ -125,13 +129,12 @@ fn count_pair(
         }
     }
 
-    let worst = probes.into_iter().flatten().filter_map(problem).min();
     match worst {
-        Some((PathState::Blocked | PathState::TunnelBlocked, _)) => check.blocked_pairs += 1,
+        Some(PathState::Blocked | PathState::TunnelBlocked) => check.blocked_pairs += 1,
         _ if probes == [None, None] => check.untested_pairs += 1,
+        // A path with a reduced MTU still works.
         _ => check.working_pairs += 1,
     }
-    worst
 }
 
 /// Returns what is wrong with a path, and its MTU if that is reduced. Worse results sort first.

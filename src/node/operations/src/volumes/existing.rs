@@ -10,6 +10,7 @@ use crate::volumes::Coordinator;
 use crate::{OperationError, Snapshot, SnapshotScope};
 use futures_util::{StreamExt, stream};
 use peer_core::io::{Request, RequestError, VolumeChange};
+use peer_core::view::NodeView;
 use peer_engine::volumes::CopyState;
 use peer_model::ids::NodeId;
 use peer_model::spec::{self, ServiceSpec, VolumeClaim};
@@ -87,8 +88,8 @@ pub async fn bind(
     Ok(())
 }
 
-/// Returns true for a read-only mount of a named volume. A read-only host directory is usually on
-/// every node.
+/// Returns true if `claim`, which binds nothing, is a read-only mount of a named volume. A
+/// read-only host directory needs no search, because it is usually on every node.
 fn may_read_existing_volume(spec: &ServiceSpec, claim: &VolumeClaim) -> bool {
     !spec.is_labelled_stateless() && directory_of(&claim.name).is_none()
 }
@@ -136,35 +137,51 @@ async fn query_nodes(coordinator: &Coordinator, snapshot: &Snapshot, name: &str)
         .iter()
         .filter(|node| node.description.is_some());
     let queries: Vec<_> = nodes
-        .map(|node| async move {
-            let found = match Endpoint::of(node) {
-                Some(endpoint) => transfer::find(coordinator, &endpoint, name).await.ok(),
-                None => None,
-            };
-            (node.id, found)
-        })
+        .map(|node| async move { (node.id, query_node(coordinator, node, name).await) })
         .collect();
 
     let mut findings = Findings::default();
     let mut responses = stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES);
-    while let Some((node, found)) = responses.next().await {
-        let Some(found) = found else {
-            findings.unreachable.insert(node);
-            continue;
-        };
-        let Some(volume) = found else { continue };
-
-        let nodes = match volume.copy {
-            None => &mut findings.with_data,
-            Some(CopyState::Unused) if directory_of(name).is_some() => {
-                &mut findings.with_empty_directory
-            }
-            // A copy that a transfer has left was never in use.
-            Some(_) => continue,
+    while let Some((node, presence)) = responses.next().await {
+        let nodes = match presence {
+            Presence::Data => &mut findings.with_data,
+            Presence::EmptyDirectory => &mut findings.with_empty_directory,
+            Presence::Unknown => &mut findings.unreachable,
+            Presence::Absent => continue,
         };
         nodes.insert(node);
     }
     findings
+}
+
+/// What one node has under the name of a volume.
+enum Presence {
+    /// A volume or a host directory that may have data.
+    Data,
+    /// A host directory without files.
+    EmptyDirectory,
+    /// Nothing that was ever in use.
+    Absent,
+    /// The node is down, or the query has failed.
+    Unknown,
+}
+
+async fn query_node(coordinator: &Coordinator, node: &NodeView, name: &str) -> Presence {
+    let Some(endpoint) = Endpoint::of(node) else {
+        return Presence::Unknown;
+    };
+    let volume = match transfer::find(coordinator, &endpoint, name).await {
+        Ok(Some(volume)) => volume,
+        Ok(None) => return Presence::Absent,
+        Err(_) => return Presence::Unknown,
+    };
+
+    match volume.copy {
+        None => Presence::Data,
+        Some(CopyState::Unused) if directory_of(name).is_some() => Presence::EmptyDirectory,
+        // A copy that a transfer has left was never in use.
+        Some(_) => Presence::Absent,
+    }
 }
 
 /// Returns the node to bind a volume to, or `None` if its first task may run on any node.
@@ -179,7 +196,7 @@ fn select_node(
     if holders.is_empty() && directory_of(&claim.name).is_none() {
         holders = findings.with_data;
     }
-    let is_unchecked = !findings.unreachable.is_disjoint(eligible);
+    let has_unreachable_node = !findings.unreachable.is_disjoint(eligible);
 
     // A reader finds its data wherever it runs, or there is none yet.
     if !claim.binds() && (holders.is_empty() || eligible.is_subset(&holders)) {
@@ -191,16 +208,21 @@ fn select_node(
         return None;
     }
 
-    if is_unchecked || holders.len() > 1 {
+    // Only an operator can decide between several candidates.
+    if has_unreachable_node || holders.len() > 1 {
         return Some(UNSELECTED_NODE);
     }
     if let Some(holder) = holders.first() {
         return Some(*holder);
     }
 
-    // The operator has prepared the directory on some nodes only.
+    // No node has data. If the operator has prepared the directory on some nodes only, the task
+    // must run on one of them.
     let prepared = &findings.with_empty_directory & eligible;
-    prepared.first().copied().filter(|_| prepared != *eligible)
+    if prepared == *eligible {
+        return None;
+    }
+    prepared.first().copied()
 }
 
 #[cfg(test)]

@@ -4,6 +4,12 @@
 //! before each creation. [`VolumeService::watch`] checks regularly, and reports the result as a
 //! problem of this node. That shows the loss while no task runs, and makes the core hold back the
 //! volume's tasks.
+//!
+//! The regular check also removes what interrupted transfers have left behind.
+//!
+//! A *binding* is the record that names the node with a volume's data, and to *release* a volume is
+//! to delete that record. Docker gives an anonymous volume a random name. To *adopt* that volume is
+//! to make the lasting name in its binding stand for the random one.
 
 use super::VolumeService;
 use super::protocol::Losses;
@@ -37,8 +43,8 @@ impl VolumeService {
 
     /// Checks all volumes that are bound to this node, reports their losses, and returns them.
     pub(super) async fn check_bound_volumes(&self) -> Result<Losses, RequestError> {
-        // An adopted volume would otherwise count as missing.
-        let is_adopted = self.adopt_anonymous_volumes().await.is_ok();
+        // An anonymous volume looks missing until it is adopted.
+        let is_adoption_done = self.adopt_anonymous_volumes().await.is_ok();
 
         let bindings = self.local_bindings(None).await?;
         self.remove_released_replacements(&bindings).await;
@@ -48,11 +54,14 @@ impl VolumeService {
         let mut losses = self.losses.lock().await;
         let previous = std::mem::take(&mut *losses);
         for binding in &bindings {
-            // An import removes the volume under a hold. A failed engine is reported elsewhere.
-            let is_comparable = is_adopted || !is_anonymous_volume(&binding.name);
+            // The data can be absent without being lost. An import removes the volume under a hold.
+            let is_held = binding.stopping_hold().is_some();
+            let may_await_adoption = !is_adoption_done && is_anonymous_volume(&binding.name);
+
+            // An inconclusive check keeps the last result. A failed engine is reported elsewhere.
             let loss = match self.find_loss(binding).await {
-                Ok(loss) if is_comparable && binding.stopping_hold().is_none() => loss,
-                _ => previous.get(&binding.name).copied(),
+                Ok(loss) if !is_held && !may_await_adoption => loss,
+                Ok(_) | Err(_) => previous.get(&binding.name).copied(),
             };
             if let Some(loss) = loss {
                 losses.insert(binding.name.clone(), loss);
@@ -152,11 +161,14 @@ impl VolumeService {
                 continue;
             }
 
+            // This selects the higher of the two thresholds, at which disk pressure ends.
+            let was_under_pressure = true;
             let space = self.volumes.space(name).await;
-            if !space.is_some_and(|space| space.is_under_pressure(true)) {
+            if !space.is_some_and(|space| space.is_under_pressure(was_under_pressure)) {
                 continue;
             }
 
+            // The request that writes a staged copy locks the name of the volume that it replaces.
             let locked_name = name.strip_prefix(STAGING_PREFIX).unwrap_or(name);
             let Some(_guard) = self.locks.lock(locked_name, Duration::ZERO).await else {
                 continue;
@@ -169,6 +181,7 @@ impl VolumeService {
         }
     }
 
+    /// Returns the bindings that name this node. With `task`, only those that this task claims.
     async fn local_bindings(
         &self,
         task: Option<TaskId>,
@@ -231,7 +244,8 @@ impl GuardedEngine {
         let volumes = &self.service.volumes;
 
         for binding in self.bindings(None).await? {
-            // The volume may be that of another task, so its state must not fail this start.
+            // `check_data` records a volume that it sees for the first time. The volume may be that
+            // of another task, so its state must not fail this start.
             if !volumes.knows_data(&binding).await
                 && let Err(error) = volumes.check_data(&binding).await
             {

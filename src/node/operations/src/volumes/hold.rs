@@ -1,5 +1,9 @@
 //! The holds of one transfer. Except during a pre-copy, a hold keeps a volume's tasks stopped.
 //!
+//! A hold is a field of the volume's *binding*, the record that names the node with its data. Each
+//! write names the version on which it is based, so it fails if the hold has ended in the meantime.
+//! A *pre-copy* is a first pass over the files, while the tasks still run.
+//!
 //! Every hold ends. [`Holds::end`] or [`Holds::resume`] ends it while this agent runs, and the
 //! leader ends it otherwise.
 
@@ -47,7 +51,8 @@ pub struct Holds {
 
 /// One volume of a transfer.
 struct Held {
-    /// The binding's version with this hold.
+    /// The binding's version with this hold. It is `None` until the hold is confirmed, and for a
+    /// volume without a binding.
     version: Option<Hlc>,
     /// Keeps this agent's other transfers from taking a hold, so every hold of this agent on the
     /// volume belongs to this transfer.
@@ -98,7 +103,8 @@ impl Holds {
         let locked = self.coordinator.transfers.lock(name, BUSY_TIMEOUT).await;
         let guard = locked.ok_or_else(|| VolumeError::Busy(name.to_owned()))?;
 
-        // A command whose outcome is unknown can still take effect later.
+        // The volume is recorded before the write, so that `resume` also ends a hold whose outcome
+        // was unknown and that takes effect later.
         self.held.insert(
             name.to_owned(),
             Held {
@@ -149,7 +155,7 @@ impl Holds {
             {
                 held.version = Some(receipt.index);
             }
-            check_end(name, result)?;
+            check_write_under_hold(name, result)?;
         }
         Ok(())
     }
@@ -214,12 +220,12 @@ impl Holds {
             volumes,
             change: VolumeChange::Bind(node),
         };
-        check_end(first, self.coordinator.agent.request(request).await)
+        check_write_under_hold(first, self.coordinator.agent.request(request).await)
     }
 
     /// Ends the hold on `name` with `change`. Fails if the hold has not lasted until now.
     pub async fn end(&self, name: &str, change: VolumeChange) -> Result<(), VolumeError> {
-        check_end(name, self.update(name, self.version(name), change).await)
+        check_write_under_hold(name, self.update(name, self.version(name), change).await)
     }
 
     /// Ends the remaining holds. If that fails, it is retried in the background.
@@ -280,8 +286,12 @@ fn stop_timeout(snapshot: &Snapshot, volume: &VolumeView) -> Duration {
         .min(MAX_STOP_TIMEOUT)
 }
 
-/// Converts the reply to the command that ends the hold on `name`.
-fn check_end(name: &str, result: Result<WriteReceipt, RequestError>) -> Result<(), VolumeError> {
+/// Converts the reply to a write that is based on the hold on `name`. A conflict means that the
+/// hold has already ended.
+fn check_write_under_hold(
+    name: &str,
+    result: Result<WriteReceipt, RequestError>,
+) -> Result<(), VolumeError> {
     match result {
         Ok(_) => Ok(()),
         Err(RequestError::OutOfSequence | RequestError::NotFound(_)) => {

@@ -76,17 +76,12 @@ pub fn group<'a>(snapshot: &'a Snapshot, volume: &'a VolumeView) -> Vec<&'a Volu
     while let Some(member) = group.get(next).copied() {
         next += 1;
 
-        let shared = mount_sets
+        let mounted_together = mount_sets
             .iter()
-            .filter(|names| names.contains(&member.binding.name));
-        let nested = snapshot
-            .volumes
-            .iter()
-            .map(|view| &view.binding)
-            .filter(|other| {
-                other.node == member.binding.node && are_nested(&other.name, &member.binding.name)
-            });
-        for name in shared.flatten().chain(nested.map(|other| &other.name)) {
+            .filter(|names| names.contains(&member.binding.name))
+            .flatten();
+        let nested = nested_directories(snapshot, member);
+        for name in mounted_together.chain(nested) {
             let is_new = group.iter().all(|known| known.binding.name != *name);
             if is_new && let Some(other) = snapshot.volume(name) {
                 group.push(other);
@@ -97,6 +92,19 @@ pub fn group<'a>(snapshot: &'a Snapshot, volume: &'a VolumeView) -> Vec<&'a Volu
     group
 }
 
+/// Returns the names of the bound directories on the node of `volume` that are inside it or that
+/// contain it.
+fn nested_directories<'a>(snapshot: &'a Snapshot, volume: &VolumeView) -> Vec<&'a String> {
+    let binding = &volume.binding;
+    snapshot
+        .volumes
+        .iter()
+        .map(|view| &view.binding)
+        .filter(|other| other.node == binding.node && are_nested(&other.name, &binding.name))
+        .map(|other| &other.name)
+        .collect()
+}
+
 /// Returns the names of the volumes that each slot claims, for the services with several.
 fn volumes_by_slot(snapshot: &Snapshot) -> Vec<Vec<String>> {
     let mut mount_sets = Vec::new();
@@ -104,7 +112,9 @@ fn volumes_by_slot(snapshot: &Snapshot) -> Vec<Vec<String>> {
     let bound: BTreeSet<String> = views.map(|view| view.binding.name.clone()).collect();
 
     for ServiceView { service, spec, .. } in snapshot.listed_services() {
-        if spec.task.container.mounts.len() + spec.bound_anonymous_volumes(&bound).len() <= 1 {
+        let max_volumes =
+            spec.task.container.mounts.len() + spec.bound_anonymous_volumes(&bound).len();
+        if max_volumes <= 1 {
             continue;
         }
 
@@ -118,6 +128,8 @@ fn volumes_by_slot(snapshot: &Snapshot) -> Vec<Vec<String>> {
 
         for slot in slots {
             let mut claims = spec.claims_of_slot(service.public_id(), slot, &bound);
+
+            // A service can have other data under the name of a bound volume.
             claims.retain(|claim| {
                 let view = snapshot.volume(&claim.name);
                 view.is_none_or(|view| view.binding.applies_to(service.id))
@@ -155,7 +167,7 @@ pub fn services_of_all<'a>(
 }
 
 /// Checks every node for the tasks that use `volumes`, and orders the nodes by their number of
-/// tasks. Errors refer to the volume `name`.
+/// tasks, fewest first. Errors refer to the volume `name`.
 pub fn rank_nodes(
     snapshot: &Snapshot,
     volumes: &[&VolumeView],
@@ -171,10 +183,10 @@ pub fn rank_nodes(
         if !view.task.desired.is_live() {
             continue;
         }
-        if volumes
+        let is_moving = volumes
             .iter()
-            .any(|volume| volume.tasks.contains(&view.task.id))
-        {
+            .any(|volume| volume.tasks.contains(&view.task.id));
+        if is_moving {
             continue;
         }
 
@@ -190,6 +202,8 @@ pub fn rank_nodes(
     }
 
     let services = services_of_all(snapshot, volumes);
+
+    // A host directory or an anonymous volume has a derived name, which older agents cannot handle.
     let has_derived_name =
         is_derived(name) || volumes.iter().any(|view| is_derived(&view.binding.name));
 

@@ -10,6 +10,9 @@
 //! The *coordinator* is the node that received the API request. A volume's *binding* is the
 //! replicated record that names the node with its data. A *hold* on the binding keeps the volume's
 //! tasks stopped while the data is copied. The hold's version acts as a fencing token.
+//!
+//! A *pre-copy* is a first pass over the files, while the tasks still run. A *staged* copy is
+//! written under a temporary name, and replaces the volume only after [`Request::Replace`].
 
 use super::VolumeError;
 use bytes::Bytes;
@@ -150,6 +153,7 @@ impl WriteRequest {
 pub enum Message {
     /// A part of an archive.
     Data(#[serde(with = "serde_bytes")] Vec<u8>),
+    /// The requested volumes. An empty list also confirms a request that has no result.
     Volumes(Vec<LocalVolume>),
     /// The number of bytes that the server has received.
     Progress(u64),
@@ -271,7 +275,8 @@ impl MessageReader {
         }
     }
 
-    /// Passes an archive on to `writer`, whose receiver verifies it. Fails only if this side does.
+    /// Passes an archive on to `writer`, whose receiver verifies it. Fails only if reading does:
+    /// after a failed write, the receiver's response has the reason.
     ///
     /// The progress is passed on too. The source may check its files for longer than
     /// [`IDLE_TIMEOUT`] before it ends the archive.

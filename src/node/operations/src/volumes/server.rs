@@ -2,6 +2,15 @@
 //!
 //! A request is not aborted when its client disappears. It detects that through a closed channel,
 //! and cleans up before it releases the volume's lock.
+//!
+//! # Terms
+//!
+//! - The *coordinator* is the node that received the API request.
+//! - A volume's *binding* is the record that names the node with its data. A *hold* on the binding
+//!   keeps the volume's tasks stopped. The binding's version, `view.index`, identifies the hold.
+//! - A *copy* is a volume that a transfer has begun to write, and that no task has used.
+//! - A *staged* copy is written under a temporary name, and replaces the volume when complete.
+//! - A *pre-copy* is a first pass over the files. Its hold lets the tasks run.
 
 use super::hold::MAX_STOP_TIMEOUT;
 use super::locks::NameGuard;
@@ -178,7 +187,7 @@ impl Session<'_> {
             Request::Commit(name) => {
                 volumes.commit_copy(&name).await?;
                 self.service.check_bound_volumes().await?;
-                Ok(Message::Volumes(Vec::new()))
+                Ok(acknowledgement())
             }
             Request::Losses => Ok(Message::Losses(self.service.check_bound_volumes().await?)),
             Request::OpenRepository { access, id } => open_repository(access, &id).await,
@@ -208,12 +217,12 @@ impl Session<'_> {
             }
             Request::Replace(requests) => {
                 self.replace(&requests).await?;
-                Ok(Message::Volumes(Vec::new()))
+                Ok(acknowledgement())
             }
             Request::Unstage(name) => {
                 let _guard = self.lock(&name).await?;
                 discard(volumes, &staged_name(&name)).await;
-                Ok(Message::Volumes(Vec::new()))
+                Ok(acknowledgement())
             }
         }
     }
@@ -224,7 +233,8 @@ impl Session<'_> {
         guard.ok_or_else(|| VolumeError::Busy(name.to_owned()))
     }
 
-    /// Returns a volume once no running container mounts it.
+    /// Returns a volume once no running container mounts it, or `None` if it does not exist. Fails
+    /// if a container still runs after `max_wait`.
     async fn find_stopped(
         &self,
         name: &str,
@@ -279,7 +289,7 @@ impl Session<'_> {
                 _ if Instant::now() >= deadline => {
                     return Err(VolumeError::NotStopped(name.to_owned()));
                 }
-                _ => self.pause().await?,
+                _ => self.wait_for_next_poll().await?,
             }
         }
     }
@@ -330,6 +340,7 @@ impl Session<'_> {
             self.find_stopped(name, Duration::ZERO).await?;
         }
 
+        // The files of a volume in use can change, so their number cannot be compared.
         let expected_entries = (!is_live).then_some(entries);
         volumes.check_archive(name, expected_entries).await?;
         Ok(hasher.finish())
@@ -364,14 +375,14 @@ impl Session<'_> {
         Ok(hasher.finish())
     }
 
-    /// Returns the version of the hold that follows a pre-copy. That takes as long as the pre-copies
-    /// of the task's other volumes.
+    /// Waits for the hold that follows a pre-copy, and returns its version. There is no time limit,
+    /// because the coordinator first waits for the pre-copies of the task's other volumes.
     ///
     /// If this is the hold of another transfer, the coordinator fails to bind the copy.
     async fn wait_for_next_hold(&self, name: &str, previous: Hlc) -> Result<Hlc, VolumeError> {
         loop {
             match self.binding(name).await? {
-                Some(view) if view.index <= previous => self.pause().await?,
+                Some(view) if view.index <= previous => self.wait_for_next_poll().await?,
                 Some(view) if view.binding.stopping_hold().is_some() => return Ok(view.index),
                 _ => return Err(VolumeError::HoldLost(name.to_owned())),
             }
@@ -379,7 +390,7 @@ impl Session<'_> {
     }
 
     /// Waits between two polls. Fails if the client is gone.
-    async fn pause(&self) -> Result<(), VolumeError> {
+    async fn wait_for_next_poll(&self) -> Result<(), VolumeError> {
         tokio::select! {
             () = sleep(POLL_INTERVAL) => Ok(()),
             () = self.out.closed() => Err(VolumeError::Cancelled),
@@ -465,6 +476,8 @@ impl Session<'_> {
         } else {
             name.to_owned()
         };
+
+        // The archive is written to a new volume. `check_write` has allowed the overwrite.
         volumes.remove(&target).await?;
 
         let checksum = match &request.source {
@@ -636,6 +649,11 @@ impl Session<'_> {
     }
 }
 
+/// Returns the response to a request that has succeeded and has no result.
+fn acknowledgement() -> Message {
+    Message::Volumes(Vec::new())
+}
+
 fn staged_name(volume: &str) -> String {
     format!("{STAGING_PREFIX}{volume}")
 }
@@ -683,7 +701,7 @@ async fn open_repository(access: RepositoryAccess, id: &str) -> Result<Message, 
     };
 
     match opening.await {
-        Ok(found) if found == id => Ok(Message::Volumes(Vec::new())),
+        Ok(found) if found == id => Ok(acknowledgement()),
         Ok(_) => Err(VolumeError::Remote(
             "it has another repository there".to_owned(),
         )),

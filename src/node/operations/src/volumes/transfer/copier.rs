@@ -1,4 +1,9 @@
 //! The step of a transfer that writes its volumes on the destination.
+//!
+//! With a *pre-copy*, a first pass copies most files while the tasks still run, and a second pass
+//! copies the changes after they have stopped. Otherwise the tasks stop for the only pass.
+//!
+//! The parent module defines *hold*, *group* and *staged*.
 
 use super::{
     PlannedCopy, Source, Transfer, TransferReport, check_copy, find_source, upload_stalled,
@@ -23,6 +28,7 @@ pub struct Copier<'a> {
     transfer: &'a Transfer,
     coordinator: &'a Coordinator,
     reports: &'a mpsc::Sender<TransferReport>,
+    /// Whether the destination is a worker, to which the coordinator must relay the data.
     is_to_worker: bool,
     /// The number of volumes whose pre-copy has ended.
     pre_copied: watch::Sender<usize>,
@@ -72,6 +78,7 @@ impl<'t> Copier<'t> {
 
     /// Writes one volume after the other, each when its tasks have stopped.
     async fn copy_in_turn(&self, holds: &Holds, uploads: &mut [Upload]) -> Result<(), VolumeError> {
+        // A nested directory is copied as a part of its parent, so its tasks must stop first.
         for copy in &self.transfer.copies {
             if matches!(copy.source, Source::Parent(_)) {
                 self.wait_stopped(holds, copy).await?;
@@ -114,6 +121,7 @@ impl<'t> Copier<'t> {
             }
         }
 
+        // This runs beside the writes, whose second passes wait for the stop.
         let stopping = async {
             // This cannot fail, because the sender outlives it.
             let _ = self
@@ -182,6 +190,7 @@ impl<'t> Copier<'t> {
         }
     }
 
+    /// Waits until the tasks that use the volume have stopped, and reports that to the client.
     async fn wait_stopped(&self, holds: &Holds, copy: &PlannedCopy) -> Result<(), VolumeError> {
         // An import does not wait for other nodes. They may be down, and their data is unused.
         let node = match &copy.source {

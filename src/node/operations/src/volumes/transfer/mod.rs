@@ -2,6 +2,15 @@
 //!
 //! Each transfer is checked first, without stopping anything. It then runs in its own task, so that
 //! it resumes the volume's tasks even if the client disconnects.
+//!
+//! # Terms
+//!
+//! - A volume's *binding* is the record that names the node with its data. A *hold* on the binding
+//!   keeps the volume's tasks stopped. A *rebind* changes the binding and copies nothing.
+//! - A volume's *group* has the volumes that must be on the same node, and so move with it.
+//! - A *pre-copy* is a first pass over the files, while the tasks still run.
+//! - A *staged* copy is written under a temporary name, and replaces the volume when complete.
+//! - To *commit* a copy is to make it an ordinary volume, which only `replace` can overwrite.
 
 mod copier;
 mod export;
@@ -178,6 +187,7 @@ pub struct Transfer {
     /// The volume that the client named.
     name: String,
     destination: Endpoint,
+    /// Whether data on the destination may be overwritten.
     replace: bool,
     copies: Vec<PlannedCopy>,
     pre_copy: PreCopyPlan,
@@ -218,7 +228,9 @@ enum Source {
 struct MovePlanner<'a> {
     coordinator: &'a Coordinator,
     snapshot: &'a Snapshot,
+    /// The disk space that the earlier moves need.
     space: SpacePlan,
+    /// The tasks that the earlier moves will start on their destinations.
     tasks: Vec<PlannedTask<'a>>,
 }
 
@@ -334,11 +346,12 @@ impl<'a> MovePlanner<'a> {
             PlannedCopy::for_group(coordinator, self.snapshot, volumes, destination, replace)
                 .await?;
 
-        // A worker receives the data as an upload.
+        // A worker may not read from other nodes, so it receives the data as an upload.
         let is_to_worker = self
             .snapshot
             .node(destination.node)
             .is_some_and(|node| node.role == Role::Worker);
+        let reads_source = !is_to_worker;
 
         let mut new_copies = Vec::new();
         for PlannedCopy { name, source, .. } in &copies {
@@ -349,7 +362,7 @@ impl<'a> MovePlanner<'a> {
             new_copies.push(NewCopy {
                 name,
                 bytes: self.space.size_of(coordinator, source, name).await?,
-                is_staged: existing.is_some_and(|volume| needs_staging(&volume, !is_to_worker)),
+                is_staged: existing.is_some_and(|volume| needs_staging(&volume, reads_source)),
             });
         }
 
@@ -388,6 +401,8 @@ pub async fn plan_drain(
     let mut planned = BTreeSet::new();
     for (_, view) in remaining {
         let name = &view.binding.name;
+
+        // The volume moves with the group of an earlier one.
         if planned.contains(name) {
             continue;
         }
@@ -446,16 +461,17 @@ impl Transfer {
             .chain([name])
             .collect();
 
-        // A new binding makes the node accept a volume that was created again.
+        // A volume that was removed and created again counts as lost. A new binding makes the node
+        // accept it, so the named volume needs one even if it is already bound to that node.
         let losses = losses(coordinator, &destination).await?;
-        let replaced = (losses.get(name) == Some(&DataLoss::Replaced)).then_some(name);
+        let recreated = (losses.get(name) == Some(&DataLoss::Replaced)).then_some(name);
 
         let mut copies = Vec::new();
         for name in names {
             check_copy(coordinator, &destination, name).await?;
 
             let bound_to = snapshot.volume(name).map(|view| view.binding.node);
-            if bound_to != Some(node) || replaced == Some(name) {
+            if bound_to != Some(node) || recreated == Some(name) {
                 copies.push(PlannedCopy {
                     name: name.to_owned(),
                     settings: VolumeSettings::default(),
@@ -493,8 +509,10 @@ impl Transfer {
             });
         }
 
-        let selected = bound_to.filter(|node| *node != UNSELECTED_NODE);
-        let node = node.or(selected).unwrap_or(snapshot.cluster.node);
+        let volume_node = bound_to.filter(|node| *node != UNSELECTED_NODE);
+        let node = node.or(volume_node).unwrap_or(snapshot.cluster.node);
+
+        // The snapshot omits the nodes that were removed from the cluster.
         if snapshot.node(node).is_none()
             && let Some(view) = view
         {
@@ -752,7 +770,12 @@ impl Transfer {
         }
 
         holds.bind_all(self.destination.node).await?;
+        self.commit_copies(coordinator).await;
+        Ok(())
+    }
 
+    /// Makes the destination turn the copies into ordinary volumes.
+    async fn commit_copies(&self, coordinator: &Coordinator) {
         for PlannedCopy { name, .. } in &self.copies {
             // If this fails, the destination commits the copy when the first task mounts it.
             if let Err(error) = query(
@@ -765,9 +788,9 @@ impl Transfer {
                 tracing::debug!(volume = name, %error, "cannot commit the copy of a volume");
             }
         }
-        Ok(())
     }
 
+    /// Makes the destination replace its volumes with their `staged` copies, and waits for that.
     async fn replace_staged(
         &self,
         coordinator: &Coordinator,
