@@ -47,6 +47,7 @@ const MAX_FORGOTTEN: usize = 1_000;
 #[derive(Debug, Clone)]
 pub struct Restic {
     access: RepositoryAccess,
+    /// How long a request to the storage may keep failing before the command is ended.
     patience: Duration,
 }
 
@@ -72,6 +73,7 @@ impl Restic {
         })
     }
 
+    /// Returns a copy that gives up sooner, for a command whose result an operator awaits.
     fn interactive(&self) -> Self {
         Self {
             patience: INTERACTIVE_PATIENCE,
@@ -155,6 +157,7 @@ impl Restic {
                 .map(|(rule, count)| format!("--keep-{rule}={count}")),
         );
 
+        // A dry run selects the snapshots, so that `newest` can be exempted from their removal.
         let mut dry_run = vec!["forget", "--json", "--dry-run", "--no-lock"];
         dry_run.extend(options.iter().map(String::as_str));
         let groups: Vec<ForgetGroup> = serde_json::from_slice(&self.run(&dry_run).await?)?;

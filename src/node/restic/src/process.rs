@@ -3,6 +3,9 @@
 //! restic's standard error is a socket, which carries data in both directions. restic passes its
 //! own standard streams to no child, so a shell first copies the input to descriptor 3 and the
 //! socket to descriptor 4. [`SOURCE_SCRIPT`] uses both.
+//!
+//! restic retries a failed request to its storage for a long time. This module therefore reads its
+//! messages and its I/O counters, and ends it early if the storage has failed.
 
 use crate::retries::Retries;
 use crate::{Error, Restic};
@@ -67,9 +70,9 @@ pub struct Process {
     /// The input of [`SOURCE_SCRIPT`]. Taking it closes that input.
     pub input: Option<ChildStdin>,
     pub output: ChildStdout,
-    /// Writes to the socket.
+    /// Writes to the socket. A line on it confirms to [`SOURCE_SCRIPT`] that the input is complete.
     pub confirmation: OwnedWriteHalf,
-    /// Cancelled once [`SOURCE_SCRIPT`] has started.
+    /// A one-time signal that [`SOURCE_SCRIPT`] has started. Cancelling the token stops nothing.
     pub source_started: CancellationToken,
     pid: u32,
     result: mpsc::Receiver<Result<(), Error>>,
@@ -211,30 +214,41 @@ async fn supervise(mut child: Child, mut log: MessageLog, report: mpsc::Sender<R
         return;
     };
 
-    let exit = tokio::select! {
-        exit = child.wait() => Some(exit),
-        ReadEnd::StorageFailed = log.read() => None,
-        () = report.closed() => None,
+    let run_end = tokio::select! {
+        exit = child.wait() => RunEnd::Exited(exit),
+        ReadEnd::StorageFailed = log.read() => RunEnd::MustStop,
+        () = report.closed() => RunEnd::MustStop,
     };
 
     // Below, a report fails only if it is not needed, and a signal only if the process has ended.
-    let Some(exit) = exit else {
-        let message = log.quoted.pop().unwrap_or_default();
-        let _ = report.try_send(Err(Error::Storage(message)));
+    match run_end {
+        RunEnd::MustStop => {
+            let message = log.quoted.pop().unwrap_or_default();
+            let _ = report.try_send(Err(Error::Storage(message)));
 
-        let _ = kill_process(pid, Signal::INT);
-        let _ = timeout(STOP_TIMEOUT, child.wait()).await;
-        let _ = kill_process_group(pid, Signal::KILL);
-        return;
-    };
+            // An interrupt lets restic remove its lock.
+            let _ = kill_process(pid, Signal::INT);
+            let _ = timeout(STOP_TIMEOUT, child.wait()).await;
+            let _ = kill_process_group(pid, Signal::KILL);
+        }
+        RunEnd::Exited(exit) => {
+            // A killed restic leaves its children behind, such as ssh.
+            let _ = kill_process_group(pid, Signal::KILL);
+            let _ = timeout(DRAIN_TIMEOUT, log.read()).await;
+            let _ = report.try_send(
+                exit.map_err(Error::from)
+                    .and_then(|status| log.interpret(status)),
+            );
+        }
+    }
+}
 
-    // A killed restic leaves its children behind, such as ssh.
-    let _ = kill_process_group(pid, Signal::KILL);
-    let _ = timeout(DRAIN_TIMEOUT, log.read()).await;
-    let _ = report.try_send(
-        exit.map_err(Error::from)
-            .and_then(|status| log.interpret(status)),
-    );
+/// Why [`supervise`] stops waiting for restic.
+enum RunEnd {
+    /// The process has exited.
+    Exited(io::Result<ExitStatus>),
+    /// The process still runs, but its storage has failed or its [`Process`] was dropped.
+    MustStop,
 }
 
 /// Returns the cause if `line` reports that restic will not retry an upload of data or of an index.
@@ -302,7 +316,7 @@ impl MessageLog {
             // restic 0.18.1 hangs after this error. It stops reading from `SOURCE_SCRIPT`, but
             // still waits for its exit: https://github.com/restic/restic/issues/5683
             if let Some(cause) = cause_of_failed_upload(&line) {
-                self.push(cause);
+                self.quote(cause);
                 return ReadEnd::StorageFailed;
             }
 
@@ -310,34 +324,42 @@ impl MessageLog {
             if self.retries.is_hopeless(patience, Instant::now()) {
                 return ReadEnd::StorageFailed;
             }
+
+            // A stall counts only from the first failure, so its timer restarts until then.
             if !was_retrying {
                 stall.set(wait_for_stall(self.pid, patience));
             }
         }
     }
 
+    /// Applies one line of standard error. `request` is restic's name for a call to its storage.
     fn record(&mut self, line: &str) {
         if line == SOURCE_STARTED {
             self.source_started.cancel();
         } else if let Some((request, _)) = line.split_once(" operation successful after") {
             self.retries.end(request);
+
+            // The storage has recovered, so the earlier messages explain no later error.
             if !self.retries.is_retrying() {
                 self.quoted.clear();
             }
         } else if let Some((request, rest)) = line.split_once(" returned error, retrying after") {
             self.retries.record_failure(request, Instant::now());
-            self.push(rest.split_once(": ").map_or(rest, |(_, cause)| cause));
+            self.quote(rest.split_once(": ").map_or(rest, |(_, cause)| cause));
         } else if let Ok(error) = serde_json::from_str::<ExitError>(line) {
-            self.push(&error.message);
+            self.quote(&error.message);
         } else if !line.is_empty() && !line.starts_with('{') {
+            // This is a plain message. It may report that restic has given up on a request.
             if let Some((request, _)) = line.split_once(" failed: ") {
                 self.retries.end(request);
             }
-            self.push(line);
+            self.quote(line);
         }
     }
 
-    fn push(&mut self, message: &str) {
+    /// Keeps `message` for the error, without credentials. If the list is full, the message
+    /// replaces the latest one.
+    fn quote(&mut self, message: &str) {
         if self.quoted.len() == QUOTED_MESSAGES {
             self.quoted.pop();
         }

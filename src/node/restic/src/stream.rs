@@ -36,6 +36,7 @@ impl Upload {
         ];
         let mut process = Process::start(restic, &arguments)?;
 
+        // The token is cancelled when restic starts to read its input, which is the success case.
         let started = process.source_started.clone();
         if let Some(error) = started
             .run_until_cancelled(process.failure_or_stall())
