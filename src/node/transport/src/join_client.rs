@@ -1,9 +1,11 @@
 //! Client side of joining a cluster.
 //!
-//! The token authenticates both sides (see [`peer_crypto::TokenSecret`]), and neither it nor a
-//! private key leaves the machine. A node that knows the leader responds with a
-//! redirect. Only a grant is authenticated. A forged redirect or rejection can only make the join
-//! fail.
+//! The token authenticates both sides (see [`peer_crypto::TokenSecret`]). Neither the token nor a
+//! private key leaves the machine.
+//!
+//! Only the leader admits a node, so another member responds with a redirect to it. The leader
+//! responds with a *grant*, which has the new node's credential. Only a grant is authenticated. A
+//! forged redirect or rejection can only make the join fail.
 
 use super::close_reason::{self, ConnectFailure, printable};
 use super::dial::canonical;
@@ -337,8 +339,10 @@ async fn join_with_retries(
         let has_timed_out = started.elapsed() >= CONNECT_TIMEOUT;
         let may_be_overloaded = has_responded || (is_last && has_timed_out);
 
+        // Select the state whose time limit applies. Any other error is final.
         let (waiting_since, time_limit) = match error {
             JoinError::Busy { .. } => {
+                // The wait for an election starts anew, and a busy node gets a longer pause.
                 unavailable_since = None;
                 delay = delay.max(MAX_RETRY_DELAY / 2);
                 (&mut busy_since, BUSY_TIMEOUT)

@@ -63,6 +63,7 @@ async fn send_message(
         return;
     }
 
+    // An equal large message is still on its way, so this one would only repeat it.
     if link.in_transit.contains(&item.bytes) {
         return;
     }
@@ -111,6 +112,8 @@ async fn write(
     let transfer = async {
         stream.write_all(&bytes).await.ok()?;
         stream.finish().ok()?;
+
+        // This is an error code if the peer has stopped the stream, and `None` if it received all.
         stream.stopped().await.ok()?
     };
 

@@ -2,6 +2,9 @@
 //!
 //! This module registers and removes links and decides the next action for each peer. All decisions
 //! are made under one lock, and their events are emitted in the same order.
+//!
+//! The *roster* lists the key and the role of each member, and the removed nodes. The [crate's
+//! documentation](crate#terms) defines *peer*, *dial*, *link*, *retired*, *instance* and *banned*.
 
 use super::close_reason::{self, ConnectFailure};
 use super::duplicates::{DuplicateTable, Instance};
@@ -221,7 +224,7 @@ impl NetState {
     /// Adds or replaces entries of the list of members.
     pub fn update_roster(&self, entries: BTreeMap<NodeId, RosterEntry>) {
         self.roster.send_modify(|roster| roster.update(entries));
-        self.review_links();
+        self.end_unauthorized_links();
     }
 
     /// See [`Roster::vouch_for`].
@@ -230,8 +233,9 @@ impl NetState {
             .send_modify(|roster| roster.vouch_for(credential));
     }
 
-    /// Ends the links whose credentials are no longer accepted.
-    fn review_links(&self) {
+    /// Ends the links whose credentials are no longer accepted. A link with a replaced key is only
+    /// retired, so that its open tunnels continue.
+    fn end_unauthorized_links(&self) {
         for link in self.all_links() {
             if link.is_key_replaced() {
                 continue;
@@ -306,7 +310,8 @@ impl NetState {
             .collect()
     }
 
-    /// Dials `node`. The returned channel signals when the dial has ended or a link exists.
+    /// Dials `node`. The returned channel signals when the dial has ended or a link exists. Returns
+    /// `None` during shutdown, or if `node` is banned or is this node.
     pub fn connect(
         self: &Arc<Self>,
         node: NodeId,
@@ -376,6 +381,7 @@ impl NetState {
             }
         }
 
+        // The queue is empty, or its messages have no link and no dial is possible now.
         peer.queue.clear();
         peer.sending = false;
         SendStep::Done
@@ -668,7 +674,7 @@ impl NetState {
         }
         drop(peer_table);
 
-        self.review_links();
+        self.end_unauthorized_links();
     }
 
     /// Stops accepting new messages, links and tunnels.

@@ -21,6 +21,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 pub struct SendStream {
     stream: quinn::SendStream,
     link: Arc<LinkUse>,
+    /// This stream's share of the link's send buffer.
     quantum: Quantum,
 }
 
@@ -62,7 +63,8 @@ impl SendStream {
         bytes: &Bytes,
     ) -> Poll<io::Result<usize>> {
         self.poll_write_with(bytes.len(), |stream, length| {
-            // A slice would keep more memory alive than the buffer counts.
+            // A partial write is copied. A shared slice would keep all of `bytes` alive, which is
+            // more memory than the send buffer counts.
             if length < bytes.len() {
                 return AsyncWrite::poll_write(Pin::new(stream), cx, &bytes[..length]);
             }
@@ -75,7 +77,8 @@ impl SendStream {
         })
     }
 
-    /// Passes a write of `length` bytes through the link's send buffer.
+    /// Passes a write of `length` bytes through the link's send buffer, which calls `write_prefix`
+    /// with the number of bytes that may be written now.
     fn poll_write_with(
         &mut self,
         length: usize,
