@@ -374,7 +374,8 @@ impl TaskStatus {
         past_crashes + usize::from(has_crashed)
     }
 
-    /// Returns true if a container of the task has been started.
+    /// Returns true if a container of the task may have run. Unlike for [`Self::has_started`], an
+    /// ended attempt needs only a container, and no exit code.
     pub fn has_run(&self) -> bool {
         let is_started = (TaskPhase::Starting..=TaskPhase::Running).contains(&self.phase);
         let has_finished = self.has_ended() && self.container_id.is_some();
@@ -385,6 +386,7 @@ impl TaskStatus {
 
     /// Returns true if a probe has found the TCP port `port` open.
     pub fn has_opened(&self, port: u16) -> bool {
+        // A task with a health check has no `open_ports`.
         let open = self.open_ports.as_ref();
         open.unwrap_or(&self.open_route_targets).contains(&port)
     }
@@ -396,11 +398,14 @@ impl TaskStatus {
             return true;
         }
 
+        // Every attempt before the current one has ended. Those that are not known to have been
+        // interrupted from outside have ended by themselves.
+        let ended_count = self.attempt.saturating_sub(first) as usize;
         let interrupted = self
             .past_attempts
             .iter()
             .filter(|past| past.attempt >= first && !is_crash(&past.error));
-        self.attempt.saturating_sub(first) as usize > interrupted.count()
+        ended_count > interrupted.count()
     }
 
     /// Counts the restarts that count toward a policy's `max_attempts`: those within `window`, or
@@ -423,7 +428,8 @@ impl TaskStatus {
         self.attempt > 0 || self.phase >= TaskPhase::Failed
     }
 
-    /// Returns true if the container of any recorded attempt has started.
+    /// Returns true if the container of any recorded attempt has started: it is running or has an
+    /// exit code. See also [`Self::has_run`].
     pub fn has_started(&self) -> bool {
         let has_exit_code = self.exit_code.is_some()
             || self

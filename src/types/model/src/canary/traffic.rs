@@ -103,7 +103,8 @@ pub struct LatencyHistogram(pub [u64; LATENCY_BUCKETS]);
 impl LatencyHistogram {
     /// Returns the index of the bucket that counts `latency`.
     pub fn bucket(latency: Duration) -> usize {
-        // Squaring turns the factor √2 into 2, which integer arithmetic computes exactly.
+        // This is the square of the latency in units of the first bound, 500 µs. Squaring turns the
+        // factor √2 between two bounds into 2, so an integer logarithm gives the exact bucket.
         let squared = latency.as_micros().min(u128::from(u32::MAX)).pow(2) / (500 * 500);
 
         squared

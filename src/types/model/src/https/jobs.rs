@@ -1,5 +1,8 @@
 //! The interface between the leader and its issuer: jobs go out, and reports come back.
 //!
+//! The *issuer* is the part of the leader's agent that gets certificates from a certificate
+//! authority (CA) with ACME (RFC 8555). With *ARI* (RFC 9773), the CA suggests when to renew one.
+//!
 //! The core lists the whole set of jobs that should run. The issuer starts each [`JobId`] once, and
 //! ignores later changes of that job's fields. Every job ends with a report, which the issuer
 //! repeats until the cluster has accepted or refused it.

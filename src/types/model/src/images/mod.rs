@@ -190,8 +190,8 @@ impl<'a> ImageRef<'a> {
         Ok(())
     }
 
-    /// Like [`Self::split_registry`], but also splits off a host such as `HOST`. The grammar allows
-    /// it, because it cannot be part of a repository.
+    /// Like [`Self::split_registry`], but also splits off a first component with an uppercase
+    /// letter or a `[`. The grammar reads it as a host, because it cannot be part of a repository.
     fn split_host(self) -> Option<(&'a str, &'a str)> {
         if let Some(parts) = self.split_registry() {
             return Some(parts);

@@ -5,6 +5,9 @@
 //! first unfinished run is the *active* one. A hook or a command has a job of its own, which its
 //! service *owns* (see [`crate::services::Service::owner`]).
 //!
+//! An *instant* is a time at which a schedule is due. One that is skipped or missed gets an entry
+//! among the runs too, although nothing runs.
+//!
 //! A task's record spreads by gossip, so a new leader can lack it. This record is in the command
 //! log, which every leader has. A task therefore starts only after its [`StartGrant`] is committed.
 //!
@@ -112,7 +115,7 @@ pub struct StartGrant {
 pub struct RunClient {
     /// True once the client receives the container's output. The task does not start before.
     pub is_attached: bool,
-    /// The number of the client's signals. The leader stops the run if it ceases to increase.
+    /// Counts the client's heartbeats. The leader stops the run if it ceases to increase.
     pub signals: u64,
 }
 
@@ -218,6 +221,7 @@ impl JobRuns {
         run.number = number;
         self.runs.push(run);
 
+        // A full history drops its oldest finished run.
         if self.runs.len() > MAX_RUN_HISTORY
             && let Some(oldest) = self.runs.iter().position(|run| run.result.is_some())
         {
@@ -230,10 +234,10 @@ impl JobRuns {
 
     /// Records an instant for which nothing runs. `run` must have its result.
     pub fn push_unstarted(&mut self, run: Run, now: WallTime) {
-        let latest = self.runs.iter().rev();
-        let alike = latest.take_while(|other| other.outcome() == run.outcome());
+        let newest_first = self.runs.iter().rev();
+        let with_same_outcome = newest_first.take_while(|other| other.outcome() == run.outcome());
 
-        if alike.count() >= MAX_UNSTARTED_ENTRIES
+        if with_same_outcome.count() >= MAX_UNSTARTED_ENTRIES
             && let Some(last) = self.runs.last_mut()
         {
             last.further_instants += 1;
@@ -249,6 +253,7 @@ impl JobRuns {
         let now = result.finished;
         let Some(run) = self.active_mut() else { return };
 
+        // The remaining steps of a hook have the next run numbers.
         let mut last_cancelled = run.number;
         if result.outcome != RunOutcome::Succeeded
             && let RunCause::PreStart { step, steps } = run.cause

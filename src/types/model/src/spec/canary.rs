@@ -300,6 +300,7 @@ impl ServiceSpec {
             Mode::ReplicatedJob { .. } | Mode::GlobalJob => return Some("is a job"),
         }
 
+        // A remote volume also makes a service at-most-once. `canary_obstacle_in_data` reports it.
         let is_at_most_once = self.task.container.stop_after_disconnect.is_some();
         if is_at_most_once && !self.is_sole_writer_of_remote_volume() {
             return Some("runs at most once (peer.stop-after-disconnect)");

@@ -365,7 +365,7 @@ impl Converter {
             } = *field;
 
             // Converting an absent or empty keyword would give its default, which is not empty.
-            let is_unset = inputs.last().is_none_or(|input| input.is_empty_text(kind));
+            let is_unset = inputs.last().is_none_or(|input| input.is_empty_keyword(kind));
             let value = match presence {
                 Presence::UnlessEmpty if is_unset => continue,
                 Presence::IfGiven | Presence::OrNull if inputs.is_empty() => Value::Null,
@@ -495,6 +495,7 @@ fn convert_number(number: &serde_json::Number, kind: Kind) -> Result<Value, Numb
         return Err(NumberError::Fraction(number.clone()));
     }
 
+    // The number is whole, so `None` means that it is negative.
     match number.as_u64() {
         None if !matches!(kind, Kind::Int) => Err(NumberError::Negative(number.clone())),
         Some(value) if value > max => Err(NumberError::TooLarge(number.clone())),
@@ -536,7 +537,7 @@ impl Input {
 
     /// Returns true if this is an empty string in place of a keyword. It is false for an empty
     /// string of any other `kind`.
-    fn is_empty_text(&self, kind: Kind) -> bool {
+    fn is_empty_keyword(&self, kind: Kind) -> bool {
         matches!((self, kind), (Self::Scalar(value), Kind::Keyword(..)) if value == "")
     }
 

@@ -65,8 +65,9 @@ struct Resemblance {
 
 impl Resemblance {
     fn new(key: &str, label: &'static str) -> Self {
-        let (start, corrected) = if label.ends_with('.') {
-            // What follows the prefix of a family is the user's choice.
+        let (compared, corrected) = if label.ends_with('.') {
+            // What follows the prefix of a family is the user's choice, so it is not compared. For
+            // `peer.prot.80` and `peer.port.`, this gives `peer.prot` and `peer.port.80`.
             let last_dot = label.matches('.').count() - 1;
             match key.match_indices('.').nth(last_dot) {
                 Some((dot, _)) => (&key[..dot], format!("{label}{}", &key[dot + 1..])),
@@ -76,10 +77,10 @@ impl Resemblance {
             (key, label.to_owned())
         };
 
-        let start: String = start.chars().take(MAX_COMPARED_CHARS).collect();
+        let compared: String = compared.chars().take(MAX_COMPARED_CHARS).collect();
         Self {
             label,
-            distance: strsim::osa_distance(&start.to_lowercase(), label.trim_end_matches('.')),
+            distance: strsim::osa_distance(&compared.to_lowercase(), label.trim_end_matches('.')),
             corrected,
         }
     }
@@ -126,7 +127,7 @@ impl Resemblance {
 }
 
 /// Returns a warning for each unknown key with peer's prefix that a node has in `new` but not in
-/// `old`. None is an error, because a misspelled node label grants nothing.
+/// `old`. Such a key is never an error, because a misspelled node label grants nothing.
 pub fn node_label_warnings(
     new: &BTreeMap<String, String>,
     old: &BTreeMap<String, String>,
@@ -157,7 +158,7 @@ impl ServiceSpec {
                 continue;
             };
 
-            // Such a value shows the intention, however different the key is.
+            // A value with `listen` or `allow` was meant for a port, however different the key is.
             let restricts_port = PortLabel::parse(value).is_ok_and(|port| port.access.is_private());
             if restricts_port {
                 nearest = Resemblance::new(key, options::LABEL_PREFIX);

@@ -671,12 +671,14 @@ impl ServiceSpec {
         PortOptions::from_labels(&self.labels, port)
     }
 
-    /// Returns the restrictions of `port`, whether or not its number has been assigned.
+    /// Returns the `listen` and `allow` options of `port`, which restrict who can reach it. Its
+    /// number need not be assigned yet.
     pub fn port_access(&self, port: &PublishedPort) -> PortAccess {
         PortAccess::from_labels(&self.labels, port.published, port.target)
     }
 
-    /// Groups `ports`, which are this spec's ports with or without their assigned numbers.
+    /// Groups `ports`, which are this spec's ports with or without their assigned numbers. See
+    /// [`group_ports`].
     pub fn port_groups<'a>(&self, ports: &'a [PublishedPort]) -> Vec<PortGroup<'a>> {
         group_ports(ports, |port| {
             self.port_options(port) != PortOptions::default() || self.port_access(port).is_private()

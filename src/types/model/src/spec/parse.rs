@@ -81,7 +81,7 @@ fn parse_service(root: &JsonCursor<'_>, findings: &mut Findings) -> Result<Servi
         name,
         labels: root.field("Labels").text_map(),
         mode,
-        // An invalid value is an error here, but only a warning in the rollback config.
+        // `Err` makes an invalid value an error. In the rollback config, it is only a warning.
         update: parse_update_config(&root.field("UpdateConfig"), Err)?,
         rollback: parse_rollback_config(&root.field("RollbackConfig"), findings)?,
         ports: parse_ports(
@@ -434,7 +434,8 @@ fn parse_update_config(
         }
     }
 
-    // The clock counts microseconds. Clients send 1 ns for no monitoring, because 0 is the default.
+    // Round down to the microseconds that the clock counts. Clients send 1 ns for no monitoring,
+    // because 0 would select the default.
     config.monitor -= Duration::from_nanos((config.monitor.subsec_nanos() % 1_000).into());
 
     let ratio = field.field("MaxFailureRatio");

@@ -5,6 +5,8 @@
 //!
 //! An operator *issues* a join token with a lifetime, and it gets a record. To *rotate* the tokens
 //! of a role is to invalidate all of them, by raising that role's token *generation*.
+//! A *standing* token is the one that Docker's clients show for a role. It has no record, and does
+//! not expire.
 //!
 //! The [crate's documentation](crate#terms) defines *leader*, *committed*, *founder*, *cluster key*
 //! and *sealed*.

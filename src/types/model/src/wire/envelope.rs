@@ -250,8 +250,8 @@ record_kinds! {
 }
 
 impl Value {
-    /// Encodes the fields that follow those of the row's version. A value that does not use them
-    /// keeps the encoding of that version.
+    /// Encodes the fields that were added after the version in the `record_kinds!` table. A value
+    /// that does not use them keeps the encoding of that version.
     fn appended_fields(&self) -> Option<RawValue> {
         match self {
             Value::TaskStatus(status) if !status.anonymous_volumes.is_empty() => Some(RawValue {
@@ -266,9 +266,10 @@ impl Value {
         }
     }
 
-    /// Reads the [`Self::appended_fields`] from the start of `extension`, and returns the rest.
+    /// Reads the [`Self::appended_fields`] from the start of `extension` into this value.
+    /// Returns the part of `extension` that this build cannot read, if there is one.
     fn read_appended_fields(&mut self, extension: Box<RawValue>) -> Option<Box<RawValue>> {
-        let (version, rest) = match self {
+        let (known_version, rest) = match self {
             Value::TaskStatus(status) => {
                 let rest = read_appended(&extension.bytes, &mut status.anonymous_volumes);
                 (DERIVED_VOLUMES_SINCE, rest)
@@ -283,7 +284,8 @@ impl Value {
             return Some(extension);
         };
 
-        if extension.version == version && rest.is_empty() {
+        // The extension of a later version is kept even without bytes, to preserve its number.
+        if extension.version == known_version && rest.is_empty() {
             return None;
         }
         Some(Box::new(RawValue {

@@ -35,8 +35,8 @@ impl ServiceSpec {
         declared
     }
 
-    /// Returns the dumped ones among `volumes`, which are all volumes of a slot. Returns `None` if
-    /// the labels do not settle that.
+    /// Returns the dumped ones among `volumes`, which are all volumes of a slot. Returns `None`
+    /// without a policy, or if the labels do not identify them.
     pub fn dumped_volumes(
         &self,
         service: PublicId,
@@ -45,10 +45,11 @@ impl ServiceSpec {
     ) -> Option<Vec<DumpedVolume>> {
         let paths = &self.backup.as_ref()?.dump_paths;
         let declared = self.declared_volumes(service, slot);
-        let of_image = Vec::from_iter(volumes.iter().filter(|n| !declared.contains_key(*n)));
+        let anonymous = volumes.iter().filter(|name| !declared.contains_key(*name));
+        let anonymous = Vec::from_iter(anonymous);
 
         if paths.is_empty() {
-            return only_candidate(&declared, &of_image).map(|volume| vec![volume]);
+            return only_candidate(&declared, &anonymous).map(|volume| vec![volume]);
         }
 
         let mut dumped = Vec::new();
@@ -72,12 +73,12 @@ impl ServiceSpec {
     /// Returns true if the service's slots can have bound volumes, now or once a task runs.
     pub fn can_bind_volumes(&self) -> bool {
         let claims = self.plain_claims();
-        let reads_volume = claims
+        let mounts_named_volume = claims
             .iter()
             .any(|claim| directory_of(&claim.name).is_none());
 
         !self.is_labelled_stateless()
-            && (self.binds_volumes() || self.keeps_anonymous_volumes() || reads_volume)
+            && (self.binds_volumes() || self.keeps_anonymous_volumes() || mounts_named_volume)
     }
 
     /// Fails for a backup policy that would leave out data, unless the `old` spec does so too.
@@ -127,11 +128,12 @@ impl ServiceSpec {
     }
 }
 
-/// Returns the only volume of the most likely kind: declared and writable, of the image, or
-/// read-only.
+/// Returns the volume that a dump stands for if no label names it. The candidates are the declared
+/// writable volumes, or else the anonymous ones, or else the read-only ones. Returns `None` unless
+/// there is exactly one candidate.
 fn only_candidate(
     declared: &BTreeMap<String, &Mount>,
-    of_image: &[&String],
+    anonymous: &[&String],
 ) -> Option<DumpedVolume> {
     let mut writable = Vec::new();
     let mut read_only = Vec::new();
@@ -147,11 +149,11 @@ fn only_candidate(
         }
     }
 
-    let of_image = of_image.iter().map(|name| DumpedVolume {
+    let anonymous = anonymous.iter().map(|name| DumpedVolume {
         name: (*name).clone(),
         path: None,
     });
-    let kinds = [writable, of_image.collect(), read_only];
+    let kinds = [writable, anonymous.collect(), read_only];
     let candidates = kinds.into_iter().find(|kind| !kind.is_empty())?;
 
     let [only] = <[DumpedVolume; 1]>::try_from(candidates).ok()?;

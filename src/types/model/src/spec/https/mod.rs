@@ -354,7 +354,7 @@ impl FromStr for RouteAddress {
 
     fn from_str(text: &str) -> Result<Self, RouteError> {
         match text.find('/') {
-            // The whole text gives the error that a URL is not a host.
+            // A URL is not split, so that `HostName` rejects it with its own error for URLs.
             Some(slash) if !text.contains("://") => Self::new(&text[..slash], &text[slash..]),
             _ => Self::new(text, "/"),
         }

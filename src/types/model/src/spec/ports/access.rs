@@ -1,6 +1,7 @@
 //! Private ports: the options `listen` and `allow`, which restrict who can reach a published port.
 //!
-//! They share the labels of [`PortOptions`], but never get lost by accident:
+//! Each of these options is a *restriction*. Restrictions share the labels of [`PortOptions`], but
+//! never get lost by accident:
 //!
 //! - A label for the published port hides the other options of the label for its target, but
 //!   inherits `listen` and `allow` unless it has its own.
@@ -143,7 +144,7 @@ impl PortAccess {
         }
     }
 
-    /// Returns the addresses to which the engine binds a port in host mode. None means all.
+    /// Returns the addresses to which the engine binds a port in host mode. Empty means all.
     ///
     /// # Errors
     /// Fails if the engine cannot enforce the restrictions.
@@ -211,6 +212,7 @@ impl PortLabel {
             let networks = match key {
                 "listen" => &mut access.listen,
                 "allow" => &mut access.allow,
+                // An address in place of a key is the `B` of a list such as `allow=A,B`.
                 _ if parse_network(key, key).is_ok() => {
                     return Err(PortOptionsError::NetworkWithoutKey(key.to_owned()));
                 }

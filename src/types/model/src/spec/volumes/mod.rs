@@ -9,6 +9,8 @@
 //! An image can add anonymous volumes, so the spec does not show all of them. A task's node reports
 //! them before the task starts. See [`ServiceSpec::all_claims`].
 //!
+//! An *owned job* runs a pre-start hook or a one-off command for a service, which is its *owner*.
+//!
 //! The [crate's documentation](crate#terms) defines *slot*, *revision* and *at-most-once*.
 
 pub(crate) mod hidden;
@@ -319,12 +321,14 @@ impl ServiceSpec {
             return Some(self.access_of_one_slot());
         }
 
-        // The tasks of a job work on the same data by design. An owned job is like its owner.
-        let is_own_job = self.mode.is_job() && self.flag_label(UNBOUND_LABEL).is_none();
-        (self.shares_volumes() || is_own_job).then_some(VolumeAccess::Shared)
+        // Several slots write to this mount. The tasks of a job do so by design. An owned job has
+        // `UNBOUND_LABEL` here, and follows the rule of its owner.
+        let is_ordinary_job = self.mode.is_job() && self.flag_label(UNBOUND_LABEL).is_none();
+        (self.shares_volumes() || is_ordinary_job).then_some(VolumeAccess::Shared)
     }
 
-    /// Returns how a task writes to a volume that no other slot has.
+    /// Returns how a task writes to a volume that no other slot has. With start-first, the old and
+    /// the new task overlap, which is allowed only if the service shares its volumes.
     fn access_of_one_slot(&self) -> VolumeAccess {
         let orders = [self.update.order, self.rollback.order];
         if self.shares_volumes() && orders.contains(&Some(Order::StartFirst)) {

@@ -83,16 +83,16 @@ impl OneOff {
     }
 
     /// Returns this task with the owner's digest, if it names the owner's image by the same tag. The
-    /// tag may move before the task pulls it, and a migration must belong to its release.
+    /// tag may move before the task pulls it, and a database migration must match the owner's code.
     pub fn pinned_like(&self, owner: &ServiceSpec) -> Self {
-        let own = &owner.task.container.image;
+        let owner_image = &owner.task.container.image;
         let mut pinned = self.clone();
 
         if let Some(image) = self.image.as_deref().map(ImageRef::parse)
             && image.digest.is_none()
-            && image.with_default_tag().familiar() == ImageRef::parse(own).familiar()
+            && image.with_default_tag().familiar() == ImageRef::parse(owner_image).familiar()
         {
-            pinned.image = Some(own.clone());
+            pinned.image = Some(owner_image.clone());
         }
 
         pinned
@@ -104,8 +104,8 @@ impl OneOff {
             return true;
         };
 
-        let own = ImageRef::parse(&owner.task.container.image);
-        ImageRef::parse(image).registry() == own.registry()
+        let owner_image = ImageRef::parse(&owner.task.container.image);
+        ImageRef::parse(image).registry() == owner_image.registry()
     }
 
     fn uses_anonymous_volumes_of(&self, owner: &ServiceSpec) -> bool {
@@ -113,10 +113,10 @@ impl OneOff {
             return false;
         }
 
-        // Another program declares other volumes.
-        let own = ImageRef::parse(&owner.task.container.image);
+        // An image of another repository declares other volumes.
+        let owner_image = ImageRef::parse(&owner.task.container.image);
         let image = self.image.as_deref().map(ImageRef::parse);
-        image.is_none_or(|image| image.name == own.name)
+        image.is_none_or(|image| image.name == owner_image.name)
     }
 
     fn edit_process(&self, container: &mut Value, owner: &ServiceSpec) {
