@@ -66,8 +66,11 @@ impl DockerEngine {
             .to_owned()
     }
 
-    /// Returns the name under which the cluster knows one of the engine's volumes. It has none for
-    /// a disposable volume, and for one whose name stands for an adopted volume.
+    /// Returns the name under which the cluster knows one of the engine's volumes. Returns `None`
+    /// in two cases:
+    ///
+    /// - The volume has a random name, and was not adopted.
+    /// - The volume's name is the lasting name of another volume, which was adopted.
     pub(super) fn lasting_name(&self, engine_name: &str) -> Option<String> {
         let adopted = lock(&self.inner.adopted_volumes);
         if !is_random_name(engine_name) {
@@ -90,7 +93,8 @@ impl DockerEngine {
             return Ok(());
         }
 
-        // An image that did not come from a registry has only its local tag.
+        // Use the first of the two names that the engine has. An image that did not come from a
+        // registry has only its local tag.
         let image = self.resolve_image(&plan.spec.container.image).await;
         let local_tag = images::tag_of_copy(&image);
 
@@ -103,7 +107,7 @@ impl DockerEngine {
                 Ok(found) => {
                     let paths = found.config.and_then(|config| config.volumes);
                     plan.name_anonymous_volumes(&paths.unwrap_or_default());
-                    break;
+                    return Ok(());
                 }
                 // Creating the container reports a missing image.
                 Err(error) if matches!(status(&error), Some(400 | 404)) => {}

@@ -137,7 +137,9 @@ impl DockerEngine {
             return Ok(());
         };
 
+        // The service's label sets the access, but a mount with `ro` also makes it read-only.
         let mut access = plan.spec.container.docker_socket;
+        // For read-only access, every socket is redirected.
         let all_sockets = self.redirected_sockets(DockerSocket::ReadOnly, agent_socket);
         if access == DockerSocket::ReadOnly {
             check_no_mount_contains(mounts, &all_sockets).await?;

@@ -1,4 +1,7 @@
-//! Watcher of the standalone containers on cluster networks.
+//! Watcher of the standalone containers on cluster networks: those that belong to no task.
+//!
+//! It reports the node's *attachments*: those containers, and the networks that they use. A
+//! [`NetworkRequest`] or a [`NetworkClaim`] adds a network whose container does not run yet.
 //!
 //! The watcher is level-triggered: an event or a [`NetworkRequest`] triggers a scan of the engine,
 //! and the result is reported if it has changed. Nothing is reported while the engine is
@@ -194,6 +197,7 @@ impl Watcher {
                 () = rescan.as_mut() => BTreeSet::new(),
                 _ = requests.changed() => BTreeSet::new(),
                 // The report that ends a claim must have the container, whose event may be late.
+                // The cached inspections are therefore dropped.
                 _ = claims.changed() => {
                     self.containers.clear();
                     BTreeSet::new()
@@ -266,10 +270,12 @@ impl Watcher {
             starting,
             containers: Vec::new(),
         };
+        // The names of the networks that a container still needs.
         let mut referenced = BTreeSet::new();
         let mut previous = std::mem::take(&mut self.containers);
         for container in &listed {
-            // It has no network, and the engine delays its inspection until its copy has ended.
+            // A volume's helper container has no network, and the engine delays its inspection
+            // until the volume is copied.
             if super::volumes::is_helper(container) {
                 continue;
             }
@@ -277,7 +283,8 @@ impl Watcher {
             let id = match &container.id {
                 Some(id) if !is_task(container) => id,
                 _ => {
-                    // An exited task container is kept only for its logs.
+                    // A task's container is not reported, but it keeps its bridges until it has
+                    // exited. From then on, it exists only for its logs.
                     if container.state != Some(ListState::EXITED) {
                         referenced.extend(network_names(container));
                     }
@@ -346,7 +353,8 @@ impl Watcher {
             return Ok(cached);
         }
 
-        // A container that has left its last cluster network unnoticed still has its rules.
+        // While events were missed, a container may have left its last cluster network. It then
+        // still has its nftables rules, which the inspection updates.
         let routed = self.routed_ids(&network_names(container), networks);
         if routed.is_empty() && !self.has_missed_events {
             return Ok(None);

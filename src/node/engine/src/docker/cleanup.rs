@@ -261,8 +261,10 @@ impl DockerEngine {
     }
 
     /// Removes unused images that this agent downloaded, least recently used first, until the file
-    /// system has enough space. Old copies are removed in any case, and only those if there is no
-    /// `root`. `kept` has the references of the images that must stay.
+    /// system of `root` has enough space. `kept` has the references of the images that must stay.
+    ///
+    /// A *copy* is an image from a push or from another node. An expired copy is removed even if
+    /// there is enough space. Without a `root`, only expired copies are removed.
     pub async fn remove_unused_images(
         &self,
         root: Option<&EngineRoot>,
@@ -286,13 +288,8 @@ impl DockerEngine {
         }
 
         let mut in_use = self.images_of_containers().await?;
-        for reference in tags {
-            let copy = super::images::tag_of_copy(reference);
-            for name in [reference].into_iter().chain(copy.as_ref()) {
-                if let Some((id, _)) = self.image_names(name).await? {
-                    in_use.insert(id);
-                }
-            }
+        for tag in tags {
+            in_use.extend(self.images_under_tag(tag).await?);
         }
 
         candidates.sort_by_key(|(_, image)| image.last_used);
@@ -307,6 +304,19 @@ impl DockerEngine {
             }
         }
         Ok(())
+    }
+
+    /// Returns the ids of the image that has `tag`, and of its copy from another node.
+    async fn images_under_tag(&self, tag: &str) -> Result<Vec<String>, OpError> {
+        let copy = super::images::tag_of_copy(tag);
+
+        let mut ids = Vec::new();
+        for name in [tag].into_iter().chain(copy.as_deref()) {
+            if let Some((id, _)) = self.image_names(name).await? {
+                ids.push(id);
+            }
+        }
+        Ok(ids)
     }
 
     /// Measures `root`, and returns whether it needs a cleanup.

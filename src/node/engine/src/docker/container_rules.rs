@@ -223,25 +223,30 @@ impl Rules {
         let mut sources = Vec::new();
         let mut redirects = Vec::new();
         let mut subnets = Vec::new();
-        let mut has_links = false;
+        let mut has_user_links = false;
         for (name, endpoint) in inspect.network_settings.as_ref()?.networks.as_ref()? {
             let source: Ipv4Addr = endpoint.ip_address.as_ref()?.parse().ok()?;
             sources.push(source);
+
             let mut links = endpoint.links.iter().flatten();
-            has_links |= links.any(|link| !is_hiding_link(link));
+            if links.any(|link| !is_hiding_link(link)) {
+                has_user_links = true;
+            }
             if name == DEFAULT_NETWORK {
                 continue;
             }
 
-            // Only the engine has the names of a local network.
+            // A container on a network without the router gets no rules, because only the engine
+            // resolves the names on that network.
             let network = networks.iter().find(|network| network.name == *name)?;
-            routed_id(network, owner)?;
+            let _cluster_network = routed_id(network, owner)?;
             let router = network.router?;
             redirects.push((network.internal, Redirect { source, router }));
             subnets.extend_from_slice(&network.subnets);
         }
         sources.sort_unstable();
 
+        // The container's *own servers* are its DNS servers other than the router.
         let is_router = |server: &String| {
             let mut routers = redirects.iter().map(|(_, redirect)| redirect.router);
             routers.any(|router| router.to_string() == *server)
@@ -249,13 +254,14 @@ impl Rules {
         let mut own_servers = host.dns.clone().unwrap_or_default();
         own_servers.retain(|server| !is_router(server));
 
-        // Until the router has the container's record, only a query from a network that is not
-        // internal is forwarded to the outside.
+        // Prefer a network that is not internal. Until the router has the container's record, it
+        // forwards only the queries from such a network to the outside.
         let (is_internal, redirect) = redirects
             .iter()
             .min_by_key(|(is_internal, redirect)| (*is_internal, redirect.router))?;
 
-        // The router has the own servers only of a task that reaches the outside through overlays.
+        // The router queries the own servers only for a task that reaches the outside through
+        // overlays.
         let config = inspect.config.as_ref();
         let labels = config.and_then(|config| config.labels.as_ref());
         let is_task = labels.is_some_and(|labels| labels.contains_key(LABEL_TASK));
@@ -265,7 +271,9 @@ impl Rules {
             && !*is_internal
             && outside_dns_servers(&own_servers, &subnets).is_some();
 
-        let needs_engine = has_links || (!own_servers.is_empty() && !router_queries_own_servers);
+        // There is no redirect if only the engine's resolver can answer some queries.
+        let engine_queries_own_servers = !own_servers.is_empty() && !router_queries_own_servers;
+        let needs_engine = has_user_links || engine_queries_own_servers;
         Some(Self {
             sources,
             redirect: (!needs_engine).then_some(*redirect),

@@ -1,10 +1,11 @@
-//! The files of [content](peer_model::images::pushed::content) that a container mounts.
+//! Mounts of [content](peer_model::images::pushed::content): the files of a project, which
+//! `peer deploy` has pushed as an image.
 //!
 //! Docker before version 28 cannot mount an image. Each mount therefore gets a volume of its own,
 //! which the engine fills when it creates a *helper container* of the image. The helper never runs.
 //!
 //! Invariant: a volume is filled just before its container is created, and is removed with that
-//! container. No container can therefore find a volume that an interrupted copy has left.
+//! container. No container can therefore find a volume that is only partly filled.
 
 use super::files::label_for_containers;
 use super::images::tag_of_copy;
@@ -38,13 +39,21 @@ const LABEL_CONTAINER: &str = "peer.content.container";
 /// The time limit for removing orphans, which delays the agent's first list of containers.
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the agent knows about its volumes of content.
+/// The state of the cleanup of this node's volumes of content.
 #[derive(Default)]
 pub(super) struct ContentVolumes {
     /// Set once [`DockerEngine::remove_orphaned_content`] has run.
     orphans_removed: AtomicBool,
     /// While this is false, the removal of a container needs no search for its volumes.
     may_exist: AtomicBool,
+}
+
+/// Whether the node had any volume of content before a removal.
+enum VolumeSearch {
+    /// It had none.
+    NoneFound,
+    /// It had at least one, which may have been removed or kept.
+    Found,
 }
 
 /// Returns the name of a mount's volume. It has the form of an anonymous volume's name, so lists of
@@ -89,7 +98,10 @@ impl DockerEngine {
         }
 
         self.inner.content.may_exist.store(true, Ordering::Relaxed);
+
+        // An interrupted attempt to create this container may have left partly filled volumes.
         self.remove_content(owner, &plan.name).await;
+
         let mount_points = self.mount_points(plan).await?;
 
         for (index, mount) in mounts.iter().enumerate() {
@@ -108,7 +120,8 @@ impl DockerEngine {
             };
             if content.is_file {
                 let file = self.volume_directory(&volume).await?.join(FILE_NAME);
-                // The copy has the helper's private label, and the engine relabels only volumes.
+                // A single file is bind-mounted from the volume. It has the helper's private
+                // SELinux label, and the engine relabels only volumes.
                 label_for_containers(&file);
                 local.kind = MountKind::Bind;
                 local.source = Some(file.display().to_string());
@@ -185,24 +198,9 @@ impl DockerEngine {
         let container = &plan.spec.container;
         let mut points = BTreeMap::new();
 
-        let image = self.resolve_image(&container.image).await;
-        let copy = tag_of_copy(&image);
-        for name in std::iter::once(image).chain(copy) {
-            let Ok(image) = self
-                .client(CALL_TIMEOUT)?
-                .inspect_image(&name, None::<InspectImageOptions>)
-                .await
-            else {
-                continue;
-            };
-
-            let volumes = image.config.and_then(|config| config.volumes);
-            for path in volumes.into_iter().flatten() {
-                points.insert(PathBuf::from(path), EntryType::Directory);
-            }
-            break;
+        for path in self.volumes_declared_by(&container.image).await? {
+            points.insert(path, EntryType::Directory);
         }
-
         for mount in &container.mounts {
             points.insert(PathBuf::from(&mount.target), mount_point_type(mount));
         }
@@ -210,6 +208,27 @@ impl DockerEngine {
             points.insert(PathBuf::from(&resolved.file.target), EntryType::Regular);
         }
         Ok(points)
+    }
+
+    /// Returns the paths that a spec's image declares with `VOLUME`. The list is empty if the image
+    /// cannot be inspected.
+    async fn volumes_declared_by(&self, spec_image: &str) -> Result<Vec<PathBuf>, OpError> {
+        // An image that came from another node has only its local tag.
+        let image = self.resolve_image(spec_image).await;
+        let local_tag = tag_of_copy(&image);
+
+        for name in std::iter::once(image).chain(local_tag) {
+            let inspected = self
+                .client(CALL_TIMEOUT)?
+                .inspect_image(&name, None::<InspectImageOptions>)
+                .await;
+
+            if let Ok(found) = inspected {
+                let paths = found.config.and_then(|config| config.volumes);
+                return Ok(paths.into_iter().flatten().map(PathBuf::from).collect());
+            }
+        }
+        Ok(Vec::new())
     }
 
     /// Adds the mount points below `target` that `volume` lacks. The engine cannot create them in a
@@ -224,16 +243,18 @@ impl DockerEngine {
         let helper = helper_name(volume);
         let top = Path::new("/").join(CONTENT_DIR);
 
-        // A mount point inside another nested mount belongs to that mount.
-        let mut outer: Option<&Path> = None;
+        // The points are sorted, so those inside a nested mount directly follow that mount.
+        let mut nested_mount: Option<&Path> = None;
         for (point, kind) in points {
             let Ok(relative) = point.strip_prefix(target) else {
                 continue;
             };
-            if relative == Path::new("") || outer.is_some_and(|outer| point.starts_with(outer)) {
+            let is_target_itself = relative == Path::new("");
+            let is_in_nested_mount = nested_mount.is_some_and(|mount| point.starts_with(mount));
+            if is_target_itself || is_in_nested_mount {
                 continue;
             }
-            outer = Some(point);
+            nested_mount = Some(point);
 
             let options = ContainerArchiveInfoOptionsBuilder::default()
                 .path(&top.join(relative).to_string_lossy())
@@ -260,7 +281,7 @@ impl DockerEngine {
     }
 
     /// Removes the helper containers of `plan`, which keep `docker volume prune` from removing the
-    /// volumes until the container exists. Also removes the volumes if it was not created.
+    /// volumes until the container exists. Also removes the volumes if the container is missing.
     pub(super) async fn release_content(&self, owner: ContainerOwner, plan: &ContainerPlan) {
         let mut mounts = Vec::from_iter(&plan.spec.container.mounts);
         mounts.retain(|mount| mount.content().is_some());
@@ -268,7 +289,8 @@ impl DockerEngine {
             return;
         }
 
-        if let Ok(None) = self.inspect(&plan.name).await {
+        let is_container_missing = matches!(self.inspect(&plan.name).await, Ok(None));
+        if is_container_missing {
             return self.remove_content(owner, &plan.name).await;
         }
 
@@ -308,19 +330,23 @@ impl DockerEngine {
         let is_unused = |user: &str| containers.iter().all(|container| container.name != user);
         let removing = self.remove_content_volumes(owner, is_unused);
 
-        if let Ok(Ok(0)) = tokio::time::timeout(ORPHAN_TIMEOUT, removing).await {
+        // After a timeout or an error, volumes may still exist.
+        let result = tokio::time::timeout(ORPHAN_TIMEOUT, removing).await;
+        if let Ok(Ok(VolumeSearch::NoneFound)) = result {
             state.may_exist.store(false, Ordering::Relaxed);
         }
     }
 
-    /// Removes each volume for whose container's name `is_unused` returns true. Returns the number
-    /// of all volumes of content that the node had.
+    /// Removes each volume for whose container's name `is_unused` returns true.
     async fn remove_content_volumes(
         &self,
         owner: ContainerOwner,
         is_unused: impl Fn(&str) -> bool,
-    ) -> Result<usize, OpError> {
+    ) -> Result<VolumeSearch, OpError> {
         let volumes = self.content_volumes(owner).await?;
+        if volumes.is_empty() {
+            return Ok(VolumeSearch::NoneFound);
+        }
 
         for volume in &volumes {
             let user = volume.labels.get(LABEL_CONTAINER);
@@ -340,7 +366,7 @@ impl DockerEngine {
             }
         }
 
-        Ok(volumes.len())
+        Ok(VolumeSearch::Found)
     }
 
     async fn content_volumes(&self, owner: ContainerOwner) -> Result<Vec<Volume>, OpError> {

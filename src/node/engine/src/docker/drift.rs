@@ -134,6 +134,13 @@ impl ContainerHistory {
 
     /// Records the container's networks. Returns true if it is running and has lost one.
     fn track_networks(&mut self, summary: &ContainerSummary) -> bool {
+        if summary.state != Some(ListState::RUNNING) {
+            return false;
+        }
+        if has_any_network(summary) {
+            self.had_network = true;
+        }
+
         let Some(network) = self.lost_network(summary) else {
             return false;
         };
@@ -150,16 +157,8 @@ impl ContainerHistory {
     }
 
     /// Returns a network that a running container has left, or on which it has the wrong address.
-    fn lost_network<'a>(&mut self, summary: &'a ContainerSummary) -> Option<&'a str> {
-        if summary.state != Some(ListState::RUNNING) {
-            return None;
-        }
-
+    fn lost_network<'a>(&self, summary: &'a ContainerSummary) -> Option<&'a str> {
         let endpoints = summary.network_settings.as_ref()?.networks.as_ref();
-        let has_network = endpoints.is_some_and(|endpoints| !endpoints.is_empty());
-        if has_network {
-            self.had_network = true;
-        }
 
         let entries = label(summary, LABEL_NETWORKS)
             .unwrap_or_default()
@@ -172,8 +171,14 @@ impl ContainerHistory {
         }
 
         // The label omits the engine's default network, because an engine may have none.
-        (self.had_network && !has_network).then_some("default")
+        (self.had_network && !has_any_network(summary)).then_some("default")
     }
+}
+
+fn has_any_network(summary: &ContainerSummary) -> bool {
+    let settings = summary.network_settings.as_ref();
+    let endpoints = settings.and_then(|settings| settings.networks.as_ref());
+    endpoints.is_some_and(|endpoints| !endpoints.is_empty())
 }
 
 /// Returns a container's name. A link from another container adds one of the form `/OTHER/ALIAS`.

@@ -1,4 +1,9 @@
 //! Saves and loads images, and fetches them from other nodes. See [`crate::images`].
+//!
+//! - A *pinned* reference has a digest.
+//! - A *copy* is an image that came from another node. The engine has it under a *local tag*.
+//! - Nodes exchange an image that has only a tag under a *tag alias*: a reference whose digest is
+//!   derived from the name and the tag.
 
 use super::pull::local_name;
 use super::{CALL_TIMEOUT, DockerEngine, lock, status, to_op_error};
@@ -343,8 +348,11 @@ impl DockerEngine {
         pinned.unwrap_or_else(|| image.to_owned())
     }
 
-    /// Gets a copy of an image that has only a tag. A node that has the tag itself comes first,
-    /// because the image may have been rebuilt there.
+    /// Gets a copy of an image that has only a tag. The sources are, in this order:
+    ///
+    /// 1. A node that has the tag itself, because the image may have been rebuilt there.
+    /// 2. An earlier copy on this node.
+    /// 3. A copy on another node.
     pub(super) async fn fetch_tag_from_peers(&self, image: &str) -> Result<(), ImageError> {
         let alias = ImageRef::parse(image).tag_alias();
         self.mark_image_used(&alias).await;

@@ -200,6 +200,8 @@ impl LinkTracker {
         devices
     }
 
+    /// Updates the histories, and finds the broken containers. A lost device counts at once, and
+    /// any other fault after [`MAX_DOWNTIME`].
     fn update(&mut self, links: Vec<Link>, kernel: &KernelState, now: Instant) {
         let mut previous = std::mem::take(&mut self.histories);
         self.broken.clear();
@@ -212,12 +214,15 @@ impl LinkTracker {
 
             let mut history = previous.remove(&link).unwrap_or_default();
             let is_broken = if kernel.has_route(link.address) {
+                // `None` if the ARP table has no entry for the address.
                 let answers = kernel.neighbors.get(&link.address).copied();
                 history.has_answered |= answers == Some(true);
 
+                // A missing answer counts only after an earlier answer, or if a device is missing.
                 let should_answer = history.has_answered || devices == Some(Devices::Absent);
                 should_answer && answers == Some(false)
             } else {
+                // A missing route counts only for the bridge of a cluster network.
                 link.is_on_cluster_network
             };
 

@@ -119,6 +119,7 @@ struct Inner {
     files: files::MountedFiles,
     content: content::ContentVolumes,
     networks: networks::NetworkState,
+    /// The networks that this node reports as in use, even if no container is on them yet.
     requests: attachments::Requests,
     /// Receives the problems that container lists show.
     problems: OnceLock<ProblemReporter>,
@@ -244,7 +245,8 @@ impl DockerEngine {
         self.release_content(owner, plan).await;
 
         if created.is_err() {
-            // When these requests end, the bridges are removed unless a retry has used them.
+            // The failed attempt may have created bridges. A dropped request ends a few seconds
+            // later, which removes its bridge unless a retry has used it.
             for network in &plan.networks {
                 if network.overlay.is_some() {
                     drop(NetworkRequest::new(self.clone(), network.id));
@@ -283,7 +285,7 @@ impl DockerEngine {
             files.push(resolv_conf);
         }
 
-        // The files are otherwise removed only with their container.
+        // After a failure, no container exists whose removal would delete the files.
         if let Err(error) = self
             .create_container(owner, plan, files, hides_dns_options)
             .await
@@ -298,6 +300,9 @@ impl DockerEngine {
 
     /// Sends the create request, with `files` as further mounts. Also succeeds if the same attempt
     /// of the task has a container.
+    ///
+    /// With `hides_dns_options`, the engine gets neutral DNS options, because the container's own
+    /// are in a mounted `resolv.conf`. See [`dns`].
     async fn create_container(
         &self,
         owner: ContainerOwner,

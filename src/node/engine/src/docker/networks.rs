@@ -3,8 +3,9 @@
 //! A bridge is created for its first local container and removed after its last local container. A
 //! bridge has the label `peer.network`. A network without that label is never modified.
 //!
-//! On a node with a [`Router`], a container is created only after the router has connected to all
-//! of its bridges. Without one, bridges are local to the node.
+//! The node's [`Router`] connects its bridges to the other nodes. A container is created only after
+//! the router has connected to all of the container's bridges. Without a router, bridges are local
+//! to the node.
 //!
 //! A node-local network, such as one with the driver `macvlan`, has the same lifetime and labels as
 //! a bridge, but is never connected to the router.
@@ -720,6 +721,9 @@ pub(super) fn network_names(container: &ContainerSummary) -> Vec<String> {
 }
 
 /// Returns true if `container` prevents this kind of removal of its bridge.
+///
+/// A running container always does. A task's container also does before its start, but not after
+/// its exit. A standalone container that does not run prevents only an optional removal.
 fn keeps_bridge(container: &ContainerSummary, removal: Removal) -> bool {
     match container.state {
         // An exited task container is kept only for its logs.

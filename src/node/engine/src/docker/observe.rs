@@ -66,7 +66,7 @@ struct CacheState {
 }
 
 struct Entry {
-    /// Whether the entry has not been invalidated.
+    /// Whether a list may reuse the entry instead of inspecting the container again.
     fresh: bool,
     /// The container's list status when it was inspected.
     list_status: ListStatus,
@@ -146,11 +146,12 @@ impl InspectionCache {
     /// Caches an inspection, unless the container was invalidated after `requested_at`. In that
     /// case the result may be stale.
     fn insert(&self, requested_at: u64, list_status: ListStatus, observed: ObservedContainer) {
-        // After a pause, no event and no change of the list shows that the checks keep failing.
-        let unchecked = ContainerState::Running {
+        // The result for a container that awaits a check after a pause is not reused. No event and
+        // no change of the list would show that its checks keep failing.
+        let starting = ContainerState::Running {
             health: Health::Starting,
         };
-        let fresh = list_status.health != Health::Unhealthy || observed.state != unchecked;
+        let awaits_check = list_status.health == Health::Unhealthy && observed.state == starting;
 
         self.with_state(|state| {
             let invalidated_at = state.invalidated_at.get(&observed.id);
@@ -159,7 +160,7 @@ impl InspectionCache {
             }
 
             let entry = Entry {
-                fresh,
+                fresh: !awaits_check,
                 list_status,
                 observed,
             };
@@ -375,7 +376,8 @@ fn from_list_entry(owner: ContainerOwner, summary: &ContainerSummary) -> Option<
         ListState::PAUSED => ContainerState::Running {
             health: Health::Paused,
         },
-        // Only an inspection can distinguish a failed check from the remains of a pause.
+        // The engine also marks a container as unhealthy when it pauses it. Only an inspection can
+        // distinguish that from failed checks.
         ListState::RUNNING | ListState::STOPPING if health == Health::Unhealthy => {
             ContainerState::Running {
                 health: Health::Starting,

@@ -236,13 +236,13 @@ impl DockerEngine {
 
         loop {
             let Ok(line) = timeout(current_timeout, progress.next()).await else {
-                // The engine may have queued this pull behind others that are making progress. The
-                // short wait for a first response is not extended. It is the only timeout below
-                // `timeouts.progress`.
+                // The engine may have queued this pull behind others that are making progress. That
+                // extends every wait except the short one for a first response.
+                let is_short_first_wait = current_timeout < timeouts.progress;
                 let last_progress = *self.inner.pulls.last_progress();
                 let has_any_progress =
                     last_progress.is_some_and(|at| at.elapsed() < current_timeout);
-                if has_any_progress && current_timeout >= timeouts.progress {
+                if has_any_progress && !is_short_first_wait {
                     continue;
                 }
 

@@ -3,8 +3,9 @@
 //! The agent may have no access to the engine's files, and it may be unable to pull an image. It
 //! therefore mounts a volume in a *helper container* of an empty image, which is never started.
 //!
-//! The labels of a volume cannot change, so the name of the helper container records the
-//! [`CopyState`]. The container also keeps `docker volume prune` from removing the copy.
+//! A *copy* is a volume that was written from an archive, and that no task has used yet. The labels
+//! of a volume cannot change, so the name of the helper container records the [`CopyState`]. The
+//! container also keeps `docker volume prune` from removing the copy.
 //!
 //! A volume's name can stand for a [host directory](super::directories), or for an
 //! [adopted volume](super::anonymous_volumes).
@@ -58,6 +59,11 @@ fn helper_name(volume: &str, state: Option<CopyState>) -> String {
         Some(CopyState::Unused) => "unused",
     };
     format!("peer-volume-{role}.{volume}")
+}
+
+/// Returns the name of a volume's *reader*: the helper container that records no state.
+fn reader_name(volume: &str) -> String {
+    helper_name(volume, None)
 }
 
 /// Returns whether `container` is a helper container.
@@ -187,7 +193,9 @@ impl DockerEngine {
 
         for container in self.containers_mounting(volume).await? {
             let label = |key: &str| container.labels.as_ref()?.get(key).map(String::as_str);
-            if label(LABEL_TASK).is_none() || owned_task(owner, label).is_some() {
+            let is_other_nodes_task =
+                label(LABEL_TASK).is_some() && owned_task(owner, label).is_none();
+            if !is_other_nodes_task {
                 continue;
             }
 
@@ -282,7 +290,7 @@ impl DockerEngine {
             .build();
         let info = self
             .client(CALL_TIMEOUT)?
-            .get_container_archive_info(&helper_name(name, None), Some(options))
+            .get_container_archive_info(&reader_name(name), Some(options))
             .await;
         self.close_volume(name).await?;
 
@@ -332,7 +340,7 @@ impl DockerEngine {
     /// Starts to read a volume. [`Self::close_volume`] must follow.
     pub(crate) async fn open_volume(&self, name: &str) -> Result<ArchiveStream, OpError> {
         self.create_reader(name).await?;
-        self.download(&helper_name(name, None), &format!("/{MOUNT_DIR}/."))
+        self.download(&reader_name(name), &format!("/{MOUNT_DIR}/."))
     }
 
     async fn create_reader(&self, name: &str) -> Result<(), OpError> {
@@ -340,8 +348,7 @@ impl DockerEngine {
             Some(path) => self.mount_for_reading(&path).await?,
             None => mount_volume(&self.engine_name(name), None),
         };
-        self.create_helper_named(&helper_name(name, None), mount)
-            .await
+        self.create_helper_named(&reader_name(name), mount).await
     }
 
     /// Returns the archive of a path in a helper container.
@@ -419,8 +426,7 @@ impl DockerEngine {
         let writer = helper_name(name, Some(CopyState::Incomplete));
         let host_path = directory_of(name);
         if let Some(path) = &host_path {
-            self.unwrap_file(&writer, &helper_name(name, None), path)
-                .await?;
+            self.unwrap_file(&writer, &reader_name(name), path).await?;
         }
 
         let directory = self.volume_directory(name).await?;
@@ -441,6 +447,7 @@ impl DockerEngine {
         renamed.map_err(|error| to_op_error(&error))
     }
 
+    /// Turns an unused copy into an ordinary volume, by removing the helper that marks it.
     pub(crate) async fn commit_copy(&self, name: &str) -> Result<(), OpError> {
         self.remove_helper(name, Some(CopyState::Unused)).await
     }
@@ -455,7 +462,7 @@ impl DockerEngine {
         }
 
         if let Some(path) = directory_of(&volume.name) {
-            let helper = helper_name(&volume.name, None);
+            let helper = reader_name(&volume.name);
             return self.clear_directory(&helper, &path).await;
         }
 

@@ -1,5 +1,8 @@
 //! The ledger of this node's volumes, in a file of the agent's data directory.
 //!
+//! It records the incomplete copies, the adopted anonymous volumes, and the volume that has the
+//! data of each *binding*. A binding is the cluster's record of the node that has a volume's data.
+//!
 //! The engine cannot store these facts. A prune removes any container or volume that would mark
 //! them, and creating such a marker needs space on a disk that a failed copy may have filled.
 
@@ -39,6 +42,7 @@ impl Identity {
         }
     }
 
+    /// Returns whether both can be the same volume. An unknown time of creation matches any other.
     fn matches(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Created(None), Self::Created(_)) | (Self::Created(_), Self::Created(None)) => {
@@ -109,7 +113,9 @@ impl Entries {
         };
 
         match (found, &copy.id) {
+            // A missing volume is incomplete only during its replacement.
             (None, _) => copy.replaced.is_some(),
+            // Without an id, the copy cannot be distinguished from another volume of its name.
             (Some(_), None) => true,
             (Some(found), Some(id)) => matches!(found, Identity::Copy(other) if other == id),
         }
@@ -135,7 +141,7 @@ impl Entries {
     }
 
     /// Compares the engine's volume with the data of `binding`. The first complete volume that is
-    /// found under a binding is recorded as its data.
+    /// found under a binding is recorded as its data. Returns `None` if no data was lost.
     pub fn check(
         &mut self,
         binding: &VolumeBinding,
@@ -183,7 +189,8 @@ impl Entries {
         names
     }
 
-    /// Forgets the data of the volumes that are not among `bindings`.
+    /// Forgets the data of the volumes that are not among `bindings`. Keeps the entries on which
+    /// [`Self::released_replacements`] depends.
     pub fn keep_only(&mut self, bindings: &[VolumeBinding]) {
         let released = self.released_replacements(bindings);
         self.bound.retain(|name, _| {

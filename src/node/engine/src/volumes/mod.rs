@@ -1,11 +1,15 @@
 //! Volumes and host directories: listing them, and copying their content as tar archives.
 //!
-//! A volume that is written from an archive has a [`CopyState`] until a task uses it. A task never
-//! starts on an incomplete copy, and a copy that no task has used can be replaced without losing
-//! data.
+//! A volume that is written from an archive is a *copy*, with a [`CopyState`], until a task uses
+//! it. A task never starts on an incomplete copy, and a copy that no task has used can be replaced
+//! without losing data.
 //!
 //! The engine stores that state, but a prune can remove it. The `ledger` therefore also records
 //! which copies are incomplete, and which volume has the data of each binding.
+//!
+//! - A *binding* is the cluster's record of the node that has a volume's data.
+//! - A *replacement* removes a volume, and then writes a copy under its name.
+//! - A *pre-copy* sends a volume's large files while its tasks still run.
 
 mod adoption;
 mod archive;
@@ -660,6 +664,7 @@ impl Volumes {
             self.remove_from_engine(&volume).await?;
         }
 
+        // The entry of a replacement stays, so that no task starts without the data.
         let mut ledger = self.ledger.lock().await;
         let copy = ledger.entries.incomplete.get(name);
         if copy.is_some_and(|copy| copy.replaced.is_none()) {

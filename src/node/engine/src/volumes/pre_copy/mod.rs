@@ -161,6 +161,7 @@ impl PreCopy {
         Ok(pre_copy)
     }
 
+    /// Writes a file to the temporary directory, unless it is already there or cannot be opened.
     fn add(&mut self, entry: &Entry, writer: &mut ArchiveWriter) -> io::Result<()> {
         let id = FileId::of(&entry.metadata);
         if self.files.contains_key(&id) {
@@ -171,10 +172,9 @@ impl PreCopy {
         };
 
         let name = self.name_of(id);
-        if writer
-            .append_file(name.as_bytes(), entry, &content)
-            .is_err()
-        {
+        let appended = writer.append_file(name.as_bytes(), entry, &content);
+        if appended.is_err() {
+            // An empty entry replaces the damaged one. The final pass writes the file again.
             return writer.append_empty(&name, EntryType::Regular);
         }
 
@@ -221,6 +221,7 @@ impl PreCopy {
             return Ok(());
         }
 
+        // Each copy counts as outdated until the walk finds its file unchanged.
         let mut outdated = std::mem::take(&mut self.files);
         let (_, walk) = Walk::start(&self.root)?;
         for (index, entry) in walk.enumerate() {
@@ -305,6 +306,7 @@ fn is_worth_copying(metadata: &Metadata, change_times: ChangeTimes) -> bool {
     change_times.reveal_next_change(metadata)
 }
 
+/// Flushes `writer` at regular numbers of `entries`, so that a long walk is not taken for a stall.
 fn show_progress(entries: usize, writer: &mut ArchiveWriter) -> io::Result<()> {
     if entries.is_multiple_of(FLUSH_ENTRIES) {
         writer.flush()?;
