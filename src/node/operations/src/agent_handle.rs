@@ -1,4 +1,8 @@
 //! Channel handle to the agent loop, for write requests and read-only queries.
+//!
+//! Two other things accompany the handle. [`AgentCondition`] is the state that tasks can read
+//! without waiting for the loop. Task-local values carry the client and its options from an HTTP
+//! handler to [`AgentHandle::request`].
 
 use parking_lot::Mutex;
 use peer_core::Core;

@@ -6,7 +6,8 @@
 //! # Invariants
 //!
 //! - A load changes no volume, no binding and no task of the service.
-//! - The instance is an attached command, so the leader stops it if this agent is lost.
+//! - The instance is a job that needs regular signals from this agent, so the leader stops it if
+//!   this agent is lost.
 
 use super::command::TaskCommand;
 use super::command_error::CommandError;
@@ -298,7 +299,8 @@ fn image_volumes<'a>(inspected: &'a Inspected, task: &TaskView) -> Vec<&'a str> 
     paths
 }
 
-/// Returns the path of `volume` in the instance.
+/// Returns the path of `volume` in the instance. If it has no path, it is the only one of the
+/// volumes `of_image`, which the image declares.
 fn volume_path(
     volume: &DumpedVolume,
     inspected: &Inspected,
@@ -348,6 +350,8 @@ fn has_public_listener(table: &str) -> bool {
         let [_, local, _, LISTENING, ..] = fields[..] else {
             return false;
         };
+
+        // The address in `ADDRESS:PORT` has only zeros if it stands for all addresses.
         local.trim_start_matches('0').starts_with(':')
     })
 }
@@ -401,9 +405,10 @@ async fn check_not_empty(
     for path in paths.values() {
         let archive = container.archive(path).await?;
 
-        // A longer archive exceeds the limit. A broken one fails again when it is copied.
-        let reading = body::read(archive, EMPTY_ARCHIVE_BYTES);
-        if reading.await.is_err() {
+        // The read fails if the archive is longer than an empty one. A broken archive also passes
+        // this check, but fails again when it is copied.
+        let has_files = body::read(archive, EMPTY_ARCHIVE_BYTES).await.is_err();
+        if has_files {
             return Ok(());
         }
     }

@@ -1,5 +1,9 @@
 //! The run of one backup or check.
 //!
+//! A backup stores *dumps* and *archives*. A dump is the output of a command or the cluster's
+//! state, and an archive has the files of a volume. An upload is *confirmed* once restic has stored
+//! it as a snapshot. A *hold* keeps the tasks of a volume stopped.
+//!
 //! # Invariants
 //!
 //! - No task is stopped, and no command runs, before restic has locked the repository.
@@ -123,7 +127,7 @@ impl<'a> OperationRun<'a> {
             Job::Check { prune, read_data } => self.limit(self.check(*prune, *read_data)).await,
         };
 
-        // Other machines would have to wait for the lock to expire.
+        // A killed restic leaves its lock, and other machines would have to wait for it to expire.
         if let Err(OperationError::Restic(peer_restic::Error::Killed(_))) = result
             && let Ok(restic) = self.restic().await
         {
@@ -172,6 +176,7 @@ impl<'a> OperationRun<'a> {
         let restic = self.restic().await?;
         let mut sources = self.limit(self.find_sources(job)).await?;
 
+        // Start all uploads first, so that restic locks the repository before any task is affected.
         let mut dumps = Batch::default();
         let mut archives = Batch::default();
         for labels in self.labels(job).await? {
@@ -184,6 +189,8 @@ impl<'a> OperationRun<'a> {
                 .push(self.limit(restic.upload(&labels)).await?);
             batch.labels.push(labels);
         }
+
+        // A volume that has only a dump is not read.
         sources.retain(|source| {
             let content = Content::Volume(source.name.to_owned());
             archives.labels.iter().any(|other| other.content == content)

@@ -116,8 +116,10 @@ impl ForwardService {
     pub async fn serve(&self, from: NodeId, send: SendStream, recv: RecvStream) {
         let stopped = send.stopped();
         let client_gone = async {
-            // The client has received all output. It may still send, after the task's half-close.
-            if matches!(stopped.await, Ok(None)) {
+            // A client that has received all output is not gone. It may still send, after the
+            // task's half-close.
+            let has_received_all = matches!(stopped.await, Ok(None));
+            if has_received_all {
                 std::future::pending::<()>().await;
             }
         };

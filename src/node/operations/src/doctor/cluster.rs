@@ -43,8 +43,9 @@ pub fn node_findings(snapshot: &Snapshot, reports: &Reports) -> Vec<Finding> {
     for node in &snapshot.nodes {
         let own = match reports.get(&node.id) {
             Some(Some(report)) => report.findings.clone(),
-            Some(None) if node.liveness < Liveness::Away => vec![unresponsive(node)],
-            // A node that is down or away has a condition.
+            Some(None) if is_live(node) => vec![unresponsive(node)],
+            // A node that is down or away has a condition. `cluster_findings` reports a live node
+            // that was not reached.
             _ => continue,
         };
 
@@ -53,6 +54,11 @@ pub fn node_findings(snapshot: &Snapshot, reports: &Reports) -> Vec<Finding> {
     }
 
     findings
+}
+
+/// Returns true if a node is neither away nor down.
+fn is_live(node: &NodeView) -> bool {
+    node.liveness < Liveness::Away
 }
 
 /// Reports a live node that did not respond to the checks.
@@ -83,7 +89,7 @@ pub fn cluster_findings(
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
     for node in &snapshot.nodes {
-        if !reports.contains_key(&node.id) && node.liveness < Liveness::Away {
+        if !reports.contains_key(&node.id) && is_live(node) {
             let finding = Finding::warning(
                 Check::Agent,
                 "the node was not checked within the time limit",
@@ -142,7 +148,7 @@ impl<'a> LiveNodes<'a> {
         let by_id = snapshot
             .nodes
             .iter()
-            .filter(|node| node.liveness < Liveness::Away)
+            .filter(|node| is_live(node))
             .map(|node| (node.id.to_string(), node))
             .collect();
         Self { snapshot, by_id }

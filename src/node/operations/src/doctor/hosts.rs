@@ -4,6 +4,9 @@
 //! The checks run on a node, which may see other DNS records and firewalls than clients and the CA
 //! do. All findings are therefore warnings.
 //!
+//! The *edge* is the nodes' proxy for the routes. A *challenge* is a request like that with which
+//! an ACME CA validates a host. A correct response shows that an address leads to the edge.
+//!
 //! Each step has a time limit and a limit on concurrency, and hosts with the same problem share a
 //! finding. Neither the duration nor the size of the report grows with the number of hosts.
 
@@ -79,6 +82,7 @@ pub(super) fn used_ports(query: Query<'_>) -> Vec<u16> {
     let modes = query.route_hosts();
     let settings = query.edge_settings();
 
+    // `Off` is the lowest mode, so it is the maximum only if no route uses TLS.
     match modes.values().max() {
         None => Vec::new(),
         Some(TlsMode::Off) => vec![settings.http_port],

@@ -168,7 +168,7 @@ impl DoctorService {
             ));
         }
 
-        // A node whose disk fails cannot replicate its conditions.
+        // Include this node's conditions, because it cannot replicate them if its disk fails.
         for condition in conditions {
             findings.push(Finding {
                 nodes: Vec::new(),
@@ -196,7 +196,8 @@ impl DoctorService {
         hosts::check_hook(&path).await
     }
 
-    /// Returns whether this node passes a barrier. A busy node gets several attempts.
+    /// Returns whether this node catches up with the leader's log in time. A busy node gets several
+    /// attempts.
     async fn catches_up(&self) -> bool {
         const ATTEMPTS: usize = 3;
 

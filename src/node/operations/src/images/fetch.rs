@@ -2,6 +2,9 @@
 //!
 //! The node queries the likely sources, and reads from the first one that has the image and is not
 //! busy. A source that fails is not tried again for this fetch.
+//!
+//! A worker is not trusted. Its archive is verified against the record of a pushed image, or else
+//! against a full node's description of the image.
 
 use super::protocol::{Peer, Request, Response, max_archive_bytes, receive_archive};
 use super::{ImageService, available_peers};
@@ -167,6 +170,14 @@ struct SearchResult {
     should_retry: bool,
 }
 
+/// The result of a request for an image's archive that has not failed.
+enum ReadOutcome {
+    /// This node's engine has the image now.
+    Loaded,
+    /// The source is at its limit of requests or of transfers.
+    SourceBusy,
+}
+
 /// The parameters of one fetch.
 struct Fetch<'a> {
     service: &'a ImageService,
@@ -201,11 +212,13 @@ impl Fetch<'_> {
             for source in sources {
                 let host = &source.peer.host;
                 match self.read_from(&source).await {
-                    Ok(true) => {
+                    Ok(ReadOutcome::Loaded) => {
                         self.remember_original(&source);
                         return Ok(());
                     }
-                    Ok(false) => (self.progress)(format!("waiting to fetch the image from {host}")),
+                    Ok(ReadOutcome::SourceBusy) => {
+                        (self.progress)(format!("waiting to fetch the image from {host}"));
+                    }
                     Err(error) => {
                         tracing::warn!(
                             image = self.image,
@@ -325,12 +338,12 @@ impl Fetch<'_> {
         candidates.await.unwrap_or_default()
     }
 
-    /// Loads the image from a source. Returns false if the source is busy.
-    async fn read_from(&self, source: &Source) -> Result<bool, ImageError> {
+    /// Loads the image from a source.
+    async fn read_from(&self, source: &Source) -> Result<ReadOutcome, ImageError> {
         let request = Request::Layers(self.image.to_owned());
         let layers = match source.peer.request(&self.service.net, &request).await? {
             (Response::Layers(layers), _) => layers,
-            (Response::Busy, _) => return Ok(false),
+            (Response::Busy, _) => return Ok(ReadOutcome::SourceBusy),
             (other, _) => return Err(other.into_error()),
         };
 
@@ -349,19 +362,19 @@ impl Fetch<'_> {
         self.read_layers(source, None).await
     }
 
-    /// Loads the layers that `base` lacks. Returns false if the source is busy.
+    /// Loads the layers that `base` lacks.
     async fn read_layers(
         &self,
         Source { peer, expected }: &Source,
         base: Option<&BaseImage>,
-    ) -> Result<bool, ImageError> {
+    ) -> Result<ReadOutcome, ImageError> {
         let request = Request::Read {
             image: self.image.to_owned(),
             known_layers: base.map_or(0, |base| base.known_layers),
         };
         let stream = match peer.request(&self.service.net, &request).await? {
             (Response::Ready, client) => client.stream,
-            (Response::Busy, _) => return Ok(false),
+            (Response::Busy, _) => return Ok(ReadOutcome::SourceBusy),
             (other, _) => return Err(other.into_error()),
         };
 
@@ -390,7 +403,7 @@ impl Fetch<'_> {
             took_ms = started.elapsed().as_millis(),
             "fetched an image"
         );
-        Ok(true)
+        Ok(ReadOutcome::Loaded)
     }
 
     /// Reports that `received` of `size` bytes have arrived from `peer`.

@@ -1,6 +1,8 @@
 //! Selects the snapshots and the destination of a restore. The data then takes the path of an import.
 //!
-//! A volume is *lost* if its node is unavailable, or no longer has the data.
+//! - A volume is *lost* if its node is unavailable, or no longer has the data.
+//! - The *companions* of a volume are the other volumes that its tasks need.
+//! - A *dump* is a snapshot of a command's output, such as `pg_dump`'s, instead of the files.
 
 mod dumps;
 
@@ -115,6 +117,7 @@ impl<'a> SnapshotPicker<'a> {
         Ok(())
     }
 
+    /// Returns the snapshot for the first of `names`: the one with `id`, or else the newest.
     fn first(
         &self,
         names: &[&str],
@@ -296,13 +299,13 @@ pub async fn plan(
         None => destinations(cluster, &names, &bound),
     };
 
-    // A node with an older copy is the last choice, because that may be newer than the backup.
-    let mut first_error = None;
-    for may_overwrite in [false, true] {
-        if may_overwrite && !replace {
-            break;
-        }
+    // Only `replace` allows a second pass, which may overwrite a node's existing data. Such a node
+    // is the last choice, because its data may be newer than the backup.
+    let passes: &[bool] = if replace { &[false, true] } else { &[false] };
 
+    let mut first_error = None;
+    for &may_overwrite in passes {
+        // Only an error of the last pass is reported.
         first_error = None;
         for node in &candidates {
             match Transfer::plan_uploads(coordinator, cluster, archives, *node, may_overwrite).await
@@ -329,7 +332,7 @@ fn destinations(cluster: &Snapshot, names: &[&str], bound: &[&VolumeView]) -> Ve
         .filter_map(|candidate| candidate.endpoint.ok())
         .collect();
 
-    // A machine that has replaced the lost one has its hostname.
+    // Put the nodes with the hostname of a lost node first, because they have replaced it.
     suitable.sort_by_key(|endpoint| bound.iter().all(|view| view.hostname != endpoint.host));
     suitable
         .iter()
