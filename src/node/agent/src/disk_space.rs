@@ -1,6 +1,9 @@
 //! The tasks that measure the engine's file system and remove unused images when it fills.
 //!
 //! They are separate, so that a slow removal does not delay the report of disk pressure.
+//! [`start`] also starts the task that watches the disk of the data directory.
+//!
+//! A *copy* is an image from a push or from another node. It expires even on a disk with space.
 
 use peer_engine::docker::EngineRoot;
 use peer_engine::{AnyEngine, DockerEngine};
@@ -103,6 +106,7 @@ async fn clean_up(
     let mut expiry_at = Instant::now() + EXPIRY_INTERVAL;
 
     while triggers.changed().await.is_ok() {
+        // The engine's directory if it is short of space, and otherwise `None`.
         let root = triggers.borrow_and_update().clone();
         if root.is_some() || expiry_at <= Instant::now() {
             expiry_at = Instant::now() + EXPIRY_INTERVAL;

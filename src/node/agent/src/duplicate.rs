@@ -201,7 +201,6 @@ impl RefusedAgent {
 }
 
 /// Returns the receipt of a request that wrote nothing.
-/// Returns the reply to a request that has no object.
 pub(super) fn empty_receipt() -> WriteReceipt {
     WriteReceipt {
         id: String::new(),

@@ -691,7 +691,7 @@ impl EventLoop {
             Effect::Reply { id, reply } => self.send_reply(id, reply),
             Effect::Ban(nodes) => self.drivers.net.ban(nodes),
             Effect::Roster(entries) => self.drivers.net.update_roster(entries),
-            Effect::Notice(notice) => self.log_notice(notice),
+            Effect::Notice(notice) => self.on_notice(notice),
             Effect::Stopped => self.exit_reason = Some(self.reason_for_stop()),
         }
     }
@@ -762,8 +762,8 @@ impl EventLoop {
         request_span.in_scope(|| tracing::info!(service, change, "change accepted"));
     }
 
-    /// Counts and logs a notice. Also records a removal of this node.
-    fn log_notice(&mut self, notice: Notice) {
+    /// Counts and logs a notice. If this node was removed, also records that and stops listening.
+    fn on_notice(&mut self, notice: Notice) {
         self.observers.counters.count(&notice);
 
         match notice {
@@ -819,8 +819,11 @@ impl EventLoop {
                 // refused connection, but not after a TLS alert or an HTTP error.
                 self.drivers.mesh.stop_listening();
 
+                // The notice can precede the reply to this node's own request to leave.
                 let mut requests = self.pending_requests.values();
-                self.leaving |= requests.any(|request| request.removes_this_node);
+                if requests.any(|request| request.removes_this_node) {
+                    self.leaving = true;
+                }
 
                 if self.leaving {
                     tracing::info!(

@@ -18,6 +18,8 @@
 //! - `address` follows changes of the machine's address, and `duplicate` handles a copied data
 //!   directory.
 //! - `autolock` unlocks the node's keys, and keeps them encrypted with the current unlock key.
+//! - `disk_space` measures the engine's disk, and removes unused images.
+//! - `watchdog` stops at-most-once tasks while the agent is dead or frozen.
 //! - `doctor` checks a machine whose agent is not running.
 //! - `restore` creates a cluster from a backup.
 //! - [`trace`] records the agent's events in a file.

@@ -1,5 +1,8 @@
 //! Sends this node's alerts. Each receiver has its own task, so a slow one delays no other.
 //!
+//! An *incident* is one occurrence of an alert, with a message for its start and one for its end.
+//! The *shared* incidents are replicated, and only the leader sends them.
+//!
 //! The leader commits an incident, sends its message, and then commits the delivery. A message is
 //! therefore repeated, with the same id, only if the leader fails between the last two steps, or if
 //! a response is lost. The incidents of [local alerts](Alert::is_local) are in a file instead.
@@ -54,6 +57,7 @@ pub async fn run(agent: AgentHandle, clock: Clock, data_dir: PathBuf) {
     let mut deadline = None;
 
     while let Ok(view) = work.next(deadline).await {
+        // There is no view while this node has no receivers.
         let Some(view) = view else {
             links.clear();
             problems.set(ConditionKind::AlertsUndelivered, None);
@@ -151,7 +155,9 @@ impl ReceiverTask {
             self.send_heartbeat(view, &receiver).await;
             return;
         }
-        if !self.send(view, &receiver, &due).await {
+
+        let is_delivered = self.send(view, &receiver, &due).await;
+        if !is_delivered {
             return;
         }
 
@@ -224,7 +230,7 @@ impl ReceiverTask {
         Ok(())
     }
 
-    /// Sends a heartbeat if one is due. Otherwise this node has nothing to deliver.
+    /// Sends a heartbeat if one is due. Otherwise clears the failures, as nothing is undelivered.
     async fn send_heartbeat(&mut self, view: &AlertsView, receiver: &ReceiverView) {
         let all = view.receivers.values().map(destination);
         let interval = destination(receiver).heartbeat_interval(all);
@@ -233,9 +239,14 @@ impl ReceiverTask {
             .last_heartbeat
             .map_or(Duration::MAX, |sent| sent.elapsed());
 
-        if interval.is_none_or(|interval| elapsed < interval) {
+        let is_due = interval.is_some_and(|interval| elapsed >= interval);
+        if !is_due {
             self.clear_failures();
-        } else if self.send(view, receiver, &[]).await {
+            return;
+        }
+
+        let is_delivered = self.send(view, receiver, &[]).await;
+        if is_delivered {
             self.last_heartbeat = Some(Instant::now());
         }
     }

@@ -398,6 +398,7 @@ async fn wait_for_membership(
     requests: &mut mpsc::Receiver<StandbyRequest>,
     mut shutdown: Shutdown<'_>,
 ) -> anyhow::Result<Option<Agent>> {
+    // The open directory holds its lock. It is `None` only during an init or join.
     let mut dir = Some(dir);
     loop {
         let request = tokio::select! {
@@ -410,6 +411,7 @@ async fn wait_for_membership(
 
         let params = match command {
             StandbyCommand::InitOrJoin(params) => params,
+            // A node on standby has no keys to unlock.
             StandbyCommand::Unlock(_) => continue,
             StandbyCommand::Stop => {
                 // There is no node id to return. Here and below, sending the reply fails only if
