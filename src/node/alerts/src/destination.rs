@@ -1,6 +1,7 @@
 //! The service behind a receiver, which decides what that receiver can be sent.
 //!
-//! It is derived from the URL for each message, and is never stored.
+//! The service is derived from the URL for each message, and is never stored. A *monitor* is a
+//! service that treats each request as a success or a failure, and may expect regular heartbeats.
 //!
 //! Invariant: while an alert fires, a monitor of heartbeats gets no request that counts as a success.
 
@@ -95,6 +96,7 @@ impl<'a> Destination<'a> {
             }
         }
         if has_firing(&alerts) {
+            // An `OtherMonitor` could count any request as a success, so it gets none.
             return (service != Service::OtherMonitor).then_some(alerts);
         }
 

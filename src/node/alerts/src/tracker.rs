@@ -1,5 +1,8 @@
 //! The timers that turn the alerts of one receiver into incidents.
 //!
+//! An *alert* is a problem that exists now. Once it has lasted for the receiver's delay, it becomes
+//! an *incident*, which causes a firing message and later a resolved message.
+//!
 //! The list of incidents is durable, and the timers are not. Losing them only delays a message.
 //!
 //! # Invariants
@@ -75,6 +78,7 @@ impl Tracker {
 
     /// Resolves and opens the incidents that are due. `delay` is the receiver's setting.
     pub fn advance(&self, incidents: &mut Vec<Incident>, delay: Duration, now: MonoTime) {
+        // Resolve the incidents whose alert has been absent for long enough.
         let absent = self
             .absent_since
             .iter()
@@ -84,6 +88,7 @@ impl Tracker {
             incident.is_resolved |= ended.contains(&&incident.id);
         }
 
+        // Find the alerts that have no open incident, each with its age.
         let mut waiting = Vec::new();
         for alert in &self.alerts {
             let mut open = incidents.iter().filter(|incident| !incident.is_resolved);
@@ -92,6 +97,7 @@ impl Tracker {
             }
         }
 
+        // Open their incidents. A full list makes room by dropping its oldest resolved one.
         for alert in due_group(waiting, delay) {
             if incidents.len() >= MAX_INCIDENTS {
                 let Some(oldest) = incidents.iter().position(|old| old.is_resolved) else {
@@ -142,7 +148,8 @@ impl Tracker {
     }
 }
 
-/// Returns the items whose age has reached `delay`, once one of them has waited for the others.
+/// Returns the items whose age has reached `delay`. Returns none until one of them has waited a
+/// further [`GROUP_WAIT`], so that they share a message.
 fn due_group<T>(items: Vec<(T, Duration)>, delay: Duration) -> Vec<T> {
     if items.iter().all(|(_, age)| *age < delay + GROUP_WAIT) {
         return Vec::new();
