@@ -73,7 +73,8 @@ struct Socket {
 }
 
 impl Socket {
-    /// Checks the socket at `path`. `procfs` is the directory `/proc`.
+    /// Checks the socket at `path`, and caches the findings in `self`. `procfs` is the directory
+    /// `/proc`.
     fn is_engine_stopped(&mut self, path: &Path, procfs: &Path) -> bool {
         // The connection reports a missing socket.
         let Ok(metadata) = fs::metadata(path) else {
@@ -90,9 +91,12 @@ impl Socket {
             self.listener = find_listener(path, procfs).filter(|name| systemd_has(name, procfs));
         }
 
+        // Without socket activation, a connection cannot start the engine.
         let Some(listener) = &self.listener else {
             return false;
         };
+
+        // The engine still has the descriptor that was found last.
         let known = self.engine_descriptor.as_ref();
         if known.is_some_and(|link| points_to(link, listener)) {
             return false;
@@ -110,6 +114,7 @@ impl Socket {
             self.missed_at = Some(Instant::now());
         }
 
+        // No engine has the socket now. It counts as stopped only if it was seen before.
         self.engine_descriptor.is_some()
     }
 }
