@@ -116,6 +116,7 @@ impl Core {
             permits: permits.unwrap_or_default(),
         };
 
+        // The log's seed differs from those of the components in `Self::new`.
         let log = Log::load(boot.node, boot.boot_id ^ 3, &boot.durable)?;
         let discarded = read_value(&boot, disk::DISCARDED, "discarded changes")?;
         let queue = RequestQueue::load(&boot.durable).map_err(|reason| BootError::Value {
@@ -138,8 +139,8 @@ impl Core {
             core.end_membership(now);
         }
 
-        let seeds = core.persist_start(boot, &state, now);
-        core.start_components(seeds.unwrap_or(state.members), state.permits, now);
+        let joined_members = core.persist_start(boot, &state, now);
+        core.start_components(joined_members.unwrap_or(state.members), state.permits, now);
         if let Some(old_hostname) = old_hostname {
             core.warn_about_new_hostname(&old_hostname);
         }
@@ -495,6 +496,7 @@ fn first_index(first_boot: &FirstBoot, now: Now) -> u64 {
     }
 }
 
+/// Returns true if the new cluster comes from a backup, which lists the nodes of the original one.
 fn is_restored(first_boot: &FirstBoot) -> bool {
     let mut keys = first_boot.initial_values.iter().map(|(key, _)| key);
     keys.any(|key| matches!(key, Key::FormerNode(_)))

@@ -8,6 +8,8 @@
 //! is the node that creates the restored cluster. A *worker* is a member that is trusted less than
 //! a full node. A node's *admission* is the record that makes it a member.
 //!
+//! A service's *pre-start hook* is a job that must succeed before a revision's tasks start.
+//!
 //! # Invariants
 //!
 //! - A [`Backup`] holds plaintext, because the restored cluster has a new cluster key. The caller
@@ -174,6 +176,22 @@ fn capture_service(
     now: WallTime,
 ) -> Result<BackupService, RequestError> {
     let current = revision_to_restore(service, cluster);
+    let revisions = capture_revisions(service, current, cluster)?;
+
+    let mut service = service_to_restore(service, current, &revisions, cluster);
+    service.restored_run = capture_run(&service, cluster, now);
+
+    Ok(BackupService { service, revisions })
+}
+
+/// Returns the revisions that the restored service keeps, in plaintext. They include `current`,
+/// the revision that it will run.
+fn capture_revisions(
+    service: &Service,
+    current: RevisionId,
+    cluster: &ClusterState,
+) -> Result<Vec<BackupRevision>, RequestError> {
+    // The revisions whose hooks have not succeeded.
     let blocked = cluster.store.blocked_revisions(service);
 
     let mut revisions = Vec::new();
@@ -199,10 +217,23 @@ fn capture_service(
         });
     }
 
+    Ok(revisions)
+}
+
+/// Returns the record with which the restored cluster runs the revision `current`, and has the
+/// history `revisions`.
+fn service_to_restore(
+    service: &Service,
+    current: RevisionId,
+    revisions: &[BackupRevision],
+    cluster: &ClusterState,
+) -> Service {
     // The rollout's record is not restored, so the service's own record must name the revision to
     // run. The revision that the rollout aimed for stays in the history.
     let stored_current = service.current;
     let mut service = service.clone();
+
+    // After an automatic rollback, the rejected revision becomes Docker's `PreviousSpec`.
     if let Some(rejection) = service.rejection.take() {
         service.rolled_back = false;
         service.before_last_write = Some(rejection.revision);
@@ -228,9 +259,7 @@ fn capture_service(
     service.before_last_write = service
         .before_last_write
         .filter(|id| revisions.iter().any(|revision| revision.id == *id));
-    service.restored_run = capture_run(&service, cluster, now);
-
-    Ok(BackupService { service, revisions })
+    service
 }
 
 /// Returns the slots of a job or of a replicated service that must not run again.
@@ -242,7 +271,7 @@ fn capture_run(service: &Service, cluster: &ClusterState, now: WallTime) -> Opti
         return None;
     }
 
-    // A scheduled job waits for its next instant.
+    // A scheduled job waits for the next time in its schedule.
     if spec.schedule.is_some() {
         return None;
     }

@@ -7,6 +7,9 @@
 //! records. The *nonce* of a delta request is 0, except in a new leader's catch-up and in a
 //! worker's request for a snapshot.
 //!
+//! A *snapshot* is a delta with all records of the leader. A node is *outdated* if it last ran more
+//! than a day ago. It then replaces its records with a snapshot instead of merging deltas.
+//!
 //! # Invariants
 //!
 //! - Messages from a removed node are dropped unread.
@@ -323,6 +326,7 @@ impl Core {
         }
 
         // The requester of a snapshot reverts what it lacks, so a new leader must catch up first.
+        // Such a request has a nonce, and also sets `is_reverse`.
         let is_snapshot = nonce != 0 && is_reverse;
         let holds_lease = self.cluster.lease.held_term(now.mono).is_some();
         if is_snapshot && holds_lease && !self.leader.is_ready() {
@@ -393,6 +397,8 @@ impl Core {
         let sender_versions = is_worker.then(|| (page.scope.clone(), page.up_to.clone()));
         let rejected_before = cluster.store.rejected_count();
         let is_complete = cluster.store.handle_delta(from, page, now);
+
+        // Only a complete delta from a full node counts as being in sync.
         if !is_from_full_node {
             return;
         }

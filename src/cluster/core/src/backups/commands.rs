@@ -1,8 +1,12 @@
 //! Validation of the requests about restic repositories and their operations.
+//!
+//! An *operation* is one queued piece of work in a repository, such as a backup or a check. A
+//! repository's *cluster policy* schedules the backup of the cluster's own records. A *dump* is the
+//! output of a service's dump command, which is backed up instead of the volume's files.
 
 use crate::backups::editor::{WorkEditor, status_change};
 use crate::backups::policies;
-use crate::cluster::ClusterState;
+use crate::cluster::{Changes, ClusterState};
 use crate::command::definition::{Action, Definition};
 use crate::command::write::ValidatedWrite;
 use crate::io::{RepositoryError, RequestError, ResourceKind, Warning, WarningCode};
@@ -113,6 +117,7 @@ fn put(repository: Repository) -> ValidatedWrite {
     ValidatedWrite::put(name, key, Value::Repository(Box::new(repository)))
 }
 
+/// Validates a new repository. With `replace`, it may instead get a new URL and new credentials.
 fn add(
     name: String,
     access: &RepositoryAccess,
@@ -136,6 +141,7 @@ fn add(
         return Err(RequestError::invalid_field("Name", reason));
     }
 
+    // Only the cluster's first repository gets a schedule by itself.
     let cluster_policy = match old {
         Some(old) => old.cluster_policy.clone(),
         None if cluster.store.repositories().next().is_some() => None,
@@ -155,17 +161,27 @@ fn add(
     });
 
     // The earlier snapshots may not exist at the new location.
-    for status in cluster.store.backup_statuses().filter(|_| has_moved) {
+    if has_moved {
+        let changes = forget_successes(&write.object, cluster);
+        write.changes.extend(changes);
+    }
+
+    Ok(write)
+}
+
+/// Returns the changes that forget each latest successful backup that is in `repository`.
+fn forget_successes(repository: &str, cluster: &ClusterState) -> Changes {
+    let mut changes = Changes::new();
+    for status in cluster.store.backup_statuses() {
         let success = status.success.as_ref();
-        if success.is_some_and(|success| success.repository == write.object) {
-            write.changes.push(status_change(BackupStatus {
+        if success.is_some_and(|success| success.repository == repository) {
+            changes.push(status_change(BackupStatus {
                 success: None,
                 ..status.clone()
             }));
         }
     }
-
-    Ok(write)
+    changes
 }
 
 fn remove(name: &str, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
@@ -253,7 +269,7 @@ fn schedule_cluster(
     }))
 }
 
-/// Returns the manual backup of `volume` and its group.
+/// Returns the manual backup of `volume` and of the other volumes of its slot.
 fn volume_job(
     volume: &str,
     repository: &str,

@@ -1,4 +1,8 @@
 //! Conditions of backups and repositories.
+//!
+//! A *condition* is a problem with its cause and its fix, as `peer status` shows it. A service's
+//! *policy* is what its `peer.backup` labels specify. A *dump* is the output of its dump command.
+//! A volume is *bound* to the node that has its data.
 
 use crate::backups::planner::due_at;
 use crate::backups::policies;
@@ -147,15 +151,20 @@ fn misconfiguration(query: &Query<'_>, service: &Service, spec: &ServiceSpec) ->
         return None;
     }
     let volume = groups.first()?.volumes.first()?;
-    if policies::dump_scope(volume, query.cluster)?
-        .dumped
-        .is_some()
-    {
+    unknown_dumped_volume(query, spec, volume)
+}
+
+/// Reports a dump if the labels do not show which volume it stands for. `volume` is any bound
+/// volume of the service.
+fn unknown_dumped_volume(query: &Query<'_>, spec: &ServiceSpec, volume: &str) -> Option<Condition> {
+    let scope = policies::dump_scope(volume, query.cluster)?;
+    if scope.dumped.is_some() {
         return None;
     }
+
     Some(Condition::warning(
-        kind,
-        subject,
+        ConditionKind::BackupMisconfigured,
+        Subject::service(&spec.name),
         "the labels do not show which volume's data is in the dump, so each backup also copies all \
          volumes",
         format!(
@@ -192,6 +201,8 @@ fn competing_policies(query: &Query<'_>, conditions: &mut Vec<Condition>) {
                 format!("volume {volume} follows the backup labels of {} instead", other.service.name),
                 "remove the peer.backup labels of one service with `peer service update --label-rm`",
             ));
+
+            // One condition for each service is enough.
             break;
         }
     }

@@ -1,4 +1,13 @@
 //! The changes that one log entry makes to the operations of a repository and to their targets.
+//!
+//! # Terms
+//!
+//! - An *operation* is a backup, a check or a post-command of one restic repository. It waits, runs
+//!   once it has an *assignment* to an agent, and is finished once it has an *outcome*.
+//! - A *target* is what is backed up: a volume or the cluster itself. Its *status* is the record
+//!   with its latest results and its position in its schedule.
+//! - An *instant* is a time at which a schedule starts a backup.
+//! - A *post-command* is the command that a service runs after its backup.
 
 use super::policies::Snapshots;
 use crate::cluster::{Changes, ClusterState};
@@ -87,7 +96,7 @@ impl<'a> WorkEditor<'a> {
             Job::Backup(_) | Job::PostCommand(_) => {}
         }
 
-        // The agent needs each target's series.
+        // The agent reads the `series` in each target's status, so that record must exist.
         let job = operation.job.clone();
         for target in job.targets() {
             if self.status(target).is_none() {
@@ -136,6 +145,7 @@ impl<'a> WorkEditor<'a> {
             Job::Check { .. } => self.record_check(&operation, &outcome),
         }
 
+        // A post-command that still has to run becomes an operation of its own.
         if let Job::Backup(job) | Job::PostCommand(job) = operation.job
             && job.method.post_command.is_some()
             && outcome.needs_post_command
@@ -148,6 +158,7 @@ impl<'a> WorkEditor<'a> {
         self.drop_old_operations();
     }
 
+    /// Updates the status of each target of a finished backup, unless it never started.
     fn record_backup(
         &mut self,
         operation: &Operation,
@@ -171,6 +182,7 @@ impl<'a> WorkEditor<'a> {
             };
             status.cleanup_error.clone_from(&outcome.cleanup_error);
 
+            // A backup into another repository leaves the target's schedule alone.
             let schedule = status.schedule.as_mut();
             let mut schedule = schedule.filter(|schedule| schedule.repository == repository);
 
@@ -205,6 +217,8 @@ impl<'a> WorkEditor<'a> {
         }
     }
 
+    /// Records the result of a check, and schedules the next one. After a failed check of the data,
+    /// the next check reads the data too.
     fn record_check(&mut self, operation: &Operation, outcome: &OperationOutcome) {
         if !operation.is_cancelled {
             self.work.check_error.clone_from(&outcome.error);
@@ -228,6 +242,7 @@ impl<'a> WorkEditor<'a> {
         }
     }
 
+    /// Drops the oldest finished operation if more than [`MAX_OPERATIONS`] have finished.
     fn drop_old_operations(&mut self) {
         let finished = self.work.operations.len() - self.work.unfinished().count();
         let operations = &mut self.work.operations;
@@ -244,7 +259,7 @@ impl<'a> WorkEditor<'a> {
         operations.find(|operation| operation.id == id && operation.outcome.is_none())
     }
 
-    /// Returns the new version of a target's record, if it has one.
+    /// Returns a target's status for editing, if it has one. The first call copies the stored one.
     pub fn status(&mut self, target: &Target) -> Option<&mut BackupStatus> {
         if !self.statuses.contains_key(target) {
             let stored = self.cluster.store.backup_status(target)?;
@@ -272,6 +287,7 @@ impl<'a> WorkEditor<'a> {
     }
 }
 
+/// Marks the schedule as overdue, and sets the time of the retry if one remains.
 fn record_scheduled_failure(
     schedule: &mut ScheduleState,
     started: WallTime,

@@ -2,6 +2,15 @@
 //!
 //! An operation starts with a committed assignment, so a new leader needs no other state and never
 //! starts an instant's backup again. Instants that were missed lead to one late backup.
+//!
+//! # Terms
+//!
+//! - An *operation* is a backup, a check or a post-command of one restic repository, which runs one
+//!   at a time. Its *assignment* names the agent that carries it out.
+//! - A *target* is what is backed up: a volume or the cluster itself.
+//! - An *instant* is a time at which a schedule starts a backup.
+//! - A *post-command* is the command that a service runs after its backup. It becomes an operation
+//!   of its own if the backup ends without it.
 
 use super::editor::{CHECK_INTERVAL, WorkEditor, status_change};
 use super::policies::{ScheduledBackup, scheduled_backups};
@@ -125,6 +134,15 @@ pub fn due_at(backup: &ScheduledBackup<'_>, store: &Store) -> Option<WallTime> {
     times.into_iter().min()
 }
 
+/// A node's rank as the agent of an operation. The lowest value is selected, and the fields are
+/// compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct AgentRank {
+    lacks_restic: bool,
+    lacks_data: bool,
+    is_not_leader: bool,
+}
+
 /// Plans the next step of one repository.
 struct Planner<'a> {
     cluster: &'a ClusterState,
@@ -135,6 +153,7 @@ struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
+    /// Fails the running operation if it was interrupted. Without a running one, starts the next.
     fn run(&mut self) {
         if let Some((operation, assignment)) = self.editor.work.running() {
             if let Some(reason) = self.interruption(&operation.job, assignment) {
@@ -195,7 +214,12 @@ impl<'a> Planner<'a> {
     /// Returns false for a post-command that waits for a task of its service.
     fn can_start(&self, job: &Job) -> bool {
         let store = &self.cluster.store;
-        let (Job::PostCommand(backup), Some(node)) = (job, self.node_with_data(job)) else {
+        let Job::PostCommand(backup) = job else {
+            return true;
+        };
+
+        // If the volume or the service is gone, there is no task to wait for.
+        let Some(node) = self.node_with_data(job) else {
             return true;
         };
         let Some(service) = backup.service.and_then(|id| store.service(id)) else {
@@ -259,6 +283,7 @@ impl<'a> Planner<'a> {
                 continue;
             };
 
+            // If no new instant has passed, the backup is due only as a retry.
             let instant = backup.schedule.next_after(state.attempted_until);
             let is_retry = instant.is_none_or(|instant| instant > self.now);
             state.retries = if is_retry {
@@ -286,11 +311,11 @@ impl<'a> Planner<'a> {
                 let mut problems = node.problems.iter();
                 let lacks_restic =
                     problems.any(|problem| problem.kind == ConditionKind::ResticMissing);
-                (
+                AgentRank {
                     lacks_restic,
-                    Some(node.id) != with_data,
-                    node.id != cluster.me(),
-                )
+                    lacks_data: Some(node.id) != with_data,
+                    is_not_leader: node.id != cluster.me(),
+                }
             })?;
 
         Some(Assignment {

@@ -1,4 +1,13 @@
 //! The backups that the labels of the services and the settings of the repositories define.
+//!
+//! # Terms
+//!
+//! - A service's *policy* is what its `peer.backup` labels specify.
+//! - A *slot* is one replica's position in a service.
+//! - A volume is *bound* to the node that has its data.
+//! - A *target* is what is backed up: a volume or the cluster itself.
+//! - A *dump* is the output of a service's dump command, such as a database's export. A *live copy*
+//!   has the volume's files, read while the task runs.
 
 use crate::cluster::ClusterState;
 use peer_model::backups::{BackupJob, Repository, Retention, Target};
@@ -100,16 +109,23 @@ pub fn groups_of<'a>(
             let has_task = store
                 .tasks_in(service.id, slot)
                 .any(|task| task.desired.is_live());
-            let is_surplus = matches!((spec.mode, slot), (Mode::Replicated(replicas), Slot::Replica(number)) if number > replicas);
             groups.push(VolumeGroup {
                 service,
                 policy: spec.backup.as_ref(),
                 volumes,
-                is_scaled_down: is_surplus && !has_task,
+                is_scaled_down: is_beyond_replicas(slot, spec) && !has_task,
             });
         }
     }
     groups
+}
+
+/// Returns true if the slot's number is higher than the service's number of replicas.
+fn is_beyond_replicas(slot: Slot, spec: &ServiceSpec) -> bool {
+    match (spec.mode, slot) {
+        (Mode::Replicated(replicas), Slot::Replica(number)) => number > replicas,
+        _ => false,
+    }
 }
 
 /// Returns the groups that have a policy. A volume that several services share is in one group

@@ -9,6 +9,9 @@
 //! - A [`CanaryReport`] is the replicated record for operators. Its *outcome* shows how the release
 //!   ended.
 //!
+//! A release's *share* is the percentage of the traffic that the canary gets in the current step. A
+//! *sample* is one point of the time series in its report.
+//!
 //! # Invariants
 //!
 //! - A bad verdict is written before the orchestrator receives it. A node that has the rollback
@@ -379,6 +382,7 @@ impl Release {
         assessment
     }
 
+    /// Writes the latest finding into `report`.
     fn copy_finding(&self, report: &mut CanaryReport) {
         report.analyzed_percents = self.analyzed_percents.clone();
         report.verdict = self.finding.verdict;

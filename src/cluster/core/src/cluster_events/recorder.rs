@@ -7,6 +7,9 @@
 //! A *generation* is one run of this agent. A *term* identifies one period of leadership, and a
 //! *rollout* is the update or rollback of a service's tasks.
 //!
+//! A task or a rollout can arrive before the change of the service that caused it. Its events are
+//! then *early*, and wait for that change, so that the cause is reported before its effects.
+//!
 //! # Invariants
 //!
 //! - Records from before this generation update the snapshots but produce no event, so a node that
@@ -202,7 +205,7 @@ impl EventRecorder {
             .collect()
     }
 
-    /// Handles a changed record, and returns those of its events that can be reported now.
+    /// Handles a changed record. Returns its events, unless they are history or must wait.
     fn record_change(&mut self, cluster: &ClusterState, key: &Key, now: Now) -> Vec<EventBuilder> {
         let awaited_service = self.awaited_service(cluster, key);
 
@@ -234,9 +237,11 @@ impl EventRecorder {
         let store = &cluster.store;
         let (service, is_early) = match *key {
             Key::Rollout(service) => (service, is_rollout_early(store, store.rollout(service)?)),
+            // These are never early, but must not overtake the service's waiting events.
             Key::CanaryReport(service, _) | Key::JobRuns(_, service) => (service, false),
             Key::Task(id) | Key::TaskStatus(id) => match self.tasks.get(&id) {
                 Some(known) => (known.service, false),
+                // A new task is early if its revision has not arrived.
                 None => {
                     let task = store.task(id)?;
                     let revision = store.revision(task.service, task.revision);
@@ -597,7 +602,8 @@ impl EventRecorder {
             return None;
         }
 
-        // The first leader that this generation sees may have been elected long ago.
+        // The first leader that this generation sees may have been elected long ago. Until the
+        // records show when, `?` postpones the decision to a later call.
         let mut is_new = true;
         if let Some((node, term)) = leader
             && !self.leader_known

@@ -3,7 +3,11 @@
 //! Full nodes hold all of them. A worker holds the keys of certificates if an operator has given it
 //! the label [`peer_model::https::TLS_LABEL`].
 //!
-//! Invariant: the entry that takes such a right from a node also starts a new key generation.
+//! Every private key has the *key generation* in which it was created. A key of an earlier
+//! generation is *exposed*, and should be replaced. Certificates (`site`) and accounts count their
+//! generations separately.
+//!
+//! Invariant: the entry that ends a node's right to hold keys also starts a new key generation.
 
 use super::{Provider, TlsRecords};
 use crate::cluster::{Changes, ClusterState, StoreExt};
@@ -57,10 +61,13 @@ pub fn access_changes(node: NodeId, new: KeyAccess, cluster: &ClusterState) -> C
         return Changes::new();
     }
 
+    let loses_site_keys = new == KeyAccess::None;
+    let loses_account_keys = old == KeyAccess::All;
+
     let KeyGenerations { site, account } = cluster.store.key_generations();
     let generations = KeyGenerations {
-        site: site.saturating_add(u64::from(new == KeyAccess::None)),
-        account: account.saturating_add(u64::from(old == KeyAccess::All)),
+        site: site.saturating_add(u64::from(loses_site_keys)),
+        account: account.saturating_add(u64::from(loses_account_keys)),
     };
     let value = Value::KeyGenerations(generations);
     vec![(Key::KeyGenerations, Some(value))]

@@ -2,6 +2,16 @@
 //!
 //! A plan starts an attempt by writing it. The next plan finds that record, and lists its job. A
 //! new leader therefore needs no other state, and a job never runs without a committed backoff.
+//!
+//! # Terms
+//!
+//! - An *attempt* is one try to get a host's certificate (an *order*), or to create or update the
+//!   account at the certificate authority (CA). It is *open* until it has a result.
+//! - A *job* is one piece of work that the leader's agent carries out at the CA.
+//! - A *rollover* replaces the account's key.
+//! - A *renewal window* is the period in which the CA suggests renewing a certificate (RFC 9773).
+//!
+//! [`peer_model::https`] defines the other terms.
 
 use super::records::{Provider, TlsRecords};
 use super::schedule::{self, AT_ONCE, MAX_POLL_INTERVAL};
@@ -11,9 +21,9 @@ use peer_crypto::{Keyring, SealError};
 use peer_model::https::host::HostName;
 use peer_model::https::{
     AccountCredentials, AccountJob, AcmeAccount, AcmeJob, AcmeRegistration, AcmeServer,
-    AcmeSettings, AcmeState, Attempts, CertificateId, CertificateOrder, Challenge, ExternalAccount,
-    Failure, FailureKind, JOB_TIMEOUT, JobTicket, LimitScope, NextAccountKey, OrderJob,
-    PendingOrder, RenewalInfoJob, UnsealedExternalAccount, UnsealedOrder,
+    AcmeSettings, AcmeState, Attempts, CertificateChain, CertificateId, CertificateOrder,
+    Challenge, ExternalAccount, Failure, FailureKind, JOB_TIMEOUT, JobTicket, LimitScope,
+    NextAccountKey, OrderJob, PendingOrder, RenewalInfoJob, UnsealedExternalAccount, UnsealedOrder,
 };
 use peer_model::limits::{MAX_ACME_JOBS, MAX_ACME_ORDERS};
 use peer_model::record::{Key, Term, Value};
@@ -140,6 +150,21 @@ struct DueHosts {
     running: usize,
 }
 
+/// What the state of the account means for new orders.
+#[derive(PartialEq)]
+enum NewOrders {
+    MayStart,
+    /// A job of the account is running or comes first.
+    MustWait,
+}
+
+/// An issued certificate whose renewal window must be polled.
+struct DuePoll<'a> {
+    next_poll: WallTime,
+    host: &'a HostName,
+    chain: &'a CertificateChain,
+}
+
 impl Planner<'_> {
     /// Plans all jobs. Returns the hosts that need a certificate now.
     fn run(&mut self, hosts: &BTreeMap<HostName, TlsMode>) -> BTreeSet<HostName> {
@@ -154,11 +179,13 @@ impl Planner<'_> {
 
         let mut due = DueHosts::default();
         for host in &acme_hosts {
-            self.review_host(host, &mut due);
+            self.plan_host(host, &mut due);
         }
 
-        let may_order = self.review_account(!acme_hosts.is_empty(), due.running);
-        if may_order && let Some(account) = self.records.usable_account() {
+        let new_orders = self.plan_account(!acme_hosts.is_empty(), due.running);
+        if new_orders == NewOrders::MayStart
+            && let Some(account) = self.records.usable_account()
+        {
             self.start_orders(due.ready, due.running);
             self.poll_windows(&acme_hosts, account);
         }
@@ -166,7 +193,7 @@ impl Planner<'_> {
     }
 
     /// Continues a host's running attempt, or determines when its next one starts.
-    fn review_host(&mut self, host: &HostName, due: &mut DueHosts) {
+    fn plan_host(&mut self, host: &HostName, due: &mut DueHosts) {
         let records = self.records;
 
         if let Some(order) = records.store.certificate_order(host)
@@ -224,11 +251,11 @@ impl Planner<'_> {
         Some(schedule::after_failure(attempts, &failure, 0, now))
     }
 
-    /// Continues or starts the job of the account. Returns true if orders may start.
+    /// Continues or starts the job of the account.
     ///
     /// A new key changes the responses to challenges, so that job never runs together with an
     /// order.
-    fn review_account(&mut self, has_acme_hosts: bool, running_orders: usize) -> bool {
+    fn plan_account(&mut self, has_acme_hosts: bool, running_orders: usize) -> NewOrders {
         let records = self.records;
         let attempts = records.account_attempts();
 
@@ -240,18 +267,21 @@ impl Planner<'_> {
             } else if let Ok(job) = self.account_job(attempts) {
                 self.plan.jobs.push(AcmeJob::Account(Box::new(job)));
             }
-            return false;
+            return NewOrders::MustWait;
         }
 
         if !records.needs_account_job(has_acme_hosts) {
-            return true;
+            return NewOrders::MayStart;
         }
 
         // An account that cannot be updated may still get certificates.
         let limited_until = records.account_limited_until();
         let allowed_at = records.account_allowed_at().max(limited_until);
         if !self.plan.reached_or_wake(allowed_at, records.now) {
-            return !self.is_rollover_interrupted();
+            if self.is_rollover_interrupted() {
+                return NewOrders::MustWait;
+            }
+            return NewOrders::MayStart;
         }
 
         if running_orders == 0 {
@@ -259,7 +289,7 @@ impl Planner<'_> {
             let started = self.next_attempt(previous, records.generations.account);
             self.write_account_attempts(started);
         }
-        false
+        NewOrders::MustWait
     }
 
     /// Returns true if an earlier leader may have changed the account's key at the CA. Orders with
@@ -315,6 +345,7 @@ impl Planner<'_> {
         let order = records.store.certificate_order(&host);
         let attempts = records.order_attempts(&host);
 
+        // An attempt that is still open was interrupted, so this one resumes its order.
         let mut pending = order.and_then(|order| records.pending(order)).cloned();
         if let Some(pending) = &mut pending
             && attempts.is_some_and(|attempts| attempts.is_open)
@@ -379,22 +410,26 @@ impl Planner<'_> {
 
             let limited_until = records.shared_limit_until(host);
             if self.plan.reached_or_wake(limited_until, records.now) {
-                due.push((issuance.next_poll, *host, &certificate.chain));
+                due.push(DuePoll {
+                    next_poll: issuance.next_poll,
+                    host,
+                    chain: &certificate.chain,
+                });
             }
         }
-        due.sort_by_key(|(next_poll, _, _)| *next_poll);
+        due.sort_by_key(|poll| poll.next_poll);
 
         let Ok(account) = self.credentials(account) else {
             return;
         };
-        for (next_poll, host, chain) in due.into_iter().take(MAX_ACME_JOBS) {
+        for poll in due.into_iter().take(MAX_ACME_JOBS) {
             let job = RenewalInfoJob {
                 server: self.server.clone(),
                 account: account.clone(),
-                host: host.clone(),
-                serial: chain.serial.clone(),
-                chain_pem: chain.pem.clone(),
-                due: next_poll,
+                host: poll.host.clone(),
+                serial: poll.chain.serial.clone(),
+                chain_pem: poll.chain.pem.clone(),
+                due: poll.next_poll,
             };
             self.plan.jobs.push(AcmeJob::RenewalInfo(Box::new(job)));
         }

@@ -1,7 +1,13 @@
 //! The certificate table of this node's data plane.
 //!
-//! A full node opens the keys with the cluster key. A worker with the label requests their data
-//! keys from a full node. Any other worker gets the full nodes to which it relays TLS streams.
+//! The certificates' private keys are stored encrypted, and to *open* one is to decrypt it. What a
+//! node does depends on its [`KeyAccess`]:
+//!
+//! - A full node opens them with the cluster key.
+//! - A worker with the label `peer.tls` requests their *data keys* from a full node. Each data key
+//!   opens one private key.
+//! - Any other worker *relays* its TLS streams to the full nodes, which the table lists. So does a
+//!   worker with the label, while it lacks a data key.
 //!
 //! Invariant: a worker keeps the keys only in memory, and drops them when it loses the label.
 
@@ -213,6 +219,7 @@ impl CertificatePublisher {
                     certificates.insert(host, unsealed);
                 }
                 Err(error) => {
+                    // Several hosts can share a certificate, which is reported only once.
                     let is_first_host = self.missing.insert(id, certificate.id.clone()).is_none();
                     if is_first_host && !was_missing.contains_key(&id) {
                         self.requests.restart(now);

@@ -2,6 +2,17 @@
 //!
 //! The leader's planner, the table of the data plane and the queries all use these rules, so that
 //! operators see what the cluster does.
+//!
+//! # Terms
+//!
+//! - An operator *adds* a certificate. The certificate authority (CA) *issues* one after an order.
+//! - An *attempt* is one try to order a certificate, or to create or update the account at the CA.
+//!   It is *open* until it has a result, and *interrupted* if its leader was lost before that.
+//! - A *shared limit* is a rate limit of the CA that one attempt has reached, and that applies to
+//!   the whole account or domain.
+//! - A key is *exposed* if a node that is no longer trusted may have it. Its *key generation* is
+//!   then lower than the current one: `site` for certificates, and `account` for accounts.
+//! - The time [`AT_ONCE`] means that there is no wait.
 
 use super::schedule::{self, AT_ONCE};
 use peer_model::https::host::{HostName, parent_domain};
@@ -323,6 +334,7 @@ impl<'a> TlsRecords<'a> {
             return allowed_at;
         }
 
+        // The backoff does not count, so only a wait that the CA has requested remains.
         attempts.map_or(AT_ONCE, |attempts| attempts.retry_after.min(allowed_at))
     }
 
@@ -406,6 +418,8 @@ impl<'a> TlsRecords<'a> {
         limit.map_or(AT_ONCE, schedule::shared_wait_end)
     }
 
+    /// Returns true if a shared limit with this scope delays the host's order. A domain's limit
+    /// does not delay the renewal of a certificate from the current CA.
     fn is_in_scope(&self, host: &HostName, scope: &LimitScope) -> bool {
         let domain = match scope {
             LimitScope::Host => return false,
@@ -449,6 +463,7 @@ impl<'a> TlsRecords<'a> {
             return limited_until;
         }
 
+        // An interrupted order is resumed without a backoff.
         if is_interrupted
             && let Some(pending) = order.and_then(|order| self.pending(order))
             && pending.resumptions < MAX_RESUMPTIONS

@@ -2,6 +2,9 @@
 //!
 //! A *pushed* image is stored on the cluster's nodes instead of in a registry. Its record maps its
 //! name to its versions. A task is *live* if its desired state is `Ready` or `Running`.
+//!
+//! A *holder* is a node that keeps a *spare* copy of an image without running it, so that the image
+//! survives the loss of another node.
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::images::commands;
@@ -28,7 +31,7 @@ struct ImageUsers<'a> {
     spec: &'a ServiceSpec,
     /// One of the revisions that have registry credentials.
     authorized: Option<(ServiceId, RevisionId)>,
-    /// It is empty if only later tasks need the image.
+    /// The nodes of the tasks. Empty if only later tasks need the image.
     nodes: BTreeSet<NodeId>,
 }
 
@@ -120,9 +123,9 @@ impl Query<'_> {
         sealing::into_text(plaintext).ok()
     }
 
-    /// Returns the images that unfinished tasks on reachable nodes have pulled, and those that idle
-    /// services will need.
-    fn image_users(&self) -> BTreeMap<&str, ImageUsers<'_>> {
+    /// Returns the revisions whose images are in use, each with the nodes that have pulled them for
+    /// an unfinished task and are not down. An idle service that will need an image has no nodes.
+    fn nodes_by_revision(&self) -> BTreeMap<(ServiceId, RevisionId), BTreeSet<NodeId>> {
         let ClusterState {
             store,
             specs,
@@ -158,8 +161,15 @@ impl Query<'_> {
             }
         }
 
+        by_revision
+    }
+
+    /// Returns the images of [`Self::nodes_by_revision`], each with its users.
+    fn image_users(&self) -> BTreeMap<&str, ImageUsers<'_>> {
+        let ClusterState { store, specs, .. } = self.cluster;
+
         let mut by_image = BTreeMap::new();
-        for ((service, revision), nodes) in by_revision {
+        for ((service, revision), nodes) in self.nodes_by_revision() {
             let Some(spec) = specs.get(revision) else {
                 continue;
             };
@@ -230,6 +240,8 @@ impl Query<'_> {
         nodes: &BTreeMap<NodeId, NodeInfo>,
     ) -> Vec<NodeId> {
         let cluster = self.cluster;
+
+        // If only workers run the image, one copy is missing however many they are.
         let lacks_full_node = users.nodes.iter().all(|node| cluster.is_worker(*node));
         let missing = MIN_COPIES
             .saturating_sub(users.nodes.len())
@@ -292,6 +304,7 @@ impl Query<'_> {
 
     /// Returns true if the reference `used` in a spec has the name and the digest of `pinned`.
     fn is_same_image(&self, used: ImageRef<'_>, pinned: ImageRef<'_>) -> bool {
+        // Nodes exchange an image that has only a tag under an alias with a derived digest.
         if used.digest.is_none() {
             let alias = used.tag_alias();
             if ImageRef::parse(&alias).without_tag() == pinned.without_tag() {

@@ -1,6 +1,9 @@
 //! Conditions of scheduled jobs, pre-start hooks and one-off commands.
 //!
 //! The job of a hook or a command is internal, so its conditions have its owner as their subject.
+//!
+//! A *condition* is a problem with its cause and its fix, as `peer status` shows it. An *instant*
+//! is a time at which a schedule starts a run.
 
 use crate::cluster::ClusterState;
 use crate::jobs::summary::{last_attempt, last_success, was_not_carried_out};
@@ -140,7 +143,8 @@ fn missed_runs(name: &str, runs: &JobRuns) -> Option<Condition> {
     let mut latest_reason = None;
 
     for run in &runs.runs {
-        // Earlier entries can have later times, if a clock was ahead.
+        // A success restarts the count. The comparison of times below is not enough, because an
+        // earlier run has a later time if a clock was ahead.
         if run.outcome() == Some(RunOutcome::Succeeded) {
             count = 0;
             latest_reason = None;
@@ -150,6 +154,7 @@ fn missed_runs(name: &str, runs: &JobRuns) -> Option<Condition> {
             && was_not_carried_out(result.outcome)
             && success.is_none_or(|success| result.finished > success)
         {
+            // One entry can stand for several instants.
             count = count.saturating_add(run.further_instants).saturating_add(1);
             latest_reason = Some(&result.message);
         }

@@ -1,8 +1,11 @@
 //! The jobs that a service *owns*: one for its pre-start hook, and one for each one-off command.
 //!
-//! Their specs are derived from a revision of the owner. The request that selects that revision also
-//! queues the hook's runs, in the same entry. A hook therefore runs once for a request, whichever
-//! leader executes it.
+//! A *pre-start hook* is a list of *steps* that must succeed before a revision's tasks start. Each
+//! step is one *run* of the hook's job. The load of a backup's dump counts as a one-off command.
+//!
+//! The spec of an owned job is derived from a revision of the owner. The request that selects that
+//! revision also queues the hook's runs, in the same entry. A hook therefore runs once for a
+//! request, whichever leader executes it.
 //!
 //! # Invariants
 //!
@@ -86,6 +89,7 @@ impl ServiceValidator<'_> {
             return HookAction::Keep;
         }
 
+        // The hook runs whenever the update replaces the tasks.
         let Some(old) = old.filter(|old| !new.needs_replacement(old)) else {
             return HookAction::Run;
         };
@@ -199,7 +203,10 @@ impl ServiceValidator<'_> {
         }
 
         let owner = self.find_unowned(id, None)?;
-        let serving = self.rollback_target(&owner, false);
+
+        // The serving revision is the one to which a rollback would return after a new update.
+        let is_same_spec = false;
+        let serving = self.rollback_target(&owner, is_same_spec);
         let Some(revision) = self.store.revision(id, serving).cloned() else {
             return Err(RequestError::not_found(ResourceKind::Service, &owner.name));
         };
@@ -335,7 +342,7 @@ impl ServiceValidator<'_> {
             return Ok(deletions);
         }
 
-        // The owner of a hook depends on its results.
+        // A command's job may be removed. A hook's may not, because its owner needs the results.
         if !self.store.job_runs(service).is_some_and(is_command) {
             check_unowned(service, self.store)?;
         }

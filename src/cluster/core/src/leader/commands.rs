@@ -1,5 +1,9 @@
 //! The leader's decision of commands: operators' requests, which any node has forwarded.
 //!
+//! To *retire* a node is to move it out of the voter set, before its removal or demotion. A leader
+//! that retires itself *hands over*: it gives up the lease, and the next leader decides the
+//! command.
+//!
 //! # Invariants
 //!
 //! - A command is decided only while no entry is uncommitted, so it is validated against exactly
@@ -47,15 +51,15 @@ pub struct Handovers {
 }
 
 impl Handovers {
-    /// Counts a handover for `command`. Returns false if it has had too many.
-    fn try_add(&mut self, command: CommandId) -> bool {
+    /// Counts a handover for `command`. Returns how many it has had, including this one.
+    fn record(&mut self, command: CommandId) -> u32 {
         if self.command != Some(command) {
             self.command = Some(command);
             self.count = 0;
         }
 
         self.count += 1;
-        self.count <= MAX_HANDOVERS
+        self.count
     }
 }
 
@@ -88,6 +92,8 @@ impl CommandDecider {
                 cluster.lease.retire(None, now.mono);
                 return true;
             }
+
+            // The command waits until the node has retired, or until the deadline.
             if retirement.deadline.is_some() && !cluster.lease.is_retired(retirement.node) {
                 return false;
             }
@@ -100,7 +106,8 @@ impl CommandDecider {
         let origin = next.origin;
         let Ok(command) = codec::decode::<Command>(&next.bytes, MAX_ENTRY_BYTES) else {
             let refusal = Err(RequestError::UnknownRequest);
-            decide(refusal, false, None, term, cluster, now);
+            let is_confidential = false;
+            decide(refusal, is_confidential, None, term, cluster, now);
             return true;
         };
 
@@ -112,12 +119,19 @@ impl CommandDecider {
         {
             // Even a node that is not a voter must be kept from becoming one.
             if self.retirement.is_none() {
-                let may_retire = node != cluster.me() || self.handovers.try_add(id);
+                let may_retire = if node == cluster.me() {
+                    let handovers = self.handovers.record(id);
+                    handovers <= MAX_HANDOVERS
+                } else {
+                    true
+                };
                 if may_retire {
                     self.start_retirement(id, node, cluster, now.mono);
                     return true;
                 }
             }
+
+            // The command is refused after too many handovers, or if the retirement has timed out.
             if self.retirement.is_none() || !cluster.lease.is_retired(node) {
                 probes::hit("a voter could not leave the voter set in time");
                 outcome = Err(crate::nodes::commands::quorum_at_risk(node, cluster));

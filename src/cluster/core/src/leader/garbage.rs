@@ -90,8 +90,8 @@ struct Garbage {
     nodes: BTreeSet<NodeId>,
     /// Admitted nodes that never started, and must be removed.
     unstarted: Vec<NodeId>,
-    /// True if a cluster key that was granted to a replaced encryption key must be replaced. A sweep
-    /// does this, so that the rotations of many nodes share one new key.
+    /// True if this step also rotates the cluster key in case a full node has a new encryption key.
+    /// Only a sweep does so, so that the new keys of many nodes share one rotation.
     checks_keys: bool,
 }
 
@@ -162,12 +162,13 @@ impl GarbageCollector {
         garbage.find_in_audit_log(store, now);
         garbage.find_former_nodes(store, now);
         garbage.find_expired_tokens(store, now);
-        garbage.unstarted = self.find_unstarted(cluster, now.mono);
+        garbage.unstarted = self.track_unstarted(cluster, now.mono);
         garbage.checks_keys = true;
     }
 
-    /// Returns the admitted nodes that have sent neither a record nor gossip for [`START_TIMEOUT`].
-    fn find_unstarted(&mut self, cluster: &ClusterState, now: MonoTime) -> Vec<NodeId> {
+    /// Updates `unstarted`. Returns the admitted nodes that have sent neither a record nor gossip
+    /// for [`START_TIMEOUT`].
+    fn track_unstarted(&mut self, cluster: &ClusterState, now: MonoTime) -> Vec<NodeId> {
         let previous = std::mem::take(&mut self.unstarted);
         for admission in cluster.store.admissions() {
             let node = admission.node;
@@ -368,7 +369,8 @@ impl Garbage {
     fn delete(mut self, term: Term, cluster: &mut ClusterState, now: Now) -> Collection {
         let mut ordered = Changes::new();
 
-        // Each removal of a full node replaces the cluster key, so an entry has only one.
+        // An entry rotates the cluster key at most once, and each removal of a full node does so.
+        // The other unstarted nodes and the check of the keys wait for a later sweep.
         if let Some(node) = self.unstarted.first() {
             ordered.extend(removal_changes(*node, cluster));
         } else if self.checks_keys {

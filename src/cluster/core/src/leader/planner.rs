@@ -8,6 +8,7 @@
 //!   jobs are *ordered* records, so a plan's changes of them take effect only once their entry is
 //!   committed.
 //! - An *assessment* is the result of the traffic analysis of a canary release.
+//! - A *verdict* is the leader's judgement of a rollout, in the service's `Progress` record.
 //! - A *term* is one period of leadership.
 //!
 //! # Invariants
@@ -96,12 +97,17 @@ struct OrderedChange {
     value: Value,
 }
 
-/// Returns the version of the service whose rebalancing or runs `key` names, if there is one.
-fn service_version(key: &Key, store: &Store) -> Option<Hlc> {
+/// Returns the service whose rebalancing or runs `key` names, or `None` for any other key.
+fn service_of(key: &Key) -> Option<ServiceId> {
     match key {
-        Key::Rebalance(service) | Key::JobRuns(_, service) => store.index(&Key::Service(*service)),
+        Key::Rebalance(service) | Key::JobRuns(_, service) => Some(*service),
         _ => None,
     }
+}
+
+/// Returns the version of the service whose rebalancing or runs `key` names, if there is one.
+fn service_version(key: &Key, store: &Store) -> Option<Hlc> {
+    store.index(&Key::Service(service_of(key)?))
 }
 
 /// The writes of one plan, grouped by the way in which they are written.
@@ -153,10 +159,12 @@ impl Planner {
     /// no uncommitted entry.
     pub fn take_rollback(&mut self, cluster: &mut ClusterState, now: Now) -> Changes {
         while let Some((id, request)) = self.rollbacks.pop_first() {
+            // A command may have replaced the failed revision since the plan.
             let current = cluster.store.service(id).map(|service| service.current);
+            let is_still_current = current == Some(request.rejection.revision);
 
             let mut refusal = None;
-            if current == Some(request.rejection.revision) {
+            if is_still_current {
                 match roll_back_automatically(request, cluster, now) {
                     Ok(changes) => {
                         self.awaits_entry = true;
@@ -190,15 +198,16 @@ impl Planner {
                 continue;
             }
 
-            // These records can be large, so each ends the entry.
-            if let Key::Rebalance(service) | Key::JobRuns(_, service) = key {
-                if store.service(service).is_none() {
-                    continue;
-                }
-                changes.push((key, Some(change.value)));
-                break;
+            let service = service_of(&key);
+            if service.is_some_and(|service| store.service(service).is_none()) {
+                continue;
             }
             changes.push((key, Some(change.value)));
+
+            // A rebalancing or a job's runs can be large, so each ends the entry.
+            if service.is_some() {
+                break;
+            }
         }
 
         self.awaits_entry = !changes.is_empty();

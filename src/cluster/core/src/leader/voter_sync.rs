@@ -3,6 +3,10 @@
 //! A new leader reads from a majority before it makes decisions. A majority must in turn have the
 //! leader's records before the voter set changes. Together these rules preserve every record that a
 //! majority has stored, on which run permits rely.
+//!
+//! *Unordered* records are those that do not go through the command log. A *delta* is a voter's
+//! response with the records that the leader lacks. A *log* here is the sequence of records that
+//! one node wrote in one run of its agent, and a version vector has a number for each.
 
 use crate::cluster::ClusterState;
 use crate::consensus;
@@ -128,11 +132,7 @@ impl VoterSync {
         if baseline.keys().any(|log| !current.contains_key(log)) {
             baseline.clone_from(current);
         }
-        if !cluster.is_quorum(|voter| {
-            baseline
-                .iter()
-                .all(|(log, number)| store.peer_has(voter, *log, *number))
-        }) {
+        if !cluster.is_quorum(|voter| has_reached(voter, baseline, store)) {
             return false;
         }
         self.baseline = None;
@@ -144,18 +144,22 @@ impl VoterSync {
         let Some(baseline) = &self.baseline else {
             return Vec::new();
         };
-        let is_lagging = |v: &NodeId| {
-            baseline
-                .iter()
-                .any(|(log, number)| !cluster.store.peer_has(*v, *log, *number))
-        };
+
         cluster
             .lease
             .voter_set()
             .voters
             .iter()
             .copied()
-            .filter(|v| *v != cluster.me() && is_lagging(v))
+            .filter(|voter| *voter != cluster.me())
+            .filter(|voter| !has_reached(*voter, baseline, &cluster.store))
             .collect()
     }
+}
+
+/// Returns true if `voter` is known to have all records up to `baseline`.
+fn has_reached(voter: NodeId, baseline: &VersionVector, store: &Store) -> bool {
+    baseline
+        .iter()
+        .all(|(log, number)| store.peer_has(voter, *log, *number))
 }

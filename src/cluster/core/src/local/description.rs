@@ -44,7 +44,8 @@ impl LocalDescription {
         let stored = store.description(boot.node);
         let joined = stored.map_or(now.wall, |stored| stored.joined);
 
-        // A restart does not undo a restriction.
+        // A restriction is a change that removes a published port or limits the access to it. The
+        // description lists those that this node has applied, and a restart does not undo them.
         let restrictions = stored.map(|stored| stored.restrictions.clone());
 
         let description = NodeDescription {

@@ -8,6 +8,10 @@
 //! files, its networks and its volumes. A volume is *bound* to the node that has its data, and is
 //! *held* while that data is copied. A task is *live* if its desired state is `Ready` or `Running`.
 //!
+//! A task *claims* the volumes whose binding determines its node. A *sealed* value is encrypted,
+//! and to *open* it is to decrypt it. The *sync wait* is the wait for current records after a
+//! restart.
+//!
 //! # Invariants
 //!
 //! - After a restart, no container starts until this node has current records, or until
@@ -276,6 +280,7 @@ impl LocalTasks {
             self.keys.stop_waiting(task.id);
         }
 
+        // `volumes` are the claimed ones. `written` are those that the task needs exclusively.
         let claims = specs.claims(task, store);
         let volumes: Vec<String> = claims.into_iter().map(|claim| claim.name).collect();
         let written: Vec<String> = specs
@@ -521,6 +526,7 @@ impl LocalTasks {
             return;
         }
 
+        // If the executor adopts the stored status, its own queued status is outdated.
         if let Some(stored) = store.status(id)
             && self.executor.resume_from(stored)
         {
@@ -544,6 +550,7 @@ impl LocalTasks {
                 continue;
             }
 
+            // A status that may be outdated stays queued until the sync wait has ended.
             if self.sync_deadline.is_some() && may_hide_later_status(before, &status) {
                 self.unwritten_statuses.insert(task, status);
                 continue;

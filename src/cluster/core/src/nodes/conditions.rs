@@ -1,4 +1,7 @@
 //! Conditions of nodes, including the problems that they report about themselves.
+//!
+//! A *condition* is a problem with its cause and its fix, as `peer status` shows it. A private port
+//! is *unmatched* on a node if its option `listen` matches no address of that node.
 
 use crate::cluster::ClusterState;
 use crate::nodes::own_problems;
@@ -14,9 +17,9 @@ use std::collections::BTreeMap;
 /// Adds the conditions of all nodes.
 pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     let port_owners = LazyCell::new(|| port_owners(query.cluster));
-    let mut unmatched_everywhere: Option<Vec<NodeProblem>> = None;
 
     let nodes = query.nodes();
+    let unmatched = unmatched_everywhere(&nodes);
     duplicate_hostnames(&nodes, conditions);
 
     for node in nodes {
@@ -38,22 +41,14 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
             conditions.push(blocked_port(*port, reason, &hostname, service));
         }
 
-        // It is normal that a private port is open on only some nodes.
-        let unmatched = unmatched_everywhere.get_or_insert_with(|| unmatched_ports(description));
-        unmatched.retain(|problem| description.problems.contains(problem));
-
-        // This node's own observations are newer than its record.
         for problem in description.problems.iter().take(MAX_PROBLEMS) {
-            if problem.kind == ConditionKind::ListenUnmatched {
-                continue;
-            }
-            if !node.is_self || !own_problems::OBSERVED_KINDS.contains(&problem.kind) {
+            if is_reported_from_record(problem, &node) {
                 conditions.push(problem.to_condition(&hostname));
             }
         }
     }
 
-    for problem in unmatched_everywhere.unwrap_or_default() {
+    for problem in unmatched {
         conditions.push(problem.to_condition("every live node"));
     }
 
@@ -97,6 +92,36 @@ fn duplicate_hostnames(nodes: &[NodeView], conditions: &mut Vec<Condition>) {
              `--hostname`, and restart its agent",
         ));
     }
+}
+
+/// Returns true if a problem in the description of `node` becomes a condition of that node.
+fn is_reported_from_record(problem: &NodeProblem, node: &NodeView) -> bool {
+    // See `unmatched_everywhere`.
+    if problem.kind == ConditionKind::ListenUnmatched {
+        return false;
+    }
+
+    // This node's own observations are newer than its record.
+    let is_observed_here = node.is_self && own_problems::OBSERVED_KINDS.contains(&problem.kind);
+    !is_observed_here
+}
+
+/// Returns the reports of unmatched ports that all nodes share, except those that are down. It is
+/// normal that a private port is open on only some nodes.
+fn unmatched_everywhere(nodes: &[NodeView]) -> Vec<NodeProblem> {
+    let mut descriptions = nodes
+        .iter()
+        .filter(|node| node.liveness != Liveness::Down)
+        .filter_map(|node| node.description.as_ref());
+    let Some(first) = descriptions.next() else {
+        return Vec::new();
+    };
+
+    let mut unmatched = unmatched_ports(first);
+    for description in descriptions {
+        unmatched.retain(|problem| description.problems.contains(problem));
+    }
+    unmatched
 }
 
 /// Returns a node's reports of private ports that match none of its addresses.

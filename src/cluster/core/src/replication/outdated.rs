@@ -96,6 +96,9 @@ impl DiskAge {
     }
 
     /// Returns true if this node must drop `message`, because it is outdated.
+    ///
+    /// On an outdated node, this has two side effects. The store receives the sender's versions,
+    /// and the catch-up request of a new leader ends the outdated state.
     pub fn blocks(
         &mut self,
         from: NodeId,
@@ -118,6 +121,7 @@ impl DiskAge {
             } => {
                 cluster.store.handle_push_ack(from, versions);
 
+                // A nonce marks a leader's catch-up, or with `is_reverse` a request for a snapshot.
                 let is_catch_up = *nonce != 0 && !is_reverse && !cluster.is_worker(from);
                 if is_catch_up {
                     self.keep_records(outbox);
@@ -155,6 +159,7 @@ impl DiskAge {
         self.is_outdated = false;
         let (own_log, _) = LogId::from_seq(me, store.own_seq());
 
+        // Find the records to revert: those of other runs that differ from the snapshot.
         let mut keys = Vec::new();
         let mut own_statuses = Vec::new();
         for record in store.records() {
@@ -172,6 +177,7 @@ impl DiskAge {
             }
         }
 
+        // The versions of these logs are set back to the leader's.
         let logs_ahead = store
             .version_vector()
             .iter()

@@ -9,6 +9,12 @@
 //! 3. This node has applied the decision. If the cluster has a single voter, the reply also waits
 //!    briefly for a second node's disk.
 //!
+//! A *ticket* identifies a command across a client's retries. Its `since` is set once an attempt
+//! may have been sent. A *fingerprint* shows whether a retry is really the same request.
+//!
+//! This module also runs a *forced recovery*, which makes this node the only voter of a cluster
+//! that has lost its quorum.
+//!
 //! Invariant: once a command may have been sent, the reply is the leader's or "outcome unknown".
 
 use super::queue::{self, RequestQueue};
@@ -396,7 +402,7 @@ impl OpenRequests {
     ) -> bool {
         let mut ended = Vec::new();
         for (id, request) in &mut self.requests {
-            request.expire_timers(now.mono);
+            request.end_quorum_wait_if_due(now.mono);
             if request.deadline <= now.mono || request.stage.is_over(cluster, outbox) {
                 ended.push(*id);
             }
@@ -412,7 +418,7 @@ impl OpenRequests {
         !ended.is_empty()
     }
 
-    /// Returns the reply after the end of a stage, or starts the next stage.
+    /// Returns the reply after the end of a stage, or starts the next stage and returns `None`.
     fn end_stage(
         &mut self,
         id: RequestId,
@@ -479,7 +485,8 @@ impl OpenRequests {
         Some(result)
     }
 
-    /// Returns the reply to a request whose barrier has failed, or starts a forced recovery.
+    /// Returns the reply to a request whose barrier has failed. Returns `None` if the request has
+    /// another stage, because it was queued or has started a forced recovery.
     fn handle_barrier_failed(
         &mut self,
         id: RequestId,
@@ -560,7 +567,8 @@ impl OpenRequest {
         }
     }
 
-    fn expire_timers(&mut self, now: MonoTime) {
+    /// Ends the [`NO_QUORUM_WAIT`] of a barrier, which then fails as soon as a majority is down.
+    fn end_quorum_wait_if_due(&mut self, now: MonoTime) {
         if let Stage::Barrier {
             check_quorum_at, ..
         } = &mut self.stage
@@ -650,6 +658,8 @@ fn lacks_second_copy(
     if cluster.lease.voter_set().voters.len() != 1 {
         return false;
     }
+
+    // Another node is the voter, so this node's own disk holds the second copy.
     if !cluster.lease.is_voter() {
         return !outbox.is_durable(persist);
     }

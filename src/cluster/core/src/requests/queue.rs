@@ -4,6 +4,10 @@
 //! queued request. When a barrier passes, this node sends the oldest one as an ordinary command,
 //! with its original id and version, and then keeps the outcome.
 //!
+//! A *barrier* passes once a leader with a quorum has responded. The *replay* is the sending of the
+//! queued requests. A request *is open* until it has an outcome. That is unrelated to the keyring's
+//! `open`, which decrypts a *sealed* value.
+//!
 //! # Invariants
 //!
 //! - A request is sealed under the cluster key, and is on disk before the client's reply.
@@ -97,7 +101,9 @@ enum State {
     Refused {
         reason: Option<Sealed>,
     },
+    /// The request was not sent within [`QUEUE_LIFETIME`].
     Expired,
+    /// The request may have been sent, but this node has no decision for it.
     Unknown,
 }
 
@@ -130,7 +136,7 @@ impl Item {
     }
 
     /// Returns the sealed request while it has no outcome.
-    fn open_request(&self) -> Option<&Sealed> {
+    fn sealed_request(&self) -> Option<&Sealed> {
         match &self.state {
             State::Waiting { request } | State::Sent { request, .. } => Some(request),
             _ => None,
@@ -138,14 +144,14 @@ impl Item {
     }
 
     fn is_open(&self) -> bool {
-        self.open_request().is_some()
+        self.sealed_request().is_some()
     }
 
     /// Returns the fingerprint of the request while it has no outcome.
     fn fingerprint(&self, cluster: &ClusterState) -> Option<Fingerprint> {
         let keyring = cluster.keys.keyring();
         let bytes = keyring
-            .open(&context(self.command), self.open_request()?)
+            .open(&context(self.command), self.sealed_request()?)
             .ok()?;
         let command: Command = codec::decode(&bytes, bytes.len()).ok()?;
         command.fingerprint
@@ -157,7 +163,7 @@ impl Item {
     }
 
     fn size(&self) -> usize {
-        self.open_request().map_or(0, |request| request.0.len())
+        self.sealed_request().map_or(0, |request| request.0.len())
     }
 
     /// Returns the state that follows from the log's replies or from the time, if it is a new one.
@@ -173,8 +179,11 @@ impl Item {
             return Some(State::decided(self.command, reply, cluster));
         }
 
+        if now.since(self.queued_at) < QUEUE_LIFETIME {
+            return None;
+        }
+
         match self.state {
-            _ if now.since(self.queued_at) < QUEUE_LIFETIME => None,
             State::Waiting { .. } => Some(State::Expired),
             State::Sent { .. } => Some(State::Unknown),
             _ => None,
@@ -530,7 +539,7 @@ impl RequestQueue {
     }
 }
 
-/// Returns the context that binds a sealed value to one request.
+/// Returns the associated data that binds a sealed value to one request.
 fn context(command: CommandId) -> Vec<u8> {
     [&b"queued request"[..], &command.as_u128().to_be_bytes()].concat()
 }

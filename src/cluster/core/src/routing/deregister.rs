@@ -95,6 +95,17 @@ struct AwaitingRecord {
     requester: NodeId,
 }
 
+impl AwaitingRecord {
+    /// Returns the upper bound of all requests for `log`.
+    fn end_of(log: LogId) -> Self {
+        Self {
+            log,
+            number: u32::MAX,
+            requester: NodeId::from_u128(u128::MAX),
+        }
+    }
+}
+
 /// A request that waits for the data plane. The field order sorts the requests by table version.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct AwaitingRoutes {
@@ -418,26 +429,25 @@ impl Deregistrations {
                 requester,
             } = request;
 
-            let checked_up_to = if store.has_writes(log.author, log.seq(number)) {
+            if store.has_writes(log.author, log.seq(number)) {
                 self.awaiting_record.remove(&request);
                 self.awaiting_routes.insert(AwaitingRoutes {
                     route_version,
                     requester,
                     position: (log, number),
                 });
-                request
+                next = self.request_after(request);
             } else {
                 // The later records of this log are missing too, so skip its other requests.
-                AwaitingRecord {
-                    log,
-                    number: u32::MAX,
-                    requester: NodeId::from_u128(u128::MAX),
-                }
-            };
-
-            let unchecked = (Bound::Excluded(checked_up_to), Bound::Unbounded);
-            next = self.awaiting_record.range(unchecked).next().copied();
+                next = self.request_after(AwaitingRecord::end_of(log));
+            }
         }
+    }
+
+    /// Returns the first entry of `awaiting_record` that sorts after `request`.
+    fn request_after(&self, request: AwaitingRecord) -> Option<AwaitingRecord> {
+        let later = (Bound::Excluded(request), Bound::Unbounded);
+        self.awaiting_record.range(later).next().copied()
     }
 }
 

@@ -8,9 +8,17 @@
 //! A change marks the tasks and services that depend on it as *dirty*. [`Routes::publish`]
 //! recomputes only those.
 //!
-//! A *backend* is a task that receives traffic. A *direct* port is a published port that other
-//! nodes connect to without the tunnel. To *deregister* a task is to remove it from the tables of
-//! all nodes before it stops.
+//! # Terms
+//!
+//! - A *frontend* is a published port, or the destination of an HTTP route. A *backend* is a task
+//!   that receives a frontend's traffic, on a port of its container: the *target*.
+//! - After a route's target has changed, a task keeps a *previous* target until it has opened the
+//!   new one.
+//! - The *edge* consists of the listeners that serve the HTTP routes.
+//! - A *direct* port is a published port that other nodes connect to without the tunnel.
+//! - A *restriction* is a change that removes a published port or limits the access to it. Each
+//!   node reports when it has applied that change.
+//! - To *deregister* a task is to remove it from the tables of all nodes before it stops.
 //!
 //! # Invariants
 //!
@@ -331,7 +339,7 @@ impl Routes {
             .collect()
     }
 
-    /// Returns the current table.
+    /// Returns the current route table.
     pub fn router_table(&self) -> &std::sync::Arc<peer_routing::RouteTable> {
         self.router.table()
     }
@@ -798,7 +806,7 @@ fn port_options(
         .collect()
 }
 
-/// Returns the restrictions of those of `ports` that are private.
+/// Returns the access rules of those of `ports` that are private.
 fn port_access(spec: &ServiceSpec, ports: &[PublishedPort]) -> BTreeMap<Port, PortAccess> {
     ports
         .iter()
@@ -813,8 +821,9 @@ fn canary_of(service: ServiceId, store: &Store) -> Option<&Canary> {
     store.rollout(service)?.canary.as_ref()
 }
 
-/// Returns the status that decides whether a task receives traffic. A stray canary task has none,
-/// and neither has a task whose process has exited.
+/// Returns the status that decides whether a task receives traffic. A task whose process has exited
+/// has none. Neither has a *stray* canary task, which a deposed leader created and which the
+/// service's rollout does not account for.
 fn status_for_routing<'a>(task: &Task, store: &'a Store) -> Option<&'a TaskStatus> {
     if task.is_stray_canary(store.rollout(task.service)) {
         return None;

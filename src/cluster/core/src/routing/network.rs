@@ -12,6 +12,7 @@
 //! - A *worker* is a node that may only run tasks, and is trusted only about itself. It is
 //!   *shadowed* while another node, its *rival*, has the tunnel key or the address that it claims.
 //! - A task is *live* if its desired state is `Ready` or `Running`.
+//! - An *overlay* network spans the cluster. A *node-local* one exists separately on each engine.
 //!
 //! # Invariants
 //!
@@ -68,7 +69,7 @@ pub struct NetworkRoutes {
     running: BTreeSet<TaskId>,
     /// The networks of the unfinished tasks that are on this node.
     local_networks: Multiset<ObjectId>,
-    /// The revisions of those tasks that are live.
+    /// The revisions of the live tasks in `tasks`, on any node.
     live_revisions: Multiset<(ServiceId, RevisionId)>,
     /// The services that have names or addresses on each network.
     network_users: Multiset<(ObjectId, ServiceId)>,
@@ -229,10 +230,10 @@ impl NetworkRoutes {
         // Adding comes first, so that no count drops to zero for an entry that both versions have.
         if old != new {
             if let Some(new) = &new {
-                self.add_counts(new);
+                self.add_counts_and_mark_dirty(new);
             }
             if let Some(old) = &old {
-                self.remove_counts(old);
+                self.remove_counts_and_mark_dirty(old);
             }
         }
 
@@ -247,6 +248,7 @@ impl NetworkRoutes {
             Some(task) if task.node == Some(self.me) && holds_addresses(task, store) => {
                 self.local_records.insert(id, task.clone());
             }
+            // The record was deleted, but the container still uses its addresses.
             None if self.running.contains(&id) => {
                 if let Some(deleted) = self.local_records.get_mut(&id) {
                     probes::hit("a running container lost its task's record");
@@ -276,7 +278,7 @@ impl NetworkRoutes {
 
     /// Adds a task to the multisets. The first local task on a network changes this node's
     /// networks, and the first live task of a revision changes its service's names.
-    fn add_counts(&mut self, task: &AddressedTask) {
+    fn add_counts_and_mark_dirty(&mut self, task: &AddressedTask) {
         for &network in &task.networks {
             self.network_users.insert((network, task.service));
             if task.is_local {
@@ -293,8 +295,8 @@ impl NetworkRoutes {
         }
     }
 
-    /// Reverses [`NetworkRoutes::add_counts`].
-    fn remove_counts(&mut self, task: &AddressedTask) {
+    /// Reverses [`NetworkRoutes::add_counts_and_mark_dirty`].
+    fn remove_counts_and_mark_dirty(&mut self, task: &AddressedTask) {
         for &network in &task.networks {
             self.network_users.remove((network, task.service));
             if task.is_local {
@@ -353,15 +355,20 @@ impl NetworkRoutes {
 
         // Everything that has an address or a name on a changed network must be recomputed.
         for network in changed {
-            let users = self
-                .network_users
-                .counts_from((network, ServiceId::from_u128(0)))
-                .map(|(entry, _count)| *entry)
-                .take_while(|(other, _)| *other == network)
-                .map(|(_, service)| service);
+            let users = self.services_on(network);
             self.dirty_services.extend(users);
         }
         self.dirty_nodes.extend(store.nodes());
+    }
+
+    /// Returns the services that have names or addresses on a network.
+    fn services_on(&self, network: ObjectId) -> Vec<ServiceId> {
+        self.network_users
+            .counts_from((network, ServiceId::from_u128(0)))
+            .map(|(entry, _count)| *entry)
+            .take_while(|(other, _)| *other == network)
+            .map(|(_, service)| service)
+            .collect()
     }
 
     /// Returns the networks that this node's tasks and standalone containers use, except for the
@@ -437,8 +444,8 @@ impl NetworkRoutes {
         }
     }
 
-    /// Recomputes the tunnel to a node. Returns the workers that use the key or the address of this
-    /// full node, and must therefore be recomputed too.
+    /// Recomputes the tunnel to `node`. If that is a full node, returns the workers that use its
+    /// key or its address, and must therefore be recomputed too.
     fn update_peer(&mut self, node: NodeId, cluster: &ClusterState) -> Vec<NodeId> {
         let needs_tunnel = node != self.me && !cluster.members.is_removed(node);
         let Some(peer) = self.peer(node, cluster).filter(|_| needs_tunnel) else {
@@ -760,6 +767,7 @@ fn stack_of(spec: &ServiceSpec) -> Option<&str> {
 }
 
 /// Returns a key that is equal for the services of one stack that run any version of one image.
+/// Their tasks may reach each other before they are healthy. The group is unrelated to tunnels.
 fn peer_group(spec: &ServiceSpec) -> String {
     let stack = stack_of(spec).unwrap_or_default();
     let image = ImageRef::parse(&spec.task.container.image);
@@ -867,6 +875,9 @@ fn container_names(task_name: &str, status: &TaskStatus) -> Vec<String> {
 
 /// Returns the hostnames that the local containers on the overlays of `plan` have, or may get.
 /// All names of a standalone container count as hostnames.
+///
+/// The result becomes the plan's `hidden_hostnames`. The engine's resolver must leave those names
+/// to the router, because it would answer with a local container of any stack.
 pub fn hostnames_on_networks(plan: &ContainerPlan, cluster: &ClusterState) -> BTreeSet<String> {
     let mut hostnames = BTreeSet::new();
     let overlays: BTreeSet<ObjectId> = plan
@@ -897,6 +908,7 @@ pub fn hostnames_on_networks(plan: &ContainerPlan, cluster: &ClusterState) -> BT
             continue;
         }
 
+        // A fixed hostname counts even without a local task. A template needs a task to expand.
         if !text.contains("{{") {
             hostnames.insert(text.clone());
             continue;

@@ -1,7 +1,11 @@
-//! Validation of the reports of the leader's issuer.
+//! Validation of the reports of the *issuer*, the part of the leader's agent that contacts the
+//! certificate authority (CA).
+//!
+//! An *attempt* is one try to order a certificate or to update the account. It is *open* until it
+//! has a result, and its *ticket* identifies it.
 //!
 //! A report can be late: the leader may have changed, the attempt may have timed out, and the
-//! settings may name another CA. [`peer_model::https`] defines the terms.
+//! settings may name another CA. [`peer_model::https`] defines the other terms.
 //!
 //! # Invariants
 //!
@@ -108,6 +112,8 @@ fn account_change(account: AcmeAccount) -> (Key, Option<Value>) {
     (key, Some(Value::AcmeAccount(Box::new(account))))
 }
 
+/// Stores the account that a job has created or updated, and closes that job's attempt.
+/// `previous_thumbprint` identifies the key from which the job started.
 fn store_account(
     ticket: &JobTicket,
     previous_thumbprint: Option<String>,
@@ -145,6 +151,7 @@ fn store_account(
         next_key = None;
     }
 
+    // The account is stored only if the job started from the key that is stored now.
     let is_successor = old.map(|old| &old.thumbprint) == previous_thumbprint.as_ref();
     let wanted_email = store
         .acme_settings()
@@ -188,6 +195,7 @@ fn store_account(
     Ok(ValidatedWrite::new(cluster.id, Key::AcmeState, changes))
 }
 
+/// Stores the key to which the open attempt will switch the account.
 fn store_next_key(
     ticket: &JobTicket,
     previous_thumbprint: Option<&str>,
@@ -313,6 +321,7 @@ fn failed_order(
     order
 }
 
+/// Stores an issued certificate unless the stored one is better, and updates the host's order.
 fn store_issued(
     ticket: &JobTicket,
     host: &HostName,
@@ -347,22 +356,24 @@ fn store_issued(
         }),
     };
 
-    let order = open_order(ticket, host, &cluster.store);
+    // A late report finds no order that awaits it.
+    let awaiting_order = open_order(ticket, host, &cluster.store);
+    let is_awaited = awaiting_order.is_some();
     let old = records.issued(host);
-    let is_better = old.is_none_or(|old| replaces(&new, old, order.is_some(), &records));
-    if !is_better && order.is_none() {
+    let is_better = old.is_none_or(|old| replaces(&new, old, is_awaited, &records));
+    if !is_better && !is_awaited {
         return Err(TlsError::JobOutdated.into());
     }
 
-    let order_changes = match (shortcoming(&new, &records), order) {
+    let order_changes = match shortcoming(&new, &records) {
         // A later attempt has a key that no former node holds, so it must continue.
-        (None, None) if records.is_exposed(&new) => Changes::new(),
+        None if !is_awaited && records.is_exposed(&new) => Changes::new(),
         // This also ends a later attempt, which would get the same certificate again.
-        (None, _) => vec![(Key::CertificateOrder(host.clone()), None)],
-        (Some(failure), Some(order)) => {
-            put_order(failed_order(order, &failure, random, now)).changes
-        }
-        (Some(_), None) => Changes::new(),
+        None => vec![(Key::CertificateOrder(host.clone()), None)],
+        Some(failure) => match awaiting_order {
+            Some(order) => put_order(failed_order(order, &failure, random, now)).changes,
+            None => Changes::new(),
+        },
     };
 
     let mut write = put_certificate(new);
@@ -448,6 +459,7 @@ fn shortcoming(certificate: &Certificate, records: &TlsRecords<'_>) -> Option<Fa
     })
 }
 
+/// Stores the period in which the CA suggests renewing a certificate, and a random time within it.
 fn store_window(
     host: HostName,
     serial: &str,

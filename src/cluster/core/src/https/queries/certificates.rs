@@ -1,4 +1,7 @@
 //! Queries about the certificates of routes. They open no key, so they also work on a worker.
+//!
+//! An operator *adds* a certificate, or the leader *orders* one from a certificate authority, in
+//! one or more *attempts*. [`peer_model::https`] defines the other terms.
 
 use crate::cluster::StoreExt;
 use crate::https::key_holders;
@@ -48,6 +51,8 @@ impl<'a> OrderReader<'a> {
 
         let mut earliest = records.rate_limited_until().max(records.now);
         let term = query.cluster.leader(query.now.mono).map(|(_, term)| term);
+
+        // Without an account, the orders also wait for the next attempt to create one.
         if records.usable_account().is_none()
             && let Some(attempts) = records.account_attempts()
             && !term.is_some_and(|term| TlsRecords::is_running(attempts, term))
