@@ -21,7 +21,8 @@ const MAX_WAITING_NODES: usize = 4_096;
 #[derive(Debug, Clone, Hash)]
 pub(crate) struct Barriers {
     /// The number of the latest round.
-    rounds: u64,
+    latest_number: u64,
+    /// The round that is running.
     round: Option<Round>,
     /// The latest request of each node for the next round. Its response also serves that node's
     /// earlier requests.
@@ -39,30 +40,32 @@ impl Barriers {
     /// `rounds` is the number of rounds that this term has already used.
     pub fn new(rounds: u64) -> Self {
         Self {
-            rounds,
+            latest_number: rounds,
             round: None,
             waiting: BTreeMap::new(),
         }
     }
 
     pub fn rounds(&self) -> u64 {
-        self.rounds
+        self.latest_number
     }
 
+    /// Keeps a request for the next round. It replaces the sender's waiting request if it is a
+    /// later one, or comes from another run of that agent.
     pub fn handle_request(&mut self, from: NodeId, nonce: Nonce) {
-        let is_wanted = match self.waiting.get(&from) {
+        let must_store = match self.waiting.get(&from) {
             Some(known) => known.run != nonce.run || known.sequence < nonce.sequence,
             None => self.waiting.len() < MAX_WAITING_NODES,
         };
 
-        if is_wanted {
+        if must_store {
             self.waiting.insert(from, nonce);
         }
     }
 
     pub fn handle_confirmed(&mut self, voter: NodeId, number: u64) {
         if let Some(round) = &mut self.round
-            && number == self.rounds
+            && number == self.latest_number
         {
             round.confirmed.insert(voter);
         }
@@ -89,7 +92,7 @@ impl Barriers {
         }
 
         if self.round.is_none() && !self.waiting.is_empty() {
-            self.rounds += 1;
+            self.latest_number += 1;
             self.round = Some(Round {
                 requests: mem::take(&mut self.waiting),
                 confirmed: BTreeSet::new(),
@@ -108,7 +111,7 @@ impl Barriers {
         for &voter in leadership.voter_set.voters.difference(&round.confirmed) {
             let message = LogMessage::Confirm {
                 term: leadership.term,
-                round: self.rounds,
+                round: self.latest_number,
             };
             outbox.send_now(voter, message);
         }

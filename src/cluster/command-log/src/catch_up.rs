@@ -56,6 +56,7 @@ impl CatchUp {
                     gap.target = target;
                 }
             }
+            // There is no gap, or its source has missed a response and another one is available.
             _ => {
                 self.gap = Some(Gap {
                     source,
@@ -108,7 +109,8 @@ impl CatchUp {
             return None;
         }
 
-        if !transfer.download.add(page) {
+        let is_valid = transfer.download.add(page);
+        if !is_valid {
             self.transfer = None;
             return None;
         }
@@ -134,7 +136,8 @@ impl CatchUp {
             // The source keeps only its latest snapshot.
             page.position > transfer.download.position()
         } else {
-            // A large page can take longer than the first resends.
+            // Another source takes over only after several resends, because a large page can take
+            // longer than the first ones.
             transfer.resend.resends > MAX_RESENDS / 2
         }
     }

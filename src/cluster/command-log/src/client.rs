@@ -1,5 +1,9 @@
 //! The barriers and commands that this node has started (dissertation, 6.2 to 6.4).
 //!
+//! A *barrier* waits until this node has applied all committed entries (Raft's ReadIndex). The
+//! caller identifies each request by a *token*. A barrier's *nonce* consists of an id of this run
+//! of the agent and a sequence number, so that a late response cannot serve a newer barrier.
+//!
 //! Invariant: a request finishes only because of the entries that this node has applied. The
 //! outcome of a command always comes from the local table of replies.
 
@@ -48,6 +52,7 @@ struct Barrier {
 #[derive(Debug, Clone, Hash)]
 pub(crate) struct Submission {
     id: CommandId,
+    /// No entry up to this index decides the command.
     since: u64,
     command: Vec<u8>,
     resend: Timer,
@@ -85,6 +90,7 @@ impl Submission {
             });
         }
 
+        // An entry whose reply is no longer kept may have decided the command.
         if self.since < last_forgotten(storage.applied().index) {
             return Some(Outcome::Forgotten);
         }
@@ -159,6 +165,7 @@ impl Client {
         storage: &Storage,
         outbox: &mut Outbox,
     ) {
+        // A retry may already be decided, so all stored replies are searched.
         if let Some(outcome) = submission.outcome(0, storage) {
             outbox.push(Output::Finished { token, outcome });
             return;

@@ -1,5 +1,8 @@
 //! This node's copy of the log. Every change also outputs the writes that persist it.
 //!
+//! The *tail* is the latest applied entries. The *suffix* is the entries after them, which are not
+//! known to be committed. The *replies* are the results of recently decided commands.
+//!
 //! Invariants: the suffix continues exactly at the applied position. The applied position only
 //! increases. An uncommitted entry is removed only when it is applied, when a snapshot covers it,
 //! or when it conflicts with an entry of another log.
@@ -125,6 +128,7 @@ impl Storage {
             entries = rest;
         }
 
+        // Raft's consistency check: this log must have the entry before the new ones.
         if previous != applied && !self.is_uncommitted(previous) {
             return false;
         }
