@@ -298,6 +298,7 @@ impl StartArgs {
             standby => standby,
         };
 
+        // A member's `--join` without a token is only a seed: an address of its own cluster.
         let join = self.join(defaults, &data_dir)?;
         let seed = self.join.clone().filter(|_| join.is_none());
 
@@ -334,6 +335,7 @@ impl StartArgs {
         })
     }
 
+    /// Returns `None` to keep the saved certificate, and `Some(None)` to discard it.
     fn dashboard_certificate(&self) -> Result<Option<Option<CertificateFiles>>, CliError> {
         let Some(cert) = &self.dashboard_cert else {
             return Ok(None);
@@ -535,7 +537,7 @@ fn parse_address(flag: &str, text: &str, default_port: u16) -> Result<SocketAddr
     Ok(SocketAddr::new(ip, port.unwrap_or(default_port)))
 }
 
-/// Like [`parse_address`], but returns `None` if the port is omitted.
+/// Like [`parse_address`], but an omitted port stays `None`.
 fn parse_flag_address(flag: &str, text: &str) -> Result<(IpAddr, Option<u16>), CliError> {
     // An IPv6 address such as `::1` starts with a colon too.
     if let Some(port) = text.strip_prefix(':')
