@@ -5,6 +5,9 @@
 //! can therefore move an application to another port, and a wrong target takes no requests away
 //! from the tasks that still run.
 //!
+//! A *route* forwards the HTTP requests for a host and a path to a container port, its *target*. A
+//! revision has *converged* once its rollout has succeeded.
+//!
 //! # Invariants
 //!
 //! - A task receives requests on a previous target only if a probe has found that port open.
@@ -29,7 +32,8 @@ pub struct TargetMove {
     pub to: u16,
 }
 
-/// Returns the value of [`peer_routing::Endpoint::previous_targets`] for `task`.
+/// Returns the previous target of each current target that `task` has not opened yet, if it has
+/// one. This is the value of [`peer_routing::Endpoint::previous_targets`].
 pub fn previous_targets(task: &Task, store: &Store, specs: &SpecCache) -> BTreeMap<u16, u16> {
     let mut targets = BTreeMap::new();
     let Some(status) = store.status_of(task) else {
@@ -113,7 +117,8 @@ fn recent_revisions(service: ServiceId, store: &Store) -> Vec<RevisionId> {
         return revisions;
     };
 
-    // A rollback converges on an old revision, so revisions with higher ids can precede it.
+    // A rollback converges on an old revision, so revisions with higher ids can precede it. The
+    // revisions that were selected later are therefore those above all ids in `outcomes`.
     let newest_ended = outcomes.iter().map(|outcome| outcome.revision).max();
     revisions.retain(|id| Some(*id) > newest_ended || *id == converged.revision);
     revisions
@@ -129,7 +134,9 @@ pub fn moves_between(old: &[Route], new: &[Route]) -> Vec<TargetMove> {
         .filter_map(|route| Some(((&route.host, &route.path), route.proxy()?)))
         .collect();
 
+    // For each new target, the old target of its first route.
     let mut origins = BTreeMap::new();
+    // The new targets that get no move.
     let mut excluded = BTreeSet::new();
     for route in new {
         let Some(proxy) = route.proxy() else {

@@ -14,7 +14,7 @@ use crate::command::definition::{Action, Definition, QueueSubject};
 use crate::command::pins::PinTarget;
 use crate::command::write::ValidatedWrite;
 use crate::io::RequestError;
-use crate::networks::commands;
+use crate::networks;
 use crate::services::commands::ServiceValidator;
 use crate::trust::sealing::object_context;
 use peer_model::ids::ObjectId;
@@ -51,9 +51,9 @@ fn create(
     cluster: &mut ClusterState,
     now: Now,
 ) -> Result<ValidatedWrite, RequestError> {
-    let object = new(kind, spec_json, data, cluster, now)?;
+    let object = new_object(kind, spec_json, data, cluster, now)?;
     let warnings = if kind == ObjectKind::Network {
-        commands::check(&object, cluster)?
+        networks::commands::check(&object, cluster)?
     } else {
         Vec::new()
     };
@@ -100,13 +100,13 @@ fn rotate(
         find(kind, *id, &cluster.store)?;
     }
 
-    let object = new(kind, spec_json, data, cluster, now)?;
+    let object = new_object(kind, spec_json, data, cluster, now)?;
     let (changes, warnings) = ServiceValidator::new(cluster).switch_to_object(old, &object, now)?;
     Ok(write(object).with(changes, warnings))
 }
 
 /// Validates a new object, and seals its content.
-fn new(
+fn new_object(
     kind: ObjectKind,
     spec_json: String,
     data: Vec<u8>,
@@ -184,7 +184,8 @@ fn update(
     }))
 }
 
-/// Defines the removal of an object. It checks `created` instead of a pin.
+/// Defines the removal of an object. If `created` is given, the object must have that creation
+/// time, so that the request does not remove a later object of the same name.
 pub fn define_remove(
     kind: ObjectKind,
     id: ObjectId,
@@ -217,7 +218,7 @@ fn remove(
         });
     }
     if kind == ObjectKind::Network {
-        commands::check_unused(&object, cluster)?;
+        networks::commands::check_unused(&object, cluster)?;
     }
 
     Ok(ValidatedWrite::delete(

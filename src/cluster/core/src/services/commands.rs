@@ -10,6 +10,12 @@
 //! another revision. During a canary release, the *stable* revision keeps running beside the new
 //! one. The environment and the registry credentials are *sealed*: encrypted under the cluster key.
 //!
+//! A *hook* is a pre-start job that must succeed before the tasks of a revision start. Hooks and
+//! one-off commands run as internal jobs, which their service *owns*. A *restriction* is a change
+//! that removes a published port or changes who may reach a private one. A *dynamic* port has an
+//! automatically assigned number. After its removal it is *retired*: the number stays reserved for
+//! a rollback until the service has converged.
+//!
 //! # Invariants
 //!
 //! - Every revision that a service's record names exists.
@@ -99,7 +105,8 @@ pub fn define_update<'a>(
     .confidential()
 }
 
-/// Defines the removal of a service. It checks `created` instead of a pin.
+/// Defines the removal of a service. If `created` is given, the service must have that creation
+/// time, so that the request does not remove a later service of the same name.
 pub fn define_remove(id: ServiceId, created: Option<WallTime>) -> Definition<'static> {
     Definition::new("service.remove", move |context| {
         ServiceValidator::new(context.cluster).remove(id, created)
@@ -298,6 +305,8 @@ impl<'a> ServiceValidator<'a> {
         let (spec, mut warnings) = spec::parse_with_warnings(&spec_json)?;
         check_immutable_fields(&service, old_spec, &spec)?;
         let about_labels = label_warnings(&spec, old_spec, self.store)?;
+
+        // Check the spec against the other records: objects, volumes, routes and ports.
         self.check_references(&spec, old_spec, new_object)?;
         warnings.extend(check_writers(
             &spec,
@@ -316,6 +325,7 @@ impl<'a> ServiceValidator<'a> {
         warnings.extend(old_spec.and_then(|old| changed_target_warning(old, &spec)));
         let ports = self.assign_ports(id, &spec, &self.own_ports(&service))?;
 
+        // The remaining checks compare the spec with stored revisions, so it needs their form.
         let new = self.seal(id, spec, spec_json, auth)?;
         let stable = self.stable_revision(&service);
         check_running_tasks(&service, &new.parsed, self.store, self.specs)?;
@@ -327,7 +337,8 @@ impl<'a> ServiceValidator<'a> {
             self.store,
             self.specs,
         )?;
-        let target = self.rollback_target(&service, false);
+        let is_same_spec = false;
+        let target = self.rollback_target(&service, is_same_spec);
         check_rollback_target(
             &service,
             target,
@@ -353,6 +364,7 @@ impl<'a> ServiceValidator<'a> {
         service.ports = ports;
         service.before_last_write = Some(service.current);
         service.updated = now.wall;
+
         let action = self.hook_action(&service, old_spec, &new.parsed);
         warnings.extend(idle_hook_warning(old_spec, &new.parsed, action));
         warnings.extend(unscheduled_warning(old_spec, &new.parsed));
@@ -372,7 +384,8 @@ impl<'a> ServiceValidator<'a> {
     ) -> Result<ValidatedWrite, RequestError> {
         let old = self.store.revision(service.id, service.current);
 
-        // An engine sends the credentials to whichever registry the image names.
+        // An update without credentials keeps the old ones, but only for the same registry. An
+        // engine sends them to whichever registry the image names.
         let old_spec = self.specs.get(service.current);
         let has_other_registry = old_spec.is_some_and(|old| registry(old) != registry(&new.parsed));
         if new.registry_auth.is_none() && !has_other_registry {
@@ -725,7 +738,8 @@ impl<'a> ServiceValidator<'a> {
             .collect();
         let mut retired = Vec::new();
         for port in candidates {
-            if known.insert(key(&port)) {
+            let is_new = known.insert(key(&port));
+            if is_new {
                 retired.push(port);
             }
         }

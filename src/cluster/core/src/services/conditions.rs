@@ -2,6 +2,11 @@
 //!
 //! A service has at most one condition of each kind. It names one task as an example, so the length
 //! of the list does not depend on the number of replicas.
+//!
+//! A *condition* is a problem that is reported to the operator, with its cause and a fix. An
+//! *obstacle* is what keeps one task from running. A *slot* is one replica's position in a service,
+//! and a task's *successor* is the task that replaces it there. A *hook* is a pre-start job that
+//! must succeed before the tasks of a revision start.
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::https::conditions::routes::unreachable_route;
@@ -132,6 +137,7 @@ impl Tally {
     fn add(&mut self, obstacle: Obstacle) {
         self.count += 1;
 
+        // The lower of two severities is the more serious one.
         let example = self.example.as_ref();
         if example.is_none_or(|example| obstacle.severity < example.severity) {
             self.example = Some(obstacle);
@@ -234,6 +240,7 @@ impl<'a> ServiceSurvey<'a> {
         survey
     }
 
+    /// Counts a slot that is in use, and classifies it if it should have a running task.
     fn add_slot(&mut self, slot: Slot, tasks: &[&Task]) {
         let is_complete = tasks.iter().any(|task| self.has_completed_job(task));
         if !is_complete && !tasks.iter().any(|task| task.desired.is_live()) {
@@ -296,19 +303,30 @@ impl<'a> ServiceSurvey<'a> {
             self.add_unreplaced_task(task, tasks);
         }
 
+        if let Some(fault) = fault {
+            self.add_fault(fault, running_on, has_succeeded);
+        }
+    }
+
+    /// Records the `fault` of one of a slot's live tasks. `running_on` is the node of another task
+    /// of the slot that is running, and `has_succeeded` is true if another one has succeeded.
+    fn add_fault(&mut self, fault: TaskHealth, running_on: Option<NodeId>, has_succeeded: bool) {
         match (fault, running_on) {
-            (Some(TaskHealth::CrashLoop(obstacle)), _) => self.crash_loops.add(obstacle),
-            (Some(TaskHealth::GaveUp(obstacle) | TaskHealth::Blocked(obstacle)), Some(node)) => {
+            (TaskHealth::CrashLoop(obstacle), _) => self.crash_loops.add(obstacle),
+            // The slot still has a running task, so only its replacement is affected.
+            (TaskHealth::GaveUp(obstacle) | TaskHealth::Blocked(obstacle), Some(node)) => {
                 self.blocked_successors.insert(node, obstacle);
             }
+            // The slot has done its work, so it lacks no task.
             _ if has_succeeded => {}
-            (Some(TaskHealth::GaveUp(obstacle)), None) if self.spec.mode.is_job() => {
+            (TaskHealth::GaveUp(obstacle), None) if self.spec.mode.is_job() => {
                 self.failed_slots.add(obstacle);
             }
-            (Some(TaskHealth::GaveUp(obstacle) | TaskHealth::Blocked(obstacle)), None) => {
+            (TaskHealth::GaveUp(obstacle) | TaskHealth::Blocked(obstacle), None) => {
                 self.missing.add(obstacle);
             }
-            _ => {}
+            // These are no faults.
+            (TaskHealth::Running | TaskHealth::Succeeded | TaskHealth::Starting, _) => {}
         }
     }
 
@@ -345,13 +363,13 @@ impl<'a> ServiceSurvey<'a> {
 
     /// Records whether the only healthy task of `slot` is outdated, or has a failed successor.
     fn add_unreplaced_task(&mut self, task: &Task, slot: &[&Task]) {
-        let successor = slot
+        let last_stopped_successor = slot
             .iter()
             .filter(|other| other.replaces == Some(task.id) && !other.desired.is_live())
             .filter(|other| self.is_up_to_date(other))
             .max_by_key(|other| other.created);
-        let failure =
-            successor.and_then(|other| self.live_task(task, slot).failed_replacement(other));
+        let failure = last_stopped_successor
+            .and_then(|other| self.live_task(task, slot).failed_replacement(other));
 
         if !self.is_up_to_date(task) {
             let obstacle = match &failure {
@@ -727,6 +745,7 @@ impl<'a> ServiceSurvey<'a> {
         let kind = ConditionKind::RolloutStuck;
         let active = self.rollout().filter(|rollout| rollout.state.is_active());
 
+        // Without an active rollout, a replacement on a drained node belongs to the drain.
         let blocked = self
             .blocked_successors
             .iter()

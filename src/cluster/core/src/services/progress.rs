@@ -2,8 +2,12 @@
 //!
 //! A node can have a change of a service before it has the leader's reaction. The service is then
 //! in progress, whatever the stored verdict is.
+//!
+//! A *verdict* is the state of a change, such as in progress, converged or failed. The *requested*
+//! revision is the one that an operator selected last, even if it was then rolled back
+//! automatically. A *restriction* is a change that removes a published port or changes who may
+//! reach a private one. Each node reports when it has applied it.
 
-use crate::cluster::ClusterState;
 use crate::ports::conditions::PendingRestriction;
 use crate::query::Query;
 use peer_api_types::{ServiceProgress, VerdictState};
@@ -103,7 +107,7 @@ impl Query<'_> {
     /// Returns true if the latest update still delivers what the revision `id` requested, as it
     /// does after scaling during an update.
     fn is_continued_by_latest(&self, service: &Service, id: RevisionId) -> bool {
-        let ClusterState { store, specs, .. } = self.cluster;
+        let specs = &self.cluster.specs;
         let (Some(earlier), Some(current)) = (specs.get(id), specs.get(service.requested())) else {
             return false;
         };
@@ -122,13 +126,21 @@ impl Query<'_> {
             return true;
         }
 
-        // The number of replicas matters only if that revision changed it.
-        let base = store
-            .revisions(service.id)
+        // The two revisions have different numbers of replicas. That matters only if the revision
+        // `id` itself changed that number.
+        let preceding = self.preceding_revision(service, id);
+        let preceding_spec = preceding.and_then(|revision| specs.get(revision));
+        preceding_spec.is_none_or(|spec| spec.mode == earlier.mode)
+    }
+
+    /// Returns the revision that comes just before `id` in the service's history. Ignores the
+    /// revisions of a removed service with the same name.
+    fn preceding_revision(&self, service: &Service, id: RevisionId) -> Option<RevisionId> {
+        let oldest_first = self.cluster.store.revisions(service.id);
+        oldest_first
             .take_while(|revision| revision.id != id)
             .filter(|revision| !service.is_revision_of_predecessor(revision.id))
             .last()
-            .and_then(|revision| specs.get(revision.id));
-        base.is_none_or(|base| base.mode == earlier.mode)
+            .map(|revision| revision.id)
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! An operator requests a *manual* rollback. The orchestrator requests an *automatic* one after an
 //! update has failed. Both pass the same checks, and both give the service a new version.
+//!
+//! A service's record names its `current` revision and the `previous` one, which is the default
+//! target of a rollback. [`super::commands`] defines *revision*, *stable*, *hook* and *dynamic*.
 
 use super::commands::{ServiceValidator, queue_subject, write_service};
 use crate::cluster::{Changes, ClusterState};
@@ -90,6 +93,8 @@ impl<'a> ServiceValidator<'a> {
         now: Now,
     ) -> Result<ValidatedWrite, RequestError> {
         let old = self.find_unowned(id, version)?;
+
+        // During a canary release, the default target is the stable revision.
         let previous = self.stable_revision(&old).or(old.previous);
         let Some(target) = to.or(previous.filter(|previous| *previous != old.current)) else {
             return Err(no_previous_spec(&old));
@@ -103,7 +108,9 @@ impl<'a> ServiceValidator<'a> {
         runs.extend(self.drop_pre_start(&mut service, now.wall));
         service.before_last_write = Some(old.current);
 
-        // Docker's rollback after an update that changed nothing also changes nothing.
+        // The revision that the service leaves becomes the target of the next rollback. There are
+        // two exceptions. As in Docker, a rollback to an equal spec changes nothing. And a revision
+        // whose hook has not succeeded is no rollback target.
         let changes_spec = self.specs.get(old.current) != self.specs.get(target);
         if changes_spec && !self.awaits_pre_start(&old) {
             service.previous = Some(old.current);
@@ -125,7 +132,7 @@ impl<'a> ServiceValidator<'a> {
 
     /// Returns true if a manual rollback to `target` needs a copy of that revision with a new id.
     fn needs_copy(&self, service: &Service, target: RevisionId) -> bool {
-        // A revision of a job is one run.
+        // Each revision of a job runs once, so the job needs a new one in order to run again.
         if self
             .specs
             .get(target)
@@ -134,8 +141,8 @@ impl<'a> ServiceValidator<'a> {
             return true;
         }
 
-        // After an automatic rollback, the rejected revision has its verdict, and the restored one
-        // has its rollout. The copy gets its own of both.
+        // After an automatic rollback, the rejected revision (`requested`) already has a verdict,
+        // and the restored one (`current`) already has a rollout. A copy starts without either.
         service.rejection.is_some() && [service.current, service.requested()].contains(&target)
     }
 
@@ -151,6 +158,7 @@ impl<'a> ServiceValidator<'a> {
             return Err(no_previous_spec(old));
         };
 
+        // A revision is *blocked* if its hook has not succeeded.
         let mut service = old.clone();
         service.blocked_revisions = self.store.blocked_revisions(old);
         let mut blocked = service.blocked_revisions.iter();

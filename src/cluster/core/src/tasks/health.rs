@@ -2,6 +2,10 @@
 //!
 //! A task that is not running has a grace period, so that an ordinary start is no condition. The
 //! period is short if the task is known to be blocked, and longer while it makes progress.
+//!
+//! A task is *live* if its desired state is `Ready` or `Running`. A *condition* is a problem that
+//! is reported to the operator. An *attempt* is one run of a task's container, and a *slot* is one
+//! replica's position in a service.
 
 use crate::cluster::ClusterState;
 use crate::planning::node_info;
@@ -230,7 +234,9 @@ impl<'a> LiveTask<'a> {
                 continue;
             };
 
-            // A task that had recovered was replaced for another reason, such as a drain.
+            // An earlier task counts only if it failed shortly before this one was created.
+            // Otherwise it had recovered, and was replaced for another reason, such as a drain.
+            // This task's own failures are later than its creation, so they always count.
             let of_task = self.failures_of(task, status);
             let last = of_task.last();
             if last.is_some_and(|last| self.task.created.since(last.at) < LONG_RUN) {
@@ -245,6 +251,7 @@ impl<'a> LiveTask<'a> {
 
     /// Returns the recorded failures of one task of the slot, oldest first.
     fn failures_of(&self, task: &Task, status: &'a TaskStatus) -> Vec<Failure<'a>> {
+        // Every attempt is a candidate. The loop below keeps those that have really failed.
         let past = status.past_attempts.iter().map(|past| Failure {
             at: past.since,
             phase: past.phase,
@@ -279,6 +286,7 @@ impl<'a> LiveTask<'a> {
         }
     }
 
+    /// Describes the task's crash loop, unless it has had too few exits or runs stably again.
     fn crash_loop(&self, status: &TaskStatus, failures: &[Failure<'_>]) -> Option<Obstacle> {
         // A rejected attempt has never started, so it is no crash.
         let exits: Vec<&Failure<'_>> = failures

@@ -108,42 +108,69 @@ fn update_volume(
     cluster: &ClusterState,
     now: WallTime,
 ) -> Result<ValidatedWrite, RequestError> {
-    if let VolumeChange::Bind(node) = change {
-        check_bind(&name, version, node, cluster)?;
-        return bind(name, node, cluster, now);
-    }
+    match change {
+        VolumeChange::Bind(node) => {
+            check_bind(&name, version, node, cluster)?;
+            bind(name, node, cluster, now)
+        }
+        VolumeChange::Resume => {
+            let old = find_binding(&name, version, cluster)?;
+            Ok(write_binding(old.clone(), None))
+        }
+        VolumeChange::Hold(purpose) => {
+            let old = find_binding(&name, version, cluster)?;
 
-    // All other changes need an existing binding.
-    let key = Key::Volume(name.clone());
-    let Some(old) = cluster.store.volume(&name) else {
+            // A move may take over the hold of its own pre-copy.
+            let continues_move = purpose == HoldPurpose::Move
+                && old.hold == Some(new_hold(HoldPurpose::PreCopy, origin, cluster));
+            if !continues_move {
+                check_not_held(&name, old, cluster)?;
+            }
+
+            let hold = new_hold(purpose, origin, cluster);
+            Ok(write_binding(old.clone(), Some(hold)))
+        }
+        VolumeChange::Release => {
+            let old = find_binding(&name, version, cluster)?;
+            check_not_held(&name, old, cluster)?;
+
+            let key = Key::Volume(name.clone());
+            let changes = release(&name, &cluster.store);
+            Ok(ValidatedWrite::new(name, key, changes))
+        }
+    }
+}
+
+/// Returns the binding of a volume. Fails if there is none, or if it does not have `version`.
+fn find_binding<'a>(
+    name: &str,
+    version: Option<Hlc>,
+    cluster: &'a ClusterState,
+) -> Result<&'a VolumeBinding, RequestError> {
+    let Some(binding) = cluster.store.volume(name) else {
         return Err(RequestError::not_found(ResourceKind::Volume, name));
     };
-    if version != cluster.store.index(&key) {
+    if version != cluster.store.index(&Key::Volume(name.to_owned())) {
         return Err(RequestError::OutOfSequence);
     }
-    if change == VolumeChange::Resume {
-        return Ok(write_binding(old.clone(), None));
-    }
 
-    // Holding and releasing also need a volume that is not held, except by the same move.
-    let continues_move = change == VolumeChange::Hold(HoldPurpose::Move)
-        && old.hold == Some(new_hold(HoldPurpose::PreCopy, origin, cluster));
-    if let Some(hold) = old.hold
-        && !continues_move
-    {
-        return Err(RequestError::VolumeHeld {
-            name,
+    Ok(binding)
+}
+
+/// Fails if the `binding` of the volume `name` has a hold.
+fn check_not_held(
+    name: &str,
+    binding: &VolumeBinding,
+    cluster: &ClusterState,
+) -> Result<(), RequestError> {
+    match binding.hold {
+        Some(hold) => Err(RequestError::VolumeHeld {
+            name: name.to_owned(),
             purpose: hold.purpose,
             hostname: cluster.store.hostname(hold.node),
-        });
+        }),
+        None => Ok(()),
     }
-    if let VolumeChange::Hold(purpose) = change {
-        let hold = new_hold(purpose, origin, cluster);
-        return Ok(write_binding(old.clone(), Some(hold)));
-    }
-
-    let changes = release(&name, &cluster.store);
-    Ok(ValidatedWrite::new(name, key, changes))
 }
 
 /// Returns the write that binds a volume to data that `node` has.
@@ -189,6 +216,7 @@ fn new_series(
     cluster: &ClusterState,
     now: WallTime,
 ) -> Option<(Key, Option<Value>)> {
+    // A move brings the same data to the new node, so its series continues.
     if held.hold?.purpose == HoldPurpose::Move {
         return None;
     }
@@ -219,6 +247,7 @@ fn check_bind(
         return Err(RequestError::OutOfSequence);
     }
 
+    // A new binding may leave the choice of the node to an operator.
     if node == UNSELECTED_NODE && version.is_none() {
         return Ok(());
     }

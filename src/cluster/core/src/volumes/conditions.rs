@@ -1,4 +1,7 @@
-//! Conditions of volumes.
+//! Conditions of volumes: the problems that are reported to the operator, each with a fix.
+//!
+//! A volume is *bound* if a record names the node that has its data. A *hold* keeps the volume's
+//! tasks stopped while that data is copied. Its *coordinator* is the node that has requested it.
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::query::Query;
@@ -36,13 +39,12 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     for view in &volumes {
         conditions.extend(second_instance(query, view));
 
+        let mut users = view.services.iter();
+        let is_needed = users.any(|name| live_services.contains(name));
+
         if view.binding.stopping_hold().is_some() {
             conditions.extend(long_hold(query, view));
-        } else if view
-            .services
-            .iter()
-            .any(|name| live_services.contains(name))
-        {
+        } else if is_needed {
             conditions.extend(unavailability(query, view));
         }
     }
@@ -107,30 +109,40 @@ fn unavailability(query: &Query<'_>, view: &VolumeView) -> Option<Condition> {
         ));
     }
 
-    let (state, fix) = if !query.cluster.is_member(node) {
-        ("was removed", advice_after_removal(query, view))
-    } else if !view.is_available {
+    if !query.cluster.is_member(node) {
+        let fix = advice_after_removal(query, view);
+        return Some(blocked_task(view, "was removed", fix));
+    }
+    if !view.is_available {
         let fix = format!("wait for the node, or {}", recovery_advice(name));
-        ("is unavailable", fix)
-    } else if query.cluster.store.node_spec(node).availability != Availability::Drain {
+        return Some(blocked_task(view, "is unavailable", fix));
+    }
+    if query.cluster.store.node_spec(node).availability != Availability::Drain {
         return None;
-    } else if view.tasks.is_empty() {
-        ("is drained", drain_advice(name, hostname))
-    } else {
-        return Some(Condition::warning(
-            kind,
-            Subject::volume(name),
-            format!("its data is on {hostname}, which is drained, so its task keeps running there"),
-            drain_advice(name, hostname),
-        ));
-    };
+    }
 
-    Some(Condition::error(
+    // The node is drained. A task that is already there keeps running, but no new one starts.
+    let fix = drain_advice(name, hostname);
+    if view.tasks.is_empty() {
+        return Some(blocked_task(view, "is drained", fix));
+    }
+    Some(Condition::warning(
         kind,
         Subject::volume(name),
-        format!("a task needs it, but its data is on {hostname}, which {state}"),
+        format!("its data is on {hostname}, which is drained, so its task keeps running there"),
         fix,
     ))
+}
+
+/// Returns the error for a volume whose task cannot run. `state` describes the volume's node.
+fn blocked_task(view: &VolumeView, state: &str, fix: String) -> Condition {
+    let hostname = &view.hostname;
+    Condition::error(
+        ConditionKind::VolumeUnavailable,
+        Subject::volume(&view.binding.name),
+        format!("a task needs it, but its data is on {hostname}, which {state}"),
+        fix,
+    )
 }
 
 /// Returns the fix for a volume of a removed node. A machine that joins again is a new node, but it

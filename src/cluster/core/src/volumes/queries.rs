@@ -63,7 +63,8 @@ impl Query<'_> {
     }
 
     /// Returns the tasks that have run on this node and whose service keeps its anonymous volumes,
-    /// each with its spec. Of two tasks of one service, the one with the more recent data comes first.
+    /// each with its spec. Of two tasks of one service, the one with the more recent data comes
+    /// first.
     pub fn tasks_with_kept_volumes(&self) -> Vec<(TaskId, Arc<ServiceSpec>)> {
         let ClusterState { store, specs, .. } = self.cluster;
 
@@ -76,6 +77,8 @@ impl Query<'_> {
             let has_run = store.status_of(task).is_some_and(TaskStatus::has_run);
             has_run && !is_owned && spec.is_some_and(|spec| spec.keeps_anonymous_volumes())
         });
+
+        // Live tasks come first, and then the newest.
         tasks.sort_by_key(|task| Reverse((task.desired.is_live(), task.created)));
 
         tasks
@@ -208,6 +211,7 @@ impl Query<'_> {
 
         let hostname = store.hostname(binding.node);
         let Some(problem) = self.unavailability(binding.node) else {
+            // The node is available, so the task waits only if the node has lost a volume's data.
             let mut bindings = claims.iter().filter_map(|claim| store.volume(&claim.name));
             let loss = bindings.find_map(|binding| self.data_loss(binding))?;
             return Some(printable(&loss.to_condition(&hostname).to_string()));
@@ -218,7 +222,8 @@ impl Query<'_> {
         Some(waiting_reason(&binding.name, &hostname, problem, can_move))
     }
 
-    /// Like [`Self::data_wait_reason`], for data that has no binding.
+    /// Like [`Self::data_wait_reason`], for data that has no binding. That includes a *separate*
+    /// volume: its name has a binding, but that binding describes the data of other services.
     fn unbound_wait_reason(&self, task: &Task) -> Option<String> {
         let ClusterState { store, specs, .. } = self.cluster;
         let node = task.node?;

@@ -3,6 +3,9 @@
 //! Different programs often work on the same files, and a stack may run one program in several
 //! roles. Both share the volume, as in Docker Compose. Any other second instance of a program on one
 //! directory is refused. So is a service that would get a second, empty volume of the same name.
+//!
+//! A volume is *bound* if a record names the node that has its data. A service *claims* the volumes
+//! that it mounts. Two services are *kept apart* if their placement rules allow no common node.
 
 use super::spec_changes::MOUNTS_FIELD;
 use crate::cluster::SpecCache;
@@ -17,7 +20,8 @@ use peer_scheduler::{NodeInfo, are_kept_apart};
 use peer_store::Store;
 use std::collections::BTreeMap;
 
-/// Checks the change of a service from `old` to `new`. Only a new second writer is reported.
+/// Checks the change of a service from `old` to `new` against every other service. Only a new
+/// second writer is reported: as an error, or as a warning if it runs the program in another role.
 pub fn check_writers(
     new: &ServiceSpec,
     old: Option<&ServiceSpec>,
@@ -46,12 +50,7 @@ pub fn check_writers(
 
         let name = &service.name;
 
-        // A service that already has the volume gets no second one. It waits for a move.
-        if let Some(volume) = split_volume(new, other, nodes)
-            && old.is_none_or(|old| {
-                !has_claim(old, &volume) && split_volume(old, other, nodes).is_none()
-            })
-        {
+        if let Some(volume) = newly_split_volume(new, old, other, nodes) {
             let reason = format!(
                 "service {name} also has volume {volume}, but the two do not run on the same \
                  nodes, so each would see other data: use two names, or run both on one node"
@@ -59,11 +58,14 @@ pub fn check_writers(
             return Err(RequestError::invalid_field(MOUNTS_FIELD, reason));
         }
 
-        // Two machines can use the same path for different data.
-        let writer = new.second_writer(other);
-        let Some(writer) = writer.filter(|_| !are_kept_apart(new, other, nodes)) else {
+        let Some(writer) = new.second_writer(other) else {
             continue;
         };
+
+        // Two machines can use the same path for different data.
+        if are_kept_apart(new, other, nodes) {
+            continue;
+        }
 
         let was_reported = old.is_some_and(|old| {
             old.second_writer(other).as_ref() == Some(&writer) && !are_kept_apart(old, other, nodes)
@@ -98,6 +100,27 @@ pub fn check_writers(
     }
 
     Ok(warning)
+}
+
+/// Like [`split_volume`] for `new` and `other`, but only if the change from `old` causes the split.
+fn newly_split_volume(
+    new: &ServiceSpec,
+    old: Option<&ServiceSpec>,
+    other: &ServiceSpec,
+    nodes: &BTreeMap<NodeId, NodeInfo>,
+) -> Option<String> {
+    let volume = split_volume(new, other, nodes)?;
+    let Some(old) = old else {
+        return Some(volume);
+    };
+
+    // A service that already has the volume gets no second one. It waits for a move.
+    if has_claim(old, &volume) {
+        return None;
+    }
+
+    let was_already_split = split_volume(old, other, nodes).is_some();
+    (!was_already_split).then_some(volume)
 }
 
 /// Returns a named volume that one of the services writes to, and that would exist twice because
