@@ -340,6 +340,7 @@ impl ServiceReconciler<'_> {
     ) {
         let budget = self.disruption_budget(spec);
         let mut last_visited = None;
+        // False once a successor that was to be prepared in advance has found no node.
         let mut has_spare_capacity = true;
 
         loop {
@@ -355,6 +356,7 @@ impl ServiceReconciler<'_> {
                 return;
             };
             let is_queue_open = is_open(queue);
+            // If this is false for an open queue, the successor is prepared in advance.
             let is_within_budget = self.has_budget(queue, budget);
             last_visited = Some(priority);
 
@@ -365,10 +367,14 @@ impl ServiceReconciler<'_> {
                 continue;
             };
             let cause = self.replacement_cause(spec, &self.tasks[current], soft_state);
-            let is_unbounded = ignores_budget(cause.as_ref());
-            if !is_queue_open && !is_unbounded {
+
+            // Only an injected bug gets here with a queue that is not open.
+            let has_injected_bug = ignores_budget(cause.as_ref());
+            if !is_queue_open && !has_injected_bug {
                 continue;
             }
+
+            // The slot needs no replacement any more, or must wait after a failed one.
             if cause.is_none() || self.is_backing_off(current, spec, soft_state) {
                 self.index.dequeue(slot);
                 continue;
@@ -387,11 +393,12 @@ impl ServiceReconciler<'_> {
                 // ends.
                 self.tasks.remove(successor);
                 self.moves.remove(&current);
-            } else if is_unplaced && !is_within_budget && !is_unbounded {
+            } else if is_unplaced && !is_within_budget && !has_injected_bug {
                 // Prepare in advance only if a node is available now.
                 self.tasks.remove(successor);
                 has_spare_capacity = false;
             } else {
+                // The successor stays, so the slot is now in transition.
                 self.stop_useless_standby_tasks(slot, Some(successor), soft_state);
                 self.index.set(Mark::Unplaced, slot, is_unplaced);
                 self.mark_transition(spec, current, Some(successor), cause.as_ref());

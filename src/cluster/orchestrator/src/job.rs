@@ -15,7 +15,8 @@
 //! jobs after a leader change (moby#53632).
 //!
 //! The [crate's documentation](crate#terms) defines *slot*, *live*, *lost* and *prepared*. A slot
-//! is *open* if it needs a task, and *busy* if it counts against the limit on concurrent tasks.
+//! is *open* if it needs a task, and *busy* if it counts against the limit on concurrent tasks. A
+//! *grant* is the committed permission for one task of a recorded run to start.
 //!
 //! A reconciliation usually *loads* only the slots that have changed. The slot index keeps the
 //! marks of the other slots from earlier reconciliations.
@@ -218,6 +219,7 @@ impl ServiceReconciler<'_> {
             let state = states.entry(grant.slot).or_default();
             match self.grant_state(grant, soft_state) {
                 GrantState::Live | GrantState::Replaceable => {}
+                // The granted task may be running, so it holds the slot like a stopping one.
                 GrantState::AwaitsRecord => state.stopping = true,
                 GrantState::Spent => {
                     // This leader may have the granted task's record from before its placement.
@@ -239,8 +241,9 @@ impl ServiceReconciler<'_> {
     fn mark_job_slots(&mut self, spec: &ServiceSpec, soft_state: &SoftState) {
         let states = self.job_slot_states(soft_state);
 
-        // The run consists of the replica slots below `total`, or of the other slots.
+        // A replicated job has the numbered slots below `total`. Any other job has `other_slots`.
         let (total, other_slots) = match spec.mode {
+            // A hook or a one-off command has a single slot.
             _ if self.service.owner.is_some() => (0, BTreeSet::from([ONE_OFF_SLOT])),
             Mode::ReplicatedJob { total, .. } => (total, BTreeSet::new()),
             // As in Swarm, a global job also runs on nodes that join or return later.

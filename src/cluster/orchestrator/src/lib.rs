@@ -52,6 +52,10 @@
 //! - A slot's **current** task serves it, or is expected to. Its **successor** is replacing it.
 //! - The **target** revision is the one that all slots should run in the end. A task is
 //!   **outdated** if it must be replaced in order to run the revision of its slot.
+//! - A **hook** is a pre-start job that must succeed before the tasks of a revision start.
+//! - A job with **recorded runs** has a schedule, or is a hook or a one-off command. Each of its
+//!   tasks starts only with a **grant**: an entry in the job's committed record.
+//! - **Soft state** is what the leader keeps only in memory, such as timers and run permits.
 //!
 //! # Incremental reconciliation
 //!
@@ -285,6 +289,7 @@ impl<'a> ServiceReconciler<'a> {
             worklist.cancel_timers(service.id, &Scope::All);
         }
 
+        // Every reconciliation visits the blocked slots, and so continues the rebalancing.
         for slot in moving_slots {
             index.set(Mark::Blocked, slot, true);
         }
@@ -356,6 +361,7 @@ impl<'a> ServiceReconciler<'a> {
             self.begin_rollout(spec, soft_state);
             self.require_all_slots_if_rollout_changed(initial_state)?;
 
+            // These steps can pause the rollout, request its rollback, or end a canary release.
             let has_canary = had_canary || self.active_canary().is_some();
             self.follow_pre_start(spec);
             self.advance_canary(spec, soft_state);

@@ -88,15 +88,18 @@ impl Orchestrator {
     pub fn rollback_failed(&mut self, service: ServiceId, refusal: Option<String>) {
         let rollbacks = &mut self.soft_state.rollbacks;
         match rollbacks.get_mut(&service) {
+            // The next reconciliation reads the refusal, and pauses the update.
             Some(pending) if refusal.is_some() => pending.refusal = refusal,
-            _ => drop(rollbacks.remove(&service)),
+            _ => {
+                rollbacks.remove(&service);
+            }
         }
         self.service_changed(service);
     }
 
     /// Reports a change of a service's rebalancing.
     pub fn moves_changed(&mut self, service: ServiceId) {
-        // Every reconciliation of a service visits the slots that move.
+        // The scope needs no slots, because every reconciliation visits those that move.
         self.changes.scopes.add(service, Scope::of([]));
     }
 
@@ -373,12 +376,12 @@ fn reconcile_service(
     new_id: &mut dyn FnMut() -> TaskId,
     plan: &mut Plan,
 ) {
-    for scope in [scope, Scope::All] {
-        let reconciler = ServiceReconciler::new(service, scope, index, context);
+    let reconciler = ServiceReconciler::new(service, scope, index, context);
+    let result = reconciler.run(soft_state, new_id, plan);
 
-        // The error leaves the plan unchanged, and cannot occur with all slots in scope.
-        let Err(NeedsAllSlots) = reconciler.run(soft_state, new_id, plan) else {
-            return;
-        };
+    // The error leaves the plan unchanged, and cannot occur again with all slots in scope.
+    if let Err(NeedsAllSlots) = result {
+        let reconciler = ServiceReconciler::new(service, Scope::All, index, context);
+        let _ = reconciler.run(soft_state, new_id, plan);
     }
 }

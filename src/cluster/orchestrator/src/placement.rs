@@ -125,15 +125,7 @@ impl ServiceReconciler<'_> {
             return self.check_node_of_unbound_data(&data, &request);
         }
 
-        let preferred = match self.node_of_nested_writer(task) {
-            Some(node) => vec![node],
-            None => {
-                let mut nodes = self.nodes_of_volume_group(spec);
-                nodes.extend(self.preferred_node(task));
-                nodes
-            }
-        };
-        for node in preferred {
+        for node in self.nodes_near_data(task, spec) {
             if !recent_failures.contains_key(&node)
                 && self.scheduler().check_new_task(node, &request).is_ok()
             {
@@ -144,6 +136,18 @@ impl ServiceReconciler<'_> {
         self.scheduler()
             .select_node(&request)
             .map_err(PlacementError::AnyNode)
+    }
+
+    /// Returns the nodes to try before the scheduler selects one, best first. This is rule 5 of
+    /// [`Self::find_node`].
+    fn nodes_near_data(&self, task: &Task, spec: &ServiceSpec) -> Vec<NodeId> {
+        if let Some(node) = self.node_of_nested_writer(task) {
+            return vec![node];
+        }
+
+        let mut nodes = self.nodes_of_volume_group(spec);
+        nodes.extend(self.preferred_node(task));
+        nodes
     }
 
     /// Returns whether some node accepts a further task of `revision`. Also returns true if the

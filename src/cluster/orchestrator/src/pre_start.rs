@@ -3,6 +3,10 @@
 //! The request that updates a service also queues the runs of its pre-start hook, and
 //! [`crate::runs`] executes them. This module only reads their committed results.
 //!
+//! A service *owns* the internal jobs that run its hook and its one-off commands. A volume is
+//! *bound* if a record names the node that has its data. The service *lends* such a volume while a
+//! one-off task must be its only user.
+//!
 //! # Invariants
 //!
 //! - Until the hook has succeeded, no task of the current revision is created, not even a canary,
@@ -104,23 +108,27 @@ impl ServiceReconciler<'_> {
             return;
         }
 
+        slots.retain(|slot| !self.must_yield_volumes(*slot, spec, &lent));
+    }
+
+    /// Returns whether the slot must be empty, because its tasks need one of the `lent` volumes.
+    fn must_yield_volumes(&self, slot: Slot, spec: &ServiceSpec, lent: &BTreeSet<String>) -> bool {
+        // Without its slot, a task that has completed, such as a migration, would run again after
+        // the command.
+        if self.has_completed_permanently(slot) {
+            return false;
+        }
+
         // During an update, the tasks can have other volumes than the target revision.
+        let running = self.tasks.live_in_slot(slot).map(|task| task.revision);
+        let revisions = running.chain([self.revision_for_new_tasks(slot)]);
+
         let service = self.service.public_id();
         let bindings = self.input.records.bindings();
-        slots.retain(|slot| {
-            // Without its slot, a migration would run again after the command.
-            if self.has_completed_permanently(*slot) {
-                return true;
-            }
-
-            let running = self.tasks.live_in_slot(*slot).map(|task| task.revision);
-            let revisions = running.chain([self.revision_for_new_tasks(*slot)]);
-
-            revisions
-                .filter_map(|revision| self.specs.get(&revision))
-                .flat_map(|task_spec| task_spec.all_claims(spec, service, *slot, bindings, &[]))
-                .all(|claim| !claim.binds() || !lent.contains(&claim.name))
-        });
+        revisions
+            .filter_map(|revision| self.specs.get(&revision))
+            .flat_map(|task_spec| task_spec.all_claims(spec, service, slot, bindings, &[]))
+            .any(|claim| claim.binds() && lent.contains(&claim.name))
     }
 
     /// Returns whether the slot's only task has completed, and nothing is to replace it.
@@ -144,6 +152,7 @@ impl ServiceReconciler<'_> {
         let mut volumes = BTreeSet::new();
 
         for runs in self.input.records.runs_owned_by(self.service.id) {
+            // A service with a schedule is listed as the owner of its own runs, which do not count.
             if runs.job != self.service.id
                 && let Some(run) = runs.active().filter(|run| run.takes_volumes())
                 && let Some(spec) = self.specs.get(&run.revision)

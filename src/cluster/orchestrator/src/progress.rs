@@ -6,6 +6,9 @@
 //! A task that keeps restarting is a failure only if a rollout has given up on it. A new service
 //! stays in progress instead, because its tasks may crash until another service has started.
 //!
+//! The *requested* revision is the one that an operator selected last, even if it was then rolled
+//! back automatically. An *outcome* is the verdict that the history keeps for one revision.
+//!
 //! The [crate's documentation](crate#terms) defines *slot*, *revision*, *serving*, *outdated* and
 //! *completed*, and a slot's *current* task and its *successor*.
 
@@ -303,7 +306,7 @@ impl<'a> ServiceReconciler<'a> {
             return Some(self.task_error(newest));
         }
 
-        // Only a rollout gives up on a task that may still recover.
+        // Only a rollout gives up on a task that may still recover. Without one, there is no error.
         self.rollout.as_ref()?;
 
         // The slot is between two attempts to replace its task.
@@ -519,17 +522,19 @@ impl<'a> ServiceReconciler<'a> {
             None => Vec::new(),
         };
 
-        match outcomes
+        let existing = outcomes
             .iter_mut()
-            .find(|outcome| outcome.revision == revision)
-        {
-            // Tasks whose failure the rollout has tolerated can recover.
+            .find(|outcome| outcome.revision == revision);
+        match existing {
+            // An outcome is final, except that tasks whose failure the rollout has tolerated can
+            // recover.
             Some(outcome) => {
                 let had_failed = matches!(outcome.verdict, RolloutVerdict::Failed(_));
                 if had_failed && *verdict == RolloutVerdict::Converged {
                     outcome.verdict = RolloutVerdict::Converged;
                 }
             }
+            // The revision has no outcome yet.
             None if *verdict == RolloutVerdict::InProgress => {}
             None => outcomes.push(Outcome {
                 revision,

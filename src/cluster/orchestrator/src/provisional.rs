@@ -108,9 +108,7 @@ struct Vacancy<'a> {
 impl<'a> Vacancy<'a> {
     /// Returns the service's vacancy, if it may and must get a provisional replica.
     fn of(service: &Service, input: &ReconcileInput<'a>, now: WallTime) -> Option<Self> {
-        let rollout = input.current_rollout(service);
-        let target = service.current;
-        let target_spec = input.specs.get(&target)?;
+        let target_spec = input.specs.get(&service.current)?;
 
         let ignores_state = is_injected(Bug::ProvisionalIgnoresState)
             && matches!(target_spec.mode, Mode::Replicated(1..));
@@ -128,36 +126,12 @@ impl<'a> Vacancy<'a> {
             return None;
         }
         let lost = lost.into_iter().min()?;
-
-        // A paused update or a canary release must not spread, so its earlier revision applies.
-        let pinned = rollout
-            .filter(|r| r.state.is_paused() || r.active_canary().is_some())
-            .and_then(|r| r.from);
-        let mut revision = match pinned {
-            Some(from) if input.specs.contains_key(&from) => from,
-            _ => lost.revision,
-        };
-        let mut spec = input.specs.get(&revision)?;
-
-        if pinned.is_none() && !target_spec.needs_replacement(spec) {
-            // The target revision has the same tasks.
-            revision = target;
-            spec = target_spec;
-        } else {
-            // The earlier revision must be stateless too, given the present number of replicas.
-            let scaled = ServiceSpec {
-                mode: target_spec.mode,
-                ..ServiceSpec::clone(spec)
-            };
-            if !scaled.is_stateless(input.records.bindings()) {
-                return None;
-            }
-        }
+        let revision = select_revision(service, target_spec, lost.revision, input)?;
 
         Some(Self {
             slot: lost.slot,
             revision,
-            spec,
+            spec: input.specs.get(&revision)?,
             target_spec,
             tried,
         })
@@ -190,6 +164,39 @@ impl<'a> Vacancy<'a> {
             .filter(|node| scheduler.check_new_task(*node, &request).is_ok())
             .min_by_key(|node| rendezvous_hash(service, *node))
     }
+}
+
+/// Returns the revision for the provisional replica of a task that ran `lost_revision`. Returns
+/// `None` if that revision's spec is missing or not stateless.
+fn select_revision(
+    service: &Service,
+    target_spec: &ServiceSpec,
+    lost_revision: RevisionId,
+    input: &ReconcileInput,
+) -> Option<RevisionId> {
+    // A paused update or a canary release must not spread, so its earlier revision applies.
+    let pinned = input
+        .current_rollout(service)
+        .filter(|rollout| rollout.state.is_paused() || rollout.active_canary().is_some())
+        .and_then(|rollout| rollout.from);
+    let revision = match pinned {
+        Some(from) if input.specs.contains_key(&from) => from,
+        _ => lost_revision,
+    };
+    let spec = input.specs.get(&revision)?;
+
+    // The target revision has the same tasks.
+    if pinned.is_none() && !target_spec.needs_replacement(spec) {
+        return Some(service.current);
+    }
+
+    // The earlier revision must be stateless too, given the present number of replicas.
+    let scaled = ServiceSpec {
+        mode: target_spec.mode,
+        ..ServiceSpec::clone(spec)
+    };
+    let is_stateless = scaled.is_stateless(input.records.bindings());
+    is_stateless.then_some(revision)
 }
 
 /// The tasks of a service that has no working replica on a reachable node.
@@ -237,6 +244,7 @@ impl Outage {
                 continue;
             }
 
+            // The restart policy allows no replacement of a lost task in its last attempt.
             let is_on_last_attempt = input
                 .specs
                 .get(&task.revision)

@@ -75,7 +75,8 @@ fn plan_requested_moves(
     }
 
     let distribution = Distribution::of(service, input)?;
-    Ok(distribution.plan_moves(scheduler, |_| true))
+    let allow_every_node = |_| true;
+    Ok(distribution.plan_moves(scheduler, allow_every_node))
 }
 
 /// Starts the rebalancings that the cluster's policy requires, if a check is due. Moves tasks only
@@ -161,6 +162,8 @@ impl<'a> Distribution<'a> {
             stopping: Vec::new(),
             failing_nodes: BTreeSet::new(),
         };
+
+        // There is nothing to even out. An empty distribution yields no moves.
         if replicas <= 1 {
             return Ok(distribution);
         }
@@ -178,22 +181,18 @@ impl<'a> Distribution<'a> {
                 return Err(RebalanceError::HasLocalData);
             }
 
-            if task.desired.is_live() {
-                match task.node {
-                    Some(node)
-                        if is_running(status, node, input) && is_up_to_date(task, spec, input) =>
-                    {
-                        distribution.tasks.entry(node).or_default().push(task);
-                    }
-                    _ => is_converged = false,
+            if !task.desired.is_live() {
+                distribution.add_stopped_task(task, status, input);
+                continue;
+            }
+
+            match task.node {
+                Some(node)
+                    if is_running(status, node, input) && is_up_to_date(task, spec, input) =>
+                {
+                    distribution.tasks.entry(node).or_default().push(task);
                 }
-            } else if let Some(reservation) = Reservation::of(task, input) {
-                distribution.stopping.push(reservation);
-            } else if let Some(node) = task.node
-                && has_ended_in_crash(status)
-                && is_up_to_date(task, spec, input)
-            {
-                distribution.failing_nodes.insert(node);
+                _ => is_converged = false,
             }
         }
 
@@ -206,6 +205,24 @@ impl<'a> Distribution<'a> {
             tasks.sort_unstable_by_key(|task| task.slot);
         }
         Ok(distribution)
+    }
+
+    /// Records a task that is no longer live: its reservation while it is stopping, and after that
+    /// its node, if the task crashed there with the present spec.
+    fn add_stopped_task(
+        &mut self,
+        task: &Task,
+        status: Option<&TaskStatus>,
+        input: &ReconcileInput,
+    ) {
+        if let Some(reservation) = Reservation::of(task, input) {
+            self.stopping.push(reservation);
+        } else if let Some(node) = task.node
+            && has_ended_in_crash(status)
+            && is_up_to_date(task, self.spec, input)
+        {
+            self.failing_nodes.insert(node);
+        }
     }
 
     /// Returns whether `policy` lets the leader rebalance the service without a request.

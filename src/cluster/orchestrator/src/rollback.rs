@@ -41,22 +41,28 @@ pub(super) struct PendingRollback {
 }
 
 impl ServiceReconciler<'_> {
-    /// Returns whether the rollback of the current revision waits for its result. Takes the result
-    /// out of `soft_state` if there is one.
+    /// Returns whether the rollback of the current revision waits for its result.
+    ///
+    /// If the wait is over, removes the request from `soft_state`. The reason of a refusal is then
+    /// in `self.rollback_refusal`.
     pub(super) fn awaits_rollback(&mut self, soft_state: &mut SoftState) -> bool {
         let Some(pending) = soft_state.rollbacks.get_mut(&self.service.id) else {
             return false;
         };
 
-        if pending.rejected == self.service.current {
-            self.rollback_refusal = pending.refusal.take();
-            if self.rollback_refusal.is_none() {
-                return true;
-            }
+        // The rollback is committed, or an operator has changed the service first.
+        if pending.rejected != self.service.current {
+            soft_state.rollbacks.remove(&self.service.id);
+            return false;
         }
 
-        soft_state.rollbacks.remove(&self.service.id);
-        false
+        self.rollback_refusal = pending.refusal.take();
+        if self.rollback_refusal.is_some() {
+            soft_state.rollbacks.remove(&self.service.id);
+            return false;
+        }
+
+        true
     }
 
     /// Requests the rollback of the current update to `target`. If the caller has refused that,
@@ -81,7 +87,8 @@ impl ServiceReconciler<'_> {
             return;
         }
 
-        // The request discards these changes. They end the update for the rest of this visit.
+        // These changes are never written, because the plan gets only the request. They keep the
+        // rest of this reconciliation from continuing the update.
         rollout.state = RolloutState::RollbackStarted;
         rollout.message = match canary_outcome {
             Some(_) => Rollout::rejection_message(reason),

@@ -149,10 +149,12 @@ impl ServiceReconciler<'_> {
         task.filter(|task| task.node == Some(grant.node))
     }
 
+    /// Returns what a committed grant means for its slot.
     pub(super) fn grant_state(&self, grant: &StartGrant, soft_state: &SoftState) -> GrantState {
         match self.granted_task(grant) {
             Some(task) if task.desired.is_live() => GrantState::Live,
             None if !self.is_lost(grant.node, soft_state) => GrantState::AwaitsRecord,
+            // The task was stopped, or its record was lost together with its node.
             _ if self.never_restarts(self.target_revision()) => GrantState::Spent,
             _ => GrantState::Replaceable,
         }
@@ -193,6 +195,7 @@ impl ServiceReconciler<'_> {
         }
     }
 
+    /// Returns why a live task of the run can never start, or `None` if it may.
     fn reason_for_no_start(
         &self,
         task: &Task,
@@ -306,6 +309,7 @@ impl ServiceReconciler<'_> {
             return (!has_tasks).then(|| self.result(RunOutcome::Failed, reason));
         }
 
+        // The run has the result of its first slot that did not succeed, if there is one.
         let mut combined = RunResult {
             exit_code: Some(0),
             ..self.result(RunOutcome::Succeeded, "")
@@ -320,6 +324,8 @@ impl ServiceReconciler<'_> {
         Some(combined)
     }
 
+    /// Returns the result of one granted task. If the task has reported no end, its outcome is
+    /// unknown. Returns `None` instead while its node is lost, but may still return.
     fn result_of_grant(&mut self, grant: &StartGrant, soft_state: &SoftState) -> Option<RunResult> {
         if let Some(task) = self.granted_task(grant)
             && let Some(status) = self.tasks.status(task.id)
@@ -372,6 +378,7 @@ impl ServiceReconciler<'_> {
         message
     }
 
+    /// Returns the result of a run whose deadline has passed. A lost task makes it unknown.
     fn timeout_result(&self, run: &Run, soft_state: &SoftState) -> RunResult {
         for grant in &run.grants {
             if !self.is_terminal(grant.task) && self.is_lost(grant.node, soft_state) {
@@ -382,7 +389,7 @@ impl ServiceReconciler<'_> {
         let nanos = u64::try_from(run.timeout.as_nanos()).unwrap_or(u64::MAX);
         let mut message = format!("timed out after {}", format_duration(nanos));
 
-        // Such a task leaves no history, so the result must have its reason.
+        // A task without a node leaves no history, so the result must have its reason.
         if let Some(unplaced) = self.tasks.live().find(|task| task.node.is_none()) {
             message.push_str(&format!(": {}", self.task_error(unplaced)));
         }

@@ -1,9 +1,12 @@
 //! The rule that a release must open the ports that the tasks before it served.
 //!
-//! A *lost* port is closed in a new task, although a predecessor in the task's slot had opened it.
-//! Such a task does not count as serving, so it stops no old task. After [`PORT_WAIT`], it counts as
-//! a failure of its update. A port that no predecessor opened has no effect, and a rollback never
-//! waits for a port.
+//! A task's *predecessors* are the task that it replaces, and those of the last good revision in
+//! its slot. A *target* is the container port to which a published port or a route forwards.
+//!
+//! A *lost* port is closed in a new task, although a predecessor had opened it. Such a task does
+//! not count as serving, so it stops no old task. After [`PORT_WAIT`], it counts as a failure of
+//! its update. A port that no predecessor opened has no effect, and a rollback never waits for a
+//! port.
 //!
 //! As for [`crate::route_targets`], the leader fails the update, and the node does not end the
 //! task.
@@ -18,6 +21,7 @@ use std::collections::BTreeSet;
 
 /// Returns the ports that a probe has found open, with or without a health check.
 fn opened_ports(status: &TaskStatus) -> &BTreeSet<u16> {
+    // Only a task without a health check has `open_ports`.
     let open = status.open_ports.as_ref();
     open.unwrap_or(&status.open_route_targets)
 }
@@ -111,14 +115,14 @@ impl ServiceReconciler<'_> {
             return false;
         }
 
-        let is_judged = match rollout.state {
+        let has_port_rule = match rollout.state {
             RolloutState::Updating | RolloutState::Paused => true,
             RolloutState::Completed => rollout.failed.contains(&task.id),
             RolloutState::RollbackStarted
             | RolloutState::RollbackPaused
             | RolloutState::RollbackCompleted => false,
         };
-        is_judged && self.lost_port(task).is_some() && !self.needs_replacement(task, rollout.to)
+        has_port_rule && self.lost_port(task).is_some() && !self.needs_replacement(task, rollout.to)
     }
 
     /// Returns whether the task has had enough time to open its ports. If not, sets a timer.

@@ -112,6 +112,8 @@ impl ServiceReconciler<'_> {
 
         for id in undesired {
             let task = &self.tasks[id];
+
+            // A task that is shut down stays in the history, and a removed one is deleted.
             let keeps_history = matches!(spec.mode, Mode::Global)
                 || !task.desired.is_live()
                 || self.is_of_rejected_canary(task);
@@ -158,6 +160,7 @@ impl ServiceReconciler<'_> {
             .collect();
 
         if desired.len() > replicas {
+            // The slots to keep sort first.
             let mut ranks = self.rank_for_removal(&desired);
             ranks.sort_unstable();
             for rank in &ranks[replicas..] {
