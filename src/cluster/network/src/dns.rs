@@ -101,6 +101,8 @@ pub fn ambiguity(table: &NetworkTable, source: Ipv4Addr, name: &str) -> Option<A
         return None;
     }
 
+    // The name is ambiguous if two stacks have it on the client's networks, or if one stack's
+    // addresses differ from the answer that the client gets.
     let answered = find(table, &client.networks, &text, &Scope::Everyone)?;
     let mut stacks = BTreeSet::new();
     let mut has_other_meaning = false;

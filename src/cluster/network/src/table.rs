@@ -273,34 +273,41 @@ impl NetworkTable {
             Change::Backend {
                 virtual_ip,
                 backend,
-                mut is_present,
-            } => {
-                if let Some(address) = self.addresses.get_mut(&Ipv4Net::from(virtual_ip))
-                    && let Target::Virtual(backends) = &mut address.target
-                {
-                    is_present = set_member(backends, backend, is_present);
-                }
-                Change::Backend {
-                    virtual_ip,
-                    backend,
-                    is_present,
-                }
-            }
+                is_present,
+            } => Change::Backend {
+                virtual_ip,
+                backend,
+                is_present: self.set_backend(virtual_ip, backend, is_present),
+            },
             Change::NameAddress {
                 name,
                 address,
-                mut is_present,
+                is_present,
             } => {
-                if let Some(addresses) = self.names.get_mut(&name) {
-                    is_present = set_member(addresses, address, is_present);
-                }
+                let was_present = match self.names.get_mut(&name) {
+                    Some(addresses) => set_member(addresses, address, is_present),
+                    // The change has no effect, so it is its own inverse.
+                    None => is_present,
+                };
                 Change::NameAddress {
                     name,
                     address,
-                    is_present,
+                    is_present: was_present,
                 }
             }
         }
+    }
+
+    /// Adds or removes one backend of a virtual IP, and returns whether it was present before. If
+    /// the virtual IP does not exist, changes nothing and returns `is_present`.
+    fn set_backend(&mut self, virtual_ip: Ipv4Addr, backend: Ipv4Addr, is_present: bool) -> bool {
+        if let Some(address) = self.addresses.get_mut(&Ipv4Net::from(virtual_ip))
+            && let Target::Virtual(backends) = &mut address.target
+        {
+            return set_member(backends, backend, is_present);
+        }
+
+        is_present
     }
 
     /// Returns the changes that turn this table into `target`. It visits both tables.

@@ -17,6 +17,9 @@
 //! because a record already has it. A *clash* is an address in two records. A network has a
 //! *shortage* while a task waits for an address on it.
 //!
+//! A network can *reserve* addresses, which are never allocated. A service can request one of them
+//! as its *fixed* virtual IP.
+//!
 //! The [crate's documentation](crate#terms) defines *virtual IP*, *block*, *standalone container*,
 //! *ingress network*, *live* and *finished*.
 
@@ -200,24 +203,24 @@ impl Allocator {
         let usage = Usage::new(input, tasks);
         self.cursors
             .retain(|network, _| usage.subnets.contains_key(network));
-        let mut plan = Plan {
+        let mut run = AllocatorRun {
             allocator: self,
             services,
             usage,
         };
 
         // Claim everything that exists, in order of precedence, before allocating anything.
-        plan.claim_blocks(input);
-        let mut virtual_ips = plan.claim_virtual_ips(&input.virtual_ips, tasks);
-        plan.claim_tasks(tasks, now);
-        plan.claim_standalone_containers(input);
+        run.claim_blocks(input);
+        let mut virtual_ips = run.claim_virtual_ips(&input.virtual_ips, tasks);
+        run.claim_tasks(tasks, now);
+        run.claim_standalone_containers(input);
 
-        plan.allocate_virtual_ips(&mut virtual_ips);
-        plan.allocate_task_addresses(tasks);
-        plan.allocate_blocks(input, tasks);
-        plan.update_shortages(tasks);
+        run.allocate_virtual_ips(&mut virtual_ips);
+        run.allocate_task_addresses(tasks);
+        run.allocate_blocks(input, tasks);
+        run.update_shortages(tasks);
 
-        let mut usage = plan.usage;
+        let mut usage = run.usage;
         let mut writes = writes_for(
             &input.subnets,
             usage.subnets.clone(),
@@ -266,17 +269,17 @@ impl Allocator {
             .iter()
             .filter_map(|(service, record)| Some((*service, (*record)?)))
             .collect();
-        let mut plan = Plan {
+        let mut run = AllocatorRun {
             allocator: self,
             services,
             usage,
         };
-        let mut virtual_ips = plan.claim_virtual_ips(&stored, tasks);
-        plan.claim_tasks(tasks, now);
-        plan.allocate_virtual_ips(&mut virtual_ips);
-        plan.allocate_task_addresses(tasks);
+        let mut virtual_ips = run.claim_virtual_ips(&stored, tasks);
+        run.claim_tasks(tasks, now);
+        run.allocate_virtual_ips(&mut virtual_ips);
+        run.allocate_task_addresses(tasks);
 
-        let mut usage = plan.usage;
+        let mut usage = run.usage;
         let affects_other_records = !usage.touched.is_disjoint(&usage.constrained);
         if affects_other_records || usage.lacks_block_for(tasks) {
             return None;
@@ -438,7 +441,8 @@ impl Usage {
         network: ObjectId,
         fixed: Ipv4Addr,
     ) {
-        if !self.claim_reserved(network, fixed) {
+        let is_claimed = self.claim_reserved(network, fixed);
+        if !is_claimed {
             return;
         }
         if let Some(replaced) = addresses.insert(network, fixed) {
@@ -603,14 +607,14 @@ fn writes_for<K: Ord + Copy, V: PartialEq>(
 /// Each node's block on each network. It is `None` if the network had no room for one.
 type Blocks = BTreeMap<NodeId, BTreeMap<ObjectId, Option<Ipv4Net>>>;
 
-/// The state of one run of the allocator. It is not the orchestrator's plan.
-struct Plan<'a> {
+/// The state of one run of the allocator.
+struct AllocatorRun<'a> {
     allocator: &'a mut Allocator,
     services: &'a Services,
     usage: Usage,
 }
 
-impl Plan<'_> {
+impl AllocatorRun<'_> {
     fn allocate(&mut self, network: ObjectId) -> Option<Ipv4Addr> {
         let cursor = self
             .allocator
@@ -678,18 +682,10 @@ impl Plan<'_> {
                     continue;
                 }
 
-                // Without its spec, a service keeps a reserved address too.
-                let fixed = match needs {
-                    Some(needs) => self.usage.fixed_address(needs, network),
-                    None => self
-                        .usage
-                        .pools
-                        .get(&network)
-                        .and_then(|pool| pool.find_reserved(&[address])),
-                };
-                let is_claimed = match fixed == Some(address) {
-                    true => self.usage.claim_reserved(network, address),
-                    false => self.usage.claim(network, address),
+                let is_claimed = if self.is_fixed_address(needs.as_ref(), network, address) {
+                    self.usage.claim_reserved(network, address)
+                } else {
+                    self.usage.claim(network, address)
                 };
                 if is_claimed {
                     addresses.insert(network, address);
@@ -699,6 +695,24 @@ impl Plan<'_> {
         }
 
         kept
+    }
+
+    /// Returns true if `address` is the reserved address that a service requests on `network`.
+    /// While the service's spec is missing, every reserved address counts as requested.
+    fn is_fixed_address(
+        &self,
+        needs: Option<&ServiceNeeds>,
+        network: ObjectId,
+        address: Ipv4Addr,
+    ) -> bool {
+        let fixed = match needs {
+            Some(needs) => self.usage.fixed_address(needs, network),
+            None => {
+                let pool = self.usage.pools.get(&network);
+                pool.and_then(|pool| pool.find_reserved(&[address]))
+            }
+        };
+        fixed == Some(address)
     }
 
     /// Returns true if a service still needs its virtual IP on `network`.

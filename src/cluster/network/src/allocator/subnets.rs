@@ -200,8 +200,8 @@ impl<'a> SubnetPlan<'a> {
         }
 
         let candidates = settings.search_ranges().flat_map(|pool| {
-            let share = (pool.prefix_len() + INGRESS_SHARE_BITS).min(settings.subnet_prefix_len);
-            parts(pool, share.max(INGRESS_PREFIX_LEN), 0)
+            let len = ingress_prefix_len(pool, settings.subnet_prefix_len);
+            parts(pool, len, 0)
         });
         if let Some(free) = self.first_free(ingress, candidates) {
             return Some(free);
@@ -303,6 +303,14 @@ impl<'a> NodeInput<'a> {
             .flat_map(|network| network.routes.iter().copied())
             .chain(address)
     }
+}
+
+/// Returns the prefix length of an ingress network in `pool`. The network takes its share of the
+/// pool, or one ordinary subnet if that is larger, up to the size of [`INGRESS_PREFIX_LEN`].
+fn ingress_prefix_len(pool: Ipv4Net, subnet_prefix_len: u8) -> u8 {
+    // A longer prefix is a smaller network.
+    let share = pool.prefix_len() + INGRESS_SHARE_BITS;
+    share.min(subnet_prefix_len).max(INGRESS_PREFIX_LEN)
 }
 
 /// Iterates over the prefixes of length `len` in `pool`, starting at number `start` and wrapping

@@ -390,6 +390,7 @@ impl TableBuilder {
     fn add_task(&self, input: &TaskInput<'_>, entries: &mut Entries) {
         for (&network, &ip) in &input.task.addresses {
             let Some(subnet) = self.subnet_with(network, ip) else {
+                // An address on the ingress network has no names.
                 if let Some(address) = self.ingress_address(input.node, network, ip) {
                     entries.add_address(ip.into(), input.address_rank(), address);
                 }
@@ -593,6 +594,7 @@ impl TableBuilder {
             .range((prefix, lowest_contributor)..)
             .take_while(|((other, _), _)| *other == prefix);
 
+        // Both lines select the first claim of the lowest rank. `contest` may also limit its DNS.
         let ((_, owner), _) = claims.clone().min_by_key(|(_, claim)| claim.rank)?;
         let winner = claims.map(|(_, claim)| claim.clone()).reduce(contest)?;
         Some((winner.address, *owner))

@@ -7,9 +7,9 @@
 //! lists the service's *first replicas* while their ports are closed. A task that an update or a
 //! scale-up adds beside ready tasks is not listed, because it would fail their clients' requests.
 //!
-//! Every *starting* task, which waits for its ports or its health check, has a weak claim on the
-//! list names. It takes effect if they list no other task. The task is also listed for the other
-//! starting tasks of its service. The ready ones find it only if it is a first replica.
+//! Every *starting* task, which waits for its ports or its health check, has a *weak claim* on the
+//! list names: they resolve to that task only while they list no other. The task is also listed for
+//! the other starting tasks of its service. The ready ones find it only if it is a first replica.
 //!
 //! A *list name* is a DNS name that resolves to the replicas and not to a virtual IP, such as
 //! `tasks.web`. The *winners* of a [`RankedSet`] are its values with the lowest rank.
@@ -168,7 +168,7 @@ impl NetworkReplicas {
     }
 
     /// Adds addresses to the names that list the replicas, or removes them.
-    fn update_list(&self, changes: Vec<(Ipv4Addr, bool)>, names: &mut NameClaims) {
+    fn apply_list_changes(&self, changes: Vec<(Ipv4Addr, bool)>, names: &mut NameClaims) {
         for (address, is_added) in changes {
             for name in &self.list_names {
                 names.update(name, NameRank::Service, Some(address), is_added);
@@ -209,16 +209,16 @@ impl Replicas {
         if let Some(old) = &old {
             let was_waiting = self.waiting.remove(&(old.seniority, task));
             if was_waiting && old.seniority <= old_limit {
-                count_first(&mut self.networks, old, false, names);
+                update_first_replica(&mut self.networks, old, false, names);
             }
         }
 
         // Adding first keeps an unchanged best rank from disappearing in between.
         if let Some(new) = &new {
-            self.count(new, true, names);
+            self.update_lists(new, true, names);
         }
         if let Some(old) = &old {
-            self.count(old, false, names);
+            self.update_lists(old, false, names);
         }
 
         // The ready tasks determine the limit, so it may have moved.
@@ -229,7 +229,7 @@ impl Replicas {
         if new.readiness != Readiness::Ready {
             self.waiting.insert((new.seniority, task));
             if new.seniority <= limit {
-                count_first(&mut self.networks, &new, true, names);
+                update_first_replica(&mut self.networks, &new, true, names);
             }
         }
         self.tasks.insert(task, new);
@@ -238,6 +238,7 @@ impl Replicas {
     /// Lists the waiting tasks between the two limits if the limit has risen, and withdraws them if
     /// it has fallen.
     fn move_limit(&mut self, old_limit: Seniority, limit: Seniority, names: &mut NameClaims) {
+        // With the highest id, each bound lies after all tasks of that seniority.
         let last_id = TaskId::from_u128(u128::MAX);
         let between = (
             Excluded((limit.min(old_limit), last_id)),
@@ -247,7 +248,7 @@ impl Replicas {
         let is_added = limit > old_limit;
         for (_, task) in self.waiting.range(between) {
             if let Some(replica) = self.tasks.get(task) {
-                count_first(&mut self.networks, replica, is_added, names);
+                update_first_replica(&mut self.networks, replica, is_added, names);
             }
         }
     }
@@ -270,7 +271,7 @@ impl Replicas {
     }
 
     /// Adds `replica` to the backends and the DNS lists, or removes it.
-    fn count(&mut self, replica: &Replica, is_added: bool, names: &mut NameClaims) {
+    fn update_lists(&mut self, replica: &Replica, is_added: bool, names: &mut NameClaims) {
         let is_ready = replica.readiness == Readiness::Ready;
         if is_ready {
             self.ready_created
@@ -288,7 +289,7 @@ impl Replicas {
 
             if is_ready {
                 let changes = on_network.ready.update(is_suspect, *address, is_added);
-                on_network.update_list(changes, names);
+                on_network.apply_list_changes(changes, names);
             } else {
                 on_network.starting.update(*address, is_added, names);
             }
@@ -314,7 +315,7 @@ impl Replica {
 }
 
 /// Adds a first replica that is not ready to the DNS lists, or removes it.
-fn count_first(
+fn update_first_replica(
     networks: &mut BTreeMap<ObjectId, NetworkReplicas>,
     replica: &Replica,
     is_added: bool,
@@ -326,7 +327,7 @@ fn count_first(
             on_network.first_unhealthy.update(*address, is_added, names);
         } else {
             let changes = on_network.first.update((), *address, is_added);
-            on_network.update_list(changes, names);
+            on_network.apply_list_changes(changes, names);
         }
     }
 }
