@@ -94,6 +94,8 @@ impl Membership {
         view: &PacketView<'_>,
     ) -> Result<(), SenderNotAdmitted> {
         let sender = &view.header.src;
+
+        // The packet itself can change the sender's state, unless that is already alive.
         let is_known_alive = self.table.is_alive_in(sender.node, sender.generation);
         let mut affected = Vec::new();
         if !is_known_alive {
@@ -101,6 +103,8 @@ impl Membership {
         }
 
         let updates = view.updates();
+
+        // A worker's updates are not applied. They only start this node's own checks.
         if self.is_worker(sender.node) {
             self.take_hints(updates.iter().map(identity::to_entry));
             return self.apply_packet_in_parts(view, affected, Vec::new());
@@ -283,9 +287,12 @@ impl Membership {
         if effects.idle {
             self.table.presume_down_members_alive();
         }
-        if effects.idle || effects.defunct {
-            let reported_by = if effects.defunct { sender } else { None };
-            self.rejoin(self.me.generation.saturating_add(1), reported_by);
+
+        // `defunct` means that other members have marked this node as down.
+        if effects.defunct {
+            self.rejoin(self.me.generation.saturating_add(1), sender);
+        } else if effects.idle {
+            self.rejoin(self.me.generation.saturating_add(1), None);
         }
     }
 

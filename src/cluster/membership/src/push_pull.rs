@@ -193,7 +193,8 @@ impl Membership {
 
         self.on_direct_message(from);
 
-        // A query about a missing member is not a report that it is down, so it is not merged.
+        // A request with a single down entry of a third member comes from `query_missing_members`.
+        // It is not a report that the member is down, so it is not merged.
         if reply
             && let [entry] = members.as_slice()
             && entry.state == MemberState::Down
@@ -320,10 +321,14 @@ impl Membership {
                 continue;
             }
 
-            let member = identity::from_entry(entry);
             if entry.generation > identity::MAX_GENERATION {
                 self.reject();
-            } else if self.admit(&member) {
+                continue;
+            }
+
+            let member = identity::from_entry(entry);
+            let is_in_table = self.admit(&member);
+            if is_in_table {
                 updates.push(member);
             } else {
                 self.reject();

@@ -413,6 +413,7 @@ impl Membership {
             return;
         }
 
+        // Without a reference round trip, the suspicion stays open until a later probe.
         let has_reference_round_trip = suspicion.reference_slowdown.is_some();
         if self.is_isolated() {
             self.handle_timeout_while_isolated(node);
