@@ -108,6 +108,7 @@ impl Lease {
 
         self.fingerprint_members(members, clock, hasher);
         match role {
+            // Each role first hashes a tag: 0 here, and 1 and 2 in the two functions.
             Role::Follower => 0u8.hash(hasher),
             Role::Preparing(preparing) => fingerprint_preparing(preparing, clock, hasher),
             Role::Leading(leading) => self.fingerprint_leading(leading, clock, hasher),

@@ -45,7 +45,7 @@
 //! - A **generation** is one run of the agent. The **boot wait** is the grant that a restarted
 //!   voter assumes. **Recovery** is its query of the other voters for promises that its disk may
 //!   have lost. A **forced recovery** is something else: an operator's replacement of the voter
-//!   set.
+//!   set. It starts a new **epoch**, whose voter sets supersede all those of earlier epochs.
 //! - A **spare** is a live node that could become a voter. It must first accept a **trial**
 //!   proposal.
 //! - To **retire** a node is to move it out of the voter set before it is removed or demoted.

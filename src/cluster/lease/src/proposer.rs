@@ -361,10 +361,7 @@ impl Lease {
             return Duration::ZERO;
         }
 
-        let released = self.acceptor.released;
-        let former_leader = released
-            .filter(|ballot| *ballot == self.durable.promised)
-            .map(|ballot| ballot.node);
+        let former_leader = self.leader_that_released();
         let earlier_candidates = voters
             .iter()
             .filter(|voter| Some(**voter) != former_leader)
@@ -382,6 +379,13 @@ impl Lease {
         let stagger = self.timing.candidate_stagger();
         let max_jitter = stagger * (1 << self.campaign.failures.min(MAX_JITTER_EXPONENT));
         self.jitter.optional_delay(stagger * rank) + self.jitter.random_delay(max_jitter)
+    }
+
+    /// Returns the leader that has released its lease, if this voter has promised no other ballot
+    /// since.
+    fn leader_that_released(&self) -> Option<NodeId> {
+        let released = self.acceptor.released?;
+        (released == self.durable.promised).then_some(released.node)
     }
 
     /// Abandons this node's campaign or lease and becomes a follower.
@@ -599,6 +603,8 @@ impl Lease {
         // Only a grant to another node delays this one.
         let other_grantee = grantee.filter(|node| *node != self.me);
         let grant_expiry = now + remaining.min(self.timing.grant_duration);
+
+        // A node that has both the voter's promise and its grant is probably the leader.
         if other_grantee == Some(promised.node) && grant_expiry > now {
             self.leader_hint = Some(LeaderHint {
                 term: promised,

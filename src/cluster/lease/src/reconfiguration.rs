@@ -415,8 +415,8 @@ impl ReconfigPlanner<'_> {
             .map(Step::Remove)
     }
 
-    /// A set from a restored disk may list a removed node. That node can never vote again, so there
-    /// is no reason to wait for its replacement.
+    /// Removes a voter that has left the cluster, which a set from a restored disk may list. That
+    /// node can never vote again, so there is no reason to wait for its replacement.
     fn drop_removed_voter(&self) -> Option<Step> {
         let removed = self.other_voters().find(|node| self.is_removed(*node))?;
         Some(Step::Remove(removed))
@@ -507,7 +507,8 @@ impl Lease {
             node,
             wait_for_spare_until: now + trial_time,
         });
-        if self.reconfigure(now) {
+        let has_acted = self.reconfigure(now);
+        if has_acted {
             return;
         }
 

@@ -275,7 +275,13 @@ impl Lease {
             self.save();
         }
 
-        if !self.is_recovering() && self.raise_log_floor(self.log.floor_if_restored) {
+        // A recovery in progress raises the log floor when it ends.
+        if self.is_recovering() {
+            return;
+        }
+
+        let has_raised_floor = self.raise_log_floor(self.log.floor_if_restored);
+        if has_raised_floor {
             self.save();
             self.step_down(now);
         }
