@@ -90,12 +90,12 @@ pub(super) fn build_container_config(
         host_ports: spec.host_ports().cloned().collect(),
         files: assignment.files.clone(),
         networks: assignment.networks.clone(),
-        // The core adds them, because they depend on other services.
+        // The core adds the hidden hostnames, because they depend on other services.
         hidden_hostnames: Default::default(),
         context,
     };
 
-    // The engine adds those of the image.
+    // Name the spec's anonymous volumes. The engine adds those of the image.
     plan.name_anonymous_volumes(&[]);
 
     expand_file_templates(&mut plan);

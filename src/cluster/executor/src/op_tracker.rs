@@ -169,9 +169,10 @@ impl OpTracker {
 
 /// Returns the delay before an operation is repeated after `failed_tries` inconclusive results.
 fn retry_delay(failed_tries: u32, error: &OpError) -> Option<Duration> {
-    // These delays add up to 40 s, which is enough for another task to drain and stop.
+    // The delays are 1, 3, 9 and 27 s. Their sum is enough for another task to drain and stop.
     if matches!(error, OpError::Busy(_)) {
-        return Some(Duration::from_secs(3_u64.pow((failed_tries - 1).min(3))));
+        let exponent = (failed_tries - 1).min(3);
+        return Some(Duration::from_secs(3_u64.pow(exponent)));
     }
 
     // The first retry waits only for the next listing.

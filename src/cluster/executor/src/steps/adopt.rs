@@ -103,6 +103,7 @@ impl TaskMachine {
             .is_some_and(|expiry| *at < ctx.now.wall_at(expiry))
     }
 
+    /// Sets the step that matches the stored phase and the listed container.
     fn choose_initial_step(&mut self, ctx: &TaskContext<'_>) {
         let phase = self.status.phase;
         let exists = self.attempt.container.may_exist();
@@ -122,8 +123,10 @@ impl TaskMachine {
                 Step::Ended
             };
         } else if was_started {
+            // The container has started, but the task had not become ready.
             self.enter_starting(ctx);
         } else if phase == TaskPhase::Running || (phase == TaskPhase::Starting && !exists) {
+            // The status reports a start, but the engine has no container that has started.
             self.adopt_lost_container(ctx);
         } else if exists {
             // The previous agent may have died before it finished setting up the container.

@@ -93,6 +93,7 @@ impl TaskMachine {
             .open_route_targets
             .retain(|port| probed.contains(port) || is_own(*port));
 
+        // Only a task without a health check has `open_ports`. The status omits optional ports.
         let open = self.status.open_ports.as_ref();
         let closed = probed - open.unwrap_or(&self.status.open_route_targets);
         let reported = &closed - &assignment.readiness.optional;

@@ -121,6 +121,8 @@ impl TaskMachine {
         });
     }
 
+    /// Waits until a started container is listed as running, and passes its health check if it has
+    /// one.
     pub(crate) fn step_starting(
         &mut self,
         mut startup: Startup,
@@ -136,6 +138,8 @@ impl TaskMachine {
             return Flow::Continue;
         }
 
+        // `None` means that the container is not listed as running. `Some(Health::None)` means that
+        // it runs and has no health check.
         let mut health = match self.container_state(ctx.containers) {
             Some(ContainerState::Running { health }) => Some(*health),
             _ => None,
@@ -167,6 +171,7 @@ impl TaskMachine {
             }
             // Without a health check, the ports show whether the container is ready.
             Some(Health::None) if self.spec().is_some() => self.enter_probe(ctx),
+            // The container is listed as running for the first time, and its check has not passed.
             Some(Health::Starting) if startup.awaited == Awaited::Running => {
                 self.await_health(startup, ctx)
             }

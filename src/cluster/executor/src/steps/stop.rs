@@ -3,6 +3,9 @@
 //! The order is: deregister the task from routing, drain its open connections, then send SIGTERM
 //! (see ARCHITECTURE.md). Each wait has a timeout. A container that never started is only removed.
 //!
+//! An *eviction* stops a task without a change of its desired state: either the leader has marked
+//! the task as evicted, or the machine is shutting down.
+//!
 //! The [crate's documentation](crate#terms) defines *deregister*, *drain*, *attempt*, *listing*,
 //! *outage* and *assignment*.
 
@@ -41,6 +44,7 @@ impl TaskMachine {
                     self.finish_stop(ctx);
                 }
             }
+            // The container has been started: the step is `Starting`, `Probe` or `Serve`.
             _ => {
                 self.ops.abandon_pull_or_probe();
                 if self.may_be_routed_to() && !is_injected(Bug::StopBeforeDeregister) {
@@ -228,12 +232,13 @@ impl TaskMachine {
     /// Completes a requested stop. A container that exited by itself during the shutdown also
     /// counts as shut down.
     fn finish_stop(&mut self, ctx: &TaskContext<'_>) {
-        // The leader would fill the slot of an evicted task that is reported as shut down.
         match self.attempt.eviction.take() {
             // The leader has moved the task while its machine's shutdown was stopping it.
             Some(reason) if is_outage(&reason) && self.should_stop() => {
                 self.set_terminal_phase(TaskPhase::Shutdown, "", ctx);
             }
+            // An evicted task is reported as failed. If it were reported as shut down, the leader
+            // would fill its slot.
             Some(reason) => {
                 self.attempt.record_end(is_outage(&reason));
                 self.set_terminal_phase(TaskPhase::Failed, &reason, ctx);
