@@ -2,6 +2,9 @@
 //!
 //! gotatun implements the cryptography and the timers of one session. A session takes about 17 KiB,
 //! so it exists only while its peer is in use.
+//!
+//! *Cryptokey routing* is WireGuard's rule that each IP prefix belongs to one peer's public key. It
+//! selects the peer for an outgoing packet, and checks the source of an incoming one.
 
 use super::handshake_limiter::{HandshakeLimiter, Verdict};
 use crate::PrivateKey;
@@ -144,7 +147,7 @@ impl Protocol {
 
         let padded = pad(packet);
         let has_room = self.queued < MAX_QUEUED;
-        let Some(session) = self.session(key) else {
+        let Some(session) = self.ensure_session(key) else {
             return;
         };
 
@@ -176,10 +179,10 @@ impl Protocol {
         let message = self.admit(from, datagram, datagrams)?;
         let key = self.identify(from, &message, datagrams)?;
 
-        // The timestamps that reveal a replayed initiation end with the session, and a cookie reply
-        // does not prove its sender. Neither may change the endpoint.
+        // Only data and a handshake response may change the endpoint. An initiation may be a
+        // replay, which a new session cannot detect, and a cookie reply does not prove its sender.
         let proves_endpoint = matches!(message, WgKind::Data(_) | WgKind::HandshakeResp(_));
-        let session = self.session(key)?;
+        let session = self.ensure_session(key)?;
         let result = session.noise.handle_incoming_packet(message);
         if proves_endpoint && !matches!(result, TunnResult::Err(_)) {
             session.learned_endpoint = from;
@@ -229,7 +232,8 @@ impl Protocol {
         }
     }
 
-    /// Returns the key that a message claims to be from.
+    /// Returns the key that a message claims to be from. If the message names an unknown session,
+    /// this may start a handshake with the peer at `from`.
     fn identify(
         &mut self,
         from: SocketAddr,
@@ -252,7 +256,8 @@ impl Protocol {
             return key;
         }
 
-        // The peer may be using a session of an earlier process. It would notice only after 15 s.
+        // The peer may still use a session from before this process started. Without a handshake
+        // from this side, it would start a new session only after 15 s.
         if let Some(&peer) = self.by_endpoint.get(&from)
             && !self.sessions.contains_key(&peer)
         {
@@ -339,7 +344,7 @@ impl Protocol {
 
     /// Starts a handshake, unless one is in progress.
     fn initiate(&mut self, key: PublicKey, datagrams: &mut Datagrams) {
-        let Some(session) = self.session(key) else {
+        let Some(session) = self.ensure_session(key) else {
             return;
         };
         let endpoint = session.learned_endpoint;
@@ -363,7 +368,7 @@ impl Protocol {
     }
 
     /// Returns the session with a peer, and creates it if needed. Returns `None` for other keys.
-    fn session(&mut self, key: PublicKey) -> Option<&mut Session> {
+    fn ensure_session(&mut self, key: PublicKey) -> Option<&mut Session> {
         let peer = self.peers.get(&key)?;
         let session = self.sessions.entry(key).or_insert_with(|| {
             let preshared_key = None;

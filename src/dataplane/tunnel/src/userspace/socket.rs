@@ -1,4 +1,5 @@
-//! The UDP socket of the userspace tunnel, with segmentation offload.
+//! The UDP socket of the userspace tunnel, with segmentation offload: one send call carries a
+//! *batch* of datagrams, which the kernel splits again.
 
 use crate::port_sharing::MAX_DATAGRAM_BYTES;
 use gotatun::packet::Packet;
@@ -79,7 +80,8 @@ impl Socket {
     fn send_batch(&self, batch: &[(SocketAddr, Packet)]) {
         // The port sharing rules recognize a batch by its size, so a small one is not combined.
         let total_bytes: usize = batch.iter().map(|(_, datagram)| datagram.len()).sum();
-        if let [(destination, first), _, ..] = batch
+        if batch.len() > 1
+            && let Some((destination, first)) = batch.first()
             && total_bytes > MAX_DATAGRAM_BYTES
         {
             let parts: Vec<&[u8]> = batch.iter().map(|(_, datagram)| &**datagram).collect();
