@@ -3,6 +3,11 @@
 //! A *barrier* waits until this node has applied every change that was committed before. A handler
 //! that runs after it resolves names on the current state, and reads the client's earlier writes.
 //!
+//! A *command* is one change that the leader commits. A [`Ticket`] is the client's id for it, from
+//! the header `Peer-Request-Id`. Its `since` is set if an earlier attempt may have been sent. A
+//! request's *fingerprint* is a digest of its route and its content. A client whose retries differ
+//! in their content sends an *intent*, a text that replaces the content in the fingerprint.
+//!
 //! # Invariants
 //!
 //! - A [`Consistency::Command`] sends at most one command, so it applies entirely or not at all.
@@ -119,6 +124,7 @@ impl Admitted<'_> {
                 return response;
             };
 
+            // The handler may have failed only because an earlier attempt has succeeded.
             let replacement = match earlier_attempt(api).await {
                 Ok(None) => return response,
                 Ok(Some(receipt)) => reply(receipt, self.segments),
@@ -128,7 +134,7 @@ impl Admitted<'_> {
         };
         let mut response = agent_handle::with_client_options(self.options, responding).await;
 
-        // A stopping agent fails its barrier too, but its response has no state.
+        // The barrier also fails while the agent stops. That error response has no stale state.
         if self.is_stale && !response.status().is_server_error() {
             let headers = response.headers_mut();
             headers.insert(STALE_HEADER, HeaderValue::from_static("true"));
@@ -162,8 +168,8 @@ fn parse_options(
         None => None,
     };
 
-    // An intent cannot have the digest of other content. It is hashed as two texts, and content as
-    // an odd number: a name and a value for each parameter, and the body.
+    // The digest of an intent never equals that of a request's content. An intent is hashed as two
+    // texts. Content is an odd number of texts: a name and a value per parameter, and the body.
     let intent = headers.get(INTENT_HEADER).map(|value| {
         let text = String::from_utf8_lossy(value.as_bytes());
         digest([INTENT_HEADER, &*text].into_iter())
@@ -234,12 +240,13 @@ async fn write_barrier(api: &Api, options: ClientOptions) -> Result<(), RequestE
         return Ok(());
     };
 
-    // The core queues the command.
+    // The client accepts a queued command, so the handler may run. The core then queues it.
     if options.queue && matches!(error, RequestError::NoQuorum { .. }) {
         return Ok(());
     }
 
-    // The core repeats a reply that this node has, and sends nothing.
+    // This node already has the reply to an earlier attempt. The core repeats it, which needs no
+    // quorum.
     if let Some(ticket) = options.ticket
         && let Ok(Some(_)) = api
             .agent
@@ -265,8 +272,8 @@ pub async fn earlier_attempt(api: &Api) -> Result<Option<WriteReceipt>, RequestE
         return Ok(None);
     };
 
-    // An earlier attempt may still be on its way. The leader decides each id once, so either that
-    // attempt or the withdrawal wins.
+    // An earlier attempt may still be on its way. A *withdrawal* is a command with the same id that
+    // changes nothing. The leader decides each id once, so only one of the two takes effect.
     let reply = if ticket.since.is_some() {
         Some(api.agent.request(Request::Withdraw).await)
     } else {

@@ -84,7 +84,8 @@ impl Filters {
         self.0.get(key).filter(|values| !values.is_empty())
     }
 
-    /// Returns whether a value of `key` satisfies `matches`.
+    /// Returns whether a value of `key` satisfies `matches`. Like the methods that build on it,
+    /// this returns true if `key` has no values.
     pub fn any(&self, key: &str, matches: impl Fn(&str) -> bool) -> bool {
         self.values(key)
             .is_none_or(|values| values.iter().any(|value| matches(value)))

@@ -225,7 +225,8 @@ impl DashboardTls {
         }
     }
 
-    /// Reads the operator's certificate, if there is one, and reports whether it is valid.
+    /// Reads the operator's certificate, if there is one. If it is invalid, the node reports that
+    /// as a problem until a later read succeeds.
     pub async fn load_files(&self) {
         let Some(files) = self.files.clone() else {
             return;

@@ -1,7 +1,7 @@
 //! The routes of `peer port-forward`: `GET` and `POST /peer/forward/{target}`.
 //!
 //! Each connection selects its own task, so a client that reconnects follows an update. The routes
-//! need no quorum. They are absent from the table of read-only routes, so they need the admin role.
+//! need no quorum. They need the admin role.
 
 use super::audit;
 use super::resolve::MAX_SERVICE_NAME_DOTS;
@@ -69,7 +69,7 @@ pub async fn connect(api: &Api, target: &str, mut request: Request) -> ApiResult
         )));
     };
 
-    // The entry comes first, so that an attempt on a closed port has one too.
+    // The audit entry comes first, so that an attempt on a closed port has one too.
     let task = select(api, target).await?;
     let access = ContainerAccess::PortForward;
     audit::record_access(api, access, &task.name, &port.to_string()).await?;
@@ -140,6 +140,7 @@ async fn select(api: &Api, target: &str) -> Result<SelectedTask, ApiError> {
     let service = &lookup::service(&snapshot, name)?.service;
     let suffix = target.get(name.len() + 1..);
 
+    // Prefer a task that is not being stopped, then a running one, and then the lowest slot.
     let best = snapshot
         .tasks
         .iter()

@@ -107,7 +107,8 @@ pub(crate) async fn dispatch(api: &Api, segments: &[&str], mut request: Request)
     Dispatched::Response(Err(error))
 }
 
-/// Returns the destination of a request, or `None` if it is for the local engine.
+/// Returns the destination of a request, or `None` if it is for the local engine. An access to a
+/// local task's container is audited here, with the `detail` from `audit::read_detail`.
 async fn locate(
     api: &Api,
     route: Route<'_>,
@@ -249,7 +250,8 @@ async fn connect(
 ) -> Result<(String, EngineConnection), ApiError> {
     let node = destination.node;
 
-    // A name is useful in an error, but an id may be one that the user has never seen.
+    // Only a name contains a dot. It is useful in an error, but an id may be one that the user has
+    // never seen.
     let reference = if route.reference.contains('.') {
         route.reference
     } else {

@@ -2,6 +2,9 @@
 //!
 //! A backup or a check is only requested here, and the leader selects its node. Everything that
 //! reads a repository runs restic on this node.
+//!
+//! A *snapshot* is one backup in a repository. The result of `agent.snapshot` is unrelated: it is a
+//! view of the cluster's state, and is named `cluster` here.
 
 use super::volumes::{binding, node_parameter, progress_response};
 use crate::request::{self, ParsedRequest};
@@ -301,6 +304,8 @@ pub async fn plan_restore(api: &Api, call: &ParsedRequest) -> ApiResult {
     let listing = Listing::read(api, call, names[0]).await?;
     let cluster = api.agent.snapshot(SnapshotScope::ALL).await?;
 
+    // The *companions* are the other volumes of the same tasks. A volume has a *scope* if its
+    // service has a dump, such as that of a database.
     let companions = restore::companions(&cluster, &names).into_iter();
     let mut scopes = BTreeMap::new();
     for name in companions

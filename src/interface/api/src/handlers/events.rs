@@ -1,8 +1,9 @@
 //! Handler for `/events`: merges cluster events and local engine events into one stream.
 //!
 //! Cluster events continue while the engine is unreachable, and the engine stream reconnects
-//! automatically. A request that can match no cluster event and no event about a network is
-//! forwarded unmodified.
+//! automatically. The engine's events about networks are translated, so that they refer to cluster
+//! networks and not to their local bridges. A request that can match no cluster event and no event
+//! about a network is forwarded unmodified.
 
 use super::logs::parse_timestamp;
 use super::networks::bridges::translate_events;
@@ -175,7 +176,7 @@ async fn load_history<'a>(
 }
 
 /// Builds the request for the engine's events from `since` to `until`, in nanoseconds since the
-/// Unix epoch.
+/// Unix epoch. If the client's own `until` is earlier, it applies instead.
 fn engine_request(
     path: &str,
     params: &EventParams,
@@ -411,6 +412,15 @@ struct EventForwarder {
     lines: mpsc::Sender<Bytes>,
 }
 
+/// The phase of the forwarding loop.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// The request's `until` has not passed, or it has none. All events are forwarded.
+    Live,
+    /// `until` has passed. Only the engine's remaining events are forwarded, for a short time.
+    Draining,
+}
+
 /// The next input of the forwarding loop.
 enum Input {
     Cluster(EventBatch),
@@ -418,7 +428,7 @@ enum Input {
     Engine(Option<Bytes>),
     /// The delay after a lost connection to the engine has passed.
     Reconnect,
-    /// The request's `until` has passed, or the wait for the engine's remaining events after it.
+    /// The time of the current [`Phase`] is over.
     Deadline,
     /// The client has disconnected, or the agent is stopping.
     Closed,
@@ -431,14 +441,14 @@ impl EventForwarder {
             return;
         }
 
-        let mut until = self
+        let mut deadline = self
             .params
             .until
             .map(|until| Instant::now() + time_until(until));
-        let mut before_deadline = true;
+        let mut phase = Phase::Live;
 
         loop {
-            match self.next(&mut listener, before_deadline, until).await {
+            match self.next(&mut listener, phase, deadline).await {
                 Input::Cluster(batch) => {
                     if !self.send_batch(&batch).await {
                         return;
@@ -450,11 +460,11 @@ impl EventForwarder {
                         return;
                     }
                 }
-                Input::Engine(None) if before_deadline => {
+                Input::Engine(None) if phase == Phase::Live => {
                     self.engine = EngineStream::disconnected()
                 }
                 Input::Reconnect => self.reconnect().await,
-                Input::Deadline if before_deadline => {
+                Input::Deadline if phase == Phase::Live => {
                     // Send the events that arrived since the last batch.
                     let remaining = listener.take();
                     if !self.send_batch(&remaining).await {
@@ -465,27 +475,27 @@ impl EventForwarder {
                     if !matches!(self.engine, EngineStream::Connected(_)) {
                         return;
                     }
-                    before_deadline = false;
-                    until = Some(Instant::now() + ENGINE_EVENTS_TIMEOUT);
+                    phase = Phase::Draining;
+                    deadline = Some(Instant::now() + ENGINE_EVENTS_TIMEOUT);
                 }
                 Input::Engine(None) | Input::Deadline | Input::Closed => return,
             }
         }
     }
 
-    /// Waits for the next input. After the deadline, only the engine's events are read.
+    /// Waits for the next input. `deadline` is the end of `phase`.
     async fn next(
         &mut self,
         listener: &mut EventListener,
-        before_deadline: bool,
-        until: Option<Instant>,
+        phase: Phase,
+        deadline: Option<Instant>,
     ) -> Input {
         let Self {
             api, engine, lines, ..
         } = self;
 
         let reconnect_at = match engine {
-            EngineStream::Disconnected { retry_at, .. } if before_deadline => Some(*retry_at),
+            EngineStream::Disconnected { retry_at, .. } if phase == Phase::Live => Some(*retry_at),
             _ => None,
         };
         let engine = async {
@@ -500,10 +510,10 @@ impl EventForwarder {
         tokio::select! {
             () = api.stop.cancelled() => Input::Closed,
             () = lines.closed() => Input::Closed,
-            batch = listener.next(), if before_deadline => Input::Cluster(batch),
+            batch = listener.next(), if phase == Phase::Live => Input::Cluster(batch),
             chunk = engine => Input::Engine(chunk),
             () = sleep_until_or_forever(reconnect_at) => Input::Reconnect,
-            () = sleep_until_or_forever(until) => Input::Deadline,
+            () = sleep_until_or_forever(deadline) => Input::Deadline,
         }
     }
 

@@ -1,5 +1,8 @@
 //! Handlers for `/secrets` and `/configs`. The two differ only in that a secret's content is never
 //! returned.
+//!
+//! The content of an object never changes. To *renew* an object is to store new content as another
+//! object, its next *version*. The cluster stores content *sealed*, which means encrypted.
 
 use crate::filters::Filters;
 use crate::render::raw_object::RawObject;
@@ -167,7 +170,8 @@ pub async fn renew(
     let previous = &find_to_renew(&objects, kind, reference)?.object;
     let versions = Versions::of(previous, &objects);
 
-    // `peer stack deploy` updates the services itself, together with its other changes.
+    // The services that use one of the `old` versions get the new one. `peer stack deploy` passes
+    // `move=false`, because it updates the services itself, together with its other changes.
     let old: BTreeSet<ObjectId> = match call.query.text("move") {
         Some("false") => BTreeSet::new(),
         _ => versions.views.iter().map(|view| view.object.id).collect(),
@@ -216,8 +220,8 @@ pub async fn renew(
     renewed(api, kind, receipt).await
 }
 
-/// Builds the response for the version that a renewal has created. Its name comes from the stored
-/// object, because a retry computes the name of the version after it.
+/// Builds the response for the version that a renewal has created. The name comes from the stored
+/// object. A retry of the request would compute another name, because that version now exists.
 async fn renewed(api: &Api, kind: ObjectKind, receipt: WriteReceipt) -> ApiResult {
     let created = find(api, kind, &receipt.id).await;
     let name = created.map(|view| view.object.name).unwrap_or_default();
@@ -445,6 +449,7 @@ fn content_equals(view: &ObjectView, data: &[u8]) -> Result<bool, ApiError> {
         ..
     } = &view.object;
 
+    // Only a secret with a driver has no content. Otherwise, the content could not be unsealed.
     if stored.is_empty() && secret_driver(spec_json).is_none() {
         return Err(ApiError::unavailable(format!(
             "{} {name}: {}",

@@ -1,4 +1,9 @@
 //! Handlers for `/tasks`.
+//!
+//! A task that its node has restarted has several *attempts*, each of which is listed as one task.
+//!
+//! The docker CLI waits for a rollout by counting the tasks that pass the filter `_up-to-date`.
+//! That filter therefore hides the tasks that would make the wait hang or end too early.
 
 use crate::filters::Filters;
 use crate::handlers::services::invalid_parameter;
@@ -94,7 +99,7 @@ impl<'a> TaskFilter<'a> {
             nodes: nodes(filters, snapshot)?,
             hidden: filters
                 .values("_up-to-date")
-                .map(|_| &blocked_replacements(snapshot) | &last_canary_tasks(snapshot)),
+                .map(|_| hidden_from_progress(snapshot)),
         })
     }
 
@@ -122,6 +127,13 @@ impl<'a> TaskFilter<'a> {
         let labels = view.spec.as_ref().map_or(&no_labels, |spec| &spec.labels);
         self.filters.matches_labels("label", labels) && self.filters.equals("runtime", "container")
     }
+}
+
+/// Returns the up-to-date tasks that would mislead the docker CLI while it waits for a rollout.
+fn hidden_from_progress(snapshot: &Snapshot) -> BTreeSet<TaskId> {
+    let mut hidden = blocked_replacements(snapshot);
+    hidden.extend(last_canary_tasks(snapshot));
+    hidden
 }
 
 /// Returns whether this is a global service's task on a node that should no longer run it. The
@@ -171,6 +183,7 @@ fn last_canary_tasks(snapshot: &Snapshot) -> BTreeSet<TaskId> {
             continue;
         };
 
+        // The CLI keeps waiting as long as it sees one task fewer than the service needs.
         let visible = (view.desired as usize).saturating_sub(1);
         for number in canary.slots.iter().skip(visible) {
             last_slots.insert((view.service.id, Slot::Replica(*number)));

@@ -1,9 +1,10 @@
 //! Orders the start of a standalone container against the removal of its networks.
 //!
 //! The leader refuses to remove a network that a node's record shows as in use. That record lags
-//! behind the engine. The node therefore claims the networks before the engine attaches the
-//! container, and checks afterwards that no removal was decided before the claim arrived. Without a
-//! quorum, both checks use the local state, so a container can still start.
+//! behind the engine. The node therefore *claims* the networks, which reports them as in use. It
+//! checks that they exist both before and after the engine attaches the container, because the
+//! leader may have decided a removal before the claim arrived. Without a quorum, both checks use
+//! the local state, so a container can still start.
 
 use crate::passthrough::empty_request;
 use crate::response::{ApiError, ApiResult};
@@ -92,7 +93,7 @@ pub async fn attach(
     let Err(error) = check_networks_exist(api, &used).await else {
         return Ok(response);
     };
-    if is_undone(engine, undo).await {
+    if try_undo(engine, undo).await {
         return Err(error);
     }
 
@@ -116,7 +117,7 @@ fn unchecked(cause: &impl Display) -> ApiError {
 }
 
 /// Sends `undo`, and returns true if the container is no longer attached.
-async fn is_undone(engine: &EngineProxy, undo: Request) -> bool {
+async fn try_undo(engine: &EngineProxy, undo: Request) -> bool {
     let Ok(response) = passthrough::forward(engine, undo).await else {
         return false;
     };
@@ -128,7 +129,8 @@ async fn is_undone(engine: &EngineProxy, undo: Request) -> bool {
 
 /// Fails if the cluster network of one of `bridges` no longer exists, or if that is unknown.
 async fn check_networks_exist(api: &Api, bridges: &[Bridge]) -> Result<(), ApiError> {
-    // A worker has no barrier. A full node without a quorum continues with its own state.
+    // Wait until this node has applied the committed changes. A worker cannot do that. The result
+    // is ignored, because a full node without a quorum continues with its own state.
     if !api.agent.is_worker() {
         consistency::is_current(api).await;
     }

@@ -1,9 +1,12 @@
 //! Handlers for `/networks`.
 //!
 //! The agent handles cluster networks (driver `overlay` or scope `swarm`) and forwards all other
-//! requests to the engine. On each node, a network of the engine implements a cluster network: a
-//! bridge for an overlay, or else one with the requested driver. [`bridges`] hides that
-//! network.
+//! requests to the engine. On each node, a network of the engine implements a cluster network. This
+//! is called its *bridge*, although only an overlay always uses the bridge driver. [`bridges`]
+//! hides it from clients.
+//!
+//! A cluster network is either an *overlay*, which connects the nodes, or *node-local*: each node
+//! has a separate network with the requested driver.
 
 pub mod attach;
 pub mod bridges;
@@ -76,6 +79,7 @@ pub fn ingress_error() -> ApiError {
 
 /// Removes a network of the cluster, or forwards the request to the engine.
 pub async fn delete(api: &Api, segments: &[&str], reference: &str, request: Request) -> ApiResult {
+    // Wait for the committed changes, so that the lookup below sees the current networks.
     if !is_engine_network(api, reference).await? {
         consistency::before_command(api).await?;
     }
@@ -213,7 +217,8 @@ pub async fn prune(api: &Api, request: Request) -> ApiResult {
                 return Err(ApiError::from_step(error));
             }
             Err(error) if matches!(error.code(), ErrorCode::Unavailable | ErrorCode::NoQuorum) => {
-                // This error means that nothing changed, which must be true of the whole request.
+                // To a client, this error means that nothing changed. Once a network is removed,
+                // respond with the partial result instead.
                 if deleted.is_empty() {
                     return Err(error.into());
                 }
@@ -600,23 +605,7 @@ fn validate_overlay(
     }
 
     for (key, value) in spec.options.iter().flatten() {
-        let message = match key.as_str() {
-            MTU if is_ingress => format!("option {key} has no effect on the ingress network"),
-            MTU if is_effective_mtu(value)? => continue,
-            MTU => format!(
-                "option {key}={value} has no effect: the cluster network's MTU is at most \
-                 {NETWORK_MTU}"
-            ),
-            "encrypted" if is_encrypted => continue,
-            "encrypted" => {
-                return Err(ApiError::invalid_field(
-                    "Options.encrypted",
-                    ENCRYPTION_IS_OFF,
-                ));
-            }
-            _ => format!("option {key} has no effect"),
-        };
-        messages.push(message);
+        messages.extend(check_overlay_option(key, value, is_ingress, is_encrypted)?);
     }
 
     if spec.enable_ipv6 == Some(true) || requested_subnets(spec).iter().any(IpamConfig::is_ipv6) {
@@ -630,6 +619,32 @@ fn validate_overlay(
         .into_iter()
         .map(|message| Warning::new(WarningCode::NoEffect, message))
         .collect())
+}
+
+/// Checks one driver option of an overlay. Returns a message if the option has no effect.
+fn check_overlay_option(
+    key: &str,
+    value: &str,
+    is_ingress: bool,
+    is_encrypted: bool,
+) -> Result<Option<String>, ApiError> {
+    let message = match key {
+        MTU if is_ingress => format!("option {key} has no effect on the ingress network"),
+        MTU if is_effective_mtu(value)? => return Ok(None),
+        MTU => format!(
+            "option {key}={value} has no effect: the cluster network's MTU is at most {NETWORK_MTU}"
+        ),
+        "encrypted" if is_encrypted => return Ok(None),
+        "encrypted" => {
+            return Err(ApiError::invalid_field(
+                "Options.encrypted",
+                ENCRYPTION_IS_OFF,
+            ));
+        }
+        _ => format!("option {key} has no effect"),
+    };
+
+    Ok(Some(message))
 }
 
 /// Returns whether an overlay uses the value of its MTU option. Fails if that is too small for

@@ -1,9 +1,12 @@
 //! Standalone containers on cluster networks (`docker run --network`).
 //!
 //! The engine runs these containers. Before it receives a request that attaches one, the agent gets
-//! the node's address block from the leader and creates the bridge. A container that is created on
-//! a cluster network also gets the router as its first DNS server. The engine driver redirects the
-//! queries of a container that is connected later.
+//! the node's *block*, its share of the network's addresses, from the leader. It also creates the
+//! *bridge*, which is the engine's network that implements the cluster network on this node.
+//!
+//! The node's *router* connects the bridges to the other nodes. A container that is created on a
+//! cluster network gets the router as its first DNS server. The engine driver redirects the queries
+//! of a container that is connected later.
 
 use crate::containers::with_cluster_network_ids;
 use crate::handlers::networks::attach::attach;
@@ -106,7 +109,9 @@ fn static_address(endpoint: Option<EndpointConfig>) -> Option<Ipv4Addr> {
 #[derive(Default)]
 struct PreparedNetworks {
     networks: Vec<ResolvedNetwork>,
+    /// Each reports a network as in use, so that the leader allocates this node's block on it.
     _requests: Vec<NetworkRequest>,
+    /// Prevents the removal of the bridges.
     guard: Option<NetworkGuard>,
 }
 
@@ -124,7 +129,7 @@ impl PreparedNetworks {
 pub async fn connect(api: &Api, segments: &[&str], reference: &str, request: Request) -> ApiResult {
     let (parts, body) = request.into_parts();
     let call = ParsedRequest::read(Request::from_parts(parts.clone(), body)).await?;
-    let name = engine_name(&networks(api).await?, reference);
+    let name = id_to_name(&networks(api).await?, reference);
 
     // Let the engine report an invalid body.
     let ConnectBody { endpoint_config } = request::json(&call.body).unwrap_or_default();
@@ -159,7 +164,7 @@ pub async fn disconnect(
     request: Request,
 ) -> ApiResult {
     let cluster_networks = networks(api).await?;
-    let mut name = engine_name(&cluster_networks, reference);
+    let mut name = id_to_name(&cluster_networks, reference);
     if let Some(bridges) = &api.deps.bridges
         && cluster_networks.iter().any(|view| view.object.name == name)
     {
@@ -177,8 +182,9 @@ async fn networks(api: &Api) -> Result<Vec<ObjectView>, ApiError> {
 }
 
 /// Converts a cluster network's id, or the abbreviation that `docker network ls` prints, to its
-/// name. The engine gives the bridge a different id but the same name.
-fn engine_name(cluster_networks: &[ObjectView], reference: &str) -> String {
+/// name. The engine gives the bridge a different id but the same name. Any other reference is
+/// returned unchanged.
+fn id_to_name(cluster_networks: &[ObjectView], reference: &str) -> String {
     const SHORT_ID_LEN: usize = 12;
     if reference.len() < SHORT_ID_LEN {
         return reference.to_owned();
@@ -236,7 +242,7 @@ pub async fn create_container(api: &Api, engine: &EngineProxy, request: Request)
 
     let cluster_networks = networks(api).await?;
     rename_networks(&mut container, |reference| {
-        engine_name(&cluster_networks, reference)
+        id_to_name(&cluster_networks, reference)
     });
 
     let parsed = serde_json::to_string(&container)
@@ -445,20 +451,19 @@ async fn check_static_address(
     network: ObjectId,
     address: Ipv4Addr,
 ) -> Result<(), ApiError> {
-    match api
-        .agent
-        .query(move |core| table_entry(core, address))
-        .await?
-    {
-        Some(entry)
-            if entry.network == network && !matches!(entry.target, Target::Container(_)) =>
-        {
-            let user = entry.name.unwrap_or_else(|| "another node".to_owned());
-            let reason = format!("address {address} is in use by {user}: choose another address");
-            Err(ApiError::new(StatusCode::CONFLICT, reason))
-        }
-        _ => Ok(()),
+    let querying = api.agent.query(move |core| table_entry(core, address));
+    let Some(entry) = querying.await? else {
+        return Ok(());
+    };
+
+    let is_local_container = matches!(entry.target, Target::Container(_));
+    if entry.network != network || is_local_container {
+        return Ok(());
     }
+
+    let user = entry.name.unwrap_or_else(|| "another node".to_owned());
+    let reason = format!("address {address} is in use by {user}: choose another address");
+    Err(ApiError::new(StatusCode::CONFLICT, reason))
 }
 
 /// Makes the router the first DNS server of a container that is created on `networks`.
@@ -482,6 +487,8 @@ fn use_cluster_dns(
     let mount = bridges
         .resolv_conf_mount(networks, &own)
         .map_err(|error| ApiError::unavailable(error.to_string()))?;
+    // If the container needs a `resolv.conf` of its own, its DNS options belong only in that file.
+    // An `ndots` option would stop the engine's resolver from forwarding names to the router.
     let hides_options = mount.is_some();
     let has_own_file = mounts_resolv_conf(&host.binds.unwrap_or_default(), &mounts);
     let mount = mount

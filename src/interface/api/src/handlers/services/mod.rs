@@ -161,11 +161,11 @@ pub async fn update(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult
 
     let (spec, warnings) = read_spec(api, call).await?;
     let spec_json = spec.to_string();
-    existing::bind(
-        &api.deps.volumes,
-        existing::search(&api.deps.volumes, &spec_json).await?,
-    )
-    .await?;
+
+    // A volume that the spec is the first to use may already exist on a node. Bind it to that node
+    // before a task is placed.
+    let existing_volumes = existing::search(&api.deps.volumes, &spec_json).await?;
+    existing::bind(&api.deps.volumes, existing_volumes).await?;
 
     let request = CoreRequest::UpdateService {
         id,

@@ -1,4 +1,6 @@
 //! Handlers for `/peer/rebalance` and `/peer/settings`.
+//!
+//! To *rebalance* a service is to move some of its tasks, so that they are spread over the nodes.
 
 use crate::handlers::trust::autolock;
 use crate::request::{self, ParsedRequest};
@@ -18,7 +20,9 @@ use peer_operations::{Snapshot, SnapshotScope};
 /// Handles `POST /peer/rebalance`: plans the moves of the selected services and starts them.
 pub async fn rebalance(api: &Api, call: &ParsedRequest) -> ApiResult {
     let body: RebalanceRequest = request::json(&call.json_object()?)?;
-    if body.all != body.services.is_empty() {
+    let has_list = !body.services.is_empty();
+    let has_both_or_neither = body.all == has_list;
+    if has_both_or_neither {
         return Err(ApiError::invalid_field(
             "Services",
             "expected either a list of services or All",

@@ -187,6 +187,7 @@ pub async fn revoke(api: &Api, prefix: &str) -> ApiResult {
 /// Returns the tokens of `GET /swarm`. A role whose token is unavailable gets a placeholder, so that
 /// the other fields can still be read.
 pub async fn standing(api: &Api, snapshot: &Snapshot) -> Result<JoinTokens, RequestError> {
+    // Only a node that may still receive the cluster key waits for it. Others try once.
     let mut deadline = Instant::now();
     if may_get_standing_tokens(snapshot) {
         deadline += KEY_TIMEOUT;

@@ -1,4 +1,8 @@
 //! Handlers for `/peer/volumes`. Docker's `/volumes` is forwarded to the local engine.
+//!
+//! Each engine may have a *copy* of a volume. A *binding* is the cluster's record of the node that
+//! has the volume's data, which keeps the volume's tasks on that node. To *release* a volume is to
+//! remove its binding. A *transfer* moves or imports a volume's data.
 
 pub(crate) mod export;
 
@@ -125,19 +129,7 @@ async fn collect(api: &Api, snapshot: &Snapshot) -> VolumeList {
         for local in listed.volumes {
             add_copy(&mut volumes, local, node, &hostname);
         }
-
-        // The response is newer than the node's record.
-        let node_id = node.to_string();
-        for volume in volumes.values_mut() {
-            let is_usable = matches!(volume.state, VolumeState::Bound | VolumeState::Missing);
-            if is_usable && volume.node_id == node_id {
-                volume.state = if listed.lost.contains(&volume.name) {
-                    VolumeState::Missing
-                } else {
-                    VolumeState::Bound
-                };
-            }
-        }
+        update_missing(&mut volumes, node, &listed.lost);
     }
     unreachable.sort();
 
@@ -218,6 +210,22 @@ fn add_copy(
     volume
         .services
         .extend(running.filter_map(|user| user.service));
+}
+
+/// Sets which of the volumes that are bound to `node` are missing. The node has just reported them
+/// as `lost`, which is newer than its record. A held or unavailable volume keeps its state.
+fn update_missing(volumes: &mut BTreeMap<String, Volume>, node: NodeId, lost: &[String]) {
+    let node_id = node.to_string();
+    for volume in volumes.values_mut() {
+        let is_usable = matches!(volume.state, VolumeState::Bound | VolumeState::Missing);
+        if is_usable && volume.node_id == node_id {
+            volume.state = if lost.contains(&volume.name) {
+                VolumeState::Missing
+            } else {
+                VolumeState::Bound
+            };
+        }
+    }
 }
 
 /// Returns whether a volume is bound, is used by a service, or was left behind by a transfer.
