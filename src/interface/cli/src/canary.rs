@@ -1,4 +1,7 @@
 //! Descriptions of a canary release, for the commands that display one.
+//!
+//! A release gives the new revision a share of the traffic in each of its *steps*. Its *analysis*
+//! compares that traffic with the stable revision's, and the result is the *verdict*.
 
 use crate::units;
 use jiff::Timestamp;

@@ -278,8 +278,9 @@ impl RestoreArgs {
                 backup,
                 "the backup is encrypted with a passphrase",
             );
-            return Err(error.hint(
-"replace --restore-identity with --restore-passphrase-file, or omit it for a prompt"));
+            let hint = "replace --restore-identity with --restore-passphrase-file, or omit it for \
+                        a prompt";
+            return Err(error.hint(hint));
         }
 
         let passphrase = match &self.restore_passphrase_file {
@@ -326,7 +327,8 @@ async fn download_backup(access: RepositoryAccess, id: Option<&str>) -> Result<B
     Ok(backup)
 }
 
-/// Records `snapshot` as the cluster's last backup. `backup` was written before that snapshot existed.
+/// Records `snapshot` as the cluster's last backup. `backup` lacks that record, because it was
+/// written before the snapshot existed.
 fn record_as_last_backup(backup: &mut Backup, snapshot: &Snapshot, location: &str) {
     let mut repositories = backup.repositories.iter();
     let Some(repository) = repositories.find(|repository| repository.location == location) else {
@@ -347,7 +349,8 @@ fn record_as_last_backup(backup: &mut Backup, snapshot: &Snapshot, location: &st
     backup.last_backups.push((target, success));
 }
 
-/// Returns the newest backup of a cluster whose id starts with `id`. `snapshots` is oldest first.
+/// Returns the newest backup of a cluster among `snapshots`, which are oldest first. With `id`,
+/// only the snapshots whose id starts with it count. Fails if several clusters have such a backup.
 fn select_snapshot<'a>(
     snapshots: &'a [Snapshot],
     id: Option<&str>,
@@ -369,12 +372,21 @@ fn select_snapshot<'a>(
         ([], None) => Err(repository_error("the repository has no backup of a cluster").hint(
             "start a new cluster, and then run `peer volume repo add` and `peer volume restore`",
         )),
-        (several, _) => {
-            let choices = several.iter().map(|snapshot| format!("{} (cluster {})", snapshot.describe(), snapshot.labels.cluster));
-            Err(repository_error("the repository has the backups of several clusters")
-                .hint(format!("select one with --restore-snapshot: {}", Vec::from_iter(choices).join(", "))))
-        }
+        (several, _) => Err(several_clusters_error(several)),
     }
+}
+
+/// Returns the error for a repository that several clusters share. `newest` has one snapshot of
+/// each.
+fn several_clusters_error(newest: &[&Snapshot]) -> CliError {
+    let mut choices = Vec::new();
+    for snapshot in newest {
+        let cluster = &snapshot.labels.cluster;
+        choices.push(format!("{} (cluster {cluster})", snapshot.describe()));
+    }
+
+    let hint = format!("select one with --restore-snapshot: {}", choices.join(", "));
+    repository_error("the repository has the backups of several clusters").hint(hint)
 }
 
 fn read_passphrase(flag: &str, path: &Path) -> Result<String, CliError> {

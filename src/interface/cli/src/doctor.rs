@@ -163,8 +163,8 @@ struct AgentState {
     is_port_unused: bool,
 }
 
-/// Derives the agent's state from the `error` of the request. `is_expected` is false before the
-/// first start.
+/// Derives the agent's state from the `error` of the request. `is_expected` is true if an agent
+/// should be running. It is false before the first start.
 fn agent_state(error: ApiError, socket: &Path, is_expected: bool) -> AgentState {
     if error.is(ErrorCode::Standby) {
         return AgentState {
@@ -254,12 +254,13 @@ fn format_finding(finding: &Finding) -> String {
         fix,
         nodes,
     } = finding;
-    let place = match nodes.split_at_checked(MAX_NODES) {
-        _ if nodes.is_empty() => String::new(),
-        Some((first, rest @ [_, ..])) => {
-            format!(" on {} and {} more", first.join(", "), rest.len())
-        }
-        _ => format!(" on {}", nodes.join(", ")),
+    let place = if nodes.is_empty() {
+        String::new()
+    } else if nodes.len() > MAX_NODES {
+        let (first, rest) = nodes.split_at(MAX_NODES);
+        format!(" on {} and {} more", first.join(", "), rest.len())
+    } else {
+        format!(" on {}", nodes.join(", "))
     };
 
     // The texts can come from other nodes, so they must not control the terminal.

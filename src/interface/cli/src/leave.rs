@@ -76,6 +76,8 @@ pub async fn leave(
         let query = [("force", "1"), ("version", &version)];
         once.delete(&with_query(&node_path(id), &query)).await
     };
+
+    // The node's version has changed since the drain. Report a reactivation as such.
     if let Err(error) = &removal
         && error.is(ErrorCode::OutOfSequence)
     {
@@ -206,7 +208,9 @@ fn check_quorum(status: &ClusterStatus) -> Result<(), CliError> {
 /// Fails if all other nodes are down. The drain would never end, and the removal would be refused.
 fn check_other_node_is_up(status: &ClusterStatus) -> Result<(), CliError> {
     let nodes = &status.nodes;
-    if nodes.down + nodes.away + 1 < nodes.total || status.voters.is_empty() {
+    let is_other_node_up = nodes.down + nodes.away + 1 < nodes.total;
+    let has_just_joined = status.voters.is_empty();
+    if is_other_node_up || has_just_joined {
         return Ok(());
     }
 
@@ -242,8 +246,8 @@ enum AgentState {
     Running,
 }
 
-/// Drains the node, and waits until its tasks have moved. Returns the node's version from before it
-/// was found empty. A failure does not undo the drain.
+/// Drains the node, and waits until its tasks have moved. Returns the version that the node had
+/// just before the last count of its tasks. A failure does not undo the drain.
 async fn drain(
     id: &str,
     name: &str,

@@ -281,7 +281,8 @@ async fn restore_lost(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    // A node that has just failed is marked as down while the agent waits for its response.
+    // A node that has just failed is marked as down while the agent waits for its response. Only a
+    // second list then shows its volumes as unavailable.
     let mut list: VolumeList = client.get("/peer/volumes").await?;
     if !list.unreachable.is_empty() {
         list = client.get("/peer/volumes").await?;
@@ -317,6 +318,7 @@ async fn restore_lost(
             }
         };
 
+        // The plan also covers the other lost volumes of the same task.
         for snapshot in &snapshots {
             lost.remove(&snapshot.volume);
         }
@@ -333,7 +335,8 @@ async fn restore_lost(
     combine_errors(errors)
 }
 
-/// Names the volumes that only a repository has. They may be newer than the cluster's backup.
+/// Warns about the volumes that have backups, but are not among the `known` ones. A cluster that
+/// was restored from its own backup lacks the volumes that were created after that backup.
 async fn report_unknown_volumes(
     known: &[Volume],
     client: &Client,
@@ -367,7 +370,8 @@ async fn report_unknown_volumes(
     Ok(())
 }
 
-/// Selects and prints the snapshots for `volumes`, whose names are separated by commas.
+/// Selects and prints the snapshots for `volumes`, whose names are separated by commas. A restore
+/// in place also includes their lost *companions*: the other volumes of the same tasks.
 async fn plan(
     args: &Restore,
     volumes: &str,
@@ -399,6 +403,7 @@ async fn plan(
     Ok(plan.snapshots)
 }
 
+/// Restores `snapshots` into their volumes, or into `--to`, and prints the names of the volumes.
 async fn write_volumes(
     args: &Restore,
     snapshots: &[BackupSnapshot],

@@ -2,6 +2,9 @@
 //!
 //! Each such *command* has a random id, and the cluster executes an id at most once. If the result
 //! of an attempt is unknown, the client therefore sends the command again with the same id.
+//!
+//! The id is sent as a [`Ticket`]. Only a retry has `since`: an index of the cluster's log from
+//! before the first attempt. No entry up to that index can have executed the command.
 
 use super::{ApiError, ApiResult};
 use crate::error::CliError;

@@ -1,8 +1,10 @@
 //! HTTP client for the agent's API, over a unix socket, TLS (see `remote`) or SSH (see `ssh`).
 //!
 //! Each request uses a new connection and exchanges JSON. Responses have a size limit and a
-//! timeout, except for the body of a streaming response. A POST, PUT or DELETE request is retried
-//! if its outcome is unknown (see `commands`).
+//! timeout, except for the body of a streaming response. A POST, PUT or DELETE request is a
+//! *command*: it has an id, and is retried if its outcome is unknown (see `commands`).
+//!
+//! A response is *stale* if no quorum has confirmed that the agent's state is current.
 
 mod commands;
 mod error;
@@ -68,7 +70,7 @@ pub struct Client {
     host_source: Option<&'static str>,
     /// `None` if requests have no id and are sent only once.
     policy: Option<Arc<CommandPolicy>>,
-    /// The input of the client's commands that the policy's arguments do not cover.
+    /// What the commands depend on besides the command line. See [`Self::with_input`].
     input: String,
     /// Receives the progress of retries and the warning about stale reads.
     notices: Option<Arc<Mutex<Console>>>,
@@ -326,9 +328,11 @@ impl Client {
             return with_timeout(timeout, Box::pin(self.round_trip(request))).await;
         };
 
-        // `--request-id` reads the object again, so the parameters and a body that is derived from
-        // the object may differ from the first attempt. A body without parameters is the user's
-        // own input, such as the content of a file, and the agent compares it.
+        // The agent refuses a retry that differs from the first attempt. A run with `--request-id`
+        // reads the object again, so the parameters and a body that is derived from the object may
+        // differ. The agent then compares the *intent* instead: a digest of the command line and
+        // `input`. A body without parameters is the user's own input, such as the content of a
+        // file, and needs no intent.
         let is_user_input = body.is_some() && !path.contains('?');
         let intent = policy.intent(&self.input).filter(|_| !is_user_input);
 

@@ -1,4 +1,7 @@
 //! `peer node add`: installs the agent on hosts over SSH, and joins them to the cluster.
+//!
+//! A host undoes its changes when its shell closes, unless the command has *committed* them. A host
+//! must *prove* that it has the key of the node that it reports (see [`super::proof`]).
 
 use super::proof;
 use super::release::{self, ReleaseFile};
@@ -230,6 +233,7 @@ impl NodeAdder<'_> {
                 .push(HostShell::open(host.to_string(), Some(host.clone())).await?);
             let shell = &mut self.shells[index];
 
+            // A host that is a node already must be a member of this cluster.
             if let Some(status) = shell.membership().await? {
                 // With `--init`, the other hosts join the cluster that the first one already has.
                 if self.args.init && index == 0 {
@@ -251,6 +255,7 @@ impl NodeAdder<'_> {
             let platform = shell.platform().await?;
             let needs_installation = platform.installation == Installation::None;
             if needs_installation {
+                // Without `--file`, the hosts get the binary of this process.
                 if files.is_empty() {
                     files.push(ReleaseFile::running_binary()?);
                 }

@@ -185,16 +185,8 @@ async fn upgrade_all(
     while !pending.is_empty() {
         let nodes = wait_for_healthy_nodes(client).await?;
 
-        // The leader can change at any time, so look it up again for each node. It is next only if
-        // no other node is left.
-        let leader = nodes
-            .iter()
-            .find(|node| node.is_leader())
-            .map(|node| &node.id);
-        let next = pending
-            .iter()
-            .position(|node| Some(&node.before.node.id) != leader)
-            .unwrap_or_default();
+        // The leader can change at any time, so look it up again for each node.
+        let next = next_to_upgrade(&pending, &nodes);
         let PendingNode { shell, before } = pending.remove(next);
         let shell = &mut shells[shell];
 
@@ -215,6 +207,20 @@ async fn upgrade_all(
     }
 
     Ok(())
+}
+
+/// Returns the index of the first `pending` node that is not the leader among `nodes`. If only the
+/// leader is left, returns 0.
+fn next_to_upgrade(pending: &[PendingNode], nodes: &[Node]) -> usize {
+    let leader = nodes
+        .iter()
+        .find(|node| node.is_leader())
+        .map(|node| &node.id);
+
+    pending
+        .iter()
+        .position(|node| Some(&node.before.node.id) != leader)
+        .unwrap_or_default()
 }
 
 /// Restarts one agent with the new binary, and commits the change once the node is healthy. Returns

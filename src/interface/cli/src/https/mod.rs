@@ -1,4 +1,7 @@
-//! `peer tls`: the certificates of routes, and the settings of ACME and of the edge.
+//! `peer tls`: the certificates of HTTP routes, and the settings of ACME and of the listeners that
+//! serve the routes.
+//!
+//! A certificate is either *added* by an operator, or *ordered* by the cluster through ACME.
 //!
 //! The certificates of API clients are in [`crate::trust::clients`].
 

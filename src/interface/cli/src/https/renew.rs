@@ -121,7 +121,7 @@ impl Renewal<'_> {
                     last_response = Instant::now();
                     let certificate = certificate.ok_or_else(|| self.no_longer_ordered())?;
 
-                    let is_renewed = self.is_renewed(&certificate, last_response)?;
+                    let is_renewed = self.record_poll(&certificate, last_response)?;
                     display.set("certificate", &progress_text(&certificate, is_renewed));
                     display.draw(console)?;
                     if is_renewed {
@@ -140,8 +140,13 @@ impl Renewal<'_> {
         Err(CliError::new(message).hint(FOLLOW_HINT))
     }
 
-    /// Returns true if the poll at `now` shows a new certificate. Fails if none will follow soon.
-    fn is_renewed(&mut self, certificate: &TlsCertificate, now: Instant) -> Result<bool, CliError> {
+    /// Records the result of the poll at `now`. Returns true if it shows a new certificate. Fails
+    /// if none will follow soon.
+    fn record_poll(
+        &mut self,
+        certificate: &TlsCertificate,
+        now: Instant,
+    ) -> Result<bool, CliError> {
         if !certificate.serial.is_empty() && certificate.serial != self.old_serial {
             return Ok(true);
         }
@@ -236,7 +241,7 @@ mod tests {
         for second in 0..10 {
             let certificate = failed(&format!("2026-01-01T00:00:0{second}Z"));
             let now = start + Duration::from_secs(second);
-            assert_eq!(renewal.is_renewed(&certificate, now), Ok(false));
+            assert_eq!(renewal.record_poll(&certificate, now), Ok(false));
         }
     }
 
@@ -245,10 +250,10 @@ mod tests {
         let start = Instant::now();
         let mut renewal = renewal(start);
         let certificate = failed("2026-01-01T00:05:00.25Z");
-        assert_eq!(renewal.is_renewed(&certificate, start), Ok(false));
+        assert_eq!(renewal.record_poll(&certificate, start), Ok(false));
 
         let error = renewal
-            .is_renewed(&certificate, start + POSTPONED_AFTER)
+            .record_poll(&certificate, start + POSTPONED_AFTER)
             .unwrap_err();
         assert_eq!(
             error.message(),

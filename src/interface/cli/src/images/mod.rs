@@ -214,7 +214,8 @@ pub async fn push(
     let name = tagged_name(name)?;
     let started = Instant::now();
 
-    // Given only the id, the agent's engine would select a platform itself.
+    // The agent's engine may already have the image. That shortcut sends only the id, so it cannot
+    // select one of several platforms.
     let mut result = None;
     if local.selector.is_none() {
         result = push_if_present(&name, &local.id, is_quiet, client, console).await?;
@@ -326,6 +327,7 @@ async fn upload(
     let path = with_query("/peer/images/layers", &[("name", name)]);
     let mut known: KnownLayers = client.post(&path, &local.root_fs).await?;
 
+    // There are at most two attempts: the second one omits no layer.
     loop {
         let omitted = known.count.to_string();
         let parameters = [

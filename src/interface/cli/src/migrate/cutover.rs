@@ -1,4 +1,4 @@
-//! The interruption of a move: Swarm's tasks stop, and peer's remaining tasks start.
+//! The cutover of a move: Swarm's tasks stop, and peer's remaining tasks start.
 //!
 //! The late services move first. peer takes the ports of the early services at that moment: before
 //! it, only Swarm's tasks can reach the late services, and afterwards only peer's can. The early
@@ -40,14 +40,14 @@ pub async fn cut_over(
         check_data_nodes(swarm, service).await?;
     }
 
-    for service in group.unmoved().filter(|service| !service.may_run_twice) {
+    for service in group.unmoved().filter(|service| service.is_late()) {
         console.note(&format!("{name}: stopping {} in Swarm", service.name));
         stop_in_swarm(swarm, service).await?;
     }
 
     let early: Vec<&ServicePlan> = group
         .unfinished()
-        .filter(|service| service.may_run_twice)
+        .filter(|service| service.is_early())
         .collect();
     for service in &early {
         take_ports(migration, group, service).await?;
@@ -74,7 +74,7 @@ pub async fn cut_over(
     }
     wait_for_ports(migration, group, console).await?;
 
-    // A deploy to Swarm during the waits has started a service there again.
+    // A deploy to Swarm during the waits may have started a service there again.
     for service in group.unfinished() {
         check_still_stopped(swarm, service).await?;
     }
@@ -221,13 +221,15 @@ async fn start_when_stopped(
 ) -> Result<(), CliError> {
     let Migration { swarm, peer, .. } = migration;
 
+    // The late services whose tasks may still run in Swarm.
     let mut stopping: Vec<&ServicePlan> = group
         .services
         .iter()
-        .filter(|service| !service.may_run_twice)
+        .filter(|service| service.is_late())
         .collect();
 
-    // An earlier command may already have created a service on peer.
+    // Each late service has either `started` on peer, or is `waiting` for that. An earlier command
+    // may already have started some.
     let mut started: Vec<&ServicePlan> = Vec::new();
     let mut waiting: Vec<&ServicePlan> = Vec::new();
     for &service in &stopping {
@@ -240,18 +242,9 @@ async fn start_when_stopped(
 
     let deadline = stop_deadline(group);
     loop {
-        for service in std::mem::take(&mut stopping) {
-            if !has_stopped(swarm, service).await? {
-                stopping.push(service);
-            }
-        }
+        stopping = still_stopping(swarm, &stopping).await?;
 
-        for service in std::mem::take(&mut waiting) {
-            if must_wait(service, &stopping) {
-                waiting.push(service);
-                continue;
-            }
-
+        for service in take_unblocked(&mut waiting, &stopping) {
             check_still_stopped(swarm, service).await?;
             let volumes = volumes_to_wait_for(service, &started, &stopping);
             wait_for_volumes(migration, service, volumes).await?;
@@ -275,8 +268,33 @@ async fn start_when_stopped(
     }
 }
 
+/// Returns those of `services` that may still have a running container in `cluster`.
+pub async fn still_stopping<'a>(
+    cluster: &ClusterClient,
+    services: &[&'a ServicePlan],
+) -> Result<Vec<&'a ServicePlan>, CliError> {
+    let mut stopping = Vec::new();
+    for &service in services {
+        if !has_stopped(cluster, service).await? {
+            stopping.push(service);
+        }
+    }
+
+    Ok(stopping)
+}
+
+/// Removes the services that may start now from `waiting`, and returns them in the same order.
+pub fn take_unblocked<'a>(
+    waiting: &mut Vec<&'a ServicePlan>,
+    stopping: &[&ServicePlan],
+) -> Vec<&'a ServicePlan> {
+    waiting
+        .extract_if(.., |service| !must_wait(service, stopping))
+        .collect()
+}
+
 /// Returns true if `service`, or a service that shares its storage, is still `stopping`.
-pub fn must_wait(service: &ServicePlan, stopping: &[&ServicePlan]) -> bool {
+fn must_wait(service: &ServicePlan, stopping: &[&ServicePlan]) -> bool {
     stopping
         .iter()
         .any(|other| other.name == service.name || other.shares_storage_with(service))

@@ -98,6 +98,7 @@ pub async fn wait_until_drained(
     }
 
     let deadline = Deadline::after(HANDOVER_TIMEOUT);
+    // The time to drain starts again whenever a port is not served by `owner` yet.
     let mut drained = Deadline::after(DRAIN_TIME);
     loop {
         let nodes: Vec<Node> = migration.peer.get("/nodes").await?;

@@ -267,6 +267,7 @@ async fn may_proceed(
     question: &str,
     console: &mut Console,
 ) -> Result<bool, CliError> {
+    // Only a dry run has no lock.
     let Some(lock) = &migration.lock else {
         return Ok(false);
     };
@@ -278,7 +279,8 @@ async fn may_proceed(
         return Err(CliError::new("cancelled; nothing was changed"));
     }
 
-    // The prompt blocks the renewals, so another command may have made the plan outdated.
+    // The lock is not renewed while the prompt is open. Another command may have taken it, and made
+    // the plan outdated.
     lock.confirm(&migration.swarm).await?;
     Ok(true)
 }
@@ -315,9 +317,10 @@ async fn migrate(
         move_or_revert(migration, group, console).await?;
     }
 
-    // A run that only resumes interrupted groups skips the copy, which an earlier run has made. A
-    // run without any group still copies the objects.
-    if interrupted.is_empty() || !fresh.is_empty() {
+    // An earlier run has already copied the objects for the interrupted groups. A run without any
+    // group still copies them.
+    let only_resumes = !interrupted.is_empty() && fresh.is_empty();
+    if !only_resumes {
         copy_objects(migration, console).await?;
     }
 

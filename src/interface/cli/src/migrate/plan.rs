@@ -1,8 +1,8 @@
 //! The plan of a migration. It is computed from the two inventories, without any request.
 //!
-//! An [`Inventory`] is a copy of one cluster's objects. A *problem* prevents the migration, and a
+//! An [`Inventory`] lists one cluster's objects. A *problem* prevents the migration, and a
 //! *difference* is only reported. [`crate::migrate`] defines *machine*, *group*, *journal*,
-//! *unmoved* and *binding*.
+//! *early*, *unmoved* and *binding*.
 
 use super::cluster_client::Inventory;
 use super::journal::{Phase, is_stopped};
@@ -152,6 +152,7 @@ impl Group {
         }
 
         let mut problems = Vec::new();
+        // The Swarm node of each volume that the services so far bind.
         let mut volume_nodes = BTreeMap::new();
         for service in self.unfinished() {
             let mut own = service.problems.clone();
@@ -171,11 +172,7 @@ impl Group {
                 }
             }
 
-            let mut earlier = self
-                .services
-                .iter()
-                .take_while(|other| other.name != service.name);
-            own.extend(earlier.find_map(|other| service.second_instance_of(other)));
+            own.extend(self.second_instance_problem(service));
             own.extend(plan.secret_problems(service));
             own.extend(template_problems(service, &plan.swarm.configs));
 
@@ -185,6 +182,14 @@ impl Group {
         }
 
         problems
+    }
+
+    /// Returns why peer would refuse `service` after one of the services before it in this group.
+    fn second_instance_problem(&self, service: &ServicePlan) -> Option<String> {
+        self.services
+            .iter()
+            .take_while(|other| other.name != service.name)
+            .find_map(|earlier| service.second_instance_of(earlier))
     }
 
     /// Returns the conflicts of `service` with those of peer's services that are not in this group.
@@ -319,8 +324,7 @@ impl Plan {
         })
     }
 
-    /// Returns the groups that do not run on peer yet. This is unrelated to pending tasks or
-    /// writes.
+    /// Returns the groups that do not run on peer yet.
     pub fn pending_groups(&self) -> impl Iterator<Item = &Group> {
         self.groups
             .iter()
@@ -427,11 +431,12 @@ impl Plan {
             let host = node.hostname();
             let address = &node.status.addr;
 
-            let is_claimed = self.nodes.peer_only.iter().any(|peer| {
+            // A worker's own report is not enough to pair it with a Swarm node.
+            let has_unconfirmed_worker = self.nodes.peer_only.iter().any(|peer| {
                 let is_match = peer.hostname() == host || peer.status.addr == *address;
                 is_match && peer.spec.role == peer_api_types::NodeRole::Worker
             });
-            if is_claimed {
+            if has_unconfirmed_worker {
                 problems.push(format!(
                     "{host}: a worker reports this hostname or address, but may be another \
                      machine: take the node's id from `peer status` on {host}, and run peer node \
@@ -712,7 +717,7 @@ impl Plan {
     /// Returns the line of a service in the printed plan: when it starts, its ports and its
     /// volumes.
     fn describe(&self, service: &ServicePlan) -> String {
-        let order = if service.may_run_twice {
+        let order = if service.is_early() {
             "before Swarm's tasks stop"
         } else {
             "after Swarm's tasks have stopped"

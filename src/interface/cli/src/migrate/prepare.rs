@@ -1,9 +1,9 @@
-//! The steps of a move that interrupt nothing: pulling images, starting the services that may run
-//! twice, and binding volumes.
+//! The steps of a move that interrupt nothing: pulling images, starting the early services, and
+//! binding volumes.
 //!
-//! An *early* service may run twice: it starts on peer while Swarm still runs it. A *late* service
-//! starts only after Swarm has stopped it, so its image is pulled in advance. To *bind* a volume is
-//! to record on peer which node has its data. It is unrelated to bind mounts.
+//! An *early* service starts on peer while Swarm still runs it. A *late* service starts only after
+//! Swarm has stopped it, so its image is pulled in advance. To *bind* a volume is to record on peer
+//! which node has its data. It is unrelated to bind mounts.
 //!
 //! [`crate::migrate`] defines *group*, *unmoved*, *interrupted* and *journal*.
 
@@ -70,7 +70,7 @@ pub async fn prepare(
 
 /// Returns the services that start on peer while Swarm still runs them.
 fn early_services(group: &Group) -> impl Iterator<Item = &ServicePlan> {
-    group.unmoved().filter(|service| service.may_run_twice)
+    group.unmoved().filter(|service| service.is_early())
 }
 
 /// Returns the stored credentials for the service's image, if `--with-registry-auth` is set.
@@ -239,7 +239,7 @@ async fn start_pulls<'a>(
 ) -> Result<Vec<Pull<'a>>, CliError> {
     let late_services = group
         .unmoved()
-        .filter(|service| !service.may_run_twice && service.journal.running > 0);
+        .filter(|service| service.is_late() && service.journal.running > 0);
 
     let mut pulls: Vec<Pull> = Vec::new();
     for service in late_services {

@@ -15,7 +15,8 @@ use super::cluster_client::{
     ClusterClient, Deadline, Inventory, POLL_INTERVAL, is_running, last_error, may_have_container,
 };
 use super::cutover::{
-    has_stopped, must_wait, stop_deadline, volumes_to_wait_for, wait_for_volumes,
+    has_stopped, still_stopping, stop_deadline, take_unblocked, volumes_to_wait_for,
+    wait_for_volumes,
 };
 use super::handover::{self, Owner};
 use super::journal::{self, Journal, Phase};
@@ -56,14 +57,31 @@ impl<'a> SwarmState<'a> {
     /// Returns the journaled services that are early.
     fn early(&self) -> Vec<&JournaledService<'a>> {
         let all = self.journaled.iter();
-        all.filter(|service| service.plan.may_run_twice).collect()
+        all.filter(|service| service.plan.is_early()).collect()
     }
 
     /// Returns the journaled services that are late.
     fn late(&self) -> Vec<&JournaledService<'a>> {
         let all = self.journaled.iter();
-        all.filter(|service| !service.plan.may_run_twice).collect()
+        all.filter(|service| service.plan.is_late()).collect()
     }
+
+    /// Returns the service with this name, if it has a journal entry.
+    fn find_journaled(&self, name: &str) -> Option<&JournaledService<'a>> {
+        let mut all = self.journaled.iter();
+        all.find(|service| service.plan.name == name)
+    }
+}
+
+/// When Swarm gets the ingress ports of the early services back.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PortReturn {
+    /// Before the late services start in Swarm, where only Swarm's tasks can reach them. Swarm
+    /// already runs all tasks of the early services.
+    BeforeLateServices,
+    /// After the wait for all tasks in Swarm. Swarm still lacks some tasks of the early services,
+    /// so their copies can serve more requests until then.
+    AfterAllTasks,
 }
 
 /// Fails if a revert of `group` could not finish. Changes nothing.
@@ -134,7 +152,7 @@ pub async fn revert(
 
     let copies = find_copies(peer, services, &state).await?;
     let (early_copies, late_copies): (Vec<&ServicePlan>, Vec<&ServicePlan>) =
-        copies.into_iter().partition(|copy| copy.may_run_twice);
+        copies.into_iter().partition(|copy| copy.is_early());
 
     for service in state.early() {
         console.note(&format!("{name}: starting {} in Swarm", service.plan.name));
@@ -151,15 +169,15 @@ pub async fn revert(
         .await?;
     }
 
-    let mut may_have_connections = !state.journaled.is_empty();
-    for copy in &early_copies {
-        may_have_connections |= handover::has_taken_ports(migration, copy).await?;
-    }
+    // This must be read before the ports return to Swarm.
+    let must_drain = may_have_connections(migration, &state, &early_copies).await?;
 
-    // From now on, only Swarm's tasks will be able to reach the late services. But as long as some
-    // of them are missing, the copies can serve more requests.
-    let is_swarm_ready = has_early_tasks(swarm, &state, is_running).await?;
-    if is_swarm_ready {
+    let port_return = if has_early_tasks(swarm, &state, is_running).await? {
+        PortReturn::BeforeLateServices
+    } else {
+        PortReturn::AfterAllTasks
+    };
+    if port_return == PortReturn::BeforeLateServices {
         return_ports(migration, &early_copies).await?;
     }
 
@@ -169,11 +187,11 @@ pub async fn revert(
     finish_late_services(swarm, &state, &deadline, console).await?;
     wait_for_early_services(swarm, &state, &early_copies, &deadline, console).await?;
 
-    if !is_swarm_ready {
+    if port_return == PortReturn::AfterAllTasks {
         tokio::time::sleep(LISTEN_MARGIN).await;
         return_ports(migration, &early_copies).await?;
     }
-    if may_have_connections {
+    if must_drain {
         handover::wait_until_drained(migration, &early_copies, Owner::Swarm, console).await?;
     }
 
@@ -214,6 +232,7 @@ async fn check_no_conflicts(
     Ok(())
 }
 
+/// Reads the journal entries of `services`, and which of them Swarm still runs.
 async fn read_swarm_state<'a>(
     migration: &Migration,
     services: &[&'a ServicePlan],
@@ -258,10 +277,7 @@ async fn find_copies<'a>(
             continue;
         };
 
-        let has_entry = state
-            .journaled
-            .iter()
-            .any(|other| other.plan.name == service.name);
+        let has_entry = state.find_journaled(&service.name).is_some();
         let has_same_source = on_peer.spec.label(SOURCE_LABEL) == service.spec.label(SOURCE_LABEL);
         if has_entry || has_same_source {
             copies.push(service);
@@ -292,7 +308,7 @@ async fn warm_up(migration: &Migration, state: &SwarmState<'_>) -> Result<(), Cl
     }
 
     // A move stops the early services last, so the late ones run on peer. Only an earlier revert
-    // may have stopped them, and waiting would then prolong their interruption.
+    // may have stopped the late ones, and waiting would then prolong their interruption.
     let late = state.late();
     if late
         .iter()
@@ -307,6 +323,8 @@ async fn warm_up(migration: &Migration, state: &SwarmState<'_>) -> Result<(), Cl
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 
+    // A task that needs a late service cannot become healthy yet, so the wait is short if there
+    // are late services.
     let deadline = if late.is_empty() {
         deadline
     } else {
@@ -345,6 +363,21 @@ pub fn count_current(tasks: &[Task], condition: fn(&Task) -> bool) -> usize {
         .count()
 }
 
+/// Returns true if clients may be connected to one of the early `copies`. This is the case once a
+/// move has stopped a service in Swarm, or has given peer the ports of a copy.
+async fn may_have_connections(
+    migration: &Migration,
+    state: &SwarmState<'_>,
+    copies: &[&ServicePlan],
+) -> Result<bool, CliError> {
+    let mut has_taken_ports = false;
+    for copy in copies {
+        has_taken_ports |= handover::has_taken_ports(migration, copy).await?;
+    }
+
+    Ok(has_taken_ports || !state.journaled.is_empty())
+}
+
 /// Makes Swarm serve the ingress ports of `copies`.
 async fn return_ports(migration: &Migration, copies: &[&ServicePlan]) -> Result<(), CliError> {
     for copy in copies {
@@ -364,48 +397,26 @@ async fn start_when_stopped(
     state: &SwarmState<'_>,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let peer = &migration.peer;
-
+    // The copies whose tasks may still run on peer.
     let mut stopping: Vec<&ServicePlan> = copies.to_vec();
-    let mut started: Vec<&ServicePlan> = Vec::new();
+    // A late service is `waiting` until peer has released it. If it has a journal entry, it is then
+    // `started` in Swarm.
     let mut waiting: Vec<&ServicePlan> = services.to_vec();
-    waiting.retain(|service| !service.may_run_twice);
+    waiting.retain(|service| service.is_late());
+    let mut started: Vec<&ServicePlan> = Vec::new();
 
     let deadline = stop_deadline(group);
     loop {
-        let waiting_before = waiting.len();
-        for copy in std::mem::take(&mut stopping) {
-            if !has_stopped(peer, copy).await? {
-                stopping.push(copy);
-            }
-        }
+        stopping = still_stopping(&migration.peer, &stopping).await?;
 
-        for service in std::mem::take(&mut waiting) {
-            if must_wait(service, &stopping) {
-                waiting.push(service);
-                continue;
-            }
-
-            // If peer has never run the service, there is nothing to wait for: Swarm already ran it
-            // beside any other container that uses its volumes.
-            let has_copy = copies.iter().any(|copy| copy.name == service.name);
-            if has_copy || service.phase.is_some() {
-                let mut volumes = volumes_to_wait_for(service, &started, &stopping);
-                volumes.retain(|volume| !state.busy_volumes.contains(*volume));
-                wait_for_volumes(migration, service, volumes).await?;
-            }
-
-            // peer does not list the tasks of a removed service, so the copy had to stay until now.
-            if has_copy {
-                peer.remove_service(&service.name).await?;
-            }
+        let unblocked = take_unblocked(&mut waiting, &stopping);
+        for &service in &unblocked {
+            let mut volumes = volumes_to_wait_for(service, &started, &stopping);
+            volumes.retain(|volume| !state.busy_volumes.contains(*volume));
+            release_from_peer(migration, service, copies, volumes).await?;
 
             let name = &service.name;
-            let journaled = state
-                .journaled
-                .iter()
-                .find(|other| other.plan.name == *name);
-            if let Some(journaled) = journaled {
+            if let Some(journaled) = state.find_journaled(name) {
                 console.note(&format!("{}: starting {name} in Swarm", group.name()));
                 start_in_swarm(migration, journaled).await?;
                 started.push(service);
@@ -417,7 +428,7 @@ async fn start_when_stopped(
         };
 
         // A start can outlast the deadline, so check the tasks again before reporting a timeout.
-        if waiting.len() < waiting_before {
+        if !unblocked.is_empty() {
             continue;
         }
 
@@ -427,6 +438,29 @@ async fn start_when_stopped(
         );
         deadline.sleep_or_fail(message).await?;
     }
+}
+
+/// Waits until no container uses the `volumes` of a late service. Then removes its copy, if it has
+/// one among `copies`.
+async fn release_from_peer(
+    migration: &Migration,
+    service: &ServicePlan,
+    copies: &[&ServicePlan],
+    volumes: BTreeSet<&str>,
+) -> Result<(), CliError> {
+    // If peer has never run the service, there is nothing to wait for: Swarm already ran it beside
+    // any other container that uses its volumes.
+    let has_copy = copies.iter().any(|copy| copy.name == service.name);
+    if has_copy || service.phase.is_some() {
+        wait_for_volumes(migration, service, volumes).await?;
+    }
+
+    // peer does not list the tasks of a removed service, so the copy had to stay until now.
+    if has_copy {
+        migration.peer.remove_service(&service.name).await?;
+    }
+
+    Ok(())
 }
 
 /// Starts a late service in Swarm, on the nodes that have its data.
@@ -514,7 +548,7 @@ async fn data_nodes(
     entry: &Journal,
 ) -> Result<Vec<String>, CliError> {
     let mut nodes = entry.data_nodes.clone();
-    if service.bound_volumes.iter().all(Vec::is_empty) {
+    if !service.has_bound_volumes() {
         return Ok(nodes);
     }
 

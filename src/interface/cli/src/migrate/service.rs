@@ -2,7 +2,7 @@
 //!
 //! A task *claims* the local volumes that belong to its slot alone, and peer binds those to one
 //! node. For any other local data, the plan adds a constraint. [`crate::migrate`] defines
-//! *machine*, *journal*, *local data*, *data node* and *binding*.
+//! *machine*, *early*, *late*, *journal*, *local data*, *data node* and *binding*.
 
 use super::cluster_client::{Inventory, is_running, may_have_container};
 use super::journal::{Journal, Phase, add_constraint};
@@ -43,8 +43,8 @@ pub struct ServicePlan {
     pub phase: Option<Phase>,
     /// True if the migration has created the service on peer.
     pub is_on_peer: bool,
-    /// True if peer's tasks may run together with Swarm's. The service then starts on peer before
-    /// it is stopped in Swarm.
+    /// True for an *early* service: peer's tasks may run together with Swarm's. The service then
+    /// starts on peer before it is stopped in Swarm.
     pub may_run_twice: bool,
     /// True if the tasks have data on their nodes.
     pub has_local_data: bool,
@@ -172,8 +172,8 @@ fn new_journal(spec: &ServiceSpec, tasks: &[&Task], nodes: &NodeMap) -> Journal 
     }
 }
 
-/// Returns the names of the volumes that peer binds for one replica of `parsed`, if the service's
-/// current spec is `current`.
+/// Returns the names of the volumes that peer binds for the replica `slot`. The mounts come from
+/// `parsed`, and the replica count and the labels from `current`.
 fn claimed_volumes(
     parsed: &model::ServiceSpec,
     current: &model::ServiceSpec,
@@ -238,8 +238,8 @@ impl ServicePlan {
             original,
         };
 
-        // An interrupted move may have stopped a service that these tasks need, so their number
-        // can be too low. Without any, the move would not wait for this service at all.
+        // An interrupted move may have stopped a service that this one needs, so the number of its
+        // running tasks can be too low. With a count of 0, the move would not wait for it at all.
         let is_resumed = plan.is_on_peer && plan.phase.is_none();
         if is_resumed && plan.journal.replicas != Some(0) {
             plan.journal.running = plan.journal.running.max(1);
@@ -279,6 +279,16 @@ impl ServicePlan {
         }
 
         Ok(plan)
+    }
+
+    /// Returns true if the service may run in both clusters at once.
+    pub fn is_early(&self) -> bool {
+        self.may_run_twice
+    }
+
+    /// Returns true if the service must stop in one cluster before it starts in the other.
+    pub fn is_late(&self) -> bool {
+        !self.is_early()
     }
 
     /// Returns true if the service's data, ports and restart policy let its tasks start on peer
@@ -470,7 +480,7 @@ impl ServicePlan {
             _ => None,
         };
 
-        // A single replica claims all of its local volumes.
+        // A single replica claims all of its local volumes, so its claims list their names.
         let single = model::ServiceSpec {
             mode: Mode::Replicated(1),
             ..parsed.clone()
@@ -505,21 +515,26 @@ impl ServicePlan {
             self.record_data_nodes(replicas, tasks);
         }
 
-        // A binding keeps a task on its node. Without any, a constraint must do that.
         let machines = self.check_data_nodes(nodes);
-        if parsed.binds_volumes()
-            && self.bound_volumes.iter().all(Vec::is_empty)
-            && machines.len() > 1
-        {
+
+        // A binding keeps a task on its node. Without any, a constraint must do that.
+        if self.has_bound_volumes() || machines.is_empty() {
+            return;
+        }
+
+        if parsed.binds_volumes() && machines.len() > 1 {
             self.problems.push(
                 "its replicas have data on several nodes, but peer runs replicas that share data \
                  on one: merge the data and scale it to one replica first"
                     .to_owned(),
             );
         }
-        if self.bound_volumes.iter().all(Vec::is_empty) && !machines.is_empty() {
-            self.constrain_to(machines);
-        }
+        self.constrain_to(machines);
+    }
+
+    /// Returns true if peer binds a volume for at least one replica.
+    pub fn has_bound_volumes(&self) -> bool {
+        self.bound_volumes.iter().any(|names| !names.is_empty())
     }
 
     /// Reports a task on a node that is down. That node cannot confirm that the task has stopped.

@@ -57,6 +57,8 @@ impl<'a> TaskCounts<'a> {
             .map(|node| node.id.as_str())
             .collect();
         let is_alive = |node: &str| alive.contains(node);
+
+        // The number of nodes that need a task of a global service.
         let node_count = progress
             .is_observed
             .then(|| slot_count(Some(progress.desired_tasks)));
@@ -335,8 +337,8 @@ fn slot_count(replicas: Option<u64>) -> usize {
     usize::try_from(replicas.unwrap_or(1)).unwrap_or(usize::MAX)
 }
 
-/// Returns false for the last task that a drained or ineligible node keeps in the list of a global
-/// service. That task must not count.
+/// Returns true if a task of a global service should run, or has ended and is not restarted. A
+/// drained or ineligible node keeps its last task in the list, and that task must not count.
 fn is_wanted(task: &Task) -> bool {
     !task.desired_state.is_terminal() || task.peer_restarts_exhausted
 }
@@ -360,6 +362,7 @@ fn keep_least_advanced<'a, K: Ord>(selected: &mut BTreeMap<K, &'a Task>, key: K,
     }
 }
 
+/// Returns true for the states of tasks that never count.
 fn is_ignored(state: &TaskState) -> bool {
     matches!(
         state,
@@ -385,6 +388,7 @@ fn advancement(task: &Task) -> Advancement {
     }
 }
 
+/// Returns true if the task runs, or has completed and is not restarted.
 fn is_up(task: &Task) -> bool {
     is_running(task) || has_completed(task)
 }

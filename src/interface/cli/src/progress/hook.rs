@@ -1,4 +1,7 @@
 //! The progress line of a pre-start hook, and the output of a hook that has failed.
+//!
+//! A *pre-start hook* runs before the tasks of a new revision start. It consists of *steps*, each
+//! of which is one run of a job.
 
 use super::WaitTarget;
 use super::counts::MAX_ERROR_CHARS;
@@ -50,7 +53,7 @@ impl HookProgress {
             return Duration::ZERO;
         }
 
-        // The wait for the service reports the errors that last.
+        // Errors are ignored here. If one persists, the wait for the service reports it.
         let before = self.elapsed();
         if let Ok(poll) = ServicePoll::read(target, target.revision, client).await {
             let mut display = ProgressDisplay::new(true);
@@ -72,7 +75,11 @@ impl HookProgress {
             return Ok(());
         }
 
+        // The state of the hook is final only once the leader has reacted to the latest change.
+        let is_final = poll.progress.is_observed;
+
         let Some(step) = jobs::fetch(&poll.service.id, client).await?.pre_start else {
+            // No step is listed. Report the end of the steps that earlier polls have shown.
             if !self.steps.is_empty() {
                 let text = if is_abandoned(poll) {
                     "ended"
@@ -82,7 +89,7 @@ impl HookProgress {
                 display.set(HOOK_LINE, text);
             }
 
-            self.has_ended = poll.progress.is_observed;
+            self.has_ended = is_final;
             return Ok(());
         };
 
@@ -90,7 +97,7 @@ impl HookProgress {
         display.set(HOOK_LINE, &text);
 
         if jobs::has_ended(&step) {
-            self.has_ended = poll.progress.is_observed;
+            self.has_ended = is_final;
             return Ok(());
         }
 

@@ -1,8 +1,9 @@
 //! Waits for a service to converge and displays the progress, like the docker CLI.
 //!
-//! The cluster decides how the wait ends (see [`verdict`]). The task counts and the countdown of the
-//! monitor period are only displayed. The wait succeeds early if a canary release reaches a step
-//! that only an operator can end.
+//! The cluster decides how the wait ends. Its *verdict* on the change is, for example, in progress,
+//! converged or rolled back (see [`verdict`]). The task counts and the countdown of the monitor
+//! period are only displayed. The wait succeeds early if a canary release reaches a step that only
+//! an operator can end.
 //!
 //! The CLI polls the current state instead of subscribing to events, so an agent restart only costs
 //! a few polls. Keep the progress lines within 80 columns, because the terminal cuts off longer
@@ -101,11 +102,11 @@ impl WaitOptions {
 
     /// Returns true if the timeout has expired.
     pub fn has_timed_out(&self) -> bool {
-        self.has_timed_out_despite(Duration::ZERO)
+        self.is_overdue_by(Duration::ZERO)
     }
 
     /// Returns true if the timeout has expired at least `extension` ago.
-    fn has_timed_out_despite(&self, extension: Duration) -> bool {
+    fn is_overdue_by(&self, extension: Duration) -> bool {
         self.deadline
             .and_then(|deadline| Instant::now().checked_duration_since(deadline))
             .is_some_and(|overdue| overdue >= extension)
@@ -302,7 +303,8 @@ struct ServiceWatcher<'a> {
     stalled: bool,
     /// The error of a task that was not running at the last poll.
     task_error: Option<String>,
-    /// The latest value of `task_error`. A task that restarts has no error between its failures.
+    /// The latest `task_error` that was not `None`. A task that restarts has no error between its
+    /// failures.
     last_task_error: Option<String>,
     /// The latest error of a task, not shortened. It is empty if there was none.
     full_task_error: String,
@@ -406,11 +408,13 @@ impl<'a> ServiceWatcher<'a> {
         if !summary.is_empty() {
             message.push_str(&format!(": {summary}"));
         }
-        if let (None, Some(error)) = (&self.task_error, &self.last_task_error) {
+        if self.task_error.is_none()
+            && let Some(error) = &self.last_task_error
+        {
             message.push_str(&format!("; earlier error: {error}"));
         }
 
-        // The log of a pipeline may be all that its reader has.
+        // The summary shortens the error. The user of a CI pipeline may have only this message.
         if self.full_task_error.chars().count() > MAX_ERROR_CHARS {
             message.push_str(&format!("; full error: {}", self.full_task_error));
         }
@@ -442,9 +446,7 @@ impl<'a> ServiceWatcher<'a> {
             Ok(PollOutcome::Converged) => return Some(self.finish(console)),
             Ok(PollOutcome::CanaryContinues) => return Some(Ok(())),
             Ok(PollOutcome::Continue) => self.last_response = Instant::now(),
-            Err(PollError::Api(error))
-                if error.may_be_restart() && self.last_response.elapsed() < UNREACHABLE_TIMEOUT => {
-            }
+            Err(PollError::Api(error)) if self.may_wait_for_restart(&error) => {}
             Err(PollError::Api(error)) => return Some(Err(self.explain_api_error(error))),
             Err(PollError::Fatal(error)) => return Some(Err(error)),
         }
@@ -455,14 +457,17 @@ impl<'a> ServiceWatcher<'a> {
             return Some(Err(error));
         }
 
-        if self
-            .target
-            .options
-            .has_timed_out_despite(self.hook.elapsed())
-        {
+        // A pre-start hook has its own timeout, so its time does not count.
+        if self.target.options.is_overdue_by(self.hook.elapsed()) {
             return Some(Err(self.timeout_error()));
         }
         None
+    }
+
+    /// Returns true if `error` may come from a restart of the agent, and the agent has not been
+    /// unreachable for too long.
+    fn may_wait_for_restart(&self, error: &ApiError) -> bool {
+        error.may_be_restart() && self.last_response.elapsed() < UNREACHABLE_TIMEOUT
     }
 
     fn explain_api_error(&self, error: ApiError) -> CliError {

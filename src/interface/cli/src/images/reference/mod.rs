@@ -166,6 +166,7 @@ impl Registries {
         let credentials = self.credentials_for(image);
         let auth = credentials.as_ref().ok().and_then(Option::as_deref);
         let response = match refusal {
+            // Without credentials, a second request would repeat the refused one.
             Some(error) if auth.is_none() => Err(error),
             _ => request(image, auth, client).await,
         };

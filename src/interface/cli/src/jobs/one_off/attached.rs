@@ -51,6 +51,7 @@ impl AttachedCommand<'_> {
         };
 
         let connection = match task.attach(self.session, self.client).await {
+            // The built-in engine does not implement attaching.
             Err(ApiError::Rejected { status: 501, .. }) if !self.session.is_interactive => {
                 return self.follow_without_attaching(console).await;
             }
@@ -114,7 +115,8 @@ impl AttachedCommand<'_> {
                 },
             }
 
-            // The engine closes the input of such a command together with the connection.
+            // The connection broke before the command's exit. Without a terminal, the engine then
+            // closes the command's input too, so attaching again cannot continue it.
             if self.session.is_interactive && !self.session.is_tty {
                 let message = format!(
                     "lost the connection to {job}: the command may have taken a part of its input \

@@ -108,13 +108,15 @@ impl PreparedTask {
         }
     }
 
-    /// The path has the task's id, because the container's id is only a claim of its node.
+    /// Returns the API path of the container. It has the task's id, because the container's id is
+    /// reported by the task's node, which is not trusted.
     fn container_path(&self) -> String {
         format!("/containers/{}", percent_encode(&self.id))
     }
 }
 
-/// Returns a task. Errors are left to the next read of the run, which reports those that last.
+/// Returns a task, or `None` after an error. If the error persists, the next read of the run
+/// reports it.
 async fn read_task(id: &str, client: &Client) -> Option<Task> {
     let path = format!("/tasks/{}", percent_encode(id));
     client.get(&path).await.ok()
