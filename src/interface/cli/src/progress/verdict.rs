@@ -1,4 +1,7 @@
 //! Reads the cluster's verdict on the change that a command waits for.
+//!
+//! A *verdict* is the outcome of one revision of a service: in progress, converged, or a kind of
+//! failure with its cause.
 
 use super::hook::with_hook_output;
 use super::{Operation, WaitTarget};

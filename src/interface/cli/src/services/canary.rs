@@ -91,6 +91,8 @@ fn set_preview_port(spec: &mut ServiceSpec, number: u16) -> Result<(), CliError>
     }
 
     // The preview port leads to the same target, so it must not be more open than the others.
+    // Its `listen` and `allow` each come from the first of these that has one: its own label, an
+    // earlier preview port, the other ports.
     let mut label = label_of(spec, main);
     label.options.preview = true;
     for port in &others {
@@ -124,7 +126,7 @@ fn set_preview_port(spec: &mut ServiceSpec, number: u16) -> Result<(), CliError>
     Ok(())
 }
 
-/// Returns the options and the restrictions of one of the spec's ports.
+/// Returns the routing mesh options, `listen` and `allow` of one of the spec's ports.
 fn label_of(spec: &ServiceSpec, port: &PortConfig) -> PortLabel {
     port_label(spec, port.published(), port.target())
 }

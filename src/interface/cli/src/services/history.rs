@@ -58,22 +58,30 @@ pub async fn history(
         Err(error) => return Err(error.into()),
     };
 
-    let replaced = revisions.iter().find(|revision| revision.replaced);
     let now = console.now();
     let mut rows = Vec::new();
     for (index, revision) in revisions.iter().enumerate() {
-        // The current revision is compared with the one that it replaced. Any other is compared
-        // with the next older one that stayed in effect.
-        let base = match replaced {
-            Some(replaced) if revision.current => Some(replaced),
-            _ => revisions[index + 1..]
-                .iter()
-                .find(|older| !was_rolled_back(older)),
-        };
+        let base = base_revision(&revisions, index);
         rows.push(row(revision, base, rollout, args.list.no_trunc, now));
     }
 
     list::print_rows(&args.list, &HEADER, rows, console)
+}
+
+/// Returns the revision with which the one at `index` is compared. `revisions` are newest first.
+///
+/// The current revision is compared with the one that it replaced. Any other is compared with the
+/// next older one that stayed in effect.
+fn base_revision(revisions: &[Revision], index: usize) -> Option<&Revision> {
+    if revisions[index].current
+        && let Some(replaced) = revisions.iter().find(|revision| revision.replaced)
+    {
+        return Some(replaced);
+    }
+
+    revisions[index + 1..]
+        .iter()
+        .find(|older| !was_rolled_back(older))
 }
 
 /// Returns true if an operator or the leader has moved the service away from the revision.

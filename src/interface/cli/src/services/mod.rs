@@ -275,7 +275,8 @@ impl ImageResolution {
 }
 
 /// Adds the default tag to the spec's image, loads the registry credentials and pins the digest.
-/// Fails if the lookup fails, and the `deployed` image is pinned and has the same tag.
+///
+/// A failed lookup is only a warning, unless the `deployed` image is the same tag with a digest.
 async fn resolve_image(
     spec: &mut ServiceSpec,
     deployed: Option<&str>,
@@ -339,11 +340,12 @@ async fn update(
         .update_state()
         .is_some_and(|state| state.is_paused() || state.is_rollback());
     // Every update runs a job again, unless it has a schedule.
-    let is_job = service.job_status.is_some() && !crate::jobs::is_scheduled(&spec);
+    let reruns_job = service.job_status.is_some() && !crate::jobs::is_scheduled(&spec);
 
-    // The command still waits, because a repeated update must not succeed while its tasks fail.
+    // Even with nothing to change, the command waits below. A repeated update must not succeed
+    // while its tasks fail.
     let is_unchanged = is_same_spec && image.auth.is_none();
-    if is_unchanged && !is_retry && !is_job {
+    if is_unchanged && !is_retry && !reruns_job {
         console.note(&format!(
             "nothing to change: {} already matches the given flags",
             args.service
@@ -383,7 +385,8 @@ struct SentUpdate {
 /// Reads the service, applies the flags and writes it back. Retries if another client updated the
 /// service in between.
 async fn send_update(args: &update::Update, client: &Client) -> Result<SentUpdate, CliError> {
-    // `--env-add KEY` takes its value from the environment.
+    // `--env-add KEY` takes its value from the environment, so the flags alone do not identify the
+    // change. The agent refuses to reuse a `--request-id` with other values.
     let client = &client.with_input(args.added_env().join("\0"));
 
     let options = &args.shared.options;

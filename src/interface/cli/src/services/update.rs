@@ -216,7 +216,8 @@ impl Update {
 
         let mut hints = Vec::new();
         for port in all_ports(&self.lists.publish_rm) {
-            // Only a single number that is no target port can be this mistake.
+            // The mistake is a single number that is no target port. That number was parsed as
+            // `port.target`.
             if port.published != 0 || entries.iter().any(|entry| port.matches(entry)) {
                 continue;
             }
@@ -474,6 +475,8 @@ impl ListEdits {
                 of_removed.insert(options_label_of(entry));
             } else {
                 of_remaining.insert(options_label_of(entry));
+
+                // The label that is keyed by the target port can apply to this port too.
                 of_remaining.insert(PortOptions::label_key(0, entry.target()));
             }
         }

@@ -1,4 +1,7 @@
 //! Connections to an agent through `peer dial-stdio` on its host.
+//!
+//! That command is the *relay*: it copies bytes between its standard streams and the agent's
+//! socket. With `--multiplex`, one relay carries all connections.
 
 use super::multiplex::Multiplexer;
 use super::{
@@ -48,12 +51,15 @@ enum SharedRelay {
 
 /// A `peer dial-stdio` that has connected to the agent.
 enum Relay {
+    /// The stream is one connection to the agent.
     Single(UnixStream),
+    /// The stream carries many connections, for a [`Multiplexer`].
     Multiplexed(UnixStream),
 }
 
 /// A `peer dial-stdio` that has not started.
 struct RelayFailure {
+    /// The exit status of `ssh`, if it has one.
     code: Option<i32>,
     error: CliError,
 }

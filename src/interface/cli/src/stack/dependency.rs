@@ -1,7 +1,8 @@
 //! The wait for one condition in `depends_on`.
 //!
-//! The cluster reports when a dependency has met its condition, or its rollout has failed. But it
-//! restarts the tasks of a new service indefinitely. The wait therefore also counts their failures.
+//! The cluster reports when a dependency has met its condition, and when its rollout has failed. By
+//! default, however, it restarts the tasks of a new service indefinitely. The wait therefore also
+//! counts the failures of tasks.
 
 use crate::client::{ApiError, Client, with_query};
 use crate::console::Console;
@@ -39,7 +40,8 @@ pub struct DependencyWait {
     readiness: Readiness,
     started: Instant,
     last_response: Instant,
-    /// The failures that the first poll found. They are from before this deploy.
+    /// The replica and the time of each failure that the first poll found. These failures are from
+    /// before this deploy. `None` until that poll.
     earlier_failures: Option<BTreeSet<(String, String)>>,
     /// The times of the later failures, by replica.
     failures: BTreeMap<String, BTreeSet<String>>,
@@ -76,7 +78,7 @@ impl DependencyWait {
 
         let name = target.display_name;
         let goal = self.goal();
-        match self.is_met(target, client).await {
+        match self.poll_condition(target, client).await {
             Ok(true) => self.readiness = Readiness::Released,
             Ok(false) if target.options.has_timed_out() => {
                 let mut message = format!(
@@ -120,8 +122,13 @@ impl DependencyWait {
         }
     }
 
-    /// Returns whether the condition is met. Fails with the cause if the dependency has failed.
-    async fn is_met(&mut self, target: &WaitTarget<'_>, client: &Client) -> Result<bool, CliError> {
+    /// Reads the dependency's tasks, records their failures, and returns whether the condition is
+    /// met. Fails with the cause if the dependency has failed.
+    async fn poll_condition(
+        &mut self,
+        target: &WaitTarget<'_>,
+        client: &Client,
+    ) -> Result<bool, CliError> {
         let tasks = match up_to_date_tasks(target.id, client).await {
             Ok(tasks) => tasks,
             Err(error)
@@ -231,7 +238,8 @@ fn is_blocked(task: &Task) -> bool {
     matches!(state, TaskState::Pending | TaskState::Rejected) && !task.status.err.is_empty()
 }
 
-/// Returns the number of failures that ends the wait. With `max_attempts`, the cluster ends it.
+/// Returns the number of failures that ends the wait. Returns `None` if the restart policy has
+/// `max_attempts`, because the cluster then reports the failure itself.
 fn failure_limit(condition: Condition, task: &Task) -> Option<usize> {
     let policy = task.spec.restart_policy.as_ref();
     if policy.and_then(|policy| policy.max_attempts).unwrap_or(0) > 0 {

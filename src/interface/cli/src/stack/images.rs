@@ -1,9 +1,10 @@
 //! Selection of the image that a deploy gives a service.
 //!
 //! A new version of a database may upgrade its files, after which the old version cannot read them.
-//! The image of a service with a bound volume therefore changes only on request: a moved tag does
-//! not upgrade it, and the rollback of a stack does not downgrade it. An image that `peer deploy`
-//! builds is the user's own application, and is exempt.
+//! The image of a service with a *bound* volume, one that is tied to the node with its data,
+//! therefore changes only on request: a moved tag does not upgrade it, and the rollback of a stack
+//! does not downgrade it. An image that `peer deploy` builds is the user's own application, and is
+//! exempt.
 //!
 //! A failed lookup changes no service that already has the image.
 
@@ -53,11 +54,13 @@ pub async fn pin(
     console: &mut Console,
 ) -> Result<Option<String>, ApiError> {
     let tag = spec.image().to_owned();
-    let from_same_file = old.filter(|old| {
+
+    // The label has the image as the Compose file names it, without a resolved digest.
+    let old_with_same_name = old.filter(|old| {
         old.spec.label(IMAGE_LABEL) == spec.label(IMAGE_LABEL) && !old.spec.image().is_empty()
     });
 
-    match (resolve, from_same_file) {
+    match (resolve, old_with_same_name) {
         (ResolveImage::Changed | ResolveImage::Never, Some(old)) => {
             keep_image(spec, old);
             return Ok(None);
@@ -66,6 +69,7 @@ pub async fn pin(
         _ => {}
     }
 
+    // From here on, the deployed service matters only if it runs the same tag.
     let old = old.filter(|old| reference::is_same_or_pinned(old.spec.image(), &tag));
     if let Err(error) = registries.pin(spec, client).await {
         if let Some(old) = old {
@@ -79,6 +83,7 @@ pub async fn pin(
         return Ok(None);
     }
 
+    // Only a tag that now has another digest can upgrade the data of a bound volume.
     let Some(old) = old.filter(|old| old.spec.image() != spec.image()) else {
         return Ok(None);
     };

@@ -438,6 +438,7 @@ async fn print_report(
     result.and(printed)
 }
 
+/// Loads the Compose files, and calls [`apply_or_roll_back`].
 async fn deploy_or_roll_back(
     args: &DeployArgs,
     applied: &mut AppliedChanges,
@@ -448,6 +449,8 @@ async fn deploy_or_roll_back(
     apply_or_roll_back(args, &stack, applied, client, console).await
 }
 
+/// Deploys a loaded stack, and records each change in `applied`. With `--rollback-on-failure`,
+/// reverts these changes if the deploy fails.
 async fn apply_or_roll_back(
     args: &DeployArgs,
     stack: &Stack,
@@ -585,7 +588,8 @@ async fn apply_stack(
             .await?;
     }
 
-    // These are pruned last, so that a failed deploy does not remove them.
+    // `sequence` has pruned only the obsolete services that were in the way. The others are pruned
+    // last, so that a failed deploy does not remove them.
     for service in sequence.to_prune {
         writer.prune(service, console).await?;
     }
@@ -673,8 +677,8 @@ async fn rm(args: &RmArgs, client: &Client, console: &mut Console) -> Result<(),
 
     for stack in &args.stacks {
         match remove_stack(stack, &mut applied, &mut errors, client, console).await {
-            Ok(true) => {}
-            Ok(false) => {
+            Ok(StackPresence::Found) => {}
+            Ok(StackPresence::Missing) => {
                 missing_stacks += 1;
                 errors.push(no_such_stack(stack));
             }
@@ -685,6 +689,7 @@ async fn rm(args: &RmArgs, client: &Client, console: &mut Console) -> Result<(),
         }
     }
 
+    // A missing stack is an error, but it leaves nothing to remove.
     applied.is_complete = errors.len() == missing_stacks;
     let result = combine_errors(errors);
     if let Err(failure) = &result {
@@ -738,7 +743,13 @@ fn is_on_unready_node(task: &Task, nodes: &[Node]) -> bool {
         .any(|node| node.id == task.node_id && node.status.state != NodeState::Ready)
 }
 
-/// Removes the objects of one stack, and returns false if it has none.
+/// Whether a stack had any objects before its removal.
+enum StackPresence {
+    Found,
+    Missing,
+}
+
+/// Removes the objects of one stack.
 ///
 /// A refusal is added to `refusals`, and the other objects are still removed. Any other failure
 /// would affect them too, and ends the removal.
@@ -748,7 +759,7 @@ async fn remove_stack(
     refusals: &mut Vec<CliError>,
     client: &Client,
     console: &mut Console,
-) -> Result<bool, CliError> {
+) -> Result<StackPresence, CliError> {
     // The services come first, because they use the other objects.
     let kinds = [
         ResourceKind::Service,
@@ -757,10 +768,10 @@ async fn remove_stack(
         ResourceKind::Network,
     ];
 
-    let mut found = false;
+    let mut presence = StackPresence::Missing;
     for kind in &kinds {
         for (id, name) in ids_and_names(kind, stack, client).await? {
-            found = true;
+            presence = StackPresence::Found;
             console.line(&format!("Removing {kind} {name}"))?;
 
             let path = format!("/{kind}s/{}", percent_encode(&id));
@@ -777,7 +788,7 @@ async fn remove_stack(
         }
     }
 
-    Ok(found)
+    Ok(presence)
 }
 
 /// Returns the id and name of each of the stack's services, networks, secrets or configs.

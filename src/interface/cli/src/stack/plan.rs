@@ -142,7 +142,8 @@ pub async fn plan<'a>(
     client: &Client,
     console: &mut Console,
 ) -> Result<Plan<'a>, CliError> {
-    // A migration cannot be undone. Other stacks fail one service at a time, as they do in Swarm.
+    // A pre-start hook may run a migration, which cannot be undone, so all services are validated
+    // first. A stack without a hook fails one service at a time, as it does in Swarm.
     if stack.services.iter().any(|service| has_hook(&service.spec)) {
         check_services(stack)?;
     }
@@ -375,7 +376,12 @@ async fn missing_networks<'a>(
     let mut missing = Vec::new();
     for network in &stack.networks {
         let name = &network.name;
-        if is_predefined_network(name) || network_exists(network, client, console).await? {
+        if is_predefined_network(name) {
+            continue;
+        }
+
+        if let Some(existing) = fetch_network(name, client).await? {
+            check_existing_network(&existing, network, console)?;
             continue;
         }
 
@@ -391,23 +397,27 @@ async fn missing_networks<'a>(
     Ok(missing)
 }
 
-/// Returns whether a stack's network exists. A network cannot be changed, so this fails if the file
-/// restricts it further, and warns about other differences.
-async fn network_exists(
-    network: &peer_compose::Network,
-    client: &Client,
-    console: &mut Console,
-) -> Result<bool, CliError> {
+/// Returns the cluster's network with this name, if it exists.
+async fn fetch_network(name: &str, client: &Client) -> Result<Option<Network>, CliError> {
     let path = with_query(
-        &format!("/networks/{}", percent_encode(&network.name)),
+        &format!("/networks/{}", percent_encode(name)),
         &[("scope", "swarm")],
     );
-    let existing: Network = match client.get(&path).await {
-        Ok(existing) => existing,
-        Err(error) if error.is_not_found() => return Ok(false),
-        Err(error) => return Err(error.into()),
-    };
+    match client.get::<Network>(&path).await {
+        Ok(existing) => Ok(Some(existing)),
+        Err(error) if error.is_not_found() => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
 
+/// Compares a network of the files with the `existing` one, which cannot be changed. Fails if the
+/// services would be unreachable, lack their address or be less isolated than in the files. Warns
+/// about other differences.
+fn check_existing_network(
+    existing: &Network,
+    network: &peer_compose::Network,
+    console: &mut Console,
+) -> Result<(), CliError> {
     // On a bridge, services reach each other only if they happen to share a node.
     let create = network.create.as_ref();
     let driver = create.and_then(|create| create.driver.as_deref());
@@ -424,7 +434,7 @@ async fn network_exists(
         )));
     }
 
-    if let Some((service, address)) = missing_reservation(&existing, network) {
+    if let Some((service, address)) = missing_reservation(existing, network) {
         let message = format!(
             "services.{service}: cannot apply the ipv4_address {address}, because network {} was \
              created without it",
@@ -434,7 +444,7 @@ async fn network_exists(
         return Err(CliError::new(message).hint(hint));
     }
 
-    if let Some(setting) = missing_restriction(&existing, network) {
+    if let Some(setting) = missing_restriction(existing, network) {
         let message = format!(
             "networks.{}: cannot apply {setting}, because network {} already exists without it",
             network.short_name, network.name
@@ -446,7 +456,7 @@ async fn network_exists(
     let changed = network
         .create
         .as_ref()
-        .map(|wanted| changed_settings(&existing, wanted))
+        .map(|wanted| changed_settings(existing, wanted))
         .unwrap_or_default();
     if !changed.is_empty() {
         console.warn(&format!(
@@ -458,7 +468,7 @@ async fn network_exists(
         ));
     }
 
-    Ok(true)
+    Ok(())
 }
 
 /// Returns a service and its fixed address, if the `existing` network does not reserve that address.
@@ -478,7 +488,7 @@ fn auxiliary_addresses(ipam: &Ipam) -> impl Iterator<Item = (&String, &String)> 
     subnets.flat_map(|subnet| subnet.auxiliary_addresses.iter().flatten())
 }
 
-/// Returns a restriction of `wanted` that `existing` lacks, as it is written in a file.
+/// Returns a setting that isolates `wanted`, as it is written in a file, if `existing` lacks it.
 fn missing_restriction(existing: &Network, wanted: &peer_compose::Network) -> Option<&'static str> {
     if wanted.internal == Some(true) && !existing.internal {
         return Some("internal: true");

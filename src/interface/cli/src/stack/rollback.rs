@@ -1,4 +1,8 @@
 //! Rollback of a stack deploy, for `peer stack rollback` and `--rollback-on-failure`.
+//!
+//! A deploy writes its timestamp, the *stamp*, to a label of each service that it changes. The
+//! stamps of a service's current and previous spec therefore show whether a deploy has changed the
+//! service, and whether that change was already rolled back.
 
 use super::applied::AppliedChanges;
 use super::hooks::{failed_step_logs_command, hook_state};
@@ -15,6 +19,7 @@ use peer_api_types::{
     Revision, RunState, Service, ServiceSpec, UpdateResponse, UpdateState, percent_encode,
 };
 use peer_compose::DEPLOY_STAMP_LABEL;
+use std::collections::BTreeMap;
 
 /// Returns the spec's deploy timestamp, taken from the deploying client's clock. Specs from `docker
 /// stack deploy` have none.
@@ -41,6 +46,7 @@ enum DeployState {
     Untouched,
 }
 
+/// `deploy` is the stamp of the deploy, or `None` if no service of the stack has a stamp.
 fn deploy_state(service: &Service, deploy: Option<Timestamp>) -> DeployState {
     let [current, previous] = deploy_stamps(service);
 
@@ -61,8 +67,11 @@ fn deploy_state(service: &Service, deploy: Option<Timestamp>) -> DeployState {
 /// A reason why the rollback of a stack leaves out a service that the deploy has changed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Harm {
+    /// The earlier revision would repeat work that must run once, such as a migration.
     RepeatsWork,
+    /// A suspended job would run on its schedule again.
     ResumesSchedule,
+    /// The earlier image would run on data that the new image may have upgraded.
     DowngradesData,
 }
 
@@ -105,7 +114,8 @@ pub async fn roll_back(
         return Err(no_such_stack(&args.stack));
     }
 
-    // Without the failed spec, the deploy before it would look like the latest one.
+    // A failed update may have left its stamp only in the history. Without that spec, the deploy
+    // before it would look like the latest one.
     for service in services.values_mut() {
         if let Some(spec) = discarded_spec(service, client).await? {
             service.peer_rollback_spec = Some(spec);
@@ -123,9 +133,18 @@ pub async fn roll_back(
             state = DeployState::RolledBack;
         }
 
-        was_rolled_back |= state == DeployState::RolledBack;
-        if !should_revert(service, state, console) {
-            continue;
+        match state {
+            DeployState::Untouched => continue,
+            DeployState::RolledBack => {
+                was_rolled_back = true;
+                console.note(&already_rolled_back_note(service.name()));
+                continue;
+            }
+            DeployState::AsDeployed if service.rollback_spec().is_none() => {
+                console.note(&no_earlier_revision_note(service.name()));
+                continue;
+            }
+            DeployState::AsDeployed => {}
         }
 
         let Some(harm) = Harm::of(service, &mut bound, client).await? else {
@@ -136,12 +155,14 @@ pub async fn roll_back(
         };
         was_kept = true;
 
-        // A server that keeps its new image may be the one that the operator wanted to revert.
         let message = format!(
             "service {name} was not rolled back, because {}",
             harm.reason()
         );
         let hint = format!("to roll it back anyway: peer service rollback {name}");
+
+        // A server that keeps its new image may be the one that the operator wanted to revert, so
+        // only that harm fails the command.
         if harm == Harm::DowngradesData {
             rollback.errors.push(CliError::new(message).hint(hint));
         } else {
@@ -233,26 +254,15 @@ pub async fn revert_failed_deploy(
         ));
     }
 
-    // A rollback clears the failed step, so this comes first.
-    let mut details_command = format!("peer stack ps --no-trunc {stack}");
-    for service in services.values() {
-        if !has_hook(&service.spec) {
-            continue;
-        }
-
-        // The tasks of a hook are not among those of the stack.
-        if let Some(command) = failed_step_logs_command(&service.id, client).await {
-            details_command = command;
-            break;
-        }
-    }
+    // A rollback clears the failed step of a hook, so this comes first.
+    let details_command = failure_details_command(stack, &services, client).await;
 
     let mut rollback = Rollback::default();
     let mut bound = BoundServices::default();
     let mut kept = Vec::new();
     for (name, service) in &services {
         if deploy_state(service, Some(stamp)) != DeployState::AsDeployed {
-            // This deploy has at most retried that update.
+            // This deploy did not cause a paused update here. It has at most retried one.
             if service.update_state().is_some_and(UpdateState::is_paused) {
                 kept.push(format!(
                     "{name} (its paused update is from an earlier deploy)"
@@ -306,6 +316,24 @@ pub async fn revert_failed_deploy(
     }
     parts.push(format!("see what failed with: {details_command}"));
     Ok(parts.join("; "))
+}
+
+/// Returns the command that shows why a deploy has failed: the logs of the first failed hook step,
+/// or else the tasks of the stack. Those do not include the tasks of hooks.
+async fn failure_details_command(
+    stack: &str,
+    services: &BTreeMap<String, Service>,
+    client: &Client,
+) -> String {
+    for service in services.values() {
+        if has_hook(&service.spec)
+            && let Some(command) = failed_step_logs_command(&service.id, client).await
+        {
+            return command;
+        }
+    }
+
+    format!("peer stack ps --no-trunc {stack}")
 }
 
 /// Returns true if the service's hook was lost with its node. After a rollback, the next deploy
@@ -387,30 +415,19 @@ impl<'a> Rollback<'a> {
     }
 }
 
-/// Returns true if reverting a deploy rolls this service back. Prints a note if the deploy changed
-/// the service but it is skipped.
-fn should_revert(service: &Service, state: DeployState, console: &mut Console) -> bool {
-    let name = service.name();
+fn already_rolled_back_note(name: &str) -> String {
+    format!(
+        "service {name} was already rolled back: skipped; to go further back, pick a \
+         revision N from peer service history {name} and run: \
+         peer service rollback --to N {name}"
+    )
+}
 
-    match state {
-        DeployState::Untouched => false,
-        DeployState::RolledBack => {
-            console.note(&format!(
-                "service {name} was already rolled back: skipped; to go further back, pick a \
-                 revision N from peer service history {name} and run: \
-                 peer service rollback --to N {name}"
-            ));
-            false
-        }
-        DeployState::AsDeployed if service.rollback_spec().is_none() => {
-            console.note(&format!(
-                "service {name} has no earlier revision: skipped; to remove it: \
-                 peer service rm {name}"
-            ));
-            false
-        }
-        DeployState::AsDeployed => true,
-    }
+fn no_earlier_revision_note(name: &str) -> String {
+    format!(
+        "service {name} has no earlier revision: skipped; to remove it: \
+         peer service rm {name}"
+    )
 }
 
 #[cfg(test)]

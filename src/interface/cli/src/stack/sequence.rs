@@ -1,11 +1,18 @@
-//! The order in which a deploy writes and removes services.
+//! The order in which a deploy writes and removes services, and the checks that refuse a plan whose
+//! ports, routes or volumes conflict.
 //!
-//! A service waits only for its own dependencies, for a service that must first release one of its
-//! ports or drop a redirect, and for a service that takes over one of its routes. It waits only for
-//! services that are written or come earlier in [`deploy_order`], so the waits form no cycle.
+//! To *write* a service is to create or update it. Before its write, a service waits for:
 //!
-//! A service also waits for all pre-start hooks, unless it has one or a service with one needs it.
-//! A failed migration therefore leaves the rest of the stack unchanged.
+//! - Its dependencies.
+//! - A service that must first release one of its ports, or drop the opposite of its redirect.
+//! - A service that takes over one of its HTTP routes. That service is the *taker* of the route,
+//!   and the previous owner is the *giver*.
+//! - All pre-start hooks, such as migrations, so that a failed hook leaves the rest of the stack
+//!   unchanged. A service with a hook, and each service that it needs, waits only for the hooks of
+//!   its own dependencies.
+//!
+//! The first three waits apply only to services that are already written or come earlier in
+//! [`deploy_order`], so they form no cycle.
 
 use super::DeployArgs;
 use super::apply::Writer;
@@ -101,7 +108,7 @@ pub struct Sequence<'a> {
     /// Services that have the same dependency share its wait.
     waits: BTreeMap<(&'a str, Dependency), DependencyWait>,
     /// The services whose pre-start hook is not yet known to have succeeded.
-    open_hooks: BTreeSet<&'a str>,
+    unfinished_hooks: BTreeSet<&'a str>,
     /// How long each hook has run.
     hook_times: BTreeMap<&'a str, HookProgress>,
     /// See [`needed_for_hooks`].
@@ -118,7 +125,7 @@ impl<'a> Sequence<'a> {
         let pending = deploy_order(&plan.services);
 
         Self {
-            open_hooks: services_with_hooks(&pending),
+            unfinished_hooks: services_with_hooks(&pending),
             hook_times: BTreeMap::new(),
             before_hooks: needed_for_hooks(&pending),
             pending,
@@ -165,7 +172,10 @@ impl<'a> Sequence<'a> {
     ) -> Result<(), CliError> {
         loop {
             for next in std::mem::take(&mut self.pending) {
-                if self.may_start(&next, writer.client, console).await? {
+                let may_start = self
+                    .poll_prerequisites(&next, writer.client, console)
+                    .await?;
+                if may_start {
                     self.deploy(next.plan, writer, versions, console).await?;
                 } else {
                     self.pending.push(next);
@@ -194,7 +204,7 @@ impl<'a> Sequence<'a> {
     /// hook has its own. Hooks that run at the same time count once.
     async fn extend_timeout_for_hooks(&mut self, client: &Client) {
         let mut extension = Duration::ZERO;
-        for &name in &self.open_hooks {
+        for &name in &self.unfinished_hooks {
             if let Some(target) = self.deployed.get(name) {
                 let hook = self.hook_times.entry(name).or_default();
                 extension = extension.max(hook.measure(target, client).await);
@@ -207,14 +217,16 @@ impl<'a> Sequence<'a> {
         }
     }
 
-    /// Polls the services that `next` waits for. `pending` must hold only earlier services.
-    async fn may_start(
+    /// Polls the hooks and the services that `next` waits for, and returns true if it may be
+    /// written. `pending` must hold only earlier services.
+    async fn poll_prerequisites(
         &mut self,
         next: &Step<'a>,
         client: &Client,
         console: &mut Console,
     ) -> Result<bool, CliError> {
-        if !self.have_hooks_passed(next, client, console).await? {
+        let have_hooks_passed = self.poll_hooks(next, client, console).await?;
+        if !have_hooks_passed {
             return Ok(false);
         }
 
@@ -241,8 +253,9 @@ impl<'a> Sequence<'a> {
         Ok(!is_blocked)
     }
 
-    /// Polls the pre-start hooks that `next` waits for. Fails if one of them has failed.
-    async fn have_hooks_passed(
+    /// Polls the pre-start hooks that `next` waits for, and records those that have succeeded.
+    /// Returns true if none of them delays `next`. Fails if one of them has failed.
+    async fn poll_hooks(
         &mut self,
         next: &Step<'a>,
         client: &Client,
@@ -252,19 +265,22 @@ impl<'a> Sequence<'a> {
         let dependencies = &next.plan.service.depends_on;
 
         let mut have_passed = true;
-        for name in self.open_hooks.clone() {
+        for name in self.unfinished_hooks.clone() {
             if !waits_for_all && !dependencies.contains_key(name) {
                 continue;
             }
 
-            // The order of the steps already delays a service until its dependency is written.
             let Some(target) = self.deployed.get(name) else {
-                have_passed &= !waits_for_all;
+                // The hook's service is not written yet. If `next` waits only for its dependencies,
+                // the order of the steps already delays it.
+                if waits_for_all {
+                    have_passed = false;
+                }
                 continue;
             };
 
             if hooks::has_passed(target, client, console).await? {
-                self.open_hooks.remove(name);
+                self.unfinished_hooks.remove(name);
             } else {
                 have_passed = false;
             }
@@ -298,13 +314,13 @@ impl<'a> Sequence<'a> {
             conditions.push((name.as_str(), dependency));
         }
 
-        // If services swap routes, the first write leaves a route without a service. A wait would
-        // prolong that.
-        let ends_gap = next
+        // If services swap routes, the write of the giver leaves a route without a service until
+        // `next` is written. A wait would prolong that.
+        let has_unserved_route = next
             .givers
             .iter()
             .any(|&giver| self.deployed.contains_key(giver));
-        if self.is_detached || ends_gap {
+        if self.is_detached || has_unserved_route {
             return conditions;
         }
 
@@ -577,6 +593,7 @@ fn deploy_order(services: &[ServicePlan]) -> Vec<Step<'_>> {
         let names: BTreeSet<&str> = remaining.iter().map(Step::short_name).collect();
         let is_free = |step: &Step<'_>| step.predecessors.is_disjoint(&names);
 
+        // Prefer a service whose takers already have their place in the order too.
         let unblocked = remaining
             .iter()
             .position(|step| is_free(step) && step.takers.is_disjoint(&names))

@@ -123,7 +123,7 @@ fn lost_variable<'a>(spec: &ServiceSpec, old: &'a ServiceSpec) -> Option<&'a str
         .map(|(name, _)| name)
 }
 
-/// Returns why the nodes would reject every task of a valid spec, if they would.
+/// Returns why the nodes would reject every task of `spec`, if they would. Fails if it is invalid.
 fn check_spec(spec: ServiceSpec, is_built: bool) -> Result<Option<String>, SpecError> {
     Ok(parse(spec, is_built)?.task.container.rejection)
 }

@@ -36,6 +36,8 @@ pub async fn check_data(
         let Ok(mut new) = parse(service.spec.clone(), is_built) else {
             continue;
         };
+
+        // `parse` has replaced the name of a built image with a placeholder.
         service
             .spec
             .image()
@@ -46,7 +48,7 @@ pub async fn check_data(
             continue;
         }
 
-        // The leader would refuse this only after the deploy has run its migrations.
+        // The leader checks the replicas too, but only after the deploy has run its migrations.
         let previous = deployed
             .get(&service.name)
             .and_then(|old| old.previous_spec.clone());
@@ -56,6 +58,7 @@ pub async fn check_data(
             continue;
         }
 
+        // The list queries every node, so it is read at most once, and only if it is needed.
         let hostnames = match &hostnames {
             Some(hostnames) => hostnames,
             None => hostnames.insert(bound_volumes(client).await?),
@@ -68,6 +71,7 @@ pub async fn check_data(
     combine_errors(errors)
 }
 
+/// Returns true if both specs have the same mode and mounts, and treat anonymous volumes alike.
 fn has_same_data(new: &ServiceSpec, old: &ServiceSpec) -> bool {
     let mounts = |spec: &ServiceSpec| {
         let mounts = spec.task.container.mounts.iter();
@@ -79,7 +83,7 @@ fn has_same_data(new: &ServiceSpec, old: &ServiceSpec) -> bool {
         && mounts(new) == mounts(old)
 }
 
-/// Queries every node.
+/// Returns the node of each volume that is bound to one. This queries every node.
 async fn bound_volumes(client: &Client) -> Result<Hostnames, CliError> {
     let list: VolumeList = client.get("/peer/volumes").await?;
     let volumes = list.volumes.into_iter();
@@ -87,6 +91,8 @@ async fn bound_volumes(client: &Client) -> Result<Hostnames, CliError> {
     Ok(bound.map(|volume| (volume.name, volume.hostname)).collect())
 }
 
+/// Fails if `new` would hide the data of a bound volume, as an update of `old` or as the new name
+/// of an `obsolete` service.
 fn check_service(
     new: &ServiceSpec,
     old: Option<&ServiceSpec>,

@@ -60,6 +60,9 @@ pub async fn transfer(
         .map_err(ApiError::for_single_attempt)?;
     let mut lines = ProgressLines::new(response);
     let mut status = StatusLine::new();
+
+    // When each volume started its current pass. A move can copy twice: in advance while the task
+    // runs, and again after it has stopped.
     let mut pass_starts = BTreeMap::new();
 
     loop {
@@ -138,7 +141,8 @@ pub async fn transfer(
 pub struct ExportSource<'a> {
     /// The volume's name, for messages.
     pub volume: &'a str,
-    /// The path and the query of the request, which must have `trailer=1`.
+    /// The path and the query of the request. The query must have `trailer=1`, so that the agent
+    /// confirms the end of the data in an HTTP trailer.
     pub request_path: String,
 }
 

@@ -55,6 +55,8 @@ pub struct Builder {
 }
 
 impl Builder {
+    /// Selects `docker buildx build` if `build` needs it and it is installed. Otherwise selects
+    /// `docker build`.
     pub async fn select(build: &Build) -> Self {
         let has_cache = !build.cache_from.is_empty() || !build.cache_to.is_empty();
 
@@ -67,6 +69,7 @@ impl Builder {
         Self::probe(&["build"]).await
     }
 
+    /// Reads the help text of `subcommand`. It is empty if docker cannot run.
     async fn probe(subcommand: &'static [&'static str]) -> Self {
         // docker contacts its engine even for a help text, and that could be a cluster over SSH.
         let mut command = local_engine::docker_in_default_context();
@@ -219,8 +222,8 @@ fn csv_field(text: &str) -> String {
     format!("\"{}\"", text.replace('"', "\"\""))
 }
 
-/// Returns true unless the builder `name`, or else the selected one, is an engine with the classic
-/// image store. That can only put a cache into the image itself.
+/// Returns true if the builder `name`, or else the selected one, can export a cache. An engine with
+/// the classic image store cannot: it can only put a cache into the image itself.
 pub async fn can_export_cache(name: Option<&str>) -> bool {
     let mut inspect = local_engine::docker();
     inspect.args(["buildx", "inspect"]).args(name);

@@ -79,13 +79,11 @@ impl Planner<'_> {
         let mut own_bases = BTreeSet::new();
         let mut other_bases = BTreeSet::new();
         for base in self.images_read_by(image, build) {
-            // A build can take the name of the public image that it extends.
-            if self
-                .stack
-                .builds
-                .get(&base)
-                .is_some_and(|other| other != build)
-            {
+            // A build can take the name of the public image that it extends, and is then not its
+            // own base.
+            let base_build = self.stack.builds.get(&base);
+            let is_built_by_other_job = base_build.is_some_and(|other| other != build);
+            if is_built_by_other_job {
                 self.add(&base, Some(&platform))?;
                 own_bases.insert(base);
             } else {
@@ -114,6 +112,8 @@ impl Planner<'_> {
         if let Some(context) = self.project.contexts.get(image) {
             images.extend(context.dockerfile.images.iter().map(|name| full_name(name)));
         }
+
+        // An additional context replaces the image that has its name.
         for name in build.additional_contexts.keys() {
             images.remove(&full_name(name));
         }

@@ -113,10 +113,12 @@ impl BuildContext {
             places.extend(places.clone().iter().map(|place| place.join(name)));
         }
 
+        // A relative place matches the end of `target`. An empty one depends on a variable.
         let is_at_target = |place: &PathBuf| *place != Path::new("") && target.ends_with(place);
         places.iter().any(is_at_target) && find_file(path, &|file| self.includes(file)).is_some()
     }
 
+    /// Returns the places in the image to which the Dockerfile copies `path`.
     fn destinations(&self, path: &Path) -> Vec<PathBuf> {
         match path.strip_prefix(&self.dir) {
             Ok(relative) => self.dockerfile.destinations(self.name(), relative),
@@ -136,7 +138,8 @@ impl BuildContext {
             return true;
         }
 
-        // A base image can copy files of the main context with `ONBUILD`.
+        // A base image can copy files of the main context with `ONBUILD`. With BuildKit,
+        // `rules_without` hides the file, unless no pattern can express its name.
         match self.role {
             Role::Classic => true,
             Role::BuildKit => !DockerIgnore::parse(&literal_pattern(relative)).excludes(relative),

@@ -43,6 +43,7 @@ impl Local {
             return Self::Empty;
         }
 
+        // `None` means that Git cannot list the files, as outside of a repository.
         let has_any = |selection, is_wanted: &dyn Fn(&Path) -> bool| {
             let files = git?.files(path, selection)?;
             Some(files.iter().any(|file| is_wanted(file)))
@@ -66,8 +67,11 @@ impl Local {
 /// What a path is in the deployed stack.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Deployed {
+    /// No deployed service mounts the path.
     Nothing,
+    /// It was deployed as [`Kind::Content`].
     Content,
+    /// It was deployed as [`Kind::Data`].
     Volume,
     /// A volume that a service writes to, although the files now mount the path with `:ro`.
     VolumeMadeReadOnly,
@@ -78,7 +82,9 @@ pub enum Deployed {
 /// What a path becomes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Kind {
+    /// Files that are sent with the deploy, and mounted read-only.
     Content,
+    /// A named volume, which starts without the local files.
     Data,
     /// A bind mount of this path on the nodes.
     HostPath(String),
@@ -109,8 +115,10 @@ impl Facts<'_> {
         }
     }
 
+    /// Classifies a path that is deployed as a bind mount of `source`.
     fn classify_host_path(&self, source: &str) -> Kind {
-        // A relative path to content is an edit of the files, which asks for the local copy.
+        // The deployed path is absolute. If the Compose file now has a relative path to content,
+        // the user has edited it to get the local files.
         if !self.is_absolute && self.classify_new().is_ok_and(|kind| kind == Kind::Content) {
             return Kind::Content;
         }
@@ -118,6 +126,7 @@ impl Facts<'_> {
         Kind::HostPath(source.to_owned())
     }
 
+    /// Classifies a path that is deployed as a volume.
     fn classify_volume(&self) -> Result<Kind, CliError> {
         let has_files = !matches!(self.local, Local::Missing | Local::Empty | Local::Special);
         if has_files && !self.is_writable && self.deployed == Deployed::VolumeMadeReadOnly {
@@ -134,6 +143,7 @@ impl Facts<'_> {
         }
     }
 
+    /// Classifies a path that has no data in the cluster.
     fn classify_new(&self) -> Result<Kind, CliError> {
         match self.local {
             Local::Special if self.is_absolute => {

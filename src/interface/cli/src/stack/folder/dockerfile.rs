@@ -1,8 +1,8 @@
 //! The instructions of a Dockerfile that show which images it reads, and which files of its contexts
 //! reach the image.
 //!
-//! Variables are expanded only in `FROM`, and a base image is not read. A destination that depends on
-//! them is relative, and stands for every path that ends with it.
+//! Variables are expanded only in `FROM`, and the `WORKDIR` of a base image is unknown. A
+//! destination that depends on either stays relative, and stands for every path that ends with it.
 
 use super::dockerignore::Pattern;
 use peer_compose::clean;
@@ -26,8 +26,10 @@ impl Source {
         }
     }
 
-    /// Returns the part of `path` below this source, if the source has that path of `context`.
+    /// Returns the part of `path` below this source, or `None` if the source does not include it.
+    /// `path` is in the additional `context`, or else in the main one.
     fn rest_of<'a>(&self, context: Option<&str>, path: &'a Path) -> Option<&'a Path> {
+        // A name with a variable could be that of any additional context.
         let is_context = match (self.from.as_deref(), context) {
             (Some(from), Some(name)) => from.contains('$') || is_same_name(from, name),
             (from, name) => from == name,
@@ -156,8 +158,9 @@ impl Dockerfile {
         places
     }
 
-    /// Returns true if an instruction copies or mounts such a `path`. A text without a stage is
-    /// missing or in another language, and could read anything.
+    /// Returns true if an instruction copies or mounts `path`, which is relative as for
+    /// [`Self::destinations`]. A Dockerfile without a stage is missing or in another language, and
+    /// could read anything.
     pub fn may_read(&self, context: Option<&str>, path: &Path) -> bool {
         let mut sources = self.sources();
         self.stages.is_empty() || sources.any(|source| source.rest_of(context, path).is_some())
@@ -236,7 +239,8 @@ fn instructions(text: &str) -> Vec<String> {
             continue;
         }
 
-        // Without a line that ends it, `<<` is an operator of the shell.
+        // Skip the body of each here-document `<<NAME`. If no later line is `NAME`, the `<<` is an
+        // operator of the shell.
         for word in current.split_whitespace() {
             let name = word.strip_prefix("<<").unwrap_or_default();
             let name = name.trim_matches(['-', '"', '\'']);

@@ -59,8 +59,10 @@ impl Pattern {
         }
 
         // Docker compares a pattern such as `**.env` as a plain suffix.
-        let suffix = text.strip_prefix("**").unwrap_or("/");
-        if !suffix.starts_with('/') && !suffix.contains(['*', '?', '[', ']', '\\']) {
+        if let Some(suffix) = text.strip_prefix("**")
+            && !suffix.starts_with('/')
+            && !suffix.contains(['*', '?', '[', ']', '\\'])
+        {
             tokens[0] = Token::Anything;
         }
         Self(tokens)
@@ -81,10 +83,13 @@ impl Pattern {
 }
 
 impl Token {
-    /// Returns the lengths that match after this token, given those that match `before` it.
+    /// Matches one more token against the path `chars`. `before[n]` is true if the earlier tokens
+    /// match the first `n` characters. The result has the same meaning, including this token.
     fn advance(&self, before: &[bool], chars: &[char]) -> Vec<bool> {
         let may_be_empty = matches!(self, Self::AnyName | Self::AnyDirectories | Self::Anything);
         let mut after = vec![may_be_empty && before[0]];
+
+        // True once the earlier tokens have matched any prefix, after which a `**` can start.
         let mut has_started = false;
 
         for (index, &c) in chars.iter().enumerate() {

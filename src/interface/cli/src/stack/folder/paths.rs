@@ -1,7 +1,13 @@
 //! Replaces the bind mounts of a project's paths, which the nodes do not have.
 //!
-//! A mount of a built service's sources is left out. Every other path has one [`Kind`] for all
-//! services, so that a reader sees what a writer has stored.
+//! A mount of a built service's sources is left out, because the image has them. Every other path
+//! becomes one of these:
+//!
+//! - *Content*: its files are sent with the deploy, and mounted read-only.
+//! - *Data*: it is a named volume, which starts without the local files.
+//! - A *host path*: it stays a bind mount of a path on the node.
+//!
+//! A path has one [`Kind`] for all services, so that a reader sees what a writer has stored.
 
 use super::classify::{Deployed, Facts, Kind, Local};
 use super::content::{self, Content, Version};
@@ -48,7 +54,7 @@ pub struct LeftOut {
 }
 
 /// A service's bind mount of a path of the project.
-struct Use {
+struct PathMount {
     /// The index of the service in the stack.
     service: usize,
     target: String,
@@ -65,8 +71,8 @@ struct ProjectPath {
     local: Local,
     deployed: Deployed,
     kind: Kind,
-    /// It is not empty.
-    uses: Vec<Use>,
+    /// The mounts of this path. There is at least one.
+    uses: Vec<PathMount>,
 }
 
 impl ProjectPath {
@@ -152,8 +158,8 @@ struct Replacer<'a> {
 
 impl Replacer<'_> {
     /// Returns the bind mounts of each path of the project.
-    fn find_uses(&self) -> BTreeMap<PathBuf, Vec<Use>> {
-        let mut uses: BTreeMap<PathBuf, Vec<Use>> = BTreeMap::new();
+    fn find_uses(&self) -> BTreeMap<PathBuf, Vec<PathMount>> {
+        let mut uses: BTreeMap<PathBuf, Vec<PathMount>> = BTreeMap::new();
 
         for (index, service) in self.stack.services.iter().enumerate() {
             for mount in mounts_of(&service.spec) {
@@ -165,7 +171,7 @@ impl Replacer<'_> {
                     continue;
                 };
 
-                uses.entry(path).or_default().push(Use {
+                uses.entry(path).or_default().push(PathMount {
                     service: index,
                     target,
                     is_writable: mount.read_only != Some(true),
@@ -191,7 +197,11 @@ impl Replacer<'_> {
     }
 
     /// Decides what a path becomes. Returns `None` if it is only mounted as a whole build context.
-    fn classify(&mut self, path: &Path, all: Vec<Use>) -> Result<Option<ProjectPath>, CliError> {
+    fn classify(
+        &mut self,
+        path: &Path,
+        all: Vec<PathMount>,
+    ) -> Result<Option<ProjectPath>, CliError> {
         let relative = self.project.relative(path);
         let real = resolve(path);
 
@@ -235,7 +245,7 @@ impl Replacer<'_> {
 
     /// Fails if the `sources` that `mount` would leave out have a database that the service can write
     /// to. Each task would lose its writes.
-    fn check_no_database(&self, sources: &Path, mount: &Use) -> Result<(), CliError> {
+    fn check_no_database(&self, sources: &Path, mount: &PathMount) -> Result<(), CliError> {
         if !mount.is_writable {
             return Ok(());
         }
@@ -245,9 +255,10 @@ impl Replacer<'_> {
         let entries = std::fs::read_dir(sources).into_iter().flatten().flatten();
         files.extend(entries.map(|entry| entry.path()));
 
+        // A database below one of the service's other mounts does not depend on this one.
         let others = mounts_of(&self.stack.services[mount.service].spec).iter();
         let targets = others.filter_map(|other| other.target.as_ref());
-        let inner = Vec::from_iter(targets.filter(|target| {
+        let inner_targets = Vec::from_iter(targets.filter(|target| {
             Path::new(target).starts_with(&mount.target) && **target != mount.target
         }));
 
@@ -256,7 +267,7 @@ impl Replacer<'_> {
                 continue;
             };
             let place = Path::new(&mount.target).join(rest);
-            let is_mounted = inner.iter().any(|target| place.starts_with(target));
+            let is_mounted = inner_targets.iter().any(|target| place.starts_with(target));
 
             if is_named_like_database(&file) && file.is_file() && !is_mounted {
                 let file = escape(&self.project.relative(&file));
@@ -274,7 +285,7 @@ impl Replacer<'_> {
     }
 
     /// Returns what a path is in the deployed stack.
-    fn deployed_as(&self, relative: &str, uses: &[Use]) -> Deployed {
+    fn deployed_as(&self, relative: &str, uses: &[PathMount]) -> Deployed {
         let volume = self.volume_name(relative);
         let is_volume = |mount: &Mount| mount.source.as_ref() == Some(&volume);
 
@@ -305,6 +316,8 @@ impl Replacer<'_> {
         }
     }
 
+    /// Mounts `path` as content in each service whose image lacks it, and lists the files to send.
+    /// `all` has every mounted path of the project.
     fn replace_content(&mut self, path: &ProjectPath, all: &[ProjectPath]) -> Result<(), CliError> {
         let source = self.content_source(&path.relative);
 
@@ -369,7 +382,7 @@ impl Replacer<'_> {
     }
 
     /// Returns true if the service's image has the content of `path` at the target of `mount`.
-    fn is_in_image(&self, path: &ProjectPath, mount: &Use) -> bool {
+    fn is_in_image(&self, path: &ProjectPath, mount: &PathMount) -> bool {
         // Without its mount, such a folder would accept writes and lose them with the task.
         let may_get_data = || {
             path.local == Local::File
@@ -384,6 +397,7 @@ impl Replacer<'_> {
         context.is_some_and(|context| context.copies_to(&path.real, Path::new(&mount.target)))
     }
 
+    /// Mounts a named volume in place of `path`. `all` has every mounted path of the project.
     fn replace_data(&mut self, path: &ProjectPath, all: &[ProjectPath]) -> Result<(), CliError> {
         let volume = self.volume_name(&path.relative);
         self.check_inner_data(path, all)?;
@@ -422,7 +436,7 @@ impl Replacer<'_> {
     }
 
     /// Fails if `mount` would replace the volume of another folder, as after a renaming.
-    fn check_not_renamed(&self, mount: &Use, volume: &str) -> Result<(), CliError> {
+    fn check_not_renamed(&self, mount: &PathMount, volume: &str) -> Result<(), CliError> {
         let Some(old) = self.deployed_mount(mount) else {
             return Ok(());
         };
@@ -466,9 +480,12 @@ impl Replacer<'_> {
 
             for mount in &outer.uses {
                 let target = Path::new(&mount.target).join(rest);
-                let is_own = |other: &Use| other.service == mount.service;
-                let is_nested = |other: &Use| is_own(other) && target == Path::new(&other.target);
-                if inner.uses.iter().all(is_own) || inner.uses.iter().any(is_nested) {
+                let is_own = |other: &PathMount| other.service == mount.service;
+                let is_nested =
+                    |other: &PathMount| is_own(other) && target == Path::new(&other.target);
+                let is_unshared = inner.uses.iter().all(is_own);
+                let mounts_inner_too = inner.uses.iter().any(is_nested);
+                if is_unshared || mounts_inner_too {
                     continue;
                 }
 
@@ -488,6 +505,7 @@ impl Replacer<'_> {
         Ok(())
     }
 
+    /// Makes each mount of `path` a bind mount of `source` on the node.
     fn keep_host_path(&mut self, path: &ProjectPath, source: &str) {
         for mount in &path.uses {
             let container = self.stack.services[mount.service].spec.container_mut();
@@ -505,6 +523,7 @@ impl Replacer<'_> {
     /// Keeps the deployed path of each mount such as `~/data`. `~` differs between the users and the
     /// pipeline that deploy.
     fn keep_deployed_homes(&mut self) {
+        // Maps each source on this machine to its spelling with `~` and to its deployed source.
         let mut kept = BTreeMap::new();
         for service in &self.stack.services {
             let deployed = self.deployed.get(&service.name).into_iter().flatten();
@@ -562,7 +581,8 @@ impl Replacer<'_> {
         }
     }
 
-    fn leave_out(&mut self, relative: &str, mount: &Use) {
+    /// Removes a mount of sources, and records that in the plan.
+    fn leave_out(&mut self, relative: &str, mount: &PathMount) {
         self.replace(mount, None);
         self.result.left_out.push(LeftOut {
             service: mount.service,
@@ -579,7 +599,7 @@ impl Replacer<'_> {
     }
 
     /// Replaces or removes a mount in the stack.
-    fn replace(&mut self, mount: &Use, replacement: Option<Mount>) {
+    fn replace(&mut self, mount: &PathMount, replacement: Option<Mount>) {
         let container = self.stack.services[mount.service].spec.container_mut();
         let mounts = container.mounts.get_or_insert_default();
 
@@ -597,12 +617,12 @@ impl Replacer<'_> {
         self.result.lines.insert(line);
     }
 
-    fn image_of(&self, mount: &Use) -> &str {
+    fn image_of(&self, mount: &PathMount) -> &str {
         self.stack.services[mount.service].spec.image()
     }
 
     /// Returns what the deployed service has at the target of `mount`.
-    fn deployed_mount(&self, mount: &Use) -> Option<&Mount> {
+    fn deployed_mount(&self, mount: &PathMount) -> Option<&Mount> {
         let mounts = self
             .deployed
             .get(&self.stack.services[mount.service].name)?;
@@ -613,6 +633,7 @@ impl Replacer<'_> {
             .find(|old| old.target.as_deref().map(Path::new) == target)
     }
 
+    /// Returns the versions of a path's content that the deployed services mount.
     fn deployed_versions(&self, relative: &str) -> BTreeSet<Version> {
         let source = self.content_source(relative);
 
@@ -627,6 +648,7 @@ impl Replacer<'_> {
         format!("{}_{}", self.stack.name, stable_name(relative))
     }
 
+    /// Returns the `source` that identifies the mounts of a path's content.
     fn content_source(&self, relative: &str) -> String {
         format!("{}.content", self.volume_name(relative))
     }
