@@ -1,4 +1,7 @@
 //! Conversion of the merged files to a [`Stack`].
+//!
+//! A *project* is read by `peer deploy`, with the rules of Docker Compose. A *stack* is read by
+//! `peer stack deploy`, with those of `docker stack deploy`. [`Rule`] lists the differences.
 
 use crate::context::{Context, LoadReport, UnknownKey};
 use crate::dialect::Rule;
@@ -66,17 +69,7 @@ pub fn convert(
 
     // A restart policy that `depends_on` implies takes precedence.
     if context.dialect.has(Rule::LetsServicesComplete) {
-        let awaited = services
-            .iter()
-            .flat_map(|service| service.depends_on.keys());
-        let awaited = BTreeSet::from_iter(awaited.cloned());
-
-        for service in &mut services {
-            if let Some(field) = enabled.get(&service.short_name) {
-                let has_dependents = awaited.contains(&service.short_name);
-                deploy::allow_completion(&field, has_dependents, &mut service.spec);
-            }
-        }
+        allow_completions(&mut services, &enabled);
     }
 
     let mut disabled_services = BTreeSet::new();
@@ -105,6 +98,21 @@ pub fn convert(
         notes: Vec::new(),
         warnings: Vec::new(),
     })
+}
+
+/// Applies [`deploy::allow_completion`] to each service. `enabled` has their definitions.
+fn allow_completions(services: &mut [Service], enabled: &Field<'_>) {
+    let awaited = services
+        .iter()
+        .flat_map(|service| service.depends_on.keys());
+    let awaited = BTreeSet::from_iter(awaited.cloned());
+
+    for service in services {
+        if let Some(field) = enabled.get(&service.short_name) {
+            let has_dependents = awaited.contains(&service.short_name);
+            deploy::allow_completion(&field, has_dependents, &mut service.spec);
+        }
+    }
 }
 
 /// Returns `merged` without the parts that a deploy does not read.

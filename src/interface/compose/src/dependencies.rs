@@ -94,7 +94,8 @@ pub fn remove_inactive(services: &mut [Service], defined: &Field<'_>) {
     for service in services {
         service.depends_on.retain(|name, dependency| {
             let is_disabled = defined.get(name).is_some() && !running.contains(name);
-            !stopped.contains(name) && (dependency.required || !is_disabled)
+            let is_skipped = stopped.contains(name) || (is_disabled && !dependency.required);
+            !is_skipped
         });
     }
 }
@@ -110,6 +111,17 @@ pub fn resolve(
     services.sort_by(|a, b| a.short_name.cmp(&b.short_name));
     apply_no_restart(&mut services);
 
+    remove_impossible(&mut services, dialect, report)?;
+    sort_after_dependencies(services, report)
+}
+
+/// Removes the optional dependencies whose condition can never be met. Fails with one error for
+/// each required one.
+fn remove_impossible(
+    services: &mut [Service],
+    dialect: Dialect,
+    report: &mut LoadReport,
+) -> Result<(), LoadError> {
     let mut errors = Vec::new();
     for index in 0..services.len() {
         for (name, dependency) in services[index].depends_on.clone() {
@@ -137,7 +149,14 @@ pub fn resolve(
     if !errors.is_empty() {
         return Err(LoadError(errors));
     }
+    Ok(())
+}
 
+/// Puts each of `services`, which are sorted by name, after its dependencies.
+fn sort_after_dependencies(
+    mut services: Vec<Service>,
+    report: &mut LoadReport,
+) -> Result<Vec<Service>, LoadError> {
     let mut sorted = Vec::new();
     while !services.is_empty() {
         // The remaining services are still sorted by name.
@@ -258,6 +277,7 @@ fn break_cycle(services: &mut [Service], report: &mut LoadReport) -> Result<(), 
         in_cycle = next(in_cycle);
     }
 
+    // Continue around the cycle to its first optional dependency, if it has one.
     for _ in 0..services.len() {
         let name = &services[next(in_cycle)].short_name;
         if !is_required(&services[in_cycle], name) {

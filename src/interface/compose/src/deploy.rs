@@ -77,28 +77,34 @@ fn architecture(platform: &Field<'_>) -> Result<Option<String>, ComposeError> {
     }
 }
 
-/// Lets a service without a restart policy end, as Docker Compose does, if it may be a script. That
-/// may create a bucket or load data, which must not repeat forever.
+/// Gives a service that looks like a script the restart policy `on-failure`, unless it has one. A
+/// script may create a bucket or load data, which must not repeat forever.
 ///
 /// A server must restart even after the exit code 0, because that is also how it ends when its
 /// engine is upgraded. `has_dependents` is true if another service names this one in `depends_on`.
 pub fn allow_completion(service: &Field<'_>, has_dependents: bool, spec: &mut ServiceSpec) {
     let has_any = |keys: &[&str]| keys.iter().any(|key| service.get(key).is_some());
 
+    // These keys suggest a server.
     if has_any(&["ports", "expose", "deploy", "scale"]) {
         return;
     }
-    // A script often turns off the check that it inherits from a server.
+
+    // So does a health check. A script often turns off the check that it inherits from a server.
     if service
         .get("healthcheck")
         .is_some_and(|check| !is_disabled(&check))
     {
         return;
     }
+
+    // A script has a command of its own.
     if !has_any(&["command", "entrypoint"]) {
         return;
     }
-    // Others wait for a database and for a migration, but only the migration waits too.
+
+    // Other services can depend on a database or on a migration. Only the migration has
+    // dependencies of its own.
     if has_dependents && !has_any(&["depends_on"]) {
         return;
     }

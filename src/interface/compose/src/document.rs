@@ -52,7 +52,7 @@ impl ComposeFile {
             if !document.value.is_object() {
                 return Err(ComposeError::NotAMapping(path.to_owned()));
             }
-            check_tags(document, path, dialect, report)?;
+            keep_merge_tags(document, path, dialect, report)?;
         }
 
         Ok(Self {
@@ -82,7 +82,7 @@ impl ComposeFile {
 }
 
 /// Keeps only the tags `!reset` and `!override`. Fails if one of them cannot be applied.
-fn check_tags(
+fn keep_merge_tags(
     document: &mut Document,
     file: &Path,
     dialect: Dialect,

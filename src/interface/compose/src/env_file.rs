@@ -15,8 +15,8 @@ pub type Definitions = BTreeMap<String, Definition>;
 pub struct Definition {
     /// The value, in which an unset variable is empty.
     pub value: String,
-    /// Set if the value uses an unset variable.
-    gap: Option<Box<EnvFileError>>,
+    /// Set if the value uses an unset variable. It is reported only if the value itself is used.
+    unset_error: Option<Box<EnvFileError>>,
 }
 
 impl Definition {
@@ -24,14 +24,14 @@ impl Definition {
     pub fn complete(value: &str) -> Self {
         Self {
             value: value.to_owned(),
-            gap: None,
+            unset_error: None,
         }
     }
 
     /// Fails if the value uses an unset variable. Such a value is usually a password with a `$`,
     /// and only its owner can say whether the database has the whole text or the shortened one.
     pub fn check(&self) -> Result<(), Box<EnvFileError>> {
-        self.gap.clone().map_or(Ok(()), Err)
+        self.unset_error.clone().map_or(Ok(()), Err)
     }
 }
 
@@ -132,11 +132,11 @@ fn expand(
     lookup: &dyn Fn(&str) -> Option<Definition>,
     fail: &dyn Fn(LineError) -> Box<EnvFileError>,
 ) -> Result<Definition, Box<EnvFileError>> {
-    let mut gap = None;
+    let mut unset_error = None;
     let mut value_of = |used: &str| {
         let definition = lookup(used)?;
-        if definition.gap.is_some() {
-            gap = definition.gap;
+        if definition.unset_error.is_some() {
+            unset_error = definition.unset_error;
         }
         Some(definition.value)
     };
@@ -151,9 +151,9 @@ fn expand(
             true => LineError::Unset(missing),
             false => LineError::UnsetWithoutBraces(name.to_owned()),
         };
-        gap = Some(fail(reason));
+        unset_error = Some(fail(reason));
     }
-    Ok(Definition { value, gap })
+    Ok(Definition { value, unset_error })
 }
 
 /// The right side of a statement.
@@ -259,17 +259,19 @@ impl<'a> Reader<'a> {
         });
         self.take_one_of(&[quote]).ok_or(LineError::UnclosedQuote)?;
 
-        // Docker Compose takes a word here for a name without a value, and so drops it.
         let is_separated = self.rest.starts_with(is_blank);
         self.skip_blanks();
         if self.is_at_line_end() || self.rest.starts_with('#') {
             return Ok(text);
         }
 
+        // Another `NAME=VALUE` may follow on the same line.
         let next = self.rest.trim_start_matches(|c| !"=\n".contains(c));
         if is_separated && next.starts_with('=') {
             return Ok(text);
         }
+
+        // Docker Compose takes other text for a name without a value, and so drops it.
         Err(LineError::TextAfterQuote)
     }
 }

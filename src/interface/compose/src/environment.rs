@@ -60,6 +60,8 @@ pub fn resolve(
         }
     }
 
+    // A name without a value takes it from the deploy's variables. For `docker stack deploy`, an
+    // empty value is inherited too, but only from the process.
     let keeps_empty = context.dialect.has(Rule::ReadsEnvironmentLikeCompose);
     for (name, value) in &mut variables {
         let inherited = match value.as_deref() {
@@ -95,6 +97,8 @@ fn read_env_file(
         Some(format) if format == "raw" => true,
         Some(format) => return Err(entry.error(KeyError::EnvFileFormat(format))),
     };
+
+    // The file's values can use the deploy's variables, and else the service's `environment`.
     let outer = |name: &str| {
         let in_service = || Some(Definition::complete(own.get(name)?.as_ref()?));
         context.variables.peek(name).or_else(in_service)
@@ -192,6 +196,7 @@ pub fn lines(
             );
         }
 
+        // Swarm expands `{{` as a Go template, so a literal one is written as a template's string.
         if context.dialect.has(Rule::KeepsBraces) && !uses_task_fields(&value) {
             value = value.replace("{{", r#"{{"{{"}}"#);
         }

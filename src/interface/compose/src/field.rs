@@ -294,13 +294,16 @@ impl<'a> Field<'a> {
 
 /// Parses a duration such as `1w2d3h` to nanoseconds.
 fn long_duration(text: &str) -> Option<u64> {
-    let (end, hours) = match (text.find('w'), text.find('d')) {
+    // `Nanos` has no weeks or days. The first number is parsed as hours, and then multiplied.
+    let (end, hours_per_unit) = match (text.find('w'), text.find('d')) {
         (Some(end), _) => (end, 7 * 24),
         (None, Some(end)) => (end, 24),
         (None, None) => return text.parse().ok().map(|Nanos(nanos)| nanos),
     };
 
     let number = &text[..end];
+
+    // The text before the unit must be one number, and not a duration such as `1m2`.
     number.parse::<f64>().ok()?;
     let Nanos(as_hours) = format!("{number}h").parse().ok()?;
 
@@ -309,7 +312,7 @@ fn long_duration(text: &str) -> Option<u64> {
         rest if rest.matches(['w', 'd']).count() > 1 => return None,
         rest => long_duration(rest)?,
     };
-    as_hours.checked_mul(hours)?.checked_add(rest)
+    as_hours.checked_mul(hours_per_unit)?.checked_add(rest)
 }
 
 /// Rewrites a quantity such as `1/2`, `+1g` or `1e3k` with a plain decimal number before the unit.

@@ -1,4 +1,5 @@
-//! The check of a file's keys against the table of their fates.
+//! The check of a file's keys against the table of their fates: whether a deploy applies, ignores
+//! or refuses each key.
 //!
 //! Invariant: every key of Docker Compose's schema has a row in [`table`], or lies below a key that
 //! is not applied. The conversion therefore reads only the keys that it applies.
@@ -125,6 +126,7 @@ pub fn check(field: &Field<'_>, place: &str, context: &Context<'_>, report: &mut
 
     for (key, child) in field.entries().unwrap_or_default() {
         let Some(section) = Section::at(place) else {
+            // The user chooses the keys here, such as the names of services.
             check(&child, &place_of(place, "*"), context, report);
             continue;
         };

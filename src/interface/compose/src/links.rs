@@ -30,9 +30,23 @@ pub fn apply(
 ) -> Result<(), ComposeError> {
     let links = parse(section, services)?;
 
-    // The engine's bridge ends at its node, so linked services on it get a cluster network.
-    let mut on_bridge = Vec::new();
+    move_off_bridge(&links, services, networks, context)?;
+
     for link in &links {
+        add_alias(link, services, networks)?;
+    }
+    Ok(())
+}
+
+/// Moves linked services from the engine's bridge, which ends at its node, to a cluster network.
+fn move_off_bridge(
+    links: &[Link<'_>],
+    services: &mut [Service],
+    networks: &mut Vec<Network>,
+    context: &Context<'_>,
+) -> Result<(), ComposeError> {
+    let mut on_bridge = Vec::new();
+    for link in links {
         let ends = [link.source, link.target];
         if ends
             .iter()
@@ -50,10 +64,6 @@ pub fn apply(
             }]);
         }
         networks.push(network);
-    }
-
-    for link in &links {
-        add_alias(link, services, networks)?;
     }
     Ok(())
 }
@@ -97,7 +107,8 @@ fn add_alias(
         .filter(|network| is_on(&services[link.source], &network.name))
         .filter(|network| is_on(target, &network.name));
 
-    // Other stacks should not see the alias. As in Docker, a link needs a shared network.
+    // Prefer a network that the project creates, because other stacks could see the alias on an
+    // external one. As in Docker, a link without a shared network has no effect.
     let Some(network) = shared.min_by_key(|network| network.create.is_none()) else {
         return Ok(());
     };

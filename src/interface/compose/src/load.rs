@@ -1,4 +1,7 @@
 //! The steps of loading a stack, from the files to the checked and ordered services.
+//!
+//! A *project* is read by `peer deploy`, with the rules of Docker Compose. A *stack* is read by
+//! `peer stack deploy`, with those of `docker stack deploy`. [`Rule`] lists the differences.
 
 use crate::build::{self, Build};
 use crate::context::{Context, LoadReport, clean};
@@ -159,6 +162,7 @@ fn load_as(dialect: Dialect, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
     }
     let mut stack = converted?;
 
+    // `applied` lists the keys that `docker stack deploy` would ignore, for a warning.
     if !dialect.has(Rule::WarnsAboutDockerStack) {
         report.applied.clear();
     }
@@ -278,6 +282,7 @@ fn check_variables(
         service.optional("profiles", unset::check)?;
     }
 
+    // Only the first use of each variable is reported.
     let mut names = BTreeSet::new();
     let mut errors = Vec::new();
     for error in unset::find(&Field::new("", &deployed_part(merged, profiles, context)?)) {

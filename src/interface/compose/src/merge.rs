@@ -3,6 +3,9 @@
 //! Docker's rules differ from those of Docker Compose, and some of them lose settings. For example,
 //! `false` does not override `true`. Such a loss is an error if it would open a network or keep
 //! the value of a variable, and otherwise causes a warning.
+//!
+//! A *zero* value is one that Go cannot distinguish from an absent one, such as `false`, `0` or
+//! `""`. See [`is_zero`].
 
 use crate::context::{Context, LoadReport};
 use crate::document::{LIST_OR_MAP_KEYS, list_to_mapping};
@@ -209,7 +212,8 @@ fn identify(entry: &Field<'_>, key: &str) -> Option<Vec<(String, Value)>> {
     Some(vec![(identity, entry.value.clone())])
 }
 
-/// Merges the values of `key`, a key of a service or of one of its sections.
+/// Merges the values of `key`, a key of a service or of one of its sections. An empty `key` selects
+/// no rule for a specific key.
 fn merge_value(
     earlier: &mut Value,
     mut later: Value,

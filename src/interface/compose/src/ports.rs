@@ -258,7 +258,8 @@ impl PublishFlag {
 
 /// Returns the ports of one entry, and the address that it names.
 pub fn parse(entry: &Field<'_>) -> Result<(Vec<Port>, Option<IpAddr>), ComposeError> {
-    // The long form of the flag has no ranges, so the short form expands one.
+    // The parser of `--publish` accepts no range in `published=`. Such a range is parsed alone, as
+    // a range of targets, and the rest of the entry is then copied for each of its numbers.
     let range = entry.non_empty("published")?;
     let Some(range) = range.filter(|published| published.contains('-')) else {
         return parse_as_flag(entry);
@@ -281,6 +282,7 @@ pub fn parse(entry: &Field<'_>) -> Result<(Vec<Port>, Option<IpAddr>), ComposeEr
     Ok((ports, address))
 }
 
+/// Like [`parse`], for an entry that the parser of `--publish` accepts after a rewrite.
 fn parse_as_flag(entry: &Field<'_>) -> Result<(Vec<Port>, Option<IpAddr>), ComposeError> {
     let flag = if entry.value.is_object() {
         PublishFlag::from_long_syntax(entry)?

@@ -51,7 +51,8 @@ pub fn find_files(dir: &Path) -> Option<DefaultFiles> {
     })
 }
 
-/// Returns the files that the process's variables select in place of `.env`, if they do.
+/// Returns the files that the process's variables select in place of `.env`. The list is empty if
+/// they only disable `.env`, and `None` if `.env` applies.
 pub fn selected_env_files(variables: &Environment) -> Option<Vec<PathBuf>> {
     let names = variables
         .of_process("COMPOSE_ENV_FILES")
@@ -162,6 +163,7 @@ pub fn add_implied_dependencies(service: &mut Value) {
     };
     let name_of = |entry: &str| entry.split(':').next().unwrap_or_default().to_owned();
 
+    // The name of each dependency, and its option `restart`.
     let mut implied = Vec::new();
     for link in texts("links") {
         implied.push((name_of(&link), true));

@@ -55,6 +55,7 @@ pub fn project(mut merged: Value, profiles: &[String], context: &Context<'_>) ->
     project
 }
 
+/// Adds the default network, and the defaults of the service's build and pre-start steps.
 fn add_defaults(service: &mut Value, context: &Context<'_>) {
     let has_networks = service["networks"]
         .as_object()
@@ -143,6 +144,7 @@ fn has_free_keys(path: &[&str]) -> bool {
         )
 }
 
+/// Returns true for a mapping whose keys name objects. An entry counts even without a value.
 fn has_names_as_keys(path: &[&str]) -> bool {
     matches!(
         path,
@@ -150,13 +152,15 @@ fn has_names_as_keys(path: &[&str]) -> bool {
     )
 }
 
+/// Returns false for an empty value, an extension, and a file whose content is already inlined.
 fn is_printed(key: &str, value: &Value) -> bool {
     let is_inlined = key == "env_file" || key == "label_file";
     let is_empty = value.is_null() || (key == "environment" && *value == json!({}));
     !is_inlined && !is_empty && !key.starts_with("x-")
 }
 
-/// Returns the long syntax of a value, or `None` if it has no other syntax or is invalid.
+/// Returns the long syntax of a value, or `None` if it has no other syntax or is invalid. The keys
+/// in `path` lead to the value, as in `["services", "web", "ports"]`.
 fn long_syntax(field: &Field<'_>, path: &[&str]) -> Option<Value> {
     if has_free_keys(path) {
         let keeps_null = matches!(path, [.., "environment" | "ssh"]);
@@ -339,7 +343,8 @@ fn hosts(field: &Field<'_>) -> Option<Value> {
     Some(json!(entries))
 }
 
-/// Removes the marks of unset variables and doubles each `$`, so that the result is a Compose file with the same meaning.
+/// Removes the marks of unset variables and doubles each `$`, so that the result is a Compose file
+/// with the same meaning.
 fn escape_dollars(value: &mut Value) {
     match value {
         Value::String(text) => *text = unset::unmarked(text).replace('$', "$$"),

@@ -150,7 +150,8 @@ fn normalize_hosts(value: &mut Value) {
     *value = json!(entries);
 }
 
-/// Puts each item in the place of the first one with the same identity.
+/// Keeps one item for each identity: the last one, at the position of the first one. Invalid items
+/// are kept.
 fn remove_replaced(items: &mut Vec<Value>, identity: Identity) {
     if identity == Identity::Port {
         split_overlapping_ranges(items);

@@ -1,4 +1,7 @@
 //! Conversion of top-level volumes and of a service's volume, bind and tmpfs mounts.
+//!
+//! A *project* is read by `peer deploy`, with the rules of Docker Compose. A *stack* is read by
+//! `peer stack deploy`, with those of `docker stack deploy`. [`Rule`] lists the differences.
 
 mod inherited;
 
@@ -78,7 +81,7 @@ pub fn external_names(
     let mounts = containers.flat_map(|container| container.mounts.iter().flatten());
     let sources = BTreeSet::from_iter(mounts.filter_map(|mount| mount.source.as_ref()));
 
-    // Every other volume has the label of its stack.
+    // Only an external volume lacks labels. Every other one has the label of its stack.
     volumes
         .values()
         .filter(|volume| volume.labels.is_none() && sources.contains(&volume.name))
@@ -159,7 +162,7 @@ fn mount(
         ("bind", Some(path)) => {
             mount.source = Some(bind_source(path, context));
 
-            // Only a project's paths are relabelled.
+            // A stack ignores the SELinux options `z` and `Z`.
             if !context.dialect.has(Rule::MountsLikeCompose) && selinux_option(field).is_some() {
                 report.warn(
                     &field.path,

@@ -3,6 +3,9 @@
 //! The docker CLI uses go-yaml v3, whose scalars follow neither YAML 1.1 nor 1.2: `0400` is octal
 //! and `2024-01-02` is a timestamp, but `yes` is a string. These values end up in containers'
 //! environments, so this module resolves them itself and uses a library only for the syntax.
+//!
+//! The module also expands aliases within limits on size and depth, records the places of custom
+//! tags such as `!reset`, and repairs the syntax errors that go-yaml tolerates.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -87,6 +90,7 @@ impl CustomTag {
         for step in &self.path {
             match (previous, step) {
                 (_, Step::Key(key)) => keys.push(key.as_str()),
+                // `<<` and the items of its list add no level: their keys join the mapping.
                 (_, Step::Merge) | (Step::Merge, Step::Item) => {}
                 (_, Step::Item) => return None,
             }
@@ -281,7 +285,8 @@ impl<'a> Reader<'a> {
         YamlError::new(self.position, reason)
     }
 
-    /// Accounts for a new value whose innermost collection is at `depth`.
+    /// Counts the memory of a new value whose innermost collection is at `depth`. Fails if the size
+    /// or the depth exceeds its limit.
     fn reserve(&mut self, bytes: usize, depth: usize) -> Result<(), YamlError> {
         self.bytes += bytes;
         if self.bytes > MAX_EXPANDED_BYTES {
@@ -336,13 +341,14 @@ impl<'a> Reader<'a> {
             is_reset: tags.first().is_some_and(is_own_reset),
         };
 
-        // The copy that is kept for aliases counts against the limit too.
         if let Some(id) = anchor {
+            // An alias repeats the tags at another place, so their paths must start at this value.
             let mut tags = tags.to_vec();
             for tag in &mut tags {
                 tag.path.drain(..self.path.len());
             }
 
+            // The copy that is kept for aliases counts against the limit too.
             self.reserve(node.bytes, depth)?;
             let node = node.clone();
             self.anchors.insert(id, Anchor { node, tags });

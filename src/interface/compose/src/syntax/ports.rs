@@ -1,8 +1,13 @@
 //! Parser for published ports, in Docker's short form (`9000:5000/udp`, `8080-8082:80-82`) and
 //! long form (`published=9000,target=5000`).
 //!
-//! The long form also accepts routing mesh options (`protocol=http,sticky=source`), and the
-//! restrictions of a private port (`listen=127.0.0.1`). Both are stored in a service label.
+//! The long form also accepts routing mesh options (`protocol=http,sticky=source`) and
+//! *restrictions*, which make a port private: `listen` selects the nodes' addresses, and `allow`
+//! the clients. Docker's spec has no field for options or restrictions, so this module also stores
+//! them in service labels.
+//!
+//! A label is keyed by the published port, or by the target if the cluster assigns the number.
+//! Several ports can therefore share one label.
 
 use super::{UnclosedQuote, split_fields};
 use peer_api_types::{PortConfig, Protocol, PublishMode, ServiceSpec, omit_empty};
@@ -319,7 +324,8 @@ impl Port {
         }
     }
 
-    /// Writes the port's `listen` and `allow` to its label. One that it lacks stays as it is.
+    /// Writes the port's `listen` and `allow` to its label. If the port lacks one of them, the
+    /// label keeps its value.
     fn store_access(&self, spec: &mut ServiceSpec) -> Result<(), PortError> {
         let key = self.options_label();
         let mut label = match spec.label(&key).map(PortLabel::parse) {
@@ -395,6 +401,7 @@ pub fn store_restrictions<'a>(
         return Ok(());
     }
 
+    // Each port must now have the restrictions that were requested for it, or else its old ones.
     for entry in spec.ports() {
         let name = entry_name(entry);
         let old = PortAccess::from_labels(&old_labels, entry.published(), entry.target());
