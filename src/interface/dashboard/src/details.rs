@@ -120,6 +120,7 @@ impl ReleaseRecords {
             revisions,
         } = self;
 
+        // `later` starts with the revision that started the release, if that one is retained.
         let started = revisions.iter().position(|view| {
             view.canary
                 .as_ref()
@@ -129,19 +130,20 @@ impl ReleaseRecords {
         let canary = later.first();
 
         // Only the release's own rollout names the stable revision, and a later update replaces it.
-        let release = canary.map(|view| view.revision.id);
+        let release_id = canary.map(|view| view.revision.id);
         let rollout = rollout.filter(|rollout| {
             rollout
                 .canary
                 .as_ref()
-                .is_some_and(|canary| Some(canary.id) == release)
+                .is_some_and(|canary| Some(canary.id) == release_id)
         });
         let stable_id = rollout.as_ref().and_then(|rollout| rollout.from);
         let stable = earlier
             .iter()
             .find(|view| Some(view.revision.id) == stable_id);
 
-        // An update during the release can change the policy.
+        // An update during the release can change the policy, so the thresholds are those of the
+        // rollout's current target.
         let target_id = rollout
             .filter(|rollout| rollout.active_canary().is_some())
             .map(|rollout| rollout.to);

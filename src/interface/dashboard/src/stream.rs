@@ -78,12 +78,16 @@ struct PollState {
 /// The result of one poll of the core.
 struct CoreChanges {
     change_count: u64,
-    /// The changed tasks, if nothing else has changed. `snapshot` then has only them and their
-    /// services.
-    tasks: Option<BTreeSet<TaskId>>,
+    extent: ChangeExtent,
     snapshot: Snapshot,
-    /// Empty if only tasks have changed.
-    runs: Vec<RunSummary>,
+}
+
+/// The part of the state that a poll has copied.
+enum ChangeExtent {
+    /// Only these tasks have changed. The snapshot has only them and their services.
+    Tasks(BTreeSet<TaskId>),
+    /// The snapshot is complete. It comes with the runs of all services.
+    Everything { runs: Vec<RunSummary> },
 }
 
 impl CoreChanges {
@@ -95,27 +99,25 @@ impl CoreChanges {
             return None;
         }
 
-        let tasks = last.and_then(|last| core.query().tasks_changed_since(last));
-        let snapshot = match tasks.clone() {
-            Some(tasks) => {
-                let scope = SnapshotScope {
-                    tasks: true,
-                    ..SnapshotScope::SERVICES
-                };
-                Snapshot::capture_selection(core, scope, Selection::Tasks(tasks))
-            }
-            None => Snapshot::capture(core, SnapshotScope::STATUS),
-        };
-        let runs = match tasks {
-            Some(_) => Vec::new(),
-            None => core.query().run_summaries(),
+        let Some(tasks) = last.and_then(|last| core.query().tasks_changed_since(last)) else {
+            let snapshot = Snapshot::capture(core, SnapshotScope::STATUS);
+            let runs = core.query().run_summaries();
+            return Some(Self {
+                change_count,
+                extent: ChangeExtent::Everything { runs },
+                snapshot,
+            });
         };
 
+        let scope = SnapshotScope {
+            tasks: true,
+            ..SnapshotScope::SERVICES
+        };
+        let snapshot = Snapshot::capture_selection(core, scope, Selection::Tasks(tasks.clone()));
         Some(Self {
             change_count,
-            tasks,
+            extent: ChangeExtent::Tasks(tasks),
             snapshot,
-            runs,
         })
     }
 }
@@ -210,6 +212,8 @@ impl Broadcaster {
     /// Updates `state` and broadcasts the diff to the clients.
     async fn poll_once(&self, state: &mut PollState) -> Result<(), RequestError> {
         state.polls += 1;
+
+        // Without a change count, the poll copies everything. That is the periodic full refresh.
         let last = state
             .change_count
             .filter(|_| state.polls < FULL_REFRESH_POLLS);
@@ -219,14 +223,14 @@ impl Broadcaster {
         };
         state.change_count = Some(changes.change_count);
 
-        let delta = match changes.tasks {
-            Some(tasks) => {
+        let delta = match changes.extent {
+            ChangeExtent::Tasks(tasks) => {
                 let update = DashboardSnapshot::of_tasks(&tasks, &changes.snapshot);
                 state.snapshot.apply(update)
             }
-            None => {
+            ChangeExtent::Everything { runs } => {
                 let mut current = DashboardSnapshot::build(&changes.snapshot, &self.usage.lock());
-                current.add_runs(&changes.runs);
+                current.add_runs(&runs);
 
                 let delta = current.diff(&state.snapshot);
                 state.polls = 0;

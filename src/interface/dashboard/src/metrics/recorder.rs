@@ -3,7 +3,7 @@
 //! All label values are constants in the code, so the number of series is bounded.
 
 use super::scrape::Scrape;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use peer_core::cluster_events::{ClusterEvent, ClusterEventKind};
 use peer_core::io::{Reply, RequestError, RequestId};
 use peer_model::canary::CanaryOutcome;
@@ -93,7 +93,9 @@ impl MetricsRecorder {
 
     /// Starts timing an engine call.
     pub fn start_engine_call(&self, op: OpId, operation: &EngineOp) {
-        lock(&self.calls_in_flight).insert(op, (call_name(operation), Instant::now()));
+        self.calls_in_flight
+            .lock()
+            .insert(op, (call_name(operation), Instant::now()));
     }
 
     /// Records the duration and result of an engine call if `event` completes one.
@@ -101,7 +103,7 @@ impl MetricsRecorder {
         let EngineEvent::Done { op, result } = event else {
             return;
         };
-        let Some((name, since)) = lock(&self.calls_in_flight).remove(op) else {
+        let Some((name, since)) = self.calls_in_flight.lock().remove(op) else {
             return;
         };
 
@@ -119,7 +121,7 @@ impl MetricsRecorder {
 
     /// Starts timing a command.
     pub fn start_request(&self, id: RequestId) {
-        lock(&self.requests_in_flight).insert(id, Instant::now());
+        self.requests_in_flight.lock().insert(id, Instant::now());
     }
 
     /// Records the duration of a command, labelled by its result.
@@ -131,7 +133,7 @@ impl MetricsRecorder {
             Err(RequestError::Queued { .. }) => "queued",
             Err(_) => "refused",
         };
-        let Some(since) = lock(&self.requests_in_flight).remove(&id) else {
+        let Some(since) = self.requests_in_flight.lock().remove(&id) else {
             return;
         };
 
@@ -228,10 +230,6 @@ impl MetricsRecorder {
             self.leader_changes.clone(),
         );
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }
 
 fn call_name(operation: &EngineOp) -> &'static str {
