@@ -2,6 +2,9 @@
 //!
 //! The cluster stores every key before the CA gets it. The next attempt can therefore find an
 //! account whose response was lost, and needs no second external account binding.
+//!
+//! A key is *exposed* if a node that is no longer trusted may have it. The job then requests a new
+//! one with `replaces_key`.
 
 use crate::client::CaClient;
 use crate::error::{Error, Refusal};
@@ -41,9 +44,22 @@ impl AccountUpdate<'_> {
             return self.create().await;
         };
 
-        let Err(error) = self.update_contact(existing).await else {
-            return self.replace_exposed_key(existing, true).await;
-        };
+        match self.update_contact(existing).await {
+            Ok(()) => {
+                let has_new_contact = true;
+                self.replace_exposed_key(existing, has_new_contact).await
+            }
+            Err(error) => self.recover(existing, error).await,
+        }
+    }
+
+    /// Continues after the update of the contact address has failed with `error`. The account may
+    /// have a newer key, the CA may no longer accept the account, or it has refused the address.
+    async fn recover(
+        &self,
+        existing: &AccountCredentials,
+        error: Error,
+    ) -> Result<UpdatedAccount, Error> {
         if error.refusal().is_some_and(Refusal::is_rate_limit) {
             return Err(error);
         }
@@ -67,7 +83,8 @@ impl AccountUpdate<'_> {
         if !self.job.replaces_key {
             return Err(error);
         }
-        self.replace_exposed_key(existing, false).await
+        let has_new_contact = false;
+        self.replace_exposed_key(existing, has_new_contact).await
     }
 
     fn contact(&self) -> String {

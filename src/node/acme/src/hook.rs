@@ -136,6 +136,7 @@ impl DnsRecord {
             () = &mut reading => None,
         };
         let Some(status) = status else {
+            // The hook has closed its standard error before its exit.
             return group.leader.wait().await;
         };
 

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 pub struct JobRunner {
     pub cluster: Arc<dyn Cluster>,
     pub proxies: Arc<Matcher>,
-    /// Cancelled when the job leaves the set, and when the issuer stops.
+    /// Cancelled when the core no longer lists the job, and when the issuer stops.
     pub cancel: CancellationToken,
     /// Cancelled when the issuer stops. A new key, a certificate and a failure with a
     /// `Retry-After` are reported until then.
@@ -39,7 +39,7 @@ impl JobRunner {
             return;
         };
 
-        // The next leader must obey the CA's pause too.
+        // The next leader must obey the CA's pause too, so such a report outlasts the job.
         let until = if has_retry_after(&report) {
             &self.stop
         } else {
@@ -55,7 +55,7 @@ impl JobRunner {
         CaClient::new(server, &self.proxies, self.cancel.clone()).await
     }
 
-    /// Returns the report of a failure.
+    /// Runs an account job, which delivers its own success. Returns the report of a failure.
     async fn run_account(&self, job: &AccountJob) -> Option<AcmeReport> {
         let error = match self.update_account(job).await {
             Ok(()) | Err(Error::Cancelled) => return None,
@@ -98,13 +98,14 @@ impl JobRunner {
         Ok(())
     }
 
-    /// Deactivates a replaced account. The job has left the set by then, which cancels its client.
+    /// Deactivates a replaced account. The core has ended the job by then, which cancels the job's
+    /// client, so this uses a new one.
     async fn deactivate(&self, server: &AcmeServer, old: &AccountCredentials) -> Result<(), Error> {
         let client = CaClient::new(server, &self.proxies, self.stop.clone()).await?;
         account::deactivate(&client, old).await
     }
 
-    /// Returns the report of a failure.
+    /// Runs an order job, which delivers its own certificate. Returns the report of a failure.
     async fn run_order(&self, job: &OrderJob) -> Option<AcmeReport> {
         let client = match self.client(&job.server).await {
             Ok(client) => client,
@@ -144,7 +145,7 @@ impl JobRunner {
         deliver(&*self.cluster, report, &self.stop).await
     }
 
-    /// Returns the report of the window, or of its absence.
+    /// Fetches the CA's renewal window for a certificate. A failure is reported too.
     async fn run_renewal_info(&self, job: &RenewalInfoJob) -> Option<AcmeReport> {
         let result = match self.client(&job.server).await {
             Ok(client) => renewal::run(&client, job).await,

@@ -88,7 +88,8 @@ impl Attempt<'_> {
                 Err(error) => Err(error),
             };
 
-            // After other errors, the CA may have created an order, which counts against a limit.
+            // Only a rejected signature is retried. After any other error, the CA may have created
+            // an order, which counts against a rate limit.
             match opened {
                 Err(error) if error.is_wrong_signature() => {
                     self.pause_or_fail(error, &mut retries).await?;
@@ -195,11 +196,13 @@ impl Attempt<'_> {
         }
     }
 
+    /// Validates the host with HTTP-01, after the delay in which all nodes prepare to respond.
     async fn authorize_by_http(&self, order: &mut Order) -> Result<(), Error> {
         self.sleep_until(self.started + CHALLENGE_DELAY).await?;
         self.validate(order, ChallengeType::Http01).await
     }
 
+    /// Validates the host with DNS-01. `hook` publishes the TXT record, and removes it afterwards.
     async fn authorize_by_dns(&self, order: &mut Order, hook: &str) -> Result<(), Error> {
         let mut retries = 0;
         let value = loop {
@@ -306,7 +309,8 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Polls the order until it has another status. `step` describes what the CA does meanwhile.
+    /// Polls the order until it has another status. `step` completes "the CA has not ..." in the
+    /// error for a timeout.
     async fn wait_while(
         &self,
         order: &mut Order,
@@ -337,8 +341,8 @@ impl Attempt<'_> {
     /// Waits until a failed request may be repeated, and counts that in `retries`. Returns `error`
     /// if the request must not be repeated.
     ///
-    /// A failed attempt would remove a TXT record that the CA is still checking, and may discard
-    /// the key of a certificate that the CA has issued.
+    /// Repeating one request is safer than failing the whole attempt. That would remove a TXT
+    /// record that the CA is still checking, and may discard the key of an issued certificate.
     async fn pause_or_fail(&self, error: Error, retries: &mut usize) -> Result<(), Error> {
         if !error.is_transient() {
             return Err(error);
@@ -379,13 +383,14 @@ impl Attempt<'_> {
 fn may_be_caused_by_replaces(error: &Error) -> bool {
     match error {
         Error::Refused(refusal) => !refusal.is_rate_limit() && !error.is_wrong_signature(),
-        // The CA lacks ARI, or has ignored the field.
+        // The CA lacks renewal information (RFC 9773), or has ignored the field.
         Error::Protocol(_) => true,
         _ => false,
     }
 }
 
-/// Returns the order's status after a request has failed with `error`, if the CA provides it.
+/// Returns the order's status after a request has failed with `error`. Returns `None` if the CA
+/// has requested a pause, or does not provide the status.
 async fn fetch_status(order: &mut Order, error: &Error) -> Option<OrderStatus> {
     if error.retry_after().is_some() {
         return None;
