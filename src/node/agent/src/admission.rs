@@ -1,4 +1,5 @@
-//! The agent's side of a join: a member that knows the leader redirects the node to it.
+//! The agent's side of a join: it checks the token, admits the new node and returns what that node
+//! needs to start. If another node is the leader, the agent redirects the new node there instead.
 
 use peer_core::io::{AdmissionError, BarrierKind, Candidate, ErrorCode, Request, RequestError};
 use peer_core::{Core, ValidToken};
@@ -39,8 +40,8 @@ async fn admit(agent: AgentHandle, attempt: JoinAttempt) -> Result<JoinApproval,
         return Err(JoinRejection::Redirect(leader));
     }
 
-    // The token may have been issued or revoked a moment ago. Checking it here keeps wrong tokens
-    // out of the log.
+    // The token may have been issued or revoked a moment ago, so this node first catches up.
+    // Checking the token before the `Admit` request keeps wrong tokens out of the command log.
     let barrier = Request::Barrier(BarrierKind::Write);
     agent.request(barrier).await.map_err(to_rejection)?;
     let token_check = agent.query(move |core| core.query().check_token(&token, node));
@@ -77,7 +78,8 @@ async fn admit(agent: AgentHandle, attempt: JoinAttempt) -> Result<JoinApproval,
 fn approval(core: &Core, token: ValidToken) -> JoinApproval {
     let query = core.query();
 
-    // The new node accepts no worker before it has received the records.
+    // Only full nodes are listed, because the new node accepts no worker before it has received the
+    // cluster's records.
     let members = query
         .member_table()
         .into_iter()
