@@ -151,7 +151,8 @@ struct StepTimer {
 pub(super) struct RunTimers {
     revision: RevisionId,
     number: u64,
-    /// The number of the client's signals at `last_signal`.
+    /// The number of the client's signals at `last_signal`. A signal shows that the client which
+    /// started the run is still there.
     signals: u64,
     /// When the run times out.
     pub deadline: MonoTime,
@@ -262,7 +263,8 @@ impl SoftState {
         });
 
         for task in records.tasks(TaskFilter::All) {
-            // A new leader does not monitor the tasks of converged services again.
+            // In its first pass, a new leader marks the tasks of converged services as stable, so
+            // that it does not monitor them again.
             if !self.has_observed_tasks {
                 let verdict = records
                     .progress(task.service)
@@ -399,7 +401,11 @@ impl SoftState {
     /// Lets only the task's future failures count against a rollout.
     pub(super) fn forget_failures(&mut self, status: &TaskStatus) {
         if let Some(timers) = self.tasks.get_mut(&status.task) {
-            timers.initial_attempt = status.attempt.saturating_add(status.has_ended().into());
+            timers.initial_attempt = if status.has_ended() {
+                status.attempt.saturating_add(1)
+            } else {
+                status.attempt
+            };
         }
     }
 

@@ -50,6 +50,12 @@ fn is_reapable(
     is_node_removed || is_node_gone || has_exited
 }
 
+/// Returns what is left of [`FAILURE_RETENTION`] for a failed task that was shut down. It uses the
+/// wall clock, so that a new leader does not start the period again.
+fn remaining_failure_retention(task: &Task, now: WallTime) -> Duration {
+    FAILURE_RETENTION.saturating_sub(now.since(task.updated))
+}
+
 impl ServiceReconciler<'_> {
     /// Deletes the stopped tasks of the loaded slots, except for each slot's history.
     pub(super) fn reap(&mut self, soft_state: &SoftState) {
@@ -97,9 +103,17 @@ impl ServiceReconciler<'_> {
 
             let kept_failure = self.latest_failure_of_schedule(&history);
             for entry in history.iter().rev().skip(keep_count) {
-                if Some(entry.id) != kept_failure || self.has_failure_expired(entry.id) {
-                    to_delete.push(entry.id);
+                if Some(entry.id) == kept_failure {
+                    let task = &self.tasks[entry.id];
+                    let slot = task.slot;
+                    let remaining = remaining_failure_retention(task, self.now.wall);
+
+                    self.wake_at(slot, self.now.mono + remaining);
+                    if !remaining.is_zero() {
+                        continue;
+                    }
                 }
+                to_delete.push(entry.id);
             }
         }
 
@@ -118,17 +132,6 @@ impl ServiceReconciler<'_> {
 
         let mut newest_first = history.iter().rev().map(|entry| entry.id);
         newest_first.find(|id| self.phase(*id) != TaskPhase::Complete)
-    }
-
-    /// Returns whether a failed task was shut down [`FAILURE_RETENTION`] ago. If not, sets a timer.
-    /// It uses the wall clock, so that a new leader does not start the period again.
-    fn has_failure_expired(&mut self, id: TaskId) -> bool {
-        let task = &self.tasks[id];
-        let slot = task.slot;
-        let remaining = FAILURE_RETENTION.saturating_sub(self.now.wall.since(task.updated));
-
-        self.wake_at(slot, self.now.mono + remaining);
-        remaining.is_zero()
     }
 
     /// Returns whether the task has completed in a job's current run, or has a grant. Such tasks

@@ -4,7 +4,8 @@
 //! also have replicas that write to one name on several nodes, although the leader refuses a change
 //! that introduces this. Each such slot stays on the node where it last ran.
 //!
-//! A binding lists a service as *separate* if the service has other data under its name.
+//! A *copy* is the data under such a name on one node. The copies are independent of each other. A
+//! binding lists a service as *separate* if the service uses another copy than the bound one.
 //! [`crate::volumes`] defines *claim* and *binding*.
 //!
 //! Invariant: a new binding stops no task that has already written to its own copy.
@@ -85,8 +86,9 @@ impl ServiceReconciler<'_> {
             return false;
         }
 
-        // No binding has placed replicas that run on several nodes. A reader has only come before
-        // the first writer, though, if the volume is still unused.
+        // Replicas that run on several nodes were not placed by a binding, so they have their own
+        // copies. The exception is a volume that is still unused: they are then readers that
+        // started before its first writer.
         let is_unaffected = !binding.is_unused && self.is_spread(claim);
         is_unaffected || self.is_kept_from(task, binding)
     }
@@ -106,6 +108,8 @@ impl ServiceReconciler<'_> {
             .filter(|task| task.desired.is_live() && self.has_run(task))
             .filter_map(|task| task.node)
             .filter(|node| !self.is_down(*node));
+
+        // There are several nodes if any differs from the first.
         let first = nodes.next();
         nodes.any(|node| Some(node) != first)
     }
@@ -134,7 +138,8 @@ impl ServiceReconciler<'_> {
         services
     }
 
-    /// Returns whether the data of `binding` is that of another service, which `task` cannot meet.
+    /// Returns whether the data of `binding` is that of another service, whose constraints keep it
+    /// on other nodes than `task`.
     fn is_kept_from(&self, task: &Task, binding: &VolumeBinding) -> bool {
         // A slot that has used the data waits for its move.
         let mut history = self.tasks.in_slot(task.slot);

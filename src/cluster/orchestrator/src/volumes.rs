@@ -8,7 +8,8 @@
 //! majority of the voters has it. To *release* a volume is to delete its binding. The
 //! [crate's documentation](crate#terms) defines *slot*, *live*, *prepared* and *lost*.
 //!
-//! A service can have other data under a bound name. The binding then lists it as *separate*. See
+//! A service can have data of its own on another node, under the name of a bound volume. The
+//! binding then lists that service as *separate*, and does not apply to it. See
 //! [`crate::unbound_data`].
 //!
 //! # Invariants
@@ -17,7 +18,8 @@
 //!   is. Until then, it has the desired state `Ready`. Only its node knows the volumes of its image,
 //!   so that node waits for their bindings.
 //! - An exclusive writer also waits until the service's earlier tasks on its volumes have ended.
-//! - It keeps its assignment while its node is lost, and resumes when the node returns.
+//! - A task with a bound volume keeps its assignment while its node is lost, and resumes when the
+//!   node returns.
 
 use super::slot_index::Mark;
 use super::soft_state::SoftState;
@@ -166,7 +168,8 @@ impl ServiceReconciler<'_> {
         claims
     }
 
-    /// Returns the claims of a task of this service, even separate ones.
+    /// Returns all claims of a task of this service. Unlike [`Self::claims`], it includes those
+    /// whose binding lists the service as separate.
     pub(super) fn slot_volumes(&self, task: &Task) -> Vec<VolumeClaim> {
         let Some(task_spec) = self.specs.get(&task.revision) else {
             return Vec::new();
@@ -486,12 +489,13 @@ impl ServiceReconciler<'_> {
             .collect();
         for task in &tasks {
             for claim in self.slot_volumes(task) {
-                // The coordinator of a hold relies on the binding's version.
+                // Leave a binding on hold unchanged: the hold's coordinator relies on its version.
                 let binding = records.volume(&claim.name);
                 let Some(binding) = binding.filter(|binding| binding.hold.is_none()) else {
                     continue;
                 };
 
+                // A task on another node may have separate data there.
                 if task.node != Some(binding.node) {
                     if binding.applies_to(service) && self.is_separate(task, &claim, binding) {
                         let separate = &mut self.volumes.edit(binding).separate;
@@ -506,7 +510,8 @@ impl ServiceReconciler<'_> {
                     self.volumes.edit(binding).separate.remove(&service);
                 }
 
-                // The node then reports a missing volume even if it has lost its own record of it.
+                // Record that the volume has been used. From then on, its node reports the volume
+                // if it is missing, even if the node has lost its own record of it.
                 let is_running = self.phase(task.id) == TaskPhase::Running;
                 if binding.is_unused && is_running && self.can_check_data(binding) {
                     self.volumes.edit(binding).is_unused = false;
