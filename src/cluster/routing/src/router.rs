@@ -3,6 +3,9 @@
 //! [`Router`] only computes the table. It is unrelated to the network namespace that the cluster
 //! network calls a router.
 //!
+//! A service's *layout* is the set of its frontends. The *edge* is the proxy that serves HTTP
+//! routes. A port is *private* if it has the option `listen` or `allow`.
+//!
 //! The [crate's documentation](crate#terms) defines *frontend*, *endpoint*, *backend*, *local
 //! target*, *range*, *ingress network*, *liveness*, *split* and *preview port*.
 
@@ -71,6 +74,7 @@ struct IngressClaims {
     claims: BTreeMap<ClaimKey, Claim>,
 }
 
+/// Identifies a claim: one published port of one task that uses an ingress target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct ClaimKey {
     target: IngressTarget,
@@ -78,6 +82,7 @@ struct ClaimKey {
     published_port: u16,
 }
 
+/// The place to which a claim routes its ingress target.
 #[derive(Debug, Clone, Copy)]
 struct Claim {
     /// The container's local address.
@@ -99,7 +104,7 @@ impl IngressClaims {
         self.route(key.target, table);
     }
 
-    /// Routes `target` to the address of its last claim, or removes it if it has none.
+    /// Routes `target` to the address of its last claim in key order, or removes it if it has none.
     fn route(&self, target: IngressTarget, table: &mut RouteTable) {
         table.ingress_targets.remove(&target);
         table.ingress_ranges.remove(&target);
@@ -110,6 +115,8 @@ impl IngressClaims {
             published_port: 0,
         };
         let following = self.claims.range(first..);
+
+        // Each claim overwrites the entries of the claim before it.
         let mut previous_task = None;
         for (key, claim) in following.take_while(|(key, _)| key.target == target) {
             // One task can have several claims, but it must not inherit another task's range.
@@ -519,7 +526,7 @@ impl Endpoint {
 
         let routed = self.own_port(frontend, routed);
         let ingress = match frontend {
-            // Containers can connect to ingress addresses, which would bypass the restrictions.
+            // Containers can connect to ingress addresses, which would bypass `listen` and `allow`.
             Frontend::Port(_) if routed.is_private => None,
             Frontend::Port((protocol, published_port)) => self.ingress_ip.map(|ip| ClaimKey {
                 target: (protocol, SocketAddrV4::new(ip, routed.target)),
@@ -810,7 +817,7 @@ impl Router {
             return;
         };
 
-        // A range can overlap with ports that have a different key.
+        // `publishers` lists a range only under its first port, so look for other overlaps.
         let (_, number) = port;
         if let Some(oldest) = self.oldest_publisher(port, routed.last.unwrap_or(number))
             && oldest != owner
