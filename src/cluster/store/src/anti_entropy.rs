@@ -22,7 +22,7 @@
 //!
 //! A *bucket* is a group of logs that share a hash. A request's *scope* is either all logs or some
 //! buckets. A *gap* is a missing number in a log. A node that receives a request and lacks records
-//! itself sends a *reverse request*.
+//! itself sends a *reverse request*. An *early* record is a pushed record that follows a gap.
 //!
 //! The [crate's documentation](crate#terms) defines *log*, *emptied*, *version vector*, *push*,
 //! *delta*, *tombstone* and *disk rollback*.
@@ -47,6 +47,19 @@ const MAX_LOGS_WITHOUT_BUCKETS: usize = 24;
 enum Page {
     First,
     Later,
+}
+
+/// The result of merging the records of a push.
+#[derive(Default)]
+struct MergedPush {
+    /// The records over which the version vector has advanced.
+    records: Vec<Arc<Record>>,
+    /// Those of `records` that this node has never had.
+    unseen: Vec<Arc<Record>>,
+    /// The logs of `records`.
+    changed_logs: BTreeSet<LogId>,
+    /// This node's version of each log in the push, for the acknowledgement.
+    acked: VersionVector,
 }
 
 impl Store {
@@ -292,17 +305,30 @@ impl Store {
         // The sender has the records that it pushed. If it forwards this node's own writes, it may
         // still lack later ones.
         let mut peer_versions = VersionVector::new();
-        let mut acked = VersionVector::new();
+        for record in &records {
+            let (log, number) = record.position();
+            peer_versions.insert(log, number);
+        }
+
+        let merged = self.merge_consecutive(from, records, now);
+
+        self.peer_progress.record_ack(from, &peer_versions);
+        self.commit(&merged.records, merged.changed_logs);
+        let versions = merged.acked;
+        self.send(from, Message::PushAck { versions });
+        merged.unseen
+    }
+
+    /// Merges each of `records` that directly follows this node's version of its log, and buffers
+    /// those that follow a gap. `records` must be sorted by position.
+    fn merge_consecutive(&mut self, from: NodeId, records: Vec<Record>, now: Now) -> MergedPush {
+        let mut merged = MergedPush::default();
         let mut blocked_logs = BTreeSet::new();
-        let mut changed_logs = BTreeSet::new();
-        let mut new_records = Vec::new();
-        let mut unseen = Vec::new();
 
         for record in records {
             let (log, number) = record.position();
             let known = self.versions.get(log);
-            peer_versions.insert(log, number);
-            acked.insert(log, known);
+            merged.acked.insert(log, known);
             if number <= known || blocked_logs.contains(&log) {
                 continue;
             }
@@ -322,20 +348,17 @@ impl Store {
             // A record of an emptied log is not new. Nodes would otherwise relay it forever.
             let record = (self.allocator)(record);
             if number > self.versions.highest_ever(log) {
-                unseen.push(record.clone());
+                merged.unseen.push(record.clone());
             }
 
             self.versions.set(log, number);
-            changed_logs.insert(log);
-            acked.insert(log, number);
+            merged.changed_logs.insert(log);
+            merged.acked.insert(log, number);
             self.merge(&record);
-            new_records.push(record);
+            merged.records.push(record);
         }
 
-        self.peer_progress.record_ack(from, &peer_versions);
-        self.commit(&new_records, changed_logs);
-        self.send(from, Message::PushAck { versions: acked });
-        unseen
+        merged
     }
 
     /// Starts anti-entropy for all logs after a gap in one log. A missing record may have been
@@ -379,7 +402,8 @@ impl Store {
         self.peer_progress.set_voters(voters);
     }
 
-    /// Builds one page of the records in `scope` that are above `peer_versions`.
+    /// Builds one page of the records in `scope` that are above `peer_versions`. For each log, the
+    /// page covers the numbers after its `base`, up to and including its `up_to`.
     fn build_delta_page(
         &self,
         nonce: u64,

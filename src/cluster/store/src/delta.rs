@@ -119,7 +119,7 @@ struct DeltaCheck {
     contiguous_logs: BTreeSet<LogId>,
     /// True if this node has had every version in the delta's base.
     has_whole_base: bool,
-    /// The new records that are rejected because of their timestamp.
+    /// The new records that are refused because of their timestamp.
     too_far_ahead: BTreeSet<Position>,
 }
 
@@ -127,7 +127,7 @@ impl DeltaCheck {
     /// Returns true if every number that the delta skips belongs to a record whose successor this
     /// node has or accepts.
     ///
-    /// A rejected record may have superseded a record of any log, and that record is then neither
+    /// A refused record may have superseded a record of any log, and that record is then neither
     /// in the delta nor stored here. In that case, only consecutive numbers may be merged.
     fn is_gap_free(&self) -> bool {
         self.has_whole_base && self.too_far_ahead.is_empty()
@@ -153,7 +153,7 @@ impl Store {
     ///
     /// Returns true if the complete delta was merged, so that this node has everything that `from`
     /// has. Records that `from` itself wrote with a timestamp too far ahead are an exception: they
-    /// are rejected, but the result is still true. If such a record has another author, then `from`
+    /// are refused, but the result is still true. If such a record has another author, then `from`
     /// accepted it, which indicates that the local clock is wrong. The result is then false.
     pub fn handle_delta(&mut self, from: NodeId, page: Delta, now: Now) -> bool {
         self.detect_disk_rollback(&page.up_to);
@@ -235,8 +235,8 @@ impl Store {
             return;
         }
 
-        // The next page omits what is stored or buffered. A snapshot must also contain the records
-        // that this node has stored.
+        // The next page omits what is stored or buffered. A snapshot must be complete, so its next
+        // page omits only what is buffered.
         if !self.is_snapshot(partial.from, partial.combined.nonce) {
             partial.received = self.versions.in_scope(&partial.combined.scope);
         }
@@ -276,6 +276,8 @@ impl Store {
         if !check.has_whole_base || merged.has_skipped {
             return false;
         }
+
+        // Records that are too far ahead leave the delta complete only if `from` wrote them all.
         check
             .too_far_ahead
             .iter()
@@ -284,9 +286,10 @@ impl Store {
 
     /// Determines what can be merged, and reports the records that are too far ahead.
     fn check_delta(&mut self, delta: &Delta, now: Now) -> DeltaCheck {
-        // This node lacks a log's base if the log was emptied, or if a previous generation sent the
-        // request and the disk was then restored from a snapshot. A log has no base if the
-        // requester already had all of it.
+        // `has_base` is false in two cases. The delta lists no base for a log that the requester
+        // already had completely. Or this node lacks the listed base, because the log was emptied,
+        // or because a previous generation sent the request and the disk was then restored from a
+        // snapshot.
         let has_base = |log: &LogId| {
             let start = delta.base.get(log);
             start.is_some_and(|start| self.versions.highest_ever(*log) >= *start)
@@ -326,6 +329,7 @@ impl Store {
                 continue;
             }
 
+            // If the delta may hide a gap, merge only consecutive numbers of each log.
             if !check.is_gap_free() {
                 let reached = result.reached.entry(log).or_insert(known);
                 if check.too_far_ahead.contains(&(log, number)) {
@@ -413,7 +417,7 @@ impl Store {
             let was_emptied = known < number && number <= self.versions.highest_ever(log);
 
             // The log was received completely, but its records are all superseded here. It never
-            // appears in the version vector, and the sender may be rejecting the records that
+            // appears in the version vector, and the sender may be refusing the records that
             // superseded it.
             let is_superseded =
                 known == 0 && check.is_gap_free() && check.contiguous_logs.contains(&log);

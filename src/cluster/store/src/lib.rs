@@ -36,6 +36,8 @@
 //!   version vectors. A **delta** has the records that one node lacks, and is sent in **pages**.
 //! - The **voters** elect the leader. A **full node** has all rights, and a **worker** may only run
 //!   tasks.
+//! - A received record is **rejected** for good if it is invalid. It is **refused** if it cannot be
+//!   accepted yet, and is then sent again. [`Output::Rejected`] reports both.
 //! - A **disk rollback** is the restore of a node's disk to an earlier state, such as a snapshot of
 //!   its machine. It is unrelated to a [`Snapshot`] of the records.
 
@@ -576,7 +578,7 @@ impl Store {
         self.insert_if_newer(record)
     }
 
-    /// Returns true, and reports the rejection, if the record's timestamp is too far ahead of the
+    /// Returns true, and reports the refusal, if the record's timestamp is too far ahead of the
     /// local clock.
     ///
     /// The version vector advances past an invalid record, but not past this one, because the local

@@ -92,7 +92,8 @@ impl Store {
         let delta = self.reassemble_delta(from, page, now.mono)?;
         self.snapshot_request = None;
 
-        // A last page whose earlier pages were dropped has a base.
+        // A whole snapshot starts every log at 0. A higher base means that this is a last page
+        // whose earlier pages were dropped.
         if delta.base.values().any(|start| *start > 0) {
             return None;
         }
@@ -131,6 +132,7 @@ impl Store {
                 continue;
             }
 
+            // Each number after `shared` that has no current record was superseded.
             let current = self.by_log.range((log, shared + 1)..=(log, last)).count();
             if current < (last - shared) as usize {
                 logs.insert(log);
