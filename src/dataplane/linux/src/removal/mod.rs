@@ -10,6 +10,9 @@
 //! [`RemovalTracker`] makes both decisions for the routing mesh and for the router. It reads no
 //! clock and performs no I/O. Each of the two has its own poller, which dumps the entries, deletes
 //! those that the tracker returns, and sends the reports.
+//!
+//! A *backend* is an address to which the rules forward connections. A *dump* is one listing of the
+//! conntrack entries. It is *atomic* if it cannot have missed an entry.
 
 #[cfg(test)]
 mod tests;
