@@ -377,6 +377,7 @@ where
             return Poll::Ready(write_failure.map_or(Ok(()), |kind| Err(kind.into())));
         }
 
+        // Only a failed or a half-closed connection has a time limit.
         let has_read_error = to_replica.read_error.is_some() || to_client.read_error.is_some();
         let limit = if has_read_error || write_failure.is_some() {
             ABORT_TIMEOUT

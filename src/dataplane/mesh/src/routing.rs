@@ -46,11 +46,13 @@ pub struct RoutingState {
     /// The table in `inner`, for readers that track no connection. A request thus takes the lock
     /// only to select its replica and to release it.
     table: ArcSwap<RouteTable>,
+    /// The HTTP routes of `table`.
     routes: ArcSwap<ActiveRoutes>,
     certificates: ArcSwap<CertificateTable>,
     table_changed: Notify,
     /// Every connection waits for this, so it is separate from the frequent `table_changed`.
     access_changed: Notify,
+    /// See [`RoutingState::withdrawal`].
     withdrawal: CancellationToken,
 }
 
@@ -72,7 +74,8 @@ struct Inner {
     replicas: BTreeMap<(Frontend, TaskId), ReplicaStats>,
     /// Ports that cannot be bound on this node, with the error.
     blocked: BTreeMap<Port, String>,
-    /// The addresses on which another program listens, for the ports that are open on the others.
+    /// The addresses at which another program listens on a port that the mesh has bound on the
+    /// remaining addresses.
     taken: BTreeSet<(Port, IpAddr)>,
     /// The private ports whose `listen` matches no address of this node.
     unmatched: BTreeSet<Port>,
@@ -177,7 +180,8 @@ impl RoutingState {
         let earlier_connects = std::mem::replace(&mut inner.connects, connects);
         drop(inner);
 
-        // A request that finds a new route can thus select its backends at once.
+        // The HTTP routes change after the table, so that a request that finds a new route can
+        // select its backends at once.
         if let Some(routes) = self.routes().updated(&table) {
             self.routes.store(Arc::new(routes));
         }
@@ -203,7 +207,7 @@ impl RoutingState {
     /// Completes when the node of a remote `backend` is considered down. Never completes for a
     /// local backend.
     pub async fn wait_for_node_down(&self, backend: &Backend) {
-        // A subscription takes a lock that all requests share.
+        // Do not subscribe for a local backend: that takes a lock which all requests share.
         if matches!(backend.address, BackendAddress::Local(_)) {
             return std::future::pending().await;
         }

@@ -98,7 +98,8 @@ impl TaskCounters {
         }
     }
 
-    /// Counts an attempt to connect on a plain TCP port.
+    /// Counts an attempt to connect on a plain TCP port. `error` is `None` if it has succeeded. A
+    /// failure counts only if the task caused it.
     pub fn record_connection(&self, error: Option<&io::Error>) {
         let counter = match error {
             None => &self.accepted_connections,
@@ -226,6 +227,7 @@ impl Attempt {
 
         let has_headers = pending.latency.is_some();
         let outcome = match pending.upload_status() {
+            // The client's body caused the failure.
             UploadStatus::Incomplete | UploadStatus::TooLarge => {
                 self.discard();
                 return;
@@ -263,6 +265,8 @@ impl Attempt {
 }
 
 impl PendingAttempt {
+    /// Returns the time for which the task has delayed the response's headers. The time up to the
+    /// client's last delay of its body does not count.
     fn latency(&self) -> Duration {
         self.latency.unwrap_or_else(|| match self.upload_status() {
             UploadStatus::Undelayed => self.started.elapsed(),

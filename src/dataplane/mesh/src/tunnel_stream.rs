@@ -152,7 +152,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for TunnelStream<S> {
         while buf.remaining() > 0 && !this.has_read_end {
             match this.poll_read_part(cx, buf) {
                 Poll::Ready(Ok(())) => {}
-                // The bytes come first. After a failure, the next read fails again.
+                // Return the bytes that were read before the wait or the failure. After a failure,
+                // the next read fails again.
                 _ if buf.filled().len() > before => break,
                 polled => return polled,
             }
@@ -202,6 +203,7 @@ impl<S: Carrier> TunnelStream<S> {
         let count = ready!(self.carrier.poll_write_owned(cx, chunk))?;
 
         let accepted = count.saturating_sub(HEADER_BYTES);
+        // `count` is at least 1, so at most the header's second byte is left.
         self.unsent_header_byte = header.get(count).copied();
         self.unsent_bytes = data.len() - accepted;
         Poll::Ready(Ok(accepted))
@@ -228,6 +230,7 @@ impl<S: Carrier> AsyncWrite for TunnelStream<S> {
             }
         }
 
+        // Continue the chunk that was started: first the rest of its header, and then its data.
         if let Some(byte) = this.unsent_header_byte {
             ready!(Pin::new(&mut this.carrier).poll_write(cx, &[byte]))?;
             this.unsent_header_byte = None;

@@ -328,6 +328,16 @@ pub async fn serve(
     }
 }
 
+/// The result of [`PortProxy::enqueue`].
+enum EnqueueResult {
+    /// The datagram is in the queue of its flow.
+    Queued,
+    /// A limit on queued data was reached.
+    Dropped,
+    /// The client has no live flow. The caller can start one with this datagram.
+    NoFlow(QueuedDatagram),
+}
+
 /// The flows of one published port. Each flow has a task, and a queue of datagrams for it.
 struct PortProxy {
     listener: Arc<Listener>,
@@ -358,7 +368,7 @@ impl PortProxy {
             let (datagram, more) = rest.split_at(meta.stride.min(rest.len()));
             rest = more;
 
-            if let Some(first_of_flow) = self.enqueue(key, datagram) {
+            if let EnqueueResult::NoFlow(first_of_flow) = self.enqueue(key, datagram) {
                 let local = self.listener.destination(key);
                 if !self
                     .context
@@ -381,17 +391,19 @@ impl PortProxy {
         }
     }
 
-    /// Queues `datagram` for its flow, or drops it if a limit on queued data is reached. Returns
-    /// `None` in both cases. If it has no live flow, returns it so that the caller can start one.
-    fn enqueue(&self, key: FlowKey, datagram: &[u8]) -> Option<QueuedDatagram> {
-        let queued = self.limits.reserve(datagram, &self.queued_bytes)?;
+    /// Tries to queue `datagram` for its flow.
+    fn enqueue(&self, key: FlowKey, datagram: &[u8]) -> EnqueueResult {
+        let Some(queued) = self.limits.reserve(datagram, &self.queued_bytes) else {
+            return EnqueueResult::Dropped;
+        };
         let Some(queue) = self.flows.get(&key) else {
-            return Some(queued);
+            return EnqueueResult::NoFlow(queued);
         };
 
         match queue.try_send(queued) {
-            Ok(()) | Err(TrySendError::Full(_)) => None,
-            Err(TrySendError::Closed(queued)) => Some(queued),
+            Ok(()) => EnqueueResult::Queued,
+            Err(TrySendError::Full(_)) => EnqueueResult::Dropped,
+            Err(TrySendError::Closed(queued)) => EnqueueResult::NoFlow(queued),
         }
     }
 

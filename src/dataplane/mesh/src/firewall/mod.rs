@@ -7,6 +7,10 @@
 //!   rule set causes no false alarm in `peer doctor`.
 //! - [`Firewall::admitted_sources`] lists a client only if every case accepts it, so the kernel
 //!   data plane forwards nothing that the filter would drop.
+//!
+//! The rules come from `iptables -S` and from `nft -j`. Both formats are evaluated for one packet,
+//! which gives a `Table` of rules that match certainly or possibly. An [`Entrance`] is the place at
+//! which a client's packet reaches the machine.
 
 mod packet;
 mod sources;
@@ -173,7 +177,8 @@ impl Firewall {
         admitted
     }
 
-    /// Returns the port numbers that the rules may treat differently from the preceding number.
+    /// Returns the port numbers that the rules may treat differently from the preceding number. All
+    /// ports from one boundary up to the next thus get the same result.
     pub fn port_boundaries(&self) -> BTreeSet<u16> {
         let mut numbers = Vec::new();
 
@@ -319,7 +324,7 @@ impl Table {
             }
             *steps -= 1;
 
-            let rule = match verdict {
+            let if_matched = match verdict {
                 Verdict::Accept | Verdict::Unknown => Outcomes {
                     accepts: true,
                     returns: false,
@@ -336,9 +341,9 @@ impl Table {
 
             // A packet that returns from a jump continues with the next rule of this chain. One
             // that returns from a goto leaves this chain too, as it does at a `Return` rule.
-            let continues = rule.returns && matches!(verdict, Verdict::Jump(_));
-            outcomes.accepts |= rule.accepts;
-            outcomes.returns |= rule.returns && !continues;
+            let continues = if_matched.returns && matches!(verdict, Verdict::Jump(_));
+            outcomes.accepts |= if_matched.accepts;
+            outcomes.returns |= if_matched.returns && !continues;
 
             // A rule that certainly matches hides the rules after it.
             if *matches == Match::Yes && !continues {
@@ -457,6 +462,9 @@ fn iptables_rule(words: &[&str], packet: Packet<'_>) -> Option<Rule> {
         }
 
         let is_negated = index > 0 && words[index - 1] == "!";
+
+        // A packet at an entrance stands for all clients. A source condition is therefore not
+        // evaluated, but recorded as the clients to which the rule applies.
         if *option == "-s"
             && packet.entrance().is_some()
             && let Some(network) = sources::parse_network(value)
@@ -505,6 +513,7 @@ fn iptables_condition(option: &str, value: &str, packet: Packet<'_>) -> Match {
         ("-d", _) if packet.entrance().is_some() => {
             packet.is_addressed_to(sources::parse_network(value))
         }
+        // The address is unknown, but it is not a loopback address.
         ("-s" | "-d", _) => Match::unless(value.starts_with("127.")),
         _ => Match::Maybe,
     }
@@ -669,6 +678,7 @@ fn nft_rule(
     let mut sources = None;
 
     for (kind, body) in statements.iter().flatten() {
+        // As in `iptables_rule`, a source condition is recorded and not evaluated.
         if kind == "match"
             && packet.entrance().is_some()
             && let Some(is_negated) = is_negated(body)
@@ -804,6 +814,7 @@ fn any_item(right: &Value, test: impl Fn(&Value) -> Match) -> Match {
     }
 }
 
+/// Returns whether the right side of a comparison contains the name `wanted`.
 fn lists_name(right: &Value, wanted: &str) -> Match {
     any_item(right, |item| match item.as_str() {
         // A name that starts with `@` refers to a set, whose elements are not read.

@@ -3,7 +3,8 @@
 //! Invariant: a stream that is dropped without `close_gracefully` is reset, and sends no TLS
 //! `close_notify`. Truncated data therefore never looks complete, even if the agent is killed.
 //!
-//! These are enums and not type parameters, so that the HTTP server is compiled only once.
+//! A *relayed* stream carries a client's connection between a worker and a full node. The kinds of
+//! stream are enum variants and not type parameters, so that the HTTP server is compiled only once.
 
 use super::tls_input::TlsInput;
 use super::usage::ConnectionUsage;
@@ -245,8 +246,8 @@ impl ClientStream {
             return;
         };
 
-        // hyper does not shut down a connection that has timed out between requests. A second
-        // `close_notify` is not sent.
+        // Send `close_notify` here, because hyper does not shut down a connection that has timed
+        // out between requests. If it was sent already, this adds nothing.
         let (raw, session) = stream.get_mut();
         session.send_close_notify();
 
@@ -268,8 +269,8 @@ impl AsyncRead for ClientStream {
             Self::Tls(stream) => &mut **stream,
         };
 
-        // This takes one record. The stream's own `poll_read` continues to receive after it, which
-        // would hide an incomplete message from the estimate.
+        // Take only one TLS record. The stream's own `poll_read` continues to receive after it,
+        // which would hide an incomplete message from the memory estimate in `tls_input`.
         let record = ready!(Pin::new(&mut *stream).poll_fill_buf(cx))?;
         let count = record.len().min(buf.remaining());
         let remaining_bytes = record.len() - count;

@@ -256,6 +256,7 @@ pub async fn serve<H: Handler>(
     }));
     let mut closing = false;
 
+    // Each `break` gives true if a response may be cut off, so that the client must get a reset.
     let may_be_truncated = loop {
         tokio::select! {
             biased;
@@ -398,7 +399,8 @@ struct MonitoredStream {
     is_flush_blocked: bool,
     /// True from a flush that finds unread bytes until a read or a flush that finds none.
     is_read_paused: bool,
-    /// Present once the FIN is sent, if the client may still be sending a body.
+    /// Reads and discards the rest of a body that the client may still be sending. Present only
+    /// once the FIN is sent.
     linger: Option<Linger>,
 }
 
@@ -415,6 +417,7 @@ impl MonitoredStream {
         self.set_read_paused(is_at_end == Poll::Ready(false));
 
         match is_at_end {
+            // The client has sent its FIN.
             Poll::Ready(true) => {
                 self.activity.touch();
                 self.end.record_fin();
@@ -460,6 +463,8 @@ impl MonitoredStream {
 }
 
 impl Drop for MonitoredStream {
+    /// Closes the connection normally, unless the client must see that it has failed. Without
+    /// `close_gracefully`, dropping the stream resets it.
     fn drop(&mut self) {
         let is_truncated = self.activity.truncated.load(Ordering::Relaxed);
         let is_aborted_upgrade = self.end.is_upgraded() && !self.is_shut_down;

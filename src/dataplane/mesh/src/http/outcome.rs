@@ -168,8 +168,8 @@ impl BodyJudge {
         }
     }
 
-    /// Returns true if all announced bytes have arrived. hyper may then drop the body without
-    /// reading its end.
+    /// Returns true if all announced bytes have arrived, and no gRPC status has to follow. hyper
+    /// may then drop the body without reading its end.
     fn has_announced_length(&self, body: &Incoming) -> bool {
         !self.needs_grpc_status && body.size_hint().exact() == Some(0)
     }

@@ -133,7 +133,7 @@ pub enum RequestSender {
     H1 {
         /// Sends requests on the connection.
         sender: http1::SendRequest<RequestBody>,
-        /// Passes the end of the client's connection on.
+        /// Passes the client's FIN or reset on to the replica.
         end: ReplicaEnd,
     },
     /// An h2c connection, shared with other requests of the same client connection.

@@ -16,7 +16,7 @@ pub struct Upload {
     /// Absent after [`Self::take`], and while the upload is dropped.
     body: Option<PrefetchedBody>,
     is_h2: bool,
-    /// True if the rest of the body is discarded when the upload is dropped.
+    /// True if the rest of the body is still read, and thrown away, when the upload is dropped.
     is_discardable: bool,
     /// How many more bytes the body may have.
     remaining_bytes: u64,
@@ -114,6 +114,7 @@ impl Body for Upload {
             };
             this.record(bytes, next);
         } else {
+            // The body has ended or failed. `usage` is present only until the first end.
             let was_open = this.usage.is_some();
             this.record(0, UploadState::Done);
 

@@ -10,6 +10,10 @@
 //!
 //! A transfer only updates counters. [`ConnectionUsage::watch`] reads the clock, and only while
 //! a transfer is waiting.
+//!
+//! A *transfer* is the upload of a request or the download of a response. The [`Pressure`] shows
+//! how full the port's budget is. To *evict* a connection is to reset it. The *edge* is the proxy
+//! for the routes on the HTTP and HTTPS ports.
 
 mod prefetch;
 mod queue;
@@ -171,11 +175,12 @@ impl ConnectionState {
         self.requests.len() + self.queue.len() < MAX_REQUESTS && self.cancels <= MAX_CANCELS
     }
 
+    /// Runs one periodic check: updates the delays and the backlogs, and finds what has timed out.
     fn check(&mut self, now: Instant, pressure: Pressure) -> Findings {
         let mut findings = Findings::default();
 
-        let socket = self.blocked_write.as_mut().map(|write| write.observe(now));
-        if let Some(delay) = socket {
+        let write_delay = self.blocked_write.as_mut().map(|write| write.observe(now));
+        if let Some(delay) = write_delay {
             findings.is_waiting = true;
             if delay.has_timed_out(pressure) {
                 findings.eviction = Some("the client does not read");
@@ -195,8 +200,8 @@ impl ConnectionState {
         }
 
         self.check_head(now, pressure, &mut findings);
-        self.check_buffers(now, pressure, socket, &mut findings);
-        self.check_requests(now, pressure, socket, &mut findings);
+        self.check_buffers(now, pressure, write_delay, &mut findings);
+        self.check_requests(now, pressure, write_delay, &mut findings);
         findings
     }
 
@@ -254,13 +259,13 @@ impl ConnectionState {
         &mut self,
         now: Instant,
         pressure: Pressure,
-        socket: Option<Delay>,
+        write_delay: Option<Delay>,
         findings: &mut Findings,
     ) {
         self.backlog_bytes = 0;
 
         // The proxy may also stop reading while it cannot write.
-        if socket.is_some_and(Delay::is_slow) {
+        if write_delay.is_some_and(Delay::is_slow) {
             self.backlog_bytes = self.buffers.unsent_bytes + self.buffers.unread_bytes;
             return;
         }
@@ -288,12 +293,13 @@ impl ConnectionState {
         stream + self.request_bytes + self.queue.held_bytes() + self.head_bytes + self.window_bytes
     }
 
-    /// Updates the backlog of each request, and resets those that have timed out.
+    /// Updates the backlog of each request, and resets those that have timed out. `write_delay` is
+    /// present while the socket accepts no more bytes.
     fn check_requests(
         &mut self,
         now: Instant,
         pressure: Pressure,
-        socket: Option<Delay>,
+        write_delay: Option<Delay>,
         findings: &mut Findings,
     ) {
         let mut slow_bytes = 0;
@@ -301,7 +307,7 @@ impl ConnectionState {
         self.window_bytes = 0;
 
         for request in self.requests.values_mut() {
-            let download = request.observe_download(now, socket);
+            let download = request.observe_download(now, write_delay);
             let upload = request.observe_upload(now);
             if download.is_some() || upload.is_some() {
                 findings.is_waiting = true;
@@ -386,7 +392,8 @@ impl ConnectionUsage {
     fn charge(&self, state: &mut ConnectionState) {
         let held = state.held_bytes();
 
-        // Otherwise the clients that give up on a hung replica would take all of the connections.
+        // After the client's FIN, nothing is free. Otherwise, the clients that give up on a hung
+        // replica would take all of the connections.
         let charge = if state.after_fin.is_some() {
             held
         } else {
@@ -402,6 +409,7 @@ impl ConnectionUsage {
         let pressure = self.budget.pressure();
         let request_state = RequestState::new(request);
 
+        // `turn` is `None` for a request that starts at once. A queued request must wait for it.
         let (id, turn) = self.update(|state| {
             state.last_request_id += 1;
             state.idle_since = None;

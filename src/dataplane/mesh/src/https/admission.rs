@@ -4,6 +4,10 @@
 //! An eviction ranks all connections, and resets the first few. A request therefore never touches
 //! the shared list, and the cost of a ranking is spread over many new connections.
 //!
+//! The *edge* is this node's proxy on the HTTP and HTTPS ports. A *source* is a client's IPv4
+//! address or IPv6 /64. A connection is *unproductive* if it has been handshaking, idle or slow for
+//! a while.
+//!
 //! Unproductive connections go first. Any other connection can be evicted too, because an attacker
 //! can open whatever a normal client can, such as a WebSocket. See [`Rank`].
 //!
@@ -133,6 +137,8 @@ impl State {
     /// Returns the rank and the id of each connection whose eviction would relieve `shortage`.
     fn rank(&self, shortage: Shortage) -> BinaryHeap<(Rank, u64)> {
         let count = self.connections.len();
+
+        // This many of the newest connections are not ranked.
         let spared = match shortage {
             // Otherwise each new client would evict the previous one.
             Shortage::Connections => count.div_ceil(NEWEST_DIVISOR),

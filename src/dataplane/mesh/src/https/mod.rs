@@ -8,6 +8,9 @@
 //! Invariant: only the peer of a TCP connection can be a trusted proxy. An address from a PROXY
 //! header or from a worker never makes forwarding headers count.
 //!
+//! A *full node* has the cluster's keys, and a *worker* only runs tasks. A *trusted proxy* is a
+//! load balancer in front of the edge, which may report its client's address.
+//!
 //! The [crate's documentation](crate#terms) defines *HTTP-aware*.
 
 mod access_log;
@@ -232,11 +235,14 @@ impl Edge {
         let settings = self.context.routing.table().edge.clone();
         let is_trusted_proxy = identify_client(entrance, &mut stream, info, &settings).await?;
 
-        // A trusted proxy has the connections of many clients.
+        // A trusted proxy has the connections of many clients, so it has no limit per address.
         let client_ip = info.remote_addr.ip();
-        if !settings.is_trusted_proxy(client_ip) && !admission.count_source(client_ip) {
-            self.context.routing.record_client_failure(info.port);
-            return Err(io::Error::other("the address has too many connections"));
+        if !settings.is_trusted_proxy(client_ip) {
+            let is_within_limit = admission.count_source(client_ip);
+            if !is_within_limit {
+                self.context.routing.record_client_failure(info.port);
+                return Err(io::Error::other("the address has too many connections"));
+            }
         }
 
         if entrance == Entrance::Http {
@@ -338,7 +344,7 @@ async fn identify_client(
         set_addresses(info, client);
     }
 
-    // A proxy that sends this header passes on the client's own HTTP headers.
+    // A proxy that sends this header passes on the client's own HTTP headers, so they do not count.
     Ok(false)
 }
 

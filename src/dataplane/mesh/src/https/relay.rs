@@ -5,6 +5,9 @@
 //! another node without a risk of sending them twice.
 //!
 //! When the worker stops, it opens a second stream, which makes the full node close the connection.
+//!
+//! In the copy functions, the *server* is the full node. The *upload* goes from the client to the
+//! server, and the *download* goes back.
 
 use super::end_of_grace;
 use super::proxy_header::ClientAddresses;
@@ -86,7 +89,8 @@ pub async fn connect(
     relays: &BTreeMap<NodeId, SocketAddr>,
     client: ClientAddresses,
 ) -> Option<(RawStream, RelayHandle)> {
-    // A client can resume its session only on the node that has created it.
+    // The client's address selects the first node to try, because a client can resume its TLS
+    // session only on the node that has created it.
     let mut hasher = DefaultHasher::new();
     client.from.ip().hash(&mut hasher);
     let first = (hasher.finish() as usize).checked_rem(relays.len())?;
@@ -138,7 +142,7 @@ pub async fn accept(
     Ok(message)
 }
 
-/// Copies between a client and the full node that serves it and applies the timeouts of HTTP. The
+/// Copies between a client and the full node. The full node applies the timeouts of HTTP. The
 /// caller must run [`ConnectionUsage::watch`], which detects a client that does not read.
 ///
 /// After `stop`, the connection is reset as soon as it is idle. The worker cannot see where a
@@ -181,9 +185,12 @@ impl LastTraffic {
     }
 }
 
-/// Unlike [`crate::copy`], this completes the download normally after the upload has failed. The
-/// full node stops reading when it has sent its last byte, which may be long before the client
-/// receives it.
+/// Runs the upload and the download. A stream ends normally only if everything for it was copied,
+/// and is otherwise reset.
+///
+/// Unlike [`crate::copy`], this completes the download normally after a write to the full node has
+/// failed. The full node stops reading when it has sent its last byte, which may be long before the
+/// client receives it.
 async fn copy_both_ways(
     mut client: RawStream,
     mut server: RawStream,
@@ -217,8 +224,9 @@ async fn copy_both_ways(
                 usage.set_relaying(false);
 
                 match result {
-                    // Closing a socket that still receives bytes would reset it. But a client may
-                    // notice the end of an idle connection only at its next request.
+                    // Wait for the upload, because closing a socket that still receives bytes would
+                    // reset it. The wait is limited, because a client may notice the end of an idle
+                    // connection only at its next request.
                     Ok(()) => {
                         is_uploaded = tokio::select! {
                             result = timeout(STALL_TIMEOUT, upload) => matches!(result, Ok(Ok(()))),
@@ -283,7 +291,7 @@ async fn upload(
     last_traffic: &LastTraffic,
     has_client_failed: &AtomicBool,
 ) -> Result<(), CopyError> {
-    // A replica may take any time to read a body.
+    // A blocked write has no timeout, because a replica may take any time to read a body.
     match copy_one_way(client, server, |_| last_traffic.touch()).await {
         Err(CopyError::Write) => copy_one_way(client, &mut tokio::io::sink(), |_| ()).await,
         Err(CopyError::Read) => Err(CopyError::Read),

@@ -16,6 +16,9 @@
 //! 7. The request is forwarded.
 //!
 //! `OPTIONS *` belongs to the route for the whole host.
+//!
+//! The *edge* is this node's proxy on the HTTP and HTTPS ports. A *trusted proxy* is a load
+//! balancer in front of it whose forwarding headers it accepts.
 
 #[cfg(test)]
 pub mod tests;
@@ -174,6 +177,7 @@ impl EdgeRequest {
         };
         let action = lookup.decide(routing).unwrap_or_else(Action::Refuse);
 
+        // Record whether requests to this route end in a redirect loop or get through.
         if let Some(route) = lookup.route {
             match action {
                 Action::Refuse(Refusal::RedirectLoop) => route.loops().record_loop(sender, started),
@@ -277,7 +281,7 @@ impl<'a, B: Body> Lookup<'a, B> {
         }
 
         match normalize_path(request.uri().path()) {
-            // No interpretation of this path belongs to another route.
+            // Servers disagree about such a path. That is harmless if the host has only one route.
             Err(PathError::AmbiguousDot) if self.routes.has_one_route_for(self.host) => {
                 Ok(Cow::Borrowed("/"))
             }
@@ -323,7 +327,8 @@ impl<'a, B: Body> Lookup<'a, B> {
         let needs_tls = route.http == PlainHttp::Redirect && !self.is_secure();
         match &route.action {
             RouteAction::Redirect(host) => self.redirect(host.as_str(), needs_tls),
-            // An application's own ACME client may have no certificate yet.
+            // A challenge is not redirected, because an application's own ACME client may have no
+            // certificate yet.
             RouteAction::Proxy(_) if needs_tls && token.is_none() => self.redirect_to_https(),
             RouteAction::Proxy(proxy) => self.forward(&active.served, *proxy, &path),
         }
@@ -388,7 +393,8 @@ impl<'a, B: Body> Lookup<'a, B> {
         let uri = self.request.uri();
         let prefix = served.route.path.as_str();
         let replica_path = if prefix == "/" {
-            // No spelling can leave this prefix, and some applications depend on `//` or escapes.
+            // Keep the client's spelling. No path can leave this prefix, and some applications
+            // depend on `//` or escapes.
             uri.path()
         } else if proxy.strip_path {
             let rest = strip_path_prefix(path, prefix).filter(|rest| !rest.is_empty());

@@ -5,6 +5,9 @@
 //!
 //! All certificates share the key of the session tickets. That is safe, because rustls resumes a
 //! session only for the server name for which it was created.
+//!
+//! The *edge* is this node's proxy on the HTTP and HTTPS ports. The *hello* is the client's first
+//! TLS message, which names the host. A *worker* is a node that only runs tasks.
 
 use super::Entrance;
 use crate::http::{ClientStream, RawStream, StreamBuffers, TUNNEL_WINDOW_BYTES};

@@ -6,6 +6,9 @@
 //! agent's listener or the engine's proxy serves it.
 //!
 //! The gate comes before the engine's translation too, so it also covers host-mode ports.
+//!
+//! An *entrance* is an interface and a local address at which packets from other machines arrive.
+//! The *generation* is the kernel's counter of changes to all nftables rules.
 
 use crate::firewall::{self, Entrance, Firewall, Sources, all_sources};
 use peer_linux::tool::ToolError;
@@ -56,7 +59,7 @@ struct Interfaces {
 }
 
 impl Interfaces {
-    /// Lists the interfaces. The gate is closed on one that is missing.
+    /// Lists the interfaces. The gate admits no connection on an interface that is not listed.
     fn list() -> Self {
         let mut interfaces = Self::default();
         let mut names = BTreeSet::new();
@@ -65,6 +68,8 @@ impl Interfaces {
         for interface in if_addrs::get_if_addrs().unwrap_or_default() {
             // An address can have a label, such as `eth0:1`.
             let name = interface.name.split(':').next().unwrap_or_default();
+
+            // These characters have a special meaning in a rule's quoted name.
             if name.contains(['"', '*', '\\']) {
                 continue;
             }
@@ -83,6 +88,7 @@ impl Interfaces {
             }
         }
 
+        // A packet can arrive on one interface for the address of another.
         for name in &names {
             for &address in &addresses {
                 let interface = name.clone();
@@ -102,6 +108,8 @@ impl Gate {
         let mut openings = Vec::new();
         for entrance in &interfaces.entrances {
             for (&protocol, numbers) in &ports.0 {
+                // The firewalls treat all ports of a segment alike, so its first port stands for
+                // all. Segments that admit the same clients share one opening.
                 let mut by_sources: BTreeMap<Sources, RangeInclusiveSet<u16>> = BTreeMap::new();
                 for segment in split(numbers, &boundaries) {
                     let sources =
@@ -130,7 +138,7 @@ impl Gate {
     }
 
     /// Returns the chain's statements. `task_bridges` match the bridges of tasks, including those
-    /// that do not exist yet.
+    /// that do not exist yet. A connection passes the gate at the first `return` that it matches.
     pub fn statements(&self, task_bridges: &[String]) -> Vec<String> {
         // The machine itself and its containers are not outside.
         let mut statements = vec!["fib saddr type local return".to_owned()];
@@ -215,6 +223,7 @@ fn format_set<'a, T: PartialEq + 'a, D: Display>(
 /// The result of reading the firewall.
 #[derive(Default, PartialEq)]
 enum Reading {
+    /// There is no reading.
     #[default]
     Missing,
     /// Neither ufw nor firewalld is active.
@@ -226,8 +235,9 @@ enum Reading {
 #[derive(Default)]
 pub struct FirewallWatch {
     current: Reading,
-    /// The reading before `current`, if that differed. It applies until `current` is confirmed,
-    /// because a reload of ufw removes all rules for a moment.
+    /// The reading before `current`, if that differed, and otherwise [`Reading::Missing`]. It
+    /// applies too until a second reading confirms `current`, because a reload of ufw removes all
+    /// rules for a moment.
     previous: Reading,
     /// The nftables generation of `current`, or `None` if the firewall must be read again.
     generation: Option<u32>,
@@ -265,12 +275,16 @@ impl FirewallWatch {
         };
 
         self.record(reading);
-        if self.previous == Reading::Missing {
+
+        // While a change is unconfirmed, `generation` stays `None`, so the next call reads again.
+        let is_confirmed = self.previous == Reading::Missing;
+        if is_confirmed {
             self.generation = generation;
         }
         Ok(())
     }
 
+    /// Makes `reading` the current one. If it equals that one, it confirms it and ends `previous`.
     fn record(&mut self, reading: Reading) {
         if reading != self.current {
             self.previous = std::mem::replace(&mut self.current, reading);

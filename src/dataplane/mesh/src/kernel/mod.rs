@@ -252,6 +252,8 @@ impl RuleWriter {
             .map_err(SyncError::Nft)
     }
 
+    /// Installs the iptables rule that lets the mesh's traffic pass the engine's filter. Returns
+    /// true if the rule is then in place.
     async fn install_forward_rule(&self) -> Result<bool, SyncError> {
         let lock = self.lock.lock().await;
         if lock.is_none() {

@@ -11,7 +11,8 @@
 //!
 //! The *adopted* rules are those that the previous agent process has left. The *forward rule* is
 //! the iptables rule that lets the mesh's traffic pass the engine's filter. The *generation* is the
-//! kernel's counter of changes to all nftables rules.
+//! kernel's counter of changes to all nftables rules. A *dump* is one listing of conntrack entries.
+//! In a *handover*, a port passes between Swarm and the mesh during a migration.
 //!
 //! The [crate's documentation](crate#terms) defines *route table*, *target*, *deregistered*,
 //! *drain*, *range*, *split*, *direct ports* and *blocked*. A blocked *port* cannot be opened on
@@ -278,6 +279,7 @@ impl Reconciler {
         }
     }
 
+    /// Installs the rules for a new route table, and deletes the entries that it makes obsolete.
     async fn apply_table(&mut self, version: u64, table: Arc<RouteTable>) {
         let previous = std::mem::replace(&mut self.table, table);
         self.version = version;
@@ -293,8 +295,8 @@ impl Reconciler {
         self.install_rules().await;
         self.report_blocked_ports().await;
 
-        // Dead entries lead to containers that have just stopped or nodes that have just gone down.
-        // Stale entries, in contrast, are found by repeated scans.
+        // Delete the *dead* entries: those to containers that have just stopped, or to nodes that
+        // have just gone down. `delete_stale_entries` finds the remaining ones by repeated scans.
         self.cleaner
             .delete_dead(&mut self.netfilter, &previous, &self.table);
 
@@ -427,7 +429,8 @@ impl Reconciler {
         self.report_blocked_ports().await;
     }
 
-    /// Calls [`FirewallWatch::refresh`] if any port is published.
+    /// Calls [`FirewallWatch::refresh`] if any port is published. With `checks_legacy`, it also
+    /// looks for changes by iptables-legacy, which do not show in the generation.
     async fn refresh_firewall(&mut self, checks_legacy: bool) {
         if self.table.ports.is_empty() && self.table.host_mode_ports.is_empty() {
             self.firewall.reset();
@@ -489,11 +492,13 @@ impl Reconciler {
             return false;
         }
 
+        // The table may still lack services, or their replicas.
         let ports = &self.table.ports;
         if ports.is_empty() || ports.values().any(|backends| backends.is_empty()) {
             return true;
         }
 
+        // It may still lack a local container to which other nodes send.
         let mut ingress_ports = adopted.ingress_ports.iter();
         if ingress_ports.any(|port| !self.table.ingress_targets.contains_key(port)) {
             return true;

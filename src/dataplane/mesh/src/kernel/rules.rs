@@ -17,13 +17,15 @@
 //! | Object | Purpose |
 //! |---|---|
 //! | `published`, `published_ports` | Match a new connection to a published port |
-//! | `firewall` | Leave it to the input filter, unless ufw or firewalld certainly accepts it |
+//! | `firewall` | Forward a connection only if ufw or firewalld would certainly accept it |
+//! | `direct_peers`, `direct_ports` | Send a direct peer's connection to a local replica |
 //! | `tcp_PORT`, `udp_PORT` | Select a replica |
 //! | `ingress`, `ingress_ports`, `ingress_targets` | Translate an ingress address |
 //! | `postrouting`, `internal_subnets` | Masquerade where replies would not return otherwise |
 //! | `from_ingress`, `to_ingress`, `drop_forged` | Restrict the interface `peer-ingress` |
 //! | `retry_refused` | Hide a refused connection from the client, which then retries |
 //! | `count_refused`, `count_unfinished` | Count the failures of a canary release |
+//! | `watch_connections`, `judge_connection` | Select the connections for `count_unfinished` |
 //!
 //! A *target* here is the address and port to which a rule translates a connection (DNAT). An
 //! *ingress address* is a replica's address on the ingress network.
@@ -94,7 +96,8 @@ pub struct Rules {
     /// The subnets of local replicas. Traffic that is forwarded back into its own subnet is
     /// masqueraded, so that the replies also pass through this host (hairpin NAT).
     pub hairpin_subnets: BTreeSet<Ipv4Net>,
-    /// The restriction of [`Self::forwarded_ports`], if ufw or firewalld is active.
+    /// Limits [`Self::forwarded_ports`] to the clients that ufw or firewalld admits. `None` if
+    /// neither is active.
     pub gate: Option<Gate>,
 }
 
@@ -213,7 +216,8 @@ fn forwarded_targets(
         return dnat_targets(port, backends, &BTreeSet::new());
     }
 
-    // The kernel has no rendezvous hashing. The only local replica needs none.
+    // `sticky_source` needs rendezvous hashing, which the kernel lacks. The exception is a port
+    // that sends every connection to its single local replica.
     let backends = preferred(backends, options);
     let is_one_local = backends.len() == 1 && backends.iter().all(is_local_backend);
     if options.sticky_source && !(options.prefer_local && is_one_local) {
@@ -513,7 +517,8 @@ impl Rules {
         statements
     }
 
-    /// Returns the statements that leave other programs their traffic within a port or a range.
+    /// Returns the statements that exclude [`Self::host_ports`] from a port or a range, so that
+    /// other programs keep their traffic.
     fn skip_host_ports(&self, port: &Port) -> Vec<String> {
         let (protocol, first) = *port;
         let last = self.ranges.get(port).copied().unwrap_or(first);
@@ -838,6 +843,8 @@ impl Rules {
         const JUDGED: u32 = MARK >> 2;
         let set_judged = format!("ct mark set ct mark | {JUDGED:#x}");
 
+        // Chain `watch_connections` passes each packet of a group's connections to
+        // `judge_connection`, which passes the failures to `count_unfinished`.
         let mut counting = Vec::new();
         let mut watching = vec!["type filter hook prerouting priority mangle + 1".to_owned()];
         watching.push(format!(

@@ -5,9 +5,17 @@
 //! saw a reply. Deleting the entry lets the client's next attempt reach another replica.
 //!
 //! A *target* here is the address and port to which a rule translates a connection. An entry is
-//! *stuck* if its connection makes no progress.
+//! *stuck* if its connection makes no progress. A *dump* is one listing of entries.
 //!
-//! The [crate's documentation](crate#terms) defines *route table*, *flow* and *drain*.
+//! There are three kinds of deletion:
+//!
+//! - [`StaleEntryCleaner::delete_dead`] runs once for each route table. It covers the containers
+//!   that have just stopped and the nodes that have just gone down.
+//! - [`StaleEntryCleaner::delete_stale`] runs repeatedly. It covers the entries of removed targets
+//!   as their connections end, and those that become stuck on a node that is down.
+//! - [`StaleEntryCleaner::delete_private`] covers the ports that have become private.
+//!
+//! The [crate's documentation](crate#terms) defines *route table*, *flow*, *private* and *drain*.
 
 use super::netfilter::Netfilter;
 use super::rules::{self, Rules, Target};
@@ -120,7 +128,8 @@ impl StaleEntryCleaner {
         self.has_stale_udp_flows = false;
         let targets: BTreeSet<Target> = installed.targets().collect();
 
-        // A connection to a node that is down can become stuck at any later time.
+        // Stop scanning for old removed targets, except on a node that is down. A connection to it
+        // can become stuck at any later time.
         let down_ips = self.target_ips_on(down_nodes);
         self.removed_targets.retain(|(_, addr), since| {
             since.elapsed() < REMOVED_TARGET_MAX_AGE || down_ips.contains(addr.ip())
@@ -200,7 +209,8 @@ impl StaleEntryCleaner {
     ) {
         self.private_ports
             .retain(|port| table.access.contains_key(port));
-        if self.private_ports.len() == table.access.len() {
+        let are_all_ports_done = self.private_ports.len() == table.access.len();
+        if are_all_ports_done {
             return;
         }
         let Some(dump) = netfilter.dump(EntryFilter::All) else {

@@ -1,7 +1,7 @@
 //! Status of the kernel data plane, built from the installed rules and the conntrack entries.
 //!
-//! The [crate's documentation](crate#terms) defines *backend*, *target*, *deregistered*, *range*
-//! and *blocked*.
+//! The [crate's documentation](crate#terms) defines *route table*, *backend*, *routable*, *target*,
+//! *deregistered*, *direct ports*, *range* and *blocked*.
 
 use super::rules::{direct_target, dnat_target};
 use super::{BackendsByPort, MeshView};
@@ -20,8 +20,54 @@ struct ConnectionCounts {
     unreplied: u64,
 }
 
+/// How the kernel sends a port's new connections to one backend, and the address under which
+/// conntrack lists them.
+#[derive(Clone, Copy)]
+enum Forwarding {
+    /// A rule sends them to the direct port on the backend's node, which selects the replica.
+    Direct(SocketAddrV4),
+    /// A rule translates them to the backend's own address.
+    Dnat(SocketAddrV4),
+    /// The backend is routable, but is held in reserve because the port prefers local replicas.
+    Standby(SocketAddrV4),
+    /// The backend receives no new connections. Earlier ones may still be open.
+    Draining(SocketAddrV4),
+}
+
+impl Forwarding {
+    /// Returns the case that applies to `backend` of `port`, whose rules have `targets`. Returns
+    /// `None` if the kernel cannot reach the backend.
+    fn of(port: &PortView, backend: &Backend, targets: &BTreeSet<SocketAddrV4>) -> Option<Self> {
+        if is_listed(port, backend.task)
+            && let Some(addr) = direct_target((port.protocol, port.port), backend)
+            && targets.contains(&addr)
+        {
+            return Some(Self::Direct(addr));
+        }
+
+        let addr = dnat_target(backend)?;
+        if targets.contains(&addr) {
+            Some(Self::Dnat(addr))
+        } else if is_standby(port, backend.task) {
+            Some(Self::Standby(addr))
+        } else {
+            Some(Self::Draining(addr))
+        }
+    }
+
+    fn replica_state(self) -> ReplicaState {
+        match self {
+            Self::Direct(_) | Self::Dnat(_) | Self::Standby(_) => ReplicaState::Routable,
+            Self::Draining(_) => ReplicaState::Draining,
+        }
+    }
+}
+
 /// Adds the kernel's state to `view`, which comes from the userspace data plane. Removes
 /// deregistered replicas without connections from `backends_by_port`.
+///
+/// `rules` has the targets of each port's installed rules. `blocked_ranges` has the reason for each
+/// blocked range.
 pub fn merge(
     mut view: MeshView,
     backends_by_port: &mut BackendsByPort,
@@ -52,7 +98,10 @@ pub fn merge(
         }
 
         if let Some(backends) = backends_by_port.get_mut(&key) {
-            merge_replicas(port, backends, targets, &mut counts_by_addr);
+            let unused_tasks = merge_replicas(port, backends, targets, &mut counts_by_addr);
+            for task in unused_tasks {
+                backends.remove(&task);
+            }
         }
     }
 
@@ -71,43 +120,49 @@ fn count_connections(entries: &[ConntrackEntry]) -> BTreeMap<SocketAddrV4, Conne
     counts_by_addr
 }
 
-/// Adds the state and the connections of `backends` to `port`, whose rules have `targets`. Removes
-/// the backends that are no longer in use.
+/// Adds the state and the connections of `backends` to `port`, whose rules have `targets`. Returns
+/// the tasks that the kernel no longer uses.
 fn merge_replicas(
     port: &mut PortView,
-    backends: &mut BTreeMap<TaskId, Backend>,
+    backends: &BTreeMap<TaskId, Backend>,
     targets: &BTreeSet<SocketAddrV4>,
     counts_by_addr: &mut BTreeMap<SocketAddrV4, ConnectionCounts>,
-) {
-    let key = (port.protocol, port.port);
-    for (task, backend) in std::mem::take(backends) {
-        let is_listed = port.replicas.iter().any(|replica| replica.task == task);
-        let direct_addr = direct_target(key, &backend).filter(|addr| targets.contains(addr));
+) -> Vec<TaskId> {
+    let mut unused_tasks = Vec::new();
 
-        let is_routable;
-        let counts;
-        if is_listed && let Some(addr) = direct_addr {
-            // The other node selects the replica, so all connections to that node are shown for
-            // its first replica.
-            is_routable = true;
-            counts = counts_by_addr.remove(&addr).unwrap_or_default();
-        } else if let Some(addr) = dnat_target(&backend) {
-            // A remote replica may have no rule while the port prefers a local one.
-            is_routable = targets.contains(&addr) || is_standby(port, task);
-            counts = counts_by_addr.get(&addr).copied().unwrap_or_default();
-        } else {
+    for (&task, backend) in backends {
+        let Some(forwarding) = Forwarding::of(port, backend, targets) else {
+            unused_tasks.push(task);
             continue;
-        }
+        };
 
-        if !is_listed {
-            if !is_routable && counts.open == 0 {
+        let counts = match forwarding {
+            // The replicas of one node share this address. Removing its counts shows them only
+            // once, for that node's first replica.
+            Forwarding::Direct(addr) => counts_by_addr.remove(&addr).unwrap_or_default(),
+            Forwarding::Dnat(addr) | Forwarding::Standby(addr) | Forwarding::Draining(addr) => {
+                counts_by_addr.get(&addr).copied().unwrap_or_default()
+            }
+        };
+
+        // A deregistered replica is shown for as long as it has a rule or a connection.
+        if !is_listed(port, task) {
+            if matches!(forwarding, Forwarding::Draining(_)) && counts.open == 0 {
+                unused_tasks.push(task);
                 continue;
             }
-            port.replicas.push(draining_replica(&backend));
+            port.replicas.push(draining_replica(backend));
         }
-        add_counts(port, &backend, is_routable, counts);
-        backends.insert(task, backend);
+
+        set_state_and_add_counts(port, task, forwarding, counts);
     }
+
+    unused_tasks
+}
+
+/// Returns true if `port` shows a replica for `task`.
+fn is_listed(port: &PortView, task: TaskId) -> bool {
+    port.replicas.iter().any(|replica| replica.task == task)
 }
 
 /// Returns true if `port` prefers local replicas, and its route table lists `task` as routable.
@@ -117,20 +172,22 @@ fn is_standby(port: &PortView, task: TaskId) -> bool {
     port.options.prefer_local && is_routable
 }
 
-fn add_counts(port: &mut PortView, backend: &Backend, is_routable: bool, counts: ConnectionCounts) {
+/// Sets the state of the replica of `task`, and adds `counts` to it and to the port's totals.
+fn set_state_and_add_counts(
+    port: &mut PortView,
+    task: TaskId,
+    forwarding: Forwarding,
+    counts: ConnectionCounts,
+) {
     port.totals.open += counts.open;
     port.totals.failures += counts.unreplied;
 
     for replica in port
         .replicas
         .iter_mut()
-        .filter(|replica| replica.task == backend.task)
+        .filter(|replica| replica.task == task)
     {
-        replica.state = if is_routable {
-            ReplicaState::Routable
-        } else {
-            ReplicaState::Draining
-        };
+        replica.state = forwarding.replica_state();
         replica.open += counts.open;
         replica.failures += counts.unreplied;
     }

@@ -128,7 +128,8 @@ impl Acceptor {
         }
     }
 
-    /// Waits until `limits` allow another connection. Before that, the proxy may make room.
+    /// Waits until `limits` allow another connection. If they are nearly reached, or memory is
+    /// short, the proxy first evicts other connections if it can.
     async fn acquire(&self, limits: &mut ConnectionLimits) -> Option<ConnectionPermits> {
         if self.proxy.is_short_of_memory() {
             self.proxy.make_room(Shortage::Memory);

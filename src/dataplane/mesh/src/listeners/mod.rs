@@ -4,6 +4,9 @@
 //! [`desired_sockets`] computes where each port should listen, and `socket_set` opens those
 //! sockets. `accept` serves them, and passes each connection to its proxy.
 //!
+//! The *edge* serves the HTTP routes, on the HTTP and HTTPS ports. An *inherited* socket comes from
+//! the previous agent process. An address is *taken* if another program listens on it.
+//!
 //! The [crate's documentation](crate#terms) defines *route table*, *range*, *private* and
 //! *blocked*.
 
@@ -188,6 +191,7 @@ impl Listeners {
         let mut pending: VecDeque<PendingTable> = VecDeque::new();
 
         loop {
+            // A branch that does not `continue` or return leads to the reconciliation below.
             tokio::select! {
                 changed = tables.changed() => {
                     let Ok(()) = changed else { return };
@@ -248,6 +252,8 @@ impl Listeners {
         let results = self.sockets.reconcile(&desired, &self.server).await;
         self.report_unmatched(&desired).await;
 
+        // `blocked` has the ports without any socket. `problems` has those, and also the ports that
+        // only some clients cannot reach.
         let mut blocked = BTreeMap::new();
         if self.ranges == Ranges::Blocked {
             for (port, last) in &table.ranges {
@@ -259,10 +265,10 @@ impl Listeners {
         let mut taken = BTreeSet::new();
         for (port, result) in results {
             match result {
-                Ok(addresses) if addresses.is_empty() => {}
-                Ok(addresses) => {
-                    problems.insert(port, taken_reason(port, &addresses));
-                    taken.extend(addresses.into_iter().map(|ip| (port, ip)));
+                Ok(taken_ips) if taken_ips.is_empty() => {}
+                Ok(taken_ips) => {
+                    problems.insert(port, taken_reason(port, &taken_ips));
+                    taken.extend(taken_ips.into_iter().map(|ip| (port, ip)));
                 }
                 Err(error) => {
                     blocked.insert(port, blocked_reason(port, &error));
@@ -270,8 +276,9 @@ impl Listeners {
             }
         }
 
-        // The kernel data plane takes a port with its rules, and moves the flows after them.
-        if self.ranges != Ranges::ForwardedByKernel {
+        // The kernel data plane moves Swarm's flows itself, once it has installed the port's rules.
+        let has_kernel_data_plane = self.ranges == Ranges::ForwardedByKernel;
+        if !has_kernel_data_plane {
             let still_on_swarm = self.move_swarm_flows(&table).await;
             problems.extend(still_on_swarm);
         }
@@ -304,8 +311,8 @@ impl Listeners {
         }
     }
 
-    /// Closes the HTTP connections of each port whose purpose has changed. They would otherwise
-    /// keep the old one.
+    /// Records the ports of the edge. Closes the HTTP connections of a port that has joined or left
+    /// the edge, or has switched between HTTP and HTTPS. They would otherwise be served as before.
     fn update_edge_ports(&mut self, table: &RouteTable) {
         let current = https::ports(table);
 
@@ -352,6 +359,7 @@ impl Listeners {
         !self.bind.is_unspecified() && !self.bind.is_loopback()
     }
 
+    /// Returns true if the machine no longer has the address on which the ports are published.
     fn has_lost_address(&self) -> bool {
         if !self.depends_on_address() {
             return false;

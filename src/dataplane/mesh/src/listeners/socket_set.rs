@@ -1,7 +1,11 @@
 //! The sockets of all published ports, and their reconciliation with the desired ones.
 //!
 //! If another program listens on a port at one address, the wildcard address cannot be bound. The
-//! port is then *split*: it gets one socket for each other address of the machine.
+//! port is then *split*: it gets one socket for each other address of the machine. This is
+//! unrelated to the split of a canary release.
+//!
+//! The network daemon (the *holder*) keeps a *copy* of each socket's descriptor, so that the port
+//! stays open while the agent restarts. The next agent *inherits* the sockets from it.
 //!
 //! # Invariants
 //!
@@ -195,7 +199,7 @@ impl SocketSet {
         for (port, sockets) in &mut self.ports {
             let was_split = sockets.is_split;
             let has_closed = match desired.get(port) {
-                // `open_split` follows the machine's addresses.
+                // The port stays split. `open_split` closes the sockets of vanished addresses.
                 Some(Addresses::Published) if was_split && bind.is_unspecified() => continue,
                 Some(Addresses::Published) => sockets.close_unless(|ip| *ip == bind),
                 Some(Addresses::Only(ips)) => sockets.close_unless(|ip| ips.contains(ip)),
@@ -204,7 +208,8 @@ impl SocketSet {
             sockets.is_split = false;
             self.is_holder_outdated |= has_closed || was_split;
 
-            // For a port that was split, a conflict is no sign of a remaining copy.
+            // A copy of a closed UDP socket can make the next bind fail, so record the time. A port
+            // that was split is exempt, because another program explains such a failure.
             let (protocol, _) = port;
             if has_closed && !was_split && *protocol == Protocol::Udp {
                 self.released.insert(*port, Instant::now());
@@ -292,7 +297,8 @@ impl SocketSet {
             match self.bind_when_released(port, ip).await {
                 Ok(socket) => sockets.insert(ip, socket),
                 Err(error) => {
-                    // Otherwise, the address is not usable yet, or has just been removed.
+                    // `AddrNotAvailable` means that the address is not usable yet, or has just been
+                    // removed.
                     if error.kind() != io::ErrorKind::AddrNotAvailable {
                         taken.push(ip);
                     }
@@ -331,7 +337,8 @@ fn open_split(port: Port, sockets: &mut PortSockets) -> io::Result<Vec<IpAddr>> 
 
     let mut taken = Vec::new();
     for ip in addresses {
-        // IPv4 comes first. If another program has all of it, the port is that program's.
+        // The IPv4 addresses sort first. If none of them could be bound, the port belongs to the
+        // other program, so its IPv6 addresses are skipped too.
         let is_port_lost = ip.is_ipv6() && sockets.by_address.is_empty();
         if is_port_lost || sockets.by_address.contains_key(&ip) {
             continue;

@@ -41,6 +41,7 @@ pub struct ActiveRoute {
 /// The live counters behind [`RouteStats`].
 #[derive(Default)]
 struct RouteCounters {
+    /// The responses by the class of their status, from 1xx to 5xx.
     responses: [AtomicU64; 5],
     latency: [AtomicU64; LATENCY_BUCKETS],
     latency_sum_us: AtomicU64,
@@ -57,7 +58,7 @@ impl ActiveRoutes {
         let mut by_host = HashMap::<HostName, Vec<Arc<ActiveRoute>>>::new();
         for served in table.hosts.iter() {
             let counters = self
-                .at_address_of(served)
+                .with_same_host_and_path(served)
                 .filter(|previous| previous.served.service == served.service)
                 .map(|previous| previous.counters.clone());
 
@@ -75,7 +76,7 @@ impl ActiveRoutes {
 
     /// Returns the route for a request. See [`Hosts::find`].
     pub fn find(&self, host: &str, path: &str) -> Option<&Arc<ActiveRoute>> {
-        self.at_address_of(self.hosts.find(host, path)?)
+        self.with_same_host_and_path(self.hosts.find(host, path)?)
     }
 
     /// Returns true if one route gets all requests for `host`, whatever their paths are.
@@ -85,7 +86,7 @@ impl ActiveRoutes {
     }
 
     /// Returns the route that has the host and the path of `served`.
-    fn at_address_of(&self, served: &ServedRoute) -> Option<&Arc<ActiveRoute>> {
+    fn with_same_host_and_path(&self, served: &ServedRoute) -> Option<&Arc<ActiveRoute>> {
         let routes = self.by_host.get(&served.route.host)?;
         routes
             .iter()
@@ -115,7 +116,7 @@ impl ActiveRoutes {
     pub fn stats(&self) -> Vec<RouteStats> {
         self.hosts
             .iter()
-            .filter_map(|served| self.at_address_of(served))
+            .filter_map(|served| self.with_same_host_and_path(served))
             .map(|active| active.stats())
             .collect()
     }

@@ -101,6 +101,7 @@ async fn open_connection(
     let leases = &exchange.client.leases;
     let backend = &dispatch.backend;
 
+    // `true` is `has_data`: the proxy writes to the new connection immediately.
     let connected = connector.connect(backend, TunnelKind::Requests, true).await;
     let stream = connected.map_err(Failure::Unreachable)?;
 
@@ -122,7 +123,12 @@ fn handle_send_error(
         return Failure::Upload(error);
     }
 
-    let has_passed_fin = pooled.end().is_some_and(|end| !end.detach());
+    // `detach` returns false if the replica has been sent a FIN. If that was the client's, the
+    // replica has only reacted to it.
+    let has_passed_fin = match pooled.end() {
+        Some(end) => !end.detach(),
+        None => false,
+    };
     if has_passed_fin && exchange.client.end.has_sent_fin() {
         return Failure::Broken(BreakCause::ClientClosed, error.into_error());
     }

@@ -171,7 +171,7 @@ impl ConnectionUsage {
                 return;
             }
 
-            // Dropping the sender refuses the request.
+            // The request leaves the queue. Without room, dropping its sender refuses it.
             let waiting = state.queue.remove(0);
             if has_room && let Some(waiting) = waiting {
                 state.start(waiting.id, waiting.request);

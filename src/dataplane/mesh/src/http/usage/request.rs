@@ -1,4 +1,7 @@
 //! Memory accounting and stall detection for one request.
+//!
+//! The *upload* is the request's body, and the *download* is the response's body. The
+//! [parent module](super) runs the periodic check, and defines *pressure* and *evict*.
 
 use super::{ConnectionUsage, Findings, UNPRODUCTIVE_AFTER};
 use crate::http::budget::Pressure;
@@ -27,6 +30,7 @@ pub(super) fn fields_bytes(fields: &HeaderMap) -> usize {
         .sum()
 }
 
+/// The memory and the progress of one request. Its connection owns it.
 #[derive(Default)]
 pub(super) struct RequestState {
     /// `None` while the request waits in the queue.
@@ -54,6 +58,7 @@ pub(super) struct RequestState {
     is_upgraded: bool,
     /// The task of an HTTP/2 stream. Aborting it resets the stream.
     pub(super) task: Option<AbortHandle>,
+    /// When the request's stream was reset because of a timeout.
     reset_at: Option<Instant>,
 }
 
@@ -129,15 +134,15 @@ impl RequestState {
         }
     }
 
-    /// Returns the delay of the response, or `None` if it is not waiting for the client. `socket`
-    /// is the delay of the connection.
+    /// Returns the delay of the response, or `None` if it is not waiting for the client.
+    /// `write_delay` is the delay of the connection's socket.
     pub(super) fn observe_download(
         &mut self,
         now: Instant,
-        socket: Option<Delay>,
+        write_delay: Option<Delay>,
     ) -> Option<Delay> {
         if self.is_upgraded {
-            return socket;
+            return write_delay;
         }
         if self.queued_bytes == 0 {
             return None;
