@@ -210,7 +210,8 @@ impl SocketFile {
     }
 }
 
-/// The main loop. It updates the kernel's state after each event.
+/// The main loop. It updates the kernel's state after each event, except where an event's branch
+/// ends with `continue`.
 async fn run(
     resources: Arc<Resources>,
     settings: Settings,
@@ -221,10 +222,12 @@ async fn run(
     let mut probe_reports = daemon.prober.reports();
     let mut forwarding_problems = daemon.forwarding.clone();
 
+    // The lock is a listening socket, which allows only one daemon on the node.
     resources.lock.set_nonblocking(true)?;
     let lock = UnixListener::from_std(resources.lock.try_clone()?)?;
 
-    // An agent that has received the greeting expects the other socket to exist.
+    // Open the socket for held ports first. An agent that has connected to the main socket expects
+    // it to exist.
     let listen = |file| {
         process::listen(&settings.config.data_dir, file)
             .context("cannot listen in the data directory")
@@ -332,6 +335,7 @@ struct Daemon {
     unapplied_version: Option<u64>,
     /// When the last DNS answer with a withdrawn address expires.
     answers_expire_at: Instant,
+    /// The requests to connect the router to a network that are still waiting.
     connects: Vec<PendingConnect>,
     /// The node's routes that were last reported to the agent.
     routes: Option<Vec<Ipv4Net>>,
@@ -602,7 +606,8 @@ impl Daemon {
         self.failure = failure;
     }
 
-    /// Replies to each [`Call::Connect`] whose network is in the table and has a bridge.
+    /// Replies to each [`Call::Connect`] whose network is in the table and has a bridge. The others
+    /// are tried again by later calls, and are dropped without a reply after their deadline.
     async fn connect_networks(&mut self) -> io::Result<()> {
         let mut result = Ok(());
         for connect in std::mem::take(&mut self.connects) {

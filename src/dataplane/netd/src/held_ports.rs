@@ -6,7 +6,8 @@
 //!
 //! The format must not change, because an upgraded agent takes the sockets from the old daemon
 //! before it replaces that daemon. A set of sockets is a frame with the `is_split` of each,
-//! followed by the descriptors in groups of [`MAX_DESCRIPTORS`].
+//! followed by the descriptors in groups of [`MAX_DESCRIPTORS`]. A port is *split* if it has one
+//! socket for each address, and none for the wildcard address.
 //!
 //! # Invariants
 //!
@@ -120,7 +121,8 @@ async fn update_daemons(
         .await
         .is_err()
     {
-        if sockets.has_changed().is_err() {
+        let is_data_plane_closed = sockets.has_changed().is_err();
+        if is_data_plane_closed {
             return;
         }
         sleep(RETRY_DELAY).await;
@@ -134,6 +136,8 @@ async fn update_daemon(
     release: &CancellationToken,
 ) -> io::Result<()> {
     let mut stream = process::connect(data_dir, SOCKET_FILE).await?;
+
+    // The greeting has the daemon's copies, which this agent does not need here.
     drop(receive(&mut stream).await?);
 
     while !release.is_cancelled() {
@@ -151,6 +155,7 @@ async fn update_daemon(
         }
     }
 
+    // An empty set makes the daemon close its copies.
     let none: Vec<HeldSocket> = Vec::new();
     send(&mut stream, &none).await
 }

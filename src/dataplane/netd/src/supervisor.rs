@@ -1,7 +1,7 @@
 //! The agent's task that keeps a network daemon running and up to date.
 //!
-//! It keeps a replica of the table and all unanswered requests, and sends them again to each new
-//! daemon. Until the agent's first update there is no replica, and the daemon keeps its own table.
+//! It keeps a copy of the table and all unanswered requests, and sends them again to each new
+//! daemon. Until the agent's first update there is no copy, and the daemon keeps its own table.
 //!
 //! The *router* is a network namespace that connects this node's containers to other nodes. The
 //! *daemon* is the process that configures it. The agent and the daemon both hold the router's
@@ -68,7 +68,7 @@ pub async fn start(
         args,
         resources: greeting.resources,
         events,
-        state: Replica::default(),
+        state: ReplayState::default(),
         queue,
     };
     let supervise = supervisor.run(greeting.process, greeting.stream, greeting.identity);
@@ -105,10 +105,9 @@ async fn connect_or_spawn(
     Ok((settings, greeting))
 }
 
-/// The agent's copy of what a new daemon must receive: the table and the unanswered requests. It is
-/// unrelated to the replicas of a service.
+/// The agent's copy of what a new daemon must receive: the table and the unanswered requests.
 #[derive(Default)]
-struct Replica {
+struct ReplayState {
     /// The table and its version.
     table: Option<(u64, NetworkTable)>,
     /// The tasks that are not yet reported as drained, each with its addresses.
@@ -120,7 +119,7 @@ struct Replica {
     last_call: u64,
 }
 
-impl Replica {
+impl ReplayState {
     /// Records `command`, and returns the request that passes it to the current daemon. Returns
     /// `None` if the command changed `settings`, which only a new daemon can apply.
     fn record(&mut self, command: Command, settings: &mut Settings) -> Option<Request> {
@@ -190,7 +189,7 @@ struct Supervisor {
     args: &'static [&'static str],
     resources: Resources,
     events: mpsc::Sender<NetworkEvent>,
-    state: Replica,
+    state: ReplayState,
     /// This must be the last field, so that it is dropped after `resources`.
     /// [`RouterHandle::uninstall`] waits for it to close, and relies on the router's lock being
     /// released by then.
@@ -203,8 +202,8 @@ impl Supervisor {
         let mut next_start = Instant::now();
 
         if identity != self.settings.identity() {
-            // A new daemon serves neither DNS nor a userspace tunnel until it has a table. The
-            // agent may take long to start, or may fail to.
+            // Keep the old daemon until there is a table, because a new one serves neither DNS nor
+            // a userspace tunnel without it. The agent may take long to start, or may fail to.
             if !self.wait_for_table().await {
                 return;
             }
@@ -245,7 +244,6 @@ impl Supervisor {
             match Process::spawn(self.args, &self.settings, &self.resources).await {
                 Ok(greeting) => return (greeting.process, greeting.stream),
                 Err(error) => {
-                    // The event `Failure(None)` would mean that the router has recovered.
                     let failure = format!("cannot start the network daemon: {error}");
                     let _ = self.events.send(NetworkEvent::Failure(Some(failure))).await;
                 }

@@ -5,7 +5,7 @@
 //! from the node's own namespace, where a resolver on a loopback address is reachable.
 //!
 //! A cluster name is answered without waiting for anything. Forwarded queries and TCP connections
-//! are limited, and a container that exceeds a limit displaces only its own.
+//! are limited. A container that exceeds a limit displaces only its own queries or connections.
 //!
 //! The *router* is the network namespace that connects this node's containers to other nodes. The
 //! *table* is the network table, which has the names of the services and tasks. An *upstream*
@@ -176,12 +176,15 @@ impl Server {
     }
 }
 
+/// Serves UDP queries. Each round first moves the waiting datagrams into the [`Backlog`], and then
+/// answers a batch from there.
 async fn serve_udp(socket: Arc<UdpSocket>, resolver: Arc<Resolver>) {
     let limiter = ConnectionLimiter::new(MAX_FORWARDED_QUERIES);
     let mut buffer = vec![0; MAX_QUERY_BYTES];
     let mut backlog = Backlog::default();
 
     loop {
+        // Wait for a datagram only if no query is left to answer.
         if !backlog.is_empty() {
             tokio::task::yield_now().await;
         } else if let Ok((length, SocketAddr::V4(client))) = socket.recv_from(&mut buffer).await {

@@ -9,6 +9,9 @@
 //! A flush leaves the policy `DROP` of the `FORWARD` chain, which also stops the cluster network
 //! and the published ports. Until the engine's rules are back, the *fallback* rules let those pass.
 //! They are appended, so every rule of the operator comes first.
+//!
+//! A *listing* is one output of `iptables -S`. A rule is *expected* if the engine's settings call
+//! for it, *known* once it has existed, and *missing* if it is known and the last listing lacks it.
 
 use super::{DEFAULT_BRIDGE, egress};
 use ipnet::Ipv4Net;
@@ -53,7 +56,7 @@ enum Rule {
     Masquerade(String),
 }
 
-/// The rules that are expected of one process of the engine.
+/// The rules that have existed, saved for one process of the engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct KnownRules {
     /// The result of [`engine_instance`]. It is empty until the engine's process has been visible.
@@ -209,6 +212,7 @@ pub struct EngineRules {
     /// The known rules that the last listing lacked.
     missing: BTreeSet<Rule>,
     awaited: AwaitedRules,
+    /// See [`EngineRules::untranslated_subnets`].
     untranslated: BTreeSet<Ipv4Net>,
 }
 
@@ -272,6 +276,8 @@ impl EngineRules {
         }
     }
 
+    /// Lists the rules, updates the known and the missing ones, and adds or removes the fallback
+    /// rules.
     async fn refresh(&mut self) -> Result<(), ToolError> {
         let listing = Listing::read().await?;
         let known_before = self.known.clone();
@@ -289,11 +295,13 @@ impl EngineRules {
         let expected = expected_rules(self.settings, &self.bridges);
         self.missing = update_known(&mut self.known.rules, expected, &listing);
 
+        // Forget the rules that a restarted engine has not installed in time.
         for rule in self.awaited.expire(&self.missing, Instant::now()) {
             self.known.rules.remove(&rule);
             self.missing.remove(&rule);
         }
 
+        // An engine that has switched to nftables needs none of its former iptables rules.
         if !self.missing.is_empty() && engine_uses_nftables().await {
             self.known.rules.clear();
             self.missing.clear();

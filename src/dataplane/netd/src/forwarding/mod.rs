@@ -139,7 +139,7 @@ pub fn start(
         table,
         accepts_ingress: config.accepts_ingress,
         engine_rules: EngineRules::open(&config.data_dir)?,
-        had_default_route: false,
+        default_bridge_had_route: false,
         last_probed: Ipv4Addr::UNSPECIFIED,
         failures: BTreeMap::new(),
         ports: BTreeMap::new(),
@@ -150,13 +150,14 @@ pub fn start(
     Ok(problems)
 }
 
+/// The task that runs all checks in rounds.
 struct Monitor {
     router: Namespace,
     table: SharedTable,
     accepts_ingress: bool,
     engine_rules: EngineRules,
     /// True once the engine's default bridge has had a route.
-    had_default_route: bool,
+    default_bridge_had_route: bool,
     /// The address after which the next round continues.
     last_probed: Ipv4Addr,
     /// The checks that failed in the last round, each with its number of consecutive failures.
@@ -186,7 +187,8 @@ impl Monitor {
                 problems.send_replace(problem);
             }
 
-            // A setting of the engine can last, and needs no quick recovery.
+            // A failure of `Egress` comes from a setting of the engine. It can last, and needs no
+            // quick recovery.
             let mut failing = self.failures.keys();
             let interval = if failing.all(|check| matches!(check, Check::Egress)) {
                 IDLE_INTERVAL
@@ -223,7 +225,9 @@ impl Monitor {
 
         let mut failed = self.probe(&bridges).await?;
         let routes = fs::read_to_string("/proc/thread-self/net/route")?;
-        if self.has_lost_default_route(&bridges, &routes) {
+        let has_route = default_bridge_has_route(&routes);
+        self.default_bridge_had_route |= has_route;
+        if !has_route && self.expects_default_bridge_route(&bridges) {
             failed.push(Check::DefaultBridge);
         }
 
@@ -237,6 +241,7 @@ impl Monitor {
             failed.push(Check::Uplink(interface.to_owned()));
         }
 
+        // While a failure is not confirmed yet, list the engine's rules in every round.
         let is_unconfirmed = self.failures.values().any(|count| *count < MAX_FAILURES);
         if self.engine_rules.are_missing(bridges, is_unconfirmed).await {
             failed.push(Check::EngineRules);
@@ -260,6 +265,8 @@ impl Monitor {
             destinations.insert(Check::Loop, Destination::Loop(ingress.host));
         }
 
+        // Every selected container gets a TCP probe. Those on an existing bridge also get a DNS
+        // probe.
         let mut routers = BTreeMap::new();
         let mut on_bridges = Vec::new();
         for address in self.next_addresses() {
@@ -362,6 +369,7 @@ impl Monitor {
             .filter(|address| self.has_failed(*address))
             .collect();
 
+        // Fill the round with the addresses after `last_probed`, and wrap around at the end.
         let next = local.partition_point(|address| *address <= self.last_probed);
         local.rotate_left(next);
         for address in local {
@@ -403,20 +411,19 @@ impl Monitor {
         Ok(bridges)
     }
 
-    /// Returns true if the engine's default bridge exists and no longer has its route. The node
-    /// itself then cannot reach those containers either, so their probes prove nothing.
-    fn has_lost_default_route(&mut self, bridges: &[Bridge], routes: &str) -> bool {
-        let has_route = routes
-            .lines()
-            .any(|line| line.split_whitespace().next() == Some(DEFAULT_BRIDGE));
-        if has_route {
-            self.had_default_route = true;
-            return false;
-        }
-
+    /// Returns true if the engine's default bridge exists, and has had a route before.
+    fn expects_default_bridge_route(&self, bridges: &[Bridge]) -> bool {
         let exists = bridges.iter().any(|bridge| bridge.name == DEFAULT_BRIDGE);
-        exists && self.had_default_route
+        exists && self.default_bridge_had_route
     }
+}
+
+/// Returns true if the text of `/proc/net/route` has a route to the engine's default bridge.
+/// Without one, the node itself cannot reach those containers, so their probes prove nothing.
+fn default_bridge_has_route(routes: &str) -> bool {
+    routes
+        .lines()
+        .any(|line| line.split_whitespace().next() == Some(DEFAULT_BRIDGE))
 }
 
 /// Returns the interface of the preferred default route in the text of `/proc/net/route`. The

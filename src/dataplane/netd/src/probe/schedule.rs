@@ -1,5 +1,8 @@
 //! The state machine that decides which probes to send, and evaluates the replies.
 //!
+//! A probe is a packet through the tunnel to another node (a *peer*). It shows whether that peer is
+//! reachable, and how large a packet may be on the way there (the path MTU).
+//!
 //! Time is counted in ticks, and a peer is unreachable only after a number of unanswered probes.
 //! A stalled process therefore causes no false alarm. The durations in the comments assume five
 //! ticks per second.
@@ -153,7 +156,7 @@ impl Schedule {
     pub(super) fn tick(&mut self) -> Vec<(NodeId, Probe)> {
         self.now += 1;
 
-        // The cause may affect the other peers too.
+        // Whatever has lost a probe to one peer may affect the other peers too.
         if self
             .peers
             .values()
@@ -214,6 +217,7 @@ impl Schedule {
                 break;
             }
 
+            // An idle schedule probes only one settled peer per `IDLE_INTERVAL`.
             if !is_active && peer.is_settled() {
                 if self.now < self.next_idle_probe {
                     continue;

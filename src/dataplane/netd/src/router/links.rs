@@ -237,7 +237,7 @@ impl Links {
                 .set(LinkUnspec::new_with_ifindex(port.index).controller(bridge.index))
                 .await?;
 
-            // The engine may still be setting up a new bridge.
+            // Skip the repair below, because the engine may still be setting up a new bridge.
             return Ok(true);
         }
 
@@ -334,7 +334,8 @@ impl Links {
             .address(mac.to_vec());
         let peer = InfoVeth::Peer(peer.setns_by_fd(self.namespace.as_fd().as_raw_fd()).build());
 
-        // A bridge without an address of its own takes the lowest address of its ports.
+        // The node's end gets a high MAC address, because a bridge without an address of its own
+        // takes the lowest one of its ports.
         mac[0] = 0xfe;
         let pair = LinkVeth::new(outer, inner)
             .mtu(NETWORK_MTU.into())

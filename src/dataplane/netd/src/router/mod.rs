@@ -16,7 +16,9 @@
 //!
 //! There are three sets of nftables [`rules`]. The *router guard* keeps the networks apart inside
 //! the router, and the *host guard* does so in the node's namespace. The *balancer* translates each
-//! virtual IP of a service to the addresses of its tasks (its *backends*).
+//! virtual IP of a service to the addresses of its tasks (its *backends*). It also holds the *peer
+//! routes*, which let the tasks of a peer group reach each other while they start. These have
+//! nothing to do with peer nodes: see [`NetworkTable::peer_routes`].
 //!
 //! The daemon reports each change of the table, and then calls [`Router::sync`]. Each part is
 //! updated incrementally. A part whose state is unknown, as in a new daemon or after an error, is
@@ -456,7 +458,8 @@ impl Router {
             let table = read(&self.table);
             let changes = virtual_ip_changes(&table, previous);
 
-            // A starting task that its peers no longer reach has flows like a removed backend.
+            // A starting task that loses its last peer route counts as a removed backend, because
+            // connections to it may remain.
             let peer_routes = table.peer_routes();
             let new_targets: BTreeSet<Ipv4Addr> = peer_routes.values().copied().collect();
             let old_targets = self.balancer.as_ref().map(Balancer::peer_targets);
@@ -531,17 +534,17 @@ impl Router {
                 );
             }
 
-            let is_new = self
+            let created_link = self
                 .links
                 .connect_ingress(ingress, self.settings.config.accepts_ingress)
                 .await
                 .context("cannot set up the ingress network");
 
             // A new link has no routes, and a failed attempt may have deleted the old link.
-            if !matches!(is_new, Ok(false)) {
+            if matches!(created_link, Ok(true) | Err(_)) {
                 self.are_routes_known = false;
             }
-            result = result.and(is_new.map(drop));
+            result = result.and(created_link.map(drop));
         }
 
         for network in networks {
@@ -662,7 +665,9 @@ fn addresses_to_announce(
     for (prefix, old) in previous {
         let is_block = prefix.prefix_len() != 32;
         let may_be_cached = match old {
+            // The other containers may still have the former container's MAC address.
             Some(old) => matches!(old, Target::Container(_)),
+            // The address is new. Announcing a large batch of those is skipped.
             None => previous.len() <= SMALL_BATCH_LEN,
         };
         if is_block || !may_be_cached {

@@ -9,6 +9,9 @@
 //! A *virtual IP* is a service's stable address, and its *backends* are the addresses of its tasks.
 //! During a canary release, a [`Split`] sends a share of the connections to the *canary* backends,
 //! which run the new revision. The others are the *stable* backends.
+//!
+//! A virtual IP is *waiting* while its service has only starting tasks. A *peer route* lets one
+//! task reach a starting task through a virtual IP: see [`NetworkTable::peer_routes`].
 
 use super::links::INGRESS_LINK;
 use crate::forwarding::DEFAULT_BRIDGE;
@@ -40,15 +43,20 @@ const CLAMP_MSS: &str = "tcp flags & (syn | rst) == syn tcp option maxseg size s
 /// The family and name of the table with the [`host_guard`] rules.
 pub const HOST_TABLE: &str = "ip peer-isolation";
 
-/// Returns the rules that restrict a network's addresses to its bridge.
+/// Returns the chains of [`HOST_TABLE`].
 ///
-/// A connection with a forged source would otherwise reach that source through a published port.
-/// Docker blocks direct connections too, but it does not restore its rules after a flush. The chain
-/// runs before destination NAT, so published ports are not affected. Replies are exempt, because a
-/// container with several networks sends them through its default route.
+/// Chain `prerouting` drops a packet whose source or destination is in a network, unless it arrives
+/// on that network's bridge:
 ///
-/// The node's uplink may have a smaller MTU than a container. The other end of a connection would
-/// then send segments that do not arrive, and the ICMP errors for them often do not either.
+/// - With a forged source, the replies of a published port would reach that address.
+/// - Docker blocks such destinations too, but it does not restore its rules after a flush.
+/// - The chain runs before destination NAT, so published ports are not affected.
+/// - Replies are exempt, because a container with several networks sends them through its default
+///   route.
+///
+/// Chain `forward` lowers the TCP segment size, because the node's uplink may have a smaller MTU
+/// than a container. The other end of a connection would otherwise send segments that do not
+/// arrive, and the ICMP errors for them often do not either.
 pub fn host_guard() -> String {
     format!(
         r#"chain prerouting {{
@@ -205,16 +213,16 @@ pub struct Balancer {
     splits: BTreeMap<Ipv4Addr, Split>,
     /// The elements of set `waiting`.
     waiting: BTreeSet<Ipv4Addr>,
-    /// The elements of map `peers`.
+    /// The elements of map `peers`: the starting task for each source address and virtual IP.
     peer_routes: BTreeMap<(Ipv4Addr, Ipv4Addr), Ipv4Addr>,
 }
 
 impl Balancer {
     /// Returns the script that replaces the table, and the state after it has run.
     pub fn replace(table: &NetworkTable) -> (Self, String) {
-        // Chain `refused` drops a new backend's reset in response to a SYN. The kernel has already
-        // deleted the connection's entry, so the client's retransmission is balanced again. It does
-        // the same for a virtual IP whose tasks are all starting.
+        // Chain `refused` drops the reset with which a new backend (set `starting`) or the task
+        // behind a waiting virtual IP responds to a SYN. The kernel has already deleted the
+        // connection's entry, so the client's retransmission is balanced again.
         //
         // A backend on the client's own bridge would reply to the client directly, which bypasses
         // the translation. Chain `postrouting` makes it reply to the router.
@@ -326,14 +334,7 @@ table ip balance {{
             script.pick_chains += &pick_chain(count);
         }
 
-        let was_waiting = self.waiting.contains(&address);
-        if change.is_waiting && !was_waiting {
-            self.waiting.insert(address);
-            script.waiting.added.push(address.to_string());
-        } else if was_waiting && !change.is_waiting {
-            self.waiting.remove(&address);
-            script.waiting.deleted.push(address.to_string());
-        }
+        self.update_waiting(address, change.is_waiting, script);
 
         // Hiding a new backend's refusals helps only if a retry can reach another backend.
         let has_several_backends = change.new.is_some_and(|all| all.len() > 1);
@@ -341,6 +342,21 @@ table ip balance {{
             for backend in change.added() {
                 script.starting.added.push(backend.to_string());
             }
+        }
+    }
+
+    /// Adds the virtual IP `address` to set `waiting`, or deletes it from there, if necessary.
+    fn update_waiting(&mut self, address: Ipv4Addr, is_waiting: bool, script: &mut Script) {
+        if is_waiting == self.waiting.contains(&address) {
+            return;
+        }
+
+        if is_waiting {
+            self.waiting.insert(address);
+            script.waiting.added.push(address.to_string());
+        } else {
+            self.waiting.remove(&address);
+            script.waiting.deleted.push(address.to_string());
         }
     }
 }
@@ -378,11 +394,13 @@ impl<'a> VirtualIp<'a> {
 struct Script {
     /// The commands that create new `pickN` chains.
     pick_chains: String,
+    /// The commands that create or replace the chains of splits.
     before_elements: String,
     backends: ElementChanges,
     services: ElementChanges,
     starting: ElementChanges,
     waiting: ElementChanges,
+    /// The commands that delete the chains of splits.
     after_elements: String,
 }
 
