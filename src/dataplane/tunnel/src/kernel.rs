@@ -1,4 +1,7 @@
 //! The kernel's WireGuard, configured through generic netlink.
+//!
+//! [`KernelWireGuard`] caches the installed peers, and sends only the differences. The
+//! [crate's documentation](crate) explains the *private port* and the *port sharing rules*.
 
 use crate::link::Links;
 use crate::{DEVICE, DesiredState, PrivateKey, TunnelConfig, changed, context, removed};
