@@ -365,7 +365,9 @@ impl Converter {
             } = *field;
 
             // Converting an absent or empty keyword would give its default, which is not empty.
-            let is_unset = inputs.last().is_none_or(|input| input.is_empty_keyword(kind));
+            let is_unset = inputs
+                .last()
+                .is_none_or(|input| input.is_empty_keyword(kind));
             let value = match presence {
                 Presence::UnlessEmpty if is_unset => continue,
                 Presence::IfGiven | Presence::OrNull if inputs.is_empty() => Value::Null,
