@@ -36,8 +36,8 @@
 //!   version vectors. A **delta** has the records that one node lacks, and is sent in **pages**.
 //! - The **voters** elect the leader. A **full node** has all rights, and a **worker** may only run
 //!   tasks.
-//! - A received record is **rejected** for good if it is invalid. It is **refused** if it cannot be
-//!   accepted yet, and is then sent again. [`Output::Rejected`] reports both.
+//! - A received record is **rejected** permanently if it is invalid. It is **refused** if it cannot
+//!   be accepted yet, and is then sent again. [`Output::Rejected`] reports both.
 //! - A **disk rollback** is the restore of a node's disk to an earlier state, such as a snapshot of
 //!   its machine. It is unrelated to a [`Snapshot`] of the records.
 

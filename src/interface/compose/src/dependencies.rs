@@ -116,7 +116,7 @@ pub fn resolve(
 }
 
 /// Removes the optional dependencies whose condition can never be met. Fails with one error for
-/// each required one.
+/// each required one. A dependency between two services without replicas is always removed.
 fn remove_impossible(
     services: &mut [Service],
     dialect: Dialect,

@@ -342,7 +342,7 @@ async fn join_with_retries(
         // Select the state whose time limit applies. Any other error is final.
         let (waiting_since, time_limit) = match error {
             JoinError::Busy { .. } => {
-                // The wait for an election starts anew, and a busy node gets a longer pause.
+                // The wait for an election starts again, and a busy node gets a longer pause.
                 unavailable_since = None;
                 delay = delay.max(MAX_RETRY_DELAY / 2);
                 (&mut busy_since, BUSY_TIMEOUT)

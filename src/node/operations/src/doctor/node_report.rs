@@ -1,4 +1,4 @@
-//! What a node reports about itself.
+//! The report of a node about itself.
 
 use peer_api_types::Finding;
 
