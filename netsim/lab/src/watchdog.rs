@@ -42,12 +42,12 @@ impl Watchdog {
     }
 }
 
-/// Returns the `lab` binary next to this executable, or one directory above it.
+/// Returns the `lab` binary next to this executable, or in the nearest directory above it. Cargo
+/// keeps tests and benchmarks several levels below the programs.
 pub fn lab_program() -> Result<PathBuf> {
     std::env::current_exe()?
         .ancestors()
         .skip(1)
-        .take(2)
         .map(|dir| dir.join("lab"))
         .find(|lab| lab.is_file())
         .context("the lab program is not built: cargo build -p netsim-lab")
