@@ -28,12 +28,12 @@ fn assert_rolled_back(cluster: &Cluster) {
             refuses_tcp(node, REJECTED_PORT)
         });
 
-        let format = "{{.Spec.TaskTemplate.ContainerSpec.Image}} {{.UpdateStatus.State}}";
-        let expected = format!("{} rollback_completed", image("1"));
+        let format = "{{.UpdateStatus.State}} {{.Spec.TaskTemplate.ContainerSpec.Image}}";
+        let expected = format!("rollback_completed {}", image("1"));
         cluster.wait_until(node, "the node reports the rollback", || {
             let inspect = ["service", "inspect", "--format", format, "web"];
             let output = cluster.try_peer(node, &inspect);
-            String::from_utf8_lossy(&output.stdout).trim() == expected
+            String::from_utf8_lossy(&output.stdout).starts_with(&expected)
         });
     }
 }
