@@ -82,8 +82,9 @@ impl ServiceReconciler<'_> {
         if let Some(refusal) = &self.rollback_refusal {
             let separator = if canary_outcome.is_some() { ":" } else { "" };
             rollout.state = RolloutState::Paused;
-            rollout.message =
-                format!("update paused (cannot roll back: {refusal}){separator} {reason}");
+            rollout.message = format!(
+                "update paused (no rollback until this is resolved: {refusal}){separator} {reason}"
+            );
             return;
         }
 

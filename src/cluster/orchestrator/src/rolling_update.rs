@@ -536,7 +536,7 @@ impl ServiceReconciler<'_> {
     }
 
     /// Returns whether the task has no node yet, and a new task would run or be placed differently.
-    fn is_superseded(&self, task: &Task) -> bool {
+    pub(super) fn is_superseded(&self, task: &Task) -> bool {
         if task.node.is_some() {
             return false;
         }

@@ -371,6 +371,8 @@ impl ServiceReconciler<'_> {
             .filter(|task| task.in_rollout && !self.is_outdated(task))
             .filter(|task| !is_injected(Bug::CountsOnlyTargetFailures) || task.revision == target)
             .filter(|task| !rollout.failed.contains(&task.id))
+            // A task that found no node under earlier placement rules is about to be cancelled.
+            .filter(|task| !self.is_superseded(task))
             .cloned()
             .collect()
     }

@@ -118,6 +118,21 @@ fn failed_update_during_manual_rollback_restores_rollback_target() {
 }
 
 #[test]
+fn update_that_removes_an_unmet_constraint_ends_the_pause() {
+    let mut harness = Harness::running(2, &Deployment::default());
+    let mut unplaceable = Deployment::default().spec();
+    unplaceable.task.placement.constraints = vec!["node.labels.place==lyon".parse().unwrap()];
+    harness.deploy_spec(unplaceable);
+    harness.run_for(peer_model::limits::START_TIMEOUT + MONITOR);
+    assert_eq!(harness.rollout_state(), Some(RolloutState::Paused));
+
+    harness.deploy(&Deployment::default());
+    harness.run_for(MONITOR * 2);
+
+    assert_eq!(harness.rollout_state(), Some(RolloutState::Completed));
+}
+
+#[test]
 fn update_pauses_when_its_rollback_is_refused() {
     let mut harness = Harness::running(4, &Deployment::default());
     harness.rollback_refusal = Some("port 80 is taken");
