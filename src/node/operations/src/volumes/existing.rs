@@ -3,6 +3,9 @@
 //! The leader has no record of such data, so it could place the first task on an empty volume
 //! elsewhere. The search binds each volume to the node that has its data. If it cannot tell which
 //! node that is, it binds the volume to [`UNSELECTED_NODE`], and the task waits for an operator.
+//!
+//! To *bind* a volume is to record the node with its data. A *claim* is a task's use of a volume.
+//! The claim of a writer binds its volume, and that of a reader only follows a binding.
 
 use super::placement::{mounted_names, scheduler_nodes};
 use super::{Endpoint, transfer};
@@ -97,8 +100,8 @@ fn may_read_existing_volume(spec: &ServiceSpec, claim: &VolumeClaim) -> bool {
 /// Returns true if the volume or a directory above it is bound, or a service that exists decides
 /// where its data is.
 fn is_known(snapshot: &Snapshot, spec: &ServiceSpec, name: &str) -> bool {
-    let mut bound = snapshot.volumes.iter().map(|view| &view.binding.name);
-    if bound.any(|bound| bound == name || is_inside(name, bound)) {
+    let mut bound_names = snapshot.volumes.iter().map(|view| &view.binding.name);
+    if bound_names.any(|bound| bound == name || is_inside(name, bound)) {
         return true;
     }
 

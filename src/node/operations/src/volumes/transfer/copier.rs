@@ -5,9 +5,8 @@
 //!
 //! The parent module defines *hold*, *group* and *staged*.
 
-use super::{
-    PlannedCopy, Source, Transfer, TransferReport, check_copy, find_source, upload_stalled,
-};
+use super::queries::{check_copy, find_source};
+use super::{PlannedCopy, Source, Transfer, TransferReport, upload_stalled};
 use crate::Upload;
 use crate::volumes::hold::{Holds, check_interruptible};
 use crate::volumes::placement::{check_node, group};
