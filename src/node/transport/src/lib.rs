@@ -47,9 +47,13 @@
 )]
 
 mod accept;
+mod admission;
 mod close_reason;
+mod config;
 mod dial;
 mod duplicates;
+mod endpoint;
+mod event;
 #[cfg(test)]
 mod golden_tests;
 mod in_transit;
@@ -70,30 +74,26 @@ mod timers;
 mod tls;
 mod tunnel;
 
+pub use admission::{JoinApproval, JoinAttempt, JoinFuture, JoinRejection, JoinService};
+pub use config::{NetConfig, Timing};
 pub use duplicates::DUPLICATE_REPORT_INTERVAL;
+pub use event::{NetEvent, Refusal};
 pub use join_client::{JoinError, JoinOutcome, JoinParams, join};
 pub use tls::TlsError;
 pub use tunnel::{RecvStream, SendStream};
 
 use bytes::Bytes;
+use endpoint::{bind, open_endpoint, server_config};
 use links::OutgoingMessage;
-use peer_crypto::ServerKey;
 use peer_identity::random::{self, RandomError};
 use peer_identity::{Identity, Roster};
 use peer_model::ids::NodeId;
-use peer_model::limits::{MAX_MESSAGE_BYTES, MAX_MESSAGE_DELAY};
-use peer_model::nodes::Availability;
-use peer_model::trust::{NodeKeys, PublicKey, Role, RosterEntry};
-use peer_model::wire::message::MemberEntry;
-use peer_model::wire::version::VersionRange;
-use quinn::Endpoint;
-use socket2::{Domain, Protocol, Socket, Type};
+use peer_model::limits::MAX_MESSAGE_BYTES;
+use peer_model::trust::RosterEntry;
 use state::{Credentials, LinkLookup, NetState, NetStateParams};
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
 use std::io;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::pin::Pin;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -105,253 +105,12 @@ pub const DEFAULT_PORT: u16 = 7373;
 
 /// Capacity of the event queue to the agent. Reading pauses while it is full.
 const MAX_EVENTS: usize = 1_024;
-/// The requested size of the socket buffers. The kernel may grant less.
-const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
-/// Maximum number of bytes that are buffered per incoming connection before its handshake starts.
-/// The total limit is eight times this.
-const INCOMING_BUFFER_BYTES: u64 = 64 * 1024;
 /// How long a graceful close waits for the dials that queued messages need.
 const DIAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a graceful close then waits for queued and in-flight messages.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a graceful close then waits for connections and tasks to finish.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// Configuration for [`Net::start`].
-#[derive(Clone)]
-pub struct NetConfig {
-    /// The UDP address to bind.
-    pub listen: SocketAddr,
-    /// This node's keys and credential.
-    pub identity: Arc<Identity>,
-    /// The members in this node's records. They replace those with which the node joined.
-    pub members: BTreeMap<NodeId, RosterEntry>,
-    /// Nodes that are rejected from the start, each with its removal record.
-    pub banned: BTreeMap<NodeId, Vec<u8>>,
-    /// Timeouts and intervals.
-    pub timing: Timing,
-    /// The protocol versions that this agent supports.
-    pub protocol: VersionRange,
-}
-
-impl NetConfig {
-    /// Creates a configuration with default timing, for a node that has no records.
-    pub fn new(listen: SocketAddr, identity: Arc<Identity>) -> Self {
-        Self {
-            listen,
-            identity,
-            members: BTreeMap::new(),
-            banned: BTreeMap::new(),
-            timing: Timing::default(),
-            protocol: VersionRange::CURRENT,
-        }
-    }
-}
-
-/// Timeouts and intervals of the transport.
-#[derive(Debug, Clone, Copy)]
-pub struct Timing {
-    /// Interval between keep-alive packets on an idle link. They also keep NAT mappings alive.
-    pub keep_alive: Duration,
-    /// A link that receives nothing for this long is closed. Must be several times `keep_alive`.
-    pub idle: Duration,
-    /// Time limit for establishing a link: the TLS handshake and the hello exchange. For an
-    /// incoming connection, the limit applies to each step separately. The default allows three
-    /// retransmissions.
-    pub handshake: Duration,
-    /// Time limit for transferring one message. If the limit is too short, large messages never
-    /// cross slow networks.
-    pub message: Duration,
-    /// Idle time after which a duplicate link is retired, and after which a retired link is closed.
-    pub linger: Duration,
-    /// Idle time after which a link is retired, unless [`Net::keep_links`] lists its node.
-    pub unused: Duration,
-}
-
-impl Default for Timing {
-    fn default() -> Self {
-        Self {
-            keep_alive: Duration::from_secs(5),
-            idle: Duration::from_secs(15),
-            handshake: Duration::from_secs(3),
-            message: MAX_MESSAGE_DELAY,
-            linger: Duration::from_secs(5),
-            unused: Duration::from_secs(20),
-        }
-    }
-}
-
-/// An event from the transport to the agent.
-#[derive(Debug)]
-pub enum NetEvent {
-    /// A complete message arrived.
-    Message {
-        /// The authenticated sender.
-        from: NodeId,
-        /// The encoded message.
-        bytes: Vec<u8>,
-    },
-    /// The first link to a node was established.
-    LinkUp {
-        /// The remote node.
-        node: NodeId,
-    },
-    /// The last link to a node was closed, although it was not retired.
-    LinkLost {
-        /// The remote node.
-        node: NodeId,
-    },
-    /// A node's host reported that the agent's port is closed. Sent for every dial that fails in
-    /// this way.
-    PortClosed {
-        /// The node whose agent is not running.
-        node: NodeId,
-    },
-    /// A member opened a bidirectional stream. The agent must read the tunnel's header from `recv`.
-    Tunnel {
-        /// The authenticated node that opened the stream.
-        from: NodeId,
-        /// The sending half.
-        send: SendStream,
-        /// The receiving half.
-        recv: RecvStream,
-    },
-    /// A node rejected a connection from this node. Repeated dials emit this event again only if
-    /// the reason changes.
-    Rejected {
-        /// The remote node.
-        by: NodeId,
-        /// A description for the operator. It is not authenticated.
-        reason: String,
-    },
-    /// A member has banned this node, and responded to a dial with the removal record.
-    RemovalRecord {
-        /// The authenticated sender.
-        from: NodeId,
-        /// The bytes that the member passed to [`Net::ban`].
-        bytes: Vec<u8>,
-    },
-    /// A member has refused this agent as a duplicate. Unlike a rejection, a refusal is
-    /// authenticated and final. The transport has closed all links and opens no new ones.
-    Refused(Refusal),
-}
-
-/// A member's authenticated statement that an older agent runs with this node's identity.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Refusal {
-    /// The member.
-    pub by: NodeId,
-    /// The address of the older agent, as that member sees it.
-    pub active: SocketAddr,
-}
-
-/// A join request. The client has proven that it has the token's secret, but the cluster may not
-/// know the token. Passed to the [`JoinService`].
-#[derive(Debug, Clone)]
-pub struct JoinAttempt {
-    /// The public key of the token.
-    pub token: PublicKey,
-    /// The joining node's id, derived from its signing key.
-    pub node: NodeId,
-    /// The joining node's public keys.
-    pub keys: NodeKeys,
-    /// The joining node's hostname.
-    pub hostname: String,
-    /// The joining node's initial availability.
-    pub availability: Availability,
-    /// The joining node's initial labels.
-    pub labels: BTreeMap<String, String>,
-    /// The protocol versions that the joining node supports.
-    pub protocol: VersionRange,
-    /// The source address of the connection.
-    pub source: IpAddr,
-}
-
-/// The agent's response to a [`JoinAttempt`] whose admission is committed.
-#[derive(Debug, Clone)]
-pub struct JoinApproval {
-    /// The new node's role.
-    pub role: Role,
-    /// The key that belongs to the join token, and authenticates the cluster to the new node.
-    pub server_key: ServerKey,
-    /// The member table.
-    pub members: Vec<MemberEntry>,
-    /// The current signing key of each full node.
-    pub full_nodes: BTreeMap<NodeId, PublicKey>,
-    /// The cluster's `node_key_generation`. Each node replaces its signing key when this number
-    /// increases.
-    pub key_generation: u64,
-    /// The cluster's unlock key, for a full node if autolock is on.
-    pub unlock_key: Option<peer_crypto::UnlockKey>,
-    /// Messages for the operator of the joining node.
-    pub warnings: Vec<String>,
-}
-
-/// The reason why the agent does not admit a node. Each text is for the operator of that node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum JoinRejection {
-    /// The cluster does not know the token. This counts towards the source's rate limit.
-    WrongToken(String),
-    /// The token is known, but no longer valid.
-    InvalidToken(String),
-    /// The node should send its request to the leader at this address.
-    Redirect(SocketAddr),
-    /// The node should repeat its request, for example after an election.
-    Unavailable(String),
-    /// The admission may be committed. The node should repeat its request with the same keys.
-    OutcomeUnknown,
-    /// Any other reason.
-    Other(String),
-}
-
-/// The future that a [`JoinService`] returns.
-pub type JoinFuture = Pin<Box<dyn Future<Output = Result<JoinApproval, JoinRejection>> + Send>>;
-/// Decides whether to admit a node. It must approve only after the admission is committed, because
-/// the transport then endorses the node's key: it issues the credential with which the node
-/// authenticates as a member.
-pub type JoinService = Arc<dyn Fn(JoinAttempt) -> JoinFuture + Send + Sync>;
-
-/// An error from starting or reconfiguring the transport.
-#[derive(Debug, thiserror::Error)]
-pub enum NetError {
-    /// The UDP socket could not be set up.
-    #[error("cannot listen on {addr} (UDP): {error}")]
-    Listen {
-        /// The requested address.
-        addr: SocketAddr,
-        /// The operating system's error.
-        error: io::Error,
-    },
-    /// The TLS configuration could not be built from the identity.
-    #[error(transparent)]
-    Tls(#[from] TlsError),
-    /// The system's random number generator failed.
-    #[error(transparent)]
-    Random(#[from] RandomError),
-}
-
-/// An error from [`Net::find_member`]. It is not authenticated.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum FindError {
-    /// A node of another cluster listens at the address.
-    #[error("the node at that address belongs to another cluster")]
-    OtherCluster,
-    /// No link was established, for this reason.
-    #[error("{0}")]
-    Failed(String),
-}
-
-/// An error from [`Net::open_tunnel`].
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("no tunnel to node {node} at {addr}: {reason}")]
-pub struct TunnelError {
-    /// The node that could not be reached.
-    pub node: NodeId,
-    /// The address that was tried.
-    pub addr: SocketAddr,
-    /// A description of the failure.
-    pub reason: String,
-}
 
 /// Handle to the transport. Clones are cheap. It runs until [`Net::close`].
 #[derive(Clone)]
@@ -692,57 +451,44 @@ async fn forward_link_events(
     }
 }
 
-fn server_config(identity: &Identity, timing: &Timing) -> Result<quinn::ServerConfig, TlsError> {
-    let mut config = quinn::ServerConfig::with_crypto(Arc::new(tls::server_config(identity)?));
-    config.transport_config(Arc::new(quic_config::unauthenticated(timing)));
-    config.max_incoming(2 * state::MAX_HANDSHAKES);
-    config
-        .incoming_buffer_size(INCOMING_BUFFER_BYTES)
-        .incoming_buffer_size_total(8 * INCOMING_BUFFER_BYTES);
-    Ok(config)
+/// An error from starting or reconfiguring the transport.
+#[derive(Debug, thiserror::Error)]
+pub enum NetError {
+    /// The UDP socket could not be set up.
+    #[error("cannot listen on {addr} (UDP): {error}")]
+    Listen {
+        /// The requested address.
+        addr: SocketAddr,
+        /// The operating system's error.
+        error: io::Error,
+    },
+    /// The TLS configuration could not be built from the identity.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The system's random number generator failed.
+    #[error(transparent)]
+    Random(#[from] RandomError),
 }
 
-/// Binds the agent's port and creates the QUIC endpoint on it.
-fn open_endpoint(
-    listen: SocketAddr,
-    identity: &Identity,
-    server: quinn::ServerConfig,
-) -> io::Result<Endpoint> {
-    let socket = bind(listen)?;
-    #[cfg(target_os = "linux")]
-    let same_socket = socket.try_clone()?;
-
-    let endpoint = Endpoint::new(
-        quic_config::endpoint(identity),
-        Some(server),
-        socket,
-        Arc::new(timers::LowWakeupRuntime),
-    )?;
-
-    // quinn turns on receive offload (GRO). The kernel would then merge QUIC datagrams with those
-    // of the cluster network's tunnel, which shares the port, and deliver each batch to only one of
-    // the two sockets. That tunnel carries the containers' packets, and is not one of this crate's
-    // streams. The call fails only on kernels without that offload.
-    #[cfg(target_os = "linux")]
-    let _ = nix::sys::socket::setsockopt(
-        &same_socket,
-        nix::sys::socket::sockopt::UdpGroSegment,
-        &false,
-    );
-
-    Ok(endpoint)
+/// An error from [`Net::find_member`]. It is not authenticated.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum FindError {
+    /// A node of another cluster listens at the address.
+    #[error("the node at that address belongs to another cluster")]
+    OtherCluster,
+    /// No link was established, for this reason.
+    #[error("{0}")]
+    Failed(String),
 }
 
-fn bind(addr: SocketAddr) -> io::Result<UdpSocket> {
-    let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP))?;
-    if addr.is_ipv6() {
-        socket.set_only_v6(false)?;
-    }
-
-    // The kernel silently caps these sizes at its configured maximum.
-    socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES)?;
-    socket.set_send_buffer_size(SOCKET_BUFFER_BYTES)?;
-
-    socket.bind(&addr.into())?;
-    Ok(socket.into())
+/// An error from [`Net::open_tunnel`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("no tunnel to node {node} at {addr}: {reason}")]
+pub struct TunnelError {
+    /// The node that could not be reached.
+    pub node: NodeId,
+    /// The address that was tried.
+    pub addr: SocketAddr,
+    /// A description of the failure.
+    pub reason: String,
 }
