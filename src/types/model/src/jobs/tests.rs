@@ -1,7 +1,10 @@
 //! Tests of the record of a job's runs.
 
 use super::*;
+use crate::ids::NodeId;
 use crate::record::Hlc;
+use crate::record::RevisionId;
+use std::time::Duration;
 
 const JOB: ServiceId = ServiceId::from_u128(2);
 const NOW: WallTime = WallTime(1_000);

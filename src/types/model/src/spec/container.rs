@@ -3,21 +3,19 @@
 //! To *reject the tasks* is to accept the spec with a warning, as Swarm does, although none of its
 //! tasks can run. See [`Findings`].
 
+mod healthcheck;
+mod mounts;
+
 use super::error::Findings;
 use super::json_cursor::{JsonCursor, quoted};
 use super::references::parse_file_refs;
 use super::security::parse_privileges;
-use super::{
-    ContainerSpec, DEFAULT_STOP_GRACE, DnsConfig, Healthcheck, Mount, MountKind, SpecError, Ulimit,
-    template,
-};
+use super::{ContainerSpec, DEFAULT_STOP_GRACE, DnsConfig, SpecError, Ulimit, template};
 use crate::images::ImageRef;
-use std::collections::{BTreeMap, BTreeSet};
+use healthcheck::parse_healthcheck;
+use mounts::parse_mounts;
 use std::net::IpAddr;
 use std::time::Duration;
-
-/// Minimum non-zero duration in a health check. Same as Docker's limit.
-const MIN_HEALTH_DURATION: Duration = Duration::from_millis(1);
 
 /// Parses a `ContainerSpec`. The caller fills in the networks and the settings that come from
 /// service labels.
@@ -53,12 +51,12 @@ pub(super) fn parse_container(
         open_stdin: field.field("OpenStdin").flag(),
         read_only: field.field("ReadOnly").flag(),
         init: field.field("Init").raw().as_bool(),
-        mounts: mounts(&field.field("Mounts"), findings)?,
+        mounts: parse_mounts(&field.field("Mounts"), findings)?,
         stop_signal: findings
             .or_reject_tasks(stop_signal(&field.field("StopSignal")))
             .flatten(),
         stop_grace,
-        healthcheck: healthcheck(&field.field("Healthcheck"), findings)?,
+        healthcheck: parse_healthcheck(&field.field("Healthcheck"), findings)?,
         hosts: hosts(&field.field("Hosts"), findings),
         dns: dns(&field.field("DNSConfig"), findings),
         sysctls: field.field("Sysctls").text_map(),
@@ -183,80 +181,6 @@ fn is_signal(text: &str) -> bool {
     name == "RTMAX" || SIGNALS.contains(&name)
 }
 
-fn healthcheck(
-    field: &JsonCursor<'_>,
-    findings: &mut Findings,
-) -> Result<Option<Healthcheck>, SpecError> {
-    let retries = field.field("Retries");
-    let check = Healthcheck {
-        test: health_test(&field.field("Test"), findings),
-        interval: health_duration(field, "Interval")?,
-        timeout: health_duration(field, "Timeout")?,
-        start_period: health_duration(field, "StartPeriod")?,
-        start_interval: health_duration(field, "StartInterval")?,
-        retries: retries.count_u32(),
-    };
-
-    if retries.integer() < 0 {
-        let error = retries.error(format!(
-            "{} is negative: expected 0 or more",
-            retries.integer()
-        ));
-        return Err(
-            error.invalid_in_swarm("ContainerSpec: Retries in HealthConfig cannot be negative")
-        );
-    }
-
-    // Treat an empty health check as absent, so that adding or removing it replaces no task.
-    if check == Healthcheck::default() {
-        return Ok(None);
-    }
-    Ok(Some(check))
-}
-
-/// Returns the words of a health check's `Test`. Rejects the tasks if the engine cannot run it.
-fn health_test(field: &JsonCursor<'_>, findings: &mut Findings) -> Vec<String> {
-    let test = field.texts();
-
-    let words: Vec<&str> = test.iter().map(String::as_str).collect();
-    match words.as_slice() {
-        [] | ["NONE", ..] | ["CMD" | "CMD-SHELL", _, ..] => {}
-        // This must not reach the engine: `["CMD"]` crashes Docker 20.10.
-        ["CMD" | "CMD-SHELL"] => {
-            findings.reject_tasks(field.error("expected a command after the first word"));
-        }
-        [other, ..] => {
-            let reason = format!(
-                "begins with {}: expected NONE, CMD or CMD-SHELL",
-                quoted(other)
-            );
-            findings.reject_tasks(field.error(reason));
-        }
-    }
-
-    test
-}
-
-/// Returns the duration `key` of a health check, or zero if it is absent.
-fn health_duration(healthcheck: &JsonCursor<'_>, key: &str) -> Result<Duration, SpecError> {
-    let field = healthcheck.field(key);
-
-    let error = match field.duration().map(Option::unwrap_or_default) {
-        Ok(duration) if duration.is_zero() || duration >= MIN_HEALTH_DURATION => {
-            return Ok(duration);
-        }
-        Ok(duration) => field.error(format!(
-            "{} ns is too short: expected 0 or at least 1 ms",
-            duration.as_nanos()
-        )),
-        Err(negative) => negative,
-    };
-
-    Err(error.invalid_in_swarm(format!(
-        "ContainerSpec: {key} in HealthConfig cannot be less than 1ms"
-    )))
-}
-
 /// Parses entries of the form "IP host [alias...]". The address may also be Docker's
 /// `host-gateway`.
 fn hosts(field: &JsonCursor<'_>, findings: &mut Findings) -> Vec<String> {
@@ -341,155 +265,4 @@ fn oom_score_adj(field: &JsonCursor<'_>) -> Result<i64, SpecError> {
         value @ -1000..=1000 => Ok(value),
         value => Err(field.error(format!("{value} is out of range: expected -1000 to 1000"))),
     }
-}
-
-fn mounts(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Vec<Mount>, SpecError> {
-    let mut targets = BTreeSet::new();
-    let mut normalized_targets = BTreeSet::new();
-    let mut mounts = Vec::new();
-
-    for item in field.items() {
-        check_mount_templates(&item)?;
-
-        // Swarm refuses a repeated target only if its spelling is the same. Another spelling of
-        // the same path is stored, but its tasks cannot run.
-        let target = item.field("Target");
-        let duplicate = || target.error(format!("{} is mounted twice", quoted(target.text())));
-        if !targets.insert(target.text()) {
-            let text = format!(
-                "ContainerSpec: duplicate mount point: {:.80}",
-                target.text()
-            );
-            return Err(duplicate().invalid_in_swarm(text));
-        }
-        if !normalized_targets.insert(path_components(target.text())) {
-            findings.reject_tasks(duplicate());
-        }
-
-        match mount(&item, findings) {
-            Ok(mount) => mounts.push(mount),
-            Err(fault) => findings.reject_tasks(fault),
-        }
-    }
-
-    Ok(mounts)
-}
-
-/// Splits a path into components, dropping empty ones and `.`, so that equivalent paths compare
-/// equal.
-fn path_components(path: &str) -> Vec<&str> {
-    path.split('/')
-        .filter(|part| !part.is_empty() && *part != ".")
-        .collect()
-}
-
-/// Parses a mount. Fails if the engine cannot create it. The value of a template is only known when
-/// a task is created, and the engine validates it then.
-fn mount(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Mount, SpecError> {
-    let kind = match field.field("Type").text() {
-        "bind" => MountKind::Bind,
-        "volume" => MountKind::Volume,
-        "tmpfs" => MountKind::Tmpfs,
-        other => {
-            let reason =
-                format!("mounts of type {other} are not supported: expected bind, volume or tmpfs");
-            return Err(field.field("Type").error(reason));
-        }
-    };
-
-    let target = field.field("Target");
-    let path = target.text();
-    if !path.contains("{{") && !path.starts_with('/') {
-        return Err(target.error(format!(
-            "{} is not absolute: expected a path that begins with /",
-            quoted(path)
-        )));
-    }
-    if path_components(path).is_empty() {
-        return Err(target.error("must not be the root directory"));
-    }
-
-    Ok(Mount {
-        kind,
-        source: mount_source(&field.field("Source"), kind)?,
-        target: path.to_owned(),
-        read_only: field.field("ReadOnly").flag(),
-        options: mount_options(field, kind, findings),
-    })
-}
-
-/// Validates the templates in a mount's paths, and in a volume's labels and driver options.
-fn check_mount_templates(mount: &JsonCursor<'_>) -> Result<(), SpecError> {
-    for path in [mount.field("Source"), mount.field("Target")] {
-        check_template(&path, path.text(), "mounts")?;
-    }
-
-    let options = mount.field("VolumeOptions");
-    for texts in [
-        options.field("Labels"),
-        options.field("DriverConfig").field("Options"),
-    ] {
-        for text in texts.text_map().values() {
-            check_template(&texts, text, "mounts")?;
-        }
-    }
-
-    Ok(())
-}
-
-fn mount_source(field: &JsonCursor<'_>, kind: MountKind) -> Result<Option<String>, SpecError> {
-    let text = field.text();
-    if text.contains("{{") && kind != MountKind::Tmpfs {
-        return Ok(field.optional_text());
-    }
-
-    let is_name_char = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
-    let is_volume_name =
-        text.starts_with(|c: char| c.is_ascii_alphanumeric()) && text.chars().all(is_name_char);
-
-    match kind {
-        MountKind::Bind if !text.starts_with('/') => Err(field.error(format!(
-            "{} is not absolute: a bind mount needs an absolute path on the node",
-            quoted(text)
-        ))),
-        MountKind::Volume if !text.is_empty() && !is_volume_name => Err(field.error(format!(
-            "{} is not a valid volume name: expected letters, digits, _ . -, \
-             or a mount of type bind for a path",
-            quoted(text)
-        ))),
-        MountKind::Tmpfs if !text.is_empty() => {
-            Err(field.error("a tmpfs mount must not have a source"))
-        }
-        _ => Ok(field.optional_text()),
-    }
-}
-
-/// Returns the options for the mount's own type. Options for other types are dropped with a
-/// warning, because the engine would reject them.
-fn mount_options(
-    field: &JsonCursor<'_>,
-    kind: MountKind,
-    findings: &mut Findings,
-) -> BTreeMap<String, serde_json::Value> {
-    let own_key = match kind {
-        MountKind::Bind => "BindOptions",
-        MountKind::Volume => "VolumeOptions",
-        MountKind::Tmpfs => "TmpfsOptions",
-    };
-
-    let mut own_options = BTreeMap::new();
-    for key in ["BindOptions", "VolumeOptions", "TmpfsOptions"] {
-        let options = field.field(key);
-        let Some(members) = options.raw().as_object() else {
-            continue;
-        };
-
-        if key == own_key {
-            own_options.insert(key.to_owned(), options.raw().clone());
-        } else if !members.is_empty() {
-            findings.warn(options.error("ignored: the mount has a different type"));
-        }
-    }
-
-    own_options
 }

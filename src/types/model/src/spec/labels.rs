@@ -3,28 +3,26 @@
 //! The parser does not run these checks. A stored spec must stay valid when a later version adds a
 //! label that resembles one of the user's own.
 
+mod misplaced;
+mod resemblance;
+
 use super::devices::{DEVICES_LABEL, GPUS_LABEL, PRIVILEGED_LABEL, SHM_SIZE_LABEL};
 use super::error::MAX_WARNINGS;
 use super::jobs::schedule;
-use super::json_cursor::quoted;
 use super::ports::options;
 use super::{
-    CANARY_LABEL, DOCKER_SOCKET_LABEL, Mount, PRE_START_LABEL, PRE_START_TIMEOUT_LABEL, PortLabel,
+    CANARY_LABEL, DOCKER_SOCKET_LABEL, PRE_START_LABEL, PRE_START_TIMEOUT_LABEL, PortLabel,
     ROUTE_LABEL_PREFIX, SCHEDULE_LABEL, SHARED_LABEL, STATELESS_LABEL, STOP_AFTER_DISCONNECT_LABEL,
     ServiceSpec, SpecError, backups,
 };
 use crate::https::TLS_LABEL;
 use crate::nodes::SSH_LABEL;
-use peer_api_types::{Warning, WarningCode};
+use peer_api_types::Warning;
+use resemblance::Resemblance;
 use std::collections::BTreeMap;
 
 /// The start of the keys of all labels that users set for peer.
 const PREFIX: &str = "peer.";
-/// From this length on, a label tolerates two typing errors. A shorter one tolerates one, because
-/// two would turn `peer.port` into `peer.host`.
-const LONG_LABEL_BYTES: usize = 13;
-/// Only this many characters of a key are compared, which bounds the work.
-const MAX_COMPARED_CHARS: usize = 64;
 
 /// The labels that peer reads from a service. One that ends with a dot is a *family*: it stands for
 /// all keys with that prefix, which the parser checks.
@@ -53,91 +51,6 @@ const CONTAINER_LABELS: [&str; 1] = [DOCKER_SOCKET_LABEL];
 const VOLUME_LABELS: [&str; 1] = [STATELESS_LABEL];
 /// The labels that peer reads from a node.
 const NODE_LABELS: [&str; 2] = [SSH_LABEL, TLS_LABEL];
-
-/// The comparison of a key with one of peer's labels.
-struct Resemblance {
-    label: &'static str,
-    /// The number of typing errors, ignoring case.
-    distance: usize,
-    /// The key without those errors.
-    corrected: String,
-}
-
-impl Resemblance {
-    fn new(key: &str, label: &'static str) -> Self {
-        let (compared, corrected) = if label.ends_with('.') {
-            // What follows the prefix of a family is the user's choice, so it is not compared. For
-            // `peer.prot.80` and `peer.port.`, this gives `peer.prot` and `peer.port.80`.
-            let last_dot = label.matches('.').count() - 1;
-            match key.match_indices('.').nth(last_dot) {
-                Some((dot, _)) => (&key[..dot], format!("{label}{}", &key[dot + 1..])),
-                None => (key, format!("{label}*")),
-            }
-        } else {
-            (key, label.to_owned())
-        };
-
-        let compared: String = compared.chars().take(MAX_COMPARED_CHARS).collect();
-        Self {
-            label,
-            distance: strsim::osa_distance(&compared.to_lowercase(), label.trim_end_matches('.')),
-            corrected,
-        }
-    }
-
-    /// Compares `key` with the most similar of `labels`. Returns `None` if it lacks [`PREFIX`].
-    fn nearest(key: &str, labels: &[&'static str]) -> Option<Self> {
-        if !key.get(..PREFIX.len())?.eq_ignore_ascii_case(PREFIX) {
-            return None;
-        }
-
-        let candidates = labels.iter().map(|label| Self::new(key, label));
-        candidates.min_by_key(|candidate| candidate.distance)
-    }
-
-    /// Like [`Self::nearest`], but also returns `None` if `key` is one of `labels`.
-    fn of_unknown(key: &str, labels: &[&'static str]) -> Option<Self> {
-        Self::nearest(key, labels).filter(|nearest| nearest.corrected != key)
-    }
-
-    /// Returns true if the key was probably meant to be the label.
-    fn is_close(&self) -> bool {
-        let is_long = self.label.len() >= LONG_LABEL_BYTES;
-        self.distance <= if is_long { 2 } else { 1 }
-    }
-
-    fn warning(&self, key: &str) -> Warning {
-        let reason = format!(
-            "unknown label {} has no effect: the nearest of peer's labels is {}",
-            quoted(key),
-            quoted(&self.corrected)
-        );
-        Warning::for_field(WarningCode::NoEffect, "Labels", &reason)
-    }
-
-    fn error(&self, field: &str, key: &str) -> SpecError {
-        let reason = format!(
-            "unknown label {}: did you mean {}? A label of your own needs another prefix than \
-             {PREFIX:?}",
-            quoted(key),
-            quoted(&self.corrected)
-        );
-        SpecError::new(field, reason)
-    }
-}
-
-/// Returns a warning for each unknown key with peer's prefix that a node has in `new` but not in
-/// `old`. Such a key is never an error, because a misspelled node label grants nothing.
-pub fn node_label_warnings(
-    new: &BTreeMap<String, String>,
-    old: &BTreeMap<String, String>,
-) -> Vec<Warning> {
-    new.keys()
-        .filter(|key| !old.contains_key(*key))
-        .filter_map(|key| Some(Resemblance::of_unknown(key, &NODE_LABELS)?.warning(key)))
-        .take(MAX_WARNINGS)
-        .collect()
-}
 
 impl ServiceSpec {
     /// Returns a warning for each unknown key with peer's prefix among the service's labels.
@@ -191,105 +104,19 @@ impl ServiceSpec {
 
         Ok(())
     }
-
-    fn check_label_places(&self, old: Option<&Self>) -> Result<(), SpecError> {
-        let known = old.map(Self::misplaced).unwrap_or_default();
-        let mut misplaced = self.misplaced().into_iter();
-        let Some(new) = misplaced.find(|label| !known.contains(label)) else {
-            return Ok(());
-        };
-
-        let reason = format!(
-            "{} has no effect as a {} label: move it to deploy.labels, or set it with --label",
-            quoted(new.key),
-            new.place.noun()
-        );
-        Err(SpecError::new(new.place.field(), reason))
-    }
-
-    /// Returns the labels that have an effect only as service labels. A label that the service has
-    /// too is not misplaced.
-    fn misplaced(&self) -> Vec<MisplacedLabel<'_>> {
-        let container = &self.task.container;
-        let mut labels = Vec::new();
-
-        for key in container.labels.keys() {
-            if is_service_label(key, &CONTAINER_LABELS) {
-                let place = Place::Container;
-                labels.push(MisplacedLabel { key, place });
-            }
-        }
-
-        for key in container.mounts.iter().flat_map(volume_label_keys) {
-            if is_service_label(key, &VOLUME_LABELS) {
-                let place = Place::Volume;
-                labels.push(MisplacedLabel { key, place });
-            }
-        }
-
-        labels.retain(|label| !self.labels.contains_key(label.key));
-        labels
-    }
-
-    /// Returns true if the service has no backup policy, because all of its labels are misplaced.
-    pub fn has_misplaced_backup_policy(&self) -> bool {
-        let is_of_policy =
-            |label: &MisplacedLabel<'_>| label.key.starts_with(backups::LABEL_PREFIX);
-        self.backup.is_none() && self.misplaced().iter().any(is_of_policy)
-    }
-
-    /// Describes the labels that have an effect only as service labels, if there are any.
-    pub fn misplaced_labels(&self) -> Option<String> {
-        let misplaced = self.misplaced();
-        let (first, others) = misplaced.split_first()?;
-
-        let key = quoted(first.key);
-        Some(match others.len() {
-            0 => format!("{key} has no effect as a {} label", first.place.noun()),
-            count => format!("{key} and {count} more have an effect only as service labels"),
-        })
-    }
 }
 
-/// A service label in another list of labels.
-#[derive(PartialEq, Eq)]
-struct MisplacedLabel<'a> {
-    key: &'a str,
-    place: Place,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
-    Container,
-    Volume,
-}
-
-impl Place {
-    fn noun(self) -> &'static str {
-        match self {
-            Self::Container => "container",
-            Self::Volume => "volume",
-        }
-    }
-
-    fn field(self) -> &'static str {
-        match self {
-            Self::Container => "TaskTemplate.ContainerSpec.Labels",
-            Self::Volume => "TaskTemplate.ContainerSpec.Mounts",
-        }
-    }
-}
-
-fn volume_label_keys(mount: &Mount) -> impl Iterator<Item = &String> {
-    let options = mount.options.get("VolumeOptions");
-    let labels = options.and_then(|options| options.get("Labels")?.as_object());
-    labels.into_iter().flat_map(|labels| labels.keys())
-}
-
-/// Returns true if `key` is, or was meant to be, one of a service's labels other than `exceptions`.
-fn is_service_label(key: &str, exceptions: &[&str]) -> bool {
-    Resemblance::nearest(key, &SERVICE_LABELS)
-        .is_some_and(|nearest| nearest.is_close() && !exceptions.contains(&nearest.label))
+/// Returns a warning for each unknown key with peer's prefix that a node has in `new` but not in
+/// `old`. Such a key is never an error, because a misspelled node label grants nothing.
+pub fn node_label_warnings(
+    new: &BTreeMap<String, String>,
+    old: &BTreeMap<String, String>,
+) -> Vec<Warning> {
+    new.keys()
+        .filter(|key| !old.contains_key(*key))
+        .filter_map(|key| Some(Resemblance::of_unknown(key, &NODE_LABELS)?.warning(key)))
+        .take(MAX_WARNINGS)
+        .collect()
 }
 
 #[cfg(test)]

@@ -258,6 +258,18 @@ pub(super) fn parse_network_refs(
         }
     }
 
+    report_network_conflict(field, container, bridge, findings);
+    Ok(())
+}
+
+/// Reports networks that a container cannot have together. `bridge` is the entry of the list
+/// `field` that names [`BRIDGE_NETWORK`], if there is one.
+fn report_network_conflict(
+    field: &JsonCursor<'_>,
+    container: &ContainerSpec,
+    bridge: Option<JsonCursor<'_>>,
+    findings: &mut Findings,
+) {
     let cluster_network = container
         .networks
         .first()
@@ -279,6 +291,4 @@ pub(super) fn parse_network_refs(
             "ignored: a task on a cluster network is not also attached to the bridge network",
         ));
     }
-
-    Ok(())
 }

@@ -134,6 +134,16 @@ pub(super) fn check_totals(
         return Err(SpecError::new("EndpointSpec.Ports", reason));
     }
 
+    check_replicas(
+        spec,
+        ports,
+        json_bytes + template_steps * BYTES_PER_TEMPLATE_STEP,
+    )
+}
+
+/// Checks the products of the replicas with the separately routed `ports`, and with the `bytes`
+/// that each task's spec counts as.
+fn check_replicas(spec: &ServiceSpec, ports: usize, bytes: usize) -> Result<(), SpecError> {
     let (field, replicas) = match spec.mode {
         Mode::Replicated(replicas) => ("Mode.Replicated.Replicas", replicas as usize),
         Mode::ReplicatedJob { concurrent, .. } => {
@@ -148,7 +158,6 @@ pub(super) fn check_totals(
     let ports = ports + destinations.len();
 
     // Both the routes and the size of the spec limit the replicas. The lower limit applies.
-    let bytes = json_bytes + template_steps * BYTES_PER_TEMPLATE_STEP;
     let limit_by_routes = MAX_SERVICE_ROUTES / ports.max(1);
     let limit_by_bytes = MAX_SERVICE_BYTES / bytes.max(1);
     let limit = limit_by_routes.min(limit_by_bytes);

@@ -17,14 +17,15 @@
 //!
 //! [`crate::record`] defines *stamp*, *tombstone* and *ordered key*.
 
+mod appended;
+mod features;
+
 use super::codec;
 use super::version::Feature;
 use crate::ids::NodeId;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::record::{Key, Record, Stamp, Value};
-use crate::services::{REJECTION_SINCE, Revision, Service};
-use crate::spec::{DUMP_VOLUME_LABEL, RESTORE_COMMAND_LABEL};
-use crate::volumes::DERIVED_VOLUMES_SINCE;
+use features::{FeatureRule, revision_feature, service_feature};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// An encoded key.
@@ -59,24 +60,6 @@ pub enum Writer {
     Node,
     /// Kinds 200 to 255. The record is immutable and has a unique key, so any node may write it.
     Any,
-}
-
-/// Selects the feature that a write of a `T` needs. It is either one [`Feature`] for all values, or
-/// a function of the value, so that only the writes that use a new field need an upgrade.
-trait FeatureRule<T> {
-    fn feature_of(&self, value: &T) -> Feature;
-}
-
-impl<T> FeatureRule<T> for Feature {
-    fn feature_of(&self, _: &T) -> Feature {
-        *self
-    }
-}
-
-impl<T, F: Fn(&T) -> Feature> FeatureRule<T> for F {
-    fn feature_of(&self, value: &T) -> Feature {
-        self(value)
-    }
 }
 
 /// Defines the conversions of keys and values. Each row has the kind, the variant with the key's
@@ -249,97 +232,6 @@ record_kinds! {
     200 => AccessAudit(id), version 1, Feature::BASE;
 }
 
-impl Value {
-    /// Encodes the fields that were added after the version in the `record_kinds!` table. A value
-    /// that does not use them keeps the encoding of that version.
-    fn appended_fields(&self) -> Option<RawValue> {
-        match self {
-            Value::TaskStatus(status) if !status.anonymous_volumes.is_empty() => Some(RawValue {
-                version: DERIVED_VOLUMES_SINCE,
-                bytes: codec::encode_nested(&status.anonymous_volumes),
-            }),
-            Value::Service(service) if let Some(rejection) = &service.rejection => Some(RawValue {
-                version: REJECTION_SINCE,
-                bytes: codec::encode_nested(&Some(rejection)),
-            }),
-            _ => None,
-        }
-    }
-
-    /// Reads the [`Self::appended_fields`] from the start of `extension` into this value.
-    /// Returns the part of `extension` that this build cannot read, if there is one.
-    fn read_appended_fields(&mut self, extension: Box<RawValue>) -> Option<Box<RawValue>> {
-        let (known_version, rest) = match self {
-            Value::TaskStatus(status) => {
-                let rest = read_appended(&extension.bytes, &mut status.anonymous_volumes);
-                (DERIVED_VOLUMES_SINCE, rest)
-            }
-            Value::Service(service) => {
-                let rest = read_appended(&extension.bytes, &mut service.rejection);
-                (REJECTION_SINCE, rest)
-            }
-            _ => return Some(extension),
-        };
-        let Some(rest) = rest else {
-            return Some(extension);
-        };
-
-        // The extension of a later version is kept even without bytes, to preserve its number.
-        if extension.version == known_version && rest.is_empty() {
-            return None;
-        }
-        Some(Box::new(RawValue {
-            version: extension.version,
-            bytes: rest.to_vec(),
-        }))
-    }
-}
-
-/// Decodes `field` from the start of `bytes`, and returns the rest. Returns `None` if the field is
-/// malformed or has its default value. That value is not encoded again, so its bytes must be kept.
-fn read_appended<'a, T>(bytes: &'a [u8], field: &mut T) -> Option<&'a [u8]>
-where
-    T: de::DeserializeOwned + Default + PartialEq,
-{
-    let (value, rest) = codec::decode_headerless::<T>(bytes).ok()?;
-    if value == T::default() {
-        return None;
-    }
-
-    *field = value;
-    Some(rest)
-}
-
-impl RawValue {
-    /// Adds the fields of a later version.
-    fn append(&mut self, later: &RawValue) {
-        self.version = later.version;
-        self.bytes.extend(&later.bytes);
-    }
-}
-
-/// A leader of version 1 would take an automatic rollback for an operator's, and would run a
-/// completed one-shot task again.
-fn service_feature(service: &Service) -> Feature {
-    match service.rejection {
-        Some(_) => Feature {
-            name: "an automatic rollback",
-            since: REJECTION_SINCE,
-        },
-        None => Feature::BASE,
-    }
-}
-
-/// An agent of version 1 cannot parse a spec that has a later label of the backup policy.
-fn revision_feature(revision: &Revision) -> Feature {
-    for name in [RESTORE_COMMAND_LABEL, DUMP_VOLUME_LABEL] {
-        if revision.spec_json.contains(&format!("\"{name}\"")) {
-            return Feature { name, since: 2 };
-        }
-    }
-    Feature::BASE
-}
-
 impl Writer {
     fn of_kind(kind: u8) -> Self {
         match kind {
@@ -487,6 +379,7 @@ impl<'de> Deserialize<'de> for Record {
 mod tests {
     use super::*;
     use crate::record::{Hlc, Term};
+    use crate::services::Service;
     use proptest::prelude::*;
 
     #[test]

@@ -10,23 +10,24 @@
 //! - `peer-store`: a node *pushes* its new records at once. *Anti-entropy* compares two nodes'
 //!   version vectors, and a *delta* has the records that one of them lacks. A *bucket* is a group
 //!   of logs, or of members, that share a hash.
-//! - `peer-lease`: a candidate collects *promises* for its *ballot*, and then *proposes* itself. A
-//!   voter that accepts issues a time-limited *grant*. After a restart, a voter *recovers* its
-//!   promises from the others.
+//! - `peer-lease`: the voters elect a leader with [`LeaseMessage`]s.
 //! - `peer-command-log`: the *command log* has the leader's decisions of operators' requests.
 //!
 //! The [crate's documentation](crate#terms) defines *log*, *committed*, *at-most-once*, *run
 //! permit*, *data key* and *canary release*.
 
+mod lease;
+
+pub use lease::{LeaseMessage, RecoveryState};
+
 use super::codec;
 use crate::canary::traffic::SplitCounts;
-use crate::command_log::{LogMessage, LogPosition};
+use crate::command_log::LogMessage;
 use crate::https::CertificateId;
 use crate::ids::{NodeId, ServiceId, TaskId};
-use crate::record::{LogId, Record, RevisionId, Term};
+use crate::record::{LogId, Record, RevisionId};
 use crate::time::WallTime;
 use crate::trust::sealed::DataKey;
-use crate::voter_set::VoterSet;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -281,26 +282,6 @@ pub struct PermitRequest {
     pub permit_valid: bool,
 }
 
-/// Returns the traffic category of an encoded message, for metrics. It reads only the variant tag.
-pub fn traffic_category(bytes: &[u8]) -> &'static str {
-    // The tag follows the codec's two header bytes. It is the variant's position in `Message`.
-    match bytes.get(2) {
-        Some(0..=2 | 13 | 14 | 25 | 27) => "membership",
-        Some(3 | 7..=12 | 15 | 16 | 22 | 23 | 26) => "records",
-        Some(4 | 5 | 24) => "routing",
-        Some(6 | 17 | 18 | 20 | 21) => "lease",
-        Some(19) => "commands",
-        _ => "other",
-    }
-}
-
-/// Returns true if `bytes` is a message of a later protocol version. It reads only the header and
-/// the variant tag.
-pub fn is_from_later_version(bytes: &[u8]) -> bool {
-    matches!(bytes, [codec::FORMAT_BINCODE2, codec::VERSION, _, ..])
-        && traffic_category(bytes) == "other"
-}
-
 /// One entry of the member table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberEntry {
@@ -327,122 +308,30 @@ pub enum MemberState {
     Down,
 }
 
-/// A message of the lease protocol, which is PaxosLease (Trencseni, Gazso and Reinhardt, 2012) with
-/// durable promises and a versioned voter set.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum LeaseMessage {
-    /// Phase 1 request: a candidate requests a promise from a voter.
-    Prepare {
-        /// The candidate's ballot.
-        ballot: Term,
-        /// The candidate's voter set.
-        voter_set: VoterSet,
-        /// The position of the last entry in the candidate's command log.
-        last: LogPosition,
-    },
-    /// Phase 1 response: the voter will not accept a lower ballot.
-    Promise {
-        /// The promised ballot.
-        ballot: Term,
-    },
-    /// Rejection: the voter has a newer voter set than the candidate.
-    StaleVoterSet {
-        /// The newer voter set.
-        voter_set: VoterSet,
-    },
-    /// Rejection: the voter has granted the lease to another node, or has promised a higher ballot.
-    Rejected {
-        /// The highest ballot that the voter has promised.
-        promised: Term,
-        /// The node that has the voter's unexpired grant, if any.
-        holder: Option<NodeId>,
-        /// Remaining time of that grant in milliseconds, rounded up.
-        remaining_ms: u32,
-    },
-    /// Phase 2 request: a candidate or the leader requests a grant of the lease.
-    Propose {
-        /// The sender's ballot.
-        ballot: Term,
-        /// Proposal number, which the response repeats.
-        seq: u64,
-        /// The proposed voter set.
-        voter_set: VoterSet,
-    },
-    /// Phase 2 response: the voter has granted the lease.
-    Accepted {
-        /// The accepted ballot.
-        ballot: Term,
-        /// Number of the accepted proposal.
-        seq: u64,
-    },
-    /// The sender releases the lease before it expires.
-    Release {
-        /// The ballot under which the lease was granted.
-        ballot: Term,
-    },
-    /// Sent by a recovering voter to learn which ballots have been promised so far.
-    RecoveryRequest {
-        /// Request id, which the response repeats.
-        nonce: u64,
-    },
-    /// Response to `RecoveryRequest`.
-    RecoveryResponse {
-        /// Id of the request.
-        nonce: u64,
-        /// The highest ballot that the sender has promised or is using itself.
-        promised: Term,
-        /// The sender's voter set.
-        voter_set: VoterSet,
-        /// The progress of the sender's own recovery.
-        state: RecoveryState,
-        /// The position of the last entry that the sender has applied from the command log.
-        applied: LogPosition,
-        /// The position of the last entry in the sender's command log.
-        last: LogPosition,
-    },
-    /// Compact form of `Propose`, for a voter that already has the voter set. The ballot and the
-    /// voter set's term both consist of `round` and the sender's id. A voter with a different voter
-    /// set does not respond, and the leader then sends a full `Propose`.
-    Renew {
-        /// Round of the sender's ballot.
-        round: u64,
-        /// Proposal number, which the response repeats.
-        seq: u64,
-        /// Number of the voter set's epoch.
-        epoch: u32,
-        /// Version of the voter set within the term.
-        version: u32,
-    },
-    /// Compact form of `Accepted`. The ballot consists of `round` and the receiver's id.
-    Renewed {
-        /// Round of the accepted ballot.
-        round: u64,
-        /// Number of the accepted proposal.
-        seq: u64,
-    },
-    /// Rejection: the candidate's command log may lack a committed entry.
-    LogBehind {
-        /// The refused ballot.
-        ballot: Term,
-        /// The position that the candidate's log must reach.
-        required: LogPosition,
-    },
+/// Returns the traffic category of an encoded message, for metrics. It reads only the variant tag.
+pub fn traffic_category(bytes: &[u8]) -> &'static str {
+    // The tag follows the codec's two header bytes. It is the variant's position in `Message`.
+    match bytes.get(2) {
+        Some(0..=2 | 13 | 14 | 25 | 27) => "membership",
+        Some(3 | 7..=12 | 15 | 16 | 22 | 23 | 26) => "records",
+        Some(4 | 5 | 24) => "routing",
+        Some(6 | 17 | 18 | 20 | 21) => "lease",
+        Some(19) => "commands",
+        _ => "other",
+    }
 }
 
-/// The progress of a voter's recovery of its promises after a restart.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum RecoveryState {
-    /// The voter is not recovering.
-    Recovered,
-    /// The voter is recovering, and has no evidence that its disk was restored from a snapshot.
-    Recovering,
-    /// The voter is recovering, and its disk is known to be restored from a snapshot.
-    Restored,
+/// Returns true if `bytes` is a message of a later protocol version. It reads only the header and
+/// the variant tag.
+pub fn is_from_later_version(bytes: &[u8]) -> bool {
+    matches!(bytes, [codec::FORMAT_BINCODE2, codec::VERSION, _, ..])
+        && traffic_category(bytes) == "other"
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::record::Term;
     use crate::wire::codec::encode;
 
     #[test]

@@ -6,14 +6,20 @@
 //! Each route is stored in a service label `peer.route.NAME`, so every API client can set it, and
 //! changing it replaces no task.
 
-use super::json_cursor::quoted;
-use super::ports::options::split_pairs;
-use super::{AppProtocol, PortOptions, PortOptionsError, ServiceSpec, SpecError};
+mod error;
+mod options;
+mod service;
+
+pub use error::RouteError;
+pub(super) use service::parse_routes;
+
+use super::{AppProtocol, PortOptions};
 use crate::https::host::{HostName, MAX_HOST_BYTES};
 use crate::https::url_path::normalize_path;
-use crate::limits::{MAX_ROUTE_PATH_BYTES, MAX_ROUTE_TARGETS, MAX_ROUTES_PER_SERVICE};
-use crate::units::{Bytes, Nanos, format_duration};
-use std::collections::{BTreeMap, BTreeSet};
+use crate::limits::MAX_ROUTE_PATH_BYTES;
+use crate::units::format_duration;
+use error::invalid;
+use options::Options;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
@@ -136,64 +142,6 @@ pub struct RouteAddress {
     pub host: HostName,
     /// See [`Route::path`].
     pub path: String,
-}
-
-/// The reason why a route, or the label that holds it, is invalid.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum RouteError {
-    /// The text has this many bytes, which is too many.
-    #[error("{0} bytes, more than the {MAX_TEXT_BYTES} allowed")]
-    TooLong(usize),
-    /// The list is malformed, or an option that ports have too is invalid.
-    #[error(transparent)]
-    Options(#[from] PortOptionsError),
-    /// This option does not exist.
-    #[error(
-        "unknown option {0:?}: expected one of {known}; for other features, route to a proxy such \
-         as nginx",
-        known = known_options()
-    )]
-    UnknownOption(String),
-    /// An option has an invalid value.
-    #[error("invalid {key} {value}: {reason}")]
-    InvalidValue {
-        /// The option.
-        key: &'static str,
-        /// The start of the invalid value, in quotes.
-        value: String,
-        /// Why the value is invalid.
-        reason: String,
-    },
-    /// The route has no host.
-    #[error("host is missing: expected for example host=app.example.com,target=8080")]
-    MissingHost,
-    /// The route has neither a target nor a redirect.
-    #[error("target is missing: add target=PORT with the container's port, or redirect=HOST")]
-    MissingTarget,
-    /// This option is combined with a redirect.
-    #[error("{0} cannot be used with redirect, which forwards no request: remove one of them")]
-    ConflictsWithRedirect(&'static str),
-    /// This option is combined with `tls=off`.
-    #[error("{0} requires HTTPS, so it cannot be used with tls=off: remove one of them")]
-    RequiresTls(&'static str),
-    /// The label's key has no valid name.
-    #[error(
-        "expected {ROUTE_LABEL_PREFIX}NAME, where the name has 1 to {MAX_NAME_BYTES} ASCII \
-         characters and no spaces"
-    )]
-    InvalidName,
-}
-
-fn known_options() -> String {
-    [COMMON_OPTIONS.join(", "), PROXY_OPTIONS.join(", ")].join(", ")
-}
-
-fn invalid(key: &'static str, value: &str, reason: impl ToString) -> RouteError {
-    RouteError::InvalidValue {
-        key,
-        value: quoted(value),
-        reason: reason.to_string(),
-    }
 }
 
 impl Route {
@@ -365,212 +313,6 @@ impl fmt::Display for RouteAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}{}", self.host, self.path.trim_end_matches('/'))
     }
-}
-
-/// The values of a route's options by key. Every key is known.
-struct Options<'a>(BTreeMap<&'a str, &'a str>);
-
-impl<'a> Options<'a> {
-    fn parse(text: &'a str) -> Result<Self, RouteError> {
-        if text.len() > MAX_TEXT_BYTES {
-            return Err(RouteError::TooLong(text.len()));
-        }
-
-        let pairs = split_pairs(text)?;
-        for &(key, _) in &pairs {
-            if !COMMON_OPTIONS.contains(&key) && !PROXY_OPTIONS.contains(&key) {
-                return Err(RouteError::UnknownOption(key.to_owned()));
-            }
-        }
-        Ok(Self(pairs.into_iter().collect()))
-    }
-
-    fn get(&self, key: &str) -> Option<&'a str> {
-        self.0.get(key).copied()
-    }
-
-    /// Parses the host `to`, to which a route for the host `from` redirects.
-    fn redirect(&self, to: &str, from: &HostName) -> Result<HostName, RouteError> {
-        if let Some(key) = PROXY_OPTIONS
-            .into_iter()
-            .find(|key| self.get(key).is_some())
-        {
-            return Err(RouteError::ConflictsWithRedirect(key));
-        }
-
-        let host = HostName::parse(to).map_err(|error| invalid("redirect", to, error))?;
-        if host.is_wildcard() {
-            return Err(invalid("redirect", to, "expected a host, not a wildcard"));
-        }
-        if host == *from {
-            let reason = "the route would redirect to itself: expected another host";
-            return Err(invalid("redirect", to, reason));
-        }
-        Ok(host)
-    }
-
-    fn proxy(&self) -> Result<ProxyRoute, RouteError> {
-        let text = self.get("target").ok_or(RouteError::MissingTarget)?;
-        let Ok(target @ 1..) = text.parse::<u16>() else {
-            return Err(invalid("target", text, "expected a port from 1 to 65535"));
-        };
-
-        let strip_path = match self.get("strip-path") {
-            None | Some("false") => false,
-            Some("true") => true,
-            Some(other) => return Err(invalid("strip-path", other, "expected true or false")),
-        };
-
-        Ok(ProxyRoute {
-            target,
-            options: self.port_options()?,
-            strip_path,
-            max_body: self.max_body()?,
-        })
-    }
-
-    fn port_options(&self) -> Result<PortOptions, RouteError> {
-        let protocol = match self.get("protocol") {
-            None | Some("http") => AppProtocol::Http,
-            Some("h2c") => AppProtocol::H2c,
-            Some(other) => {
-                let reason = "expected http or h2c, because a route connects without TLS; use the \
-                              container's HTTP port, or publish its TLS port";
-                return Err(invalid("protocol", other, reason));
-            }
-        };
-
-        let mut options = PortOptions {
-            protocol,
-            ..PortOptions::default()
-        };
-        for key in ["sticky", "prefer", "preview"] {
-            if let Some(value) = self.get(key) {
-                options.set(key, value)?;
-            }
-        }
-        Ok(options)
-    }
-
-    fn max_body(&self) -> Result<Option<u64>, RouteError> {
-        let Some(text) = self.get("max-body") else {
-            return Ok(None);
-        };
-
-        match text.parse::<Bytes>() {
-            Ok(Bytes(bytes @ 1..=MAX_BODY_LIMIT)) => Ok(Some(bytes)),
-            Ok(_) => {
-                let reason = "expected 1 byte to 1 PiB: remove the option to allow any size";
-                Err(invalid("max-body", text, reason))
-            }
-            Err(_) => Err(invalid("max-body", text, "expected a size such as 64m")),
-        }
-    }
-
-    fn tls(&self) -> Result<TlsMode, RouteError> {
-        match self.get("tls") {
-            None | Some("auto") => Ok(TlsMode::Auto),
-            Some("custom") => Ok(TlsMode::Custom),
-            Some("off") => Ok(TlsMode::Off),
-            Some(other) => Err(invalid("tls", other, "expected auto, custom or off")),
-        }
-    }
-
-    fn plain_http(&self, tls: TlsMode) -> Result<PlainHttp, RouteError> {
-        match (self.get("http"), tls) {
-            (Some("allow"), _) | (None, TlsMode::Off) => Ok(PlainHttp::Allow),
-            (Some("redirect"), TlsMode::Off) => Err(RouteError::RequiresTls("http=redirect")),
-            (Some("redirect") | None, _) => Ok(PlainHttp::Redirect),
-            (Some(other), _) => Err(invalid("http", other, "expected redirect or allow")),
-        }
-    }
-
-    /// Zero is valid: it makes browsers forget an earlier header.
-    fn hsts(&self, tls: TlsMode) -> Result<Option<Duration>, RouteError> {
-        let Some(text) = self.get("hsts") else {
-            return Ok(None);
-        };
-        if tls == TlsMode::Off {
-            return Err(RouteError::RequiresTls("hsts"));
-        }
-
-        match text.parse::<Nanos>().map(|age| Duration::from_nanos(age.0)) {
-            Ok(age) if age.subsec_nanos() == 0 => Ok(Some(age)),
-            _ => {
-                let reason = "expected whole seconds in the units s, m or h: a year is 8760h";
-                Err(invalid("hsts", text, reason))
-            }
-        }
-    }
-}
-
-impl ServiceSpec {
-    /// Returns the container's ports to which the routes forward requests.
-    pub fn route_targets(&self) -> BTreeSet<u16> {
-        let proxies = self.routes.iter().filter_map(Route::proxy);
-        proxies.map(|proxy| proxy.target).collect()
-    }
-
-    /// Returns true if a route forwards requests to the tasks.
-    pub fn has_route_target(&self) -> bool {
-        self.routes.iter().any(|route| route.proxy().is_some())
-    }
-}
-
-/// Returns the routes in the labels of `spec`, ordered by name. Fails if one is invalid, or if the
-/// service cannot serve it.
-pub(super) fn parse_routes(spec: &ServiceSpec) -> Result<Vec<Route>, SpecError> {
-    let mut routes = Vec::new();
-    let mut keys_by_address = BTreeMap::new();
-    let mut targets = BTreeSet::new();
-
-    for (key, value) in &spec.labels {
-        let refuse = |reason: String| SpecError::in_label(key, reason);
-        let parsed = Route::from_label(key, value).map_err(|error| refuse(error.to_string()))?;
-        let Some(route) = parsed else {
-            continue;
-        };
-
-        if let Some(obstacle) = route_obstacle(&route, spec) {
-            return Err(refuse(obstacle.to_owned()));
-        }
-        if let Some(other) = keys_by_address.insert(route.address(), key) {
-            return Err(refuse(format!(
-                "the label {other} has a route for {} too: remove one of them",
-                route.address()
-            )));
-        }
-
-        targets.extend(route.proxy().map(|proxy| proxy.target));
-        if targets.len() > MAX_ROUTE_TARGETS {
-            return Err(refuse(format!(
-                "the service's routes have more than the {MAX_ROUTE_TARGETS} targets allowed"
-            )));
-        }
-
-        routes.push(route);
-        if routes.len() > MAX_ROUTES_PER_SERVICE {
-            return Err(refuse(format!(
-                "the service has more than the {MAX_ROUTES_PER_SERVICE} routes allowed: \
-                 use a wildcard host, or several services"
-            )));
-        }
-    }
-
-    Ok(routes)
-}
-
-/// Returns why the service cannot have `route`, or `None` if it can.
-///
-/// The endpoint mode does not matter, because the edge connects to tasks and not to a virtual IP.
-fn route_obstacle(route: &Route, spec: &ServiceSpec) -> Option<&'static str> {
-    if spec.mode.is_job() {
-        return Some("a job ends, so it cannot serve a route: use a replicated or global service");
-    }
-    if route.proxy().is_some() && spec.task.container.host_network {
-        return Some("a route cannot reach a container on the host network: use another network");
-    }
-    None
 }
 
 #[cfg(test)]

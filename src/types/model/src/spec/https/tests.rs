@@ -1,9 +1,12 @@
 //! Tests of routes and their labels.
 
 use super::*;
+use crate::limits::MAX_ROUTE_TARGETS;
+use crate::limits::MAX_ROUTES_PER_SERVICE;
 use crate::spec::{parse, parse_with_warnings};
 use proptest::prelude::*;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 
 fn service(labels: Value) -> Value {
     json!({"Name": "web", "Labels": labels, "TaskTemplate": {"ContainerSpec": {"Image": "shop"}}})

@@ -1,6 +1,13 @@
 //! Tests of the service spec parser.
 use super::*;
 use crate::secrets::ObjectKind;
+use crate::spec::FailureAction;
+use crate::spec::Order;
+use crate::spec::Protocol;
+use crate::spec::PublishMode;
+use crate::spec::PublishedPort;
+use crate::spec::RestartPolicy;
+use crate::spec::UpdateConfig;
 use crate::spec::{MountKind, NodeAttribute};
 use peer_api_types::WarningCode;
 use serde_json::{Value, json};

@@ -1,9 +1,14 @@
 //! The refusal of a change after which a task would find an empty directory in the place of a bound
 //! anonymous volume. The leader applies it, and so does the plan of a deploy.
+//!
+//! An *anonymous* volume has no name in the spec, so its name derives from the service's name and
+//! its path. It is *bound* once a record names the node with its data. Three changes would *hide*
+//! that data: another mount at its path, a second task, and another name for the service.
 
 use crate::spec::{Mode, STATELESS_LABEL, ServiceSpec, SpecError};
 use crate::volumes::Bindings;
 use crate::volumes::names::{anonymous_prefix, anonymous_volume};
+use std::collections::BTreeSet;
 
 impl ServiceSpec {
     /// Checks the change from `old`, which is `None` for a new service. The volumes of a removed
@@ -21,27 +26,53 @@ impl ServiceSpec {
             Some(old) => old.bound_anonymous_volumes(bindings),
             None => bindings.anonymous_volumes(&self.name),
         };
-        let writer = old.filter(|old| old.mode != Mode::Replicated(0));
+
+        self.check_new_mounts(old, &bound, bindings, hostname_of)?;
+        self.check_no_second_task(&bound, bindings)
+    }
+
+    /// Fails if a mount replaces one of the `bound` volumes, unless it has a current copy of it.
+    fn check_new_mounts(
+        &self,
+        old: Option<&Self>,
+        bound: &BTreeSet<String>,
+        bindings: &dyn Bindings,
+        hostname_of: &dyn Fn(&str) -> String,
+    ) -> Result<(), SpecError> {
+        let writer = old.filter(|old| !is_scaled_to_zero(old));
 
         for mount in &self.task.container.mounts {
             let name = anonymous_volume(&self.name, &mount.target);
-            let Some(other) = mount.volume_name().filter(|other| *other != name) else {
+            let Some(replacement) = mount
+                .volume_name()
+                .filter(|replacement| *replacement != name)
+            else {
                 continue;
             };
 
             // A copy is current only if the service has not run since.
-            let is_copied = bindings.is_bound(&other) && writer.is_none();
-            if bound.contains(&name) && !is_copied {
+            let has_current_copy = bindings.is_bound(&replacement) && writer.is_none();
+            if bound.contains(&name) && !has_current_copy {
                 let reason = format!(
                     "the data at {} is in volume {name}, and this mount would hide it: {}",
                     mount.target,
-                    copy_advice(writer, &name, &other, &hostname_of(&name))
+                    copy_advice(writer, &name, &replacement, &hostname_of(&name))
                 );
                 return Err(SpecError::new("TaskTemplate.ContainerSpec.Mounts", reason));
             }
         }
 
-        let still_used = &bound & &self.bound_anonymous_volumes(bindings);
+        Ok(())
+    }
+
+    /// Fails if the spec still uses one of the `bound` volumes, but no longer passes its anonymous
+    /// volumes from one task to the next.
+    fn check_no_second_task(
+        &self,
+        bound: &BTreeSet<String>,
+        bindings: &dyn Bindings,
+    ) -> Result<(), SpecError> {
+        let still_used = bound & &self.bound_anonymous_volumes(bindings);
         if let Some(name) = still_used.first()
             && !self.keeps_anonymous_volumes()
         {
@@ -66,17 +97,20 @@ impl ServiceSpec {
         if self.is_labelled_stateless() || !self.runs_same_command(removed) {
             return Ok(());
         }
-        let writer = Some(removed).filter(|old| old.mode != Mode::Replicated(0));
+        let writer = Some(removed).filter(|old| !is_scaled_to_zero(old));
 
+        let old_prefix = anonymous_prefix(&removed.name);
+        let new_prefix = anonymous_prefix(&self.name);
         for name in removed.bound_anonymous_volumes(bindings) {
-            let prefixes = [&removed.name, &self.name].map(|service| anonymous_prefix(service));
-            let other = name.replacen(&prefixes[0], &prefixes[1], 1);
+            let replacement = name.replacen(&old_prefix, &new_prefix, 1);
 
-            if writer.is_some() || !bindings.is_bound(&other) {
+            // A copy is current only if the service has not run since.
+            let has_current_copy = writer.is_none() && bindings.is_bound(&replacement);
+            if !has_current_copy {
                 let reason = format!(
                     "it replaces {}, but would start without the data in volume {name}: {}",
                     removed.name,
-                    copy_advice(writer, &name, &other, &hostname_of(&name))
+                    copy_advice(writer, &name, &replacement, &hostname_of(&name))
                 );
                 return Err(SpecError::new("Name", reason));
             }
@@ -84,6 +118,11 @@ impl ServiceSpec {
 
         Ok(())
     }
+}
+
+/// Returns true if the service has no tasks that could write to its volumes.
+fn is_scaled_to_zero(spec: &ServiceSpec) -> bool {
+    spec.mode == Mode::Replicated(0)
 }
 
 /// Names the commands that copy the volume `from` on `hostname`, after its `writer` has stopped.

@@ -1,4 +1,6 @@
 //! Comparison of two services that write to one bound volume.
+//!
+//! A volume is *bound* once a record names the node with its data.
 
 use crate::ids::PublicId;
 use crate::images::ImageRef;
@@ -18,7 +20,8 @@ pub struct SecondWriter {
 
 impl ServiceSpec {
     /// Returns a bound volume that this service and `other` keep writing to at the same time,
-    /// unless one of them has [`SHARED_LABEL`].
+    /// unless one of them has [`super::SHARED_LABEL`]. A volume on which both run the same program
+    /// takes precedence.
     pub fn second_writer(&self, other: &ServiceSpec) -> Option<SecondWriter> {
         if self.shares_volumes() || other.shares_volumes() {
             return None;

@@ -1,6 +1,9 @@
 use super::VolumeAccess::{Exclusive, Follower, Shared};
 use super::*;
+use crate::spec::SpecError;
 use crate::spec::parse_with_warnings;
+use peer_api_types::Warning;
+use serde_json::Value;
 use serde_json::json;
 
 const DIRECTORY: &str = "host-directory.srv.db";

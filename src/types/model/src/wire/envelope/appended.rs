@@ -1,0 +1,83 @@
+//! The fields that a later version has appended to a value.
+//!
+//! An *extension* has the bytes that follow the fields of the version in the `record_kinds!` table.
+//! This build reads the appended fields that it knows from the start of it, and keeps the rest.
+
+use super::RawValue;
+use crate::record::Value;
+use crate::services::REJECTION_SINCE;
+use crate::volumes::DERIVED_VOLUMES_SINCE;
+use crate::wire::codec;
+use serde::de;
+
+impl Value {
+    /// Encodes the fields that were added after the version in the `record_kinds!` table. A value
+    /// that does not use them keeps the encoding of that version.
+    pub(super) fn appended_fields(&self) -> Option<RawValue> {
+        match self {
+            Value::TaskStatus(status) if !status.anonymous_volumes.is_empty() => Some(RawValue {
+                version: DERIVED_VOLUMES_SINCE,
+                bytes: codec::encode_nested(&status.anonymous_volumes),
+            }),
+            Value::Service(service) if let Some(rejection) = &service.rejection => Some(RawValue {
+                version: REJECTION_SINCE,
+                bytes: codec::encode_nested(&Some(rejection)),
+            }),
+            _ => None,
+        }
+    }
+
+    /// Reads the [`Self::appended_fields`] from the start of `extension` into this value.
+    /// Returns the part of `extension` that this build cannot read, if there is one.
+    pub(super) fn read_appended_fields(
+        &mut self,
+        extension: Box<RawValue>,
+    ) -> Option<Box<RawValue>> {
+        let (known_version, rest) = match self {
+            Value::TaskStatus(status) => {
+                let rest = read_appended(&extension.bytes, &mut status.anonymous_volumes);
+                (DERIVED_VOLUMES_SINCE, rest)
+            }
+            Value::Service(service) => {
+                let rest = read_appended(&extension.bytes, &mut service.rejection);
+                (REJECTION_SINCE, rest)
+            }
+            _ => return Some(extension),
+        };
+        let Some(rest) = rest else {
+            return Some(extension);
+        };
+
+        // The extension of a later version is kept even without bytes, to preserve its number.
+        if extension.version == known_version && rest.is_empty() {
+            return None;
+        }
+        Some(Box::new(RawValue {
+            version: extension.version,
+            bytes: rest.to_vec(),
+        }))
+    }
+}
+
+/// Decodes `field` from the start of `bytes`, and returns the rest. Returns `None` if the field is
+/// malformed or has its default value. That value is not encoded again, so its bytes must be kept.
+fn read_appended<'a, T>(bytes: &'a [u8], field: &mut T) -> Option<&'a [u8]>
+where
+    T: de::DeserializeOwned + Default + PartialEq,
+{
+    let (value, rest) = codec::decode_headerless::<T>(bytes).ok()?;
+    if value == T::default() {
+        return None;
+    }
+
+    *field = value;
+    Some(rest)
+}
+
+impl RawValue {
+    /// Adds the fields of a later version.
+    pub(super) fn append(&mut self, later: &RawValue) {
+        self.version = later.version;
+        self.bytes.extend(&later.bytes);
+    }
+}

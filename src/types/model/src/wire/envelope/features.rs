@@ -1,0 +1,45 @@
+//! The protocol feature that all members must support before an operator writes a value.
+
+use crate::services::{REJECTION_SINCE, Revision, Service};
+use crate::spec::{DUMP_VOLUME_LABEL, RESTORE_COMMAND_LABEL};
+use crate::wire::version::Feature;
+
+/// Selects the feature that a write of a `T` needs. It is either one [`Feature`] for all values, or
+/// a function of the value, so that only the writes that use a new field need an upgrade.
+pub(super) trait FeatureRule<T> {
+    fn feature_of(&self, value: &T) -> Feature;
+}
+
+impl<T> FeatureRule<T> for Feature {
+    fn feature_of(&self, _: &T) -> Feature {
+        *self
+    }
+}
+
+impl<T, F: Fn(&T) -> Feature> FeatureRule<T> for F {
+    fn feature_of(&self, value: &T) -> Feature {
+        self(value)
+    }
+}
+
+/// A leader of version 1 would take an automatic rollback for an operator's, and would run a
+/// completed one-shot task again.
+pub(super) fn service_feature(service: &Service) -> Feature {
+    match service.rejection {
+        Some(_) => Feature {
+            name: "an automatic rollback",
+            since: REJECTION_SINCE,
+        },
+        None => Feature::BASE,
+    }
+}
+
+/// An agent of version 1 cannot parse a spec that has a later label of the backup policy.
+pub(super) fn revision_feature(revision: &Revision) -> Feature {
+    for name in [RESTORE_COMMAND_LABEL, DUMP_VOLUME_LABEL] {
+        if revision.spec_json.contains(&format!("\"{name}\"")) {
+            return Feature { name, since: 2 };
+        }
+    }
+    Feature::BASE
+}
