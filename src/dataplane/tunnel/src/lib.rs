@@ -19,6 +19,8 @@
     reason = "this crate performs I/O"
 )]
 
+mod backend;
+mod desired;
 mod kernel;
 mod link;
 mod port_sharing;
@@ -27,21 +29,20 @@ mod underlay;
 mod userspace;
 mod vxlan;
 
+use backend::{Backend, BackendUpdate, Device};
+use desired::DesiredState;
 use ipnet::Ipv4Net;
-use kernel::KernelWireGuard;
-use link::{Link, Links};
+use link::Links;
 use peer_linux::namespace::Namespace;
 use peer_linux::nft_table::NftTable;
 use peer_model::ids::NodeId;
 use peer_model::networks::PublicKey;
 use peer_network::table::{Peer, Transport};
-use routes::{Route, Routes};
+use routes::Routes;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use underlay::Underlay;
-use userspace::UserspaceWireGuard;
-use vxlan::Vxlan;
 
 /// Name of the tunnel device in the router's namespace.
 pub const DEVICE: &str = "tunnel";
@@ -102,120 +103,6 @@ pub struct TunnelChanges {
     pub routes: BTreeMap<Ipv4Net, Option<NodeId>>,
     /// The path MTUs that are below the default.
     pub mtus: BTreeMap<NodeId, Option<u16>>,
-}
-
-/// The sum of all [`TunnelChanges`].
-#[derive(Default)]
-struct DesiredState {
-    peers: BTreeMap<NodeId, Peer>,
-    routes: BTreeMap<Ipv4Net, NodeId>,
-    mtus: BTreeMap<NodeId, u16>,
-}
-
-impl DesiredState {
-    fn apply(&mut self, changes: TunnelChanges) {
-        for (node, mut peer) in changes.peers {
-            if let Some(peer) = &mut peer {
-                peer.endpoint = canonical(peer.endpoint);
-            }
-            set(&mut self.peers, node, peer);
-        }
-        for (prefix, node) in changes.routes {
-            set(&mut self.routes, prefix.trunc(), node);
-        }
-        for (node, mtu) in changes.mtus {
-            set(&mut self.mtus, node, mtu);
-        }
-    }
-
-    /// Iterates over the peers, with those that are down first. A reinstalled node can share an
-    /// address or a key with its former identity. In a map built in this order, the live one wins.
-    fn peers_down_first(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
-        let down = self.peers.iter().filter(|(_, peer)| peer.is_down);
-        let live = self.peers.iter().filter(|(_, peer)| !peer.is_down);
-        down.chain(live).map(|(node, peer)| (*node, peer))
-    }
-
-    /// Returns the routes into the tunnel. A prefix has one only if its node is a peer and, for
-    /// VXLAN, has an IPv4 address. A peer that is down keeps its routes, because its containers may
-    /// still run.
-    fn tunnel_routes(
-        &self,
-        transport: Transport,
-        underlay: &mut Underlay,
-    ) -> BTreeMap<Ipv4Net, Route> {
-        let mut routes = BTreeMap::new();
-        for (prefix, node) in &self.routes {
-            let Some(peer) = self.peers.get(node) else {
-                continue;
-            };
-
-            let mut gateway = None;
-            if transport == Transport::Vxlan {
-                let Some(next_hop) = vxlan::next_hop(peer) else {
-                    continue;
-                };
-                gateway = Some(next_hop);
-            }
-
-            let measured_mtu = self.mtus.get(node).copied().map(u32::from);
-            let local_mtu = underlay.tunnel_mtu(transport, peer.endpoint);
-            let mtu = measured_mtu.into_iter().chain(local_mtu).min();
-            routes.insert(*prefix, Route { gateway, mtu });
-        }
-        routes
-    }
-
-    /// Returns the WireGuard key that may send from and receive for each prefix.
-    fn allowed_ips(&self) -> BTreeMap<Ipv4Net, PublicKey> {
-        self.routes
-            .iter()
-            .filter_map(|(prefix, node)| Some((*prefix, self.peers.get(node)?.public_key)))
-            .collect()
-    }
-}
-
-/// The implementation behind the device.
-enum Backend {
-    Kernel(KernelWireGuard),
-    Userspace(UserspaceWireGuard),
-    Vxlan(Vxlan),
-}
-
-/// The tunnel device in the router's namespace.
-struct Device {
-    /// The interface index.
-    index: u32,
-    backend: Backend,
-}
-
-impl Device {
-    /// Adopts the existing device if it suits `config`, and otherwise replaces it.
-    async fn open(config: &TunnelConfig, links: &Links) -> io::Result<Self> {
-        let backend = match config.transport {
-            Transport::Vxlan => Backend::Vxlan(Vxlan::open(config, links).await?),
-            Transport::WireGuard => match KernelWireGuard::open(config, links).await? {
-                Some(kernel) => Backend::Kernel(kernel),
-                None => Backend::Userspace(UserspaceWireGuard::open(config, links).await?),
-            },
-        };
-
-        Ok(Self {
-            index: links.require().await?.index,
-            backend,
-        })
-    }
-
-    /// Returns true if the device must be opened again. `link` is its current state in the kernel.
-    fn is_lost(&self, link: Option<&Link>) -> bool {
-        if let Backend::Userspace(userspace) = &self.backend
-            && userspace.has_failed()
-        {
-            return true;
-        }
-
-        link.is_none_or(|link| link.index != self.index)
-    }
 }
 
 /// The tunnel device with its peers, its routes in the router, and the host's port sharing rules.
@@ -366,100 +253,6 @@ impl Tunnel {
         self.needs_reload = false;
         Ok(())
     }
-}
-
-/// One update of a [`Backend`] and of its port sharing rules.
-struct BackendUpdate<'a> {
-    desired: &'a DesiredState,
-    links: &'a Links,
-    port_sharing: &'a mut NftTable,
-    /// The agent's port.
-    shared_port: u16,
-    /// True if the caches must first be read from the kernel.
-    reload: bool,
-    /// Why WireGuard's rules could not be installed. A failure of `nft` must not delay the removal
-    /// of a peer, so it is reported last.
-    rules_error: Option<io::Error>,
-}
-
-impl BackendUpdate<'_> {
-    /// Updates WireGuard in the kernel. The device sends as soon as it has peers, so the rules come
-    /// before them.
-    async fn apply_to_kernel(&mut self, kernel: &mut KernelWireGuard) -> io::Result<()> {
-        if self.reload {
-            self.links.bring_up().await?;
-            kernel.reload(self.desired).await?;
-        }
-
-        let are_rules_new = self.install_wireguard_rules(kernel.port()).await;
-        kernel.update(self.desired).await?;
-        // While the rules were missing, the peers may have learned the private port. A new packet
-        // to each of them restores the shared port.
-        if are_rules_new {
-            kernel.announce().await?;
-        }
-
-        Ok(())
-    }
-
-    /// Updates WireGuard in this process. It is started only once the rules exist, so the peers can
-    /// be updated first. The removal of a peer then does not wait for `nft`.
-    async fn apply_to_userspace(&mut self, userspace: &mut UserspaceWireGuard) -> io::Result<()> {
-        userspace.update(self.desired);
-        let are_rules_new = self.install_wireguard_rules(userspace.port()).await;
-        if self.reload {
-            self.links.bring_up().await?;
-        }
-        // As for the kernel, a new packet makes the peers use the shared port again.
-        if are_rules_new {
-            userspace.announce();
-        }
-
-        // Without the rules, the peers would learn the private port.
-        if self.rules_error.is_none() {
-            userspace.start()?;
-        }
-        Ok(())
-    }
-
-    /// Updates VXLAN, whose rules also drop the packets of all senders that are not peers.
-    async fn apply_to_vxlan(&mut self, vxlan: &mut Vxlan) -> io::Result<()> {
-        // The rules are the only access control, so the socket must not open without them.
-        let members = self
-            .desired
-            .peers
-            .values()
-            .filter_map(vxlan::next_hop)
-            .collect();
-        let rules = port_sharing::vxlan_rules(self.shared_port, vxlan.port(), &members);
-        self.port_sharing.install(rules).await?;
-
-        if self.reload {
-            vxlan.bring_up(self.links).await?;
-            vxlan.reload().await?;
-        }
-        vxlan.update(self.desired).await
-    }
-
-    /// Returns true if the rules were written, because they were missing or different.
-    async fn install_wireguard_rules(&mut self, private_port: u16) -> bool {
-        let rules = port_sharing::wireguard_rules(self.shared_port, private_port);
-        match self.port_sharing.install(rules).await {
-            Ok(is_written) => is_written,
-            Err(error) => {
-                self.rules_error = Some(error);
-                false
-            }
-        }
-    }
-}
-
-/// Sets or removes the entry for `key`.
-fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
-    match value {
-        Some(value) => map.insert(key, value),
-        None => map.remove(&key),
-    };
 }
 
 /// Converts an IPv4-mapped IPv6 address to IPv4.
