@@ -3,10 +3,9 @@
 //! A *barrier* waits until this node has applied every change that was committed before. A handler
 //! that runs after it resolves names on the current state, and reads the client's earlier writes.
 //!
-//! A *command* is one change that the leader commits. A [`Ticket`] is the client's id for it, from
-//! the header `Peer-Request-Id`. Its `since` is set if an earlier attempt may have been sent. A
-//! request's *fingerprint* is a digest of its route and its content. A client whose retries differ
-//! in their content sends an *intent*, a text that replaces the content in the fingerprint.
+//! A *command* is one change that the leader commits. A *ticket* is the client's id for it, from
+//! the header `Peer-Request-Id`. Its `since` is set if an earlier attempt may have been sent.
+//! `headers` parses it, and computes the *fingerprint* that identifies the request's content.
 //!
 //! # Invariants
 //!
@@ -17,15 +16,18 @@
 //! - A request that differs from the first one with its id is refused.
 //! - A route with several steps refuses a ticket, and never returns one.
 
+mod headers;
+
+pub use headers::record_content;
+
 use crate::Api;
 use crate::response::{ApiError, ApiResult};
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::{IntoResponse, Response};
-use peer_api_types::{INTENT_HEADER, QUEUE_HEADER, REQUEST_ID_HEADER, STALE_HEADER};
-use peer_core::io::{BarrierKind, Fingerprint, Request, RequestError, Ticket, WriteReceipt};
+use headers::{check_headers, parse_options};
+use peer_api_types::STALE_HEADER;
+use peer_core::io::{BarrierKind, Request, RequestError, WriteReceipt};
 use peer_operations::agent_handle::{self, ClientOptions};
-use ring::digest::{Context, SHA256};
-use std::collections::BTreeMap;
 
 /// What a route needs from the other nodes.
 #[derive(Debug, Clone, Copy)]
@@ -143,86 +145,6 @@ impl Admitted<'_> {
     }
 }
 
-/// Refuses the headers of a single command on a route with several steps, which cannot honour them.
-fn check_headers(consistency: Consistency, headers: &HeaderMap) -> Result<(), ApiError> {
-    if !matches!(consistency, Consistency::Steps | Consistency::ReadOrSteps) {
-        return Ok(());
-    }
-
-    if headers.contains_key(REQUEST_ID_HEADER) || headers.contains_key(QUEUE_HEADER) {
-        return Err(ApiError::invalid(
-            "this request has several steps, so it cannot be queued or identified by one id: send \
-             it without the headers Peer-Request-Id and Peer-Queue",
-        ));
-    }
-    Ok(())
-}
-
-fn parse_options(
-    method: &str,
-    segments: &[&str],
-    headers: &HeaderMap,
-) -> Result<ClientOptions, ApiError> {
-    let ticket = match headers.get(REQUEST_ID_HEADER) {
-        Some(value) => Some(parse_ticket(value)?),
-        None => None,
-    };
-
-    // The digest of an intent never equals that of a request's content. An intent is hashed as two
-    // texts. Content is an odd number of texts: a name and a value per parameter, and the body.
-    let intent = headers.get(INTENT_HEADER).map(|value| {
-        let text = String::from_utf8_lossy(value.as_bytes());
-        digest([INTENT_HEADER, &*text].into_iter())
-    });
-    let fingerprint = Fingerprint {
-        route: digest(segments.iter().copied().chain([method])),
-        content: intent,
-    };
-
-    Ok(ClientOptions {
-        ticket,
-        fingerprint: Some(fingerprint),
-        queue: headers.contains_key(QUEUE_HEADER),
-    })
-}
-
-/// Adds the parameters and the body of the current request to its fingerprint.
-pub fn record_content(parameters: &BTreeMap<String, String>, body: &str) {
-    let mut options = agent_handle::client_options();
-    let Some(fingerprint) = &mut options.fingerprint else {
-        return;
-    };
-
-    // The client has named its intent, which takes their place.
-    if fingerprint.content.is_some() {
-        return;
-    }
-
-    let texts = parameters
-        .iter()
-        .flat_map(|(key, value)| [key.as_str(), value.as_str()]);
-    fingerprint.content = Some(digest(texts.chain([body])));
-    agent_handle::set_client_options(options);
-}
-
-/// Returns the truncated SHA-256 digest of a list of texts.
-fn digest<'a>(texts: impl Iterator<Item = &'a str>) -> [u8; 16] {
-    let mut context = Context::new(&SHA256);
-    for text in texts {
-        context.update(&(text.len() as u64).to_be_bytes());
-        context.update(text.as_bytes());
-    }
-
-    let digest = context.finish();
-    std::array::from_fn(|i| digest.as_ref()[i])
-}
-
-fn parse_ticket(value: &HeaderValue) -> Result<Ticket, ApiError> {
-    let text = value.to_str().unwrap_or_default();
-    text.parse()
-        .map_err(|error| ApiError::invalid(format!("Peer-Request-Id: {error}")))
-}
-
 /// Tries a short barrier. Returns false if this node may lack committed changes.
 pub async fn is_current(api: &Api) -> bool {
     let barrier = Request::Barrier(BarrierKind::Read);
@@ -234,13 +156,16 @@ pub async fn before_command(api: &Api) -> Result<(), RequestError> {
     write_barrier(api, agent_handle::client_options()).await
 }
 
+/// Waits for the barrier of a change. If it fails, the handler may still run in two cases that need
+/// no quorum: the command may be queued, or this node already has its reply.
 async fn write_barrier(api: &Api, options: ClientOptions) -> Result<(), RequestError> {
     let barrier = Request::Barrier(BarrierKind::Write);
     let Err(error) = api.agent.request(barrier).await else {
         return Ok(());
     };
 
-    // The client accepts a queued command, so the handler may run. The core then queues it.
+    // With `Peer-Queue`, the client accepts that its command waits for a quorum. The handler may
+    // therefore run, and the core queues the command.
     if options.queue && matches!(error, RequestError::NoQuorum { .. }) {
         return Ok(());
     }
@@ -288,81 +213,5 @@ pub async fn earlier_attempt(api: &Api) -> Result<Option<WriteReceipt>, RequestE
     match reply {
         None | Some(Err(RequestError::Withdrawn)) => Ok(None),
         Some(reply) => reply.map(Some),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns the fingerprint of a retry of `POST /services/ID/update`.
-    async fn fingerprint(
-        service: &str,
-        intent: Option<&str>,
-        version: &str,
-        body: &str,
-    ) -> Fingerprint {
-        let id = format!("{}-7", "0".repeat(25));
-        let mut headers = HeaderMap::new();
-        headers.insert(REQUEST_ID_HEADER, id.parse().unwrap());
-        if let Some(intent) = intent {
-            headers.insert(INTENT_HEADER, intent.parse().unwrap());
-        }
-        let options = parse_options("POST", &["services", service, "update"], &headers).unwrap();
-
-        let parameters = BTreeMap::from([("version".to_owned(), version.to_owned())]);
-        let handler = async {
-            record_content(&parameters, body);
-            agent_handle::client_options().fingerprint.unwrap()
-        };
-        agent_handle::with_client_options(options, handler).await
-    }
-
-    #[tokio::test]
-    async fn fingerprint_of_retry_covers_parameters_and_body() {
-        let first = fingerprint("web", None, "1", "a").await;
-
-        assert_eq!(fingerprint("web", None, "1", "a").await, first);
-        assert_ne!(fingerprint("api", None, "1", "a").await, first);
-        assert_ne!(fingerprint("web", None, "2", "a").await, first);
-        assert_ne!(fingerprint("web", None, "1", "b").await, first);
-    }
-
-    #[tokio::test]
-    async fn fingerprint_with_intent_covers_it_in_place_of_content() {
-        let first = fingerprint("web", Some("x"), "1", "a").await;
-
-        assert_eq!(fingerprint("web", Some("x"), "2", "b").await, first);
-        assert_ne!(fingerprint("web", Some("y"), "1", "a").await, first);
-        assert_ne!(fingerprint("api", Some("x"), "1", "a").await, first);
-    }
-
-    #[test]
-    fn route_with_several_steps_refuses_headers_of_command() {
-        for path in [
-            "networks/prune",
-            "peer/volumes/data/move",
-            "peer/volumes/data/import",
-            "peer/volumes/data/export",
-            "peer/images/push",
-            "peer/images/upload",
-        ] {
-            let segments: Vec<&str> = path.split('/').collect();
-            let consistency = crate::routes::find("POST", &segments).consistency;
-            assert_eq!(
-                check_headers(consistency, &HeaderMap::new()),
-                Ok(()),
-                "{path}"
-            );
-
-            for name in [REQUEST_ID_HEADER, QUEUE_HEADER] {
-                let mut headers = HeaderMap::new();
-                headers.insert(name, HeaderValue::from_static("1"));
-                assert!(
-                    check_headers(consistency, &headers).is_err(),
-                    "{path}: {name}"
-                );
-            }
-        }
     }
 }

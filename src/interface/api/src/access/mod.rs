@@ -2,6 +2,9 @@
 //!
 //! The check applies the [`Permission`] and the [`Scope`] of the request's route. It passes the
 //! same [`Route`] on to the router.
+//!
+//! A route's *barrier* waits until this node has applied the committed changes. A *relayed* request
+//! comes from a client of a worker's TCP API, which the worker has passed on to this node.
 
 mod redact;
 
@@ -181,6 +184,7 @@ fn authorize(
         return Err(not_a_manager());
     }
 
+    // A request for a task's container has the same meaning on every node, so it may be relayed.
     let may_reach_task = caller.role == ClientRole::Admin && containers::is_route(method, segments);
     if caller.relay.is_some() && !route.scope.is_relayable() && !may_reach_task {
         // `docker inspect` matches on "not supported" and then tries services and tasks.

@@ -26,8 +26,14 @@ const MAX_RECENT_READS: usize = 16_384;
 /// A longer program or path is cut.
 const MAX_DETAIL_CHARS: usize = 256;
 
-/// A client's name, the kind of access and the slot's name with the detail.
-type ReadKey = (String, ContainerAccess, String);
+/// Identifies the reads that share one audit entry.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ReadKey {
+    client: String,
+    access: ContainerAccess,
+    /// The slot's name and the detail, as `SLOT:DETAIL`.
+    target: String,
+}
 
 /// The time of the last entry for each kind of read. Cheap to clone.
 #[derive(Clone, Default)]
@@ -137,9 +143,12 @@ pub async fn record_access(
 ) -> Result<(), ApiError> {
     let slot = slot_name(task_name).to_owned();
 
-    let read = access
-        .is_polled()
-        .then(|| (current_actor().client, access, format!("{slot}:{detail}")));
+    // Only an access that tools repeat is limited to one entry per hour.
+    let read = access.is_polled().then(|| ReadKey {
+        client: current_actor().client,
+        access,
+        target: format!("{slot}:{detail}"),
+    });
     if let Some(read) = &read
         && api.recent_reads.contains(read)
     {
@@ -168,7 +177,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn recent_reads_expire_after_interval() {
         let reads = RecentReads::default();
-        let key = |client: &str| (client.to_owned(), ContainerAccess::Logs, "web.1".to_owned());
+        let key = |client: &str| ReadKey {
+            client: client.to_owned(),
+            access: ContainerAccess::Logs,
+            target: "web.1".to_owned(),
+        };
         reads.insert(key("ann"));
         assert!(reads.contains(&key("ann")) && !reads.contains(&key("bob")));
         tokio::time::advance(READ_INTERVAL).await;

@@ -141,45 +141,7 @@ impl LogParams {
             tty,
         })
     }
-}
 
-/// Parses the number of past lines. Returns `None` for all lines.
-fn parse_tail(query: &Query) -> Result<Option<u64>, ApiError> {
-    let text = match query.text("tail") {
-        None | Some("all") => return Ok(None),
-        Some(text) => text,
-    };
-    if text.starts_with('-') {
-        return Err(invalid_parameter("negative tail values not supported"));
-    }
-
-    let lines = text
-        .parse()
-        .map_err(|_| invalid_parameter("tail value must be a positive integer or \"all\""))?;
-    Ok(Some(lines))
-}
-
-/// Parses a timestamp parameter such as "1136073600.000000001" into nanoseconds. Returns 0 if it is
-/// absent.
-pub(super) fn parse_timestamp(query: &Query, key: &str) -> Result<u64, ApiError> {
-    let Some(text) = query.text(key) else {
-        return Ok(0);
-    };
-
-    let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
-    // Pad or cut the fraction to nine digits.
-    let nanos = format!("{fraction:0<9.9}");
-    let parsed = seconds.parse::<u64>().ok().zip(nanos.parse::<u64>().ok());
-    let total =
-        parsed.and_then(|(seconds, nanos)| seconds.checked_mul(1_000_000_000)?.checked_add(nanos));
-    total.ok_or_else(|| {
-        ApiError::invalid(format!(
-            "invalid {key} {text:?}: expected a Unix timestamp such as 1136073600.5"
-        ))
-    })
-}
-
-impl LogParams {
     /// Encodes an item for the client.
     fn frame(&self, item: LogItem, node: NodeId, service: PublicId) -> Vec<u8> {
         let LogLine {
@@ -218,16 +180,56 @@ impl LogParams {
             return message;
         }
 
-        // Docker's frame header: the stream's number, three zeros and the length. A line is far
-        // smaller than 4 GiB.
-        let length = u32::try_from(message.len())
-            .unwrap_or(u32::MAX)
-            .to_be_bytes();
-        let mut frame = vec![if stderr { 2 } else { 1 }, 0, 0, 0];
-        frame.extend_from_slice(&length);
-        frame.append(&mut message);
-        frame
+        with_frame_header(message, stderr)
     }
+}
+
+/// Puts Docker's frame header before `message`: the stream's number, three zeros and the length.
+fn with_frame_header(mut message: Vec<u8>, is_stderr: bool) -> Vec<u8> {
+    let stream = if is_stderr { 2 } else { 1 };
+    // A line is far smaller than 4 GiB.
+    let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
+
+    let mut frame = vec![stream, 0, 0, 0];
+    frame.extend_from_slice(&length.to_be_bytes());
+    frame.append(&mut message);
+    frame
+}
+
+/// Parses the number of past lines. Returns `None` for all lines.
+fn parse_tail(query: &Query) -> Result<Option<u64>, ApiError> {
+    let text = match query.text("tail") {
+        None | Some("all") => return Ok(None),
+        Some(text) => text,
+    };
+    if text.starts_with('-') {
+        return Err(invalid_parameter("negative tail values not supported"));
+    }
+
+    let lines = text
+        .parse()
+        .map_err(|_| invalid_parameter("tail value must be a positive integer or \"all\""))?;
+    Ok(Some(lines))
+}
+
+/// Parses a timestamp parameter such as "1136073600.000000001" into nanoseconds. Returns 0 if it is
+/// absent.
+pub(super) fn parse_timestamp(query: &Query, key: &str) -> Result<u64, ApiError> {
+    let Some(text) = query.text(key) else {
+        return Ok(0);
+    };
+
+    let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
+    // Pad or cut the fraction to nine digits.
+    let nanos = format!("{fraction:0<9.9}");
+    let parsed = seconds.parse::<u64>().ok().zip(nanos.parse::<u64>().ok());
+    let total =
+        parsed.and_then(|(seconds, nanos)| seconds.checked_mul(1_000_000_000)?.checked_add(nanos));
+    total.ok_or_else(|| {
+        ApiError::invalid(format!(
+            "invalid {key} {text:?}: expected a Unix timestamp such as 1136073600.5"
+        ))
+    })
 }
 
 /// Formats a timestamp with exactly nine fractional digits, as Docker does.

@@ -22,6 +22,7 @@ pub mod queue;
 pub mod secrets;
 mod service_error;
 pub mod services;
+pub mod settings;
 pub mod swarm;
 pub mod system;
 pub mod tasks;

@@ -38,11 +38,14 @@ pub async fn update(api: &Api, call: &ParsedRequest) -> ApiResult {
     let version = query.version("swarm", cluster.index)?;
     let port = swarm_settings::data_path_port(&cluster);
     let write = swarm_settings::write(&spec, port, Some(version), tokens_to_rotate(query));
+
+    // All parts are committed as one command.
     let mut parts = vec![write];
 
     // A client requests a new CA by changing this counter.
-    let rotations = swarm_settings::current(&cluster).ca_config.force_rotate;
-    if ![0, rotations].contains(&spec.ca_config.force_rotate) {
+    let stored_counter = swarm_settings::current(&cluster).ca_config.force_rotate;
+    let sent_counter = spec.ca_config.force_rotate;
+    if sent_counter != 0 && sent_counter != stored_counter {
         parts.extend(clients::key_rotation(api).await?);
     }
 
@@ -54,7 +57,12 @@ pub async fn update(api: &Api, call: &ParsedRequest) -> ApiResult {
     }
 
     let mut receipt = api.agent.request(CoreRequest::batch(parts)).await?;
-    receipt.warnings.extend(swarm_settings::warnings(&spec, 0));
+
+    // An update cannot set the data path port, so it gets no warning about that.
+    let unset_port = 0;
+    receipt
+        .warnings
+        .extend(swarm_settings::warnings(&spec, unset_port));
     response::updated(receipt)
 }
 

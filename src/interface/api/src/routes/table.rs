@@ -18,8 +18,8 @@ use crate::handlers::services::{history, rebalance};
 use crate::handlers::trust::{autolock, clients, identity, tokens};
 use crate::handlers::{
     alerts, audit, backups, canary, cluster, cluster_backup, dashboard, doctor, engine, events,
-    https, images, jobs, logs, networks, nodes, ports, queue, secrets, services, swarm, system,
-    tasks, volumes,
+    https, images, jobs, logs, networks, nodes, ports, queue, secrets, services, settings, swarm,
+    system, tasks, volumes,
 };
 use peer_model::networks::INGRESS_NETWORK;
 use peer_model::secrets::ObjectKind;
@@ -110,9 +110,9 @@ routes! {
     ("POST", ["peer", "stop"]): Admin, Local, ThisNode, standby Stop
         => Parsed(|api, _| cluster::stop(api));
     ("GET", ["peer", "settings"]): AllRedacted, Read, Cluster
-        => Parsed(|api, _| rebalance::settings(api));
+        => Parsed(|api, _| settings::settings(api));
     ("POST", ["peer", "settings"]): Admin, Command(updated), Cluster
-        => Parsed(|api, call| rebalance::update_settings(api, call));
+        => Parsed(|api, call| settings::update_settings(api, call));
 
     // Services and tasks
     ("GET", ["services"]): AllRedacted, Read, Cluster

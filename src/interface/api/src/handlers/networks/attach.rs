@@ -5,6 +5,8 @@
 //! checks that they exist both before and after the engine attaches the container, because the
 //! leader may have decided a removal before the claim arrived. Without a quorum, both checks use
 //! the local state, so a container can still start.
+//!
+//! A *bridge* is the engine's network that implements a cluster network on this node.
 
 use crate::passthrough::empty_request;
 use crate::response::{ApiError, ApiResult};
@@ -51,7 +53,7 @@ pub async fn start_container(
         Ok(inspection) => inspection,
         // The engine reports a missing or ambiguous container when it gets the request itself.
         Err(FetchError::Status(status)) if status.is_client_error() => Inspection::default(),
-        Err(error) => return Err(unchecked(&error)),
+        Err(error) => return Err(check_failed(&error)),
     };
     let networks: Vec<String> = inspection.network_settings.networks.into_keys().collect();
 
@@ -69,11 +71,14 @@ pub async fn attach(
     request: Request,
     undo: Request,
 ) -> ApiResult {
-    let Some(bridges) = routed_bridges(api).filter(|_| !networks.is_empty()) else {
+    let Some(bridges) = routed_bridges(api) else {
         return passthrough::forward(engine, request).await;
     };
+    if networks.is_empty() {
+        return passthrough::forward(engine, request).await;
+    }
 
-    let mut used = bridges.list().await.map_err(|error| unchecked(&error))?;
+    let mut used = bridges.list().await.map_err(|error| check_failed(&error))?;
     used.retain(|bridge| networks.contains(&bridge.name));
     if used.is_empty() {
         return passthrough::forward(engine, request).await;
@@ -110,7 +115,7 @@ fn routed_bridges(api: &Api) -> Option<&Bridges> {
 }
 
 /// Returns the error for a request that was not sent to the engine, because of `cause`.
-fn unchecked(cause: &impl Display) -> ApiError {
+fn check_failed(cause: &impl Display) -> ApiError {
     ApiError::unavailable(format!(
         "cannot check the container's networks, so nothing was changed: {cause}; try again"
     ))

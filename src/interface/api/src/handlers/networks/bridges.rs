@@ -52,16 +52,17 @@ pub async fn translate_events(api: &Api, lines: &str) -> String {
     translated
 }
 
-/// Returns the event as clients see it. A container's connection to a bridge is reported for the
-/// cluster network. All other events about a bridge are dropped. So is an event about a network
-/// that may be a bridge, because the engine does not list its networks.
+/// Returns the event as clients see it, or `None` to drop it. A container's connection to a bridge
+/// is reported for the cluster network. All other events about a bridge are dropped.
 async fn translate_event(api: &Api, line: &str) -> Option<String> {
     let mut event = RawObject::parse(line).unwrap_or_default();
     let network = match (&api.deps.bridges, network_id(&event)) {
+        // If the lookup fails, the network may be a bridge, so `?` drops the event.
         (Some(bridges), Some(id)) => bridges.network_of(&id).await.ok()?,
         _ => None,
     };
     let Some(network) = network else {
+        // The event is not about a bridge.
         return Some(line.to_owned());
     };
 

@@ -1,18 +1,14 @@
-//! Handlers for `/peer/rebalance` and `/peer/settings`.
+//! Handler for `/peer/rebalance`.
 //!
 //! To *rebalance* a service is to move some of its tasks, so that they are spread over the nodes.
 
-use crate::handlers::trust::autolock;
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, lookup};
-use peer_api_types::{
-    ClusterSettings, RebalanceRequest, RebalanceResponse, ServiceRebalance, TaskMove,
-    UpdateResponse, Warnings,
-};
+use peer_api_types::{RebalanceRequest, RebalanceResponse, ServiceRebalance, TaskMove, Warnings};
 use peer_core::io::Request;
 use peer_core::view::ServiceView;
-use peer_model::services::rebalance::{Moves, RebalancePolicy};
+use peer_model::services::rebalance::Moves;
 use peer_model::spec::Mode;
 use peer_model::tasks::Slot;
 use peer_operations::{Snapshot, SnapshotScope};
@@ -112,36 +108,4 @@ fn render_moves(moves: &Moves, snapshot: &Snapshot) -> Vec<TaskMove> {
 
     rendered.sort_by_key(|task_move| task_move.slot);
     rendered
-}
-
-/// Handles `GET /peer/settings`.
-pub async fn settings(api: &Api) -> ApiResult {
-    let snapshot = api.agent.snapshot(SnapshotScope::CLUSTER).await?;
-    let rebalance = Some(snapshot.cluster.rebalance_policy.as_str().to_owned());
-    response::ok(&ClusterSettings {
-        rebalance,
-        autolock: Some(snapshot.cluster.autolock.is_on()),
-    })
-}
-
-/// Handles `POST /peer/settings`.
-pub async fn update_settings(api: &Api, call: &ParsedRequest) -> ApiResult {
-    let body: ClusterSettings = request::json(&call.json_object()?)?;
-
-    let mut parts = Vec::new();
-    if let Some(text) = body.rebalance {
-        let policy: RebalancePolicy = text
-            .parse()
-            .map_err(|error| ApiError::invalid_field("Rebalance", error))?;
-        parts.push(Request::SetRebalancePolicy(policy));
-    }
-    if let Some(on) = body.autolock {
-        let current = autolock::current(api).await?;
-        parts.extend(autolock::change(&current, on)?);
-    }
-
-    if parts.is_empty() {
-        return response::ok(&UpdateResponse::default());
-    }
-    response::updated(api.agent.request(Request::batch(parts)).await?)
 }

@@ -1,85 +1,27 @@
-//! Handlers for `/peer/tokens`, and the standing join tokens of Docker's `/swarm`.
+//! Handlers for `/peer/tokens`, which manage the tokens with which a node joins.
 //!
 //! An *issued* token is a stored record with an expiry. A *standing* token is the one that `docker
-//! swarm join-token` prints for a role. It does not expire, and is derived from the *cluster key*,
-//! the secret that the full nodes share. A role has one only after `docker swarm init` or `docker
-//! swarm join-token --rotate`.
+//! swarm join-token` prints for a role, and does not expire. `standing` returns those.
+
+mod standing;
+
+pub use standing::standing;
 
 use crate::Api;
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
 use peer_api_types::{
-    IssueTokenRequest, IssueTokenResponse, JoinTokenInfo, JoinTokens, Warning, WarningCode,
-    Warnings,
+    IssueTokenRequest, IssueTokenResponse, JoinTokenInfo, Warning, WarningCode, Warnings,
 };
 use peer_core::io::{AdmissionError, Request as CoreRequest, RequestError};
 use peer_core::view::NodeView;
 use peer_identity::Token;
-use peer_io_util::clock::wall;
 use peer_model::ids::ClusterId;
 use peer_model::trust::{
     DEFAULT_TOKEN_LIFETIME, JoinToken, MAX_TOKEN_LIFETIME, MAX_TOKEN_USES, Role, TokenState,
 };
-use peer_operations::{Snapshot, SnapshotScope};
+use peer_operations::SnapshotScope;
 use std::time::Duration;
-use tokio::time::Instant;
-
-/// How long `GET /swarm` waits for the cluster key. The key is unavailable for a moment after a
-/// join.
-const KEY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long after its admission a node counts as having just joined.
-const JOIN_PERIOD_MS: u64 = 60_000;
-const KEY_POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// The validated body of a request for a token.
-struct TokenOptions {
-    role: Role,
-    lifetime: Duration,
-    max_uses: Option<u32>,
-}
-
-impl TokenOptions {
-    /// Checks the ranges before the core does, so that the error names the field.
-    fn parse(call: &ParsedRequest) -> Result<Self, ApiError> {
-        let body: IssueTokenRequest = if call.body.trim().is_empty() {
-            IssueTokenRequest::default()
-        } else {
-            request::json(&call.body)?
-        };
-
-        let role = match body.role.as_deref() {
-            None | Some("full" | "manager") => Role::Full,
-            Some("worker") => Role::Worker,
-            Some(_) => return Err(ApiError::invalid_field("Role", "expected full or worker")),
-        };
-
-        let lifetime = body
-            .expires_in
-            .map_or(DEFAULT_TOKEN_LIFETIME, Duration::from_nanos);
-        if !(Duration::from_secs(1)..=MAX_TOKEN_LIFETIME).contains(&lifetime) {
-            return Err(ApiError::invalid_field(
-                "ExpiresIn",
-                AdmissionError::InvalidLifetime,
-            ));
-        }
-
-        if body
-            .max_uses
-            .is_some_and(|uses| !(1..=MAX_TOKEN_USES).contains(&uses))
-        {
-            return Err(ApiError::invalid_field(
-                "MaxUses",
-                AdmissionError::InvalidUseLimit,
-            ));
-        }
-
-        Ok(Self {
-            role,
-            lifetime,
-            max_uses: body.max_uses,
-        })
-    }
-}
 
 /// Handles `GET /peer/tokens`: lists the issued tokens, oldest first.
 pub async fn list(api: &Api) -> ApiResult {
@@ -157,6 +99,56 @@ async fn create(api: &Api, options: TokenOptions, mut parts: Vec<CoreRequest>) -
     })
 }
 
+/// The validated body of a request for a token.
+struct TokenOptions {
+    role: Role,
+    lifetime: Duration,
+    max_uses: Option<u32>,
+}
+
+impl TokenOptions {
+    /// Checks the ranges before the core does, so that the error names the field.
+    fn parse(call: &ParsedRequest) -> Result<Self, ApiError> {
+        let body: IssueTokenRequest = if call.body.trim().is_empty() {
+            IssueTokenRequest::default()
+        } else {
+            request::json(&call.body)?
+        };
+
+        let role = match body.role.as_deref() {
+            None | Some("full" | "manager") => Role::Full,
+            Some("worker") => Role::Worker,
+            Some(_) => return Err(ApiError::invalid_field("Role", "expected full or worker")),
+        };
+
+        let lifetime = body
+            .expires_in
+            .map_or(DEFAULT_TOKEN_LIFETIME, Duration::from_nanos);
+        if !(Duration::from_secs(1)..=MAX_TOKEN_LIFETIME).contains(&lifetime) {
+            return Err(ApiError::invalid_field(
+                "ExpiresIn",
+                AdmissionError::InvalidLifetime,
+            ));
+        }
+
+        if body
+            .max_uses
+            .is_some_and(|uses| !(1..=MAX_TOKEN_USES).contains(&uses))
+        {
+            return Err(ApiError::invalid_field(
+                "MaxUses",
+                AdmissionError::InvalidUseLimit,
+            ));
+        }
+
+        Ok(Self {
+            role,
+            lifetime,
+            max_uses: body.max_uses,
+        })
+    }
+}
+
 /// Handles `POST /peer/tokens/ID/revoke`. A unique prefix of the id is enough.
 pub async fn revoke(api: &Api, prefix: &str) -> ApiResult {
     let tokens = api.agent.query(|core| core.query().join_tokens()).await?;
@@ -184,53 +176,8 @@ pub async fn revoke(api: &Api, prefix: &str) -> ApiResult {
     response::updated(api.agent.request(CoreRequest::RevokeToken { id }).await?)
 }
 
-/// Returns the tokens of `GET /swarm`. A role whose token is unavailable gets a placeholder, so that
-/// the other fields can still be read.
-pub async fn standing(api: &Api, snapshot: &Snapshot) -> Result<JoinTokens, RequestError> {
-    // Only a node that may still receive the cluster key waits for it. Others try once.
-    let mut deadline = Instant::now();
-    if may_get_standing_tokens(snapshot) {
-        deadline += KEY_TIMEOUT;
-    }
-
-    let render = |secret| match secret {
-        Some(secret) => Token::new(snapshot.cluster.id, secret).to_string(),
-        None => Token::PLACEHOLDER.to_owned(),
-    };
-
-    loop {
-        let full = api
-            .agent
-            .query(|core| core.query().standing_token(Role::Full).ok())
-            .await?;
-        let worker = api
-            .agent
-            .query(|core| core.query().standing_token(Role::Worker).ok())
-            .await?;
-        if full.is_some() || worker.is_some() || Instant::now() >= deadline {
-            return Ok(JoinTokens {
-                worker: render(worker),
-                manager: render(full),
-            });
-        }
-
-        tokio::time::sleep(KEY_POLL_INTERVAL).await;
-    }
-}
-
-/// Returns true if this node has just joined a cluster that may have standing tokens, and may still
-/// lack the cluster key. Only a change of Docker's settings creates such a token.
-fn may_get_standing_tokens(snapshot: &Snapshot) -> bool {
-    if snapshot.cluster.swarm_settings.is_none() {
-        return false;
-    }
-
-    let this_node = snapshot.nodes.iter().find(|node| node.is_self);
-    let admission = this_node.and_then(|node| node.admission.as_ref());
-    admission.is_none_or(|admission| wall().0.abs_diff(admission.admitted.0) < JOIN_PERIOD_MS)
-}
-
-/// Returns warnings about what `node` still knows once it is removed.
+/// Returns warnings about the access that `node` keeps once it is removed: a token that is still
+/// valid, and the secrets that a full node has stored.
 pub async fn removal_warnings(
     api: &Api,
     cluster: ClusterId,

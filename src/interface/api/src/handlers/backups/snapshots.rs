@@ -1,0 +1,258 @@
+//! Handlers that list, restore and export the snapshots of a repository. They run restic on this
+//! node.
+//!
+//! A *snapshot* is one backup in a repository. It holds either a volume's files or a *dump*, such
+//! as that of a database. The result of `agent.snapshot` is unrelated: it is a view of the
+//! cluster's state, and is named `cluster` here.
+
+use super::with_timeout;
+use crate::handlers::volumes::{self, node_parameter, progress_response};
+use crate::request::ParsedRequest;
+use crate::response::{self, ApiError, ApiResult};
+use crate::{Api, wall_time};
+use peer_api_types::{BackupSnapshot, RestorePlan};
+use peer_core::io::{Request, RequestError};
+use peer_model::ids::NodeId;
+use peer_model::volumes::is_valid_volume_name;
+use peer_operations::backups::open_repository;
+use peer_operations::backups::restore::{self, DumpRestore, Part, SnapshotPicker};
+use peer_operations::{Snapshot as ClusterState, SnapshotScope};
+use peer_restic::{Download, Restic, Snapshot};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long listing the snapshots may take.
+const LIST_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Handles `GET /peer/snapshots`.
+pub async fn snapshots(api: &Api, call: &ParsedRequest) -> ApiResult {
+    let volume = call.query.text("volume");
+    let listing = Listing::read(api, call, volume.unwrap_or_default()).await?;
+
+    let selected = listing
+        .snapshots
+        .iter()
+        .filter(|snapshot| volume.is_none() || snapshot.volume() == volume);
+    response::ok(&Vec::from_iter(
+        selected.map(|snapshot| listing.render(snapshot)),
+    ))
+}
+
+/// Handles `GET /peer/restore-plan`. It changes nothing.
+pub async fn plan_restore(api: &Api, call: &ParsedRequest) -> ApiResult {
+    let volumes = call.query.text("volumes").unwrap_or_default();
+    let mut names: Vec<&str> = volumes.split(',').collect();
+    if !names.iter().all(|name| is_valid_volume_name(name)) {
+        return Err(RequestError::InvalidVolumeName.into());
+    }
+
+    let listing = Listing::read(api, call, names[0]).await?;
+    let cluster = api.agent.snapshot(SnapshotScope::ALL).await?;
+
+    // The *companions* are the other volumes of the same tasks. A volume has a *scope* if its
+    // service has a dump, such as that of a database.
+    let companions = restore::companions(&cluster, &names).into_iter();
+    let mut scopes = BTreeMap::new();
+    for name in companions
+        .map(|view| &*view.binding.name)
+        .chain(names.clone())
+    {
+        let volume = name.to_owned();
+        let querying = api
+            .agent
+            .query(move |core| core.query().dump_scope(&volume));
+        if let Some(scope) = querying.await? {
+            scopes.insert(name.to_owned(), scope);
+        }
+    }
+
+    let mut picker = SnapshotPicker {
+        stored: &listing.snapshots,
+        cluster: listing.cluster.clone(),
+        scopes,
+        now: wall_time(),
+        warnings: Vec::new(),
+    };
+
+    let id = call.query.text("snapshot");
+    if call.query.flag("companions") {
+        picker.add_lost_companions(&cluster, &mut names, id)?;
+    }
+    let picked = picker.pick(&names, id)?;
+
+    response::ok(&RestorePlan {
+        snapshots: picked
+            .into_iter()
+            .map(|snapshot| listing.render(snapshot))
+            .collect(),
+        warnings: picker.warnings,
+    })
+}
+
+/// Handles `POST /peer/restore`. The parameter `volumes` is a list of `NAME:SNAPSHOT`.
+pub async fn restore(api: &Arc<Api>, call: &ParsedRequest) -> ApiResult {
+    let mut ids = BTreeMap::new();
+    for pair in call.query.text("volumes").unwrap_or_default().split(',') {
+        let (name, id) = pair
+            .rsplit_once(':')
+            .ok_or_else(|| ApiError::invalid("volumes: expected NAME:SNAPSHOT"))?;
+        if !is_valid_volume_name(name) {
+            return Err(RequestError::InvalidVolumeName.into());
+        }
+        ids.insert(name, id);
+    }
+
+    let listing = Listing::read(api, call, "").await?;
+    let cluster = api.agent.snapshot(SnapshotScope::ALL).await?;
+    let node = node_parameter(&cluster, &call.query, "node")?;
+    let replace = call.query.flag("replace");
+
+    let mut parts = Vec::new();
+    for (name, id) in ids {
+        parts.push(Part {
+            destination: name.to_owned(),
+            snapshot: listing.find(id)?.clone(),
+        });
+    }
+
+    if parts.iter().any(|part| restore::is_dump(&part.snapshot)) {
+        restore_dumps(api, listing.restic, parts, node, replace).await
+    } else {
+        restore_files(api, &listing, &cluster, &parts, node, replace).await
+    }
+}
+
+/// Starts a restore in which at least one snapshot is a dump.
+async fn restore_dumps(
+    api: &Api,
+    restic: Restic,
+    parts: Vec<Part>,
+    node: Option<NodeId>,
+    replace: bool,
+) -> ApiResult {
+    let snapshots = Vec::from_iter(parts.iter().map(|part| part.snapshot.clone()));
+    let restore = DumpRestore::plan(&api.deps.backups, restic, parts, node, replace).await?;
+    for snapshot in &snapshots {
+        record_read(api, snapshot).await?;
+    }
+
+    Ok(progress_response(restore.start(api.deps.backups.clone())))
+}
+
+/// Starts a restore that copies the files of each snapshot into its volume.
+async fn restore_files(
+    api: &Api,
+    listing: &Listing,
+    cluster: &ClusterState,
+    parts: &[Part],
+    node: Option<NodeId>,
+    replace: bool,
+) -> ApiResult {
+    let sizes = parts
+        .iter()
+        .map(|part| (&*part.destination, part.snapshot.bytes));
+    let transfer = restore::plan(
+        &api.deps.volumes,
+        cluster,
+        &Vec::from_iter(sizes),
+        node,
+        replace,
+    )
+    .await?;
+
+    let mut uploads = Vec::new();
+    for part in parts {
+        let mut upload = restore::into_upload(listing.download(api, &part.snapshot).await?);
+        transfer.check_upload(&mut upload).await?;
+        uploads.push(upload);
+    }
+
+    Ok(progress_response(
+        transfer.start(api.deps.volumes.clone(), uploads),
+    ))
+}
+
+/// Handles `POST /peer/snapshots/ID/export`.
+pub async fn export(api: &Api, id: &str, call: &ParsedRequest) -> ApiResult {
+    let listing = Listing::read(api, call, "").await?;
+    let download = listing.download(api, listing.find(id)?).await?;
+    volumes::export::respond(call, "application/octet-stream", restore::parts(download)).await
+}
+
+/// The snapshots of one repository.
+struct Listing {
+    repository: String,
+    restic: Restic,
+    /// The id of this cluster.
+    cluster: String,
+    /// Oldest first.
+    snapshots: Vec<Snapshot>,
+}
+
+impl Listing {
+    /// Lists the repository in the parameter `repo`, or else the default one for `volume`.
+    async fn read(api: &Api, call: &ParsedRequest, volume: &str) -> Result<Self, ApiError> {
+        let name = call.query.text("repo").map(str::to_owned);
+        let repository = open_repository(&api.agent, name, volume.to_owned()).await?;
+
+        let restic = Restic::new(repository.access).await?;
+        let snapshots = with_timeout(LIST_TIMEOUT, restic.snapshots()).await?;
+        let cluster = api.agent.snapshot(SnapshotScope::CLUSTER).await?.cluster;
+        Ok(Self {
+            repository: repository.name,
+            cluster: cluster.id.to_string(),
+            restic,
+            snapshots,
+        })
+    }
+
+    /// Returns a snapshot of a volume. The cluster's own backup never leaves an agent in plaintext.
+    fn find(&self, id: &str) -> Result<&Snapshot, RequestError> {
+        let mut of_volumes = self
+            .snapshots
+            .iter()
+            .filter(|snapshot| snapshot.volume().is_some());
+        of_volumes
+            .find(|snapshot| snapshot.id == id)
+            .ok_or_else(|| RequestError::not_found("snapshot", id))
+    }
+
+    /// Starts to read a snapshot, after the entry in the audit log.
+    async fn download(&self, api: &Api, snapshot: &Snapshot) -> Result<Download, ApiError> {
+        record_read(api, snapshot).await?;
+        Ok(self.restic.download(snapshot)?)
+    }
+
+    fn render(&self, snapshot: &Snapshot) -> BackupSnapshot {
+        let trigger = if snapshot.labels.is_scheduled {
+            "scheduled"
+        } else {
+            "manual"
+        };
+
+        BackupSnapshot {
+            id: snapshot.id.clone(),
+            repo: self.repository.clone(),
+            volume: snapshot.volume().unwrap_or_default().to_owned(),
+            time: snapshot.labels.started.rfc3339(),
+            size: snapshot.bytes,
+            consistency: snapshot.labels.consistency.as_str().to_owned(),
+            trigger: trigger.to_owned(),
+            series: snapshot.labels.series.rfc3339(),
+            other_cluster: match &snapshot.labels.cluster {
+                own if *own == self.cluster => String::new(),
+                other => other.clone(),
+            },
+        }
+    }
+}
+
+/// Adds the entry for the read of a snapshot to the audit log.
+async fn record_read(api: &Api, snapshot: &Snapshot) -> Result<(), RequestError> {
+    let volume = snapshot.volume().unwrap_or_default().to_owned();
+    api.agent
+        .request(Request::RecordSnapshotRead(volume))
+        .await?;
+    Ok(())
+}

@@ -1,0 +1,42 @@
+//! Handlers for `/peer/settings`: the cluster's rebalance policy and its autolock setting.
+
+use crate::Api;
+use crate::handlers::trust::autolock;
+use crate::request::{self, ParsedRequest};
+use crate::response::{self, ApiError, ApiResult};
+use peer_api_types::{ClusterSettings, UpdateResponse};
+use peer_core::io::Request;
+use peer_model::services::rebalance::RebalancePolicy;
+use peer_operations::SnapshotScope;
+
+/// Handles `GET /peer/settings`.
+pub async fn settings(api: &Api) -> ApiResult {
+    let snapshot = api.agent.snapshot(SnapshotScope::CLUSTER).await?;
+    let rebalance = Some(snapshot.cluster.rebalance_policy.as_str().to_owned());
+    response::ok(&ClusterSettings {
+        rebalance,
+        autolock: Some(snapshot.cluster.autolock.is_on()),
+    })
+}
+
+/// Handles `POST /peer/settings`.
+pub async fn update_settings(api: &Api, call: &ParsedRequest) -> ApiResult {
+    let body: ClusterSettings = request::json(&call.json_object()?)?;
+
+    let mut parts = Vec::new();
+    if let Some(text) = body.rebalance {
+        let policy: RebalancePolicy = text
+            .parse()
+            .map_err(|error| ApiError::invalid_field("Rebalance", error))?;
+        parts.push(Request::SetRebalancePolicy(policy));
+    }
+    if let Some(on) = body.autolock {
+        let current = autolock::current(api).await?;
+        parts.extend(autolock::change(&current, on)?);
+    }
+
+    if parts.is_empty() {
+        return response::ok(&UpdateResponse::default());
+    }
+    response::updated(api.agent.request(Request::batch(parts)).await?)
+}

@@ -1,0 +1,140 @@
+//! Handlers that release a volume, which removes its binding.
+//!
+//! A *binding* is the cluster's record of the node that has a volume's data, which keeps the
+//! volume's tasks on that node. After a release, a task may start on any node, with an empty volume
+//! or with an older *copy* that the node's engine has.
+
+use super::binding;
+use super::list::find_listed;
+use crate::request::ParsedRequest;
+use crate::response::{self, ApiError, ApiResult};
+use crate::{Api, passthrough};
+use axum::extract::Request;
+use peer_api_types::{VolumeState, Warning, WarningCode};
+use peer_core::io::{Request as CoreRequest, VolumeChange};
+use peer_core::view::VolumeView;
+use peer_model::nodes::Availability;
+use peer_operations::engine_proxy::EngineProxy;
+use peer_operations::volumes::VolumeError;
+use peer_operations::{Snapshot, SnapshotScope};
+
+/// Handles `POST /peer/volumes/NAME/release`.
+pub async fn release(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
+    let snapshot = api.agent.snapshot(SnapshotScope::ALL).await?;
+    let view = binding(api, &snapshot, name).await?;
+    if !call.query.flag("force") {
+        check_release(api, &snapshot, view).await?;
+    }
+
+    let mut receipt = api.agent.request(release_request(view)).await?;
+    let warning = Warning::new(WarningCode::General, release_warning(view, &snapshot));
+    receipt.warnings.push(warning);
+    response::updated(receipt)
+}
+
+/// Checks that a release neither disturbs a working task nor lets it start on an old copy.
+async fn check_release(
+    api: &Api,
+    snapshot: &Snapshot,
+    view: &VolumeView,
+) -> Result<(), VolumeError> {
+    let volume = view.binding.name.clone();
+    let node = view.binding.node;
+
+    let is_not_drained = snapshot
+        .node(node)
+        .is_some_and(|node| node.spec.availability != Availability::Drain);
+    let listed = find_listed(api, snapshot, &volume).await;
+    let is_missing = listed
+        .as_ref()
+        .is_some_and(|listed| listed.state == VolumeState::Missing);
+
+    // The volume's tasks can still run where its data is.
+    if view.is_available && is_not_drained && !is_missing {
+        return Err(VolumeError::ReleaseOfAvailable {
+            volume,
+            host: view.hostname.clone(),
+        });
+    }
+
+    // After a release, a task could start on one of these older copies.
+    let other_hosts: Vec<String> = listed
+        .into_iter()
+        .flat_map(|listed| listed.copies)
+        .filter(|copy| !copy.incomplete && copy.node_id != node.to_string())
+        .map(|copy| copy.hostname)
+        .collect();
+    if !other_hosts.is_empty() {
+        return Err(VolumeError::ReleaseWithCopies {
+            volume,
+            hosts: other_hosts.join(", "),
+        });
+    }
+
+    Ok(())
+}
+
+fn release_request(view: &VolumeView) -> CoreRequest {
+    CoreRequest::UpdateVolumes {
+        volumes: vec![(view.binding.name.clone(), Some(view.index))],
+        change: VolumeChange::Release,
+    }
+}
+
+/// Describes the effect of a release, and how to undo it.
+fn release_warning(view: &VolumeView, snapshot: &Snapshot) -> String {
+    let name = &view.binding.name;
+    let hostname = &view.hostname;
+    let effect = format!(
+        "a task may now get an empty volume {name}, and completed migrations do not run again by \
+         themselves"
+    );
+    if view.is_missing || snapshot.node(view.binding.node).is_none() {
+        return effect;
+    }
+
+    format!(
+        "{effect}; the old data stays on {hostname}, and `peer volume move --no-copy {name} \
+         {hostname}` returns to it"
+    )
+}
+
+/// Handles `DELETE /volumes/NAME`. An operator who removes an unused volume by its name gives up
+/// the data, so its binding is released too.
+pub async fn remove_from_engine(
+    api: &Api,
+    engine: &EngineProxy,
+    name: &str,
+    request: Request,
+) -> ApiResult {
+    let response = passthrough::forward(engine, request).await?;
+    if !response.status().is_success() || api.agent.is_worker() {
+        return Ok(response);
+    }
+
+    // The removal has succeeded either way. A binding that stays is reported as missing.
+    if let Err(error) = release_if_unused(api, name).await {
+        tracing::info!(volume = name, ?error, "the removed volume stays bound");
+    }
+    Ok(response)
+}
+
+/// Releases a volume if it is bound to this node, and no service uses it.
+async fn release_if_unused(api: &Api, name: &str) -> Result<(), ApiError> {
+    let snapshot = api.agent.snapshot(SnapshotScope::ALL).await?;
+    let Some(view) = snapshot.volume(name) else {
+        return Ok(());
+    };
+    if view.binding.node != snapshot.cluster.node {
+        return Ok(());
+    }
+
+    // This includes a service that is scaled to zero.
+    if !view.services.is_empty() {
+        return Ok(());
+    }
+
+    check_release(api, &snapshot, view).await?;
+    api.agent.request(release_request(view)).await?;
+    Ok(())
+}
