@@ -90,8 +90,9 @@ pub fn outcome(canary: &CanaryStatus) -> String {
 /// Describes the current step, or how the release ended. With `now`, a timed step shows its
 /// remaining time instead of its length.
 pub fn state(canary: &CanaryStatus, now: Option<Timestamp>) -> String {
-    let Some(step) = canary.steps.get(canary.step).filter(|_| is_active(canary)) else {
-        return canary.state.replace('_', " ");
+    let step = match canary.steps.get(canary.step) {
+        Some(step) if is_active(canary) => step,
+        _ => return canary.state.replace('_', " "),
     };
 
     let position = format!("step {} of {}", canary.step + 1, canary.steps.len());

@@ -165,12 +165,12 @@ impl NameKind {
     async fn fetch(self, client: &Client) -> Option<BTreeSet<String>> {
         match self {
             Self::Service | Self::ServiceScale => {
-                fetch_names(client, "/services", Service::name).await
+                fetch_names(client, "/services", service_name).await
             }
-            Self::Node => fetch_names(client, "/nodes", Node::hostname).await,
+            Self::Node => fetch_names(client, "/nodes", node_name).await,
             Self::Network => fetch_names(client, "/networks", cluster_network_name).await,
-            Self::Secret => fetch_names(client, "/secrets", Object::name).await,
-            Self::Config => fetch_names(client, "/configs", Object::name).await,
+            Self::Secret => fetch_names(client, "/secrets", object_name).await,
+            Self::Config => fetch_names(client, "/configs", object_name).await,
             Self::Stack => fetch_names(client, "/services", stack_name).await,
             Self::AddedCertificate => {
                 fetch_names(client, https::CERTIFICATES_PATH, added_certificate_name).await
@@ -209,11 +209,11 @@ impl NameKind {
     }
 }
 
-/// Lists the objects at `path`, and returns the `name` of each unless that is empty.
+/// Lists the objects at `path`, and returns the `name` of each that has one.
 async fn fetch_names<T: DeserializeOwned>(
     client: &Client,
     path: &str,
-    name: fn(&T) -> &str,
+    name: fn(&T) -> Option<&str>,
 ) -> Option<BTreeSet<String>> {
     let objects: Vec<T> = client
         .get_with_timeout(path, None, FETCH_TIMEOUT)
@@ -223,42 +223,44 @@ async fn fetch_names<T: DeserializeOwned>(
     Some(
         objects
             .iter()
-            .map(name)
+            .filter_map(name)
             .filter(|name| !name.is_empty())
             .map(str::to_owned)
             .collect(),
     )
 }
 
-/// Returns the name of a network that services can use, or `""`.
-fn cluster_network_name(network: &Network) -> &str {
-    if network.scope == Scope::Swarm && !network.ingress {
-        &network.name
-    } else {
-        ""
-    }
+fn service_name(service: &Service) -> Option<&str> {
+    Some(service.name())
 }
 
-/// Returns the name of a certificate that an operator has added, or `""`.
-fn added_certificate_name(certificate: &TlsCertificate) -> &str {
-    if https::is_ordered(certificate) {
-        ""
-    } else {
-        &certificate.name
-    }
+fn stack_name(service: &Service) -> Option<&str> {
+    service.spec.label(NAMESPACE_LABEL)
 }
 
-/// Returns the host of a certificate that the cluster orders, or `""`.
-fn acme_host(certificate: &TlsCertificate) -> &str {
-    if https::is_ordered(certificate) {
-        &certificate.name
-    } else {
-        ""
-    }
+fn node_name(node: &Node) -> Option<&str> {
+    Some(node.hostname())
 }
 
-fn stack_name(service: &Service) -> &str {
-    service.spec.label(NAMESPACE_LABEL).unwrap_or_default()
+fn object_name(object: &Object) -> Option<&str> {
+    Some(object.name())
+}
+
+/// Returns the name of a network if services can use it.
+fn cluster_network_name(network: &Network) -> Option<&str> {
+    let is_usable = network.scope == Scope::Swarm && !network.ingress;
+    is_usable.then_some(network.name.as_str())
+}
+
+/// Returns the name of a certificate if an operator has added it.
+fn added_certificate_name(certificate: &TlsCertificate) -> Option<&str> {
+    let is_added = !https::is_ordered(certificate);
+    is_added.then_some(certificate.name.as_str())
+}
+
+/// Returns the host of a certificate if the cluster orders it.
+fn acme_host(certificate: &TlsCertificate) -> Option<&str> {
+    https::is_ordered(certificate).then_some(certificate.name.as_str())
 }
 
 /// Hides all flags. They are only suggested after the user has typed a hyphen.

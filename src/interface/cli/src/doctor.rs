@@ -3,11 +3,12 @@
 //! The agent runs the checks. If no local agent can, this process checks its own machine through
 //! a [`MachineCheck`], which the program supplies so that this crate does not depend on the agent.
 
+mod text;
+
 use crate::client::{ApiError, Client, default_data_dir, parse_socket_path};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::template;
-use crate::units::with_count;
 use clap::Args;
 use peer_api_types::{Check, Diagnosis, ErrorCode, Finding, Severity};
 use serde::{Deserialize, Serialize};
@@ -16,13 +17,10 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::time::Duration;
+use text::format_report;
 
 /// The agent ends its checks after 60 seconds.
 const TIMEOUT: Duration = Duration::from_secs(75);
-/// Maximum number of findings in the output for people.
-const MAX_FINDINGS: usize = 50;
-/// Maximum number of node names in the heading of a finding.
-const MAX_NODES: usize = 8;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -105,6 +103,7 @@ pub async fn run(
             };
 
             let data_dir = args.data_dir.clone().unwrap_or_else(default_data_dir);
+            // The agent has started before if it has created its identity.
             let is_expected = client.has_explicit_host() || data_dir.join("identity.json").exists();
             let state = agent_state(error, socket, is_expected);
             let options = MachineOptions {
@@ -209,64 +208,6 @@ fn has_no_listener(socket: &Path) -> bool {
             ErrorKind::NotFound | ErrorKind::ConnectionRefused
         )
     })
-}
-
-fn format_report(report: &Report) -> String {
-    let Report { diagnosis, notes } = report;
-    let findings = &diagnosis.findings;
-
-    let mut text: String = findings
-        .iter()
-        .chain(notes)
-        .take(MAX_FINDINGS)
-        .map(format_finding)
-        .collect();
-    if findings.len() + notes.len() > MAX_FINDINGS {
-        text.push_str("To see more findings, add --format json.\n");
-    }
-
-    let scope = if diagnosis.machine_only {
-        "only this machine".to_owned()
-    } else {
-        with_count(diagnosis.checked_nodes, "node")
-    };
-    let errors = findings
-        .iter()
-        .filter(|finding| finding.severity == Severity::Error)
-        .count();
-    let result = match findings.len() {
-        0 => "no problems found".to_owned(),
-        total => format!(
-            "{}, {}",
-            with_count(errors, "error"),
-            with_count(total - errors, "warning")
-        ),
-    };
-
-    format!("{text}Checked {scope}: {result}.\n")
-}
-
-fn format_finding(finding: &Finding) -> String {
-    let Finding {
-        severity,
-        check,
-        problem,
-        fix,
-        nodes,
-    } = finding;
-    let place = if nodes.is_empty() {
-        String::new()
-    } else if nodes.len() > MAX_NODES {
-        let (first, rest) = nodes.split_at(MAX_NODES);
-        format!(" on {} and {} more", first.join(", "), rest.len())
-    } else {
-        format!(" on {}", nodes.join(", "))
-    };
-
-    // The texts can come from other nodes, so they must not control the terminal.
-    let heading = format!("{severity} [{check}]{place}: {problem}").replace(char::is_control, " ");
-    let fix = format!("  fix: {fix}").replace(char::is_control, " ");
-    format!("{heading}\n{fix}\n\n")
 }
 
 #[cfg(test)]

@@ -2,18 +2,15 @@
 //!
 //! The agent then erases the node's keys and state, and exits or returns to standby.
 
-use super::client::{
-    ApiError, ApiResult, Client, POLL_INTERVAL, node_path, update_node, with_query,
-};
+mod drain;
+
+use super::client::{ApiError, ApiResult, Client, POLL_INTERVAL, node_path, with_query};
 use super::console::Console;
 use super::error::CliError;
-use super::list::encode_filters;
 use clap::Args;
-use peer_api_types::{
-    Availability, ClusterStatus, ErrorCode, Node, NodeRole, Task, UpdateResponse,
-};
+use drain::{check_other_node_is_up, check_quorum, check_still_drained, drain, drained_hint};
+use peer_api_types::{ClusterStatus, ErrorCode, NodeRole, UpdateResponse};
 use peer_model::units::Nanos;
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 const EXAMPLES: &str = "\
@@ -41,10 +38,17 @@ pub struct LeaveArgs {
 /// How long to wait for the agent to exit. It exits once its containers have stopped, or after 30 s
 /// at the latest.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(40);
-/// If no task has moved for this long, the command prints why the replacements are pending.
-const STUCK_AFTER: Duration = Duration::from_secs(10);
 /// How long to wait for a node that has just joined to discover the other nodes.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The state of the agent after its node was removed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum AgentState {
+    Exited,
+    /// The agent is waiting to create or join another cluster.
+    OnStandby,
+    Running,
+}
 
 /// Runs `peer leave`.
 pub async fn leave(
@@ -60,12 +64,12 @@ pub async fn leave(
     }
 
     // The agent exits after the removal, so a retry could not reach it.
-    let once = client.without_retries();
+    let without_retries = client.without_retries();
 
     // A worker cannot change its own availability, so it is never drained.
     let skips_drain = args.force || status.role == NodeRole::Worker;
     let removal = if skips_drain {
-        once.post_empty("/swarm/leave?force=1").await
+        without_retries.post_empty("/swarm/leave?force=1").await
     } else {
         check_quorum(&status)?;
         check_other_node_is_up(&status)?;
@@ -74,7 +78,9 @@ pub async fn leave(
         // Unlike the request above, this one fails if the node has been reactivated or has become
         // the last node meanwhile.
         let query = [("force", "1"), ("version", &version)];
-        once.delete(&with_query(&node_path(id), &query)).await
+        without_retries
+            .delete(&with_query(&node_path(id), &query))
+            .await
     };
 
     // The node's version has changed since the drain. Report a reactivation as such.
@@ -187,38 +193,6 @@ fn next_steps(agent_state: AgentState, status: &ClusterStatus) -> &'static str {
     }
 }
 
-/// Fails without a quorum, because no leader can then move the node's tasks. A node that has just
-/// joined lists no voters yet, and passes.
-fn check_quorum(status: &ClusterStatus) -> Result<(), CliError> {
-    if status.quorum || status.voters.is_empty() {
-        return Ok(());
-    }
-
-    let message = format!(
-        "cannot drain {}: the cluster has no quorum",
-        status.node.hostname
-    );
-    Err(CliError::new(message).hint(
-        "start the voters that `peer status` lists as down; if they are permanently lost, run: \
-         peer cluster recover\n\
-         to erase only this node's state: peer leave --force",
-    ))
-}
-
-/// Fails if all other nodes are down. The drain would never end, and the removal would be refused.
-fn check_other_node_is_up(status: &ClusterStatus) -> Result<(), CliError> {
-    let nodes = &status.nodes;
-    let is_other_node_up = nodes.down + nodes.away + 1 < nodes.total;
-    let has_just_joined = status.voters.is_empty();
-    if is_other_node_up || has_just_joined {
-        return Ok(());
-    }
-
-    let message = format!("cannot drain {}: no other node is up", status.node.hostname);
-    Err(CliError::new(message)
-        .hint("start another node, or remove those that will not return with: peer node rm NODE"))
-}
-
 /// Returns the agent's status once it has discovered its cluster, or after [`DISCOVERY_TIMEOUT`].
 ///
 /// A node that has just joined lists only itself and no voters. The real last node of a cluster
@@ -235,171 +209,6 @@ async fn status_after_discovery(client: &Client) -> ApiResult<ClusterStatus> {
 
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-/// The state of the agent after its node was removed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum AgentState {
-    Exited,
-    /// The agent is waiting to create or join another cluster.
-    OnStandby,
-    Running,
-}
-
-/// Drains the node, and waits until its tasks have moved. Returns the version that the node had
-/// just before the last count of its tasks. A failure does not undo the drain.
-async fn drain(
-    id: &str,
-    name: &str,
-    args: &LeaveArgs,
-    client: &Client,
-    console: &mut Console,
-) -> Result<u64, CliError> {
-    update_node(
-        id,
-        |spec| {
-            spec.availability = Availability::Drain;
-            Ok(())
-        },
-        client,
-        console,
-    )
-    .await?;
-
-    let drained = tokio::select! {
-        drained = wait_until_drained(id, args.timeout, client, console) => drained?,
-        _ = tokio::signal::ctrl_c() => {
-            console.note(&drained_hint(name));
-            return Err(CliError::interrupted());
-        }
-    };
-    if let Some(version) = drained {
-        return Ok(version);
-    }
-
-    Err(CliError::new(format!(
-        "timed out: {name} still runs tasks and has not left the cluster"
-    ))
-    .hint(drained_hint(name)))
-}
-
-fn drained_hint(name: &str) -> String {
-    format!(
-        "the node stays drained; reactivate it with: peer node update --availability active {name}"
-    )
-}
-
-/// Waits until no task runs on the node. Returns the node's version, or `None` on timeout.
-async fn wait_until_drained(
-    id: &str,
-    timeout: Option<Nanos>,
-    client: &Client,
-    console: &mut Console,
-) -> Result<Option<u64>, CliError> {
-    let started = Instant::now();
-    let mut last_count = None;
-    let mut last_change = started;
-    let mut has_explained = false;
-
-    loop {
-        let node = check_still_drained(id, client).await?;
-        let remaining = count_active_tasks(id, client).await?;
-
-        if last_count != Some(remaining) {
-            let tasks = if remaining == 1 {
-                "1 task".to_owned()
-            } else {
-                format!("{remaining} tasks")
-            };
-            console.line(&format!("draining: {tasks} remaining"))?;
-            last_count = Some(remaining);
-            last_change = Instant::now();
-        }
-        if remaining == 0 {
-            return Ok(Some(node.version.index));
-        }
-
-        if last_change.elapsed() >= STUCK_AFTER {
-            check_quorum(&client.get("/peer/status").await?)?;
-            if !has_explained {
-                has_explained = true;
-                explain_pending_tasks(client, console).await?;
-            }
-        }
-
-        if timeout.is_some_and(|timeout| started.elapsed() >= Duration::from_nanos(timeout.0)) {
-            return Ok(None);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Returns the node, or fails if another client has ended the drain. The tasks would then stay, and
-/// the node would leave unexpectedly whenever it next became empty.
-async fn check_still_drained(id: &str, client: &Client) -> Result<Node, CliError> {
-    let node: Node = client.get(&node_path(id)).await?;
-    if node.spec.availability == Availability::Drain {
-        return Ok(node);
-    }
-
-    let message = format!(
-        "{} has not left the cluster: its availability was changed to {} during the drain",
-        node.description.hostname,
-        node.spec.availability.as_str()
-    );
-    Err(CliError::new(message).hint("to drain it again and leave: peer leave"))
-}
-
-/// Prints why tasks have no node, if there are such tasks.
-async fn explain_pending_tasks(client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let reasons = pending_reasons(client).await?;
-    if reasons.is_empty() {
-        return Ok(());
-    }
-
-    for reason in &reasons {
-        console.note(reason);
-    }
-    console.note(
-        "these tasks stay on this node until another node can run them; to leave without waiting: \
-         peer leave --force",
-    );
-    Ok(())
-}
-
-async fn fetch_tasks(filters: &[(&str, &str)], client: &Client) -> ApiResult<Vec<Task>> {
-    let filters = encode_filters(filters).unwrap_or_default();
-    client
-        .get(&with_query("/tasks", &[("filters", &filters)]))
-        .await
-}
-
-async fn count_active_tasks(id: &str, client: &Client) -> ApiResult<usize> {
-    let tasks = fetch_tasks(&[("node", id)], client).await?;
-    Ok(tasks
-        .iter()
-        .filter(|task| !task.status.state.is_terminal())
-        .count())
-}
-
-/// Returns the reasons why tasks have not been assigned to a node.
-async fn pending_reasons(client: &Client) -> ApiResult<BTreeSet<String>> {
-    let filters = [("desired-state", "running"), ("desired-state", "ready")];
-    let tasks = fetch_tasks(&filters, client).await?;
-
-    let mut reasons = BTreeSet::new();
-    for task in tasks.into_iter().filter(|task| task.node_id.is_empty()) {
-        let reason = if task.status.err.is_empty() {
-            task.status.message
-        } else {
-            task.status.err
-        };
-        if !reason.is_empty() {
-            reasons.insert(reason);
-        }
-    }
-
-    Ok(reasons)
 }
 
 /// Polls the agent until it has exited or is on standby, for at most [`EXIT_TIMEOUT`].

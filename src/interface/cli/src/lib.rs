@@ -8,9 +8,10 @@
 //!   `volumes`, `backups`, `cluster_backup`, `images`, `secrets`, `alerts` and `trust`.
 //! - Other commands: `cluster`, `leave`, `migrate`, `events`, `audit`, `queue`, `doctor` and
 //!   `completions`.
-//! - Arguments: this file builds the command tree, to which `global_flags` adds `--host`, `--queue`
-//!   and others. `flag_values` parses values, `unsupported_flags` explains Docker flags that `peer`
-//!   lacks, and `completer` completes names in the shell.
+//! - Arguments: this file builds the command tree, and `arguments` parses the command line.
+//!   `global_flags` adds `--host`, `--queue` and others. `flag_values` parses values,
+//!   `unsupported_flags` explains Docker flags that `peer` lacks, and `completer` completes names
+//!   in the shell.
 //! - API access: `context` selects the agent, and `client` sends the requests. `remote` connects
 //!   over TLS, and `ssh` over SSH to `dial_stdio`. `hosts` installs and upgrades agents over SSH.
 //! - Output: `console` writes results to stdout and everything else to stderr, both through
@@ -38,6 +39,7 @@
 )]
 
 mod alerts;
+mod arguments;
 mod audit;
 mod backups;
 mod canary;
@@ -103,14 +105,13 @@ pub use flag_values::parse_pair;
 pub use networks::{AddressPoolArgs, Switch};
 pub use user_file::read_user_file;
 
-use clap::builder::Resettable;
-use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use client::{CommandPolicy, HostSpec, error_for_unsent_retry};
+#[cfg(test)]
+use arguments::parse;
+use arguments::{ParseError, ParsedArgs, parse_local, parse_or_explain};
+use clap::{CommandFactory, Parser, Subcommand};
+use client::{CommandPolicy, error_for_unsent_retry};
 use context::AgentChoice;
-use global_flags::{
-    CONTEXT_ARG, HOST_ARG, command_flags, host_spec, innermost, tls_files, with_global_flags,
-};
+use global_flags::with_global_flags;
 use std::ffi::OsString;
 
 const EXAMPLES: &str = "\
@@ -219,19 +220,6 @@ pub fn run<L: Subcommand>(
             _ => error,
         }
     })
-}
-
-/// Parses a valid local command. Returns `None` for all other arguments, including `--help`.
-///
-/// The definitions of the client commands take megabytes of stack and heap, which the agent and the
-/// network daemon would keep for as long as they run.
-fn parse_local<L: Subcommand>(args: &[OsString]) -> Option<L> {
-    if !L::has_subcommand(args.get(1)?.to_str()?) {
-        return None;
-    }
-
-    let command = allow_repeated_flags(L::augment_subcommands(clap::Command::new("peer")));
-    L::from_arg_matches(&command.try_get_matches_from(args).ok()?).ok()
 }
 
 fn parse_and_run<L: Subcommand>(
@@ -361,112 +349,11 @@ pub fn command<L: Subcommand>() -> clap::Command {
     with_global_flags(Cli::<L>::command())
 }
 
-/// A command line that clap has accepted.
-#[derive(Debug)]
-struct ParsedArgs<L: Subcommand> {
-    cli: Cli<L>,
-    agent: AgentChoice,
-    /// An error if the command does not accept `--queue` or `--request-id`.
-    policy: Result<CommandPolicy, CliError>,
-}
-
-/// The reason why the arguments did not yield a command to run.
-#[derive(Debug)]
-enum ParseError {
-    /// The arguments contain a Docker flag or command that `peer` does not support.
-    Unsupported(CliError),
-    /// Any other usage error, or a request for the help or the version. clap prints these itself.
-    Clap(clap::Error),
-}
-
-/// Parses the arguments. For an unsupported Docker flag or command, the error has an explanation.
-fn parse_or_explain<L: Subcommand>(
-    args: impl IntoIterator<Item = OsString>,
-) -> Result<ParsedArgs<L>, ParseError> {
-    let args: Vec<OsString> = args.into_iter().collect();
-    parse(args.iter().cloned()).map_err(|error| {
-        match unsupported_flags::explain(&error, &Cli::<L>::command(), &args) {
-            Some(explanation) => ParseError::Unsupported(explanation),
-            None => ParseError::Clap(error),
-        }
-    })
-}
-
-fn parse<L: Subcommand>(
-    args: impl IntoIterator<Item = OsString>,
-) -> Result<ParsedArgs<L>, clap::Error> {
-    let mut command = allow_repeated_flags(command::<L>()).mut_subcommand("service", |service| {
-        service
-            .mut_subcommand("create", allow_hyphen_values)
-            .mut_subcommand("update", allow_hyphen_values)
-    });
-    command.build();
-
-    let matches = command
-        .try_get_matches_from_mut(args)
-        .map_err(|error| help_if_subcommand_missing(error, &command))?;
-    let cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
-
-    let host = host_spec(&matches).map(|spec| HostSpec {
-        tls: tls_files(&matches),
-        ..spec
-    });
-    let agent = AgentChoice {
-        host,
-        context: innermost(&matches, CONTEXT_ARG),
-    };
-    let policy = command_flags::policy(&matches);
-    Ok(ParsedArgs { cli, agent, policy })
-}
-
-/// Replaces clap's "missing subcommand" error with the help text.
-///
-/// clap reports that error when only a host is given, even through `PEER_HOST`, and the error lists
-/// hidden commands.
-fn help_if_subcommand_missing(error: clap::Error, command: &clap::Command) -> clap::Error {
-    let Some(ContextValue::String(command_path)) = error.get(ContextKind::InvalidSubcommand) else {
-        return error;
-    };
-    if error.kind() != ErrorKind::MissingSubcommand {
-        return error;
-    }
-
-    // Given only the command's names and no host, clap returns the help text as its error.
-    let without_env = command
-        .clone()
-        .mut_arg(HOST_ARG, |arg| arg.env(Resettable::Reset));
-    let words = command_path
-        .split_whitespace()
-        .map(str::to_owned)
-        .collect::<Vec<String>>();
-    without_env
-        .try_get_matches_from(words)
-        .err()
-        .unwrap_or(error)
-}
-
-/// Makes the last value win if a single-value flag is repeated, as in the docker CLI. Scripts rely
-/// on this to override defaults. List flags still accumulate.
-fn allow_repeated_flags(command: clap::Command) -> clap::Command {
-    command
-        .args_override_self(true)
-        .mut_subcommands(allow_repeated_flags)
-}
-
-/// Allows flag values that start with a hyphen, as in the docker CLI: `--args "-v"`, `--env-add
-/// -X=1`.
-fn allow_hyphen_values(command: clap::Command) -> clap::Command {
-    command.mut_args(|arg| {
-        let takes_value =
-            arg.get_action().takes_values() && !arg.is_positional() && !arg.is_require_equals_set();
-        arg.allow_hyphen_values(takes_value)
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::testing::NoLocalCommands;
+    use clap::error::ErrorKind;
 
     fn parse_line(line: &str) -> Result<(Command, Option<String>), clap::Error> {
         let ParsedArgs { cli, agent, .. } =

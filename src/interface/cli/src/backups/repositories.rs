@@ -1,25 +1,22 @@
-//! `peer volume repo`, and the wait for an operation on a repository.
+//! `peer volume repo`: manages the restic repositories that hold backups. An *operation* is a
+//! backup or a check of one repository.
+
+mod access;
+mod operation;
+
+pub use access::{hint_at_credentials, read_access};
+pub use operation::run_operation;
 
 use crate::client::{Client, no_such, query_flag, with_query};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::list::{self, ListArgs, Row};
-use crate::transfer::StatusLine;
 use crate::units::format_ago;
-use crate::user_file::{file_error, read_credential, read_text};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
-use peer_api_types::{
-    CreateResponse, OperationState, Repo, RepoOperation, RepoSpec, UpdateResponse, percent_encode,
-};
-use peer_model::backups::RepositoryAccess;
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long the wait for an operation tolerates an agent that does not respond or has no quorum.
-const MAX_OUTAGE: Duration = Duration::from_secs(30);
+use operation::{cancel, has_ended, wait};
+use peer_api_types::{OperationState, Repo, RepoSpec, UpdateResponse, percent_encode};
+use std::path::PathBuf;
 
 /// Manage the restic repositories that hold backups
 #[derive(Debug, Subcommand)]
@@ -158,74 +155,6 @@ async fn add(args: &Add, client: &Client, console: &mut Console) -> Result<(), C
     console.line(name)
 }
 
-/// Adds a hint to the error of a command without `flag`, if the storage at `url` usually needs it.
-pub fn hint_at_credentials(error: CliError, url: &str, flag: &str) -> CliError {
-    let backend = url.split(':').next().unwrap_or_default();
-    if error.hint_text().is_some() || !["s3", "b2", "azure", "gs", "swift"].contains(&backend) {
-        return error;
-    }
-
-    error.hint(format!(
-        "pass the credentials of the storage with {flag} FILE"
-    ))
-}
-
-/// Reads the files of the flags `password-file` and `env-file`, whose names start with `prefix`.
-pub fn read_access(
-    prefix: &str,
-    url: &str,
-    password_file: &Path,
-    env_file: Option<&Path>,
-) -> Result<RepositoryAccess, CliError> {
-    // restic trims its own password file too, so the same file works without peer.
-    let password = read_credential(&format!("{prefix}password-file"), password_file)?;
-    let env = match env_file {
-        Some(file) => read_variables(&format!("{prefix}env-file"), file)?,
-        None => BTreeMap::new(),
-    };
-
-    let access = RepositoryAccess {
-        url: url.to_owned(),
-        password,
-        env,
-    };
-    access
-        .validate()
-        .map_err(|error| CliError::usage(error.to_string()))?;
-    Ok(access)
-}
-
-/// Reads lines of the form `[export] NAME=VALUE`. Quotes around a value are removed.
-fn read_variables(flag: &str, file: &Path) -> Result<BTreeMap<String, String>, CliError> {
-    let mut variables = BTreeMap::new();
-
-    for (line, number) in read_text(flag, file)?.lines().map(str::trim).zip(1..) {
-        if line.is_empty() || line.starts_with('#') {
-            continue;
-        }
-
-        let assignment = match line.split_once([' ', '\t']) {
-            Some(("export", assignment)) => assignment,
-            _ => line,
-        };
-        let Some((name, value)) = assignment.split_once('=') else {
-            return Err(file_error(
-                flag,
-                file,
-                format!("line {number}: expected NAME=VALUE"),
-            ));
-        };
-
-        let value = value.trim();
-        let unquoted = ['"', '\'']
-            .into_iter()
-            .find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
-        variables.insert(name.trim().to_owned(), unquoted.unwrap_or(value).to_owned());
-    }
-
-    Ok(variables)
-}
-
 const HEADER: [&str; 5] = [
     "NAME",
     "URL",
@@ -282,13 +211,6 @@ fn describe_state(repo: &Repo) -> String {
     }
 }
 
-fn has_ended(operation: &RepoOperation) -> bool {
-    matches!(
-        operation.state,
-        OperationState::Succeeded | OperationState::Failed
-    )
-}
-
 async fn cancel_all(name: &str, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let repos: Vec<Repo> = client.get("/peer/repos").await?;
     let repo = repos
@@ -318,88 +240,4 @@ async fn cancel_all(name: &str, client: &Client, console: &mut Console) -> Resul
         console.note(&format!("{}: {result}", ended.description));
     }
     console.line(name)
-}
-
-async fn cancel(id: &str, client: &Client) -> Result<(), CliError> {
-    client
-        .post_empty::<UpdateResponse>(&format!("/peer/repo-operations/{id}/cancel"))
-        .await?;
-    Ok(())
-}
-
-/// Requests an operation at `path`, and returns it once it has succeeded. Ctrl-C cancels it.
-pub async fn run_operation(
-    path: &str,
-    client: &Client,
-    console: &mut Console,
-) -> Result<RepoOperation, CliError> {
-    let created: CreateResponse = client.post_empty(path).await?;
-    console.print_warnings(&created.warnings);
-
-    let operation = tokio::select! {
-        operation = wait(&created.id, client, console) => operation?,
-        _ = tokio::signal::ctrl_c() => {
-            cancel(&created.id, client).await?;
-            console.note("\nThe operation is being cancelled. Stopped tasks start again.");
-            return Err(CliError::interrupted());
-        }
-    };
-
-    if !operation.cleanup_error.is_empty() {
-        console.warn(&operation.cleanup_error);
-    }
-    if operation.state == OperationState::Succeeded {
-        return Ok(operation);
-    }
-
-    let RepoOperation {
-        description,
-        hostname,
-        error,
-        ..
-    } = operation;
-    let place = if hostname.is_empty() {
-        hostname
-    } else {
-        format!(" on {hostname}")
-    };
-    Err(CliError::new(format!(
-        "the {description} failed{place}: {error}"
-    )))
-}
-
-/// Shows the progress of the operation `id` until it has ended.
-async fn wait(id: &str, client: &Client, console: &mut Console) -> Result<RepoOperation, CliError> {
-    let started = Instant::now();
-    let mut last_response = started;
-    let mut status = StatusLine::new();
-
-    let result = loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-
-        let operation = match client.get(&format!("/peer/repo-operations/{id}")).await {
-            Ok(operation) if has_ended(&operation) => break Ok(operation),
-            Ok(operation) => operation,
-            Err(_) if last_response.elapsed() < MAX_OUTAGE => continue,
-            Err(error) => {
-                let hint =
-                    "the operation may continue: see `peer volume repo ls` and `peer status`";
-                break Err(CliError::from(error).into_outcome_unknown().hint(hint));
-            }
-        };
-        last_response = Instant::now();
-
-        let activity = match operation.state {
-            OperationState::Running => format!("running on {}", operation.hostname),
-            _ => "waiting for another operation on the repository".to_owned(),
-        };
-        let seconds = started.elapsed().as_secs();
-        status.update(
-            &format!("{}: {activity} ({seconds} s)", operation.description),
-            console,
-        );
-    };
-
-    status.clear(console);
-    result
 }

@@ -273,7 +273,9 @@ impl HostShell {
         let exit = tokio::time::timeout(Duration::from_secs(5), self.child.wait()).await;
         let has_completed = matches!(exit, Ok(Ok(status)) if status.success());
 
-        match last.filter(|_| has_completed) {
+        // If the script did not end normally, its last reply may not be that of `undo`.
+        let undo_reply = if has_completed { last } else { None };
+        match undo_reply {
             Some(Reply { status, output }) if status != "0" => {
                 let error = self.error(&format!("cannot undo the changes: {output}"));
                 console.warn(error.message());

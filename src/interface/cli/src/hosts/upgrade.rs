@@ -1,6 +1,10 @@
 //! `peer cluster upgrade`: replaces the agents one at a time over SSH.
 //!
 //! The leader is last, so that the cluster needs only one election.
+//!
+//! Each host runs a script in a root shell, and a *step* calls one of its functions. The script
+//! restores the old binary when the shell closes, unless the upgrade was *committed*. A host is not
+//! trusted, so it must first prove that it has the node's key.
 
 use super::proof;
 use super::release::{self, ReleaseFile};
@@ -318,6 +322,7 @@ fn destination(
     user: Option<&str>,
     client: &Client,
 ) -> Result<Option<Destination>, CliError> {
+    // This is the node whose agent the client is connected to.
     let is_connected_node = node
         .peer_status
         .as_ref()
@@ -340,11 +345,12 @@ fn destination(
     };
 
     // `--ssh-user` takes precedence. The user of `-H ssh://` is the last resort.
-    let (own_user, host) = match text.rsplit_once('@') {
+    let (user_in_text, host) = match text.rsplit_once('@') {
         Some((user, host)) => (Some(user), host),
         None => (None, text.as_str()),
     };
-    let text = match user.or(own_user).or(connection.and_then(Destination::user)) {
+    let connection_user = connection.and_then(Destination::user);
+    let text = match user.or(user_in_text).or(connection_user) {
         Some(user) => format!("{user}@{host}"),
         None => host.to_owned(),
     };

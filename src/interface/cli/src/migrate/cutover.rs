@@ -4,11 +4,23 @@
 //! it, only Swarm's tasks can reach the late services, and afterwards only peer's can. The early
 //! services stop in Swarm last, when they no longer receive connections.
 //!
-//! [`crate::migrate`] defines *group*, *early*, *late*, *journal*, *unmoved*, *unfinished*, *local
-//! data* and *binding*.
+//! - A *group* is a set of stacks that move together, because they share a network or storage.
+//! - An *early* service may run in both clusters at once. A *late* one must stop in one cluster
+//!   before it starts in the other.
+//! - A service's *journal entry* is a label in Swarm that a move adds when it stops the service. It
+//!   has the *phase* of the move, and the earlier replica count and placement.
+//! - A service is *unmoved* until Swarm is requested to stop it, and *unfinished* until its move is
+//!   complete.
+
+mod stopping;
+
+pub use stopping::{
+    has_stopped, still_stopping, stop_deadline, take_unblocked, volumes_to_wait_for,
+    wait_for_volumes,
+};
 
 use super::Migration;
-use super::cluster_client::{ClusterClient, Deadline, last_error, may_have_container};
+use super::cluster_client::{ClusterClient, Deadline, last_error};
 use super::handover::{self, Owner, describe_pending_port};
 use super::journal::{self, Journal, Phase};
 use super::nodes::is_ready;
@@ -17,12 +29,10 @@ use super::prepare::{check_not_rejected, count_running, create};
 use super::service::{ServicePlan, running_replicas};
 use crate::console::Console;
 use crate::error::CliError;
-use peer_api_types::{Node, ServiceSpec, Task, Volume, VolumeList};
+use peer_api_types::{Node, ServiceSpec};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How long a task may take to stop, in addition to its grace period.
-const STOP_MARGIN: Duration = Duration::from_secs(60);
 /// How long a volume or a port may stay in use after its tasks have stopped.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -61,6 +71,8 @@ pub async fn cut_over(
     }
 
     handover::wait_until_drained(migration, &early, Owner::Peer, console).await?;
+
+    // An early service without a phase still runs in Swarm.
     for service in early.iter().filter(|service| service.phase.is_none()) {
         console.note(&format!("{name}: stopping {} in Swarm", service.name));
         stop_in_swarm(swarm, service).await?;
@@ -180,38 +192,6 @@ fn changed_in_swarm(service: &ServicePlan) -> CliError {
     .hint("run the command again")
 }
 
-/// Returns the deadline by which all tasks of a group have stopped.
-pub fn stop_deadline(group: &Group) -> Deadline {
-    let grace = group
-        .services
-        .iter()
-        .map(|service| service.stop_grace)
-        .max()
-        .unwrap_or_default();
-    Deadline::after(grace.saturating_add(STOP_MARGIN))
-}
-
-/// Returns true if no task of the service can still have a running container.
-///
-/// A node that is down never confirms this. Only a service with local data waits for such a node.
-pub async fn has_stopped(cluster: &ClusterClient, service: &ServicePlan) -> Result<bool, CliError> {
-    let mut tasks: Vec<Task> = cluster.tasks(&service.name).await?;
-    tasks.retain(may_have_container);
-    if tasks.is_empty() {
-        return Ok(true);
-    }
-    if service.has_local_data {
-        return Ok(false);
-    }
-
-    let nodes: Vec<Node> = cluster.get("/nodes").await?;
-    let has_task_on_ready_node = nodes
-        .iter()
-        .filter(|node| is_ready(node))
-        .any(|node| tasks.iter().any(|task| task.node_id == node.id));
-    Ok(!has_task_on_ready_node)
-}
-
 /// Creates each late service on peer as soon as Swarm has stopped it and all late services that
 /// share its storage.
 async fn start_when_stopped(
@@ -268,58 +248,6 @@ async fn start_when_stopped(
     }
 }
 
-/// Returns those of `services` that may still have a running container in `cluster`.
-pub async fn still_stopping<'a>(
-    cluster: &ClusterClient,
-    services: &[&'a ServicePlan],
-) -> Result<Vec<&'a ServicePlan>, CliError> {
-    let mut stopping = Vec::new();
-    for &service in services {
-        if !has_stopped(cluster, service).await? {
-            stopping.push(service);
-        }
-    }
-
-    Ok(stopping)
-}
-
-/// Removes the services that may start now from `waiting`, and returns them in the same order.
-pub fn take_unblocked<'a>(
-    waiting: &mut Vec<&'a ServicePlan>,
-    stopping: &[&ServicePlan],
-) -> Vec<&'a ServicePlan> {
-    waiting
-        .extract_if(.., |service| !must_wait(service, stopping))
-        .collect()
-}
-
-/// Returns true if `service`, or a service that shares its storage, is still `stopping`.
-fn must_wait(service: &ServicePlan, stopping: &[&ServicePlan]) -> bool {
-    stopping
-        .iter()
-        .any(|other| other.name == service.name || other.shares_storage_with(service))
-}
-
-/// Returns the volumes that no container may use when `service` starts.
-///
-/// This excludes the volumes of services that have `started` in the new cluster. It also excludes
-/// those of services that are still `stopping`, because a reader does not wait for other readers.
-pub fn volumes_to_wait_for<'a>(
-    service: &'a ServicePlan,
-    started: &[&ServicePlan],
-    stopping: &[&ServicePlan],
-) -> BTreeSet<&'a str> {
-    let mut volumes = BTreeSet::new();
-    for volume in &service.volumes {
-        let mut others = started.iter().chain(stopping);
-        if !others.any(|other| other.volumes.contains(volume)) {
-            volumes.insert(volume.as_str());
-        }
-    }
-
-    volumes
-}
-
 /// Fails if a revert on another manager, or a deploy, is starting the service in Swarm again.
 async fn check_still_stopped(swarm: &ClusterClient, service: &ServicePlan) -> Result<(), CliError> {
     let current = swarm
@@ -336,78 +264,6 @@ async fn check_still_stopped(swarm: &ClusterClient, service: &ServicePlan) -> Re
         Some(entry) if entry.phase == Phase::Stopped => Ok(()),
         _ => Err(changed_in_swarm(service)),
     }
-}
-
-/// Waits until the engines report that no running container mounts `volumes` of `service`.
-pub async fn wait_for_volumes(
-    migration: &Migration,
-    service: &ServicePlan,
-    volumes: BTreeSet<&str>,
-) -> Result<(), CliError> {
-    if volumes.is_empty() {
-        return Ok(());
-    }
-
-    let data_hosts: BTreeSet<&str> = service
-        .journal
-        .data_nodes
-        .iter()
-        .filter_map(|id| migration.plan.nodes.by_swarm_id(id))
-        .map(|machine| machine.peer.hostname())
-        .collect();
-
-    let deadline = Deadline::after(RELEASE_TIMEOUT);
-    loop {
-        let list: VolumeList = migration.peer.get("/peer/volumes").await?;
-        match why_volumes_are_busy(service, &volumes, &data_hosts, &list) {
-            Some(reason) => deadline.sleep_or_fail(reason).await?,
-            None => return Ok(()),
-        }
-    }
-}
-
-/// Returns why one of `volumes` may still be in use, or `None` if all are free. `data_hosts` are
-/// the hostnames of the nodes that had the service's data in Swarm.
-fn why_volumes_are_busy(
-    service: &ServicePlan,
-    volumes: &BTreeSet<&str>,
-    data_hosts: &BTreeSet<&str>,
-    list: &VolumeList,
-) -> Option<String> {
-    let listed: Vec<&Volume> = list
-        .volumes
-        .iter()
-        .filter(|volume| volumes.contains(volume.name.as_str()))
-        .collect();
-
-    // After a `peer volume move`, the data is on the node of the binding.
-    let bound_hosts: BTreeSet<&str> = listed
-        .iter()
-        .map(|volume| volume.hostname.as_str())
-        .collect();
-    let has_data = |host: &str| data_hosts.contains(host) || bound_hosts.contains(host);
-
-    if let Some(host) = list.unreachable.iter().find(|host| has_data(host)) {
-        return Some(format!(
-            "cannot check that the volumes of {} are unused, because {host} does not respond",
-            service.name
-        ));
-    }
-
-    // A global service has data on every node.
-    let is_global = service.journal.replicas.is_none();
-    for volume in listed {
-        for copy in &volume.copies {
-            if copy.in_use && (is_global || has_data(&copy.hostname)) {
-                return Some(format!(
-                    "a container on {} still uses the volume {}",
-                    copy.hostname, volume.name
-                ));
-            }
-        }
-    }
-
-    None
 }
 
 /// Waits until every agent has opened the group's ports. Only warns about a port that stays in use,

@@ -4,7 +4,9 @@
 //! of its revert. It holds the two fields that the migration changes: the replica count and the
 //! placement.
 //!
-//! [`crate::migrate`] defines *group*, *local data*, *revert* and *finalize*.
+//! A *group* is a set of stacks that move together, because they share a network or storage. A
+//! *revert* moves them back to Swarm. *Local data* is in volumes or host paths that exist only on a
+//! service's nodes, its *data nodes*.
 
 use super::cluster_client::ClusterClient;
 use crate::error::CliError;

@@ -100,20 +100,25 @@ impl NodeMap {
             peer_only: peer.to_vec(),
         };
 
-        let same_name = |a: &Node, b: &Node| a.hostname() == b.hostname();
-        let same_address = |a: &Node, b: &Node| a.status.addr == b.status.addr;
         // A machine that has joined a cluster twice also has a node that is down, so the ready
         // nodes are paired first.
-        for only_ready in [true, false] {
-            let is_eligible = |a: &Node, b: &Node| !only_ready || (is_ready(a) && is_ready(b));
-            map.pair(|a, b| is_eligible(a, b) && same_name(a, b) && same_address(a, b));
-            map.pair(|a, b| is_eligible(a, b) && same_name(a, b));
-            map.pair(|a, b| is_eligible(a, b) && same_address(a, b));
-        }
+        map.pair_eligible(is_ready);
+        map.pair_eligible(|_| true);
 
         map.machines
             .sort_by(|a, b| a.swarm.hostname().cmp(b.swarm.hostname()));
         map
+    }
+
+    /// Pairs the unpaired nodes that are eligible, starting with the strongest match.
+    fn pair_eligible(&mut self, is_eligible: fn(&Node) -> bool) {
+        let are_eligible = |a: &Node, b: &Node| is_eligible(a) && is_eligible(b);
+        let same_name = |a: &Node, b: &Node| a.hostname() == b.hostname();
+        let same_address = |a: &Node, b: &Node| a.status.addr == b.status.addr;
+
+        self.pair(|a, b| are_eligible(a, b) && same_name(a, b) && same_address(a, b));
+        self.pair(|a, b| are_eligible(a, b) && same_name(a, b));
+        self.pair(|a, b| are_eligible(a, b) && same_address(a, b));
     }
 
     /// Pairs the unpaired nodes that match each other and no other unpaired node.

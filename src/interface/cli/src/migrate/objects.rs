@@ -7,7 +7,10 @@
 //!
 //! A service's *data* is what it has written to local volumes and host paths. If the plan uses a
 //! constraint to keep the tasks with that data, and the data is on several nodes, those nodes get
-//! the service's *data label*. [`crate::migrate`] defines *machine* and *unmoved*.
+//! the service's *data label*.
+//!
+//! A *machine* is a host that is a node of both clusters. An *unmoved* service is one that the
+//! migration has not stopped in Swarm yet.
 
 use super::cluster_client::{ClusterClient, POLL_INTERVAL};
 use super::nodes::{Machine, ROLE_LABEL};

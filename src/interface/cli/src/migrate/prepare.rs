@@ -5,12 +5,17 @@
 //! Swarm has stopped it, so its image is pulled in advance. To *bind* a volume is to record on peer
 //! which node has its data. It is unrelated to bind mounts.
 //!
-//! [`crate::migrate`] defines *group*, *unmoved*, *interrupted* and *journal*.
+//! A *group* is a set of stacks that move together. A service is *unmoved* until Swarm is requested
+//! to stop it. A group is *interrupted* if an earlier command has stopped services in Swarm and has
+//! not finished. `journal.running` is the number of a service's tasks that ran in Swarm.
+
+mod pull;
+
+pub use pull::remove_pull_services;
 
 use super::Migration;
 use super::cluster_client::{ClusterClient, Deadline, POLL_INTERVAL, is_running, last_error};
 use super::handover::{Owner, set_owner};
-use super::journal::add_constraint;
 use super::plan::Group;
 use super::service::ServicePlan;
 use crate::client::service_path;
@@ -18,19 +23,11 @@ use crate::console::Console;
 use crate::error::CliError;
 use crate::images::reference;
 use crate::volumes;
-use peer_api_types::{
-    Object, Placement, RestartCondition, ServiceMode, ServiceSpec, Task, TaskState,
-};
-use std::collections::BTreeSet;
+use peer_api_types::{Object, ServiceSpec, Task, TaskState};
+use pull::pull_images;
 use std::time::Duration;
 
-/// The prefix of the temporary services that pull images.
-const PULL_PREFIX: &str = "peer-migrate-pull-";
-/// The command of those services. It does not exist, so no program of the image runs.
-const PULL_COMMAND: &str = "/peer-migrate-pull-only";
 const PULL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-/// How long peer's leader, the elected node that assigns tasks, gets to create a service's tasks.
-const SCHEDULE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long tasks that start early get to become healthy. They may need services that start later.
 pub const WARM_UP_TIMEOUT: Duration = Duration::from_secs(20);
 /// A replicated service has failed after this many of its tasks were rejected.
@@ -137,181 +134,6 @@ fn id_of(noun: &str, objects: &[Object], name: Option<&str>) -> Result<String, C
     found
         .map(|object| object.id.clone())
         .ok_or_else(|| CliError::new(format!("peer has no {noun} {name}")))
-}
-
-/// Removes the temporary services that pull images.
-pub async fn remove_pull_services(peer: &ClusterClient) -> Result<(), CliError> {
-    for service in peer.services().await? {
-        if service.name().starts_with(PULL_PREFIX) {
-            peer.delete(&service_path(&service.id)).await?;
-        }
-    }
-
-    Ok(())
-}
-
-/// Returns a global service that pulls the image on every node where `service` can run.
-fn pull_spec(migration: &Migration, service: &ServicePlan) -> ServiceSpec {
-    let mode = ServiceMode {
-        global: Some(Default::default()),
-        ..ServiceMode::default()
-    };
-    let mut spec = ServiceSpec {
-        mode: Some(mode),
-        ..ServiceSpec::default()
-    };
-
-    spec.container_mut().image = Some(service.spec.image().to_owned());
-    spec.container_mut().command = Some(vec![PULL_COMMAND.to_owned()]);
-    spec.task_mut()
-        .restart_policy
-        .get_or_insert_default()
-        .condition = Some(RestartCondition::None);
-
-    spec.task_mut().placement = service.spec.placement().map(|own| Placement {
-        preferences: None,
-        max_replicas: None,
-        ..own.clone()
-    });
-
-    // If all the data is on one node, no other node needs the image.
-    let data_nodes: BTreeSet<&String> = service.journal.data_nodes.iter().collect();
-    if data_nodes.len() == 1
-        && let Some(node) = data_nodes.first()
-        && let Some(machine) = migration.plan.nodes.by_swarm_id(node)
-    {
-        add_constraint(&mut spec, format!("node.id=={}", machine.peer.id));
-    }
-
-    spec
-}
-
-/// A temporary service that pulls an image.
-struct Pull<'a> {
-    /// The name of the temporary service.
-    name: String,
-    /// Its spec, without the name.
-    spec: ServiceSpec,
-    /// The name of the first service that needs the image.
-    service: &'a str,
-}
-
-/// Pulls the images of the services that start late. Fails if no node gets one of the images.
-async fn pull_images(
-    migration: &Migration,
-    group: &Group,
-    console: &mut Console,
-) -> Result<(), CliError> {
-    let peer = &migration.peer;
-    let pulls = start_pulls(migration, group, console).await?;
-
-    let schedule_deadline = Deadline::after(SCHEDULE_TIMEOUT);
-    let pull_deadline = Deadline::after(PULL_TIMEOUT);
-    for pull in pulls {
-        let tasks = wait_for_pull(peer, &pull, &schedule_deadline, &pull_deadline).await?;
-        let (succeeded, failed): (Vec<Task>, Vec<Task>) =
-            tasks.into_iter().partition(has_pulled_image);
-
-        let service = pull.service;
-        if succeeded.is_empty() {
-            return Err(CliError::new(format!(
-                "no node can pull the image of {service}{}",
-                last_error(&failed)
-            ))
-            .hint("for a private image, run docker login and add --with-registry-auth"));
-        }
-        if !failed.is_empty() {
-            console.warn(&format!(
-                "some nodes cannot pull the image of {service}{}",
-                last_error(&failed)
-            ));
-        }
-    }
-
-    remove_pull_services(peer).await
-}
-
-/// Creates the temporary services. Services with the same image and placement share one.
-async fn start_pulls<'a>(
-    migration: &Migration,
-    group: &'a Group,
-    console: &mut Console,
-) -> Result<Vec<Pull<'a>>, CliError> {
-    let late_services = group
-        .unmoved()
-        .filter(|service| service.is_late() && service.journal.running > 0);
-
-    let mut pulls: Vec<Pull> = Vec::new();
-    for service in late_services {
-        let spec = pull_spec(migration, service);
-        if pulls.iter().any(|pull| pull.spec == spec) {
-            continue;
-        }
-
-        console.note(&format!(
-            "{}: pulling the image of {}",
-            group.name(),
-            service.name
-        ));
-        let name = format!("{PULL_PREFIX}{}", pulls.len() + 1);
-        let named_spec = ServiceSpec {
-            name: Some(name.clone()),
-            ..spec.clone()
-        };
-        let auth = registry_auth(migration, service)?;
-        migration
-            .peer
-            .write("/services/create", &named_spec, auth.as_deref())
-            .await?;
-
-        pulls.push(Pull {
-            name,
-            spec,
-            service: &service.name,
-        });
-    }
-
-    Ok(pulls)
-}
-
-/// Waits until the tasks of a pull have ended, and returns them. After `schedule_deadline`, it
-/// ignores the tasks that are still pending.
-async fn wait_for_pull(
-    peer: &ClusterClient,
-    pull: &Pull<'_>,
-    schedule_deadline: &Deadline,
-    pull_deadline: &Deadline,
-) -> Result<Vec<Task>, CliError> {
-    let service = pull.service;
-
-    loop {
-        let mut tasks = peer.tasks(&pull.name).await?;
-
-        // A task stays pending on a node that is short of disk space.
-        if schedule_deadline.has_passed() {
-            tasks.retain(|task| task.status.state.rank() > TaskState::Pending.rank());
-        }
-
-        if tasks.is_empty() {
-            schedule_deadline
-                .sleep_or_fail(format!("no peer node can run {service}"))
-                .await?;
-        } else if tasks.iter().all(|task| task.status.state.is_terminal()) {
-            return Ok(tasks);
-        } else {
-            let message = format!(
-                "timed out while pulling the image of {service}{}",
-                last_error(&tasks)
-            );
-            pull_deadline.sleep_or_fail(message).await?;
-        }
-    }
-}
-
-/// Returns true if a task that has ended got its image. A task that was rejected only because
-/// [`PULL_COMMAND`] does not exist has it.
-fn has_pulled_image(task: &Task) -> bool {
-    task.status.state != TaskState::Rejected || task.status.err.contains(PULL_COMMAND)
 }
 
 /// Waits until the services that start early have their containers, and briefly for their health.

@@ -568,7 +568,7 @@ async fn dry_run_of_revert_fails_while_agent_with_data_is_stopped() {
     };
     let (mut console, _, _) = console(false);
 
-    let result = super::revert(&migration, &args, &mut console).await;
+    let result = super::run_revert(&migration, &args, &mut console).await;
 
     let error = result.unwrap_err();
     assert!(error.message().contains("peer's agent on node2 is stopped"));

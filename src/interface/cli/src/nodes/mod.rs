@@ -1,21 +1,18 @@
 //! `peer node`: commands that list, inspect, update and remove nodes.
 
 mod inspect;
+mod listing;
+mod update;
 
-use super::client::{
-    ApiResult, Client, no_such, node_path, update_node, with_optional_query, with_query,
-};
+use super::client::{Client, no_such, node_path, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
-use super::list::{self, FilteredListArgs, Row};
-use super::table::natural_cmp;
+use super::list::FilteredListArgs;
 use super::tasks;
-use super::units::capitalize;
-use crate::volumes;
 use clap::{Args, Subcommand};
-use peer_api_types::{
-    Availability, Node, NodeRole, NodeSpec, NodeState, SystemInfo, UpdateResponse, Volume,
-};
+use listing::ls;
+use peer_api_types::{Node, NodeRole, UpdateResponse};
+use update::{Update, run_update, set_role};
 
 /// Manage nodes
 #[derive(Debug, Subcommand)]
@@ -101,39 +98,6 @@ pub struct Ps {
     tasks: tasks::TaskArgs,
 }
 
-const UPDATE_EXAMPLES: &str = "\
-Examples:
-  peer node update --availability drain node4      move its tasks to other nodes
-  peer node update --availability drain --move-volumes node4
-  peer node update --availability active node4
-  peer node update --label-add zone=east --label-rm old node4";
-
-/// Update a node's availability, labels or role
-#[derive(Debug, Args)]
-#[command(after_help = UPDATE_EXAMPLES)]
-pub struct Update {
-    /// Hostname or ID of the node
-    #[arg(value_name = "NODE")]
-    node: String,
-    /// Availability of the node: active, pause (no new tasks) or drain (no tasks)
-    #[arg(long, value_name = "active|pause|drain")]
-    #[arg(value_parser = ["active", "pause", "drain"], hide_possible_values = true)]
-    availability: Option<String>,
-    /// Before a drain, move the volumes that are bound to the node; each task stops during its copy
-    #[arg(long)]
-    move_volumes: bool,
-    /// Role of the node: full (or manager), or worker
-    #[arg(long, value_name = "full|worker")]
-    #[arg(value_parser = ["full", "manager", "worker"], hide_possible_values = true)]
-    role: Option<String>,
-    /// Add or update a node label
-    #[arg(long, value_name = "KEY=VALUE", value_parser = crate::flag_values::parse_pair)]
-    label_add: Vec<(String, String)>,
-    /// Remove a node label
-    #[arg(long, value_name = "KEY")]
-    label_rm: Vec<String>,
-}
-
 const RM_EXAMPLES: &str = "\
 Examples:
   peer node rm node5                      remove a node that is down
@@ -174,225 +138,6 @@ pub async fn run(
     }
 }
 
-/// Runs `peer node update`.
-async fn run_update(args: &Update, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let is_drain = args.availability.as_deref() == Some("drain");
-    if args.move_volumes && !is_drain {
-        return Err(CliError::usage(
-            "--move-volumes requires --availability drain",
-        ));
-    }
-    if args.is_empty() {
-        let message = format!("node update {}: no changes specified", args.node);
-        return Err(CliError::usage(message).hint(
-            "use one or more of --availability active|pause|drain, --label-add KEY=VALUE and \
-             --label-rm KEY",
-        ));
-    }
-
-    // Moving first keeps each task running until its own volume is copied.
-    if args.move_volumes {
-        let node: Node = client.get(&node_path(&args.node)).await?;
-
-        // A wrong flag must not fail the command after the volumes have moved.
-        args.edit(&mut node.spec.clone())?;
-
-        let hint = format!(
-            "{} was not drained; resolve this and repeat the command",
-            args.node
-        );
-        volumes::move_all(&node.id, client, console)
-            .await
-            .map_err(|error| error.hint(hint))?;
-    }
-
-    update_node(&args.node, |spec| args.edit(spec), client, console).await?;
-    console.line(&args.node)?;
-
-    if is_drain {
-        explain_drain(&args.node, client, console).await;
-    }
-    Ok(())
-}
-
-/// Prints what happens to the tasks and the volumes of a drained node. The update has already
-/// succeeded, so a failed request only omits these notes.
-async fn explain_drain(name: &str, client: &Client, console: &mut Console) {
-    let Ok(node) = client.get::<Node>(&node_path(name)).await else {
-        return;
-    };
-    let Ok(nodes) = client.get::<Vec<Node>>("/nodes").await else {
-        return;
-    };
-
-    console.note(&drain_notice(name, node.is_down(), &nodes));
-    for volume in volumes::bound_to(&node.id, client)
-        .await
-        .unwrap_or_default()
-    {
-        console.warn(&bound_volume_warning(&volume));
-    }
-}
-
-/// Runs `peer node promote` or `peer node demote`.
-async fn set_role(
-    nodes: &[String],
-    role: NodeRole,
-    client: &Client,
-    console: &mut Console,
-) -> Result<(), CliError> {
-    let (name, verb) = if role == NodeRole::Worker {
-        ("a worker", "demoted")
-    } else {
-        ("a full node", "promoted")
-    };
-
-    for node in nodes {
-        let current: Node = match client.get(&node_path(node)).await {
-            Ok(current) => current,
-            Err(error) if error.is_not_found() => return Err(no_such_node(node)),
-            Err(error) => return Err(error.into()),
-        };
-        if current.spec.role == role {
-            console.line(&format!("Node {node} is already {name}."))?;
-            continue;
-        }
-
-        let edit = |spec: &mut NodeSpec| {
-            spec.role = role.clone();
-            Ok(())
-        };
-        update_node(node, edit, client, console).await?;
-        console.line(&format!("Node {node} {verb} to {name}."))?;
-    }
-
-    Ok(())
-}
-
-fn bound_volume_warning(volume: &Volume) -> String {
-    let Volume {
-        name,
-        hostname,
-        services,
-        ..
-    } = volume;
-    let effect = if services.is_empty() {
-        String::new()
-    } else {
-        format!(", so {} cannot run elsewhere", services.join(", "))
-    };
-
-    format!(
-        "volume {name} is bound to {hostname}{effect}; {}",
-        peer_model::volumes::drain_advice(name, hostname)
-    )
-}
-
-/// Describes what happens to the tasks of the drained `node`. `nodes` are all nodes.
-fn drain_notice(node: &str, is_down: bool, nodes: &[Node]) -> String {
-    let has_destination = nodes.iter().any(|node| {
-        node.spec.availability == Availability::Active && node.status.state == NodeState::Ready
-    });
-
-    if is_down && has_destination {
-        format!("{node} is down: its tasks are replaced on other nodes, as after any node failure")
-    } else if is_down {
-        format!(
-            "{node} is down, and its tasks cannot be replaced until another node is ready and \
-             active (see: peer node ls)"
-        )
-    } else if has_destination {
-        format!(
-            "Moving the node's tasks according to each service's update policy; check progress \
-             with: peer node ps {node}"
-        )
-    } else {
-        "No other node can run tasks: this node keeps its tasks until another node is ready and \
-         active (see: peer node ls)"
-            .to_owned()
-    }
-}
-
-const HEADER: [&str; 6] = [
-    "ID",
-    "HOSTNAME",
-    "STATUS",
-    "AVAILABILITY",
-    "MANAGER STATUS",
-    "ENGINE VERSION",
-];
-const FIELDS: [&str; 6] = [
-    "ID",
-    "Hostname",
-    "Status",
-    "Availability",
-    "ManagerStatus",
-    "EngineVersion",
-];
-
-async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let filters = list::encode_filters(&args.list.filter);
-    let path = with_optional_query("/nodes", &[("filters", filters.as_deref())]);
-    let mut nodes: Vec<Node> = client.get(&path).await?;
-    nodes.sort_by(|a, b| natural_cmp(a.hostname(), b.hostname()));
-
-    let local_id = local_node_id(&nodes, client).await?;
-    let rows = nodes.iter().map(|node| row(node, &local_id)).collect();
-    list::print_rows(&args.list.output, &HEADER, rows, console)
-}
-
-/// Returns the id of the node that serves the API. A peer agent marks it in the node list. A Docker
-/// daemon reports it only in `/info`.
-async fn local_node_id(nodes: &[Node], client: &Client) -> ApiResult<String> {
-    if nodes.iter().any(|node| node.peer_status.is_some()) {
-        let local_node = nodes.iter().find(|node| {
-            node.peer_status
-                .as_ref()
-                .is_some_and(|status| status.is_self)
-        });
-        return Ok(local_node.map(|node| node.id.clone()).unwrap_or_default());
-    }
-
-    let info: SystemInfo = client.get("/info").await?;
-    Ok(info.swarm.unwrap_or_default().node_id)
-}
-
-fn row(node: &Node, local_id: &str) -> Row {
-    let id = &node.id;
-    let manager = match &node.manager_status {
-        Some(status) if status.leader => "leader",
-        Some(status) => status.reachability.as_str(),
-        None => "",
-    };
-    let cells = vec![
-        id.clone(),
-        node.hostname().to_owned(),
-        capitalize(node.status.state.as_str()),
-        capitalize(node.spec.availability.as_str()),
-        capitalize(manager),
-        node.description.engine.engine_version.clone(),
-    ];
-    let mut row = Row::new(id.clone(), &FIELDS, cells);
-    row.fields
-        .insert("Self".to_owned(), (id == local_id).into());
-    row.fields
-        .insert("Role".to_owned(), node.spec.role.as_str().into());
-
-    // Only the table has these marks. The fields for templates keep Docker's values.
-    let has_disk_pressure = node
-        .peer_status
-        .as_ref()
-        .is_some_and(|status| status.disk_pressure.is_some());
-    if let [id_cell, _, status_cell, ..] = &mut row.cells[..] {
-        id_cell.push_str(if id == local_id { " *" } else { "  " });
-        if has_disk_pressure {
-            status_cell.push_str(" (low disk)");
-        }
-    }
-
-    row
-}
-
 async fn ps(args: &Ps, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let local_node = ["self".to_owned()];
     let requested = if args.nodes.is_empty() {
@@ -421,42 +166,6 @@ fn no_such_node(node: &str) -> CliError {
     no_such("node", node)
 }
 
-impl Update {
-    /// Returns true if the flags change nothing.
-    fn is_empty(&self) -> bool {
-        self.availability.is_none()
-            && self.role.is_none()
-            && self.label_add.is_empty()
-            && self.label_rm.is_empty()
-    }
-
-    /// Applies the flags to `spec`. Fails if a label to remove does not exist.
-    fn edit(&self, spec: &mut NodeSpec) -> Result<(), CliError> {
-        if let Some(availability) = &self.availability {
-            spec.availability = availability.as_str().into();
-        }
-        if let Some(role) = &self.role {
-            spec.role = if role == "worker" {
-                NodeRole::Worker
-            } else {
-                NodeRole::Manager
-            };
-        }
-
-        spec.labels.extend(self.label_add.iter().cloned());
-        for key in &self.label_rm {
-            if spec.labels.remove(key).is_none() {
-                return Err(CliError::new(format!(
-                    "cannot remove label {key}: node {} has no such label",
-                    self.node
-                )));
-            }
-        }
-
-        Ok(())
-    }
-}
-
 async fn remove(args: &Rm, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let parameters: &[(&str, &str)] = if args.force { &[("force", "1")] } else { &[] };
 
@@ -478,8 +187,10 @@ async fn remove(args: &Rm, client: &Client, console: &mut Console) -> Result<(),
 
 #[cfg(test)]
 mod tests {
+    use super::update::drain_notice;
     use super::*;
     use crate::fixtures;
+    use crate::list;
     use crate::testing::{FakeAgent, console, error_response, from_json};
     use peer_api_types::{ErrorBody, ErrorCode};
     use serde_json::json;

@@ -153,27 +153,36 @@ impl Registries {
     }
 
     async fn look_up(&mut self, image: &str, client: &Client) -> Lookup {
-        // Only an anonymous request shows whether the nodes need the credentials.
-        let mut refusal = None;
         if self.policy == CredentialPolicy::WhenNeeded {
-            match request(image, None, client).await {
-                Err(error) if is_refusal(&error) => refusal = Some(error),
-                response => return Lookup::new(image, response, None),
-            }
+            return self.look_up_anonymously_first(image, client).await;
         }
 
         // A public image needs no credentials, so an error in reading them only explains a failure.
         let credentials = self.credentials_for(image);
         let auth = credentials.as_ref().ok().and_then(Option::as_deref);
-        let response = match refusal {
-            // Without credentials, a second request would repeat the refused one.
-            Some(error) if auth.is_none() => Err(error),
-            _ => request(image, auth, client).await,
+        let response = request(image, auth, client).await;
+        Lookup::new(image, response, credentials.err())
+    }
+
+    /// Uses the credentials only if the registry refuses the image without them. This shows whether
+    /// the nodes need them.
+    async fn look_up_anonymously_first(&mut self, image: &str, client: &Client) -> Lookup {
+        let refusal = match request(image, None, client).await {
+            Err(error) if is_refusal(&error) => error,
+            response => return Lookup::new(image, response, None),
         };
 
+        // Without credentials, a second request would repeat the refused one.
+        let auth = match self.credentials_for(image) {
+            Ok(Some(auth)) => auth,
+            Ok(None) => return Lookup::new(image, Err(refusal), None),
+            Err(error) => return Lookup::new(image, Err(refusal), Some(error)),
+        };
+
+        let response = request(image, Some(&auth), client).await;
         Lookup {
-            needs_credentials: self.policy == CredentialPolicy::WhenNeeded && response.is_ok(),
-            ..Lookup::new(image, response, credentials.err())
+            needs_credentials: response.is_ok(),
+            ..Lookup::new(image, response, None)
         }
     }
 }
