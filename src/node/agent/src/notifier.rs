@@ -1,4 +1,5 @@
-//! Sends this node's alerts. Each receiver has its own task, so a slow one delays no other.
+//! Sends this node's alerts to their *receivers*, which are webhooks. Each receiver has its own
+//! task, so a slow one delays no other.
 //!
 //! An *incident* is one occurrence of an alert, with a message for its start and one for its end.
 //! The *shared* incidents are replicated, and only the leader sends them.
@@ -7,6 +8,9 @@
 //! therefore repeated, with the same id, only if the leader fails between the last two steps, or if
 //! a response is lost. The incidents of [local alerts](Alert::is_local) are in a file instead.
 
+mod local_incidents;
+
+use local_incidents::LocalIncidents;
 use peer_alerts::{Destination, Tracker};
 use peer_api_types::{AlertMessage, AlertStatus};
 use peer_core::io::RequestError;
@@ -26,8 +30,6 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// How long a step waits for the file of the local incidents.
-const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The wait after a failed delivery.
 const RETRY_BACKOFF: Backoff = Backoff {
     first: Duration::from_secs(1),
@@ -136,6 +138,8 @@ impl ReceiverTask {
         }
     }
 
+    /// Updates both lists of incidents, sends the undelivered messages or a heartbeat, and records
+    /// the delivery.
     async fn step(&mut self, observation: &Observation) {
         let view = &observation.view;
         let Some(mut receiver) = view.receivers.get(&self.name).cloned() else {
@@ -169,22 +173,11 @@ impl ReceiverTask {
         let _ = self.update_shared(observation, &mut receiver).await;
     }
 
+    /// Updates the incidents of this node's local alerts, and saves them.
     async fn update_local(&mut self, observation: &Observation, receiver: &ReceiverView) {
         let Observation { view, now } = observation;
         let mut incidents = self.local.incidents.clone();
-
-        let mut alerts = Vec::new();
-        for Alert { key, message } in &view.local {
-            // Every node sees a lost quorum. One of them reports it, and that one resolves it.
-            let is_own = incidents.iter().any(|incident| incident.alert.key == *key);
-            if key.name != NO_QUORUM || view.is_first_node || is_own {
-                let message = format!("{message} (as seen from {})", view.hostname);
-                alerts.push(Alert {
-                    key: key.clone(),
-                    message,
-                });
-            }
-        }
+        let alerts = local_alerts_to_report(view, &incidents);
 
         let tracker = &mut self.local_tracker;
         tracker.observe(alerts, &incidents, *now);
@@ -252,7 +245,7 @@ impl ReceiverTask {
     }
 
     /// Sends one message, unless the backoff lasts. Returns true if the receiver has accepted it,
-    /// or if it is a monitor that must not get it.
+    /// or if [`Destination::select_alerts`] leaves nothing to send.
     async fn send(
         &mut self,
         view: &AlertsView,
@@ -270,25 +263,31 @@ impl ReceiverTask {
             return true;
         };
 
-        let name = &self.name;
         let message = AlertMessage {
             cluster: view.cluster.to_string(),
             alerts,
         };
-        let Err(error) = peer_alerts::send(destination, &message).await else {
-            for AlertStatus {
-                name: alert,
-                subject,
-                state,
-                ..
-            } in news
-            {
-                tracing::info!(receiver = name, alert, subject, %state, "sent an alert");
-            }
-            self.clear_failures();
-            return true;
-        };
+        if let Err(error) = peer_alerts::send(destination, &message).await {
+            self.record_failure(&error);
+            return false;
+        }
 
+        for AlertStatus {
+            name: alert,
+            subject,
+            state,
+            ..
+        } in news
+        {
+            tracing::info!(receiver = self.name.as_str(), alert, subject, %state, "sent an alert");
+        }
+        self.clear_failures();
+        true
+    }
+
+    /// Starts the backoff, and reports a receiver that keeps failing.
+    fn record_failure(&mut self, error: &impl std::fmt::Display) {
+        let name = &self.name;
         self.next_attempt = Instant::now() + RETRY_BACKOFF.delay(self.failures);
         self.failures = self.failures.saturating_add(1);
 
@@ -301,7 +300,6 @@ impl ReceiverTask {
             self.problem
                 .send_replace(Some(problem.about(Subject::receiver(name))));
         }
-        false
     }
 
     fn clear_failures(&mut self) {
@@ -310,49 +308,23 @@ impl ReceiverTask {
     }
 }
 
+/// Returns the local alerts that this node reports. `incidents` are its local incidents.
+fn local_alerts_to_report(view: &AlertsView, incidents: &[Incident]) -> Vec<Alert> {
+    let mut alerts = Vec::new();
+    for Alert { key, message } in &view.local {
+        // Every node sees a lost quorum. One of them reports it, and that one resolves it.
+        let is_own = incidents.iter().any(|incident| incident.alert.key == *key);
+        if key.name != NO_QUORUM || view.is_first_node || is_own {
+            let message = format!("{message} (as seen from {})", view.hostname);
+            alerts.push(Alert {
+                key: key.clone(),
+                message,
+            });
+        }
+    }
+    alerts
+}
+
 fn destination(receiver: &ReceiverView) -> Destination<'_> {
     Destination::new(&receiver.settings, &receiver.webhook)
-}
-
-/// The incidents of local alerts. The file exists only while there are some.
-struct LocalIncidents {
-    path: PathBuf,
-    incidents: Vec<Incident>,
-}
-
-impl LocalIncidents {
-    /// Reads the file. A damaged one counts as empty, which at worst repeats a message.
-    async fn load(path: PathBuf) -> Self {
-        let incidents = Self::read(&path).await.unwrap_or_else(|error| {
-            tracing::warn!(path = %path.display(), %error, "cannot read the incidents of this node");
-            Vec::new()
-        });
-        Self { path, incidents }
-    }
-
-    async fn read(path: &Path) -> std::io::Result<Vec<Incident>> {
-        match tokio::fs::read(path).await {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
-            bytes => Ok(serde_json::from_slice(&bytes?)?),
-        }
-    }
-
-    /// Replaces the list. A failing disk is one of the alerts, so it must not block the messages.
-    async fn replace(&mut self, incidents: Vec<Incident>) {
-        if incidents == self.incidents {
-            return;
-        }
-        self.incidents = incidents;
-
-        if let Ok(Err(error)) = tokio::time::timeout(SAVE_TIMEOUT, self.save()).await {
-            tracing::debug!(%error, "cannot save the incidents of this node");
-        }
-    }
-
-    async fn save(&self) -> std::io::Result<()> {
-        if self.incidents.is_empty() {
-            return tokio::fs::remove_file(&self.path).await;
-        }
-        tokio::fs::write(&self.path, serde_json::to_vec(&self.incidents)?).await
-    }
 }

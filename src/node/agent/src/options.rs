@@ -4,6 +4,8 @@
 //! only the data directory. A value that was detected is never saved as an option, and every saved
 //! option that applies is logged.
 
+mod settings;
+
 use anyhow::Context;
 use peer_api::ApiConfig;
 use peer_api::server_tls::CertificateFiles;
@@ -13,14 +15,15 @@ use peer_model::networks::NetworkSettingsChange;
 use peer_model::nodes::Availability;
 use peer_model::wire::version::VersionRange;
 use peer_transport::DEFAULT_PORT;
-use peer_transport::interface::parse_ip_and_port;
 use serde::{Deserialize, Serialize};
+use settings::parse_settings;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
+pub(super) use settings::{Settings, follow_port, read_settings};
+
 pub(super) const SETTINGS_FILE: &str = "settings.json";
-const SETTINGS_VERSION: u32 = 1;
 const ALL_INTERFACES: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 pub(super) const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(ALL_INTERFACES, DEFAULT_PORT);
 pub(super) const DEFAULT_ENGINE: &str = "/var/run/docker.sock";
@@ -195,157 +198,6 @@ pub struct InterfaceNames {
     pub advertise: Option<String>,
 }
 
-/// Contents of `settings.json` in the data directory.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Settings {
-    version: u32,
-    pub listen: SocketAddr,
-    pub advertise: Option<SocketAddr>,
-    /// Docker's socket, or `None` for the demo engine.
-    pub engine: Option<PathBuf>,
-    socket: PathBuf,
-    /// `None` if the node has the machine's hostname.
-    hostname: Option<String>,
-    #[serde(default)]
-    interfaces: InterfaceNames,
-    dashboard: DashboardChoice,
-    dashboard_certificate: Option<CertificateFiles>,
-    standby: bool,
-    pub mesh: MeshChoice,
-    publish_on: IpAddr,
-    api: Option<SocketAddr>,
-}
-
-impl Settings {
-    /// Returns the settings of a data directory in which none are saved.
-    fn defaults(socket: PathBuf) -> Self {
-        Self {
-            version: SETTINGS_VERSION,
-            listen: DEFAULT_LISTEN,
-            advertise: None,
-            engine: Some(DEFAULT_ENGINE.into()),
-            socket,
-            hostname: None,
-            interfaces: InterfaceNames::default(),
-            dashboard: DashboardChoice::Default,
-            dashboard_certificate: None,
-            standby: false,
-            mesh: MeshChoice::default(),
-            publish_on: ALL_INTERFACES,
-            api: None,
-        }
-    }
-
-    /// Returns these settings with the current addresses of their interfaces, and with the options
-    /// that `flags` sets.
-    fn with_flags(mut self, flags: &StartOptions) -> Self {
-        let old_port = self.listen.port();
-        if let Some(listen) = flags.listen {
-            self.listen = listen;
-            self.interfaces.listen.clone_from(&flags.interfaces.listen);
-        } else if let Some(name) = &self.interfaces.listen {
-            follow_interface(name, &mut self.listen);
-        }
-
-        let port = self.listen.port();
-        if flags.advertise.is_some() || flags.detects_advertise {
-            self.advertise = flags
-                .advertise
-                .map(|(ip, explicit_port)| SocketAddr::new(ip, explicit_port.unwrap_or(port)));
-            self.interfaces
-                .advertise
-                .clone_from(&flags.interfaces.advertise);
-        } else if let Some(advertise) = &mut self.advertise {
-            follow_port(advertise, old_port, port);
-            if let Some(name) = &self.interfaces.advertise {
-                follow_interface(name, advertise);
-            }
-        }
-
-        if let Some(engine) = &flags.engine {
-            self.engine = engine.docker_socket();
-        }
-        if let Some(hostname) = &flags.hostname {
-            self.hostname = (hostname != AUTO).then(|| hostname.clone());
-        }
-
-        Self {
-            socket: flags.socket.clone().unwrap_or(self.socket),
-            dashboard: flags.dashboard.unwrap_or(self.dashboard),
-            dashboard_certificate: flags
-                .dashboard_certificate
-                .clone()
-                .unwrap_or(self.dashboard_certificate),
-            standby: flags.standby.unwrap_or(self.standby),
-            mesh: flags.mesh.unwrap_or(self.mesh),
-            publish_on: flags.publish_on.unwrap_or(self.publish_on),
-            api: flags.api.unwrap_or(self.api),
-            ..self
-        }
-    }
-
-    /// Returns each setting as the flag that would set it.
-    fn as_flags(&self) -> Vec<String> {
-        let hostname = self.hostname.as_deref().unwrap_or(AUTO);
-        let advertise = self
-            .advertise
-            .map_or(AUTO.to_owned(), |addr| addr.to_string());
-        let engine = match &self.engine {
-            Some(socket) => format!("unix://{}", socket.display()),
-            None => "demo".to_owned(),
-        };
-        let dashboard = match self.dashboard {
-            DashboardChoice::None => "none".to_owned(),
-            DashboardChoice::Default => "default".to_owned(),
-            DashboardChoice::On(addr) => addr.to_string(),
-        };
-        let certificate = match &self.dashboard_certificate {
-            Some(files) => files.cert.display().to_string(),
-            None => "none".to_owned(),
-        };
-        let mesh = match self.mesh {
-            MeshChoice::Auto => "auto",
-            MeshChoice::Kernel => "kernel",
-            MeshChoice::Userspace => "userspace",
-        };
-        let api = self
-            .api
-            .map_or("none".to_owned(), |addr| format!("tcp://{addr}"));
-
-        vec![
-            format!("--hostname {hostname}"),
-            format!("--listen-addr {}", self.listen),
-            format!("--advertise-addr {advertise}"),
-            format!("--publish-addr {}", self.publish_on),
-            format!("--engine {engine}"),
-            format!("--socket {}", self.socket.display()),
-            format!("--dashboard {dashboard}"),
-            format!("--dashboard-cert {certificate}"),
-            format!("--mesh {mesh}"),
-            format!("--api {api}"),
-            format!("--standby={}", self.standby),
-        ]
-    }
-}
-
-/// Gives `addr` the current address of the interface `name`, if that has one.
-fn follow_interface(name: &str, addr: &mut SocketAddr) {
-    match parse_ip_and_port(name) {
-        Ok((ip, _)) => addr.set_ip(ip),
-        Err(error) => tracing::warn!(
-            "cannot look up the interface {name}, so its previous address {} is kept: {error}",
-            addr.ip()
-        ),
-    }
-}
-
-/// Moves an advertised address to the new listen port, unless a NAT gave it another port.
-pub(super) fn follow_port(advertise: &mut SocketAddr, old_port: u16, new_port: u16) {
-    if advertise.port() == old_port {
-        advertise.set_port(new_port);
-    }
-}
-
 impl StartOptions {
     /// Fills unset options from the saved settings or the defaults, and saves the result for the
     /// next start.
@@ -446,39 +298,6 @@ impl StartOptions {
             trace_file: None,
         }
     }
-}
-
-/// Reads the saved settings without locking the directory. Returns `None` if the file is missing or
-/// not accessible.
-pub(super) fn read_settings(data_dir: &std::path::Path) -> anyhow::Result<Option<Settings>> {
-    let path = data_dir.join(SETTINGS_FILE);
-    let Ok(bytes) = std::fs::read(&path) else {
-        return Ok(None);
-    };
-
-    parse_settings(&bytes)
-        .map(Some)
-        .with_context(|| format!("cannot use {}", path.display()))
-}
-
-fn parse_settings(bytes: &[u8]) -> anyhow::Result<Settings> {
-    let settings: Settings = serde_json::from_slice(bytes)?;
-
-    anyhow::ensure!(
-        settings.version <= SETTINGS_VERSION,
-        "version {} is newer than this build reads ({SETTINGS_VERSION}): upgrade peer on this node",
-        settings.version
-    );
-    if let Some(engine) = &settings.engine
-        && !engine.is_absolute()
-    {
-        anyhow::bail!(
-            "invalid engine {engine:?}: expected the absolute path of a Docker Engine socket, or \
-             null for the demo engine"
-        );
-    }
-
-    Ok(settings)
 }
 
 /// Fails if the advertised and listen addresses are of different IP families. The IPv6 wildcard

@@ -50,6 +50,19 @@ impl Reach {
             lacks_full_node: query.is_worker_without_full_node(),
         }
     }
+
+    /// Returns true if the node can work: it has a leader, and a worker reaches a full node.
+    fn is_settled(&self) -> bool {
+        self.has_leader && !self.lacks_full_node
+    }
+
+    /// Returns true if the node should connect to the seed again.
+    fn is_retry_due(&self, since_attempt: Duration) -> bool {
+        if !self.is_incomplete {
+            return false;
+        }
+        !self.is_settled() || since_attempt >= SLOW_RETRY_INTERVAL
+    }
 }
 
 /// The task that connects to the seed.
@@ -99,26 +112,21 @@ impl SeedDialer {
         let mut attempted_at = Instant::now();
 
         loop {
-            let Reach {
-                has_leader,
-                is_incomplete,
-                lacks_full_node,
-            } = self.agent.query(Reach::of).await.ok()?;
+            let reach = self.agent.query(Reach::of).await.ok()?;
 
-            if !lacks_full_node {
+            // `--trust-join` ends with the first contact to a full node.
+            if !reach.lacks_full_node {
                 self.is_trusted = false;
             }
 
-            let is_settled = has_leader && !lacks_full_node;
-            let is_retry_due = !is_settled || attempted_at.elapsed() >= SLOW_RETRY_INTERVAL;
-            if is_first_attempt_due || (is_incomplete && is_retry_due) {
+            if is_first_attempt_due || reach.is_retry_due(attempted_at.elapsed()) {
                 is_first_attempt_due = false;
                 self.attempt().await?;
                 attempted_at = Instant::now();
             }
 
             // An idle agent should rarely wake up.
-            let pause = if is_settled {
+            let pause = if reach.is_settled() {
                 SLOW_RETRY_INTERVAL
             } else {
                 RETRY_INTERVAL
@@ -127,7 +135,8 @@ impl SeedDialer {
         }
     }
 
-    /// Connects to the seed once, and reports the result. Returns `None` if the loop has ended.
+    /// Connects to the seed once, and reports the result. Returns `None` if the event loop has
+    /// ended.
     async fn attempt(&mut self) -> Option<()> {
         let is_vouched = self.is_trusted && self.started_at.elapsed() >= VOUCH_DELAY;
         let result = self.find_member(is_vouched).await;

@@ -6,22 +6,20 @@
 //!
 //! Invariant: the watchdog forgets a permit only after it has expired and the task has no running
 //! container. A message can extend a permit, but never withdraws one.
+//!
+//! A *run permit* allows an at-most-once task to run until a deadline. This file is the agent's
+//! side, and `process` is the watchdog's.
+
+mod process;
 
 use crate::options::{AgentConfig, EngineChoice};
-use futures_util::future::join_all;
 use peer_core::view::RunPermit;
-use peer_engine::DockerEngine;
-use peer_io_util::clock::Clock;
 use peer_io_util::problems::ProblemReporter;
 use peer_io_util::task;
-use peer_model::ids::TaskId;
-use peer_model::limits::WATCHDOG_DELAY;
 use peer_model::problem::{ConditionKind, NodeProblem};
-use peer_model::time::MonoTime;
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
@@ -29,8 +27,9 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 use tokio::process::Child;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
+
+pub use process::run_watchdog;
 
 /// The name of the socket in the data directory.
 const SOCKET_FILE: &str = "watchdog.sock";
@@ -38,16 +37,7 @@ const SOCKET_FILE: &str = "watchdog.sock";
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the crash of a watchdog is reported, although another one has been started.
 const CRASH_REPORT_TIME: Duration = Duration::from_secs(10);
-/// How often the watchdog reads the clock. A longer timer would not cover a suspend.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The watchdog exits after this long without a permit or a message.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The watchdog gives up on an engine that is still unreachable this long after an expiry.
-const ENGINE_TIMEOUT: Duration = Duration::from_secs(3_600);
 const PERMITS_PER_MESSAGE: usize = 256;
-const MAX_MESSAGE_BYTES: usize = 64 * 1024;
-
-// ---- The agent's side
 
 /// The agent's link to its watchdog.
 pub struct WatchdogLink {
@@ -157,6 +147,7 @@ impl PermitSender {
         match sender.send_to(&message, &path) {
             Ok(_) => return Ok(()),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(error),
+            // No watchdog is reading the socket.
             Err(_) => {}
         }
 
@@ -209,105 +200,4 @@ fn spawn_watchdog(path: &Path, engine: &Path) -> io::Result<Child> {
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
-}
-
-// ---- The watchdog's side
-
-/// The enforcement of one task's permit.
-struct Guard {
-    permit: watch::Sender<RunPermit>,
-    task: JoinHandle<()>,
-}
-
-/// Runs the watchdog for the engine with the socket `engine`, until it has no permit left.
-///
-/// # Errors
-/// Fails if the process was not started by an agent.
-pub fn run_watchdog(engine: &Path) -> io::Result<()> {
-    let socket = UnixDatagram::from(io::stdin().as_fd().try_clone_to_owned()?);
-    socket
-        .local_addr()
-        .map_err(|_| io::Error::other("only the agent can start the watchdog: run `peer start`"))?;
-    socket.set_nonblocking(true)?;
-
-    // Signals from the agent's terminal must not reach the watchdog.
-    rustix::process::setsid()?;
-
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    runtime.block_on(receive_permits(socket, DockerEngine::new(engine)))
-}
-
-async fn receive_permits(socket: UnixDatagram, engine: DockerEngine) -> io::Result<()> {
-    let socket = tokio::net::UnixDatagram::from_std(socket)?;
-    let mut buffer = vec![0; MAX_MESSAGE_BYTES];
-    let mut guards: BTreeMap<TaskId, Guard> = BTreeMap::new();
-
-    loop {
-        let received = timeout(IDLE_TIMEOUT, socket.recv(&mut buffer)).await;
-        guards.retain(|_, guard| !guard.task.is_finished());
-        let Ok(length) = received else {
-            if guards.is_empty() {
-                return Ok(());
-            }
-            continue;
-        };
-
-        let permits: Vec<RunPermit> =
-            serde_json::from_slice(&buffer[..length?]).unwrap_or_default();
-        for permit in permits {
-            let guard = guards.entry(permit.task).or_insert_with(|| {
-                let (sender, latest) = watch::channel(permit);
-                Guard {
-                    permit: sender,
-                    task: task::spawn(enforce(engine.clone(), latest)),
-                }
-            });
-
-            let is_current = permit.expires_us >= guard.permit.borrow().expires_us;
-            if is_current {
-                guard.permit.send_replace(permit);
-            }
-        }
-    }
-}
-
-/// Stops the task whenever its latest permit has expired. Returns once nothing is left to stop.
-async fn enforce(engine: DockerEngine, latest: watch::Receiver<RunPermit>) {
-    let clock = Clock::new();
-
-    loop {
-        sleep(CHECK_INTERVAL).await;
-        let permit = *latest.borrow();
-        let overdue = clock.now().mono.since(MonoTime(permit.expires_us));
-
-        // Many programs quit at once on a second stop signal. If the agent has sent one, only the
-        // kill at the end of the grace period is left to enforce.
-        let (wait, grace) = if permit.is_stopping {
-            (WATCHDOG_DELAY + permit.stop_grace, Duration::ZERO)
-        } else {
-            (WATCHDOG_DELAY, permit.stop_grace)
-        };
-        if overdue < wait {
-            continue;
-        }
-
-        let listed = engine.running_containers_of(permit.task).await;
-        // A container in the list may have started under a new permit.
-        if *latest.borrow() != permit {
-            continue;
-        }
-
-        match listed {
-            Ok(containers) if containers.is_empty() => return,
-            Ok(containers) => {
-                // After a failure, the next round lists the container again.
-                let stops = containers.iter().map(|id| engine.stop_container(id, grace));
-                join_all(stops).await;
-            }
-            Err(_) if overdue >= ENGINE_TIMEOUT => return,
-            Err(_) => {}
-        }
-    }
 }
