@@ -3,7 +3,8 @@
 //! The service is derived from the URL for each message, and is never stored. A *monitor* is a
 //! service that treats each request as a success or a failure, and may expect regular heartbeats.
 //!
-//! Invariant: while an alert fires, a monitor of heartbeats gets no request that counts as a success.
+//! Invariant: while an alert fires, a monitor of heartbeats gets no request that counts as a
+//! success.
 
 use crate::webhook::WebhookUrl;
 use peer_api_types::{AlertState, AlertStatus, ReceiverType};
@@ -85,29 +86,25 @@ impl<'a> Destination<'a> {
         is_leader: bool,
     ) -> Option<Vec<AlertStatus>> {
         let service = self.service();
-        let mut alerts = news.to_vec();
         if service == Service::Reader {
-            return Some(alerts);
+            return Some(news.to_vec());
         }
 
-        for alert in firing {
-            if news.iter().all(|new| new.id != alert.id) {
-                alerts.push(alert);
-            }
-        }
-        if has_firing(&alerts) {
-            // An `OtherMonitor` could count any request as a success, so it gets none.
-            return (service != Service::OtherMonitor).then_some(alerts);
-        }
+        let alerts = with_still_firing(news, firing);
+        let is_failure = has_firing(&alerts);
 
         // A success would also count as a heartbeat, which means that the cluster has a leader.
-        if !is_leader && self.settings.heartbeat.is_some() {
+        if !is_failure && !is_leader && self.settings.heartbeat.is_some() {
             return None;
         }
-        if service == Service::OtherMonitor {
-            alerts.clear();
+
+        match service {
+            // It could count any request as a success, so it gets none.
+            Service::OtherMonitor if is_failure => None,
+            // It gets only heartbeats, which have no alerts.
+            Service::OtherMonitor => Some(Vec::new()),
+            Service::Healthchecks | Service::UptimeKuma | Service::Reader => Some(alerts),
         }
-        Some(alerts)
     }
 
     /// Returns the interval at which heartbeats are sent. It is longer than that of the settings if
@@ -125,6 +122,17 @@ impl<'a> Destination<'a> {
     fn has_limited_heartbeats(self) -> bool {
         self.settings.heartbeat.is_some() && self.url().is_some_and(|url| url.host() == NTFY_HOST)
     }
+}
+
+/// Returns `news`, followed by those of `firing` that it lacks.
+fn with_still_firing(news: &[AlertStatus], firing: Vec<AlertStatus>) -> Vec<AlertStatus> {
+    let mut alerts = news.to_vec();
+    for alert in firing {
+        if news.iter().all(|new| new.id != alert.id) {
+            alerts.push(alert);
+        }
+    }
+    alerts
 }
 
 pub(crate) fn has_firing(alerts: &[AlertStatus]) -> bool {

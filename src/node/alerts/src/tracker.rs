@@ -32,7 +32,7 @@ pub struct Tracker {
     /// The current alerts, most serious first.
     alerts: Vec<Alert>,
     active_since: BTreeMap<AlertKey, Now>,
-    /// By the id of an unresolved incident.
+    /// Since when the alert of an unresolved incident has been absent, by the id of the incident.
     absent_since: BTreeMap<String, MonoTime>,
     /// The latest delivered message of each incident, which the list may not show yet.
     delivered: BTreeMap<String, AlertState>,
@@ -78,16 +78,24 @@ impl Tracker {
 
     /// Resolves and opens the incidents that are due. `delay` is the receiver's setting.
     pub fn advance(&self, incidents: &mut Vec<Incident>, delay: Duration, now: MonoTime) {
-        // Resolve the incidents whose alert has been absent for long enough.
+        self.resolve_ended(incidents, delay, now);
+        self.open_due(incidents, delay, now);
+    }
+
+    /// Resolves the incidents whose alert has been absent for long enough.
+    fn resolve_ended(&self, incidents: &mut [Incident], delay: Duration, now: MonoTime) {
         let absent = self
             .absent_since
             .iter()
             .map(|(id, since)| (id, now.since(*since)));
         let ended = due_group(absent.collect(), delay.min(MAX_RESOLVE_DELAY));
-        for incident in incidents.iter_mut() {
+        for incident in incidents {
             incident.is_resolved |= ended.contains(&&incident.id);
         }
+    }
 
+    /// Opens an incident for each alert that has lasted long enough.
+    fn open_due(&self, incidents: &mut Vec<Incident>, delay: Duration, now: MonoTime) {
         // Find the alerts that have no open incident, each with its age.
         let mut waiting = Vec::new();
         for alert in &self.alerts {
