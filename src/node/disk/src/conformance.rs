@@ -5,7 +5,8 @@
 mod suite;
 
 use super::crash::{FakeBlockDevice, formatted, next, start};
-use super::{Disk, DiskEvent, read};
+use super::file::read;
+use super::{Disk, DiskEvent};
 use peer_model::ids::PersistId;
 use rand::SeedableRng;
 use rand::rngs::ChaCha8Rng;

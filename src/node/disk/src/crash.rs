@@ -4,7 +4,8 @@
 //! as if it were full or broken. Completed writes must survive every power loss, and no write may
 //! be partially applied.
 
-use super::{Disk, DiskEvent, Opener, ReopenMode, Writes, builder, initialize, read};
+use super::file::{builder, initialize, read, to_disk_error};
+use super::{Disk, DiskEvent, Opener, ReopenMode, Writes};
 use parking_lot::{Mutex, MutexGuard};
 use peer_model::ids::PersistId;
 use rand::rngs::ChaCha8Rng;
@@ -144,7 +145,7 @@ pub(super) fn start(
         on_reopen(mode);
         device
             .open()
-            .map_err(|e| super::to_disk_error(Path::new("test"), e))
+            .map_err(|e| to_disk_error(Path::new("test"), e))
     });
     let disk = Disk::start(disk.open().unwrap(), reopen, move |event| {
         // The test may have dropped the receiver.

@@ -8,6 +8,8 @@
 //! A file that is corrupt, belongs to another program or has another version is rejected
 //! unmodified. It is first opened, checked and read through an in-memory copy-on-write view, which
 //! `overlay` implements.
+//!
+//! `writer` is the thread, and `file` creates and checks the file.
 
 #![allow(
     clippy::disallowed_methods,
@@ -19,37 +21,22 @@
 mod conformance;
 #[cfg(test)]
 mod crash;
+mod file;
 mod overlay;
+mod writer;
 
-use overlay::Overlay;
-use peer_identity::data_dir::{create_private_file, sync_dir};
+use file::{create, exists, open_file, rebuild, verify_and_read};
 use peer_model::ids::PersistId;
-use redb::{
-    Database, DatabaseError, ReadTransaction, ReadableDatabase, ReadableTable, StorageError,
-    TableDefinition, TableError,
-};
+use redb::Database;
 use std::collections::BTreeMap;
-use std::fs;
-use std::io::{self, ErrorKind};
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::thread::JoinHandle;
+use writer::Writer;
 
-const KV: TableDefinition<&[u8], &[u8]> = TableDefinition::new("kv");
-const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
-const FORMAT_KEY: &str = "format";
-const FORMAT: &[u8] = b"peer state";
-const VERSION_KEY: &str = "version";
 /// The version of the file format, which includes the keys and values that the core stores.
 const VERSION: u32 = 7;
-
-/// Maximum number of requests per group commit. Bounds the latency of the first request.
-const MAX_GROUP_JOBS: usize = 4_096;
-/// A group takes no more requests once it has reached this size.
-const MAX_GROUP_BYTES: usize = 16 * 1024 * 1024;
-/// The core keeps all records in memory, so only writes use this cache.
-const CACHE_BYTES: usize = 1024 * 1024;
 
 /// All stored keys and their values.
 pub type Contents = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -210,12 +197,7 @@ impl Disk {
         report: impl FnMut(DiskEvent) + Send + 'static,
     ) -> Result<Self, DiskError> {
         let (queue, jobs) = mpsc::channel();
-        let mut writer = Writer {
-            database: Some(database),
-            reopen,
-            reopen_mode: ReopenMode::SameFile,
-            has_gap: false,
-        };
+        let mut writer = Writer::new(database, reopen);
 
         let writer = std::thread::Builder::new()
             .name("peer-disk".to_owned())
@@ -251,166 +233,8 @@ enum ReopenMode {
     Rebuild,
 }
 
-/// The reason why a group commit failed.
-#[derive(Debug, thiserror::Error)]
-enum CommitError {
-    #[error(transparent)]
-    Reopen(DiskError),
-    #[error(transparent)]
-    Database(redb::Error),
-    #[error("the database panicked: {message}")]
-    Panic { message: String },
-}
-
+/// Opens the database again after a failed commit.
 type Opener = Box<dyn FnMut(ReopenMode) -> Result<Database, DiskError> + Send>;
-
-/// The state of the writer thread.
-struct Writer {
-    /// `None` after a failed commit, until the next commit reopens the file.
-    database: Option<Database>,
-    reopen: Opener,
-    reopen_mode: ReopenMode,
-    /// Whether the last commit failed. Committing a later write would then leave a gap.
-    has_gap: bool,
-}
-
-impl Writer {
-    /// Commits and reports jobs until the queue is closed.
-    fn run(&mut self, jobs: &mpsc::Receiver<Job>, mut report: impl FnMut(DiskEvent)) {
-        while let Ok(first) = jobs.recv() {
-            let mut group = collect_group(first, jobs);
-            if self.has_gap {
-                fail_jobs_before_retry(&mut group, &mut report);
-            }
-            if group.is_empty() {
-                continue;
-            }
-
-            let result = self.commit(&group);
-            self.has_gap = result.is_err();
-            if let Err(reason) = &result {
-                tracing::error!(
-                    requests = group.len(),
-                    "cannot write the state file: {reason}"
-                );
-            }
-
-            for Job { id, .. } in group {
-                let event = match &result {
-                    Ok(()) => DiskEvent::Done(id),
-                    Err(reason) => DiskEvent::Failed {
-                        id,
-                        reason: reason.to_string(),
-                    },
-                };
-                report(event);
-            }
-        }
-    }
-
-    /// Commits a group. On failure, drops the database, because redb cannot continue after an I/O
-    /// error.
-    fn commit(&mut self, group: &[Job]) -> Result<(), CommitError> {
-        let database = match self.database.take() {
-            Some(database) => database,
-            None => (self.reopen)(self.reopen_mode).map_err(CommitError::Reopen)?,
-        };
-
-        let attempt = catch_unwind(AssertUnwindSafe(|| apply(&database, group)));
-        match attempt {
-            Ok(Ok(())) => {
-                self.database = Some(database);
-                self.reopen_mode = ReopenMode::SameFile;
-                Ok(())
-            }
-            Ok(Err(error)) if is_out_of_space(&error) => {
-                drop_quietly(database);
-                Err(CommitError::Database(error))
-            }
-            Ok(Err(error)) => {
-                self.reopen_mode = ReopenMode::Rebuild;
-                drop_quietly(database);
-                Err(CommitError::Database(error))
-            }
-            Err(panic) => {
-                self.reopen_mode = ReopenMode::Rebuild;
-                drop_quietly(database);
-                Err(CommitError::Panic {
-                    message: panic_text(&*panic).to_owned(),
-                })
-            }
-        }
-    }
-}
-
-/// Removes the jobs before the first retry from `group`, and reports them as failed. The retry
-/// repeats their writes.
-fn fail_jobs_before_retry(group: &mut Vec<Job>, report: &mut impl FnMut(DiskEvent)) {
-    let first_retry = group
-        .iter()
-        .position(|job| job.is_retry)
-        .unwrap_or(group.len());
-
-    for Job { id, .. } in group.drain(..first_retry) {
-        report(DiskEvent::Failed {
-            id,
-            reason: "an earlier write failed".to_owned(),
-        });
-    }
-}
-
-/// Returns `first` and the jobs that are already queued, up to the limits of a group.
-fn collect_group(first: Job, jobs: &mpsc::Receiver<Job>) -> Vec<Job> {
-    let mut bytes = first.bytes();
-    let mut group = vec![first];
-    while group.len() < MAX_GROUP_JOBS && bytes < MAX_GROUP_BYTES {
-        let Ok(job) = jobs.try_recv() else { break };
-        bytes += job.bytes();
-        group.push(job);
-    }
-
-    group
-}
-
-impl Job {
-    fn bytes(&self) -> usize {
-        self.writes
-            .iter()
-            .map(|(key, value)| key.len() + value.as_ref().map_or(0, Vec::len))
-            .sum()
-    }
-}
-
-/// Writes all jobs of `group` in one transaction.
-fn apply(database: &Database, group: &[Job]) -> Result<(), redb::Error> {
-    let transaction = database.begin_write()?;
-    {
-        let mut table = transaction.open_table(KV)?;
-        for (key, value) in group.iter().flat_map(|job| &job.writes) {
-            match value {
-                Some(value) => table.insert(key.as_slice(), value.as_slice())?,
-                None => table.remove(key.as_slice())?,
-            };
-        }
-    }
-    transaction.commit()?;
-    Ok(())
-}
-
-/// Drops a database and ignores panics. Closing a database also writes to the file and may fail.
-fn drop_quietly(database: Database) {
-    let _ = catch_unwind(AssertUnwindSafe(|| drop(database)));
-}
-
-fn is_out_of_space(error: &redb::Error) -> bool {
-    let redb::Error::Io(error) = error else {
-        return false;
-    };
-    matches!(
-        error.kind(),
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge
-    )
-}
 
 fn panic_text(panic: &(dyn std::any::Any + Send)) -> &str {
     panic
@@ -420,170 +244,12 @@ fn panic_text(panic: &(dyn std::any::Any + Send)) -> &str {
         .unwrap_or("no reason given")
 }
 
-fn exists(path: &Path) -> Result<bool, DiskError> {
-    path.try_exists()
-        .map_err(|error| DiskError::io(path, error))
-}
-
-fn builder() -> redb::Builder {
-    let mut builder = Database::builder();
-    builder.set_cache_size(CACHE_BYTES);
-    builder
-}
-
-fn open_file(path: &Path) -> Result<Database, DiskError> {
-    builder().open(path).map_err(|e| to_disk_error(path, e))
-}
-
-/// Creates the file under a temporary name and renames it. A crash while redb initializes a file
-/// would leave it unreadable.
-fn create(path: &Path, contents: &Contents) -> Result<(), DiskError> {
-    let io_error = |error| DiskError::io(path, error);
-
-    let temporary = path.with_extension("redb.new");
-    let file = create_private_file(&temporary).map_err(io_error)?;
-    let database = builder()
-        .create(&temporary)
-        .map_err(|e| to_disk_error(&temporary, e))?;
-    initialize(&database, contents)
-        .map_err(|error| DiskError::io(&temporary, io::Error::other(error)))?;
-
-    drop(database);
-    file.sync_all().map_err(io_error)?;
-    fs::rename(&temporary, path).map_err(io_error)?;
-
-    // A bare file name has an empty parent.
-    let parent = path
-        .parent()
-        .filter(|p| !p.as_os_str().is_empty())
-        .unwrap_or(Path::new("."));
-    sync_dir(parent).map_err(io_error)
-}
-
-/// Writes the format, the version and `contents` to a new database.
-fn initialize(database: &Database, contents: &Contents) -> Result<(), redb::Error> {
-    let transaction = database.begin_write()?;
-    {
-        let mut meta = transaction.open_table(META)?;
-        meta.insert(FORMAT_KEY, FORMAT)?;
-        meta.insert(VERSION_KEY, VERSION.to_le_bytes().as_slice())?;
-
-        let mut table = transaction.open_table(KV)?;
-        for (key, value) in contents {
-            table.insert(key.as_slice(), value.as_slice())?;
-        }
-    }
-
-    transaction.commit()?;
-    Ok(())
-}
-
-/// Replaces the file with a fresh copy of its contents. See [`ReopenMode::Rebuild`].
-fn rebuild(path: &Path) -> Result<Database, DiskError> {
-    let contents = verify_and_read(path)?;
-    create(path, &contents)?;
-    tracing::warn!(path = %path.display(), "rebuilt the state file after a disk error");
-    open_file(path)
-}
-
-/// Repairs the file in memory, checks it and returns its contents. Does not modify the file.
-fn verify_and_read(path: &Path) -> Result<Contents, DiskError> {
-    let overlay = Overlay::open(path).map_err(|error| DiskError::io(path, error))?;
-    if overlay.is_empty() {
-        return Err(DiskError::corrupt(path, "the file is empty"));
-    }
-
-    // redb reports most corruption as an error, but sometimes panics.
-    let attempt = catch_unwind(AssertUnwindSafe(|| {
-        let mut builder = builder();
-        builder.set_check_integrity_on_open(true);
-        let database = builder
-            .create_with_backend(overlay)
-            .map_err(|e| to_disk_error(path, e))?;
-        read(path, &database)
-    }));
-
-    attempt.unwrap_or_else(|panic| {
-        let reason = format!("damaged: {}", panic_text(&*panic));
-        Err(DiskError::corrupt(path, reason))
-    })
-}
-
-/// Checks the format and the version of `database`, and returns its contents.
-fn read(path: &Path, database: &Database) -> Result<Contents, DiskError> {
-    let transaction = database
-        .begin_read()
-        .map_err(|e| DiskError::corrupt(path, e))?;
-    check_format(path, &transaction)?;
-
-    let table = transaction
-        .open_table(KV)
-        .map_err(|e| DiskError::corrupt(path, e))?;
-    let mut contents = Contents::new();
-    for entry in table.iter().map_err(|e| DiskError::corrupt(path, e))? {
-        let (key, value) = entry.map_err(|e| DiskError::corrupt(path, e))?;
-        contents.insert(key.value().to_vec(), value.value().to_vec());
-    }
-    Ok(contents)
-}
-
-/// Fails unless the database is a state file of this build's [`VERSION`].
-fn check_format(path: &Path, transaction: &ReadTransaction) -> Result<(), DiskError> {
-    const OTHER_PROGRAM: &str = "a redb database of another program";
-
-    let meta = match transaction.open_table(META) {
-        Ok(meta) => meta,
-        Err(TableError::Storage(error)) => return Err(DiskError::corrupt(path, error)),
-        Err(_) => return Err(DiskError::corrupt(path, OTHER_PROGRAM)),
-    };
-
-    let format = meta
-        .get(FORMAT_KEY)
-        .map_err(|e| DiskError::corrupt(path, e))?;
-    if format.is_none_or(|format| format.value() != FORMAT) {
-        return Err(DiskError::corrupt(path, OTHER_PROGRAM));
-    }
-
-    let version = meta
-        .get(VERSION_KEY)
-        .map_err(|e| DiskError::corrupt(path, e))?;
-    let version_bytes = version.and_then(|version| version.value().try_into().ok());
-    match version_bytes.map(u32::from_le_bytes) {
-        Some(VERSION) => Ok(()),
-        Some(found) if found < VERSION => Err(DiskError::OlderVersion {
-            path: path.to_owned(),
-            found,
-        }),
-        Some(found) => Err(DiskError::NewerVersion {
-            path: path.to_owned(),
-            found,
-        }),
-        None => Err(DiskError::corrupt(path, "the format version is missing")),
-    }
-}
-
-fn to_disk_error(path: &Path, error: DatabaseError) -> DiskError {
-    let path = path.to_owned();
-    match error {
-        DatabaseError::DatabaseAlreadyOpen => DiskError::Busy { path },
-        // redb returns this error if the file does not start with its magic number.
-        DatabaseError::Storage(StorageError::Io(e)) if e.kind() == ErrorKind::InvalidData => {
-            DiskError::Corrupt {
-                path,
-                reason: format!("not a peer state file: {e}"),
-            }
-        }
-        DatabaseError::Storage(StorageError::Io(error)) => DiskError::Io { path, error },
-        other => DiskError::Corrupt {
-            path,
-            reason: other.to_string(),
-        },
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use super::file::{META, VERSION_KEY};
+    use super::writer::apply;
     use super::*;
+    use std::fs;
     use std::sync::mpsc::{Receiver, channel};
     use std::time::Duration;
 
