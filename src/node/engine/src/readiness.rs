@@ -34,10 +34,11 @@ pub(super) enum ProbeTarget {
     Failed(String),
 }
 
-/// Waits up to `max_wait` for the container to accept a connection on one of `ports`. `inspect`
+/// Waits up to `max_wait` for the container to accept a connection on any of `ports`. `inspect`
 /// returns the container's current state.
 ///
-/// Returns [`OpError::PortsClosed`] unless all ports are open.
+/// Succeeds only if all ports are open at that moment. Otherwise, [`OpError::PortsClosed`] names
+/// the closed ones, either as soon as one port is open or after `max_wait`.
 pub(super) async fn probe<F, L>(
     ports: &BTreeSet<u16>,
     max_wait: Duration,

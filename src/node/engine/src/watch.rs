@@ -147,6 +147,7 @@ impl<E: Engine> Watcher<E> {
     /// Watches the engine until it becomes unreachable, and returns the reason.
     async fn monitor(&mut self, mut changes: ChangeStream) -> String {
         let mut ping = aligned_interval(PING_INTERVAL);
+        // The time of the next list, which the first branch runs. Other branches make it earlier.
         let mut list_at = Instant::now() + LIST_INTERVAL;
         let mut resubscribe_delays = RETRY_BACKOFF.delays();
         let mut reloads = self.shared.engine.live_restore_changes().fuse();
@@ -236,6 +237,7 @@ impl<E: Engine> Watcher<E> {
         extended.min(MAX_TIMEOUT).max(limit)
     }
 
+    /// Lists the containers and reports them. Fails only after two consecutive failures.
     async fn publish_with_retry(&mut self) -> Result<(), OpError> {
         if self.publish(None, LIST_TIMEOUT).await.is_ok() {
             return Ok(());

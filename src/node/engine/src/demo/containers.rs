@@ -1,12 +1,14 @@
 //! Simulated containers of the demo engine, and their lifecycle.
 
-use super::greeter::{Behavior, SIGKILL_EXIT_CODE, SignalState, serve, wait_for_signal};
+mod addresses;
+mod process;
+
+use super::greeter::{Behavior, SignalState};
 use super::log::ContainerLog;
 use super::{Host, Image, engine_down_error};
 use crate::usage::ContainerUsage;
 use crate::volumes::VolumeUser;
 use crate::{not_owned_error, refused};
-use futures_util::future::join;
 use parking_lot::Mutex;
 use peer_io_util::task;
 use peer_model::engine::{
@@ -14,28 +16,15 @@ use peer_model::engine::{
 };
 use peer_model::ids::TaskId;
 use peer_model::nodes::generic_resources::RESOURCE_NAMES_LABEL;
-use peer_model::spec::Healthcheck;
 use peer_model::time::WallTime;
+use process::{ProcessConfig, run_process};
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
-
-const DEFAULT_PORT: u16 = 5000;
-/// How long `demo/greeter:bad` and `demo/job:1` run.
-const SHORT_LIFETIME: Duration = Duration::from_millis(50);
-/// How long after its start a container opens `$LATE_PORT`.
-const LATE_PORT_DELAY: Duration = Duration::from_secs(1);
-/// The default health check interval. Docker's 30 s is too slow for a demo.
-const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);
-const DEFAULT_RETRIES: u32 = 3;
-/// How many addresses to try. Another demo on this machine may be using some.
-const MAX_ADDRESS_ATTEMPTS: u16 = 1_000;
 
 /// How the engine responds to calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -262,62 +251,6 @@ impl ContainerStore {
             ));
         }
         Ok(())
-    }
-
-    /// Binds the container's own address, followed by its host-mode ports.
-    async fn bind_listeners(&self, process: &ProcessConfig) -> Result<Vec<TcpListener>, OpError> {
-        let mut listeners = vec![self.bind_container_address(process.port).await?];
-        for &addr in &process.host_ports {
-            let listener = TcpListener::bind(addr)
-                .await
-                .map_err(|error| match error.kind() {
-                    ErrorKind::AddrInUse => {
-                        refused(format!("Bind for {addr} failed: port is already allocated"))
-                    }
-                    _ => refused(format!("Bind for {addr} failed: {error}")),
-                })?;
-            listeners.push(listener);
-        }
-        Ok(listeners)
-    }
-
-    /// Binds `port` on the next loopback address on which it is free.
-    async fn bind_container_address(&self, port: u16) -> Result<TcpListener, OpError> {
-        if cfg!(not(target_os = "linux")) {
-            return TcpListener::bind((Ipv4Addr::LOCALHOST, port))
-                .await
-                .map_err(|error| {
-                    refused(format!(
-                        "cannot bind 127.0.0.1:{port}, and this system has no other loopback \
-                         address: {error}"
-                    ))
-                });
-        }
-
-        for _ in 0..MAX_ADDRESS_ATTEMPTS {
-            let ip = self.next_address();
-            match TcpListener::bind((ip, port)).await {
-                Ok(listener) => return Ok(listener),
-                Err(error) if error.kind() == ErrorKind::AddrInUse => {}
-                Err(error) => return Err(refused(format!("cannot bind {ip}:{port}: {error}"))),
-            }
-        }
-
-        Err(refused(format!(
-            "no free address in 127.77.0.0/16 for port {port}"
-        )))
-    }
-
-    /// Returns the next address in 127.77.0.0/16 that does not end in 0 or 255.
-    fn next_address(&self) -> IpAddr {
-        let mut last = self.last_address.lock();
-        loop {
-            *last = last.wrapping_add(1);
-            let [high, low] = last.to_be_bytes();
-            if low != 0 && low != 255 {
-                return IpAddr::from([127, 77, high, low]);
-            }
-        }
     }
 
     /// Signals a container and waits for it to exit. Kills it after `grace`.
@@ -600,243 +533,9 @@ impl ProcessHandle {
     }
 }
 
-/// The configuration of a simulated process.
-struct ProcessConfig {
-    name: String,
-    image: Image,
-    port: u16,
-    late_port: Option<u16>,
-    host_ports: Vec<SocketAddr>,
-    greeting: String,
-    behavior: Arc<Behavior>,
-    check: Option<SimulatedHealthCheck>,
-}
-
-/// Returns the socket addresses of the host-mode ports. Those without `listen` use `publish_on`.
-fn host_port_addresses(plan: &ContainerPlan, publish_on: IpAddr) -> Vec<SocketAddr> {
-    let mut addresses = Vec::new();
-    for port in plan.host_ports.iter().filter(|port| port.published != 0) {
-        let ips = match plan.spec.container.host_port_addresses.get(port) {
-            Some(ips) => ips.as_slice(),
-            None => std::slice::from_ref(&publish_on),
-        };
-        addresses.extend(ips.iter().map(|ip| SocketAddr::new(*ip, port.published)));
-    }
-    addresses
-}
-
-impl ProcessConfig {
-    fn from_container(container: &Container) -> Self {
-        let plan = &container.plan;
-
-        let task = plan
-            .labels
-            .get("com.docker.swarm.task.name")
-            .unwrap_or(&plan.name);
-        let hello = env_value(plan, "GREETING").unwrap_or("Hello");
-        let version = match container.image {
-            Image::Greeter(version) => version.to_string(),
-            Image::Bad => "bad".to_owned(),
-            Image::Sick => "sick".to_owned(),
-            Image::Flaky => "flaky".to_owned(),
-            Image::Slow => "slow".to_owned(),
-            Image::Job => "job".to_owned(),
-        };
-        let greeting = format!(
-            "{hello} from greeter {version} (task {task} on {})\n",
-            container.host.name
-        );
-
-        let first_target = plan.host_ports.first().map(|port| port.target);
-        Self {
-            name: plan.name.clone(),
-            image: container.image,
-            port: env_port(plan, "PORT")
-                .or(first_target)
-                .unwrap_or(DEFAULT_PORT),
-            late_port: env_port(plan, "LATE_PORT"),
-            host_ports: host_port_addresses(plan, container.host.publish_on),
-            behavior: Behavior::new(&version, greeting.clone(), env_value(plan, "DELAY_MS")),
-            greeting,
-            check: SimulatedHealthCheck::resolve(
-                container.image,
-                plan.spec.container.healthcheck.as_ref(),
-            ),
-        }
-    }
-
-    fn initial_health(&self) -> Health {
-        if self.check.is_some() {
-            Health::Starting
-        } else {
-            Health::None
-        }
-    }
-}
-
-/// Returns the last value that the plan's environment has for `key`.
-fn env_value<'a>(plan: &'a ContainerPlan, key: &str) -> Option<&'a str> {
-    plan.env
-        .iter()
-        .rev()
-        .find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
-}
-
-fn env_port(plan: &ContainerPlan, key: &str) -> Option<u16> {
-    env_value(plan, key)?.parse().ok()
-}
-
-/// Runs a simulated process and records its exit.
-async fn run_process(
-    store: Arc<ContainerStore>,
-    process: ProcessConfig,
-    address: IpAddr,
-    listeners: Vec<TcpListener>,
-    mut signals: watch::Receiver<SignalState>,
-    handle: ProcessHandle,
-) {
-    let code = if matches!(process.image, Image::Bad | Image::Job) {
-        tokio::select! {
-            () = sleep(SHORT_LIFETIME) => i64::from(process.image == Image::Bad),
-            () = wait_for_signal(&mut signals, SignalState::Term) => SIGKILL_EXIT_CODE,
-        }
-    } else {
-        let late_server = serve_late_port(&process, address, signals.clone());
-        let server = serve(listeners, process.behavior.clone(), signals);
-        tokio::select! {
-            (code, ()) = join(server, late_server) => code,
-            never = check_health(&store, &process) => never,
-        }
-    };
-
-    store.record_exit(&process.name, code);
-    handle.exited.cancel();
-}
-
-/// Serves `$LATE_PORT` after its delay. The port stays closed if it cannot be bound.
-async fn serve_late_port(
-    process: &ProcessConfig,
-    address: IpAddr,
-    mut signals: watch::Receiver<SignalState>,
-) {
-    let Some(port) = process.late_port else {
-        return;
-    };
-
-    let terminated = wait_for_signal(&mut signals, SignalState::Term);
-    if timeout(LATE_PORT_DELAY, terminated).await.is_ok() {
-        return;
-    }
-
-    if let Ok(listener) = TcpListener::bind((address, port)).await {
-        serve(vec![listener], process.behavior.clone(), signals).await;
-    }
-}
-
-/// A simulated health check.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct SimulatedHealthCheck {
-    passes: bool,
-    interval: Duration,
-    retries: u32,
-    start_period: Duration,
-}
-
-impl SimulatedHealthCheck {
-    /// Returns the spec's health check, or else the image's. Only `:sick` has one built in.
-    fn resolve(image: Image, spec: Option<&Healthcheck>) -> Option<Self> {
-        let is_enabled = match spec.and_then(|check| check.test.first()) {
-            Some(test_kind) => test_kind != "NONE",
-            None => image == Image::Sick,
-        };
-        if !is_enabled {
-            return None;
-        }
-
-        let spec = spec.cloned().unwrap_or_default();
-        Some(Self {
-            passes: image != Image::Sick,
-            interval: if spec.interval.is_zero() {
-                DEFAULT_INTERVAL
-            } else {
-                spec.interval
-            },
-            retries: if spec.retries == 0 {
-                DEFAULT_RETRIES
-            } else {
-                spec.retries
-            },
-            start_period: spec.start_period,
-        })
-    }
-}
-
-/// Runs the health check of a process, and records the result.
-async fn check_health(store: &ContainerStore, process: &ProcessConfig) -> ! {
-    let Some(check) = process.check else {
-        std::future::pending::<!>().await
-    };
-    let started_at = Instant::now();
-    let mut failures = 0;
-
-    loop {
-        sleep(check.interval).await;
-        if check.passes {
-            store.set_health(&process.name, Health::Healthy);
-            std::future::pending::<!>().await;
-        }
-
-        if started_at.elapsed() >= check.start_period {
-            failures += 1;
-        }
-        if failures == check.retries {
-            store.set_health(&process.name, Health::Unhealthy);
-        }
-    }
-}
-
 fn wall_now() -> WallTime {
     let since = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
     WallTime(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn health_check_comes_from_spec_or_image() {
-        let spec = |test_kind: &str| Healthcheck {
-            test: vec![test_kind.to_owned()],
-            ..Default::default()
-        };
-        assert_eq!(SimulatedHealthCheck::resolve(Image::Greeter(1), None), None);
-        assert!(
-            SimulatedHealthCheck::resolve(Image::Greeter(1), Some(&spec("CMD")))
-                .unwrap()
-                .passes
-        );
-        assert!(
-            !SimulatedHealthCheck::resolve(Image::Sick, None)
-                .unwrap()
-                .passes
-        );
-        assert_eq!(
-            SimulatedHealthCheck::resolve(Image::Sick, Some(&spec("NONE"))),
-            None
-        );
-    }
-
-    #[test]
-    fn allocated_addresses_are_distinct_and_loopback() {
-        let store = ContainerStore::new();
-        let allocated: Vec<IpAddr> = (0..600).map(|_| store.next_address()).collect();
-        let mut distinct = allocated.clone();
-        distinct.sort();
-        distinct.dedup();
-        assert_eq!(distinct.len(), allocated.len());
-        assert!(allocated.iter().all(|ip| ip.is_loopback()));
-    }
 }

@@ -43,7 +43,8 @@ fn writable_volumes(mounts: Option<&[MountPoint]>) -> impl Iterator<Item = (Stri
         })
 }
 
-/// Returns [`peer_model::engine::ObservedContainer::anonymous_volumes`].
+/// Returns the sorted paths at which a container has writable anonymous volumes, under a random or
+/// a lasting name.
 pub(super) fn paths(mounts: Option<&[MountPoint]>) -> Vec<String> {
     let paths: BTreeSet<String> = writable_volumes(mounts)
         .filter(|(_, name)| is_random_name(name) || is_anonymous_volume(name))
@@ -77,7 +78,9 @@ impl DockerEngine {
             return (!adopted.contains_key(engine_name)).then(|| engine_name.to_owned());
         }
 
-        let (name, _) = adopted.iter().find(|(_, other)| *other == engine_name)?;
+        let (name, _) = adopted
+            .iter()
+            .find(|(_, random_name)| *random_name == engine_name)?;
         Some(name.clone())
     }
 

@@ -16,25 +16,26 @@
 //! A socket file cannot be bound twice. A restarted agent therefore creates new files, and mounts
 //! them in the running containers (see [`super::remount`]).
 
+mod listener;
+mod mounts;
+
 use super::remount::replace_mounts;
 use super::{DockerEngine, lock, refused};
-use bollard::models::{ContainerCreateBody, Mount, MountType};
+use bollard::models::{ContainerCreateBody, Mount};
+use listener::{bind, relay, send_to_api};
+use mounts::{check_no_mount_contains, is_mounted_read_only, sources_naming};
 use parking_lot::{Mutex, MutexGuard};
 use peer_model::engine::{
     ContainerOwner, ContainerPlan, ContainerState, ObservedContainer, OpError,
 };
 use peer_model::spec::{DOCKER_SOCKET_LABEL, DockerSocket};
 use std::collections::BTreeMap;
-use std::fs::{self, File, Metadata, Permissions};
-use std::io;
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
-use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use std::{fs, io};
+use tokio::net::UnixStream;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
 /// The paths at which stack files expect the engine's socket.
@@ -43,12 +44,6 @@ const DEFAULT_ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.
 const FILE_NAME: &str = "api.sock";
 /// The name of a read-only socket.
 const READ_ONLY_FILE_NAME: &str = "read-only-api.sock";
-/// Maximum number of open connections to one read-only socket. Further clients wait.
-const MAX_READ_ONLY_CONNECTIONS: usize = 64;
-/// The mode of a socket if the engine's is unknown.
-const DEFAULT_MODE: u32 = 0o600;
-/// The delay after a failed accept.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A connection that a container has opened to its read-only socket.
 pub struct TaskConnection {
@@ -137,16 +132,7 @@ impl DockerEngine {
             return Ok(());
         };
 
-        // The service's label sets the access, but a mount with `ro` also makes it read-only.
-        let mut access = plan.spec.container.docker_socket;
-        // For read-only access, every socket is redirected.
-        let all_sockets = self.redirected_sockets(DockerSocket::ReadOnly, agent_socket);
-        if access == DockerSocket::ReadOnly {
-            check_no_mount_contains(mounts, &all_sockets).await?;
-        } else if is_mounted_read_only(mounts, &all_sockets).await {
-            access = DockerSocket::ReadOnly;
-        }
-
+        let access = self.socket_access(plan, mounts, agent_socket).await?;
         let is_read_only = access == DockerSocket::ReadOnly;
         let sockets = self.redirected_sockets(access, agent_socket);
         let sources = sources_naming(mounts, &sockets).await;
@@ -195,6 +181,25 @@ impl DockerEngine {
             *source = path.display().to_string();
         }
         Ok(())
+    }
+
+    /// Returns the access that the service's label sets, or read-only if the mounts have `ro`.
+    async fn socket_access(
+        &self,
+        plan: &ContainerPlan,
+        mounts: &[Mount],
+        agent_socket: &Path,
+    ) -> Result<DockerSocket, OpError> {
+        // For read-only access, every socket is redirected.
+        let all_sockets = self.redirected_sockets(DockerSocket::ReadOnly, agent_socket);
+
+        let from_label = plan.spec.container.docker_socket;
+        if from_label == DockerSocket::ReadOnly {
+            check_no_mount_contains(mounts, &all_sockets).await?;
+        } else if is_mounted_read_only(mounts, &all_sockets).await {
+            return Ok(DockerSocket::ReadOnly);
+        }
+        Ok(from_label)
     }
 
     /// Returns the paths of the sockets whose mounts are redirected for a task with this `access`.
@@ -275,55 +280,6 @@ fn remount_sockets(sockets: Vec<(String, PathBuf)>) {
     }
 }
 
-/// Fails if a bind mount is a directory that contains one of `sockets`. Such a mount cannot be
-/// redirected, so it would give a read-only task full access.
-async fn check_no_mount_contains(mounts: &[Mount], sockets: &[&Path]) -> Result<(), OpError> {
-    for mount in mounts {
-        if mount.typ == Some(MountType::BIND)
-            && let Some(source) = &mount.source
-            && contains_one_of(Path::new(source), sockets).await
-        {
-            return Err(refused(format!(
-                "the mount of {source} contains a socket with full access, but \
-                 {DOCKER_SOCKET_LABEL} is read-only: mount only the socket, or remove the label"
-            )));
-        }
-    }
-    Ok(())
-}
-
-/// Returns true if `mounts` include one of `sockets`, and every such mount is read-only. The kernel
-/// ignores that option for a socket.
-async fn is_mounted_read_only(mounts: &[Mount], sockets: &[&Path]) -> bool {
-    let mut is_mounted = false;
-    for mount in mounts {
-        if mount.typ == Some(MountType::BIND)
-            && let Some(source) = &mount.source
-            && is_one_of(Path::new(source), sockets).await
-        {
-            if mount.read_only != Some(true) {
-                return false;
-            }
-            is_mounted = true;
-        }
-    }
-    is_mounted
-}
-
-/// Returns the sources of the bind mounts that name one of `sockets`.
-async fn sources_naming<'a>(mounts: &'a mut [Mount], sockets: &[&Path]) -> Vec<&'a mut String> {
-    let mut sources = Vec::new();
-    for mount in mounts {
-        if mount.typ == Some(MountType::BIND)
-            && let Some(source) = &mut mount.source
-            && is_one_of(Path::new(source), sockets).await
-        {
-            sources.push(source);
-        }
-    }
-    sources
-}
-
 /// Adds advice to the error of an engine that cannot see a container's API socket.
 pub(super) fn explain_missing_socket(error: OpError) -> OpError {
     match error {
@@ -340,100 +296,14 @@ pub(super) fn explain_missing_socket(error: OpError) -> OpError {
     }
 }
 
-/// Returns true if `source` names one of `paths`, literally or through symbolic links.
-async fn is_one_of(source: &Path, paths: &[&Path]) -> bool {
-    // Paths are compared by component, which ignores redundant slashes.
-    if paths.contains(&source) {
-        return true;
-    }
-
-    let Ok(source) = tokio::fs::canonicalize(source).await else {
-        return false;
-    };
-    paths
-        .iter()
-        .any(|path| fs::canonicalize(path).is_ok_and(|path| path == source))
-}
-
-/// Returns true if the directory `source` contains one of `paths`, at any depth.
-async fn contains_one_of(source: &Path, paths: &[&Path]) -> bool {
-    let Ok(source) = tokio::fs::canonicalize(source).await else {
-        return false;
-    };
-    paths.iter().any(|path| {
-        fs::canonicalize(path).is_ok_and(|path| path != source && path.starts_with(&source))
-    })
-}
-
-/// Binds a socket and moves it to `path`, so that a file exists there at all times.
-fn bind(path: &Path, template: Option<Metadata>) -> io::Result<UnixListener> {
-    let dir = File::open(path.parent().unwrap_or(path))?;
-    // A socket's address is limited to 107 bytes, which the directory's real path can exceed.
-    let temporary = PathBuf::from(format!("/proc/self/fd/{}/{FILE_NAME}.new", dir.as_raw_fd()));
-    // The file exists only after a crash in this function.
-    let _ = fs::remove_file(&temporary);
-    let listener = UnixListener::bind(&temporary)?;
-
-    if let Some(template) = &template {
-        // An agent that is not root cannot change the owner, but it can set one of its own groups.
-        let changed = chown(&temporary, Some(template.uid()), Some(template.gid()));
-        if let Err(error) = changed.or_else(|_| chown(&temporary, None, Some(template.gid()))) {
-            tracing::debug!(
-                socket = %path.display(),
-                %error,
-                "cannot set the group of an API socket"
-            );
-        }
-    }
-
-    let mode = template.map_or(DEFAULT_MODE, |template| template.mode() & 0o777);
-    fs::set_permissions(&temporary, Permissions::from_mode(mode))?;
-    fs::rename(&temporary, path)?;
-    Ok(listener)
-}
-
-/// Connects each client of `listener` to the agent's socket.
-async fn relay(listener: UnixListener, agent_socket: PathBuf) {
-    loop {
-        let Ok((mut client, _)) = listener.accept().await else {
-            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-            continue;
-        };
-
-        let agent_socket = agent_socket.clone();
-        peer_io_util::task::spawn(async move {
-            let mut agent = UnixStream::connect(agent_socket).await?;
-            tokio::io::copy_bidirectional(&mut client, &mut agent).await
-        });
-    }
-}
-
-/// Sends each client of the read-only socket `listener` to `sink`.
-async fn send_to_api(listener: UnixListener, container: String, sink: ConnectionSink) {
-    let open = Arc::new(Semaphore::new(MAX_READ_ONLY_CONNECTIONS));
-    while let Ok(permit) = open.clone().acquire_owned().await {
-        let Ok((stream, _)) = listener.accept().await else {
-            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-            continue;
-        };
-
-        let sink = lock(&sink).clone();
-        if let Some(sink) = sink {
-            let connection = TaskConnection {
-                container: container.clone(),
-                stream,
-                permit,
-            };
-            // If the API has stopped, the connection is closed.
-            let _ = sink.send(connection).await;
-        }
-    }
-}
-
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
+    use super::mounts::{contains_one_of, is_one_of};
     use super::*;
+    use std::fs::Permissions;
+    use std::os::unix::fs::{MetadataExt, PermissionsExt};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::UnixListener;
 
     #[tokio::test]
     async fn socket_is_recognized_through_links_and_redundant_slashes() {

@@ -8,36 +8,32 @@
 //! unreachable, so an agent that restarts does not withdraw its containers. A scan also removes the
 //! bridges that no container refers to.
 
+mod inspection;
+mod requests;
+
 use super::bridge_spec::LABEL_BLOCK;
 use super::networks::{EngineNetwork, is_task, network_names};
-use super::{CALL_TIMEOUT, DockerEngine, events, observe, to_op_error};
+use super::{CALL_TIMEOUT, DockerEngine, events, to_op_error};
 use bollard::models::{
-    ContainerInspectResponse, ContainerSummary, ContainerSummaryStateEnum as ListState,
-    EventMessage, EventMessageTypeEnum,
+    ContainerSummary, ContainerSummaryStateEnum as ListState, EventMessage, EventMessageTypeEnum,
 };
 use bollard::query_parameters::{EventsOptionsBuilder, ListContainersOptionsBuilder};
 use futures_util::StreamExt;
+use inspection::Inspection;
 use peer_model::engine::{ContainerOwner, LABEL_NETWORK, LABEL_TASK, OpError};
 use peer_model::ids::ObjectId;
-use peer_model::networks::{Attachments, StandaloneContainer};
+use peer_model::networks::Attachments;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::Ipv4Addr;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
-/// How long a request lasts after it is dropped. The container's own event arrives in this time,
-/// and a series of short-lived containers can reuse the bridge.
-const REQUEST_LINGER: Duration = Duration::from_secs(5);
+pub use requests::{NetworkClaim, NetworkRequest};
+
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest time between scans. A bridge whose removal has failed causes no further event.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// The maximum number of events that one scan handles.
 const MAX_EVENTS_PER_SCAN: usize = 256;
-/// The maximum number of a container's further names on one network.
-const MAX_ALIASES: usize = 16;
-const MAX_NAME_BYTES: usize = 253;
-/// The length of the id prefix that the engine resolves as a name.
-const SHORT_ID_LEN: usize = 12;
 const EVENTS: [&str; 7] = [
     "create",
     "start",
@@ -50,66 +46,6 @@ const EVENTS: [&str; 7] = [
 
 /// The requested networks, with one entry for each request.
 pub(super) type Requests = watch::Sender<Vec<ObjectId>>;
-
-/// Marks a network as in use on this node, until shortly after this value is dropped.
-pub struct NetworkRequest {
-    engine: DockerEngine,
-    network: ObjectId,
-}
-
-impl NetworkRequest {
-    pub(super) fn new(engine: DockerEngine, network: ObjectId) -> Self {
-        engine
-            .inner
-            .requests
-            .send_modify(|requests| requests.push(network));
-        Self { engine, network }
-    }
-}
-
-impl Drop for NetworkRequest {
-    fn drop(&mut self) {
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else {
-            return;
-        };
-
-        let engine = self.engine.clone();
-        let network = self.network;
-        runtime.spawn(async move {
-            tokio::time::sleep(REQUEST_LINGER).await;
-            engine.inner.requests.send_modify(|requests| {
-                if let Some(index) = requests.iter().position(|requested| *requested == network) {
-                    requests.swap_remove(index);
-                }
-            });
-        });
-    }
-}
-
-/// Reports that a container is starting on a network, until this value is dropped. The leader then
-/// refuses to remove the network.
-pub struct NetworkClaim {
-    engine: DockerEngine,
-    network: ObjectId,
-}
-
-impl NetworkClaim {
-    pub(super) fn new(engine: DockerEngine, network: ObjectId) -> Self {
-        let claims = &engine.inner.claims;
-        claims.send_modify(|claims| claims.push(network));
-        Self { engine, network }
-    }
-}
-
-impl Drop for NetworkClaim {
-    fn drop(&mut self) {
-        self.engine.inner.claims.send_modify(|claims| {
-            if let Some(index) = claims.iter().position(|claimed| *claimed == self.network) {
-                claims.swap_remove(index);
-            }
-        });
-    }
-}
 
 /// Sends the node's attachments to `reports` after each change. Runs until the future is dropped.
 pub(super) async fn watch(
@@ -142,24 +78,6 @@ struct Watcher {
     containers: BTreeMap<String, Option<Inspection>>,
     /// True until the first scan after connecting to the engine has ended.
     has_missed_events: bool,
-}
-
-/// The parts of a container's inspection that affect the cluster network.
-#[derive(Debug, Default)]
-struct Inspection {
-    name: String,
-    is_running: bool,
-    dns_servers: Vec<String>,
-    /// The container's endpoints, by the name of the network.
-    endpoints: BTreeMap<String, Endpoint>,
-}
-
-/// A container's connection to one network.
-#[derive(Debug)]
-struct Endpoint {
-    address: Option<Ipv4Addr>,
-    /// The container's further DNS names.
-    aliases: Vec<String>,
 }
 
 /// The engine's networks, by name.
@@ -280,16 +198,13 @@ impl Watcher {
                 continue;
             }
 
-            let id = match &container.id {
-                Some(id) if !is_task(container) => id,
-                _ => {
-                    // A task's container is not reported, but it keeps its bridges until it has
-                    // exited. From then on, it exists only for its logs.
-                    if container.state != Some(ListState::EXITED) {
-                        referenced.extend(network_names(container));
-                    }
-                    continue;
+            let Some(id) = standalone_id(container) else {
+                // A task's container is not reported, but it keeps its bridges until it has exited.
+                // From then on, it exists only for its logs.
+                if container.state != Some(ListState::EXITED) {
+                    referenced.extend(network_names(container));
                 }
+                continue;
             };
 
             let cached = previous.remove(id).flatten();
@@ -301,14 +216,14 @@ impl Watcher {
             };
 
             let names = match &inspection {
-                Some(inspection) => inspection.endpoints.keys().cloned().collect(),
+                Some(inspection) => {
+                    attachments
+                        .containers
+                        .extend(inspection.to_record(&networks, self.owner));
+                    inspection.network_names()
+                }
                 None => network_names(container),
             };
-            if let Some(inspection) = &inspection
-                && let Some(record) = inspection.to_record(&networks, self.owner)
-            {
-                attachments.containers.push(record);
-            }
 
             // A stopped container keeps its networks connected, so that it can start at any time.
             attachments
@@ -399,6 +314,14 @@ impl Watcher {
     }
 }
 
+/// Returns the id of a container that belongs to no task.
+fn standalone_id(container: &ContainerSummary) -> Option<&String> {
+    if is_task(container) {
+        return None;
+    }
+    container.id.as_ref()
+}
+
 /// Returns the cluster network that `network` is a part of, if the router connects to it.
 pub(super) fn routed_id(network: &EngineNetwork, owner: ContainerOwner) -> Option<ObjectId> {
     if !network.belongs_to(owner) || !network.labels.contains_key(LABEL_BLOCK) {
@@ -407,105 +330,16 @@ pub(super) fn routed_id(network: &EngineNetwork, owner: ContainerOwner) -> Optio
     network.labels.get(LABEL_NETWORK)?.parse().ok()
 }
 
-/// Returns the first [`MAX_ALIASES`] distinct and valid `candidates` that differ from `name`.
-fn select_aliases<'a>(name: &str, candidates: impl Iterator<Item = &'a String>) -> Vec<String> {
-    let mut aliases = Vec::new();
-    for alias in candidates {
-        let is_new = alias != name && !aliases.contains(alias);
-        let has_valid_length = (1..=MAX_NAME_BYTES).contains(&alias.len());
-        if is_new && has_valid_length && aliases.len() < MAX_ALIASES {
-            aliases.push(alias.clone());
-        }
-    }
-    aliases
-}
-
-impl From<ContainerInspectResponse> for Inspection {
-    fn from(inspect: ContainerInspectResponse) -> Self {
-        let is_running = observe::is_running(&inspect);
-        let name = inspect
-            .name
-            .unwrap_or_default()
-            .trim_start_matches('/')
-            .to_owned();
-        let hostname = inspect.config.and_then(|config| config.hostname);
-        let id = inspect.id.unwrap_or_default();
-        let short_id = id.get(..SHORT_ID_LEN).map(str::to_owned);
-
-        let networks = inspect
-            .network_settings
-            .and_then(|settings| settings.networks);
-        let mut endpoints = BTreeMap::new();
-        for (network, settings) in networks.unwrap_or_default() {
-            let aliases = settings.aliases.iter().flatten();
-            let candidates = hostname.iter().chain(aliases).chain(&short_id);
-            let endpoint = Endpoint {
-                aliases: select_aliases(&name, candidates),
-                address: settings.ip_address.and_then(|address| address.parse().ok()),
-            };
-            endpoints.insert(network, endpoint);
-        }
-
-        Self {
-            name,
-            is_running,
-            dns_servers: inspect
-                .host_config
-                .and_then(|host| host.dns)
-                .unwrap_or_default(),
-            endpoints,
-        }
-    }
-}
-
-impl Inspection {
-    /// Returns the container's record, if it is running on a cluster network.
-    fn to_record(
-        &self,
-        networks: &NetworksByName,
-        owner: ContainerOwner,
-    ) -> Option<StandaloneContainer> {
-        if !self.is_running || self.name.len() > MAX_NAME_BYTES {
-            return None;
-        }
-
-        let mut addressed = BTreeMap::new();
-        let mut has_external_network = false;
-        for (name, endpoint) in &self.endpoints {
-            let Some(network) = networks.get(name.as_str()) else {
-                continue;
-            };
-
-            if !network.internal {
-                has_external_network = true;
-            }
-            if let Some(id) = routed_id(network, owner)
-                && let Some(address) = endpoint.address
-            {
-                addressed.insert(id, (address, endpoint.aliases.clone()));
-            }
-        }
-        if addressed.is_empty() {
-            return None;
-        }
-
-        // The router is the first DNS server. Any further one is the container's own.
-        let has_own_dns = self.dns_servers.len() > 1;
-        Some(StandaloneContainer {
-            name: self.name.clone(),
-            networks: addressed,
-            forwards_dns: has_external_network && !has_own_dns,
-            has_own_dns,
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use super::requests::REQUEST_LINGER;
     use super::*;
+    use bollard::models::ContainerInspectResponse;
     use peer_model::engine::LABEL_CLUSTER;
     use peer_model::ids::{ClusterId, NodeId};
+    use peer_model::networks::StandaloneContainer;
     use serde_json::json;
+    use std::net::Ipv4Addr;
 
     /// Returns the record of a container on `networks`. Only `back` is a cluster network.
     fn record(status: &str, dns: &[&str], networks: &[&str]) -> Option<StandaloneContainer> {

@@ -1,4 +1,8 @@
 //! Conversion of a cluster network to the body of Docker's `POST /networks/create`.
+//!
+//! An *overlay* becomes a bridge on each node: see [`request`]. A *node-local* network, such as a
+//! macvlan, keeps its driver: see [`node_local_request`]. A *block* is the part of an overlay's
+//! subnet that the leader has allocated to this node's standalone containers.
 
 use super::networks::MTU;
 use super::refused;
@@ -37,6 +41,67 @@ struct BridgeSpec {
     labels: Option<HashMap<String, String>>,
     #[serde(default)]
     options: Option<HashMap<String, String>>,
+}
+
+/// Builds the request that creates the bridge for the overlay `network`.
+pub fn request(
+    cluster: ClusterId,
+    network: &ResolvedNetwork,
+    spec: &str,
+) -> Result<NetworkCreateRequest, OpError> {
+    let spec = parse(network, spec)?;
+    let overlay = network.overlay.as_ref();
+
+    let mut ipam = spec.ipam.unwrap_or_default();
+    ipam.config = ipam.config.map(one_subnet_per_ip_version);
+    if let Some(overlay) = overlay {
+        // The cluster allocates the IPv4 subnet. IPv6 subnets stay local to each node.
+        let configs = ipam.config.get_or_insert_default();
+        configs.retain(|config| config.subnet.as_deref().is_some_and(is_ipv6));
+        configs.insert(0, ipv4_config(&overlay.subnet));
+    }
+
+    let options = bridge_options(network, spec.options.unwrap_or_default());
+
+    // `Value` orders its keys consistently, so equal settings produce equal text.
+    let settings = serde_json::json!({
+        "internal": spec.internal.unwrap_or_default(),
+        "ipv6": spec.enable_ipv6.unwrap_or_default(),
+        "subnets": ipam.config.as_deref().unwrap_or_default(),
+        "options": options,
+    });
+
+    let mut labels = labels(spec.labels, cluster, network, &settings);
+    // The block is not part of the settings, because tasks can use a bridge with an outdated block.
+    // The first entry is the IPv4 subnet from above.
+    if let Some(overlay) = overlay
+        && let Some(config) = ipam.config.iter_mut().flatten().next()
+    {
+        let range = standalone_range(overlay).to_string();
+        labels.insert(LABEL_BLOCK.to_owned(), range.clone());
+        config.ip_range = Some(range);
+    }
+
+    let has_subnets = ipam
+        .config
+        .as_ref()
+        .is_some_and(|config| !config.is_empty());
+    Ok(NetworkCreateRequest {
+        name: network.name.clone(),
+        driver: Some("bridge".to_owned()),
+        internal: spec.internal,
+        // Containers can attach to any bridge. `docker swarm leave` on the engine would disconnect
+        // them from every network that has this flag.
+        attachable: Some(false),
+        enable_ipv6: spec.enable_ipv6,
+        ipam: has_subnets.then(|| Ipam {
+            driver: Some("default".to_owned()),
+            ..ipam
+        }),
+        options: Some(options),
+        labels: Some(labels),
+        ..Default::default()
+    })
 }
 
 fn parse(network: &ResolvedNetwork, spec: &str) -> Result<BridgeSpec, OpError> {
@@ -109,66 +174,6 @@ fn labels(
     labels.insert(LABEL_SETTINGS.to_owned(), settings.to_string());
     labels.remove(LABEL_BLOCK);
     labels
-}
-
-/// Builds the request that creates the bridge for the overlay `network`.
-pub fn request(
-    cluster: ClusterId,
-    network: &ResolvedNetwork,
-    spec: &str,
-) -> Result<NetworkCreateRequest, OpError> {
-    let spec = parse(network, spec)?;
-    let overlay = network.overlay.as_ref();
-
-    let mut ipam = spec.ipam.unwrap_or_default();
-    ipam.config = ipam.config.map(one_subnet_per_ip_version);
-    if let Some(overlay) = overlay {
-        // The cluster allocates the IPv4 subnet. IPv6 subnets stay local to each node.
-        let configs = ipam.config.get_or_insert_default();
-        configs.retain(|config| config.subnet.as_deref().is_some_and(is_ipv6));
-        configs.insert(0, ipv4_config(&overlay.subnet));
-    }
-
-    let options = bridge_options(network, spec.options.unwrap_or_default());
-
-    // `Value` orders its keys consistently, so equal settings produce equal text.
-    let settings = serde_json::json!({
-        "internal": spec.internal.unwrap_or_default(),
-        "ipv6": spec.enable_ipv6.unwrap_or_default(),
-        "subnets": ipam.config.as_deref().unwrap_or_default(),
-        "options": options,
-    });
-
-    let mut labels = labels(spec.labels, cluster, network, &settings);
-    // The block is not part of the settings, because tasks can use a bridge with an outdated block.
-    if let Some(overlay) = overlay
-        && let Some(config) = ipam.config.iter_mut().flatten().next()
-    {
-        let range = standalone_range(overlay).to_string();
-        labels.insert(LABEL_BLOCK.to_owned(), range.clone());
-        config.ip_range = Some(range);
-    }
-
-    let has_subnets = ipam
-        .config
-        .as_ref()
-        .is_some_and(|config| !config.is_empty());
-    Ok(NetworkCreateRequest {
-        name: network.name.clone(),
-        driver: Some("bridge".to_owned()),
-        internal: spec.internal,
-        // Containers can attach to any bridge. `docker swarm leave` on the engine would disconnect
-        // them from every network that has this flag.
-        attachable: Some(false),
-        enable_ipv6: spec.enable_ipv6,
-        ipam: has_subnets.then(|| Ipam {
-            driver: Some("default".to_owned()),
-            ..ipam
-        }),
-        options: Some(options),
-        labels: Some(labels),
-        ..Default::default()
-    })
 }
 
 fn is_ipv6(subnet: &str) -> bool {

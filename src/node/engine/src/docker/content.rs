@@ -7,18 +7,18 @@
 //! Invariant: a volume is filled just before its container is created, and is removed with that
 //! container. No container can therefore find a volume that is only partly filled.
 
+mod mount_points;
+
 use super::files::label_for_containers;
 use super::images::tag_of_copy;
 use super::{CALL_TIMEOUT, DockerEngine, ignore_already_done, status, to_op_error};
-use crate::images::content::new_header;
 use crate::refused;
 use bollard::models::{
     ContainerCreateBody, HostConfig, Mount, MountType, MountVolumeOptions, Volume,
 };
 use bollard::query_parameters::{
-    ContainerArchiveInfoOptionsBuilder, CreateContainerOptionsBuilder, InspectImageOptions,
-    ListVolumesOptionsBuilder, RemoveContainerOptions, RemoveVolumeOptions,
-    UploadToContainerOptionsBuilder,
+    CreateContainerOptionsBuilder, ListVolumesOptionsBuilder, RemoveContainerOptions,
+    RemoveVolumeOptions,
 };
 use peer_model::engine::{ContainerOwner, ContainerPlan, ObservedContainer, OpError};
 use peer_model::images::pushed::content::{CONTENT_DIR, FILE_NAME};
@@ -26,11 +26,9 @@ use peer_model::limits::CREATE_TIMEOUT;
 use peer_model::spec::{self, MountKind};
 use ring::digest::{SHA256, digest};
 use std::collections::{BTreeMap, HashMap};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tar::EntryType;
 
 /// Volume label with the id of the node whose agent has filled the volume.
 const LABEL_NODE: &str = "peer.content.node";
@@ -64,23 +62,6 @@ fn volume_name(container: &str, target: &str) -> String {
 
 fn helper_name(volume: &str) -> String {
     format!("peer-content.{volume}")
-}
-
-/// Returns the type of the file that the engine needs at the target of `mount`.
-fn mount_point_type(mount: &spec::Mount) -> EntryType {
-    let is_file = match (mount.content(), &mount.source) {
-        (Some(content), _) => content.is_file,
-        (None, Some(source)) if mount.kind == MountKind::Bind => {
-            std::fs::metadata(source).is_ok_and(|metadata| !metadata.is_dir())
-        }
-        (None, _) => false,
-    };
-
-    if is_file {
-        EntryType::Regular
-    } else {
-        EntryType::Directory
-    }
 }
 
 impl DockerEngine {
@@ -188,96 +169,6 @@ impl DockerEngine {
         let client = self.client(CREATE_TIMEOUT)?;
         let created = client.create_container(Some(options), body).await;
         created.map(drop).map_err(|error| to_op_error(&error))
-    }
-
-    /// Returns the targets of everything that the container of `plan` mounts.
-    async fn mount_points(
-        &self,
-        plan: &ContainerPlan,
-    ) -> Result<BTreeMap<PathBuf, EntryType>, OpError> {
-        let container = &plan.spec.container;
-        let mut points = BTreeMap::new();
-
-        for path in self.volumes_declared_by(&container.image).await? {
-            points.insert(path, EntryType::Directory);
-        }
-        for mount in &container.mounts {
-            points.insert(PathBuf::from(&mount.target), mount_point_type(mount));
-        }
-        for resolved in &plan.files {
-            points.insert(PathBuf::from(&resolved.file.target), EntryType::Regular);
-        }
-        Ok(points)
-    }
-
-    /// Returns the paths that a spec's image declares with `VOLUME`. The list is empty if the image
-    /// cannot be inspected.
-    async fn volumes_declared_by(&self, spec_image: &str) -> Result<Vec<PathBuf>, OpError> {
-        // An image that came from another node has only its local tag.
-        let image = self.resolve_image(spec_image).await;
-        let local_tag = tag_of_copy(&image);
-
-        for name in std::iter::once(image).chain(local_tag) {
-            let inspected = self
-                .client(CALL_TIMEOUT)?
-                .inspect_image(&name, None::<InspectImageOptions>)
-                .await;
-
-            if let Ok(found) = inspected {
-                let paths = found.config.and_then(|config| config.volumes);
-                return Ok(paths.into_iter().flatten().map(PathBuf::from).collect());
-            }
-        }
-        Ok(Vec::new())
-    }
-
-    /// Adds the mount points below `target` that `volume` lacks. The engine cannot create them in a
-    /// read-only mount.
-    async fn add_mount_points(
-        &self,
-        volume: &str,
-        target: &str,
-        points: &BTreeMap<PathBuf, EntryType>,
-    ) -> Result<(), OpError> {
-        let client = self.client(CALL_TIMEOUT)?;
-        let helper = helper_name(volume);
-        let top = Path::new("/").join(CONTENT_DIR);
-
-        // The points are sorted, so those inside a nested mount directly follow that mount.
-        let mut nested_mount: Option<&Path> = None;
-        for (point, kind) in points {
-            let Ok(relative) = point.strip_prefix(target) else {
-                continue;
-            };
-            let is_target_itself = relative == Path::new("");
-            let is_in_nested_mount = nested_mount.is_some_and(|mount| point.starts_with(mount));
-            if is_target_itself || is_in_nested_mount {
-                continue;
-            }
-            nested_mount = Some(point);
-
-            let options = ContainerArchiveInfoOptionsBuilder::default()
-                .path(&top.join(relative).to_string_lossy())
-                .build();
-            let existing = client.get_container_archive_info(&helper, Some(options));
-            if existing.await.is_ok() {
-                continue;
-            }
-
-            let mut builder = tar::Builder::new(Vec::new());
-            builder
-                .append_data(&mut new_header(*kind, 0o755, 0), relative, std::io::empty())
-                .map_err(refused)?;
-            let body = bollard::body_full(builder.into_inner().map_err(refused)?.into());
-
-            let options = UploadToContainerOptionsBuilder::default()
-                .path(&top.to_string_lossy())
-                .build();
-            let uploaded = client.upload_to_container(&helper, Some(options), body);
-            uploaded.await.map_err(|error| to_op_error(&error))?;
-        }
-
-        Ok(())
     }
 
     /// Removes the helper containers of `plan`, which keep `docker volume prune` from removing the

@@ -8,6 +8,8 @@
 //!   from the engine, and appears only in that file.
 //! - Older engines may forward nothing for a container that has only internal networks. The file
 //!   then names the router directly.
+//!
+//! The *router* is the node's gateway to the cluster's networks, and answers their DNS queries.
 
 use super::files::label_for_containers;
 use super::{DockerEngine, lock, refused};

@@ -8,13 +8,14 @@
 //! container's [API socket](super::api_socket). The engine must see the same mounts as the agent,
 //! which is normally true when both run on one machine.
 
+mod selinux;
+
 use super::id_mapping::{FileOwner, IdMapping};
 use super::{lock, refused};
 use bollard::models::{Mount, MountType};
 use parking_lot::Mutex;
 use peer_model::engine::{ContainerOwner, ContainerPlan, ObservedContainer, OpError};
 use peer_model::secrets::{FileRef, ResolvedFile};
-use rustix::fs::XattrFlags;
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, OpenOptions, Permissions};
 use std::io::{self, Write};
@@ -27,10 +28,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 const TMPFS: u64 = 0x0102_1994;
 const RAMFS: u64 = 0x8584_58f6;
 
-/// A file that exists only while SELinux is enabled, in the enforcing or the permissive mode.
-const SELINUX_ENFORCE_FILE: &str = "/sys/fs/selinux/enforce";
-/// The SELinux label of files that every confined container may use.
-const CONTAINER_FILE_LABEL: &str = "system_u:object_r:container_file_t:s0";
+pub(super) use selinux::{is_selinux_enabled, label_for_containers};
 
 /// The reason why a container's files could not be stored.
 #[derive(Debug, thiserror::Error)]
@@ -314,46 +312,9 @@ fn write(path: &Path, bytes: &[u8], spec: &FileRef, ids: IdMapping) -> io::Resul
     fs::set_permissions(path, Permissions::from_mode(mode))
 }
 
-/// Returns true if the node's kernel has SELinux enabled.
-pub(super) fn is_selinux_enabled() -> bool {
-    Path::new(SELINUX_ENFORCE_FILE).exists()
-}
-
-/// Lets containers that SELinux confines read a file. The engine does not relabel the source of a
-/// [`Mount`].
-///
-/// A failure is only logged, because most engines do not confine their containers.
-pub(super) fn label_for_containers(path: &Path) {
-    static HAS_WARNED: AtomicBool = AtomicBool::new(false);
-
-    let Err(error) = set_selinux_label(path, Path::new(SELINUX_ENFORCE_FILE)) else {
-        return;
-    };
-
-    let has_warned = HAS_WARNED.swap(true, Ordering::Relaxed);
-    if !has_warned {
-        tracing::warn!(
-            path = %path.display(),
-            %error,
-            "cannot set a file's SELinux label; if the engine confines containers, they cannot \
-             read their secrets, configs, project files or resolv.conf"
-        );
-    }
-}
-
-/// Gives a file the [`CONTAINER_FILE_LABEL`]. Does nothing unless `enforce_file` exists.
-fn set_selinux_label(path: &Path, enforce_file: &Path) -> io::Result<()> {
-    if !enforce_file.exists() {
-        return Ok(());
-    }
-
-    let label = CONTAINER_FILE_LABEL.as_bytes();
-    rustix::fs::setxattr(path, "security.selinux", label, XattrFlags::empty())
-        .map_err(io::Error::from)
-}
-
 #[cfg(test)]
 mod tests {
+    use super::selinux::set_selinux_label;
     use super::*;
     use peer_model::ids::PublicId;
     use peer_model::secrets::{FileContent, ObjectKind};

@@ -1,11 +1,15 @@
 //! The ledger of the images that this agent has downloaded. Only those may be removed by a cleanup.
 //!
 //! Invariant: an image is listed only if the engine did not have it before the agent's download,
-//! and a name is listed only if that download created it. A user's image is also listed if the agent
-//! has given it the tag of a copy. That tag would otherwise keep every old build from being pruned.
+//! and a name is listed only if that download created it. A user's image is also listed if the
+//! agent has given it the tag of a copy. That tag would otherwise keep every old build from being
+//! pruned.
 //!
 //! An entry is written after the download. An agent that is killed in between therefore keeps one
 //! image too many. An entry written in advance could claim an image that a user pulls later.
+//!
+//! A *copy* is an image from a push or from another node. An image's *names* are its tags and its
+//! digest references.
 
 use super::{CALL_TIMEOUT, DockerEngine, status, to_op_error};
 use bollard::query_parameters::{InspectImageOptions, ListImagesOptionsBuilder};
@@ -103,7 +107,9 @@ impl ImageLedger {
             .is_some_and(|image| image.names.contains(name))
     }
 
-    /// Records that a download of `local_name` has left the image `id` with `names`.
+    /// Records a download of the spec's `image`, which the engine has stored under `local_name`.
+    /// `id` and `names` describe the stored image afterwards. Images and tags that a user had
+    /// before the download are not recorded, except for the tag of a copy.
     fn record(
         &mut self,
         download: &Download,

@@ -130,6 +130,14 @@ impl KernelState {
     fn has_route(&self, address: Ipv4Addr) -> bool {
         self.subnets.iter().any(|subnet| subnet.contains(&address))
     }
+
+    /// Returns whether `address` answers ARP requests, or `None` if it has no route or no entry.
+    fn answers(&self, address: Ipv4Addr) -> Option<bool> {
+        if !self.has_route(address) {
+            return None;
+        }
+        self.neighbors.get(&address).copied()
+    }
 }
 
 /// The history of the running containers' links.
@@ -213,20 +221,9 @@ impl LinkTracker {
             }
 
             let mut history = previous.remove(&link).unwrap_or_default();
-            let is_broken = if kernel.has_route(link.address) {
-                // `None` if the ARP table has no entry for the address.
-                let answers = kernel.neighbors.get(&link.address).copied();
-                history.has_answered |= answers == Some(true);
+            history.has_answered |= kernel.answers(link.address) == Some(true);
 
-                // A missing answer counts only after an earlier answer, or if a device is missing.
-                let should_answer = history.has_answered || devices == Some(Devices::Absent);
-                should_answer && answers == Some(false)
-            } else {
-                // A missing route counts only for the bridge of a cluster network.
-                link.is_on_cluster_network
-            };
-
-            if is_broken {
+            if is_broken(&link, &history, kernel) {
                 let since = *history.broken_since.get_or_insert(now);
                 if now - since >= MAX_DOWNTIME {
                     self.broken.insert(link.container.clone());
@@ -252,6 +249,19 @@ impl LinkTracker {
             }
         }
     }
+}
+
+/// Returns true if `link` does not work at the moment.
+fn is_broken(link: &Link, history: &LinkHistory, kernel: &KernelState) -> bool {
+    // A missing route counts only for the bridge of a cluster network.
+    if !kernel.has_route(link.address) {
+        return link.is_on_cluster_network;
+    }
+
+    // A missing answer counts only after an earlier answer, or if a device is missing.
+    let lacks_device = kernel.devices.get(&link.container) == Some(&Devices::Absent);
+    let should_answer = history.has_answered || lacks_device;
+    should_answer && kernel.answers(link.address) == Some(false)
 }
 
 /// Returns the process of a running container, unless it may move or delete its own devices.

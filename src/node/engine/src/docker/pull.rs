@@ -62,6 +62,7 @@ impl Default for PullCache {
     }
 }
 
+/// When an image was last pulled or found in the engine. `None` before that.
 type ResolvedAt = Arc<Mutex<Option<Instant>>>;
 
 /// The time limits of a pull from a registry.
@@ -133,12 +134,13 @@ impl DockerEngine {
         let mut resolved_at = resolved_at.lock().await;
 
         // If the image was deleted since, creating the container fails and calls `invalidate`.
-        if reference.digest.is_some() && resolved_at.is_some_and(is_fresh) {
+        let is_pinned = reference.digest.is_some();
+        if is_pinned && resolved_at.is_some_and(is_fresh) {
             return Ok(());
         }
 
         let present = self.has_image(&local_name(reference)).await?;
-        if present && reference.digest.is_some() {
+        if present && is_pinned {
             *resolved_at = Some(Instant::now());
             return Ok(());
         }
@@ -171,7 +173,7 @@ impl DockerEngine {
             PullTimeouts::WITHOUT_LOCAL_IMAGE
         };
         let download = self.begin_download().await;
-        match self.fetch(reference, auth, timeouts).await {
+        match self.pull_from_registry(reference, auth, timeouts).await {
             Ok(()) => {
                 self.finish_download(download, &local_name(reference), image)
                     .await;
@@ -179,24 +181,35 @@ impl DockerEngine {
             Err(error) if present => {
                 tracing::warn!(image, %error, "pull failed; using the local image");
             }
-            Err(error) if can_copy => {
-                tracing::warn!(image, %error, "pull failed; looking for the image on other nodes");
-                // The transfer from other nodes logs its own failures. Return the registry's error,
-                // which is the one to fix.
-                return self
-                    .fetch_from_peers(spec_image, image)
-                    .await
-                    .map_err(|_| error);
-            }
-            // The image may have been built or loaded on another node.
-            Err(error) if reference.digest.is_none() => {
-                return self.fetch_tag_from_peers(image).await.map_err(|_| error);
-            }
-            Err(error) => return Err(error),
+            Err(error) => return self.fall_back_to_peers(spec_image, image, error).await,
         }
 
         *resolved_at = Some(Instant::now());
         Ok(())
+    }
+
+    /// Gets `image` from another node, after its registry has failed with `error`.
+    ///
+    /// The transfer logs its own failures, so this returns the registry's error, which is the one
+    /// to fix.
+    async fn fall_back_to_peers(
+        &self,
+        spec_image: &str,
+        image: &str,
+        error: OpError,
+    ) -> Result<(), OpError> {
+        let reference = ImageRef::parse(image);
+
+        let fetched = if reference.local_tag().is_some() {
+            tracing::warn!(image, %error, "pull failed; looking for the image on other nodes");
+            self.fetch_from_peers(spec_image, image).await
+        } else if reference.digest.is_none() {
+            // The image may have been built or loaded on another node.
+            self.fetch_tag_from_peers(image).await
+        } else {
+            return Err(error);
+        };
+        fetched.map_err(|_| error)
     }
 
     pub(super) async fn has_image(&self, image: &str) -> Result<bool, OpError> {
@@ -212,8 +225,8 @@ impl DockerEngine {
         }
     }
 
-    /// Pulls from the registry.
-    async fn fetch(
+    /// Pulls until the engine reports the end, or makes no progress within `timeouts`.
+    async fn pull_from_registry(
         &self,
         reference: ImageRef<'_>,
         auth: Option<String>,

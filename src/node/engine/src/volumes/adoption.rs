@@ -1,10 +1,14 @@
 //! Adoption of the anonymous volumes that a container had before its service kept them.
 //!
-//! That is the case after a service is scaled down to one replica, and for a container of an older
+//! A service *keeps* its anonymous volumes by giving them names that last from task to task. To
+//! *adopt* a volume is to let such a name stand for the random name that the engine gave it.
+//!
+//! That is needed after a service is scaled down to one replica, and for a container of an older
 //! agent. The ledger records each adoption before the driver uses it.
 
 use super::Volumes;
 use crate::AnyEngine;
+use crate::docker::{DockerEngine, UsedVolumes};
 use peer_model::engine::OpError;
 use peer_model::ids::TaskId;
 use peer_model::spec::ServiceSpec;
@@ -31,8 +35,9 @@ impl Volumes {
         // A task needs another look after its service has stopped keeping volumes for a while.
         let mut examined = self.examined_tasks.lock().await;
         let listed: BTreeSet<TaskId> = tasks.iter().map(|(task, _)| *task).collect();
-        *examined = &*examined & &listed;
+        examined.retain(|task| listed.contains(task));
 
+        // In each service, only the most recent task that has started a container counts.
         let mut done_services = BTreeSet::new();
         for (task, spec) in tasks {
             if done_services.contains(&spec.name) {
@@ -44,28 +49,39 @@ impl Volumes {
                     continue;
                 };
 
-                for (path, engine_name) in used.by_path {
-                    let name = anonymous_volume(&spec.name, &path);
-                    if !spec.has_anonymous_data_at(&path) {
-                        continue;
-                    }
-
-                    // A container that has stopped may be older than the volume of that name.
-                    if !used.is_running && self.identify(&name).await?.is_some() {
-                        continue;
-                    }
-
-                    self.change_ledger(|entries| {
-                        entries.adopted.insert(name, engine_name);
-                    })
-                    .await?;
-                    engine.set_adopted_volumes(self.ledger.lock().await.entries.adopted.clone());
-                }
+                self.adopt_used_volumes(engine, spec, used).await?;
                 examined.insert(*task);
             }
             done_services.insert(&spec.name);
         }
 
+        Ok(())
+    }
+
+    /// Adopts those of one task's volumes whose paths the service keeps.
+    async fn adopt_used_volumes(
+        &self,
+        engine: &DockerEngine,
+        spec: &ServiceSpec,
+        used: UsedVolumes,
+    ) -> Result<(), OpError> {
+        for (path, engine_name) in used.by_path {
+            if !spec.has_anonymous_data_at(&path) {
+                continue;
+            }
+
+            // A container that has stopped may be older than the volume of that name.
+            let name = anonymous_volume(&spec.name, &path);
+            if !used.is_running && self.identify(&name).await?.is_some() {
+                continue;
+            }
+
+            self.change_ledger(|entries| {
+                entries.adopted.insert(name, engine_name);
+            })
+            .await?;
+            engine.set_adopted_volumes(self.ledger.lock().await.entries.adopted.clone());
+        }
         Ok(())
     }
 }

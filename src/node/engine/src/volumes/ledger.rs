@@ -2,6 +2,8 @@
 //!
 //! It records the incomplete copies, the adopted anonymous volumes, and the volume that has the
 //! data of each *binding*. A binding is the cluster's record of the node that has a volume's data.
+//! A *copy* is a volume that is written from an archive, and a *replacement* is a copy for which
+//! an existing volume of its name was removed.
 //!
 //! The engine cannot store these facts. A prune removes any container or volume that would mark
 //! them, and creating such a marker needs space on a disk that a failed copy may have filled.
@@ -85,6 +87,19 @@ struct BoundData {
     had_directory: bool,
 }
 
+impl BoundData {
+    /// Returns why `found` does not have this data, if there is a reason.
+    fn loss_in(&self, found: &FoundVolume) -> Option<DataLoss> {
+        if self.had_directory && found.has_directory == Some(false) {
+            return Some(DataLoss::DirectoryDeleted);
+        }
+        if !self.identity.matches(&found.identity) {
+            return Some(DataLoss::Replaced);
+        }
+        None
+    }
+}
+
 /// A volume whose writing has begun, but has not been completed.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct IncompleteCopy {
@@ -160,10 +175,7 @@ impl Entries {
         if let Some(known) = self.data_of(binding)
             && !found.is_filled_host_directory
         {
-            if known.had_directory && found.has_directory == Some(false) {
-                return Some(DataLoss::DirectoryDeleted);
-            }
-            return (!known.identity.matches(&found.identity)).then_some(DataLoss::Replaced);
+            return known.loss_in(&found);
         }
 
         let data = BoundData {

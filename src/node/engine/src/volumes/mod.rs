@@ -10,22 +10,28 @@
 //! - A *binding* is the cluster's record of the node that has a volume's data.
 //! - A *replacement* removes a volume, and then writes a copy under its name.
 //! - A *pre-copy* sends a volume's large files while its tasks still run.
+//!
+//! This file finds and removes volumes. `transfer` and `two_passes` copy them, and `bindings`
+//! detects lost data.
 
 mod adoption;
 mod archive;
+mod bindings;
 mod ledger;
 mod pre_copy;
+mod settings;
 mod survey;
+mod transfer;
+mod two_passes;
 
 pub use archive::{ArchiveError, check_archive_start};
 pub(crate) use archive::{ArchiveScanner, BLOCK_BYTES, Entry, Item};
 pub(crate) use ledger::{FoundVolume, Identity};
 pub use pre_copy::{PreCopy, PreCopyRole};
+pub use settings::VolumeSettings;
 pub use survey::Survey;
 
-use crate::docker::DockerEngine;
 use crate::{AnyEngine, refused};
-use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use hyper::body::Bytes;
 use ledger::{Entries, IncompleteCopy, Ledger};
@@ -34,20 +40,15 @@ use peer_model::ids::TaskId;
 use peer_model::nodes::disk::DiskSpace;
 use peer_model::spec::{Mount, MountKind};
 use peer_model::volumes::names::directory_of;
-use peer_model::volumes::{DataLoss, VolumeBinding};
-use ring::rand::SystemRandom;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-/// The driver that stores a volume on the node.
-const LOCAL_DRIVER: &str = "local";
 /// How long an engine may neither accept nor produce any part of an archive.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for removing a volume and for flushing one to disk. Both depend on its size.
@@ -57,8 +58,6 @@ pub(crate) const SERVICE_NAME_LABEL: &str = "com.docker.swarm.service.name";
 
 /// The volume label with the random id of a copy.
 const COPY_LABEL: &str = "peer.volume.copy";
-/// How long the files of a volume are compared with its archive.
-const COMPARE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The parts of a tar archive, as a driver reads them.
 pub(crate) type ArchiveStream = BoxStream<'static, Result<Bytes, OpError>>;
@@ -74,95 +73,6 @@ pub struct LocalVolume {
     pub copy: Option<CopyState>,
     /// The containers that mount it, including stopped ones.
     pub users: Vec<VolumeUser>,
-}
-
-/// The settings of a volume. They cannot change after its creation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VolumeSettings {
-    /// The name of the driver.
-    pub driver: String,
-    /// The driver's options. They may contain credentials and must not be logged.
-    pub options: BTreeMap<String, String>,
-    /// The labels.
-    pub labels: BTreeMap<String, String>,
-}
-
-impl Default for VolumeSettings {
-    fn default() -> Self {
-        Self {
-            driver: LOCAL_DRIVER.to_owned(),
-            options: BTreeMap::new(),
-            labels: BTreeMap::new(),
-        }
-    }
-}
-
-impl VolumeSettings {
-    /// Returns whether the data is in the engine's own directory. Otherwise the volume only refers
-    /// to a host path, a device or a server, and removing it does not remove the data.
-    pub fn is_stored_by_engine(&self) -> bool {
-        self.driver == LOCAL_DRIVER && !self.options.contains_key("device")
-    }
-
-    /// Returns the settings that `mount` requests, or `None` if it accepts any existing volume.
-    pub(crate) fn requested_by(mount: &Mount) -> Option<Self> {
-        #[derive(Deserialize)]
-        #[serde(rename_all = "PascalCase")]
-        struct VolumeOptions {
-            driver_config: DriverConfig,
-        }
-        #[derive(Deserialize)]
-        #[serde(rename_all = "PascalCase")]
-        struct DriverConfig {
-            name: Option<String>,
-            options: Option<BTreeMap<String, String>>,
-        }
-
-        let volume_options =
-            VolumeOptions::deserialize(mount.options.get("VolumeOptions")?).ok()?;
-        let config = volume_options.driver_config;
-        let driver = config.name.filter(|name| !name.is_empty());
-        let options = config.options.unwrap_or_default();
-        if driver.is_none() && options.is_empty() {
-            return None;
-        }
-
-        Some(Self {
-            driver: driver.unwrap_or_else(|| LOCAL_DRIVER.to_owned()),
-            options,
-            labels: BTreeMap::new(),
-        })
-    }
-
-    /// Describes how `requested` differs from these settings. Omits the values of options.
-    fn difference(&self, requested: &Self) -> Option<String> {
-        if self.driver.trim_end_matches(":latest") != requested.driver.trim_end_matches(":latest") {
-            return Some(format!(
-                "the driver {} instead of {}",
-                self.driver, requested.driver
-            ));
-        }
-
-        if requested.options.is_empty() {
-            return None;
-        }
-        // An engine does not know the options of a plugin's volume that another node created.
-        if self.driver != LOCAL_DRIVER && self.options.is_empty() {
-            return None;
-        }
-
-        let keys: BTreeSet<&str> = self
-            .options
-            .keys()
-            .chain(requested.options.keys())
-            .map(String::as_str)
-            .collect();
-        let changed: Vec<&str> = keys
-            .into_iter()
-            .filter(|key| self.options.get(*key) != requested.options.get(*key))
-            .collect();
-        (!changed.is_empty()).then(|| format!("other options ({})", changed.join(", ")))
-    }
 }
 
 /// The state of a volume that was written from an archive.
@@ -344,54 +254,6 @@ impl Volumes {
         }
     }
 
-    /// Returns why this node does not have the data of `binding`, if there is a reason. The first
-    /// volume that is found under a binding counts as its data from then on.
-    pub async fn check_data(&self, binding: &VolumeBinding) -> Result<Option<DataLoss>, OpError> {
-        let found = self.identify(&binding.name).await?;
-
-        let mut ledger = self.ledger.lock().await;
-        let loss = ledger.entries.check(binding, found);
-        ledger.try_save().await;
-        Ok(loss)
-    }
-
-    /// Returns whether [`Self::check_data`] has found the data of `binding` before.
-    pub async fn knows_data(&self, binding: &VolumeBinding) -> bool {
-        self.ledger.lock().await.entries.knows(binding)
-    }
-
-    /// Returns whether the data of `binding` is outside the engine, and so outlives its volume.
-    pub async fn has_external_data(&self, binding: &VolumeBinding) -> bool {
-        self.ledger.lock().await.entries.is_external(binding)
-    }
-
-    /// Forgets the data of all volumes except those of `bindings`.
-    pub async fn forget_other_data(&self, bindings: &[VolumeBinding]) {
-        let mut ledger = self.ledger.lock().await;
-        ledger.entries.keep_only(bindings);
-        ledger.try_save().await;
-    }
-
-    /// Returns the volumes whose replacement was interrupted, and whose binding is no longer among
-    /// `bindings`.
-    pub async fn released_replacements(&self, bindings: &[VolumeBinding]) -> Vec<String> {
-        self.ledger
-            .lock()
-            .await
-            .entries
-            .released_replacements(bindings)
-    }
-
-    /// Removes what an interrupted replacement has left, so that a task can start on a new volume.
-    pub async fn abandon_replacement(&self, name: &str) -> Result<(), OpError> {
-        self.remove(name).await?;
-
-        self.change_ledger(|entries| {
-            entries.incomplete.remove(name);
-        })
-        .await
-    }
-
     /// Returns the identity of a volume, or `None` if it does not exist.
     async fn identify(&self, name: &str) -> Result<Option<FoundVolume>, OpError> {
         match &self.engine {
@@ -419,34 +281,6 @@ impl Volumes {
         }
     }
 
-    /// Fails if the engine has omitted files from the archive that it has just produced. `entries`
-    /// is the result of [`Self::read`], or `None` if the files may have changed since then.
-    pub async fn check_archive(&self, name: &str, entries: Option<u64>) -> Result<(), OpError> {
-        let survey = self.survey(name, COMPARE_TIMEOUT).await?;
-        if !survey.unreadable.is_empty() {
-            return Err(refused(format!(
-                "volume {name} has files that cannot be read, so its archive is incomplete: {}",
-                survey.unreadable.join(", ")
-            )));
-        }
-
-        if let Some(file) = survey.ambiguous_link {
-            return Err(refused(format!(
-                "the engine's archive of volume {name} confuses hard links in different subvolumes \
-                 or mounts; replace the link {file:?} with a copy"
-            )));
-        }
-
-        match entries {
-            Some(entries) if entries < survey.entries => Err(refused(format!(
-                "the engine omitted {} files of volume {name}; its log names them: journalctl -u \
-                 docker",
-                survey.entries - entries
-            ))),
-            _ => Ok(()),
-        }
-    }
-
     /// Returns a volume as the engine reports it, regardless of the ledger.
     async fn find_in_engine(&self, name: &str) -> Result<Option<LocalVolume>, OpError> {
         match &self.engine {
@@ -456,160 +290,6 @@ impl Volumes {
                 Ok(volumes.into_iter().find(|volume| volume.name == name))
             }
         }
-    }
-
-    /// Sends the content of an existing volume to `out` as a tar archive. Fails if `out` is closed
-    /// before the end. Returns the number of entries below the top directory.
-    pub async fn read(&self, name: &str, out: mpsc::Sender<Bytes>) -> Result<u64, OpError> {
-        match &self.engine {
-            AnyEngine::Docker(engine) => {
-                let sent =
-                    async { forward_archive(engine.open_volume(name).await?, out).await }.await;
-
-                // The volume is closed after a failure too.
-                let closed = engine.close_volume(name).await;
-                let entries = sent?;
-                closed.map(|()| entries)
-            }
-            AnyEngine::Demo(engine) => forward_archive(engine.open_volume(name).await?, out).await,
-        }
-    }
-
-    /// Returns why this node cannot have this `role` in a pre-copy, if it cannot.
-    pub async fn pre_copy_obstacle(&self, role: PreCopyRole) -> Result<Option<String>, OpError> {
-        let AnyEngine::Docker(engine) = &self.engine else {
-            return Ok(Some("the built-in engine has no files".to_owned()));
-        };
-
-        let obstacle = engine.file_access_obstacle().await?;
-        if obstacle.is_some() || role == PreCopyRole::Destination {
-            return Ok(obstacle);
-        }
-
-        let directory = engine.directory_of_volumes().await?;
-        let checking = on_disk("examining the volumes", move || {
-            Ok(pre_copy::has_known_file_system(&directory))
-        });
-        if !checking.await? {
-            return Ok(Some("the volumes are not on ext4, XFS or Btrfs".to_owned()));
-        }
-
-        Ok(None)
-    }
-
-    fn docker(&self) -> Result<&DockerEngine, OpError> {
-        match &self.engine {
-            AnyEngine::Docker(engine) => Ok(engine),
-            AnyEngine::Demo(_) => Err(refused("the demo engine supports no pre-copy")),
-        }
-    }
-
-    /// Sends the start of an archive, with most large files of a volume that may be in use. The
-    /// receiver needs the same `id` for [`Self::remove_pre_copy`].
-    pub async fn read_pre_copy(
-        &self,
-        name: &str,
-        id: u64,
-        out: mpsc::Sender<Bytes>,
-    ) -> Result<PreCopy, OpError> {
-        let root = self.docker()?.volume_directory(name).await?;
-
-        let directory = root.clone();
-        let change_times = on_disk("flushing the volume to disk", move || {
-            pre_copy::prepare(&directory)
-        })
-        .await?;
-
-        pre_copy::run(out, move |writer| {
-            PreCopy::write(root, id, change_times, writer)
-        })
-        .await
-    }
-
-    /// Sends the rest of the archive that began with `pre_copy`. No container may use the volume.
-    pub async fn read_changes(
-        &self,
-        name: &str,
-        pre_copy: PreCopy,
-        out: mpsc::Sender<Bytes>,
-    ) -> Result<(), OpError> {
-        // The mounts may have changed during the pre-copy.
-        let engine = self.docker()?;
-        let has_access = engine.file_access_obstacle().await?.is_none();
-        if has_access && engine.sees_same_directory(name).await? {
-            return pre_copy::run(out, |writer| pre_copy.finish(writer)).await;
-        }
-
-        tracing::warn!(
-            volume = name,
-            "cannot find the files of a volume; copying all of them through the engine"
-        );
-        pre_copy::run(out.clone(), |writer| pre_copy.discard(writer)).await?;
-
-        let entries = self.read(name, out).await?;
-        self.check_archive(name, Some(entries)).await
-    }
-
-    /// Flushes a received pre-copy, so that [`Self::complete_copy`] has little left to flush.
-    pub async fn flush_pre_copy(&self) -> Result<(), OpError> {
-        let directory = self.docker()?.directory_of_volumes().await?;
-        on_disk("flushing the volume to disk", move || flush(&directory)).await
-    }
-
-    /// Deletes the temporary files of the pre-copy `id` after [`Self::write`].
-    pub async fn remove_pre_copy(&self, name: &str, id: u64) -> Result<(), OpError> {
-        let root = self.docker()?.volume_directory(name).await?;
-        on_disk("deleting the temporary files of the copy", move || {
-            pre_copy::remove_directory(&root, id)
-        })
-        .await
-    }
-
-    /// Creates a volume from the tar archive in `input`. The volume must not exist. Its state is
-    /// [`CopyState::Incomplete`] afterwards, even if the call fails.
-    pub async fn write(
-        &self,
-        name: &str,
-        settings: &VolumeSettings,
-        input: mpsc::Receiver<Bytes>,
-    ) -> Result<(), OpError> {
-        let settings = &self.begin_copy(name, settings).await?;
-
-        let (checked, parts) = mpsc::channel(1);
-        let scanning = scan_archive(input, checked);
-
-        match &self.engine {
-            AnyEngine::Docker(engine) => {
-                engine.create_copy(name, settings).await?;
-                extract_while_scanning(engine.extract(name, parts), scanning).await?;
-            }
-            AnyEngine::Demo(engine) => {
-                extract_while_scanning(engine.write_volume(name, settings, parts), scanning)
-                    .await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Records a new copy as incomplete. Returns `settings` with the label that identifies it.
-    async fn begin_copy(
-        &self,
-        name: &str,
-        settings: &VolumeSettings,
-    ) -> Result<VolumeSettings, OpError> {
-        let random = ring::rand::generate::<[u8; 16]>(&SystemRandom::new()).map_err(refused)?;
-        let id = hex::encode(random.expose());
-
-        let mut settings = settings.clone();
-        settings.labels.insert(COPY_LABEL.to_owned(), id.clone());
-
-        // A host directory has no labels.
-        self.change_ledger(|entries| {
-            let copy = entries.incomplete.entry(name.to_owned()).or_default();
-            copy.id = directory_of(name).is_none().then_some(id);
-        })
-        .await?;
-        Ok(settings)
     }
 
     /// Applies `change` to the ledger and saves it. Changes nothing if that fails.
@@ -625,35 +305,6 @@ impl Volumes {
             )));
         }
         Ok(())
-    }
-
-    /// Flushes a written volume to disk and changes its state to [`CopyState::Unused`].
-    pub async fn complete_copy(&self, name: &str) -> Result<(), OpError> {
-        match &self.engine {
-            AnyEngine::Docker(engine) => engine.complete_copy(name).await?,
-            AnyEngine::Demo(engine) => {
-                engine
-                    .change_copy_state(name, CopyState::Incomplete, Some(CopyState::Unused))
-                    .await?;
-            }
-        }
-
-        self.change_ledger(|entries| {
-            entries.incomplete.remove(name);
-        })
-        .await
-    }
-
-    /// Turns a [`CopyState::Unused`] copy into an ordinary volume. Has no effect on other volumes.
-    pub async fn commit_copy(&self, name: &str) -> Result<(), OpError> {
-        match &self.engine {
-            AnyEngine::Docker(engine) => engine.commit_copy(name).await,
-            AnyEngine::Demo(engine) => {
-                engine
-                    .change_copy_state(name, CopyState::Unused, None)
-                    .await
-            }
-        }
     }
 
     /// Removes a volume, and the stopped containers of this node's tasks that mount it. Fails if
@@ -745,85 +396,11 @@ fn cancelled() -> OpError {
     refused("the transfer was cancelled")
 }
 
-fn stalled() -> OpError {
-    OpError::TimedOut(format!(
-        "the engine made no progress for {} s",
-        STALL_TIMEOUT.as_secs()
-    ))
-}
-
-/// Sends an archive to `out`, and checks that it is complete. Returns the number of its entries.
-async fn forward_archive(
-    mut archive: ArchiveStream,
-    out: mpsc::Sender<Bytes>,
-) -> Result<u64, OpError> {
-    let mut scanner = ArchiveScanner::default();
-    loop {
-        let part = tokio::select! {
-            part = timeout(STALL_TIMEOUT, archive.next()) => part.map_err(|_| stalled())?,
-            () = out.closed() => return Err(cancelled()),
-        };
-
-        let Some(part) = part.transpose()? else {
-            scanner.finish().map_err(refused)?;
-            return Ok(scanner.entries);
-        };
-
-        scanner.scan(&part).map_err(refused)?;
-        out.send(part).await.map_err(|_| cancelled())?;
-    }
-}
-
-/// Passes `input` to `out` up to the end of the archive, and checks that only padding follows.
-async fn scan_archive(
-    mut input: mpsc::Receiver<Bytes>,
-    out: mpsc::Sender<Bytes>,
-) -> Result<(), OpError> {
-    let mut scanner = ArchiveScanner::default();
-
-    while !scanner.has_ended()
-        && let Some(part) = input.recv().await
-    {
-        scanner.scan(&part).map_err(refused)?;
-        // If the extraction has ended, its own result reports the reason.
-        let _ = timeout(STALL_TIMEOUT, out.send(part))
-            .await
-            .map_err(|_| stalled())?;
-    }
-
-    drop(out);
-    while let Some(part) = input.recv().await {
-        scanner.scan(&part).map_err(refused)?;
-    }
-    scanner.finish().map_err(refused)
-}
-
-/// Runs both futures, and stops at the first error.
-async fn extract_while_scanning(
-    extracting: impl Future<Output = Result<(), OpError>>,
-    scanning: impl Future<Output = Result<(), OpError>>,
-) -> Result<(), OpError> {
-    let mut extracting = pin!(extracting);
-    let mut scanning = pin!(scanning);
-
-    tokio::select! {
-        // The scanner's error is more precise than the engine's.
-        biased;
-        scanned = &mut scanning => {
-            scanned?;
-            timeout(STALL_TIMEOUT, extracting).await.map_err(|_| stalled())?
-        }
-        extracted = &mut extracting => {
-            extracted?;
-            scanning.await
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use serde_json::{Value, json};
+    use std::collections::BTreeMap;
 
     fn check(driver: &str, options: Value, requested: Value) -> Result<(), String> {
         let options = serde_json::from_value(options).unwrap();

@@ -12,9 +12,9 @@ use peer_model::secrets::ResolvedNetwork;
 /// start again without it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Removal {
-    /// Its network may still exist, so they keep it.
+    /// Its network may still exist, so stopped containers keep the bridge.
     Optional,
-    /// Its network was removed or replaced, so they do not.
+    /// Its network was removed or replaced, so stopped containers do not keep the bridge.
     Obsolete,
 }
 

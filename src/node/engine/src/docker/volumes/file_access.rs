@@ -1,0 +1,131 @@
+//! Checks of whether the agent can use the files of volumes directly, as a pre-copy does.
+//!
+//! An *obstacle* is the reason why it cannot, as a text for the operator.
+
+use super::{MOUNT_DIR, reader_name};
+use crate::docker::remount::mount_points;
+use crate::docker::{CALL_TIMEOUT, DockerEngine};
+use crate::refused;
+use crate::volumes::on_disk;
+use bollard::models::SystemInfo;
+use bollard::query_parameters::ContainerArchiveInfoOptionsBuilder;
+use peer_model::engine::OpError;
+use std::fs::{File, TryLockError};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use tokio::net::UnixStream;
+
+impl DockerEngine {
+    /// Returns why the agent cannot change the files of volumes as a container does, if it cannot.
+    pub(crate) async fn file_access_obstacle(&self) -> Result<Option<String>, OpError> {
+        if !cfg!(target_os = "linux") || !rustix::process::geteuid().is_root() {
+            return Ok(Some("the agent does not run as root on Linux".to_owned()));
+        }
+
+        // In a user namespace, the files have other owners.
+        let info = self.system_info().await?;
+        let mut features = info.security_options.iter().flatten();
+        if features.any(|feature| matches!(feature.as_str(), "name=userns" | "name=rootless")) {
+            return Ok(Some(
+                "the engine is rootless or uses userns-remap".to_owned(),
+            ));
+        }
+
+        // With socket activation, this finds systemd, whose mounts the engine normally shares.
+        let connection = UnixStream::connect(&self.inner.socket)
+            .await
+            .map_err(refused)?;
+        let engine_pid = connection.peer_cred().map_err(refused)?.pid();
+
+        let directory = volumes_path(&info)?;
+        on_disk("examining the volumes", move || {
+            Ok(directory_obstacle(&directory).or_else(|| mount_obstacle(&directory, engine_pid)))
+        })
+        .await
+    }
+
+    /// Returns whether the agent finds the files of an unused volume at the engine's path.
+    ///
+    /// The two may have different mounts. The modification time in nanoseconds reveals that.
+    pub(crate) async fn sees_same_directory(&self, name: &str) -> Result<bool, OpError> {
+        let directory = self.volume_directory(name).await?;
+        let reading = on_disk("examining the volume", move || directory.metadata());
+        let Ok(own) = reading.await else {
+            return Ok(false);
+        };
+
+        self.create_reader(name).await?;
+        let options = ContainerArchiveInfoOptionsBuilder::default()
+            .path(&format!("/{MOUNT_DIR}"))
+            .build();
+        let info = self
+            .client(CALL_TIMEOUT)?
+            .get_container_archive_info(&reader_name(name), Some(options))
+            .await;
+        self.close_volume(name).await?;
+
+        let text = info.ok().and_then(|info| info.modification_time);
+        let engine_time = text.and_then(|text| text.parse::<jiff::Timestamp>().ok());
+        let own_time =
+            jiff::Timestamp::new(own.mtime(), own.mtime_nsec() as i32).map_err(refused)?;
+        Ok(engine_time == Some(own_time))
+    }
+
+    /// Returns the engine's path of all volumes.
+    pub(crate) async fn directory_of_volumes(&self) -> Result<PathBuf, OpError> {
+        volumes_path(&self.system_info().await?)
+    }
+}
+
+/// Returns the path of all volumes of the engine that has reported `info`.
+fn volumes_path(info: &SystemInfo) -> Result<PathBuf, OpError> {
+    let root = info.docker_root_dir.as_deref();
+    let root = root.ok_or_else(|| refused("the engine does not report its data directory"))?;
+    Ok(Path::new(root).join("volumes"))
+}
+
+/// Returns why the agent cannot work in this directory of volumes, if it cannot.
+fn directory_obstacle(volumes: &Path) -> Option<String> {
+    let path = volumes.display();
+    match rustix::fs::access(volumes, rustix::fs::Access::WRITE_OK) {
+        Ok(()) => {}
+        Err(rustix::io::Errno::ROFS) => {
+            return Some(format!(
+                "the volumes are read-only for the agent (add `ReadWritePaths={path}` to its \
+                 systemd unit, and restart it)"
+            ));
+        }
+        Err(error) => return Some(format!("the agent cannot write to {path}: {error}")),
+    }
+
+    // The agent may not see a disk that was mounted there after its start. It then finds an old
+    // directory, whose database no running engine keeps locked.
+    let database = File::open(volumes.join("metadata.db"));
+    let is_in_use =
+        database.is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)));
+    if !is_in_use {
+        return Some(format!(
+            "the agent and the engine see different files in {path}"
+        ));
+    }
+
+    None
+}
+
+/// Returns why the agent may miss files that are mounted inside a volume, if it may.
+fn mount_obstacle(volumes: &Path, engine_pid: Option<i32>) -> Option<String> {
+    let engine_mounts = engine_pid.and_then(|pid| mount_points(&pid.to_string()).ok());
+    let Some(engine_mounts) = engine_mounts else {
+        return Some("the agent cannot see the engine's process".to_owned());
+    };
+    let own_mounts = mount_points("self").unwrap_or_default();
+
+    let hidden = engine_mounts
+        .iter()
+        .filter(|path| *path != volumes && path.starts_with(volumes))
+        .find(|path| !own_mounts.contains(path))?;
+    Some(format!(
+        "only the engine sees the mount at {}",
+        hidden.display()
+    ))
+}

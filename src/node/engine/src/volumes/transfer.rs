@@ -1,0 +1,217 @@
+//! Reading a volume as a tar archive, and writing an archive into a new copy.
+//!
+//! A copy goes through [`Volumes::write`], [`Volumes::complete_copy`] and [`Volumes::commit_copy`].
+
+use super::archive::ArchiveScanner;
+use super::settings::VolumeSettings;
+use super::{ArchiveStream, COPY_LABEL, CopyState, STALL_TIMEOUT, Volumes, cancelled};
+use crate::{AnyEngine, refused};
+use futures_util::StreamExt;
+use hyper::body::Bytes;
+use peer_model::engine::OpError;
+use peer_model::volumes::names::directory_of;
+use ring::rand::SystemRandom;
+use std::pin::pin;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+/// How long the files of a volume are compared with its archive.
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(120);
+impl Volumes {
+    /// Sends the content of an existing volume to `out` as a tar archive. Fails if `out` is closed
+    /// before the end. Returns the number of entries below the top directory.
+    pub async fn read(&self, name: &str, out: mpsc::Sender<Bytes>) -> Result<u64, OpError> {
+        match &self.engine {
+            AnyEngine::Docker(engine) => {
+                let sent =
+                    async { forward_archive(engine.open_volume(name).await?, out).await }.await;
+
+                // The volume is closed after a failure too.
+                let closed = engine.close_volume(name).await;
+                let entries = sent?;
+                closed.map(|()| entries)
+            }
+            AnyEngine::Demo(engine) => forward_archive(engine.open_volume(name).await?, out).await,
+        }
+    }
+
+    /// Fails if the engine has omitted files from the archive that it has just produced. `entries`
+    /// is the result of [`Self::read`], or `None` if the files may have changed since then.
+    pub async fn check_archive(&self, name: &str, entries: Option<u64>) -> Result<(), OpError> {
+        let survey = self.survey(name, COMPARE_TIMEOUT).await?;
+        if !survey.unreadable.is_empty() {
+            return Err(refused(format!(
+                "volume {name} has files that cannot be read, so its archive is incomplete: {}",
+                survey.unreadable.join(", ")
+            )));
+        }
+
+        if let Some(file) = survey.ambiguous_link {
+            return Err(refused(format!(
+                "the engine's archive of volume {name} confuses hard links in different subvolumes \
+                 or mounts; replace the link {file:?} with a copy"
+            )));
+        }
+
+        match entries {
+            Some(entries) if entries < survey.entries => Err(refused(format!(
+                "the engine omitted {} files of volume {name}; its log names them: journalctl -u \
+                 docker",
+                survey.entries - entries
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Creates a volume from the tar archive in `input`. The volume must not exist. Its state is
+    /// [`CopyState::Incomplete`] afterwards, even if the call fails.
+    pub async fn write(
+        &self,
+        name: &str,
+        settings: &VolumeSettings,
+        input: mpsc::Receiver<Bytes>,
+    ) -> Result<(), OpError> {
+        let settings = &self.begin_copy(name, settings).await?;
+
+        let (checked, parts) = mpsc::channel(1);
+        let scanning = scan_archive(input, checked);
+
+        match &self.engine {
+            AnyEngine::Docker(engine) => {
+                engine.create_copy(name, settings).await?;
+                extract_while_scanning(engine.extract(name, parts), scanning).await?;
+            }
+            AnyEngine::Demo(engine) => {
+                extract_while_scanning(engine.write_volume(name, settings, parts), scanning)
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Records a new copy as incomplete. Returns `settings` with the label that identifies it.
+    async fn begin_copy(
+        &self,
+        name: &str,
+        settings: &VolumeSettings,
+    ) -> Result<VolumeSettings, OpError> {
+        let random = ring::rand::generate::<[u8; 16]>(&SystemRandom::new()).map_err(refused)?;
+        let id = hex::encode(random.expose());
+
+        let mut settings = settings.clone();
+        settings.labels.insert(COPY_LABEL.to_owned(), id.clone());
+
+        // A host directory has no labels.
+        self.change_ledger(|entries| {
+            let copy = entries.incomplete.entry(name.to_owned()).or_default();
+            copy.id = directory_of(name).is_none().then_some(id);
+        })
+        .await?;
+        Ok(settings)
+    }
+
+    /// Flushes a written volume to disk and changes its state to [`CopyState::Unused`].
+    pub async fn complete_copy(&self, name: &str) -> Result<(), OpError> {
+        match &self.engine {
+            AnyEngine::Docker(engine) => engine.complete_copy(name).await?,
+            AnyEngine::Demo(engine) => {
+                engine
+                    .change_copy_state(name, CopyState::Incomplete, Some(CopyState::Unused))
+                    .await?;
+            }
+        }
+
+        self.change_ledger(|entries| {
+            entries.incomplete.remove(name);
+        })
+        .await
+    }
+
+    /// Turns a [`CopyState::Unused`] copy into an ordinary volume. Has no effect on other volumes.
+    pub async fn commit_copy(&self, name: &str) -> Result<(), OpError> {
+        match &self.engine {
+            AnyEngine::Docker(engine) => engine.commit_copy(name).await,
+            AnyEngine::Demo(engine) => {
+                engine
+                    .change_copy_state(name, CopyState::Unused, None)
+                    .await
+            }
+        }
+    }
+}
+
+fn stalled() -> OpError {
+    OpError::TimedOut(format!(
+        "the engine made no progress for {} s",
+        STALL_TIMEOUT.as_secs()
+    ))
+}
+
+/// Sends an archive to `out`, and checks that it is complete. Returns the number of its entries.
+async fn forward_archive(
+    mut archive: ArchiveStream,
+    out: mpsc::Sender<Bytes>,
+) -> Result<u64, OpError> {
+    let mut scanner = ArchiveScanner::default();
+    loop {
+        let part = tokio::select! {
+            part = timeout(STALL_TIMEOUT, archive.next()) => part.map_err(|_| stalled())?,
+            () = out.closed() => return Err(cancelled()),
+        };
+
+        let Some(part) = part.transpose()? else {
+            scanner.finish().map_err(refused)?;
+            return Ok(scanner.entries);
+        };
+
+        scanner.scan(&part).map_err(refused)?;
+        out.send(part).await.map_err(|_| cancelled())?;
+    }
+}
+
+/// Passes `input` to `out` up to the end of the archive, and checks that only padding follows.
+async fn scan_archive(
+    mut input: mpsc::Receiver<Bytes>,
+    out: mpsc::Sender<Bytes>,
+) -> Result<(), OpError> {
+    let mut scanner = ArchiveScanner::default();
+
+    while !scanner.has_ended()
+        && let Some(part) = input.recv().await
+    {
+        scanner.scan(&part).map_err(refused)?;
+        // If the extraction has ended, its own result reports the reason.
+        let _ = timeout(STALL_TIMEOUT, out.send(part))
+            .await
+            .map_err(|_| stalled())?;
+    }
+
+    drop(out);
+    while let Some(part) = input.recv().await {
+        scanner.scan(&part).map_err(refused)?;
+    }
+    scanner.finish().map_err(refused)
+}
+
+/// Runs both futures, and stops at the first error.
+async fn extract_while_scanning(
+    extracting: impl Future<Output = Result<(), OpError>>,
+    scanning: impl Future<Output = Result<(), OpError>>,
+) -> Result<(), OpError> {
+    let mut extracting = pin!(extracting);
+    let mut scanning = pin!(scanning);
+
+    tokio::select! {
+        // The scanner's error is more precise than the engine's.
+        biased;
+        scanned = &mut scanning => {
+            scanned?;
+            timeout(STALL_TIMEOUT, extracting).await.map_err(|_| stalled())?
+        }
+        extracted = &mut extracting => {
+            extracted?;
+            scanning.await
+        }
+    }
+}
