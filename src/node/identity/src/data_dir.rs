@@ -5,22 +5,31 @@
 //! - `identity.json` is written last, so its presence implies that the other files are complete.
 //! - An unreadable file is reported by name and never modified.
 //! - All private keys are in one file, which autolock encrypts with the unlock key.
+//!
+//! Two different things are *locked*. An open `DataDir` holds the directory's `lock`, and a locked
+//! node has encrypted `keys`.
+
+mod error;
+mod files;
+mod keys;
+mod lock;
 
 use super::Identity;
-use super::key_file::{KeyFile, Keys};
+use super::key_file::Keys;
+use files::{create_private_dir, remove_if_exists};
+use lock::{Lock, take_lock};
 use parking_lot::{Mutex, MutexGuard};
-use peer_crypto::{UnlockError, UnlockKey};
 use peer_model::ids::{ClusterId, NodeId};
 use peer_model::wire::codec;
-use rustix::fs::{FlockOperation, flock};
-use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
-use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
+
+pub use error::DataDirError;
+pub use files::{create_private_file, sync_dir};
 
 const IDENTITY: &str = "identity.json";
 /// The file with all private keys of the node.
@@ -47,101 +56,6 @@ pub const MEMBER: &str = "member.json";
 const VERSION: u64 = 2;
 /// Size limit for reads. Even the largest file, which lists the members, is far smaller.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
-
-/// An error from accessing the data directory.
-#[derive(Debug, thiserror::Error)]
-pub enum DataDirError {
-    /// An I/O operation failed.
-    #[error("{}: {error}", path.display())]
-    Io {
-        /// The file or directory being accessed.
-        path: PathBuf,
-        /// The underlying error.
-        error: io::Error,
-    },
-    /// Another agent holds the lock.
-    #[error(
-        "{} is in use by another agent{}",
-        dir.display(),
-        pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default()
-    )]
-    InUse {
-        /// The data directory.
-        dir: PathBuf,
-        /// The other agent's process id, if the lock file records it.
-        pid: Option<u32>,
-    },
-    /// A file has invalid contents. It was not modified.
-    #[error("{}: {reason}; it was not modified", path.display())]
-    Corrupt {
-        /// The invalid file.
-        path: PathBuf,
-        /// The problem that was detected.
-        reason: String,
-    },
-    /// The identity file was written by a newer build.
-    #[error(
-        "{} has version {found}, but this build reads only version {VERSION}: \
-         upgrade peer on this node",
-        path.display()
-    )]
-    NewerVersion {
-        /// The identity file.
-        path: PathBuf,
-        /// The file's format version.
-        found: u64,
-    },
-    /// The identity file has an old format that this build no longer reads.
-    #[error(
-        "{} has version {found}, which is older than this build reads ({VERSION}): \
-         use the peer version that wrote it, or start with an empty directory",
-        path.display()
-    )]
-    OlderVersion {
-        /// The identity file.
-        path: PathBuf,
-        /// The file's format version.
-        found: u64,
-    },
-    /// The identity file exists, but the keys are missing.
-    #[error(
-        "{} is missing, but {IDENTITY} exists: restore it, or start with an empty directory",
-        path.display()
-    )]
-    Missing {
-        /// The missing file.
-        path: PathBuf,
-    },
-    /// The keys are encrypted, and no unlock key was given.
-    #[error("{} is encrypted, and needs the unlock key", path.display())]
-    Locked {
-        /// The key file.
-        path: PathBuf,
-    },
-    /// The unlock key does not decrypt the keys.
-    #[error(transparent)]
-    Unlock(#[from] UnlockError),
-    /// The node has left its cluster, and the operator has not allowed a new membership.
-    #[error(
-        "this node has left its cluster or was removed, and its keys and state were erased: \
-         to create or join a cluster, delete {} and start the agent again",
-        marker.display()
-    )]
-    Left {
-        /// The file that records this.
-        marker: PathBuf,
-    },
-    /// The state file exists, but the identity file is missing.
-    #[error(
-        "{} holds a node's state, but {IDENTITY} is missing: restore it, \
-         or start with an empty directory",
-        dir.display()
-    )]
-    LostIdentity {
-        /// The data directory.
-        dir: PathBuf,
-    },
-}
 
 /// How long to wait for an exiting agent to release the lock. A killed process keeps its locks
 /// until its last thread ends, slightly after its pid appears dead.
@@ -242,7 +156,7 @@ impl DataDir {
             });
         }
 
-        let Some(text) = self.read_if_exists(IDENTITY)? else {
+        let Some(text) = self.read_text(IDENTITY)? else {
             if self.state_path().exists() {
                 return Err(DataDirError::LostIdentity {
                     dir: self.path.clone(),
@@ -287,80 +201,8 @@ impl DataDir {
         self.write_private(IDENTITY, text.as_bytes())
     }
 
-    /// Returns whether the directory holds an identity whose keys are encrypted.
-    pub fn is_locked(&self) -> Result<bool, DataDirError> {
-        Ok(self.is_member() && self.read_key_file()?.is_locked())
-    }
-
-    /// Checks that `key` decrypts the node's keys, and uses it from now on. Changes no file.
-    pub fn unlock(&self, key: UnlockKey) -> Result<(), DataDirError> {
-        self.read_key_file()?.open(Some(&key))?;
-        self.keys().unlock_key = Some(key);
-        Ok(())
-    }
-
-    /// Returns the key with which the node's keys are encrypted.
-    pub fn unlock_key(&self) -> Option<UnlockKey> {
-        self.keys().unlock_key.clone()
-    }
-
-    /// Sets the key that encrypts the node's keys, or turns the encryption off. Rewrites the
-    /// identity that was loaded or saved last. After a crash, either the previous key or `key` is
-    /// valid. After an error, call this again.
-    pub fn set_unlock_key(&self, key: Option<UnlockKey>) -> Result<(), DataDirError> {
-        let mut keys = self.keys();
-        keys.unlock_key = key;
-
-        match &keys.identity {
-            Some(identity) => self.write_key_file(identity, keys.unlock_key.as_ref()),
-            None => Ok(()),
-        }
-    }
-
     fn keys(&self) -> MutexGuard<'_, Keys> {
         self.keys.lock()
-    }
-
-    fn read_key_file(&self) -> Result<KeyFile, DataDirError> {
-        let Some(bytes) = self.read_private(NODE_KEYS)? else {
-            return Err(DataDirError::Missing {
-                path: self.path.join(NODE_KEYS),
-            });
-        };
-
-        codec::decode(&bytes, MAX_FILE_BYTES as usize)
-            .map_err(|error| self.corrupt(NODE_KEYS, error.to_string()))
-    }
-
-    fn write_key_file(
-        &self,
-        identity: &Identity,
-        key: Option<&UnlockKey>,
-    ) -> Result<(), DataDirError> {
-        let plaintext = codec::encode(identity);
-
-        // Skip an unchanged file, so that an agent can restart on a full disk.
-        if let Ok(existing) = self.read_key_file()
-            && existing.holds(&plaintext, key)
-        {
-            return Ok(());
-        }
-
-        let file = KeyFile::new(plaintext, key)
-            .map_err(|error| self.io(NODE_KEYS, io::Error::other(error)))?;
-
-        // Open the previous file while it still has a name, to erase its keys after the rename.
-        let replaced = OpenOptions::new()
-            .write(true)
-            .open(self.path.join(NODE_KEYS));
-        self.write_private(NODE_KEYS, &codec::encode(&file))?;
-        if let Ok(replaced) = replaced
-            && let Err(error) = overwrite_unlinked(replaced)
-        {
-            tracing::warn!(%error, "cannot overwrite the previous content of {NODE_KEYS}");
-        }
-
-        Ok(())
     }
 
     /// Removes the identity, the state and related files, `identity.json` first. If this is
@@ -487,7 +329,7 @@ impl DataDir {
         serde_json::from_value(value).map_err(|e| self.corrupt(IDENTITY, e.to_string()))
     }
 
-    fn read_if_exists(&self, name: &str) -> Result<Option<String>, DataDirError> {
+    fn read_text(&self, name: &str) -> Result<Option<String>, DataDirError> {
         let Some(bytes) = self.read_private(name)? else {
             return Ok(None);
         };
@@ -532,148 +374,13 @@ fn stated_version(path: &Path) -> Option<u64> {
     value.get("version")?.as_u64()
 }
 
-/// Fills a file that has no name anymore with zeros, so that its freed blocks do not keep keys. A
-/// copy-on-write file system or an SSD may keep them anyway.
-fn overwrite_unlinked(mut file: File) -> io::Result<()> {
-    let metadata = file.metadata()?;
-    if metadata.nlink() > 0 {
-        return Ok(());
-    }
-
-    io::copy(&mut io::repeat(0).take(metadata.len()), &mut file)?;
-    file.sync_data()
-}
-
-/// Creates an empty file with mode 0600. Replaces any existing file, such as the remains of an
-/// interrupted write.
-pub fn create_private_file(path: &Path) -> io::Result<File> {
-    remove_if_exists(path)?;
-
-    OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path)
-}
-
-fn remove_if_exists(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        result => result,
-    }
-}
-
-/// Makes renames and creations in this directory durable.
-pub fn sync_dir(path: &Path) -> io::Result<()> {
-    File::open(path)?.sync_all()
-}
-
-/// Creates the directory with mode 0700, or restricts the mode of an existing one.
-fn create_private_dir(path: &Path) -> Result<(), DataDirError> {
-    let result = match fs::metadata(path) {
-        Ok(metadata) if metadata.is_dir() => restrict_mode(path, metadata.permissions()),
-        Ok(_) => Err(ErrorKind::NotADirectory.into()),
-        Err(error) if error.kind() == ErrorKind::NotFound => create_dir_durably(path),
-        Err(error) => Err(error),
-    };
-
-    result.map_err(|error| DataDirError::Io {
-        path: path.to_owned(),
-        error,
-    })
-}
-
-/// Sets the mode 0700, but only if the directory is empty or was used by an agent. The files are
-/// private in any case.
-fn restrict_mode(dir: &Path, current: Permissions) -> io::Result<()> {
-    let is_dedicated = dir.join(LOCK).exists() || is_empty(dir)?;
-    let is_open_to_others = current.mode() & 0o077 != 0;
-
-    if is_dedicated && is_open_to_others {
-        fs::set_permissions(dir, Permissions::from_mode(0o700))?;
-    }
-    Ok(())
-}
-
-fn create_dir_durably(path: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-
-    if let Some(parent) = path.parent()
-        && !parent.as_os_str().is_empty()
-    {
-        sync_dir(parent)?;
-    }
-    Ok(())
-}
-
-fn is_empty(dir: &Path) -> io::Result<bool> {
-    Ok(fs::read_dir(dir)?.next().is_none())
-}
-
-/// The directory lock. It is released explicitly on drop, because a child process shares the file
-/// descriptor between fork and exec, and would keep it locked.
-#[derive(Debug)]
-struct Lock(File);
-
-impl Drop for Lock {
-    fn drop(&mut self) {
-        // If this fails, the kernel releases the lock when the file is closed.
-        let _ = flock(&self.0, FlockOperation::Unlock);
-    }
-}
-
-/// Locks the directory without waiting, and records this process's id in the lock file.
-fn take_lock(dir: &Path) -> Result<Lock, DataDirError> {
-    let path = dir.join(LOCK);
-    let io_error = |error| DataDirError::Io {
-        path: path.clone(),
-        error,
-    };
-
-    let mut file = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .mode(0o600)
-        .open(&path)
-        .map_err(io_error)?;
-
-    match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => {}
-        Err(Errno::WOULDBLOCK) => {
-            return Err(DataDirError::InUse {
-                dir: dir.to_owned(),
-                pid: read_pid(&file),
-            });
-        }
-        Err(error) => return Err(io_error(error.into())),
-    }
-
-    // The pid is used only in error messages. The lock itself is the `flock`.
-    if let Err(error) = write_pid(&mut file) {
-        tracing::warn!(%error, "cannot write the pid to {}", path.display());
-    }
-
-    Ok(Lock(file))
-}
-
-fn read_pid(lock_file: &File) -> Option<u32> {
-    let mut text = String::new();
-    lock_file.take(32).read_to_string(&mut text).ok()?;
-    text.trim().parse().ok()
-}
-
-fn write_pid(lock_file: &mut File) -> io::Result<()> {
-    lock_file.set_len(0)?;
-    writeln!(lock_file, "{}", std::process::id())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use peer_crypto::{UnlockError, UnlockKey};
     use peer_io_util::clock::wall;
+    use std::fs::Permissions;
+    use std::os::unix::fs::PermissionsExt;
 
     fn mode(path: &Path) -> u32 {
         fs::metadata(path).unwrap().permissions().mode() & 0o777
