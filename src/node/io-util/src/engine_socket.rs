@@ -36,7 +36,7 @@ pub fn check(path: &Path) -> io::Result<()> {
     // Reading `/proc` can be slow, so it works on a copy and does not block other clients.
     let before = sockets().get(path).cloned().unwrap_or_default();
     let mut socket = before.clone();
-    let is_stopped = socket.is_engine_stopped(path, Path::new("/proc"));
+    let is_stopped = socket.detect_stopped_engine(path, Path::new("/proc"));
 
     // An unchanged copy must not overwrite the result of a concurrent check.
     if socket != before {
@@ -61,6 +61,7 @@ struct FileId {
     changed_nanos: i64,
 }
 
+/// The cached findings about one of the engine's socket paths.
 #[derive(Clone, Default, PartialEq, Eq)]
 struct Socket {
     file: Option<FileId>,
@@ -73,9 +74,9 @@ struct Socket {
 }
 
 impl Socket {
-    /// Checks the socket at `path`, and caches the findings in `self`. `procfs` is the directory
-    /// `/proc`.
-    fn is_engine_stopped(&mut self, path: &Path, procfs: &Path) -> bool {
+    /// Examines the socket at `path`, and caches the findings in `self`. Returns true if the engine
+    /// has stopped. `procfs` is the directory `/proc`.
+    fn detect_stopped_engine(&mut self, path: &Path, procfs: &Path) -> bool {
         // The connection reports a missing socket.
         let Ok(metadata) = fs::metadata(path) else {
             return false;
@@ -199,10 +200,10 @@ mod tests {
         }
 
         /// Checks the socket as if [`SEARCH_INTERVAL`] had passed.
-        fn is_engine_stopped(&mut self) -> bool {
+        fn observe(&mut self) -> bool {
             self.socket.missed_at = None;
             let path = self.root.join("docker.sock");
-            self.socket.is_engine_stopped(&path, &self.root)
+            self.socket.detect_stopped_engine(&path, &self.root)
         }
     }
 
@@ -216,25 +217,25 @@ mod tests {
     fn activated_engine_counts_as_stopped_only_after_it_has_run() {
         let mut machine = Machine::new("activated-engine");
         machine.start("1", "systemd");
-        assert!(!machine.is_engine_stopped());
+        assert!(!machine.detect_stopped_engine());
 
         machine.start("20", "dockerd");
-        assert!(!machine.is_engine_stopped());
+        assert!(!machine.detect_stopped_engine());
 
         machine.stop("20");
-        assert!(machine.is_engine_stopped());
+        assert!(machine.detect_stopped_engine());
 
         machine.start("30", "dockerd");
-        assert!(!machine.is_engine_stopped());
+        assert!(!machine.detect_stopped_engine());
     }
 
     #[test]
     fn engine_without_socket_activation_never_counts_as_stopped() {
         let mut machine = Machine::new("plain-engine");
         machine.start("20", "dockerd");
-        assert!(!machine.is_engine_stopped());
+        assert!(!machine.detect_stopped_engine());
 
         machine.stop("20");
-        assert!(!machine.is_engine_stopped());
+        assert!(!machine.detect_stopped_engine());
     }
 }
