@@ -4,16 +4,16 @@
 //! without waiting for the loop. Task-local values carry the client and its options from an HTTP
 //! handler to [`AgentHandle::request`].
 
+mod client;
+
+use client::take_client_options;
 use parking_lot::Mutex;
 use peer_core::Core;
-use peer_core::io::{Fingerprint, Reply, Request, RequestError, RequestOptions, Ticket};
+use peer_core::io::{Reply, Request, RequestError, RequestOptions, Ticket};
 use peer_core::work::WorkKind;
 use peer_identity::random;
 use peer_io_util::problems::ProblemReporter;
-use peer_model::audit::Actor;
-use peer_model::ids::NodeId;
 use std::any::Any;
-use std::cell::Cell;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -21,60 +21,15 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Span;
 
+pub use client::{
+    ACTOR, ClientOptions, RELAY, client_options, current_actor, relaying_worker,
+    set_client_options, with_client_options,
+};
+
 /// Limits the queries whose results have not been received yet. The loop has its own thread, so it
 /// could otherwise copy the cluster's state for every client before the first handler has run.
 /// Those handlers would then all be queued ahead of the data plane.
 const MAX_CONCURRENT_QUERIES: usize = 4;
-
-tokio::task_local! {
-    /// The client whose HTTP request the current task handles. [`AgentHandle::request`] passes it
-    /// to the audit log. A spawned task does not inherit it.
-    pub static ACTOR: Actor;
-
-    /// The worker through which the current request was relayed.
-    pub static RELAY: Option<NodeId>;
-
-    /// The options for the next command of the current task, which takes them.
-    static CLIENT_OPTIONS: Cell<ClientOptions>;
-}
-
-/// How a client wants the command of its HTTP request to be sent.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct ClientOptions {
-    /// The client's id for the command.
-    pub ticket: Option<Ticket>,
-    /// Identifies the HTTP request, if its route has one command.
-    pub fingerprint: Option<Fingerprint>,
-    /// True if the command is stored for later if there is no quorum.
-    pub queue: bool,
-}
-
-/// Runs `handler`, whose first command gets `options`.
-pub async fn with_client_options<T>(options: ClientOptions, handler: impl Future<Output = T>) -> T {
-    CLIENT_OPTIONS.scope(Cell::new(options), handler).await
-}
-
-/// Returns the client's options, or the default ones once a command has used them.
-pub fn client_options() -> ClientOptions {
-    CLIENT_OPTIONS.try_with(Cell::get).unwrap_or_default()
-}
-
-/// Replaces the client's options. Does nothing outside of [`with_client_options`].
-pub fn set_client_options(options: ClientOptions) {
-    _ = CLIENT_OPTIONS.try_with(|cell| cell.set(options));
-}
-
-/// Returns the value of [`ACTOR`]. Outside its scope, the actor is the agent itself.
-pub fn current_actor() -> Actor {
-    ACTOR
-        .try_with(Actor::clone)
-        .unwrap_or_else(|_| Actor::agent())
-}
-
-/// Returns the worker that the client of the current request connected to, if it is not this node.
-pub fn relaying_worker() -> Option<NodeId> {
-    RELAY.try_with(|relay| *relay).ok().flatten()
-}
 
 /// A read-only function of the core. It runs inside the agent loop, so it must be fast.
 pub type CoreQuery = Box<dyn FnOnce(&Core) + Send>;
@@ -95,7 +50,8 @@ pub struct AgentHandle {
     condition: Arc<AgentCondition>,
 }
 
-/// The node's role and log index, and problems that the agent loop detects outside the core.
+/// The state that the agent loop shares with other tasks, which read it without waiting for the
+/// loop: the node's role, log index, address and problems, and notifications of new work.
 #[derive(Default)]
 pub struct AgentCondition {
     problems: ProblemReporter,
@@ -117,14 +73,12 @@ impl AgentCondition {
 
     /// Publishes the node's new advertised address.
     pub fn set_changed_address(&self, ip: IpAddr) {
-        let address = &self.changed_address;
-        *address.lock() = Some(ip);
+        *self.changed_address.lock() = Some(ip);
     }
 
     /// Returns the advertised address, if it has changed since the agent started.
     pub fn changed_address(&self) -> Option<IpAddr> {
-        let address = &self.changed_address;
-        *address.lock()
+        *self.changed_address.lock()
     }
 
     /// Publishes whether this node is a worker.
@@ -176,7 +130,7 @@ impl AgentHandle {
         }
     }
 
-    /// Returns the problems that the agent loop reports.
+    /// Returns the state that the agent loop shares with other tasks.
     pub fn condition(&self) -> &Arc<AgentCondition> {
         &self.condition
     }
@@ -193,13 +147,16 @@ impl AgentHandle {
     }
 
     /// Submits a request and waits for the result.
+    ///
+    /// A *command* is a request that changes the cluster. It gets a *ticket*, which identifies it,
+    /// so that a client can repeat it safely if its outcome is unknown.
     pub async fn request(&self, request: Request) -> Reply {
         let mut options = RequestOptions {
             actor: Some(current_actor()),
             ..RequestOptions::default()
         };
         if request.is_command() {
-            let client = CLIENT_OPTIONS.try_with(Cell::take).unwrap_or_default();
+            let client = take_client_options();
             options.ticket = client.ticket.or_else(new_ticket);
             options.fingerprint = client.fingerprint;
             options.queue = client.queue;

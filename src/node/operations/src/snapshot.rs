@@ -1,18 +1,21 @@
 //! A copy of the core's objects. It is taken in a single query, so it is consistent.
 
+mod selection;
+
 use crate::agent_handle::{AgentHandle, relaying_worker};
-use crate::attempts;
 use peer_api_types::{Condition, QueuedRequest};
+use peer_core::Core;
 use peer_core::io::RequestError;
 use peer_core::view::{
     ClusterView, LogStatus, NetworkStatusView, NetworkView, NodeView, ServiceView, TaskView,
     VolumeView,
 };
-use peer_core::{Core, Query};
-use peer_model::ids::{NodeId, ObjectId, TaskId};
-use peer_model::services::Service;
-use peer_model::spec::{Protocol, PublishMode, ServiceSpec};
+use peer_model::ids::{NodeId, ObjectId};
+use peer_model::spec::{Protocol, PublishMode};
+use selection::Matches;
 use std::collections::{BTreeMap, BTreeSet};
+
+pub use selection::{Selection, ServiceFilter};
 
 /// Selects the lists to include in a [`Snapshot`]. The other lists stay empty, which keeps polling
 /// cheap.
@@ -81,60 +84,6 @@ impl SnapshotScope {
         volumes: true,
         conditions: false,
     };
-}
-
-/// Returns whether a service is selected. It runs inside the agent loop, so it must be fast.
-pub type ServiceFilter = Box<dyn Fn(&Service, &ServiceSpec) -> bool + Send>;
-
-/// Narrows the lists of a [`Snapshot`], so that its cost depends on the response and not on the
-/// size of the cluster.
-///
-/// A *reference* is an id, a name or an id prefix. The snapshot contains every object that it can
-/// mean, and the caller resolves any ambiguity.
-///
-/// With any selection but [`Selection::All`], the networks are those that the listed services and
-/// tasks use, and there are no volumes and no conditions.
-pub enum Selection {
-    /// All objects.
-    All,
-    /// The services with these ids, names or id prefixes, and their tasks.
-    Services(Vec<String>),
-    /// The services that pass a filter, and their tasks.
-    FilteredServices(ServiceFilter),
-    /// The nodes with these ids, hostnames or id prefixes, and their tasks.
-    Nodes(Vec<String>),
-    /// The tasks with this id, name or id prefix, and their services.
-    Task(String),
-    /// The tasks that have or had a container with this id prefix, and their services.
-    Container(String),
-    /// These tasks and their services.
-    Tasks(BTreeSet<TaskId>),
-}
-
-impl Selection {
-    /// Selects the service with this id, name or id prefix.
-    pub fn service(reference: impl ToString) -> Self {
-        Self::Services(vec![reference.to_string()])
-    }
-
-    /// Selects the node with this id, hostname or id prefix.
-    pub fn node(reference: &str) -> Self {
-        Self::Nodes(vec![reference.to_owned()])
-    }
-}
-
-/// Returns the tasks that an id, a name or an id prefix can refer to.
-fn find_tasks(query: Query<'_>, reference: &str) -> Vec<TaskView> {
-    // A name ends with the id.
-    let id = reference.rsplit('.').next().unwrap_or(reference);
-    let exact = query.tasks_by_id(id.parse().ok());
-    if !exact.is_empty() {
-        return exact;
-    }
-
-    query.tasks_by_id(
-        query.filter_tasks(|task, status| attempts::has_id_with_prefix(task, status, id)),
-    )
 }
 
 /// This node's view of the cluster at one instant.
@@ -215,36 +164,14 @@ impl Snapshot {
     /// Like [`Snapshot::capture`], but copies only the selected objects.
     pub fn capture_selection(core: &Core, scope: SnapshotScope, selection: Selection) -> Self {
         let query = core.query();
-        let mut service_ids = BTreeSet::new();
-        // `None` selects all nodes.
-        let mut node_ids: Option<BTreeSet<NodeId>> = None;
-        let mut tasks = Vec::new();
-
-        match selection {
-            Selection::All => return Self::capture(core, scope),
-            Selection::Services(references) => {
-                for reference in &references {
-                    service_ids.extend(query.find_services(reference));
-                }
-            }
-            Selection::FilteredServices(filter) => {
-                let matching = query.filter_services(filter);
-                service_ids.extend(matching);
-            }
-            Selection::Nodes(references) => {
-                let matching = references
-                    .iter()
-                    .flat_map(|reference| query.find_nodes(reference));
-                node_ids = Some(matching.collect());
-            }
-            Selection::Task(reference) => tasks = find_tasks(query, &reference),
-            Selection::Container(prefix) => {
-                let ids = query
-                    .filter_tasks(|_, status| attempts::has_container_with_prefix(status, &prefix));
-                tasks = query.tasks_by_id(ids);
-            }
-            Selection::Tasks(ids) => tasks = query.tasks_by_id(ids),
-        }
+        let Some(Matches {
+            mut service_ids,
+            node_ids,
+            mut tasks,
+        }) = Matches::find(query, selection)
+        else {
+            return Self::capture(core, scope);
+        };
 
         // Selected services and nodes include their tasks, and tasks include their services.
         if scope.tasks && tasks.is_empty() {

@@ -1,7 +1,8 @@
 //! Turns a dump into the files of its volumes.
 //!
-//! The restore command runs in a new, empty *instance* of the service, which no client can reach.
-//! That instance is then stopped, and its files take the path of any other archive.
+//! A *dump* is the stored output of a command such as `pg_dump`. The service's restore command
+//! reads it in a new, empty *instance* of the service, which no client can reach. That instance is
+//! then stopped, and its files are restored like the archive of any other backup.
 //!
 //! # Invariants
 //!
@@ -9,15 +10,18 @@
 //! - The instance is a job that needs regular signals from this agent, so the leader stops it if
 //!   this agent is lost.
 
+mod paths;
+mod ready;
+
 use super::command::TaskCommand;
 use super::command_error::CommandError;
-use super::container::{Inspected, TaskContainer};
+use super::container::TaskContainer;
 use crate::backups::BackupContext;
-use crate::engine_proxy::body;
 use crate::volumes::Endpoint;
 use crate::{Selection, Snapshot, SnapshotScope, Upload};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use http_body_util::BodyExt;
+use paths::{check_has_most_data, check_not_empty, image_volumes, volume_path};
 use peer_core::io::{Request, RequestError, RunSignal};
 use peer_core::view::TaskView;
 use peer_model::backups::RepositoryRequest;
@@ -25,9 +29,9 @@ use peer_model::ids::ServiceId;
 use peer_model::spec::{DUMP_VOLUME_LABEL, DumpedVolume};
 use peer_model::tasks::TaskPhase;
 use peer_restic::Download;
+use ready::wait_for_port;
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -42,12 +46,8 @@ const TASK_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// How long the load waits for a listening port if the image exposes one, and otherwise.
 const EXPOSED_PORT_WAIT: Duration = Duration::from_secs(5 * 60);
 const UNKNOWN_PORT_WAIT: Duration = Duration::from_secs(15);
-/// A database opens its port shortly before it accepts connections.
-const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// The exit code of a process that SIGKILL has ended.
 const KILLED: i64 = 137;
-/// The size of a tar archive that has only its top directory.
-const EMPTY_ARCHIVE_BYTES: usize = 3 * 512;
 
 /// The reason why a dump was not loaded.
 #[derive(Debug, thiserror::Error)]
@@ -120,8 +120,8 @@ impl Instance {
         }
     }
 
-    /// Loads `dump`, and returns the archive of each volume by its name. They can be read, one after
-    /// the other, until the instance is removed. `sent` counts the loaded bytes.
+    /// Loads `dump`, and returns the archive of each volume by its name. They can be read, one
+    /// after the other, until the instance is removed. `sent` counts the loaded bytes.
     pub async fn load(
         &self,
         plan: &LoadPlan,
@@ -281,142 +281,6 @@ fn reason_to_give_up(task: Option<&TaskView>, waited: Duration) -> Option<String
     (waited >= TASK_TIMEOUT).then(|| format!("it did not start in time: {message}"))
 }
 
-/// Returns the paths of the container's volumes that only the image declares.
-fn image_volumes<'a>(inspected: &'a Inspected, task: &TaskView) -> Vec<&'a str> {
-    let mut paths = Vec::new();
-    for point in &inspected.mounts {
-        let mut declared = task
-            .spec
-            .iter()
-            .flat_map(|spec| &spec.task.container.mounts);
-        let is_declared =
-            declared.any(|mount| Path::new(&mount.target) == Path::new(&point.destination));
-
-        if point.kind == "volume" && !is_declared {
-            paths.push(point.destination.as_str());
-        }
-    }
-    paths
-}
-
-/// Returns the path of `volume` in the instance. If it has no path, it is the only one of the
-/// volumes `of_image`, which the image declares.
-fn volume_path(
-    volume: &DumpedVolume,
-    inspected: &Inspected,
-    of_image: &[&str],
-) -> Result<String, LoadError> {
-    let mut points = inspected.mounts.iter();
-    match (&volume.path, of_image) {
-        (None, [only]) => Ok((*only).to_owned()),
-        (None, _) => Err(LoadError::NoVolume("a single path of its image".to_owned())),
-        (Some(path), _) if points.any(|point| Path::new(&point.destination) == Path::new(path)) => {
-            Ok(path.clone())
-        }
-        (Some(path), _) => Err(LoadError::NoVolume(path.clone())),
-    }
-}
-
-/// Waits until the instance listens for other containers, or for as long as that is likely.
-///
-/// The usual images initialize their database with a temporary server that accepts only local
-/// clients. It can pass a health check, and it stops in the middle of a load.
-async fn wait_for_port(container: &TaskContainer, inspected: &Inspected) -> Result<(), LoadError> {
-    let mut exposed = inspected.config.exposed_ports.iter().flatten();
-    let max_wait = if exposed.any(|(port, _)| port.ends_with("/tcp")) {
-        EXPOSED_PORT_WAIT
-    } else {
-        UNKNOWN_PORT_WAIT
-    };
-
-    let started = Instant::now();
-    while started.elapsed() < max_wait {
-        let script = "cat /proc/net/tcp /proc/net/tcp6 2>/dev/null || true";
-        if has_public_listener(&TaskCommand::output(container, script).await?) {
-            sleep(SETTLE_TIME).await;
-            break;
-        }
-        sleep(Duration::from_secs(1)).await;
-    }
-    Ok(())
-}
-
-/// Returns true if the kernel's table of TCP sockets has a listener on all addresses.
-fn has_public_listener(table: &str) -> bool {
-    const LISTENING: &str = "0A";
-
-    table.lines().any(|line| {
-        let fields = Vec::from_iter(line.split_whitespace());
-        let [_, local, _, LISTENING, ..] = fields[..] else {
-            return false;
-        };
-
-        // The address in `ADDRESS:PORT` has only zeros if it stands for all addresses.
-        local.trim_start_matches('0').starts_with(':')
-    })
-}
-
-/// Detects a volume at the wrong path, beside which the image's own volume has the data.
-async fn check_has_most_data(
-    container: &TaskContainer,
-    path: &str,
-    of_image: &[&str],
-) -> Result<(), LoadError> {
-    for other in of_image.iter().filter(|other| **other != path) {
-        if kibibytes(container, other).await? > kibibytes(container, path).await? {
-            return Err(LoadError::DataElsewhere {
-                expected: path.to_owned(),
-                found: (*other).to_owned(),
-            });
-        }
-    }
-    Ok(())
-}
-
-/// Returns the size of a directory without the volumes below it, or 0 if the image cannot measure.
-async fn kibibytes(container: &TaskContainer, path: &str) -> Result<u64, CommandError> {
-    // `du -x` would count them too, because all volumes are on one file system.
-    let inspected = container.inspect().await?;
-    let mut size = du(container, path).await?;
-
-    for point in &inspected.mounts {
-        let below = Path::new(&point.destination);
-        if below.starts_with(path) && below != Path::new(path) {
-            size = size.saturating_sub(du(container, &point.destination).await?);
-        }
-    }
-    Ok(size)
-}
-
-async fn du(container: &TaskContainer, path: &str) -> Result<u64, CommandError> {
-    let quoted = path.replace('\'', r"'\''");
-    let script = format!("du -sk '{quoted}' 2>/dev/null || true");
-
-    let output = TaskCommand::output(container, &script).await?;
-    let number = output.split_whitespace().next().unwrap_or_default();
-    Ok(number.parse().unwrap_or(0))
-}
-
-/// Fails unless one of the directories has a file.
-async fn check_not_empty(
-    container: &TaskContainer,
-    paths: &BTreeMap<String, String>,
-) -> Result<(), LoadError> {
-    for path in paths.values() {
-        let archive = container.archive(path).await?;
-
-        // The read fails if the archive is longer than an empty one. A broken archive also passes
-        // this check, but fails again when it is copied.
-        let has_files = body::read(archive, EMPTY_ARCHIVE_BYTES).await.is_err();
-        if has_files {
-            return Ok(());
-        }
-    }
-
-    let paths = Vec::from_iter(paths.values().map(String::as_str));
-    Err(LoadError::Empty(paths.join(" and ")))
-}
-
 /// Returns the archive of a directory. The request is sent when the first part is needed.
 fn lazy_archive(container: TaskContainer, path: String) -> Upload {
     let opening = async move {
@@ -428,6 +292,7 @@ fn lazy_archive(container: TaskContainer, path: String) -> Upload {
 
 #[cfg(test)]
 mod tests {
+    use super::ready::has_public_listener;
     use super::*;
 
     #[test]

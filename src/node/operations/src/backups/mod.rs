@@ -1,4 +1,5 @@
-//! Carries out the operations on repositories that the leader has assigned to this agent.
+//! Runs the backups and checks that the leader has assigned to this agent. A *repository* is the
+//! place where restic stores the backups.
 //!
 //! `operation` runs one of them, and `command` runs a command in a task. Manual and scheduled
 //! backups take the same path. No timer runs while the cluster has no repository.
@@ -72,13 +73,8 @@ async fn follow_assignments(context: &Arc<BackupContext>) -> Result<(), RequestE
             }
             if is_new {
                 let running = Box::pin(run_and_report(context.clone(), assigned, cancel.clone()));
-                task::spawn(
-                    context
-                        .coordinator
-                        .stop
-                        .clone()
-                        .run_until_cancelled_owned(running),
-                );
+                let stop = context.coordinator.stop.clone();
+                task::spawn(stop.run_until_cancelled_owned(running));
             }
             runs.insert(id, cancel);
         }
@@ -90,6 +86,7 @@ async fn follow_assignments(context: &Arc<BackupContext>) -> Result<(), RequestE
     }
 }
 
+/// Runs one operation, and then reports its outcome until the leader has it or no longer needs it.
 async fn run_and_report(
     context: Arc<BackupContext>,
     assigned: AssignedOperation,
@@ -118,10 +115,11 @@ async fn run_and_report(
 /// restic see that their processes are dead.
 async fn remove_own_locks(context: &BackupContext) -> Result<(), RequestError> {
     let agent = &context.agent;
-    for name in agent
+    let names = agent
         .query(|core| core.query().repositories_to_unlock())
-        .await?
-    {
+        .await?;
+
+    for name in names {
         let repository = open_repository(&context.agent, Some(name), String::new()).await?;
         if let Ok(restic) = Restic::new(repository.access).await {
             try_unlock(&restic).await;

@@ -11,35 +11,25 @@
 //!   once, so that it survives a failed copy of the task's other volumes.
 //! - A failure, a timeout or a cancellation skips neither the end of the holds nor the post-command.
 
-use super::command::TaskCommand;
+mod archives;
+mod dumps;
+
 use super::command_error::CommandError;
-use super::container::TaskContainer;
 use super::{open_repository, try_unlock};
 use crate::SnapshotScope;
 use crate::backups::BackupContext;
-use crate::volumes::hold::Holds;
-use crate::volumes::protocol::{ArchiveItem, ArchiveReceiver, Request, unexpected_message};
 use crate::volumes::transfer::{check_not_lost, find_source};
 use crate::volumes::{Endpoint, VolumeError};
-use futures_util::future::select_all;
-use peer_core::io::{RequestError, VolumeChange};
+use peer_core::io::RequestError;
 use peer_core::view::{AssignedOperation, Snapshots};
 use peer_model::backups::{BackupJob, Job, OperationOutcome, Stored, Target};
-use peer_model::limits::{MAX_BACKUP_BYTES, POST_COMMAND_TIMEOUT};
-use peer_model::record::Hlc;
 use peer_model::spec::Consistency;
 use peer_model::units::format_duration;
-use peer_model::volumes::HoldPurpose;
 use peer_restic::{Content, Restic, SnapshotLabels, Upload};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
-
-/// The pause before a post-command is tried again, after its task could not be reached.
-const POST_COMMAND_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long those attempts continue. The repository is blocked in the meantime.
-const POST_COMMAND_RETRY_TIME: Duration = Duration::from_secs(2 * 60);
 
 /// The reason why an operation failed.
 #[derive(Debug, thiserror::Error)]
@@ -89,6 +79,12 @@ struct Batch {
     uploads: Vec<Upload>,
 }
 
+#[derive(Default)]
+struct Batches {
+    dumps: Batch,
+    archives: Batch,
+}
+
 /// A snapshot that restic has confirmed.
 struct Confirmed {
     labels: SnapshotLabels,
@@ -122,9 +118,11 @@ impl<'a> OperationRun<'a> {
     /// Runs the operation to its end. The future must not be dropped while the agent runs.
     pub async fn run(mut self) -> OperationOutcome {
         let result = match &self.assigned.operation.job {
-            Job::PostCommand(job) => self.limit(self.repeat_post_command(job)).await,
+            Job::PostCommand(job) => self.cancellable(self.repeat_post_command(job)).await,
             Job::Backup(job) => self.back_up(job).await,
-            Job::Check { prune, read_data } => self.limit(self.check(*prune, *read_data)).await,
+            Job::Check { prune, read_data } => {
+                self.cancellable(self.check(*prune, *read_data)).await
+            }
         };
 
         // A killed restic leaves its lock, and other machines would have to wait for it to expire.
@@ -141,7 +139,7 @@ impl<'a> OperationRun<'a> {
     }
 
     /// Runs a step that is safe to cancel, until the operation is cancelled or times out.
-    async fn limit<T, E: Into<OperationError>>(
+    async fn cancellable<T, E: Into<OperationError>>(
         &self,
         step: impl Future<Output = Result<T, E>>,
     ) -> Result<T, OperationError> {
@@ -174,21 +172,13 @@ impl<'a> OperationRun<'a> {
 
     async fn back_up(&mut self, job: &BackupJob) -> Result<(), OperationError> {
         let restic = self.restic().await?;
-        let mut sources = self.limit(self.find_sources(job)).await?;
+        let mut sources = self.cancellable(self.find_sources(job)).await?;
 
         // Start all uploads first, so that restic locks the repository before any task is affected.
-        let mut dumps = Batch::default();
-        let mut archives = Batch::default();
-        for labels in self.labels(job).await? {
-            let batch = match labels.consistency {
-                Consistency::Dump => &mut dumps,
-                Consistency::Stop | Consistency::Live => &mut archives,
-            };
-            batch
-                .uploads
-                .push(self.limit(restic.upload(&labels)).await?);
-            batch.labels.push(labels);
-        }
+        let Batches {
+            mut dumps,
+            mut archives,
+        } = self.start_uploads(job, &restic).await?;
 
         // A volume that has only a dump is not read.
         sources.retain(|source| {
@@ -198,9 +188,11 @@ impl<'a> OperationRun<'a> {
 
         // The dump comes first, so that every file that it refers to is in the later copies.
         if matches!(job.targets[..], [Target::Cluster(_)]) {
-            self.limit(self.write_cluster(&mut dumps.uploads)).await?;
+            self.cancellable(self.write_cluster(&mut dumps.uploads))
+                .await?;
         } else if !dumps.uploads.is_empty() {
-            self.limit(self.write_dump(job, &mut dumps.uploads)).await?;
+            self.cancellable(self.write_dump(job, &mut dumps.uploads))
+                .await?;
         }
         let mut confirmed = self.confirm(dumps).await?;
 
@@ -208,54 +200,54 @@ impl<'a> OperationRun<'a> {
             .await?;
         confirmed.extend(self.confirm(archives).await?);
 
-        // A target with both snapshots is recorded with its dump.
+        self.record_snapshots(job, &confirmed);
+        self.clean_up(job, &restic, &confirmed).await;
+        Ok(())
+    }
+
+    /// Starts an upload for each snapshot of the backup.
+    async fn start_uploads(
+        &self,
+        job: &BackupJob,
+        restic: &Restic,
+    ) -> Result<Batches, OperationError> {
+        let mut batches = Batches::default();
+        for labels in self.labels(job).await? {
+            let batch = match labels.consistency {
+                Consistency::Dump => &mut batches.dumps,
+                Consistency::Stop | Consistency::Live => &mut batches.archives,
+            };
+            batch
+                .uploads
+                .push(self.cancellable(restic.upload(&labels)).await?);
+            batch.labels.push(labels);
+        }
+        Ok(batches)
+    }
+
+    /// Adds one snapshot of each target to the outcome. Of a dump and an archive, it is the dump.
+    fn record_snapshots(&mut self, job: &BackupJob, confirmed: &[Confirmed]) {
         for target in &job.targets {
             let mut snapshots = confirmed.iter();
             let first = snapshots.find(|snapshot| snapshot.labels.content == content_of(target));
             let stored = first.map(|snapshot| snapshot.stored.clone());
             self.outcome.snapshots.extend(stored);
         }
-
-        self.clean_up(job, &restic, &confirmed).await;
-        Ok(())
     }
 
     async fn confirm(&self, batch: Batch) -> Result<Vec<Confirmed>, OperationError> {
         let mut confirmed = Vec::new();
         for (labels, upload) in batch.labels.into_iter().zip(batch.uploads) {
-            let stored = self.limit(upload.finish()).await?;
+            let stored = self.cancellable(upload.finish()).await?;
             confirmed.push(Confirmed { labels, stored });
         }
         Ok(confirmed)
     }
 
-    /// Copies the files of `sources`. Beside a dump, they are copied while the task runs.
-    async fn write_archives(
-        &mut self,
-        job: &BackupJob,
-        sources: &[Source<'_>],
-        uploads: &mut [Upload],
-    ) -> Result<(), OperationError> {
-        if job.method.consistency == Consistency::Stop {
-            let mut holds = Holds::new(self.context.coordinator.clone());
-            let written = self.write_stopped(sources, uploads, &mut holds).await;
-            holds.resume().await;
-            return written;
-        }
-
-        let written = self.limit(self.write_live(job, sources, uploads)).await;
-        match self.run_post_command(job).await {
-            Ok(()) => {}
-            Err(error) if error.lacks_task() => self.outcome.needs_post_command = true,
-            Err(error) => self.outcome.cleanup_error = Some(error.to_string()),
-        }
-        written
-    }
-
     /// Applies the retention. A failure does not affect the new snapshots.
     async fn clean_up(&mut self, job: &BackupJob, restic: &Restic, confirmed: &[Confirmed]) {
         match self
-            .limit(self.apply_retention(job, restic, confirmed))
+            .cancellable(self.apply_retention(job, restic, confirmed))
             .await
         {
             Ok(()) => {}
@@ -326,167 +318,6 @@ impl<'a> OperationRun<'a> {
             }));
         }
         Ok(labels)
-    }
-
-    async fn write_cluster(&self, uploads: &mut [Upload]) -> Result<(), OperationError> {
-        let plaintext = peer_cluster_backup::encode(
-            &self
-                .context
-                .agent
-                .query(|core| core.query().backup())
-                .await??,
-        )?;
-        if plaintext.len() > MAX_BACKUP_BYTES {
-            return Err(peer_cluster_backup::BackupError::TooLarge.into());
-        }
-
-        for upload in uploads {
-            upload.write(&plaintext).await?;
-        }
-        Ok(())
-    }
-
-    /// Runs the dump command once, and stores its output for each volume that it stands for.
-    async fn write_dump(
-        &self,
-        job: &BackupJob,
-        uploads: &mut [Upload],
-    ) -> Result<(), OperationError> {
-        let failed = |error| OperationError::Command("dump command", error);
-        let script = job.method.dump_command.as_deref().unwrap_or_default();
-        let container = TaskContainer::of_job(job, self.context)
-            .await
-            .map_err(failed)?;
-        let mut command = TaskCommand::start(&container, script)
-            .await
-            .map_err(failed)?;
-
-        let mut is_blank = true;
-        loop {
-            let failures = uploads.iter_mut().map(|upload| Box::pin(upload.failure()));
-            let part = tokio::select! {
-                part = command.next_output() => part.map_err(failed)?,
-                (error, ..) = select_all(failures) => return Err(error.into()),
-            };
-            let Some(part) = part else { break };
-            is_blank &= part.trim_ascii().is_empty();
-
-            for upload in uploads.iter_mut() {
-                upload.write(&part).await?;
-            }
-        }
-
-        if is_blank {
-            return Err(OperationError::EmptyDump);
-        }
-        Ok(())
-    }
-
-    /// Stops the tasks, and copies all volumes. Fails unless every hold has lasted until the end.
-    async fn write_stopped(
-        &self,
-        sources: &[Source<'_>],
-        uploads: &mut [Upload],
-        holds: &mut Holds,
-    ) -> Result<(), OperationError> {
-        for Source { name, node } in sources {
-            holds
-                .acquire(name, Some(node.node), HoldPurpose::Backup)
-                .await?;
-        }
-        for Source { name, node } in sources {
-            self.limit(holds.wait_stopped(name, node.node, || {}))
-                .await?;
-        }
-
-        for (source, upload) in sources.iter().zip(uploads) {
-            self.limit(self.write_archive(source, holds.version(source.name), upload))
-                .await?;
-        }
-
-        for source in sources {
-            holds.end(source.name, VolumeChange::Resume).await?;
-        }
-        Ok(())
-    }
-
-    async fn write_live(
-        &self,
-        job: &BackupJob,
-        sources: &[Source<'_>],
-        uploads: &mut [Upload],
-    ) -> Result<(), OperationError> {
-        if let Some(script) = &job.method.pre_command {
-            let result = TaskCommand::run(job, script, self.context).await;
-            result.map_err(|error| OperationError::Command("pre-command", error))?;
-        }
-
-        for (source, upload) in sources.iter().zip(uploads) {
-            match self.write_archive(source, None, upload).await {
-                Err(OperationError::Volume(error)) => return Err(OperationError::LiveCopy(error)),
-                result => result?,
-            }
-        }
-        Ok(())
-    }
-
-    async fn write_archive(
-        &self,
-        source: &Source<'_>,
-        hold: Option<Hlc>,
-        upload: &mut Upload,
-    ) -> Result<(), OperationError> {
-        let request = Request::Read {
-            name: source.name.to_owned(),
-            hold,
-        };
-        let mut connection = source
-            .node
-            .send(&*self.context.coordinator.nodes, request)
-            .await?;
-        let mut archive = ArchiveReceiver::new(&mut connection.reader);
-
-        loop {
-            match archive
-                .next()
-                .await
-                .map_err(|error| error.on_node(&source.node.host))?
-            {
-                ArchiveItem::Part(part) => upload.write(&part).await?,
-                ArchiveItem::PreCopied(_) => return Err(unexpected_message().into()),
-                ArchiveItem::End(_) => return Ok(()),
-            }
-        }
-    }
-
-    /// Runs the post-command, if there is one.
-    async fn run_post_command(&self, job: &BackupJob) -> Result<(), OperationError> {
-        let Some(script) = &job.method.post_command else {
-            return Ok(());
-        };
-
-        let running = timeout(
-            POST_COMMAND_TIMEOUT,
-            TaskCommand::run(job, script, self.context),
-        );
-        let result = running
-            .await
-            .unwrap_or(Err(CommandError::TimedOut(POST_COMMAND_TIMEOUT)));
-        result.map_err(|error| OperationError::Command("post-command", error))
-    }
-
-    /// Runs the post-command of an earlier backup. The leader has seen a running task, but that
-    /// task may be about to be replaced.
-    async fn repeat_post_command(&self, job: &BackupJob) -> Result<(), OperationError> {
-        loop {
-            let result = self.run_post_command(job).await;
-
-            let lacks_task = result.as_ref().is_err_and(OperationError::lacks_task);
-            if !lacks_task || self.started.elapsed() >= POST_COMMAND_RETRY_TIME {
-                return result;
-            }
-            sleep(POST_COMMAND_RETRY_DELAY).await;
-        }
     }
 
     async fn apply_retention(

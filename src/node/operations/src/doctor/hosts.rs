@@ -10,12 +10,14 @@
 //! Each step has a time limit and a limit on concurrency, and hosts with the same problem share a
 //! finding. Neither the duration nor the size of the report grows with the number of hosts.
 
+mod addresses;
 mod probe;
 mod redirect_loop;
 #[cfg(test)]
 mod tests;
+mod wording;
 
-use super::cluster::join;
+use addresses::find_problems;
 use futures_util::StreamExt;
 use peer_api_types::{Check, Finding};
 use peer_core::Query;
@@ -28,6 +30,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 use tokio::sync::Semaphore;
+use wording::findings;
 
 /// Maximum number of concurrent lookups or connections.
 const MAX_CONCURRENT: usize = 32;
@@ -35,8 +38,6 @@ const MAX_CONCURRENT: usize = 32;
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of addresses that are checked for one host.
 const MAX_ADDRESSES: usize = 16;
-/// Maximum number of different problems that are listed.
-const MAX_FINDINGS: usize = 16;
 /// The port to which a CA sends its challenges.
 const PUBLIC_HTTP_PORT: u16 = 80;
 /// The port on which a load balancer is expected to end TLS.
@@ -77,6 +78,18 @@ impl Edge {
     }
 }
 
+/// Checks that the hosts resolve, and that their addresses lead to the edge.
+pub(super) async fn check(edge: Edge) -> Vec<Finding> {
+    let lookups = resolve_all(edge.hosts.clone()).await;
+    let (loops, mut problems) = tokio::join!(
+        find_redirect_loops(&edge, &lookups),
+        find_problems(&edge, lookups.clone())
+    );
+
+    problems.extend(loops);
+    findings(problems)
+}
+
 /// Returns the TCP ports that clients of the routes need.
 pub(super) fn used_ports(query: Query<'_>) -> Vec<u16> {
     let modes = query.route_hosts();
@@ -115,64 +128,6 @@ enum Problem {
     Unchecked,
 }
 
-impl Problem {
-    /// Describes the problem as a clause whose subject is the host.
-    fn describe(&self) -> String {
-        match self {
-            Self::RedirectLoop(ip) => {
-                format!("is in a redirect loop behind {ip}, which ends TLS and forwards plain HTTP")
-            }
-            Self::Unresolved => "does not resolve".to_owned(),
-            Self::Elsewhere(ip) => format!("points to {ip}, which is no node's address"),
-            Self::Http(endpoint, fault) => {
-                let ip = endpoint.ip();
-                let port = endpoint.port();
-                format!("points to {ip}, whose port {port} {fault}")
-            }
-            Self::Unchecked => "was not checked within the time limit".to_owned(),
-        }
-    }
-
-    fn fix(&self) -> String {
-        let fix = match self {
-            Self::RedirectLoop(_) => {
-                "name the load balancer's addresses with `peer tls settings --trusted-proxies`, \
-                 and make it send X-Forwarded-Proto; if it cannot, give the route tls=off"
-            }
-            Self::Unresolved => "add A or AAAA records with the public addresses of your nodes",
-            Self::Elsewhere(_) => {
-                "correct the DNS record, unless NAT, a load balancer or a CDN forwards that \
-                 address to the nodes"
-            }
-            Self::Http(_, Fault::Unreachable(_)) => {
-                "correct the DNS record, or open the port in every firewall: the redirect to HTTPS \
-                 needs it, and so does the CA unless a DNS hook covers the host; if a node is only \
-                 unable to reach its own public address, test with `curl` from outside"
-            }
-            Self::Http(_, Fault::NoResponse | Fault::OtherServer { .. }) => {
-                "correct the DNS record, stop the other server, or make it forward \
-                 /.well-known/acme-challenge/ to the nodes"
-            }
-            Self::Unchecked => "check this node's DNS resolver, and run `peer doctor` again",
-        };
-
-        if self.address().is_some_and(|ip| ip.is_ipv6()) {
-            return format!(
-                "{fix}; remove a stray AAAA record, because clients and CAs prefer IPv6"
-            );
-        }
-        fix.to_owned()
-    }
-
-    fn address(&self) -> Option<IpAddr> {
-        match self {
-            Self::Elsewhere(ip) => Some(*ip),
-            Self::Http(endpoint, _) => Some(endpoint.ip()),
-            Self::RedirectLoop(_) | Self::Unresolved | Self::Unchecked => None,
-        }
-    }
-}
-
 /// The addresses of each host, or why there are none.
 type Lookups = BTreeMap<HostName, Result<BTreeSet<IpAddr>, Problem>>;
 
@@ -198,18 +153,6 @@ pub async fn check_dns(
         }
     }
     clauses
-}
-
-/// Checks that the hosts resolve, and that their addresses lead to the edge.
-pub(super) async fn check(edge: Edge) -> Vec<Finding> {
-    let lookups = resolve_all(edge.hosts.clone()).await;
-    let (loops, mut problems) = tokio::join!(
-        find_redirect_loops(&edge, &lookups),
-        find_problems(&edge, lookups.clone())
-    );
-
-    problems.extend(loops);
-    findings(problems)
 }
 
 /// Requests each host through those of its addresses that belong to no node.
@@ -284,132 +227,6 @@ pub(super) async fn run_bounded<F: Future>(jobs: Vec<F>) -> Vec<F::Output> {
 
 /// The hosts that have each problem.
 type Problems = BTreeMap<Problem, BTreeSet<HostName>>;
-
-/// One address of a host.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Target {
-    host: HostName,
-    endpoint: SocketAddr,
-}
-
-async fn find_problems(edge: &Edge, lookups: Lookups) -> Problems {
-    let mut problems = Problems::new();
-    let mut report = |problem: Problem, host: &HostName| {
-        problems.entry(problem).or_default().insert(host.clone());
-    };
-
-    let mut targets = Vec::new();
-    for (host, lookup) in lookups {
-        let addresses = match lookup {
-            Ok(addresses) => addresses,
-            Err(problem) => {
-                report(problem, &host);
-                continue;
-            }
-        };
-
-        for ip in addresses {
-            // Only a challenge can show that another machine forwards to the nodes.
-            if edge.node_addresses.contains(&ip) || edge.thumbprints.contains_key(&host) {
-                targets.push(Target {
-                    host: host.clone(),
-                    endpoint: edge.endpoint(ip),
-                });
-            } else {
-                report(Problem::Elsewhere(ip), &host);
-            }
-        }
-    }
-
-    let results = probe_all(edge, &targets).await;
-    for target in &targets {
-        let fault = match results.get(target) {
-            Some(Ok(())) => continue,
-            Some(Err(fault)) => fault.clone(),
-            None => {
-                report(Problem::Unchecked, &target.host);
-                continue;
-            }
-        };
-
-        let ip = target.endpoint.ip();
-        if !edge.node_addresses.contains(&ip) {
-            report(Problem::Elsewhere(ip), &target.host);
-        }
-        report(Problem::Http(target.endpoint, fault), &target.host);
-    }
-
-    problems
-}
-
-/// Connects to each target, and requests a challenge if the nodes answer those of its host. A
-/// target has no result if the time limit has ended.
-async fn probe_all(edge: &Edge, targets: &[Target]) -> BTreeMap<Target, Result<(), Fault>> {
-    // One connection to each endpoint comes first, so that a blocked port costs only one timeout.
-    let mut endpoints = BTreeSet::new();
-    let mut jobs = Vec::new();
-    for target in targets {
-        let endpoint = target.endpoint;
-        if endpoints.insert(endpoint) {
-            jobs.push(async move { (endpoint, probe::connect(endpoint).await.map(drop)) });
-        }
-    }
-    let connections = BTreeMap::from_iter(run_bounded(jobs).await);
-
-    let mut results = BTreeMap::new();
-    let mut jobs = Vec::new();
-    for target in targets {
-        let target = target.clone();
-        let Some(connection) = connections.get(&target.endpoint) else {
-            continue;
-        };
-
-        if connection.is_ok()
-            && let Some(thumbprint) = edge.thumbprints.get(&target.host).cloned()
-        {
-            jobs.push(async move {
-                let result = probe::challenge(target.endpoint, &target.host, &thumbprint).await;
-                (target, result)
-            });
-        } else {
-            results.insert(target, connection.clone());
-        }
-    }
-
-    results.extend(run_bounded(jobs).await);
-    results
-}
-
-/// Returns a finding for each of the first problems, and one for the hosts of all others.
-fn findings(problems: Problems) -> Vec<Finding> {
-    let mut problems = problems.into_iter();
-
-    let mut findings = Vec::new();
-    for (problem, hosts) in problems.by_ref().take(MAX_FINDINGS) {
-        let text = format!("{} {}", subject(&hosts), problem.describe());
-        findings.push(Finding::warning(Check::Routes, text, problem.fix()));
-    }
-
-    let omitted: BTreeSet<HostName> = problems.flat_map(|(_, hosts)| hosts).collect();
-    if !omitted.is_empty() {
-        findings.push(Finding::warning(
-            Check::Routes,
-            format!("{} has problems that are not listed", subject(&omitted)),
-            "fix the listed problems, and run `peer doctor` again",
-        ));
-    }
-
-    findings
-}
-
-/// Names the hosts as the subject of a verb in the singular.
-fn subject(hosts: &BTreeSet<HostName>) -> String {
-    let names: Vec<String> = hosts.iter().map(HostName::to_string).collect();
-    match names.as_slice() {
-        [name] => name.clone(),
-        _ => format!("each of {}", join(&names)),
-    }
-}
 
 /// Checks that this node could run the DNS hook at `path` if it became the leader.
 pub(super) async fn check_hook(path: &str) -> Option<Finding> {

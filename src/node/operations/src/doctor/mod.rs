@@ -42,6 +42,7 @@ use crate::{Snapshot, SnapshotScope, networks};
 use futures_util::StreamExt;
 use peer_api_types::Diagnosis;
 use peer_core::io::RequestError;
+use peer_core::view::NodeView;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -71,50 +72,13 @@ pub async fn diagnose(
     let snapshot = agent.snapshot(SnapshotScope::STATUS).await?;
     let machine_only = agent.is_worker();
 
-    let probing = async {
-        if machine_only {
-            None
-        } else {
-            Some(networks::check::probe_all(routers, &snapshot).await)
-        }
+    let (reports, findings) = if machine_only {
+        let reports = check_nodes(checks, &snapshot, |node| node.is_self).await;
+        let findings = node_findings_and_conditions(&snapshot, &reports);
+        (reports, findings)
+    } else {
+        check_cluster(checks, routers, volumes, &snapshot).await?
     };
-    let checking_hosts = async {
-        if machine_only {
-            Vec::new()
-        } else {
-            checks.check_hosts().await
-        }
-    };
-    let checking_moves = async {
-        if machine_only {
-            Vec::new()
-        } else {
-            moves::notes(volumes, &snapshot).await
-        }
-    };
-    let (reports, network, host_findings, move_notes) = tokio::join!(
-        check_nodes(checks, &snapshot, machine_only),
-        probing,
-        checking_hosts,
-        checking_moves
-    );
-
-    let mut findings = cluster::node_findings(&snapshot, &reports);
-    findings.extend(snapshot.conditions.iter().cloned().map(Finding::from));
-    findings.extend(host_findings);
-    findings.extend(move_notes);
-    if !machine_only {
-        findings.extend(
-            backups::notes(
-                &snapshot,
-                &agent.query(|core| core.query().repositories()).await?,
-            )
-            .await,
-        );
-    }
-    if let Some(network) = &network {
-        findings.extend(cluster::cluster_findings(&snapshot, &reports, network));
-    }
 
     let (notes, problems): (Vec<_>, Vec<_>) =
         group(findings).into_iter().partition(systems::is_note);
@@ -126,16 +90,50 @@ pub async fn diagnose(
     Ok(Report { diagnosis, notes })
 }
 
-/// Runs the checks on this node if `machine_only` is set, and else on all nodes.
+/// Runs the checks of all nodes, and those of the cluster as a whole.
+async fn check_cluster(
+    checks: &dyn NodeChecks,
+    routers: &dyn Routers,
+    volumes: &Coordinator,
+    snapshot: &Snapshot,
+) -> Result<(cluster::Reports, Vec<Finding>), RequestError> {
+    let (reports, network, host_findings, move_notes) = tokio::join!(
+        check_nodes(checks, snapshot, |_| true),
+        networks::check::probe_all(routers, snapshot),
+        checks.check_hosts(),
+        moves::notes(volumes, snapshot)
+    );
+
+    let mut findings = node_findings_and_conditions(snapshot, &reports);
+    findings.extend(host_findings);
+    findings.extend(move_notes);
+
+    let repositories = volumes
+        .agent
+        .query(|core| core.query().repositories())
+        .await?;
+    findings.extend(backups::notes(snapshot, &repositories).await);
+    findings.extend(cluster::cluster_findings(snapshot, &reports, &network));
+    Ok((reports, findings))
+}
+
+fn node_findings_and_conditions(snapshot: &Snapshot, reports: &cluster::Reports) -> Vec<Finding> {
+    let mut findings = cluster::node_findings(snapshot, reports);
+    findings.extend(snapshot.conditions.iter().cloned().map(Finding::from));
+    findings
+}
+
+/// Runs the checks of each node for which `is_target` returns true.
 async fn check_nodes(
     checks: &dyn NodeChecks,
     snapshot: &Snapshot,
-    machine_only: bool,
+    is_target: fn(&NodeView) -> bool,
 ) -> cluster::Reports {
     let mut targets = Vec::new();
     for node in &snapshot.nodes {
-        let is_target = node.is_self || !machine_only;
-        if is_target && let Some(description) = &node.description {
+        if is_target(node)
+            && let Some(description) = &node.description
+        {
             targets.push((node.id, description.addr));
         }
     }

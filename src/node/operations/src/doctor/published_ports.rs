@@ -1,8 +1,9 @@
 //! Check that the machine's firewall admits clients to the ports of the edge, and to the published
 //! ports.
 //!
-//! A port that the kernel forwards obeys only ufw and firewalld. With another firewall, it is
-//! checked only for its local replicas, whose connections the agent proxies.
+//! A port that the kernel forwards obeys only a *managed* firewall: ufw or firewalld. With another
+//! one, it is checked only for its local replicas, whose connections the agent proxies. The *edge*
+//! is the HTTP proxy for routes.
 
 use super::firewall;
 use peer_api_types::{Check, Finding, ForwardingPath};
@@ -34,7 +35,6 @@ pub async fn check(mesh: &MeshView, edge_ports: &[u16], publish_on: IpAddr) -> V
 }
 
 fn closed_ports(firewall: &Firewall, mesh: &MeshView, edge_ports: &[u16]) -> Vec<Finding> {
-    let is_managed = firewall.is_managed();
     let mut findings = Vec::new();
 
     for number in edge_ports {
@@ -42,14 +42,7 @@ fn closed_ports(firewall: &Firewall, mesh: &MeshView, edge_ports: &[u16]) -> Vec
     }
 
     for view in &mesh.ports {
-        let mut finding = None;
-        if is_proxied(view) || (is_managed && is_forwarded(view)) {
-            finding = check_port(firewall, port_of(view), view.last_port);
-        }
-        if finding.is_none() && is_proxied_for_own_replica(view) {
-            finding = check_port_for_replicas(firewall, view);
-        }
-        findings.extend(finding);
+        findings.extend(check_ingress_port(firewall, view));
 
         // The evaluation of thousands of ports would exceed the time limit of the checks.
         if findings.len() > MAX_REPORTED_PORTS {
@@ -57,7 +50,7 @@ fn closed_ports(firewall: &Firewall, mesh: &MeshView, edge_ports: &[u16]) -> Vec
         }
     }
 
-    if is_managed {
+    if firewall.is_managed() {
         for &(protocol, number) in &mesh.host_mode_ports {
             let protocol = protocol.as_str();
             let port = Port { protocol, number };
@@ -66,6 +59,19 @@ fn closed_ports(firewall: &Firewall, mesh: &MeshView, edge_ports: &[u16]) -> Vec
     }
 
     findings
+}
+
+/// Checks a port of the routing mesh for clients, and then for the replicas on this node.
+fn check_ingress_port(firewall: &Firewall, view: &PortView) -> Option<Finding> {
+    let filters_clients = is_proxied(view) || (firewall.is_managed() && is_forwarded(view));
+    if filters_clients && let Some(closed) = check_port(firewall, port_of(view), view.last_port) {
+        return Some(closed);
+    }
+
+    if is_proxied_for_own_replica(view) {
+        return check_port_for_replicas(firewall, view);
+    }
+    None
 }
 
 /// Returns the first findings for closed ports, and one more finding if some are omitted.

@@ -5,17 +5,16 @@
 //!
 //! The server may be a worker, so the client limits and cleans everything that it receives.
 
+mod local;
+
 use super::node_report::{NodeReport, clean_text};
-use super::{Machine, cluster, hosts, systems, targets};
-use crate::SnapshotScope;
+use super::{Machine, hosts, systems};
 use crate::agent_handle::AgentHandle;
 use futures_util::future::BoxFuture;
-use peer_api_types::{Check, Condition, ConditionKind, Finding, Severity, Subject};
-use peer_core::io::{BarrierKind, Request};
+use peer_api_types::{Check, ConditionKind, Finding, Severity};
 use peer_io_util::clock::wall;
 use peer_mesh::DataPlane;
 use peer_model::ids::NodeId;
-use peer_model::networks::NetworkSupport;
 use peer_transport::stream::{Client, FrameLimits, Protocol, Server, StreamKind};
 use peer_transport::{Net, RecvStream, SendStream};
 use serde::{Deserialize, Serialize};
@@ -120,96 +119,6 @@ impl DoctorService {
         let _ = timeout(CHECK_TIMEOUT, Box::pin(serving)).await;
     }
 
-    /// Runs the checks of this node. Returns `None` if the agent has stopped.
-    async fn check_locally(&self) -> Option<Vec<Finding>> {
-        let _permit = self.running.acquire().await.ok()?;
-
-        let snapshot = self
-            .agent
-            .snapshot(SnapshotScope::NODE_CONDITIONS)
-            .await
-            .ok()?;
-        let this_node = Subject::node(snapshot.hostname(self.node));
-        let mut conditions = snapshot.conditions.clone();
-        conditions.retain(|condition| condition.subject == this_node);
-
-        let reading_ports = self.agent.query(|core| hosts::used_ports(core.query()));
-        let edge_ports = reading_ports.await.ok()?;
-
-        let reading_targets = self.agent.query(|core| core.query().local_route_targets());
-        let route_targets = reading_targets.await.ok()?;
-
-        let (mut findings, closed_ports, wrong_targets) = tokio::join!(
-            self.machine.check(),
-            self.machine
-                .check_published_ports(self.mesh.as_ref(), &edge_ports, self.publish_on),
-            targets::check(route_targets)
-        );
-        findings.extend(closed_ports);
-        findings.extend(wrong_targets);
-        findings.extend(self.check_dns_hook().await);
-        findings.retain(|finding| !conditions.iter().any(|known| repeats(finding, known)));
-
-        // The agent selects its features only at its start, so it can lack one that works now.
-        let has_kernel_finding = findings
-            .iter()
-            .any(|finding| finding.check == Check::Kernel);
-        if let NetworkSupport::Unavailable(reason) = &snapshot.network_status.support
-            && self.machine.uses_network()
-            && !has_kernel_finding
-        {
-            findings.push(Finding::warning(
-                Check::Kernel,
-                format!(
-                    "the agent started without the cluster network: {reason}; the ports that it \
-                     proxies therefore refuse connections while it restarts"
-                ),
-                "remove the cause, and then run `systemctl restart peer`",
-            ));
-        }
-
-        // Include this node's conditions, because it cannot replicate them if its disk fails.
-        for condition in conditions {
-            findings.push(Finding {
-                nodes: Vec::new(),
-                ..Finding::from(condition)
-            });
-        }
-
-        if let Some(finding) = cluster::lagging_log(&snapshot)
-            && !self.catches_up().await
-        {
-            findings.push(finding);
-        }
-
-        Some(clean(findings))
-    }
-
-    /// Checks the DNS hook if one is set. Only a full node can become the leader, which runs it.
-    async fn check_dns_hook(&self) -> Option<Finding> {
-        if self.agent.is_worker() {
-            return None;
-        }
-
-        let reading = self.agent.query(|core| core.query().acme().dns_hook);
-        let path = reading.await.ok()??;
-        hosts::check_hook(&path).await
-    }
-
-    /// Returns whether this node catches up with the leader's log in time. A busy node gets several
-    /// attempts.
-    async fn catches_up(&self) -> bool {
-        const ATTEMPTS: usize = 3;
-
-        for _ in 0..ATTEMPTS {
-            let barrier = Request::Barrier(BarrierKind::Read);
-            if self.agent.request(barrier).await.is_ok() {
-                return true;
-            }
-        }
-        false
-    }
-
     /// Makes another node check itself.
     async fn request(&self, node: NodeId, addr: SocketAddr) -> Option<NodeReport> {
         let reading_clock = async {
@@ -232,17 +141,6 @@ impl DoctorService {
             clock_offset_ms,
             findings: clean(serde_json::from_str(&json).ok()?),
         })
-    }
-}
-
-/// Returns true if a check of the machine has found what a condition already reports.
-fn repeats(finding: &Finding, condition: &Condition) -> bool {
-    match condition.kind {
-        ConditionKind::EngineUnreachable => finding.check == Check::Engine,
-        ConditionKind::DiskPressure | ConditionKind::DataDiskLow => {
-            finding.check == Check::Disk && finding.severity == condition.severity
-        }
-        _ => false,
     }
 }
 

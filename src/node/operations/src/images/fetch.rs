@@ -5,17 +5,22 @@
 //!
 //! A worker is not trusted. Its archive is verified against the record of a pushed image, or else
 //! against a full node's description of the image.
+//!
+//! A *pushed* image has a record with its id, which is the digest of its config.
 
-use super::protocol::{Peer, Request, Response, max_archive_bytes, receive_archive};
+mod read;
+mod sources;
+
+use super::protocol::{Peer, Request, Response};
 use super::{ImageService, available_peers};
 use futures_util::future::{BoxFuture, join_all};
-use futures_util::{StreamExt, TryStreamExt};
 use peer_engine::DockerEngine;
-use peer_engine::images::{BaseImage, ImageDetails, ImageError, PeerImages, ReportProgress};
+use peer_engine::images::{ImageDetails, ImageError, PeerImages, ReportProgress};
 use peer_model::ids::NodeId;
 use peer_model::images::ImageRef;
 use peer_model::images::pushed::ImageVersion;
-use peer_model::units::format_size;
+use read::ReadOutcome;
+use sources::{Source, is_same_image, prefer_full_nodes, recorded_details, select_sources};
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
@@ -74,93 +79,6 @@ impl ImageService {
     }
 }
 
-/// A node that has the image, and the trusted description against which its archive is verified.
-#[derive(Debug)]
-struct Source {
-    peer: Peer,
-    expected: ImageDetails,
-}
-
-/// Selects the usable sources among the nodes that have reported the image, full nodes first.
-///
-/// A pushed image has the id in its record. For a registry's digest, only a full node's report
-/// counts, and only for this `platform`, because a digest can stand for several platforms. A full
-/// node that reports no id is trusted with its archive instead.
-fn select_sources(
-    reports: Vec<(Peer, ImageDetails)>,
-    pushed: Option<ImageDetails>,
-    (os, arch): &(String, String),
-) -> Vec<Source> {
-    let is_trusted = |peer: &Peer, details: &ImageDetails| {
-        peer.is_full && details.os == *os && details.arch == *arch
-    };
-
-    // The description against which the archive of an untrusted node can be verified.
-    let trusted_report = reports
-        .iter()
-        .find(|(peer, details)| is_trusted(peer, details) && details.id.is_some());
-    let reference = pushed
-        .as_ref()
-        .or(trusted_report.map(|(_, details)| details));
-
-    let mut sources = Vec::new();
-    for (peer, details) in &reports {
-        let expected = if pushed.is_none() && is_trusted(peer, details) {
-            Some(details)
-        } else {
-            reference.filter(|reference| may_be_same_image(details, reference))
-        };
-
-        if let Some(expected) = expected {
-            sources.push(Source {
-                peer: peer.clone(),
-                expected: expected.clone(),
-            });
-        }
-    }
-
-    sources.sort_by_key(|source| !source.peer.is_full);
-    sources
-}
-
-/// Returns whether a node's report is consistent with the image that is expected.
-fn may_be_same_image(reported: &ImageDetails, expected: &ImageDetails) -> bool {
-    reported.arch == expected.arch && (reported.id.is_none() || reported.id == expected.id)
-}
-
-/// Returns whether two descriptions are certainly of one image. Without an id, a rebuilt image of
-/// equal size has the same description.
-fn is_same_image(first: &ImageDetails, second: &ImageDetails) -> bool {
-    first.id.is_some() && first == second
-}
-
-/// Returns the description of a pushed image that its record gives.
-fn recorded_details(version: ImageVersion) -> ImageDetails {
-    ImageDetails {
-        id: Some(version.id),
-        size: version.size,
-        os: version.os,
-        arch: version.arch,
-    }
-}
-
-/// Moves the first `count` full nodes to the front. Keeps the order otherwise.
-fn prefer_full_nodes(peers: Vec<Peer>, count: usize) -> Vec<Peer> {
-    let mut preferred = Vec::new();
-    let mut others = Vec::new();
-
-    for peer in peers {
-        if peer.is_full && preferred.len() < count {
-            preferred.push(peer);
-        } else {
-            others.push(peer);
-        }
-    }
-
-    preferred.append(&mut others);
-    preferred
-}
-
 /// The responses to one round of [`Request::Find`].
 #[derive(Default)]
 struct SearchResult {
@@ -168,14 +86,6 @@ struct SearchResult {
     reports: Vec<(Peer, ImageDetails)>,
     /// Whether a node has refused the request for a reason that may pass.
     should_retry: bool,
-}
-
-/// The result of a request for an image's archive that has not failed.
-enum ReadOutcome {
-    /// This node's engine has the image now.
-    Loaded,
-    /// The source is at its limit of requests or of transfers.
-    SourceBusy,
 }
 
 /// The parameters of one fetch.
@@ -336,86 +246,6 @@ impl Fetch<'_> {
             selected
         });
         candidates.await.unwrap_or_default()
-    }
-
-    /// Loads the image from a source.
-    async fn read_from(&self, source: &Source) -> Result<ReadOutcome, ImageError> {
-        let request = Request::Layers(self.image.to_owned());
-        let layers = match source.peer.request(&self.service.net, &request).await? {
-            (Response::Layers(layers), _) => layers,
-            (Response::Busy, _) => return Ok(ReadOutcome::SourceBusy),
-            (other, _) => return Err(other.into_error()),
-        };
-
-        if let Some(base) = self.engine.find_base(self.image, &layers).await {
-            match self.read_layers(source, Some(&base)).await {
-                // All layers would not help a source that is gone or too slow.
-                result @ (Ok(_) | Err(ImageError::Transfer(_))) => return result,
-                Err(error) => tracing::info!(
-                    image = self.image,
-                    %error,
-                    "cannot load only the missing layers; fetching all layers"
-                ),
-            }
-        }
-
-        self.read_layers(source, None).await
-    }
-
-    /// Loads the layers that `base` lacks.
-    async fn read_layers(
-        &self,
-        Source { peer, expected }: &Source,
-        base: Option<&BaseImage>,
-    ) -> Result<ReadOutcome, ImageError> {
-        let request = Request::Read {
-            image: self.image.to_owned(),
-            known_layers: base.map_or(0, |base| base.known_layers),
-        };
-        let stream = match peer.request(&self.service.net, &request).await? {
-            (Response::Ready, client) => client.stream,
-            (Response::Busy, _) => return Ok(ReadOutcome::SourceBusy),
-            (other, _) => return Err(other.into_error()),
-        };
-
-        let started = Instant::now();
-        let size = expected.size;
-        let mut received = 0;
-        self.report_progress(peer, received, size);
-
-        let archive = receive_archive(stream, size).inspect_ok(|part| {
-            received += part.len() as u64;
-            self.report_progress(peer, received, size);
-        });
-        self.engine
-            .load_image(
-                self.image,
-                expected.id.as_deref(),
-                archive.boxed(),
-                max_archive_bytes(size),
-                base,
-            )
-            .await?;
-
-        tracing::info!(
-            image = self.image,
-            from = peer.host,
-            took_ms = started.elapsed().as_millis(),
-            "fetched an image"
-        );
-        Ok(ReadOutcome::Loaded)
-    }
-
-    /// Reports that `received` of `size` bytes have arrived from `peer`.
-    fn report_progress(&self, peer: &Peer, received: u64, size: u64) {
-        // Steps of 10% limit the number of status records.
-        let percent = (received * 10 / size.max(1)).min(10) * 10;
-
-        (self.progress)(format!(
-            "fetching the image from {}: {percent}% of {}",
-            peer.host,
-            format_size(size)
-        ));
     }
 }
 

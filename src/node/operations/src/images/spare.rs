@@ -119,11 +119,11 @@ async fn hold(
     disk_pressure: impl Future<Output = ()>,
 ) -> Result<(), HoldError> {
     if spare.has_disk_pressure {
-        let is_present = engine.holds_image(&spare.image).await?;
+        let is_present = engine.has_image_or_copy(&spare.image).await?;
         return is_present.then_some(()).ok_or(HoldError::DiskPressure);
     }
 
-    let download = engine.hold_image(&spare.image, spare.auth.clone());
+    let download = engine.ensure_spare_image(&spare.image, spare.auth.clone());
     tokio::select! {
         result = timeout(PULL_TIMEOUT, download) => {
             result.map_err(|_| HoldError::TimedOut)??;

@@ -1,8 +1,7 @@
 //! Reads task logs from the local engine, one container (attempt) after another.
 
-use super::{LINE_QUEUE_CAPACITY, LogItem, LogRequest, LogStream, merge};
+use super::{LINE_QUEUE_CAPACITY, LogItem, LogRequest, LogStream, merge, now_ns};
 use peer_engine::{AnyEngine, Engine};
-use peer_io_util::clock::wall;
 use peer_io_util::task;
 use peer_model::engine::{ContainerOwner, ContainerState, ObservedContainer, OpError};
 use peer_model::ids::TaskId;
@@ -95,9 +94,7 @@ async fn read_task_logs(
     mut list_receiver: watch::Receiver<ContainerList>,
     out: mpsc::Sender<LogItem>,
 ) {
-    let mut finished = BTreeSet::new();
-    // Containers whose log stream failed, with the time of the failure.
-    let mut interrupted: BTreeMap<String, u64> = BTreeMap::new();
+    let mut progress = ReadProgress::default();
 
     loop {
         tokio::select! {
@@ -119,41 +116,57 @@ async fn read_task_logs(
             }
         };
 
-        for container in unread_containers(&containers, task, &finished) {
-            // Continue after the failure, so that no line is sent twice.
-            let resumed = interrupted
-                .remove(&container.name)
-                .map(|failed_at| LogRequest {
-                    since_ns: failed_at.max(request.since_ns),
-                    tail: None,
-                    ..request.clone()
-                });
-            let request = resumed.as_ref().unwrap_or(&request);
+        for container in unread_containers(&containers, task, &progress.finished) {
+            let request = progress.resume(&container.name, &request);
+            let result = engine
+                .container_logs(owner, &container, &request, &out)
+                .await;
 
-            let Err(error) = engine
-                .container_logs(owner, &container, request, &out)
-                .await
-            else {
-                finished.insert(container.name);
-                continue;
-            };
-
-            let reason = format!(
-                "cannot read the log of container {}: {error}",
-                container.name
-            );
-            let _ = out.send(LogItem::Error { task, reason }).await;
-
-            // The engine would refuse the next request too. Any other failure may pass.
-            if matches!(error, OpError::Refused(_)) {
-                finished.insert(container.name);
-            } else {
-                interrupted.insert(container.name, wall().0.saturating_mul(1_000_000));
+            if let Err(error) = &result {
+                let reason = format!(
+                    "cannot read the log of container {}: {error}",
+                    container.name
+                );
+                let _ = out.send(LogItem::Error { task, reason }).await;
             }
+            progress.record(container.name, &result);
         }
 
         // `tail` does not apply to containers that start later.
         request.tail = None;
+    }
+}
+
+/// How far the logs of one task's containers have been read. The keys are container names.
+#[derive(Default)]
+struct ReadProgress {
+    finished: BTreeSet<String>,
+    /// The containers whose log stream failed, with the time of the failure in nanoseconds.
+    interrupted: BTreeMap<String, u64>,
+}
+
+impl ReadProgress {
+    /// Begins a read of `container`, and returns its request. After a failure, it continues from
+    /// that time, so that no line is sent twice.
+    fn resume(&mut self, container: &str, request: &LogRequest) -> LogRequest {
+        let mut request = request.clone();
+        if let Some(failed_at) = self.interrupted.remove(container) {
+            request.since_ns = failed_at.max(request.since_ns);
+            request.tail = None;
+        }
+        request
+    }
+
+    fn record(&mut self, container: String, result: &Result<(), OpError>) {
+        match result {
+            // After a refusal, the engine would refuse the next request too.
+            Ok(()) | Err(OpError::Refused(_)) => {
+                self.finished.insert(container);
+            }
+            Err(_) => {
+                self.interrupted.insert(container, now_ns());
+            }
+        }
     }
 }
 

@@ -110,6 +110,7 @@ pub async fn merge(
             return;
         }
 
+        // The oldest item is known only once each source has an item or is idle.
         let has_item = sources.iter().any(|source| source.head.is_some());
         if has_item && !sources.iter().any(Source::is_awaited) {
             if let Some(item) = take_oldest(&mut sources)
@@ -120,15 +121,7 @@ pub async fn merge(
             continue;
         }
 
-        let awaits_first_item = sources
-            .iter()
-            .any(|source| source.is_awaited() && !source.has_produced);
-        let wait = if awaits_first_item {
-            FIRST_ITEM_TIMEOUT
-        } else {
-            IDLE_TIMEOUT
-        };
-
+        let wait = max_wait(&sources);
         tokio::select! {
             () = out.closed() => return,
             stream = new_streams.recv(), if accepts_new_streams => match stream {
@@ -138,6 +131,18 @@ pub async fn merge(
             () = wait_for_any(&mut sources) => {}
             () = tokio::time::sleep(wait), if has_item => stop_waiting(&mut sources),
         }
+    }
+}
+
+/// Returns how long the merge waits for the sources that have no item.
+fn max_wait(sources: &[Source]) -> Duration {
+    let awaits_first_item = sources
+        .iter()
+        .any(|source| source.is_awaited() && !source.has_produced);
+    if awaits_first_item {
+        FIRST_ITEM_TIMEOUT
+    } else {
+        IDLE_TIMEOUT
     }
 }
 

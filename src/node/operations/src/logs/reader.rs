@@ -2,15 +2,18 @@
 //!
 //! In follow mode, it adds new tasks and retries the nodes that have failed.
 
+mod node_state;
+
 use super::{LogItem, LogLine, LogRequest, LogSource, LogStream, merge};
 use crate::agent_handle::AgentHandle;
 use crate::{OperationError, Selection, Snapshot, SnapshotScope};
+use node_state::{NodeStreamState, hold_while_open};
 use peer_core::view::{NodeView, TaskView};
 use peer_io_util::task;
 use peer_model::ids::{NodeId, PublicId, ServiceId, TaskId};
 use peer_model::nodes::Liveness;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -94,49 +97,6 @@ struct NodeRequest {
     is_retry: bool,
 }
 
-/// The state of the log streams from one node.
-#[derive(Default)]
-struct NodeStreamState {
-    /// Timestamp of the latest line, in nanoseconds. 0 before the first line.
-    last_line_ns: u64,
-    /// The last error reported to the client.
-    last_error: String,
-    /// When to retry after a failure.
-    retry_at: Option<Instant>,
-    /// Has strong references while a stream from this node is open.
-    open: Weak<()>,
-}
-
-impl NodeStreamState {
-    /// Returns whether the retry delay after a failure has passed, and all streams have ended.
-    fn is_retry_due(&self) -> bool {
-        self.retry_at.is_some_and(|at| at <= Instant::now()) && self.open.strong_count() == 0
-    }
-
-    /// Changes a repeated request so that it returns every line that the client has missed.
-    fn resume(&self, request: &mut LogRequest, started_ns: u64) {
-        let since_ns = if self.last_line_ns > 0 {
-            self.last_line_ns + 1
-        } else if request.tail == Some(0) {
-            // The client requested only the lines that are written after its request.
-            started_ns
-        } else {
-            // The client has yet to receive the past lines.
-            return;
-        };
-
-        request.since_ns = request.since_ns.max(since_ns);
-        request.tail = None;
-    }
-
-    /// Returns a reference that a new stream holds for as long as it is open.
-    fn mark_open(&mut self) -> Arc<()> {
-        let open = self.open.upgrade().unwrap_or_default();
-        self.open = Arc::downgrade(&open);
-        open
-    }
-}
-
 impl LogReader {
     /// Creates a reader that sends `request` to each node of `target`.
     pub fn new(
@@ -180,8 +140,7 @@ impl LogReader {
         // waits for this task to read.
         let (new_streams, new_stream_receiver) = mpsc::unbounded_channel();
         let (out, mut items) = mpsc::channel(QUEUE_CAPACITY);
-        let is_initial = true;
-        let initial_streams = self.open_streams(&snapshot, is_initial);
+        let initial_streams = self.open_streams(&snapshot, self.request.tail);
         drop(snapshot);
         task::spawn(merge(initial_streams, new_stream_receiver, out));
 
@@ -246,13 +205,13 @@ impl LogReader {
             return None;
         }
 
-        let is_initial = false;
-        Some(self.open_streams(&snapshot, is_initial))
+        // `tail` applies only to lines from before the request, so new tasks have none.
+        Some(self.open_streams(&snapshot, None))
     }
 
     /// Opens streams for the tasks that were not requested yet, and retries failed nodes that are
-    /// alive. `is_initial` is true for the tasks that existed when the client's request arrived.
-    fn open_streams(&mut self, snapshot: &Snapshot, is_initial: bool) -> Vec<LogStream> {
+    /// alive. `tail` limits the past lines of the new tasks.
+    fn open_streams(&mut self, snapshot: &Snapshot, tail: Option<u64>) -> Vec<LogStream> {
         let mut streams = Vec::new();
 
         for (node, node_request) in self.collect_requests(snapshot) {
@@ -265,9 +224,8 @@ impl LogReader {
             if is_retry {
                 state.retry_at = None;
                 state.resume(&mut request, self.started_ns);
-            } else if !is_initial {
-                // `tail` applies only to lines from before the request.
-                request.tail = None;
+            } else {
+                request.tail = tail;
             }
 
             let open = state.mark_open();
@@ -361,28 +319,6 @@ impl LogReader {
 
         Some(origin)
     }
-}
-
-/// Forwards `stream` and holds `open` until the stream ends.
-fn hold_while_open(mut stream: LogStream, open: Arc<()>) -> LogStream {
-    let (out, forwarded) = mpsc::channel(QUEUE_CAPACITY);
-
-    task::spawn(async move {
-        let _open = open;
-        loop {
-            let item = tokio::select! {
-                item = stream.recv() => item,
-                () = out.closed() => return,
-            };
-            let Some(item) = item else { return };
-
-            if out.send(item).await.is_err() {
-                return;
-            }
-        }
-    });
-
-    forwarded
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! A restore in which some snapshots are dumps.
 //!
-//! All dumps are [loaded](crate::backups::load) first. Only then does the transfer begin,
-//! so a failed load leaves the volumes, their tasks and their alerts as they were.
+//! A *dump* is the output of a command such as `pg_dump`. To [load](crate::backups::load) it is to
+//! turn it into files, in a temporary *instance* of its service. All dumps are loaded before the
+//! transfer begins, so a failed load leaves the volumes, their tasks and their alerts as they were.
 
 use crate::backups::BackupContext;
 use crate::backups::load::{Instance, LoadError, LoadPlan};
@@ -100,7 +101,8 @@ impl DumpRestore {
         Ok(restore)
     }
 
-    /// The size of a dump stands in for that of its files. The destination checks again as it writes.
+    /// Selects and checks the destination. The size of a dump stands in for that of its files, and
+    /// the destination checks its space again as it writes.
     async fn plan_transfer(&self, context: &BackupContext) -> Result<super::Transfer, VolumeError> {
         let cluster = context.agent.snapshot(SnapshotScope::ALL).await?;
         let parts = self.parts.iter();
@@ -126,28 +128,28 @@ impl DumpRestore {
                 instance.remove().await;
             }
 
-            let last = result.unwrap_or_else(|error| {
-                let volume = self.parts[0].destination.clone();
-                tracing::warn!(
-                    volume,
-                    %error,
-                    "restore of a dump failed"
-                );
-                let progress = VolumeProgress {
-                    stage: TransferStage::Failed,
-                    volume,
-                    ..VolumeProgress::default()
-                };
-                TransferReport {
-                    progress,
-                    error: Some(error),
-                }
-            });
+            let last = result.unwrap_or_else(|error| self.report_failure(error));
             // The client may be gone.
             let _ = reports.send_timeout(last, IDLE_TIMEOUT).await;
         });
 
         receiver
+    }
+
+    /// Logs `error`, and returns the last report for it.
+    fn report_failure(&self, error: OperationError) -> TransferReport {
+        let volume = self.parts[0].destination.clone();
+        tracing::warn!(volume, %error, "restore of a dump failed");
+
+        let progress = VolumeProgress {
+            stage: TransferStage::Failed,
+            volume,
+            ..VolumeProgress::default()
+        };
+        TransferReport {
+            progress,
+            error: Some(error),
+        }
     }
 
     /// Loads the dumps, transfers all volumes, and returns the last report.
@@ -287,6 +289,7 @@ fn load_plan(part: &Part, scope: Option<DumpScope>) -> Result<LoadPlan, Operatio
 
 /// Fails if the service would start on loaded files in one volume, and on old ones in another.
 fn check_is_complete(dump: &Part, plan: &LoadPlan, parts: &[Part]) -> Result<(), OperationError> {
+    // A restore under another name does not affect the service.
     let is_trial = dump.destination != dump.source();
     let names = Vec::from_iter(plan.volumes.iter().map(|volume| volume.name.as_str()));
     let is_restored = |name: &&str| parts.iter().any(|part| part.source() == *name);

@@ -1,5 +1,6 @@
 //! Tests of the checks of hosts, against servers on loopback.
 
+use super::wording::MAX_FINDINGS;
 use super::*;
 use std::net::Ipv4Addr;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
