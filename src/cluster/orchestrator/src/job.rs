@@ -57,6 +57,31 @@ impl JobSlotState {
     }
 }
 
+/// The slots that one run of a job must complete.
+enum RunSlots {
+    /// The slots of a replicated job. They are numbered from 0, as in Swarm. The docker CLI's
+    /// progress display depends on this.
+    Numbered { total: u32 },
+    /// The slots of a global job, a hook or a one-off command.
+    Listed(BTreeSet<Slot>),
+}
+
+impl RunSlots {
+    fn contains(&self, slot: Slot) -> bool {
+        match self {
+            Self::Numbered { total } => matches!(slot, Slot::Replica(number) if number < *total),
+            Self::Listed(slots) => slots.contains(&slot),
+        }
+    }
+
+    fn all(&self) -> Vec<Slot> {
+        match self {
+            Self::Numbered { total } => (0..*total).map(Slot::Replica).collect(),
+            Self::Listed(slots) => slots.iter().copied().collect(),
+        }
+    }
+}
+
 impl ServiceReconciler<'_> {
     /// Reconciles the slots of a job: stops the tasks that must not continue, and starts tasks for
     /// the slots that have not completed.
@@ -240,22 +265,14 @@ impl ServiceReconciler<'_> {
     /// Updates [`Mark::JobOpen`] and [`Mark::JobBusy`].
     fn mark_job_slots(&mut self, spec: &ServiceSpec, soft_state: &SoftState) {
         let states = self.job_slot_states(soft_state);
-
-        // A replicated job has the numbered slots below `total`. Any other job has `other_slots`.
-        let (total, other_slots) = match spec.mode {
-            // A hook or a one-off command has a single slot.
-            _ if self.service.owner.is_some() => (0, BTreeSet::from([ONE_OFF_SLOT])),
-            Mode::ReplicatedJob { total, .. } => (total, BTreeSet::new()),
-            // As in Swarm, a global job also runs on nodes that join or return later.
-            _ => (0, self.node_slots(spec)),
-        };
+        let run_slots = self.slots_of_run(spec);
 
         // A reconciliation of all slots rebuilds the marks. A slot that has never had a task is not
-        // loaded, so all slots start as open, and the loop below corrects the loaded ones. Slots
-        // are numbered from 0, as in Swarm. The docker CLI's progress display depends on this.
+        // loaded, so all slots start as open, and the loop below corrects the loaded ones.
         if self.has_all_slots {
-            let all_slots = (0..total).map(Slot::Replica).chain(other_slots.clone());
-            let open = all_slots
+            let open = run_slots
+                .all()
+                .into_iter()
                 .filter(|slot| !self.ended_before_restore(*slot))
                 .collect();
             self.index.replace(Mark::JobOpen, open);
@@ -263,15 +280,27 @@ impl ServiceReconciler<'_> {
 
         for slot in self.tasks.slots() {
             let state = states.get(&slot);
-            let is_numbered = matches!(slot, Slot::Replica(number) if number < total);
-            let is_in_run = is_numbered || other_slots.contains(&slot);
-            let is_open = is_in_run
+            let is_open = run_slots.contains(slot)
                 && !self.ended_before_restore(slot)
                 && state.is_none_or(JobSlotState::needs_task);
             let is_busy = state.is_some_and(JobSlotState::is_busy);
 
             self.index.set(Mark::JobOpen, slot, is_open);
             self.index.set(Mark::JobBusy, slot, is_busy);
+        }
+    }
+
+    /// Returns the slots that the current run must complete.
+    fn slots_of_run(&self, spec: &ServiceSpec) -> RunSlots {
+        // A hook or a one-off command has a single slot.
+        if self.service.owner.is_some() {
+            return RunSlots::Listed(BTreeSet::from([ONE_OFF_SLOT]));
+        }
+
+        match spec.mode {
+            Mode::ReplicatedJob { total, .. } => RunSlots::Numbered { total },
+            // As in Swarm, a global job also runs on nodes that join or return later.
+            _ => RunSlots::Listed(self.node_slots(spec)),
         }
     }
 

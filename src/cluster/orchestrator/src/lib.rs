@@ -13,6 +13,8 @@
 //! | `pre_start` | Holds a rollout back until its pre-start hook has succeeded |
 //! | `slots` | Selects the slots that a service should have, and groups their tasks by role |
 //! | `placement` | Assigns tasks to nodes |
+//! | `slot_revisions` | Which revision each slot should run |
+//! | `observed_state` | Queries about the state of tasks and nodes |
 //! | `task_overlay` | Collects the changes of tasks |
 //! | `rollout_status` | Starts, pauses and completes an update |
 //! | `rollback` | Requests the automatic rollback of a failed update, and starts its rollout |
@@ -84,6 +86,7 @@ mod fencing;
 mod input;
 mod job;
 mod nested_directories;
+mod observed_state;
 mod one_shot;
 mod orchestrator;
 mod placement;
@@ -100,6 +103,7 @@ mod route_targets;
 mod runs;
 mod served_ports;
 mod slot_index;
+mod slot_revisions;
 mod slots;
 mod soft_state;
 mod task_overlay;
@@ -120,19 +124,17 @@ pub use orchestrator::Orchestrator;
 pub use provisional::provisional_tasks;
 pub use rebalance::{RebalanceError, plan_rebalance};
 pub use replacement_rules::moves_at_shutdown;
-pub use rollback::RollbackRequest;
+pub use rollback::{RollbackFailure, RollbackRequest};
 
 use peer_model::ids::{NodeId, ServiceId, TaskId};
-use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::jobs::{JobRuns, PreStartState, Run};
-use peer_model::nodes::{Availability, Liveness};
 use peer_model::record::RevisionId;
 use peer_model::services::Service;
 use peer_model::services::progress::Progress;
 use peer_model::services::rebalance::{Moves, Rebalance};
 use peer_model::services::rollout::{Rollout, RolloutState};
-use peer_model::spec::{ServiceSpec, UpdateConfig};
-use peer_model::tasks::{DesiredState, Slot, Task, TaskPhase};
+use peer_model::spec::ServiceSpec;
+use peer_model::tasks::{DesiredState, Slot, Task};
 use peer_model::time::{MonoTime, Now};
 use peer_model::volumes::VolumeBinding;
 use peer_scheduler::{NodeInfo, Scheduler};
@@ -142,7 +144,6 @@ use soft_state::SoftState;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 use task_overlay::TaskOverlay;
 use volumes::VolumeTable;
@@ -338,6 +339,7 @@ impl<'a> ServiceReconciler<'a> {
         if self.awaits_rollback(soft_state) {
             return Ok(());
         }
+        self.take_rollback_result(soft_state);
 
         self.index_failures();
         let initial_state = self.rollout_state();
@@ -356,33 +358,13 @@ impl<'a> ServiceReconciler<'a> {
         } else if spec.mode.is_job() {
             self.reconcile_job(spec, soft_state, new_id);
         } else {
-            self.settle_canary_tasks();
-            self.update_desired_slots(spec)?;
-            self.begin_rollout(spec, soft_state);
-            self.require_all_slots_if_rollout_changed(initial_state)?;
-
-            // These steps can pause the rollout, request its rollback, or end a canary release.
-            let has_canary = had_canary || self.active_canary().is_some();
-            self.follow_pre_start(spec);
-            self.advance_canary(spec, soft_state);
-            self.count_failures(soft_state);
-            if let Some(request) = self.rollback_request.take() {
+            let rollback =
+                self.reconcile_long_running(spec, had_canary, initial_state, soft_state, new_id)?;
+            if let Some(request) = rollback {
                 soft_state.await_rollback(&request);
                 plan.changes.push(Change::RollBack(request));
                 return Ok(());
             }
-            self.require_all_slots_if_rollout_changed(initial_state)?;
-
-            // A canary release has its own slots. Recompute them before stopping any task.
-            if has_canary {
-                self.update_desired_slots(spec)?;
-            }
-
-            self.stop_undesired_slots(spec);
-            self.reconcile_slots(spec, soft_state, new_id);
-            self.bind_volumes();
-            self.release_canary_slots(soft_state);
-            self.finish_rollout(spec, soft_state);
         }
 
         self.reap(soft_state);
@@ -392,6 +374,46 @@ impl<'a> ServiceReconciler<'a> {
         plan.progress.extend(self.judge(spec, soft_state));
         self.emit(plan);
         Ok(())
+    }
+
+    /// Advances the rollout of a service that is not a job, and then reconciles its slots. Returns
+    /// early with a request if the rollout must be rolled back.
+    ///
+    /// `had_canary` and `initial_state` describe the rollout at the start of this reconciliation.
+    fn reconcile_long_running(
+        &mut self,
+        spec: &ServiceSpec,
+        had_canary: bool,
+        initial_state: Option<RolloutState>,
+        soft_state: &mut SoftState,
+        new_id: &mut dyn FnMut() -> TaskId,
+    ) -> Result<Option<RollbackRequest>, NeedsAllSlots> {
+        self.settle_canary_tasks();
+        self.update_desired_slots(spec)?;
+        self.begin_rollout(spec, soft_state);
+        self.require_all_slots_if_rollout_changed(initial_state)?;
+
+        // These steps can pause the rollout, request its rollback, or end a canary release.
+        let has_canary = had_canary || self.active_canary().is_some();
+        self.follow_pre_start(spec);
+        self.advance_canary(spec, soft_state);
+        self.count_failures(soft_state);
+        if let Some(request) = self.rollback_request.take() {
+            return Ok(Some(request));
+        }
+        self.require_all_slots_if_rollout_changed(initial_state)?;
+
+        // A canary release has its own slots. Recompute them before stopping any task.
+        if has_canary {
+            self.update_desired_slots(spec)?;
+        }
+
+        self.stop_undesired_slots(spec);
+        self.reconcile_slots(spec, soft_state, new_id);
+        self.bind_volumes();
+        self.release_canary_slots(soft_state);
+        self.finish_rollout(spec, soft_state);
+        Ok(None)
     }
 
     /// Fails if the rollout has left `initial_state` and some slots are not loaded. The state of
@@ -438,85 +460,6 @@ impl<'a> ServiceReconciler<'a> {
         self.reservations.scheduler()
     }
 
-    // ---- Rollout and revisions
-
-    fn rollout_state(&self) -> Option<RolloutState> {
-        self.rollout.as_ref().map(|rollout| rollout.state)
-    }
-
-    /// Returns whether an update or a rollback is in progress, and is not paused.
-    fn is_rollout_active(&self) -> bool {
-        self.rollout_state().is_some_and(RolloutState::is_active)
-    }
-
-    fn is_rollout_paused(&self) -> bool {
-        self.rollout_state().is_some_and(RolloutState::is_paused)
-    }
-
-    /// Returns the revision that all slots should run in the end.
-    fn target_revision(&self) -> RevisionId {
-        match self.active_run {
-            Some(run) => run.revision,
-            None => self.service.current,
-        }
-    }
-
-    /// Returns the revision that a slot should run now. It differs from the target revision only in
-    /// the stable slots of a canary release, and for a [`Self::kept_revision`] after a rollback.
-    fn slot_revision(&self, slot: Slot) -> RevisionId {
-        if !self.is_rollout_paused()
-            && let Some(kept) = self.kept_revision(slot)
-        {
-            return kept;
-        }
-
-        stable_revision_of_slot(self.rollout.as_ref(), slot)
-            .unwrap_or_else(|| self.target_revision())
-    }
-
-    /// Returns the spec of [`Self::slot_revision`]. `target` is the spec of the target revision.
-    fn slot_spec<'s>(&'s self, slot: Slot, target: &'s ServiceSpec) -> &'s ServiceSpec {
-        stable_revision_of_slot(self.rollout.as_ref(), slot)
-            .and_then(|stable| self.specs.get(&stable))
-            .map_or(target, Arc::as_ref)
-    }
-
-    /// Returns the revision for a slot's newly created tasks.
-    ///
-    /// While a rollout is paused or waits for its hook, this is the revision from before the
-    /// rollout. A bad release therefore does not spread when nodes fail, as it does in Swarm.
-    fn revision_for_new_tasks(&self, slot: Slot) -> RevisionId {
-        if let Some(kept) = self.kept_revision(slot) {
-            return kept;
-        }
-        if let Some(earlier) = self.revision_before_pre_start() {
-            return earlier;
-        }
-
-        let mut pinned = None;
-        if self.is_rollout_paused() && !is_injected(Bug::PausedUpdateUsesNewRevision) {
-            pinned = self.rollout.as_ref().and_then(|rollout| rollout.from);
-        }
-        if is_injected(Bug::StableSlotGetsCanary) && self.active_canary().is_some() {
-            pinned = pinned.or(Some(self.target_revision()));
-        }
-
-        match pinned {
-            Some(revision) if self.specs.contains_key(&revision) => revision,
-            _ => self.slot_revision(slot),
-        }
-    }
-
-    /// Returns the spec's rollback config during and after a rollback, and otherwise its update
-    /// config.
-    fn update_config(&self, spec: &ServiceSpec) -> UpdateConfig {
-        if self.rollout_state().is_some_and(RolloutState::is_rollback) {
-            spec.rollback
-        } else {
-            spec.update
-        }
-    }
-
     // ---- Timers
 
     /// Reconciles `slot` again at this time. Without a slot, reconciles the whole service. Does
@@ -539,181 +482,6 @@ impl<'a> ServiceReconciler<'a> {
 
         self.wake_at(slot, since + timeout);
         self.now.mono.since(since) >= timeout
-    }
-
-    // ---- Queries about tasks and nodes
-
-    fn phase(&self, id: TaskId) -> TaskPhase {
-        self.tasks
-            .status(id)
-            .map_or(TaskPhase::Pending, |s| s.phase)
-    }
-
-    /// Returns whether the task's current attempt has ended. Its node may still start another.
-    fn is_terminal(&self, id: TaskId) -> bool {
-        self.phase(id) >= TaskPhase::Complete
-    }
-
-    /// Returns whether the task's current attempt has failed or was rejected.
-    fn is_failing(&self, id: TaskId) -> bool {
-        self.phase(id) >= TaskPhase::Failed
-    }
-
-    /// Returns whether any attempt of the task has failed, even if a later one is running.
-    fn has_ever_failed(&self, id: TaskId) -> bool {
-        self.tasks
-            .status(id)
-            .is_some_and(|status| status.ever_failed())
-    }
-
-    /// Returns whether the task has ended, and its restart policy allows no further attempt.
-    fn will_not_restart(&self, id: TaskId) -> bool {
-        self.tasks
-            .status(id)
-            .is_some_and(|status| status.will_not_restart)
-    }
-
-    /// Returns whether the task has exited successfully, as its spec allows. A periodic task stays
-    /// completed during its next run.
-    fn has_completed(&self, task: &Task) -> bool {
-        let spec = self.specs.get(&task.revision);
-        let status = self.tasks.status(task.id);
-
-        status.is_some_and(|status| status.is_last_exit_clean())
-            && spec.is_some_and(|spec| spec.may_complete())
-    }
-
-    /// Returns whether the restart policy forbids another task in the slot of `task`. The task then
-    /// keeps its slot, even if its node is lost. Only an update replaces it.
-    fn must_not_run_again(&self, task: &Task) -> bool {
-        if self.needs_replacement(task, self.revision_for_new_tasks(task.slot)) {
-            return false;
-        }
-
-        // A previous leader may have started a task that is only prepared according to its record.
-        if self.is_granted(task) && self.never_restarts(task.revision) {
-            return true;
-        }
-
-        let status = self.tasks.status(task.id);
-        self.specs
-            .get(&task.revision)
-            .is_some_and(|spec| task.is_on_last_attempt(status, &spec.task.restart, self.now.wall))
-    }
-
-    /// Returns whether the restart policy forbids a planned move of a long-running task. A move is
-    /// no restart after a failure, so a limit on such restarts does not prevent it.
-    fn must_not_move(&self, task: &Task) -> bool {
-        self.never_restarts(task.revision) && self.must_not_run_again(task)
-    }
-
-    fn never_restarts(&self, revision: RevisionId) -> bool {
-        let spec = self.specs.get(&revision);
-        spec.is_some_and(|spec| spec.task.restart.never_restarts())
-    }
-
-    /// Returns whether the task has ended and will not run again. Until then, it keeps its
-    /// reservation.
-    fn is_finished(&self, task: &Task) -> bool {
-        task.is_finished(self.tasks.status(task.id))
-    }
-
-    /// Returns whether the task is reported as running and its node is not down or removed. The
-    /// task of a rollout must also listen on the targets of its routes, and on the ports that its
-    /// predecessor served.
-    fn is_serving(&self, task: &Task) -> bool {
-        if self.awaits_route_target(task) || self.awaits_lost_port(task) {
-            return false;
-        }
-
-        let status = self.tasks.status(task.id);
-        let is_running = status
-            .is_some_and(|status| status.phase == TaskPhase::Running && !status.has_lost_process);
-        is_running && task.node.is_some_and(|node| !self.is_down(node))
-    }
-
-    /// Returns whether a live task of the slot is serving.
-    fn is_slot_serving(&self, slot: Slot) -> bool {
-        self.tasks
-            .live_in_slot(slot)
-            .any(|task| self.is_serving(task))
-    }
-
-    fn is_on_lost_node(&self, task: &Task, soft_state: &SoftState) -> bool {
-        task.node.is_some_and(|node| self.is_lost(node, soft_state))
-    }
-
-    /// Returns whether the slot belongs to one node, which accepts no new tasks. A node that is
-    /// suspect or away does not count, because it is ready or down again within seconds.
-    fn is_slot_of_unusable_node(&self, slot: Slot) -> bool {
-        let Slot::Node(node) = slot else { return false };
-        let Some(node) = self.nodes.get(&node) else {
-            return false;
-        };
-
-        let is_in_doubt = matches!(node.liveness, Liveness::Suspect | Liveness::Away);
-        !accepts_new_tasks(node) && !is_in_doubt
-    }
-
-    fn is_drained(&self, node: NodeId) -> bool {
-        self.nodes
-            .get(&node)
-            .is_some_and(|info| info.spec.availability == Availability::Drain)
-    }
-
-    fn is_removed(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|info| info.spec.removed)
-    }
-
-    /// Returns whether the node is down or was removed from the cluster.
-    fn is_down(&self, node: NodeId) -> bool {
-        self.nodes
-            .get(&node)
-            .is_some_and(|info| info.spec.removed || info.liveness == Liveness::Down)
-    }
-
-    /// Returns whether the node is down or its engine is lost, so that it cannot start or stop
-    /// tasks.
-    fn is_lost(&self, node: NodeId, soft_state: &SoftState) -> bool {
-        self.is_down(node) || soft_state.is_engine_lost(node, self.now.mono)
-    }
-
-    /// Returns the time until which an at-most-once task may still be running, even if it was shut
-    /// down or its node is lost.
-    fn may_run_until(&self, task: &Task, soft_state: &SoftState) -> Option<MonoTime> {
-        let spec = self.specs.get(&task.revision)?;
-        soft_state.permits.may_run_until(task, spec, self.now.mono)
-    }
-
-    /// Returns whether a task of `revision` may start in `slot`. For an at-most-once service, every
-    /// task of the slot other than `except` must have stopped. If not, sets a timer.
-    fn can_start_in_slot(
-        &mut self,
-        slot: Slot,
-        except: Option<TaskId>,
-        revision: RevisionId,
-        soft_state: &SoftState,
-    ) -> bool {
-        let is_at_most_once = self
-            .specs
-            .get(&revision)
-            .is_some_and(|spec| spec.task.container.stop_after_disconnect.is_some());
-        if !is_at_most_once {
-            return true;
-        }
-
-        let occupied_until = self
-            .tasks
-            .in_slot(slot)
-            .filter(|task| Some(task.id) != except)
-            .filter_map(|task| self.may_run_until(task, soft_state))
-            .max();
-        let Some(occupied_until) = occupied_until else {
-            return true;
-        };
-
-        self.wake_at(slot, occupied_until);
-        false
     }
 
     // ---- Changes of tasks

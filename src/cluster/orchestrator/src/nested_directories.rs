@@ -2,7 +2,9 @@
 //!
 //! `/srv/media` and `/srv/media/films` have one binding each, but they are one set of files. A task
 //! therefore also follows the bindings of the directories above and below its own.
-//! [`crate::volumes`] defines *claim* and *binding*.
+//!
+//! A *claim* is a task's use of a volume or a host directory. A *binding* names the node that has
+//! its data. See [`crate::volumes`].
 
 use super::{ServiceReconciler, TaskFilter};
 use peer_model::ids::NodeId;
@@ -30,15 +32,17 @@ impl ServiceReconciler<'_> {
         }
     }
 
+    /// Returns the bindings of the directories above and below `claim` that a task must follow.
     fn nested_bindings(&self, claim: &VolumeClaim) -> Vec<&VolumeBinding> {
         let (mut above, below): (Vec<_>, Vec<_>) = self
             .all_bindings()
             .filter(|binding| are_nested(&binding.name, &claim.name))
             .partition(|binding| is_inside(&claim.name, &binding.name));
 
-        // A reader does not keep the directories below its own together, so it can follow them only
-        // if they are.
-        if claim.binds() || below.iter().all(|binding| binding.node == below[0].node) {
+        // A writer (`binds`) keeps the directories below its own on one node. A reader does not, so
+        // it can follow them only if they already are on one node.
+        let are_on_one_node = below.iter().all(|binding| binding.node == below[0].node);
+        if claim.binds() || are_on_one_node {
             above.extend(below);
         }
         above
@@ -87,6 +91,7 @@ impl ServiceReconciler<'_> {
     }
 }
 
+/// Returns those `claims` that are for host directories.
 fn directories(claims: &[VolumeClaim]) -> impl Iterator<Item = &VolumeClaim> {
     claims
         .iter()

@@ -11,6 +11,7 @@
 //! slot *awaits capacity* while no node has room for its task.
 
 use super::reservations::Reservations;
+use super::rollback::RollbackFailure;
 use super::slot_index::{Mark, SlotIndex};
 use super::soft_state::SoftState;
 use super::volumes::VolumeTable;
@@ -83,14 +84,17 @@ impl Orchestrator {
         self.changes.scopes.add(service, Scope::All);
     }
 
-    /// Reports that a [`Change::RollBack`] is not committed. `refusal` is the reason why it is
-    /// invalid, or `None` if an operator has changed the service first.
-    pub fn rollback_failed(&mut self, service: ServiceId, refusal: Option<String>) {
+    /// Reports that a [`Change::RollBack`] is not committed.
+    pub fn rollback_failed(&mut self, service: ServiceId, failure: RollbackFailure) {
         let rollbacks = &mut self.soft_state.rollbacks;
-        match rollbacks.get_mut(&service) {
+        match failure {
             // The next reconciliation reads the refusal, and pauses the update.
-            Some(pending) if refusal.is_some() => pending.refusal = refusal,
-            _ => {
+            RollbackFailure::Refused(reason) => {
+                if let Some(pending) = rollbacks.get_mut(&service) {
+                    pending.refusal = Some(reason);
+                }
+            }
+            RollbackFailure::Obsolete => {
                 rollbacks.remove(&service);
             }
         }

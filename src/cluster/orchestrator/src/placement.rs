@@ -1,31 +1,29 @@
 //! Assignment of tasks to nodes through the scheduler.
 //!
-//! If no node is suitable, the reason is stored in the task's message.
+//! If no node is suitable, the reason is stored in the task's message. `node_failures` counts the
+//! failures that make the scheduler avoid a node. `port_conflicts` repairs a host port that was
+//! assigned twice.
 //!
 //! A task's *reservation* is what it holds on its node: CPUs, memory and host ports. A volume is
 //! *bound* if a record names the node that has its data. *Start-first* and *stop-first* are the
 //! update orders of [`crate::rolling_update`]. The [crate's documentation](crate#terms) defines
 //! *slot*, *successor*, *live*, *serving* and *placed*.
 
+mod node_failures;
+mod port_conflicts;
+
 use super::ServiceReconciler;
-use super::replacement_rules::MOVE_AFTER_FAILURES;
 use super::reservations::Reservation;
-use super::slot_index::{Failure, Mark};
 use super::unbound_data::UnboundData;
 use peer_model::ids::NodeId;
 use peer_model::probes;
 use peer_model::record::RevisionId;
-use peer_model::spec::{Protocol, ServiceSpec};
-use peer_model::tasks::{DesiredState, Slot, Task, TaskPhase};
+use peer_model::spec::ServiceSpec;
+use peer_model::tasks::{DesiredState, Slot, Task};
 use peer_model::volumes::{VolumeBinding, unbound_waiting_reason};
 use peer_scheduler::{NoSuitableNode, PlacementRequest, ReplacedTask, UnsuitableNode};
-use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
-
-/// How long a node is still avoided after a task that failed there has recovered.
-const FAILURE_PENALTY_DURATION: Duration = Duration::from_secs(10 * 60);
 
 /// The reason why a task could not be placed.
 #[derive(Debug, thiserror::Error)]
@@ -299,151 +297,5 @@ impl ServiceReconciler<'_> {
         self.specs
             .get(&task.revision)
             .is_some_and(|spec| self.find_node(&task, spec).is_ok())
-    }
-
-    // ---- Failures on nodes
-
-    /// Records the tasks that have at least one failed attempt, excluding failures caused by an
-    /// outage.
-    pub(super) fn index_failures(&mut self) {
-        for task in self.tasks.all() {
-            let Some(status) = self.tasks.status(task.id) else {
-                continue;
-            };
-            if status.crash_count() == 0 {
-                continue;
-            }
-
-            let failure = Failure {
-                revision: task.revision,
-                node: status.node,
-                recovered_at: (status.phase < TaskPhase::Failed).then_some(status.since),
-            };
-            let slot_failures = self.index.failures.entry(task.slot).or_default();
-            slot_failures.push(failure);
-        }
-    }
-
-    /// Marks the slots with a task that has no node, or that fails and may need another node.
-    pub(super) fn index_capacity_waits(&mut self) {
-        for task in self.tasks.live() {
-            if task.node.is_none() || self.may_need_another_node(task) {
-                self.index.set(Mark::AwaitsCapacity, task.slot, true);
-            }
-        }
-    }
-
-    /// Returns whether the task has failed in such a way that its next step depends on the capacity
-    /// of the nodes.
-    fn may_need_another_node(&self, task: &Task) -> bool {
-        let Some(status) = self.tasks.status(task.id) else {
-            return false;
-        };
-
-        // The task may move after its failures, or may have a conflict over a host port.
-        let is_retried = status.phase >= TaskPhase::Failed && !status.will_not_restart;
-        if is_retried
-            && (status.phase == TaskPhase::Rejected || status.crash_count() >= MOVE_AFTER_FAILURES)
-        {
-            return true;
-        }
-
-        // The replacement of a task that has failed can be cancelled when the capacity changes.
-        let mut live = self.tasks.live_in_slot(task.slot);
-        status.ever_failed() && live.any(|other| other.replaces == Some(task.id))
-    }
-
-    /// Returns the number of tasks of `revision` that recently failed on each node.
-    pub(super) fn failures_by_node(&self, revision: RevisionId) -> Rc<BTreeMap<NodeId, u32>> {
-        let mut cache = self.failures_by_node.borrow_mut();
-        let failures = cache
-            .entry(revision)
-            .or_insert_with(|| Rc::new(self.count_failures_by_node(revision)));
-        Rc::clone(failures)
-    }
-
-    fn count_failures_by_node(&self, revision: RevisionId) -> BTreeMap<NodeId, u32> {
-        let mut counts = BTreeMap::new();
-        for failure in self.index.failures.values().flatten() {
-            // Tasks that recovered long ago are ignored, so that other nodes are not overloaded.
-            let is_recent = failure
-                .recovered_at
-                .is_none_or(|at| self.now.wall.since(at) < FAILURE_PENALTY_DURATION);
-            if failure.revision == revision && is_recent {
-                *counts.entry(failure.node).or_default() += 1;
-            }
-        }
-        counts
-    }
-
-    // ---- Conflicts over host ports
-
-    /// Shuts down rejected tasks whose host port is used by a serving task of another slot.
-    ///
-    /// Leaders that had not seen each other's writes can assign one host port to two slots, even
-    /// of different services. The engine would reject the second task forever, and its reservation
-    /// would block updates of the first. After the shutdown, its slot waits for a suitable node.
-    pub(super) fn stop_tasks_with_port_conflict(&mut self) {
-        let mut conflicting = Vec::new();
-        for task in self.tasks.live() {
-            let is_rejected = self.tasks.status(task.id).is_some_and(|status| {
-                status.phase == TaskPhase::Rejected && status.crash_count() > 0
-            });
-            if !is_rejected {
-                continue;
-            }
-
-            let rivals = self.port_rivals(task);
-            if rivals.iter().any(|rival| self.is_serving(rival)) {
-                conflicting.push(task.id);
-            }
-
-            // The result depends on the status of tasks in other slots.
-            if !rivals.is_empty() {
-                self.index.set(Mark::Blocked, task.slot, true);
-            }
-        }
-
-        for id in conflicting {
-            probes::hit("a task was stopped because another slot had its host port");
-            self.shut_down(id, "host port is in use by another task on this node");
-        }
-    }
-
-    /// Returns the live tasks of other slots or services that need one of the task's host ports on
-    /// its node.
-    fn port_rivals(&self, task: &Task) -> Vec<&Task> {
-        let Some(node) = task.node else {
-            return Vec::new();
-        };
-        let ports = self.fixed_host_ports(task);
-        if ports.is_empty() {
-            return Vec::new();
-        }
-
-        let of_own_service = self
-            .tasks
-            .on_node(node)
-            .filter(|other| other.slot != task.slot);
-        let on_node = self.input.records.tasks(super::TaskFilter::Node(node));
-        let of_other_services = on_node.filter(|other| other.service != task.service);
-
-        of_own_service
-            .chain(of_other_services)
-            .filter(|other| other.desired.is_live())
-            .filter(|other| !self.fixed_host_ports(other).is_disjoint(&ports))
-            .collect()
-    }
-
-    /// Returns the task's host ports, except for those whose number the engine chooses.
-    fn fixed_host_ports(&self, task: &Task) -> BTreeSet<(Protocol, u16)> {
-        let Some(spec) = self.specs.get(&task.revision) else {
-            return BTreeSet::new();
-        };
-
-        spec.host_ports()
-            .filter(|port| port.published != 0)
-            .map(|port| (port.protocol, port.published))
-            .collect()
     }
 }

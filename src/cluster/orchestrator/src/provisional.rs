@@ -230,36 +230,28 @@ impl Outage {
             if !task.desired.is_live() || task.is_finished(status) {
                 continue;
             }
-
-            let is_running = status.is_some_and(|status| status.phase == TaskPhase::Running);
-            let is_failing = !is_running && status.is_some_and(TaskStatus::ever_failed);
-            let is_lost = input
-                .nodes
-                .get(&node)
-                .is_none_or(|info| info.spec.removed || info.liveness == Liveness::Down);
-
-            // A canary task is never replaced, and it is a replica only while it receives traffic.
             let is_canary = canary.is_some_and(|canary| canary.has_slot(task.slot));
-            if is_canary && (is_lost || canary_share == Some(0)) {
+            let is_running = status.is_some_and(|status| status.phase == TaskPhase::Running);
+
+            if is_unreachable(node, input) {
+                // Neither a canary task nor a task in its last attempt is ever replaced.
+                if !is_canary && !is_on_last_attempt(task, status, input, now) {
+                    outage.lost.push(LostTask {
+                        was_not_running: !is_running,
+                        revision: task.revision,
+                        slot: task.slot,
+                    });
+                }
                 continue;
             }
 
-            // The restart policy allows no replacement of a lost task in its last attempt.
-            let is_on_last_attempt = input
-                .specs
-                .get(&task.revision)
-                .is_some_and(|spec| task.is_on_last_attempt(status, &spec.task.restart, now));
-            if is_lost && is_on_last_attempt {
+            // A canary task is a replica only while it receives traffic.
+            if is_canary && canary_share == Some(0) {
                 continue;
             }
 
-            if is_lost {
-                outage.lost.push(LostTask {
-                    was_not_running: !is_running,
-                    revision: task.revision,
-                    slot: task.slot,
-                });
-            } else if task.is_provisional && is_failing {
+            let is_failing = !is_running && status.is_some_and(TaskStatus::ever_failed);
+            if task.is_provisional && is_failing {
                 outage.tried.push(node);
             } else if task.desired == DesiredState::Running {
                 // A task that is only prepared does not count, because only a leader can start it.
@@ -269,4 +261,21 @@ impl Outage {
 
         Some(outage)
     }
+}
+
+/// Returns whether the node is unknown, removed or down.
+fn is_unreachable(node: NodeId, input: &ReconcileInput) -> bool {
+    let info = input.nodes.get(&node);
+    info.is_none_or(|info| info.spec.removed || info.liveness == Liveness::Down)
+}
+
+/// Returns whether the task's restart policy allows no attempt after the current one.
+fn is_on_last_attempt(
+    task: &Task,
+    status: Option<&TaskStatus>,
+    input: &ReconcileInput,
+    now: WallTime,
+) -> bool {
+    let spec = input.specs.get(&task.revision);
+    spec.is_some_and(|spec| task.is_on_last_attempt(status, &spec.task.restart, now))
 }

@@ -1,13 +1,7 @@
-//! The rules for replacing a task: why a replacement starts, why it is cancelled, and which update
-//! order it uses. These rules change no task. `rolling_update` carries out their results.
+//! The rules for replacing a task. They change no task: `rolling_update` carries out their results.
 //!
-//! If a service tolerates one extra replica ([`ServiceSpec::tolerates_extra_replica`]), a drain
-//! starts each successor before it stops the old task. This is called a *surge*. Several such tasks
-//! can therefore move at once.
-//!
-//! Start-first needs capacity for both tasks. If no node has it, a failing task that is not serving
-//! is replaced stop-first. Otherwise failing tasks could occupy the nodes forever. The old task is
-//! checked again before it is stopped, and is kept if it is serving by then.
+//! This file decides why a replacement starts, `cancellation` why it is given up, and `order` which
+//! update order it uses.
 //!
 //! With *start-first*, the successor starts before the old task stops. With *stop-first*, it is
 //! only prepared until then. The *monitor period* is how long a new task must run before its
@@ -16,12 +10,15 @@
 //! The [crate's documentation](crate#terms) defines *slot*, *successor*, *serving*, *outdated* and
 //! *lost*.
 
+mod cancellation;
+mod order;
+
 use super::soft_state::SoftState;
 use super::{ServiceReconciler, accepts_new_tasks};
 use peer_model::ids::NodeId;
 use peer_model::nodes::Availability;
-use peer_model::spec::{Mode, Order, ServiceSpec};
-use peer_model::tasks::{DesiredState, Slot, Task};
+use peer_model::spec::{Mode, ServiceSpec};
+use peer_model::tasks::{Slot, Task};
 use peer_model::volumes::Bindings;
 use peer_scheduler::{NodeInfo, PlacementRequest, UnsuitableNode};
 use std::collections::BTreeMap;
@@ -95,8 +92,6 @@ pub fn moves_at_shutdown(
 }
 
 impl ServiceReconciler<'_> {
-    // ---- Reasons to start and to cancel a replacement
-
     /// Returns the reason why `task` must be replaced, if any.
     pub(super) fn replacement_cause(
         &self,
@@ -313,166 +308,5 @@ impl ServiceReconciler<'_> {
             .filter(|node| self.nodes.get(node).is_some_and(NodeInfo::is_ready))
             .filter(|node| Some(*node) != task.node && !recent_failures.contains_key(node))
             .any(|node| self.scheduler().check_new_task(node, &request).is_ok())
-    }
-
-    /// Returns the reason to cancel `successor`, or `None` if the replacement should continue.
-    pub(super) fn cancellation_reason(
-        &mut self,
-        spec: &ServiceSpec,
-        current: &Task,
-        successor: &Task,
-        soft_state: &SoftState,
-    ) -> Option<&'static str> {
-        let revision = self.revision_for_new_tasks(successor.slot);
-        let is_superseded = self.needs_replacement(successor, revision);
-
-        // A serving successor takes over, unless it is outdated and the old task is still serving.
-        if self.is_serving(successor) {
-            return (is_superseded && self.is_serving(current)).then_some("superseded");
-        }
-        if is_superseded {
-            return Some("superseded");
-        }
-        if self.has_completed(successor) {
-            return None;
-        }
-
-        // Between two attempts, a failing task looks like one that is starting. It therefore
-        // counts as healthy only while it is actually serving.
-        if self.is_serving(current) {
-            if self.replacement_cause(spec, current, soft_state).is_none() {
-                return Some("no longer needed");
-            }
-            if self.should_end_fallback(spec, current, successor, soft_state) {
-                return Some("replacement cancelled: the old task is healthy again");
-            }
-        }
-
-        if self.needs_stop_first_fallback(successor) {
-            return Some("replacement restarted as stop-first: no capacity for both tasks");
-        }
-
-        self.reason_successor_cannot_run(spec, current, successor)
-    }
-
-    /// Returns whether a stop-first fallback should be cancelled, given that the old task is
-    /// serving again. Returns false for any other replacement.
-    ///
-    /// The old task may fail again soon. The successor therefore stays until the old task has run
-    /// for the monitor period, or until start-first has become possible.
-    fn should_end_fallback(
-        &mut self,
-        spec: &ServiceSpec,
-        current: &Task,
-        successor: &Task,
-        soft_state: &SoftState,
-    ) -> bool {
-        if !self.is_stop_first_fallback(spec, successor) {
-            return false;
-        }
-
-        let monitor = self.update_config(spec).monitor;
-        let since = soft_state
-            .running_since(current.id)
-            .unwrap_or(self.now.mono);
-        let has_passed_monitor = self.is_overdue(Some(current.slot), Some(since), monitor);
-
-        has_passed_monitor || self.fits_start_first(successor)
-    }
-
-    /// Returns the reason to give up a successor on the node where it was placed, if any.
-    fn reason_successor_cannot_run(
-        &self,
-        spec: &ServiceSpec,
-        current: &Task,
-        successor: &Task,
-    ) -> Option<&'static str> {
-        let node = self.nodes.get(&successor.node?)?;
-        let is_global = matches!(successor.slot, Slot::Node(_));
-        if node.spec.availability == Availability::Drain && !is_global {
-            return Some("node is drained");
-        }
-
-        if node.description.is_shutting_down && current.node != successor.node {
-            return Some("node is shutting down");
-        }
-
-        // If the successor is part of an update, the rollout's failure action applies instead.
-        let is_update = self.is_outdated(current);
-        if !is_update
-            && self.is_failing(successor.id)
-            && self.should_move_after_failures(successor, spec)
-        {
-            return Some("failed repeatedly on this node");
-        }
-
-        // The executor does not retry a task whose desired state is `Ready`.
-        if successor.desired == DesiredState::Ready && self.is_terminal(successor.id) {
-            return Some("could not be prepared");
-        }
-
-        None
-    }
-
-    // ---- Update order
-
-    /// Returns the configured update order, or stop-first if the two tasks cannot run together.
-    pub(super) fn update_order(&self, spec: &ServiceSpec, slot: Slot) -> Order {
-        let configured = self.update_config(spec).order;
-        if configured != Some(Order::StartFirst) {
-            return Order::StopFirst;
-        }
-
-        // A global service's successor cannot bind a host port while the old task on the same node
-        // holds it.
-        if matches!(slot, Slot::Node(_)) && spec.host_ports().next().is_some() {
-            return Order::StopFirst;
-        }
-
-        // A task starts only after the earlier tasks on its volumes have ended.
-        let bindings = self.input.records.bindings();
-        let claims = spec.claims_of_slot(self.service.public_id(), slot, bindings);
-        if self.must_wait_for(&claims) || spec.is_sole_writer_of_remote_volume() {
-            return Order::StopFirst;
-        }
-
-        Order::StartFirst
-    }
-
-    /// Returns whether a serving task that is drained or rebalanced is replaced start-first,
-    /// although updates of its service are stop-first.
-    pub(super) fn uses_surge(&self, current: &Task, cause: Option<&ReplacementCause>) -> bool {
-        let is_planned_move = matches!(
-            cause,
-            Some(
-                ReplacementCause::Drained
-                    | ReplacementCause::ShuttingDown
-                    | ReplacementCause::Rebalanced
-            )
-        );
-        if !is_planned_move || !self.is_serving(current) {
-            return false;
-        }
-
-        let Some(spec) = self.specs.get(&self.revision_for_new_tasks(current.slot)) else {
-            return false;
-        };
-        if !spec.tolerates_extra_replica() {
-            return false;
-        }
-
-        // The spec does not show whether its secrets and configs are templates. A template can give
-        // each slot an identity, which two running tasks would then share.
-        let files = &spec.task.container.files;
-        !files
-            .iter()
-            .any(|file| self.input.records.is_template(file))
-    }
-
-    /// Returns whether the successor waits for the old task to stop although the update order is
-    /// start-first.
-    pub(super) fn is_stop_first_fallback(&self, spec: &ServiceSpec, successor: &Task) -> bool {
-        successor.desired == DesiredState::Ready
-            && self.update_order(spec, successor.slot) == Order::StartFirst
     }
 }

@@ -32,37 +32,66 @@ pub struct RollbackRequest {
     pub rejection: Rejection,
 }
 
-/// The state of a service's [`RollbackRequest`].
+/// Why the caller has not committed a [`RollbackRequest`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RollbackFailure {
+    /// The rollback is invalid for this reason.
+    Refused(String),
+    /// An operator has changed the service first.
+    Obsolete,
+}
+
+/// A [`RollbackRequest`] whose result no reconciliation has seen yet.
 #[derive(Debug, Clone)]
 pub(super) struct PendingRollback {
+    /// The revision of the failed update.
     pub rejected: RevisionId,
     /// Why the caller has refused the request, if it has.
     pub refusal: Option<String>,
 }
 
+/// The state of a [`PendingRollback`].
+#[derive(PartialEq, Eq)]
+enum RollbackState<'a> {
+    /// The caller has neither committed nor refused the rollback.
+    Awaited,
+    /// The caller has refused the rollback for this reason.
+    Refused(&'a str),
+    /// The service has left the rejected revision, through this rollback or an operator's change.
+    RevisionReplaced,
+}
+
+impl PendingRollback {
+    /// Returns the state of the request, given the service's `current` revision.
+    fn state(&self, current: RevisionId) -> RollbackState<'_> {
+        if self.rejected != current {
+            return RollbackState::RevisionReplaced;
+        }
+
+        match &self.refusal {
+            Some(reason) => RollbackState::Refused(reason),
+            None => RollbackState::Awaited,
+        }
+    }
+}
+
 impl ServiceReconciler<'_> {
     /// Returns whether the rollback of the current revision waits for its result.
-    ///
-    /// If the wait is over, removes the request from `soft_state`. The reason of a refusal is then
-    /// in `self.rollback_refusal`.
-    pub(super) fn awaits_rollback(&mut self, soft_state: &mut SoftState) -> bool {
-        let Some(pending) = soft_state.rollbacks.get_mut(&self.service.id) else {
-            return false;
+    pub(super) fn awaits_rollback(&self, soft_state: &SoftState) -> bool {
+        let pending = soft_state.rollbacks.get(&self.service.id);
+        pending.is_some_and(|pending| pending.state(self.service.current) == RollbackState::Awaited)
+    }
+
+    /// Removes the service's request from `soft_state`, and keeps the reason of a refusal for
+    /// [`Self::roll_back`]. Call it only if [`Self::awaits_rollback`] is false.
+    pub(super) fn take_rollback_result(&mut self, soft_state: &mut SoftState) {
+        let Some(pending) = soft_state.rollbacks.remove(&self.service.id) else {
+            return;
         };
 
-        // The rollback is committed, or an operator has changed the service first.
-        if pending.rejected != self.service.current {
-            soft_state.rollbacks.remove(&self.service.id);
-            return false;
+        if let RollbackState::Refused(reason) = pending.state(self.service.current) {
+            self.rollback_refusal = Some(reason.to_owned());
         }
-
-        self.rollback_refusal = pending.refusal.take();
-        if self.rollback_refusal.is_some() {
-            soft_state.rollbacks.remove(&self.service.id);
-            return false;
-        }
-
-        true
     }
 
     /// Requests the rollback of the current update to `target`. If the caller has refused that,

@@ -8,18 +8,21 @@ use super::*;
 use peer_model::canary::CanaryCommand;
 use peer_model::limits::START_TIMEOUT;
 use peer_model::nodes::Availability;
+use peer_model::nodes::Liveness;
 use peer_model::record::Hlc;
 use peer_model::secrets::FileRef;
 use peer_model::services::progress::RolloutVerdict;
 use peer_model::services::rebalance::RebalancePolicy;
 use peer_model::services::rollout::RolloutState;
 use peer_model::spec::parse;
+use peer_model::tasks::TaskPhase;
 use peer_model::tasks::{PastAttempt, TaskStatus};
 use peer_model::time::WallTime;
 use peer_model::volumes::Bindings;
 use peer_scheduler::testing::{cluster, id};
 use serde_json::json;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 mod at_most_once;
 mod canary;
@@ -275,8 +278,8 @@ impl Harness {
     /// Commits an automatic rollback like the core, unless the test has set a refusal.
     fn decide_rollback(&mut self, request: RollbackRequest) {
         if let Some(refusal) = self.rollback_refusal {
-            let refusal = Some(refusal.to_owned());
-            self.orchestrator.rollback_failed(request.service, refusal);
+            let failure = RollbackFailure::Refused(refusal.to_owned());
+            self.orchestrator.rollback_failed(request.service, failure);
             return;
         }
 
