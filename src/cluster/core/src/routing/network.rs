@@ -2,6 +2,9 @@
 //! node's router needs. A change marks the tasks, services and nodes that depend on it as *dirty*,
 //! and [`NetworkRoutes::update`] recomputes only those.
 //!
+//! This file tracks what is dirty. `nodes`, `task_entries` and `service_names` recompute it.
+//! `dns_client` decides what a local task may resolve, and `hostnames` expands hostnames.
+//!
 //! # Terms
 //!
 //! - The *router* is the network namespace that connects this node's containers to other nodes. A
@@ -22,33 +25,31 @@
 //!   addresses in its own blocks, and it is no peer while it claims another node's key or address.
 //! - The three multisets count exactly the entries of `tasks` and `named_networks`.
 
-use super::{liveness_of, routing_rank, task_liveness};
-use crate::cluster::references::Resolver;
+mod dns_client;
+mod hostnames;
+mod nodes;
+mod service_names;
+mod task_entries;
+
+pub use hostnames::hostnames_on_networks;
+pub use service_names::ambiguous_name_problem;
+
 use crate::cluster::{ClusterState, StoreExt};
 use crate::multiset::Multiset;
 use peer_model::canary::Canary;
-use peer_model::engine::ContainerPlan;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::images::ImageRef;
-use peer_model::networks::{Attachments, Ipv4Net, NetworkSpec, NodeBlocks, Subnet, overlaps};
-use peer_model::networks::{manages_own_network, outside_dns_servers};
+use peer_model::networks::{Ipv4Net, Subnet, overlaps};
 use peer_model::probes;
-use peer_model::problem::{ConditionKind, NodeProblem};
-use peer_model::record::{Hlc, Key, RevisionId};
-use peer_model::spec::template::{self, TemplateContext};
+use peer_model::record::{Key, RevisionId};
 use peer_model::spec::{STACK_LABEL, ServiceSpec};
-use peer_model::tasks::{DesiredState, Task, TaskPhase, TaskStatus};
-use peer_network::builder::{ServiceInput, TableBuilder, TaskInput};
-use peer_network::table::{AmbiguousName, DnsClient, Peer, Transport};
+use peer_model::tasks::{DesiredState, Task};
+use peer_network::builder::TableBuilder;
+use peer_network::table::Transport;
 use peer_network::{Change, NetworkTable};
 use peer_store::Store;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-
-/// The length of the id prefix that the engine uses as a container's default hostname.
-const SHORT_ID_LEN: usize = 12;
-/// The maximum number of the [`hostnames_on_networks`].
-const MAX_HIDDEN_HOSTNAMES: usize = 256;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 
 /// The network table of a node that takes part in the cluster network, and its inputs.
 pub struct NetworkRoutes {
@@ -144,6 +145,32 @@ impl NetworkRoutes {
             dirty_nodes: BTreeSet::new(),
             shadowed: BTreeSet::new(),
             networks_dirty: true,
+        }
+    }
+
+    /// Recomputes the outdated entries. `unreachable` are the nodes that do not respond to probes.
+    pub fn update(
+        &mut self,
+        cluster: &ClusterState,
+        unreachable: &BTreeSet<NodeId>,
+    ) -> NetworkUpdate {
+        let peers_dirty = self.networks_dirty || !self.dirty_nodes.is_empty();
+
+        // The order matters, because a step can mark entries for the later steps.
+        if std::mem::take(&mut self.networks_dirty) {
+            self.update_networks(cluster);
+        }
+        let ingress_changed = self.update_nodes(cluster, unreachable);
+        self.expand_dirty_services(&cluster.store);
+        self.update_tasks(cluster, unreachable);
+        for service in std::mem::take(&mut self.dirty_names) {
+            self.update_names(service, cluster);
+        }
+
+        NetworkUpdate {
+            direct_peers: peers_dirty.then(|| self.direct_peers(cluster)),
+            changes: self.builder.take_changes(),
+            ingress_changed,
         }
     }
 
@@ -313,32 +340,6 @@ impl NetworkRoutes {
         }
     }
 
-    /// Recomputes the outdated entries. `unreachable` are the nodes that do not respond to probes.
-    pub fn update(
-        &mut self,
-        cluster: &ClusterState,
-        unreachable: &BTreeSet<NodeId>,
-    ) -> NetworkUpdate {
-        let peers_dirty = self.networks_dirty || !self.dirty_nodes.is_empty();
-
-        // The order matters, because a step can mark entries for the later steps.
-        if std::mem::take(&mut self.networks_dirty) {
-            self.update_networks(cluster);
-        }
-        let ingress_changed = self.update_nodes(cluster, unreachable);
-        self.expand_dirty_services(&cluster.store);
-        self.update_tasks(cluster, unreachable);
-        for service in std::mem::take(&mut self.dirty_names) {
-            self.update_names(service, cluster);
-        }
-
-        NetworkUpdate {
-            direct_peers: peers_dirty.then(|| self.direct_peers(cluster)),
-            changes: self.builder.take_changes(),
-            ingress_changed,
-        }
-    }
-
     /// Recomputes the transport and the networks that this node is connected to.
     fn update_networks(&mut self, cluster: &ClusterState) {
         let store = &cluster.store;
@@ -393,143 +394,6 @@ impl NetworkRoutes {
         networks
     }
 
-    /// Recomputes the dirty nodes. Returns those whose replicas became reachable or unreachable on
-    /// the ingress network.
-    fn update_nodes(
-        &mut self,
-        cluster: &ClusterState,
-        unreachable: &BTreeSet<NodeId>,
-    ) -> Vec<NodeId> {
-        if self.dirty_nodes.is_empty() {
-            return Vec::new();
-        }
-
-        // A changed node may have given up the key or the address that shadowed a worker.
-        let mut queue = VecDeque::from_iter(std::mem::take(&mut self.dirty_nodes));
-        queue.extend(std::mem::take(&mut self.shadowed));
-
-        let mut ingress_changed = Vec::new();
-        while let Some(node) = queue.pop_front() {
-            self.update_node_addresses(node, cluster);
-            let displaced_workers = self.update_peer(node, cluster);
-            queue.extend(displaced_workers);
-
-            let is_reachable = node == self.me || !unreachable.contains(&node);
-            let has_changed = if is_reachable && self.is_on_ingress(node, &cluster.store) {
-                self.ingress_nodes.insert(node)
-            } else {
-                self.ingress_nodes.remove(&node)
-            };
-            if has_changed {
-                ingress_changed.push(node);
-            }
-        }
-        ingress_changed
-    }
-
-    /// Recomputes a node's address blocks and standalone containers.
-    fn update_node_addresses(&mut self, node: NodeId, cluster: &ClusterState) {
-        if cluster.members.is_removed(node) {
-            self.builder.update_node(node, None, None);
-            return;
-        }
-
-        let blocks = cluster.store.node_blocks(node);
-        match cluster.store.attachments(node) {
-            Some(attachments) if cluster.is_worker(node) => {
-                let confined = within_blocks(attachments, blocks);
-                self.builder.update_node(node, blocks, Some(&confined));
-            }
-            attachments => self.builder.update_node(node, blocks, attachments),
-        }
-    }
-
-    /// Recomputes the tunnel to `node`. If that is a full node, returns the workers that use its
-    /// key or its address, and must therefore be recomputed too.
-    fn update_peer(&mut self, node: NodeId, cluster: &ClusterState) -> Vec<NodeId> {
-        let needs_tunnel = node != self.me && !cluster.members.is_removed(node);
-        let Some(peer) = self.peer(node, cluster).filter(|_| needs_tunnel) else {
-            self.builder.set_peer(node, None);
-            return Vec::new();
-        };
-
-        // A worker must not take over the tunnel of another node.
-        let mut rivals = self.rivals(node, &peer, cluster);
-        if cluster.is_worker(node) && !rivals.is_empty() {
-            self.shadowed.insert(node);
-            self.builder.set_peer(node, None);
-            return Vec::new();
-        }
-
-        self.builder.set_peer(node, Some(peer));
-        rivals.retain(|rival| *rival != self.me && cluster.is_worker(*rival));
-        rivals
-    }
-
-    /// Returns the tunnel to a node, or `None` if the node takes no part in the cluster network.
-    fn peer(&self, node: NodeId, cluster: &ClusterState) -> Option<Peer> {
-        let description = cluster.store.description(node)?;
-        let public_key = description.network.available()?.public_key;
-
-        // The node's ingress router is usable only if this node is on the ingress network too.
-        let ingress = self.table().ingress.and(cluster.ingress_of(node));
-
-        Some(Peer {
-            endpoint: cluster.members.address(node).unwrap_or(description.addr),
-            public_key,
-            router: ingress.map(|ingress| ingress.router),
-            is_down: !cluster.members.is_present(node),
-        })
-    }
-
-    /// Returns the other nodes that are not down and already use the key or the address of `peer`.
-    fn rivals(&self, node: NodeId, peer: &Peer, cluster: &ClusterState) -> Vec<NodeId> {
-        // Only workers are shadowed, so a cluster without them needs no search.
-        if !cluster.has_workers() || peer.is_down {
-            return Vec::new();
-        }
-
-        // The table does not list this node itself.
-        let own = self.peer(self.me, cluster);
-        let own_entry = own.as_ref().map(|own| (&self.me, own));
-
-        self.table()
-            .peers
-            .iter()
-            .chain(own_entry)
-            .filter(|(id, other)| **id != node && !other.is_down && is_same_tunnel(peer, other))
-            .map(|(id, _)| *id)
-            .collect()
-    }
-
-    /// Returns true if this node has a path to the node's replicas on the ingress network, and the
-    /// node accepts connections there.
-    fn is_on_ingress(&self, node: NodeId, store: &Store) -> bool {
-        let is_connected = match self.table().peers.get(&node) {
-            Some(peer) => peer.router.is_some(),
-            None => node == self.me && self.table().ingress.is_some(),
-        };
-        let network = store
-            .description(node)
-            .and_then(|description| description.network.available());
-
-        is_connected && network.is_some_and(|network| network.accepts_ingress)
-    }
-
-    /// Returns the addresses of the nodes whose published ports this node may connect to directly,
-    /// instead of through the tunnel.
-    fn direct_peers(&self, cluster: &ClusterState) -> BTreeSet<Ipv4Addr> {
-        if !cluster.store.network_settings().direct_ports {
-            return BTreeSet::new();
-        }
-
-        self.ingress_nodes
-            .iter()
-            .filter(|node| **node != self.me)
-            .filter_map(|node| direct_address(*node, cluster))
-            .collect()
-    }
-
     /// Marks the tasks and the names of the dirty services.
     fn expand_dirty_services(&mut self, store: &Store) {
         for service in std::mem::take(&mut self.dirty_services) {
@@ -540,225 +404,6 @@ impl NetworkRoutes {
             }
             self.dirty_names.insert(service);
         }
-    }
-
-    /// Recomputes the dirty tasks, and removes those that no longer have addresses.
-    fn update_tasks(&mut self, cluster: &ClusterState, unreachable: &BTreeSet<NodeId>) {
-        for (service, id) in std::mem::take(&mut self.dirty_tasks) {
-            let task = cluster
-                .store
-                .task(id)
-                .or_else(|| self.local_records.get(&id))
-                .filter(|task| task.service == service && self.tasks.contains_key(&id));
-            let input = task.and_then(|task| self.task_input(task, cluster, unreachable));
-            self.builder.update_task(service, id, input.as_ref());
-        }
-    }
-
-    /// Returns the table builder's view of a task, or `None` if the task has no node.
-    fn task_input<'a>(
-        &self,
-        task: &'a Task,
-        cluster: &ClusterState,
-        unreachable: &BTreeSet<NodeId>,
-    ) -> Option<TaskInput<'a>> {
-        let store = &cluster.store;
-        let node = task.node?;
-        let status = store.status_of(task);
-        let liveness = liveness_of(node, cluster, unreachable);
-        let liveness = task_liveness(liveness, task, store);
-        let routed_status = super::status_for_routing(task, store);
-        let is_routable = peer_routing::is_routable(task, routed_status, liveness);
-        let awaits_ports =
-            !is_routable && peer_routing::open_ports(task, routed_status, liveness).is_some();
-
-        let mut input = TaskInput {
-            task,
-            node,
-            name: String::new(),
-            hostname: None,
-            container_names: Vec::new(),
-            stack: None,
-            is_routable,
-            awaits_ports,
-            awaits_health: peer_routing::awaits_health(task, routed_status, liveness),
-            canary_percent: self.canary_percent(task),
-            liveness: routing_rank(liveness, routed_status, store.description(node)),
-            dns: DnsClient::default(),
-        };
-
-        // Names are needed only on the networks that this node uses.
-        let connected = &self.table().networks;
-        if !task.addresses.keys().any(|id| connected.contains_key(id)) {
-            return Some(input);
-        }
-
-        let spec = cluster.specs.get(task.revision);
-        let service_name = cluster
-            .specs
-            .service_name(task.service, task.revision, store);
-        input.name = task.name(service_name.unwrap_or_default());
-        input.hostname = spec.and_then(|spec| hostname(task, node, spec, store));
-        if let Some(status) = status {
-            input.container_names = container_names(&input.name, status);
-        }
-        input.stack = spec.and_then(|spec| stack_of(spec)).map(str::to_owned);
-
-        // Only local tasks send their queries to this node's DNS server.
-        if node == self.me
-            && let Some(spec) = spec
-        {
-            input.dns = self.dns_client(task, spec, cluster);
-        }
-        Some(input)
-    }
-
-    /// Returns the canary's share of the traffic, if the task is in a canary slot.
-    fn canary_percent(&self, task: &Task) -> Option<u8> {
-        let split = self.canaries.get(&task.service)?;
-        split.canary.has_slot(task.slot).then_some(split.percent)
-    }
-
-    /// Returns on which networks and in which scopes a local task resolves names, and whether its
-    /// other queries are forwarded to the machine's DNS servers.
-    fn dns_client(&self, task: &Task, spec: &ServiceSpec, cluster: &ClusterState) -> DnsClient {
-        let resolver = Resolver::new(cluster.id, &cluster.store);
-        let container = &spec.task.container;
-        let networks = resolver.overlay_ids(spec);
-
-        // A task whose networks are all internal must not reach the outside, not even through DNS.
-        let has_external_overlay = networks
-            .iter()
-            .filter_map(|id| self.table().networks.get(id))
-            .any(|subnet| !subnet.internal);
-        let reaches_outside =
-            has_external_overlay || has_external_node_local_network(spec, resolver);
-
-        // Only the ports of a container without a health check are probed.
-        let status = cluster.store.status_of(task);
-        let has_health_check = status.is_none_or(|status| status.open_ports.is_none());
-
-        let has_own_servers = !container.dns.servers.is_empty();
-        let servers = self.forwardable_servers(spec, &networks, cluster);
-        DnsClient {
-            networks,
-            forwards: reaches_outside && (!has_own_servers || servers.is_some()),
-            servers: servers.unwrap_or_default(),
-            has_own_servers,
-            stack: stack_of(spec).map(str::to_owned),
-            service: Some(task.service),
-            is_ready: status.is_some_and(|status| status.phase == TaskPhase::Running),
-            peer_group: has_health_check.then(|| peer_group(spec)),
-        }
-    }
-
-    /// Returns a task's own DNS servers, if the node reaches them as the task would. The engine
-    /// driver redirects a task's queries to the router under the same conditions.
-    fn forwardable_servers(
-        &self,
-        spec: &ServiceSpec,
-        overlays: &[ObjectId],
-        cluster: &ClusterState,
-    ) -> Option<Vec<IpAddr>> {
-        let container = &spec.task.container;
-        let is_privileged = container.hardware.privileged;
-        if manages_own_network(is_privileged, &container.cap_add, container.sysctls.keys()) {
-            return None;
-        }
-
-        let resolver = Resolver::new(cluster.id, &cluster.store);
-        let mut references = container.networks.iter();
-        if references.any(|reference| resolver.node_local_network(reference).is_some()) {
-            return None;
-        }
-
-        let mut servers = container.dns.servers.clone();
-        let mut prefixes = Vec::new();
-        for id in overlays {
-            if let Some(subnet) = self.table().networks.get(id) {
-                servers.retain(|server| *server != subnet.router.to_string());
-                prefixes.push(subnet.prefix);
-            }
-        }
-        outside_dns_servers(&servers, &prefixes)
-    }
-
-    /// Recomputes a service's names and virtual IPs.
-    fn update_names(&mut self, id: ServiceId, cluster: &ClusterState) {
-        let names = self.names_by_network(id, cluster);
-
-        for network in self.named_networks.remove(&id).unwrap_or_default() {
-            self.network_users.remove((network, id));
-        }
-        for &network in names.keys() {
-            self.network_users.insert((network, id));
-            self.named_networks.entry(id).or_default().push(network);
-        }
-
-        let virtual_ips = cluster
-            .store
-            .virtual_ips(id)
-            .map(|record| &record.addresses);
-        let revision = cluster.store.service(id).map(|service| service.current);
-        let spec = revision.and_then(|revision| cluster.specs.get(revision));
-
-        let input = ServiceInput {
-            names,
-            virtual_ips,
-            stack: spec.and_then(|spec| stack_of(spec)),
-            peer_group: spec.map(|spec| peer_group(spec)).unwrap_or_default(),
-        };
-        self.builder.update_service(id, &input);
-    }
-
-    /// Returns a service's name and aliases on each of its networks.
-    fn names_by_network<'a>(
-        &self,
-        id: ServiceId,
-        cluster: &'a ClusterState,
-    ) -> BTreeMap<ObjectId, Vec<&'a str>> {
-        let Some(service) = cluster.store.service(id) else {
-            return BTreeMap::new();
-        };
-
-        // The names of an old revision resolve until its last task has been replaced.
-        let mut revisions = self.live_revisions_of(id);
-        revisions.insert(service.current);
-        let specs = revisions
-            .into_iter()
-            .filter_map(|revision| cluster.specs.get(revision));
-
-        let resolver = Resolver::new(cluster.id, &cluster.store);
-        let mut by_network: BTreeMap<ObjectId, Vec<&str>> = BTreeMap::new();
-        for reference in specs.flat_map(|spec| &spec.task.container.networks) {
-            let network = resolver.network_id(reference);
-
-            // An owned job has no name. Its tasks must still be recomputed with their networks.
-            if service.owner.is_some() {
-                by_network.entry(network).or_default();
-                continue;
-            }
-
-            let names = by_network
-                .entry(network)
-                .or_insert_with(|| vec![&service.name]);
-            names.extend(reference.aliases.iter().map(String::as_str));
-        }
-        by_network
-    }
-
-    /// Returns the revisions of a service's live tasks that have addresses.
-    fn live_revisions_of(&self, service: ServiceId) -> BTreeSet<RevisionId> {
-        let lowest = RevisionId {
-            hlc: Hlc(0),
-            author: NodeId::from_u128(0),
-        };
-        self.live_revisions
-            .counts_from((service, lowest))
-            .map(|(entry, _count)| *entry)
-            .take_while(|(other, _)| *other == service)
-            .map(|(_, revision)| revision)
-            .collect()
     }
 }
 
@@ -772,19 +417,6 @@ fn peer_group(spec: &ServiceSpec) -> String {
     let stack = stack_of(spec).unwrap_or_default();
     let image = ImageRef::parse(&spec.task.container.image);
     format!("{stack}/{}", image.repository())
-}
-
-/// Describes a name that a container on this node has resolved although it is ambiguous.
-pub fn ambiguous_name_problem(name: &AmbiguousName) -> NodeProblem {
-    let stacks: Vec<&str> = name.stacks.iter().map(String::as_str).collect();
-    let cause = format!(
-        "a container resolved the name {}, which has several meanings on its networks; it is used \
-         in these stacks: {}",
-        name.text,
-        stacks.join(", ")
-    );
-    let fix = "use the service's full name, as `peer service ls` shows it";
-    NodeProblem::warning(ConditionKind::NameAmbiguous, cause, fix)
 }
 
 /// Returns the service's canary release, if it currently splits the traffic.
@@ -813,145 +445,4 @@ fn overlaps_any(prefix: Ipv4Net, networks: &BTreeMap<ObjectId, Subnet>) -> bool 
     networks
         .values()
         .any(|subnet| overlaps(subnet.prefix, prefix))
-}
-
-/// Returns true if two peers have the same key or the same address.
-fn is_same_tunnel(a: &Peer, b: &Peer) -> bool {
-    // An IPv4 address can also be written as an IPv6 address.
-    let canonical = |addr: SocketAddr| (addr.ip().to_canonical(), addr.port());
-    a.public_key == b.public_key || canonical(a.endpoint) == canonical(b.endpoint)
-}
-
-/// Returns the IPv4 address at which a node's published ports may be used directly.
-fn direct_address(node: NodeId, cluster: &ClusterState) -> Option<Ipv4Addr> {
-    // A blocked port belongs to another program, which must not receive the service's traffic.
-    if !cluster.store.description(node)?.blocked_ports.is_empty() {
-        return None;
-    }
-
-    match cluster.members.address(node)? {
-        SocketAddr::V4(addr) => Some(*addr.ip()),
-        SocketAddr::V6(_) => None,
-    }
-}
-
-/// Returns true if the spec uses a node-local network that is not known to be internal.
-fn has_external_node_local_network(spec: &ServiceSpec, resolver: Resolver) -> bool {
-    let references = spec.task.container.networks.iter();
-    references
-        .filter_map(|reference| resolver.node_local_network(reference))
-        .any(|network| !NetworkSpec::parse(&network.spec_json).is_ok_and(|spec| spec.internal))
-}
-
-/// Returns a worker's standalone containers with only the addresses that are in its own blocks. Any
-/// other address could belong to a container on another node.
-fn within_blocks(attachments: &Attachments, blocks: Option<&NodeBlocks>) -> Attachments {
-    let block = |network: &ObjectId| *blocks?.blocks.get(network)?;
-
-    let mut confined = attachments.clone();
-    for container in &mut confined.containers {
-        container
-            .networks
-            .retain(|network, (ip, _)| block(network).is_some_and(|block| block.contains(&*ip)));
-    }
-    confined
-}
-
-/// Returns the further names that the engine would resolve for a task's container.
-fn container_names(task_name: &str, status: &TaskStatus) -> Vec<String> {
-    let mut names = Vec::new();
-
-    let container_id = status.container_id.as_deref().unwrap_or_default();
-    if let Some(short_id) = container_id.get(..SHORT_ID_LEN) {
-        names.push(short_id.to_owned());
-    }
-
-    // The container of a restart has the attempt as a suffix.
-    if status.attempt > 0 {
-        names.push(format!("{task_name}.{}", status.attempt));
-    }
-    names
-}
-
-/// Returns the hostnames that the local containers on the overlays of `plan` have, or may get.
-/// All names of a standalone container count as hostnames.
-///
-/// The result becomes the plan's `hidden_hostnames`. The engine's resolver must leave those names
-/// to the router, because it would answer with a local container of any stack.
-pub fn hostnames_on_networks(plan: &ContainerPlan, cluster: &ClusterState) -> BTreeSet<String> {
-    let mut hostnames = BTreeSet::new();
-    let overlays: BTreeSet<ObjectId> = plan
-        .networks
-        .iter()
-        .filter(|network| network.overlay.is_some())
-        .map(|network| network.id)
-        .collect();
-    if overlays.is_empty() {
-        return hostnames;
-    }
-
-    let store = &cluster.store;
-    let me = cluster.me();
-    let resolver = Resolver::new(cluster.id, store);
-    for service in store.services() {
-        let Some(spec) = cluster.specs.get(service.current) else {
-            continue;
-        };
-        let Some(text) = &spec.task.container.hostname else {
-            continue;
-        };
-        if !resolver
-            .overlay_ids(spec)
-            .iter()
-            .any(|id| overlays.contains(id))
-        {
-            continue;
-        }
-
-        // A fixed hostname counts even without a local task. A template needs a task to expand.
-        if !text.contains("{{") {
-            hostnames.insert(text.clone());
-            continue;
-        }
-        for task in store.tasks_of(service.id) {
-            if task.node == Some(me) && task.desired.is_live() {
-                hostnames.extend(hostname(task, me, spec, store));
-            }
-        }
-    }
-
-    let attachments = store.attachments(me);
-    for container in attachments.iter().flat_map(|record| &record.containers) {
-        for (network, (_, aliases)) in &container.networks {
-            if overlays.contains(network) {
-                hostnames.insert(container.name.clone());
-                hostnames.extend(aliases.iter().cloned());
-            }
-        }
-    }
-
-    hostnames.into_iter().take(MAX_HIDDEN_HOSTNAMES).collect()
-}
-
-/// Returns the hostname that a task's spec sets, with its templates expanded.
-fn hostname(task: &Task, node: NodeId, spec: &ServiceSpec, store: &Store) -> Option<String> {
-    let text = spec.task.container.hostname.as_ref()?;
-    if !text.contains("{{") {
-        return Some(text.clone());
-    }
-
-    let description = store.description(node)?;
-    let context = TemplateContext {
-        service_id: store.public_service_id(task),
-        service_name: spec.name.clone(),
-        service_labels: spec.labels.clone(),
-        node_id: node,
-        node_hostname: description.hostname.clone(),
-        node_os: description.os.clone(),
-        node_arch: description.arch.clone(),
-        task_id: task.id,
-        task_name: task.name(&spec.name),
-        slot: task.slot,
-    };
-    template::expand(text, &context).ok()
 }

@@ -1,4 +1,4 @@
-//! Queries for services and their history.
+//! Queries for services. The module `history` has those for their revisions.
 //!
 //! # Terms
 //!
@@ -8,65 +8,22 @@
 //! - A service's id is derived from its name, so a removed service of the same name, its
 //!   *predecessor*, had the same id.
 
+mod history;
+
 use crate::cluster::{ClusterState, StoreExt};
 use crate::cluster_events;
 use crate::planning::{node_infos, reconcile_input};
-use crate::query::view::{RebalanceError, RevisionView, ServiceView};
+use crate::query::view::{RebalanceError, ServiceView};
 use crate::query::{Query, is_id_prefix};
 use peer_model::ids::ServiceId;
 use peer_model::jobs::{PreStartState, Run, RunOutcome};
 use peer_model::record::{Key, RevisionId};
+use peer_model::services::Service;
 use peer_model::services::rebalance::Moves;
 use peer_model::services::rollout::Rollout;
-use peer_model::services::{Revision, Service};
 use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::tasks::{DesiredState, Slot, Task, TaskPhase};
 use std::collections::BTreeSet;
-
-/// Identifies one run of a job. Without recorded runs, each revision is one run.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct RunKey {
-    revision: RevisionId,
-    number: Option<u64>,
-}
-
-/// Task counts of one service.
-#[derive(Default)]
-struct TaskCounts {
-    /// The number of desired tasks that are running.
-    running: u32,
-    /// The number of desired tasks that have not ended permanently.
-    unfinished: u32,
-    /// The slots that have completed successfully, in each run of a job.
-    completed: BTreeSet<(RunKey, Slot)>,
-    /// The reason why a task is still unscheduled, or an empty string.
-    unscheduled_reason: String,
-}
-
-impl TaskCounts {
-    /// Returns the number of slots that have completed one run of a job.
-    fn completed_of(&self, revision: RevisionId, number: Option<u64>) -> u32 {
-        let run = RunKey { revision, number };
-        let of_run = self.completed.iter().filter(|(key, _)| *key == run);
-        u32::try_from(of_run.count()).unwrap_or(u32::MAX)
-    }
-
-    /// Returns the number of slots that have completed a recorded run of a job with this `mode`.
-    fn completed_of_recorded(&self, run: &Run, mode: &Mode) -> u32 {
-        let counted = self.completed_of(run.revision, Some(run.number));
-        let Mode::ReplicatedJob { total, .. } = *mode else {
-            return counted;
-        };
-
-        // The task history may have lost the run's tasks.
-        if run.outcome() == Some(RunOutcome::Succeeded) {
-            return total;
-        }
-
-        // An update may have reduced the total since the run began.
-        counted.min(total)
-    }
-}
 
 impl Query<'_> {
     /// Returns all services whose current revision has arrived.
@@ -173,29 +130,14 @@ impl Query<'_> {
         let revision = store.revision(service.id, current)?;
         let spec = specs.get(current)?.clone();
 
+        // Swarm's `PreviousSpec`. The target of a rollback is reported only if it is another one.
         let previous = service.before_last_write;
         let rollback_target = service.previous.filter(|id| Some(*id) != previous);
         let spec_json_of = |id| Some(self.spec_json(store.revision(service.id, id)?));
 
-        let desired = match spec.mode {
-            // Between its runs, a scheduled job needs no task.
-            _ if spec.schedule.is_some() => counts.unfinished,
-            Mode::Replicated(replicas) => replicas,
-            Mode::ReplicatedJob { concurrent, .. } => concurrent,
-            Mode::Global | Mode::GlobalJob => counts.unfinished,
-        };
+        let desired = counts.desired(&spec);
         let current_run = self.latest_executed_run(service);
-        let completed = if let Some(run) = current_run {
-            counts.completed_of_recorded(run, &spec.mode)
-        } else if spec.mode.is_job() {
-            let restored = service
-                .restored_progress()
-                .map_or(0, |run| run.completed.len());
-            let restored = u32::try_from(restored).unwrap_or(u32::MAX);
-            counts.completed_of(current, None).saturating_add(restored)
-        } else {
-            0
-        };
+        let completed = counts.completed_slots(service, &spec, current_run);
 
         let virtual_ips = store.virtual_ips(service.id);
         let latest_canary = self.latest_canary(service);
@@ -247,85 +189,93 @@ impl Query<'_> {
         Some(rollout)
     }
 
-    /// Returns a service's history, oldest first. Empty if the service does not exist.
-    pub fn revisions(&self, id: ServiceId) -> Vec<RevisionView> {
-        let store = &self.cluster.store;
-        let Some(service) = store.service(id) else {
-            return Vec::new();
-        };
-        let current = service.current;
-        let rolled_back_from = self.rolled_back_from(service).filter(|id| *id != current);
-        let fallback = self.fallback(service).filter(|id| *id != current);
-
-        // Only an update replaces a revision. A manual or automatic rollback does not.
-        let replaced = service.previous.filter(|_| !service.rolled_back);
-
-        store
-            .revisions(id)
-            .filter(|revision| !service.is_revision_of_predecessor(revision.id))
-            .map(|revision| RevisionView {
-                revision: Revision {
-                    spec_json: self.spec_json(revision),
-                    ..revision.clone()
-                },
-                current: revision.id == current,
-                rolled_back_from: rolled_back_from == Some(revision.id)
-                    || self.was_reverted(service, revision.id),
-                verdict: self.revision_verdict(service, revision.id),
-                fallback: fallback == Some(revision.id),
-                replaced: replaced == Some(revision.id),
-                canary: self.canary_status(service, revision.id),
-            })
-            .collect()
-    }
-
-    /// Returns the revision that a manual or automatic rollback moved away from, until the next
-    /// update.
-    fn rolled_back_from(&self, service: &Service) -> Option<RevisionId> {
-        if let Some(rejection) = &service.rejection {
-            return Some(rejection.revision);
-        }
-        if !service.rolled_back {
-            return None;
-        }
-
-        // A revision whose hook has not succeeded does not become `previous`.
-        if service.previous == Some(service.current) {
-            return Some(service.blocked_revisions.last()?.revision);
-        }
-        service.previous
-    }
-
-    /// Returns the revision that an unfinished rollout started from, if its tasks still run. Uses
-    /// the rollout's `from`, because the preceding revision may never have run.
-    fn fallback(&self, service: &Service) -> Option<RevisionId> {
-        let ClusterState { store, specs, .. } = self.cluster;
-        let rollout = self.current_rollout(service)?;
-        if !rollout.state.is_active() && !rollout.state.is_paused() {
-            return None;
-        }
-
-        let from = rollout.from?;
-        let from_spec = specs.get(from)?;
-        for task in store.tasks_of(service.id) {
-            if !task.desired.is_live() || !self.is_task_running(task) {
-                continue;
-            }
-
-            // An update that needed no replacement has left the task with an older revision.
-            let task_spec = specs.get(task.revision);
-            let is_equivalent = task_spec.is_some_and(|spec| !from_spec.needs_replacement(spec));
-            if task.revision == from || is_equivalent {
-                return Some(from);
-            }
-        }
-        None
-    }
-
     /// Returns a service's name and the change id of its requested revision.
     pub fn change_of_service(&self, id: ServiceId) -> Option<(String, String)> {
         let service = self.cluster.store.service(id)?;
         let change = cluster_events::change_id(service.requested());
         Some((service.name.clone(), change))
+    }
+}
+
+/// Identifies one run of a job. Without recorded runs, each revision is one run.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RunKey {
+    revision: RevisionId,
+    number: Option<u64>,
+}
+
+/// Task counts of one service.
+#[derive(Default)]
+struct TaskCounts {
+    /// The number of desired tasks that are running.
+    running: u32,
+    /// The number of desired tasks that have not ended permanently.
+    unfinished: u32,
+    /// The slots that have completed successfully, in each run of a job.
+    completed: BTreeSet<(RunKey, Slot)>,
+    /// The reason why a task is still unscheduled, or an empty string.
+    unscheduled_reason: String,
+}
+
+impl TaskCounts {
+    /// Returns the number of tasks that a service with this `spec` should run now.
+    fn desired(&self, spec: &ServiceSpec) -> u32 {
+        // Between its runs, a scheduled job needs no task.
+        if spec.schedule.is_some() {
+            return self.unfinished;
+        }
+
+        match spec.mode {
+            Mode::Replicated(replicas) => replicas,
+            Mode::ReplicatedJob { concurrent, .. } => concurrent,
+            Mode::Global | Mode::GlobalJob => self.unfinished,
+        }
+    }
+
+    /// Returns the number of slots that have completed a job's `recorded_run`, or else its current
+    /// revision. It is 0 for a service that is not a job.
+    fn completed_slots(
+        &self,
+        service: &Service,
+        spec: &ServiceSpec,
+        recorded_run: Option<&Run>,
+    ) -> u32 {
+        if let Some(run) = recorded_run {
+            return self.completed_of_recorded(run, &spec.mode);
+        }
+        if !spec.mode.is_job() {
+            return 0;
+        }
+
+        // The slots that had completed before the restore of a backup have no tasks.
+        let restored = service
+            .restored_progress()
+            .map_or(0, |run| run.completed.len());
+        let restored = u32::try_from(restored).unwrap_or(u32::MAX);
+        self.completed_of(service.current, None)
+            .saturating_add(restored)
+    }
+
+    /// Returns the number of slots that have completed one run of a job.
+    fn completed_of(&self, revision: RevisionId, number: Option<u64>) -> u32 {
+        let run = RunKey { revision, number };
+        let of_run = self.completed.iter().filter(|(key, _)| *key == run);
+        u32::try_from(of_run.count()).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the number of slots that have completed a recorded run of a job with this `mode`.
+    fn completed_of_recorded(&self, run: &Run, mode: &Mode) -> u32 {
+        let counted = self.completed_of(run.revision, Some(run.number));
+        let Mode::ReplicatedJob { total, .. } = *mode else {
+            return counted;
+        };
+
+        // The task history may have lost the run's tasks.
+        if run.outcome() == Some(RunOutcome::Succeeded) {
+            return total;
+        }
+
+        // An update may have reduced the total since the run began.
+        counted.min(total)
     }
 }

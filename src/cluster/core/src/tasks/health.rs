@@ -3,18 +3,24 @@
 //! A task that is not running has a grace period, so that an ordinary start is no condition. The
 //! period is short if the task is known to be blocked, and longer while it makes progress.
 //!
+//! This file classifies the task. `failures` finds its recent failures and detects a crash loop,
+//! and `obstacles` words the causes and fixes.
+//!
 //! A task is *live* if its desired state is `Ready` or `Running`. A *condition* is a problem that
 //! is reported to the operator. An *attempt* is one run of a task's container, and a *slot* is one
 //! replica's position in a service.
 
+mod failures;
+mod obstacles;
+
 use crate::cluster::ClusterState;
 use crate::planning::node_info;
 use crate::query::Query;
-use crate::query::describe::{age, phase_age};
+use crate::query::describe::age;
 use peer_api_types::Severity;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::spec::{DEFAULT_STOP_GRACE, ServiceSpec};
-use peer_model::tasks::{DesiredState, Task, TaskPhase, TaskStatus, is_crash};
+use peer_model::tasks::{DesiredState, Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
 use std::time::Duration;
 
@@ -24,16 +30,6 @@ pub const BLOCKED_GRACE: Duration = Duration::from_secs(10);
 const ACCEPT_GRACE: Duration = Duration::from_secs(30);
 /// The grace period of each later phase of a start.
 pub const PROGRESS_GRACE: Duration = Duration::from_secs(60);
-/// This many exits within [`FAILURE_WINDOW`] are a crash loop.
-const CRASH_LOOP_EXITS: usize = 3;
-const FAILURE_WINDOW: Duration = Duration::from_secs(10 * 60);
-/// A crash loop has ended once the task has run for twice the time between its last two exits, but
-/// at least and at most for these times.
-const MIN_STABLE_RUN: Duration = Duration::from_secs(30);
-const MAX_STABLE_RUN: Duration = Duration::from_secs(3 * 60);
-/// This is longer than a short run and the longest restart backoff together. A task that goes this
-/// long without an exit has really run.
-const LONG_RUN: Duration = Duration::from_secs(90);
 
 /// What keeps a task from running.
 #[derive(Debug, Clone)]
@@ -107,7 +103,7 @@ pub struct LiveTask<'a> {
     pub slot: &'a [&'a Task],
 }
 
-impl<'a> LiveTask<'a> {
+impl LiveTask<'_> {
     /// Returns the task's state.
     pub fn health(&self) -> TaskHealth {
         let status = self.query.cluster.store.status_of(self.task);
@@ -220,95 +216,6 @@ impl<'a> LiveTask<'a> {
         )
     }
 
-    /// Returns the failures in the slot shortly before `latest`, oldest first. Earlier tasks of the
-    /// same revision count, because the leader moves a failing task to another node.
-    fn recent_failures(&self, latest: WallTime) -> Vec<Failure<'a>> {
-        let store = &self.query.cluster.store;
-        let mut failures = Vec::new();
-
-        for task in self.slot {
-            if task.revision != self.task.revision {
-                continue;
-            }
-            let Some(status) = store.status_of(task) else {
-                continue;
-            };
-
-            // An earlier task counts only if it failed shortly before this one was created.
-            // Otherwise it had recovered, and was replaced for another reason, such as a drain.
-            // This task's own failures are later than its creation, so they always count.
-            let of_task = self.failures_of(task, status);
-            let last = of_task.last();
-            if last.is_some_and(|last| self.task.created.since(last.at) < LONG_RUN) {
-                failures.extend(of_task);
-            }
-        }
-
-        failures.retain(|failure| latest.since(failure.at) < FAILURE_WINDOW);
-        failures.sort_by_key(|failure| failure.at);
-        failures
-    }
-
-    /// Returns the recorded failures of one task of the slot, oldest first.
-    fn failures_of(&self, task: &Task, status: &'a TaskStatus) -> Vec<Failure<'a>> {
-        // Every attempt is a candidate. The loop below keeps those that have really failed.
-        let past = status.past_attempts.iter().map(|past| Failure {
-            at: past.since,
-            phase: past.phase,
-            error: &past.error,
-        });
-        let current = Failure {
-            at: status.since,
-            phase: status.phase,
-            error: &status.error,
-        };
-
-        let mut failures = Vec::new();
-        let mut previous_end = task.created;
-        for attempt in past.chain([current]) {
-            // Some programs exit after a time on purpose, and rely on their restart.
-            let is_planned =
-                attempt.phase == TaskPhase::Complete && attempt.at.since(previous_end) >= LONG_RUN;
-            previous_end = attempt.at;
-
-            if !is_planned && self.is_unexpected_end(&attempt) {
-                failures.push(attempt);
-            }
-        }
-        failures
-    }
-
-    fn is_unexpected_end(&self, attempt: &Failure<'_>) -> bool {
-        match attempt.phase {
-            TaskPhase::Complete => !self.spec.may_complete(),
-            TaskPhase::Failed | TaskPhase::Rejected => is_crash(attempt.error),
-            _ => false,
-        }
-    }
-
-    /// Describes the task's crash loop, unless it has had too few exits or runs stably again.
-    fn crash_loop(&self, status: &TaskStatus, failures: &[Failure<'_>]) -> Option<Obstacle> {
-        // A rejected attempt has never started, so it is no crash.
-        let exits: Vec<&Failure<'_>> = failures
-            .iter()
-            .filter(|failure| failure.phase != TaskPhase::Rejected)
-            .collect();
-        if exits.len() < CRASH_LOOP_EXITS {
-            return None;
-        }
-        let [.., previous, last] = exits[..] else {
-            return None;
-        };
-
-        let stable_run = (last.at.since(previous.at) * 2).clamp(MIN_STABLE_RUN, MAX_STABLE_RUN);
-        if status.phase == TaskPhase::Running && phase_age(&self.query, status) >= stable_run {
-            return None;
-        }
-
-        let cause = format!("ends again and again: {}", last.reason());
-        Some(self.obstacle(&cause, self.failure_fix(last.phase)))
-    }
-
     /// Returns how long a task may stay in a phase before `Running`.
     fn grace(&self, phase: TaskPhase) -> Duration {
         let container = &self.spec.task.container;
@@ -323,118 +230,5 @@ impl<'a> LiveTask<'a> {
         };
 
         PROGRESS_GRACE.saturating_add(extra)
-    }
-
-    /// Describes a task that has stayed in one phase of its start for too long.
-    fn slow_start(&self, status: &TaskStatus) -> Obstacle {
-        let detail = if status.error.is_empty() {
-            &status.message
-        } else {
-            &status.error
-        };
-        let cause = format!("is still in the state {}: {detail}", status.phase.as_str());
-        let mut obstacle = self.obstacle(&cause, self.failure_fix(status.phase));
-
-        // The download of a large image is slow, but it ends by itself.
-        if status.phase == TaskPhase::Preparing {
-            obstacle.severity = Severity::Warning;
-        }
-        obstacle
-    }
-
-    fn exhausted_restarts(&self, status: &TaskStatus) -> Obstacle {
-        let reason = if status.error.is_empty() {
-            "its container exited"
-        } else {
-            status.error.as_str()
-        };
-        let fix = format!(
-            "{}; to start it again, run `peer service update --force {}`",
-            self.failure_fix(status.phase),
-            self.service_name
-        );
-
-        let cause = format!("has ended, and its restart policy allows no restart: {reason}");
-        self.obstacle(&cause, fix)
-    }
-
-    /// Describes a task that stays because its `successor` has failed, if it has.
-    pub fn failed_replacement(&self, successor: &Task) -> Option<Obstacle> {
-        let status = self.query.cluster.store.status_of(successor)?;
-        if status.phase < TaskPhase::Failed {
-            return None;
-        }
-
-        let cause = format!(
-            "stays, because its replacement on {} has failed: {}",
-            self.query.hostname(status.node),
-            status.error
-        );
-        Some(self.obstacle(&cause, self.failure_fix(status.phase)))
-    }
-
-    /// Describes an outdated task whose replacement has not failed.
-    pub fn awaited_update(&self) -> Obstacle {
-        let fix = "check with `peer node ls` that its node is active and has disk space";
-        Obstacle {
-            severity: Severity::Warning,
-            ..self.obstacle("has not been replaced yet", fix.to_owned())
-        }
-    }
-
-    /// Describes the copy of a volume for which the task waits, if there is one.
-    fn held_volume(&self) -> Option<Obstacle> {
-        let ClusterState { store, specs, .. } = self.query.cluster;
-        for claim in specs.claims(self.task, store) {
-            if let Some(hold) = store
-                .volume(&claim.name)
-                .and_then(|binding| binding.stopping_hold())
-            {
-                let activity = hold.purpose.participle();
-                let cause = format!("waits while volume {} is being {activity}", claim.name);
-                let fix = "wait until `peer volume ls` shows that the copy has ended";
-                return Some(Obstacle {
-                    severity: Severity::Warning,
-                    ..self.obstacle(&cause, fix.to_owned())
-                });
-            }
-        }
-        None
-    }
-
-    /// Describes a task that waits for `reason`. A reason about a volume ends with its own advice,
-    /// which replaces `fix`.
-    fn waiting(&self, reason: &str, fix: &str) -> Obstacle {
-        let (reason, fix) = match reason.rsplit_once(": ") {
-            Some((reason, advice)) if advice.contains("`peer ") => (reason, advice),
-            _ => (reason, fix),
-        };
-
-        self.obstacle(&format!("is waiting: {reason}"), fix.to_owned())
-    }
-
-    /// Returns the command that shows more about an attempt in `phase`.
-    fn failure_fix(&self, phase: TaskPhase) -> String {
-        let name = self.service_name;
-        match phase {
-            TaskPhase::Starting | TaskPhase::Complete | TaskPhase::Failed => {
-                format!("read its output with `peer service logs {name}`")
-            }
-            _ => format!("see the details with `peer service ps --no-trunc {name}`"),
-        }
-    }
-
-    fn obstacle(&self, predicate: &str, fix: String) -> Obstacle {
-        let name = self.query.task_name(self.task.id).unwrap_or_default();
-        let place = match self.task.node {
-            Some(node) => format!(" on {}", self.query.hostname(node)),
-            None => String::new(),
-        };
-
-        Obstacle {
-            severity: Severity::Error,
-            cause: format!("{name}{place} {predicate}"),
-            fix,
-        }
     }
 }

@@ -4,6 +4,8 @@
 //! worker. Records from full nodes are not checked again, so a record that one full node has
 //! accepted reaches all nodes.
 //!
+//! `logs` cuts the records of a message at the first one that `permissions` does not grant.
+//!
 //! A *worker* is a node that may only run tasks. A *log* is the numbered sequence of records that
 //! one node wrote in one run of its agent, and a record's *position* is its log and its number. A
 //! *push* sends new records, and a *delta* sends those that anti-entropy has found missing. A
@@ -24,31 +26,23 @@
 //!
 //! `peer-membership` filters gossip itself, because only that crate can decode it.
 
+mod logs;
+mod permissions;
+
+pub use permissions::{Permission, permission};
+
 use crate::cluster::ClusterState;
 use crate::command::Command;
 use crate::requests;
 use crate::routing::Deregistrations;
+use logs::keep_permitted;
 use peer_model::command_log::LogMessage;
-use peer_model::ids::{NodeId, TaskId};
-use peer_model::limits;
-use peer_model::nodes::NodeDescription;
-use peer_model::record::{Hlc, Key, Record, Term, Value};
+use peer_model::ids::NodeId;
 use peer_model::time::Now;
 use peer_model::wire::codec;
 use peer_model::wire::message::{Message, VersionVector};
 use peer_store::Store;
-use std::collections::BTreeSet;
-use std::time::Duration;
 
-/// The maximum encoded size of a worker's record. A status with [`limits::MAX_PORTS`] ports fits.
-const MAX_VALUE_BYTES: usize = 256 * 1024;
-/// The same limit for the status of a deleted task. Every worker may write these.
-const MAX_ORPHANED_STATUS_BYTES: usize = 8 * 1024;
-/// The maximum length of a name in a worker's description. It is the limit of a hostname.
-const MAX_NAME_BYTES: usize = 253;
-/// How far a worker may advance the hybrid clocks of other nodes. Their own records then stay well
-/// within [`limits::MAX_CLOCK_DRIFT`].
-const MAX_CLOCK_LEAD: Duration = Duration::from_secs(limits::MAX_CLOCK_DRIFT.as_secs() / 2);
 /// The maximum size of a worker's command, which is mostly the name of its client.
 const MAX_COMMAND_BYTES: usize = 4 * 1024;
 /// The maximum number of one worker's open requests for route confirmations.
@@ -170,181 +164,4 @@ fn cap_acknowledgements(from: NodeId, versions: &mut VersionVector, store: &Stor
             *number = store.highest_known(*log).min(*number);
         }
     }
-}
-
-/// Keeps the records of the worker's own logs, up to the first one in each log that is not
-/// permitted, and lowers `up_to` accordingly. Returns the number of refused records.
-fn keep_permitted(
-    from: NodeId,
-    records: &mut Vec<Record>,
-    up_to: &mut VersionVector,
-    store: &Store,
-    now: Now,
-) -> u64 {
-    let mut refused = drop_foreign_and_duplicates(from, records);
-
-    let latest_allowed = Hlc::new(now.wall_at(now.mono + MAX_CLOCK_LEAD), 0).max(store.clock());
-    let mut first_blocked = VersionVector::new();
-    for record in records.iter() {
-        // This node has already accepted the record.
-        if store.has_writes(from, record.seq) {
-            continue;
-        }
-
-        let permission = if record.stamp.hlc <= latest_allowed {
-            permission(record, store)
-        } else {
-            Permission::Denied
-        };
-        match permission {
-            Permission::Granted => continue,
-            Permission::AwaitsTask => {}
-            Permission::Denied => refused += 1,
-        }
-
-        let (log, number) = record.position();
-        let first = first_blocked.entry(log).or_insert(number);
-        *first = number.min(*first);
-    }
-
-    if !first_blocked.is_empty() {
-        records.retain(|record| {
-            let (log, number) = record.position();
-            first_blocked.get(&log).is_none_or(|first| number < *first)
-        });
-        lower_to_consecutive(up_to, records, store);
-    }
-    refused
-}
-
-/// Drops the records that `from` did not write, and those that repeat a position. The store would
-/// keep a second record at one position, but never replicate it. Returns the number dropped.
-fn drop_foreign_and_duplicates(from: NodeId, records: &mut Vec<Record>) -> u64 {
-    let mut seen = BTreeSet::new();
-    let mut dropped = 0;
-    for record in std::mem::take(records) {
-        if record.stamp.author == from && !seen.contains(&record.seq) {
-            seen.insert(record.seq);
-            records.push(record);
-        } else {
-            dropped += 1;
-        }
-    }
-    dropped
-}
-
-/// Lowers each entry of `up_to` to the number that the stored records and `records` reach without
-/// a gap.
-///
-/// A gap in a delta normally stands for a superseded record. Here, the record that superseded it
-/// may be a blocked one, of any log. Only consecutive numbers are therefore certain to be complete.
-fn lower_to_consecutive(up_to: &mut VersionVector, records: &[Record], store: &Store) {
-    let positions: BTreeSet<_> = records.iter().map(Record::position).collect();
-    for (log, last) in up_to {
-        let stored = store.version_vector().get(log).copied().unwrap_or(0);
-
-        let mut reached = stored.min(*last);
-        while reached < *last && positions.contains(&(*log, reached + 1)) {
-            reached += 1;
-        }
-        *last = reached;
-    }
-}
-
-/// Whether a worker may write a record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Permission {
-    /// The worker may write it.
-    Granted,
-    /// It is the status of a task whose assignment has not arrived.
-    AwaitsTask,
-    /// The worker may not write it.
-    Denied,
-}
-
-impl Permission {
-    fn granted_if(is_granted: bool) -> Self {
-        if is_granted {
-            Self::Granted
-        } else {
-            Self::Denied
-        }
-    }
-}
-
-/// Returns whether the record's author may write it as a worker.
-pub fn permission(record: &Record, store: &Store) -> Permission {
-    if !is_well_formed(record) {
-        return Permission::Denied;
-    }
-
-    let author = record.stamp.author;
-    let is_granted = match (&record.key, &record.value) {
-        (Key::NodeDescription(node), Some(Value::NodeDescription(description))) => {
-            *node == author && has_printable_names(description)
-        }
-        (Key::Attachments(node), Some(Value::Attachments(_)) | None) => *node == author,
-        (Key::DiskPressure(node), Some(Value::DiskPressure(_)) | None) => *node == author,
-        (Key::TaskStatus(task), Some(Value::TaskStatus(status))) if status.node == author => {
-            return status_permission(*task, record, store);
-        }
-        _ => false,
-    };
-    Permission::granted_if(is_granted)
-}
-
-/// Returns true if the record meets the rules for all kinds of records from workers.
-fn is_well_formed(record: &Record) -> bool {
-    // Only a leader writes under a term.
-    if record.stamp.term != Term::ZERO {
-        return false;
-    }
-
-    if encoded_size(record) > MAX_VALUE_BYTES {
-        return false;
-    }
-
-    let value = record.value.as_ref();
-    value.is_none_or(|value| record.key.matches_value(value))
-}
-
-/// Returns whether the author of `status` may write it for `task`.
-fn status_permission(task: TaskId, status: &Record, store: &Store) -> Permission {
-    let Some(task_record) = store.record(&Key::Task(task)) else {
-        return Permission::AwaitsTask;
-    };
-
-    match &task_record.value {
-        Some(Value::Task(task)) if task.node.is_some() => {
-            Permission::granted_if(task.node == Some(status.stamp.author))
-        }
-        Some(_) => Permission::AwaitsTask,
-        // The task was deleted while the status was in transit. The leader deletes the status too.
-        None => Permission::granted_if(encoded_size(status) <= MAX_ORPHANED_STATUS_BYTES),
-    }
-}
-
-/// Returns the size of a record's value, including the fields that a later release has added.
-fn encoded_size(record: &Record) -> usize {
-    let value_len = record.value.as_ref().map_or(0, Value::encoded_len);
-    let extension = record.extension.as_ref();
-    value_len + extension.map_or(0, |extension| extension.bytes.len())
-}
-
-/// Returns true if the names that clients print in tables are short and have no control characters.
-fn has_printable_names(description: &NodeDescription) -> bool {
-    let NodeDescription {
-        hostname,
-        os,
-        arch,
-        agent_version,
-        engine_version,
-        ..
-    } = description;
-
-    let is_printable =
-        |name: &&String| name.len() <= MAX_NAME_BYTES && !name.contains(char::is_control);
-    [hostname, os, arch, agent_version, engine_version]
-        .iter()
-        .all(is_printable)
 }

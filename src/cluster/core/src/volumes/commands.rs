@@ -1,10 +1,9 @@
-//! Validation of the requests that change where tasks run: volume bindings and rebalancing.
+//! Validation of the requests that change the bindings of volumes.
 //!
 //! A *binding* names the node that has a volume's data. A *hold* keeps the volume's tasks stopped
 //! while that data is copied.
 //!
-//! To *release* a volume is to delete its binding. A *rebalancing* moves tasks to even out a
-//! service over the nodes.
+//! To *release* a volume is to delete its binding. A *series* is the backups of one volume's data.
 //!
 //! # Invariants
 //!
@@ -13,19 +12,21 @@
 //!   ensures that no task has written to the volume since the copy began.
 //! - A held volume is neither held again nor released.
 
+mod rebalancing;
+
+pub use rebalancing::{define_rebalance, define_set_rebalance_policy};
+
 use crate::backups::editor::status_change;
 use crate::cluster::{Changes, ClusterState, StoreExt};
 use crate::command::definition::Definition;
-use crate::command::pins::PinTarget;
 use crate::command::write::ValidatedWrite;
 use crate::io::{RequestError, ResourceKind, VolumeChange};
 use crate::nodes::commands::check_node_exists;
 use peer_model::backups::{BackupStatus, Target};
-use peer_model::ids::{NodeId, ServiceId};
+use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::nodes::Availability;
 use peer_model::record::{Hlc, Key, Value};
-use peer_model::services::rebalance::{Moves, Rebalance, RebalancePolicy};
 use peer_model::time::WallTime;
 use peer_model::volumes::{
     HoldPurpose, UNSELECTED_NODE, VolumeBinding, VolumeHold, is_valid_volume_name,
@@ -285,44 +286,4 @@ fn write_binding(mut binding: VolumeBinding, hold: Option<VolumeHold>) -> Valida
     let name = binding.name.clone();
     let key = Key::Volume(name.clone());
     ValidatedWrite::put(name, key, Value::Volume(binding))
-}
-
-/// Defines the start of a rebalancing.
-pub fn define_rebalance(id: ServiceId, moves: &Moves) -> Definition<'_> {
-    Definition::new("service.rebalance", move |context| {
-        rebalance(id, moves.clone(), context.cluster)
-    })
-    .pinned_to([PinTarget::Placement(id)])
-    .batchable()
-}
-
-/// Validates the start of a rebalancing.
-fn rebalance(
-    id: ServiceId,
-    moves: Moves,
-    cluster: &ClusterState,
-) -> Result<ValidatedWrite, RequestError> {
-    if cluster.store.service(id).is_none() {
-        return Err(RequestError::not_found(ResourceKind::Service, id));
-    }
-
-    let value = Value::Rebalance(Rebalance {
-        service: id,
-        moves,
-        is_automatic: false,
-    });
-    Ok(ValidatedWrite::put(id, Key::Rebalance(id), value))
-}
-
-/// Defines a change of the rebalancing policy.
-pub fn define_set_rebalance_policy(policy: RebalancePolicy) -> Definition<'static> {
-    Definition::new("cluster.update", move |context| {
-        let value = Value::RebalancePolicy(policy);
-        Ok(ValidatedWrite::put(
-            context.cluster.id,
-            Key::RebalancePolicy,
-            value,
-        ))
-    })
-    .batchable()
 }

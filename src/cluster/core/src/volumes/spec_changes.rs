@@ -2,6 +2,10 @@
 //!
 //! Each rule refuses only a change that introduces the fault, so a service keeps a spec that it
 //! already had.
+//!
+//! A volume's *binding* names the node that has its data, and a service *binds* the volumes that
+//! need one before its tasks start. To *release* a volume is to delete its binding. A *hold* keeps
+//! the volume's tasks stopped while its data is copied.
 
 use super::commands::release;
 use crate::cluster::{Changes, SpecCache, StoreExt};
@@ -54,14 +58,17 @@ fn earlier_specs<'a>(
 
 /// Refuses a canary policy for the only writer of a volume.
 fn check_canary(new: &ServiceSpec, old: Option<&ServiceSpec>) -> Result<(), RequestError> {
-    let obstacle = |spec: &ServiceSpec| spec.canary.as_ref().and(spec.canary_obstacle_in_data());
+    let obstacle_of = |spec: &ServiceSpec| spec.canary.as_ref().and(spec.canary_obstacle_in_data());
+    let Some(obstacle) = obstacle_of(new) else {
+        return Ok(());
+    };
 
-    match obstacle(new) {
-        Some(obstacle_of_new) if old.and_then(obstacle).is_none() => {
-            Err(canary_refusal(obstacle_of_new).into())
-        }
-        _ => Ok(()),
+    // The service already had such a policy.
+    if old.and_then(obstacle_of).is_some() {
+        return Ok(());
     }
+
+    Err(canary_refusal(obstacle).into())
 }
 
 /// Returns the release of the volumes that only `service` binds, if `new` declares that its data
@@ -77,6 +84,7 @@ pub fn release_disowned(
         return Changes::new();
     }
 
+    // A volume that another service writes to stays bound.
     let mut names = written_volumes(service, store, specs);
     for other in store
         .listed_services()

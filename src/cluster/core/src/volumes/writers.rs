@@ -48,58 +48,87 @@ pub fn check_writers(
             continue;
         }
 
-        let name = &service.name;
-
-        if let Some(volume) = newly_split_volume(new, old, other, nodes) {
-            let reason = format!(
-                "service {name} also has volume {volume}, but the two do not run on the same \
-                 nodes, so each would see other data: use two names, or run both on one node"
-            );
-            return Err(RequestError::invalid_field(MOUNTS_FIELD, reason));
+        check_no_split(new, old, service, other, nodes)?;
+        if let Some(found) = check_second_writer(new, old, service, other, store, keyring, nodes)? {
+            warning = Some(found);
         }
-
-        let Some(writer) = new.second_writer(other) else {
-            continue;
-        };
-
-        // Two machines can use the same path for different data.
-        if are_kept_apart(new, other, nodes) {
-            continue;
-        }
-
-        let was_reported = old.is_some_and(|old| {
-            old.second_writer(other).as_ref() == Some(&writer) && !are_kept_apart(old, other, nodes)
-        });
-        if was_reported {
-            continue;
-        }
-
-        let opened = spec_with_env(service, store, keyring);
-        if let Some(volume) = new.conflicting_volume(opened.as_ref().unwrap_or(other.as_ref())) {
-            let reason = format!(
-                "service {name} already runs the same program on volume {volume}, and a second \
-                 instance can corrupt the data: run `peer service rm {name}` first, use another \
-                 volume, or set the service label {SHARED_LABEL}=true"
-            );
-            return Err(RequestError::invalid_field(MOUNTS_FIELD, reason));
-        }
-
-        if !writer.is_same_program {
-            continue;
-        }
-        let reason = format!(
-            "service {name} runs the same program on volume {}, in another role: if they can \
-             share the files, set the service label {SHARED_LABEL}=true",
-            writer.volume
-        );
-        warning = Some(Warning::for_field(
-            WarningCode::General,
-            MOUNTS_FIELD,
-            &reason,
-        ));
     }
 
     Ok(warning)
+}
+
+/// Refuses a change that would give `new` a second, empty copy of a volume of another `service`,
+/// whose spec is `other`.
+fn check_no_split(
+    new: &ServiceSpec,
+    old: Option<&ServiceSpec>,
+    service: &Service,
+    other: &ServiceSpec,
+    nodes: &BTreeMap<NodeId, NodeInfo>,
+) -> Result<(), RequestError> {
+    let Some(volume) = newly_split_volume(new, old, other, nodes) else {
+        return Ok(());
+    };
+
+    let name = &service.name;
+    let reason = format!(
+        "service {name} also has volume {volume}, but the two do not run on the same nodes, so \
+         each would see other data: use two names, or run both on one node"
+    );
+    Err(RequestError::invalid_field(MOUNTS_FIELD, reason))
+}
+
+/// Checks a change that may make `new` a second writer beside another `service`, whose spec is
+/// `other`. Fails for a second instance of one program, and warns about one in another role.
+fn check_second_writer(
+    new: &ServiceSpec,
+    old: Option<&ServiceSpec>,
+    service: &Service,
+    other: &ServiceSpec,
+    store: &Store,
+    keyring: &Keyring,
+    nodes: &BTreeMap<NodeId, NodeInfo>,
+) -> Result<Option<Warning>, RequestError> {
+    let Some(writer) = new.second_writer(other) else {
+        return Ok(None);
+    };
+
+    // Two machines can use the same path for different data.
+    if are_kept_apart(new, other, nodes) {
+        return Ok(None);
+    }
+
+    let was_reported = old.is_some_and(|old| {
+        old.second_writer(other).as_ref() == Some(&writer) && !are_kept_apart(old, other, nodes)
+    });
+    if was_reported {
+        return Ok(None);
+    }
+
+    let name = &service.name;
+    let opened = spec_with_env(service, store, keyring);
+    if let Some(volume) = new.conflicting_volume(opened.as_ref().unwrap_or(other)) {
+        let reason = format!(
+            "service {name} already runs the same program on volume {volume}, and a second \
+             instance can corrupt the data: run `peer service rm {name}` first, use another \
+             volume, or set the service label {SHARED_LABEL}=true"
+        );
+        return Err(RequestError::invalid_field(MOUNTS_FIELD, reason));
+    }
+
+    if !writer.is_same_program {
+        return Ok(None);
+    }
+    let reason = format!(
+        "service {name} runs the same program on volume {}, in another role: if they can share \
+         the files, set the service label {SHARED_LABEL}=true",
+        writer.volume
+    );
+    Ok(Some(Warning::for_field(
+        WarningCode::General,
+        MOUNTS_FIELD,
+        &reason,
+    )))
 }
 
 /// Like [`split_volume`] for `new` and `other`, but only if the change from `old` causes the split.

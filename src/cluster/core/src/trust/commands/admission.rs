@@ -1,5 +1,8 @@
 //! Validation of join tokens, and of the requests that admit nodes.
 //!
+//! This file admits nodes. `token_checks` decides whether a token is valid, and `credentials`
+//! creates, revokes and rotates tokens and keys.
+//!
 //! There are two kinds of token. An *issued* token has a record. A *standing* token, which Docker's
 //! API shows, is derived from the current cluster key. It does not expire, so a role has one only
 //! after `docker swarm init` or `docker swarm join-token --rotate` has requested it.
@@ -16,166 +19,28 @@
 //!   write.
 //! - The id of a removed node is never admitted again.
 
+mod credentials;
+mod token_checks;
+
+pub use credentials::{
+    define_create_token, define_revoke_token, define_rotate_node_keys, define_rotate_tokens,
+    renew_standing_tokens,
+};
+#[cfg(test)]
+pub use token_checks::derive_standing_token;
+pub use token_checks::{ValidToken, check_token, standing_token};
+
 use crate::cluster::{Changes, ClusterState, StoreExt};
 use crate::command::definition::Definition;
 use crate::command::write::ValidatedWrite;
 use crate::io::{AdmissionError, Candidate, RequestError};
-use peer_crypto::{ServerKey, TokenSecret};
 use peer_model::audit::Actor;
-use peer_model::ids::{NodeId, TokenId};
+use peer_model::ids::TokenId;
 use peer_model::limits::MAX_MEMBERS;
 use peer_model::nodes::NodeSpec;
 use peer_model::record::{ClusterSettings, Key, Value};
-use peer_model::time::{Now, WallTime};
-use peer_model::trust::{
-    Admission, JoinToken, MAX_TOKEN_LIFETIME, MAX_TOKEN_USES, PublicKey, Role, TokenState,
-};
-use std::collections::BTreeSet;
-use std::time::Duration;
-
-/// A token that can admit a node.
-#[derive(Debug, Clone, Copy)]
-pub struct ValidToken {
-    /// The role that the node gets.
-    pub role: Role,
-    /// The key that authenticates the cluster to the node.
-    pub server_key: ServerKey,
-}
-
-/// Defines the creation of an issued token.
-pub fn define_create_token(
-    secret: &TokenSecret,
-    role: Role,
-    lifetime: Duration,
-    max_uses: Option<u32>,
-) -> Definition<'_> {
-    Definition::new("token.create", move |context| {
-        create_token(
-            secret,
-            role,
-            lifetime,
-            max_uses,
-            context.earlier,
-            context.cluster,
-            context.now,
-        )
-    })
-    .batchable()
-}
-
-/// Validates a new token.
-fn create_token(
-    secret: &TokenSecret,
-    role: Role,
-    lifetime: Duration,
-    max_uses: Option<u32>,
-    earlier: &Changes,
-    cluster: &mut ClusterState,
-    now: Now,
-) -> Result<ValidatedWrite, RequestError> {
-    if !(Duration::from_secs(1)..=MAX_TOKEN_LIFETIME).contains(&lifetime) {
-        return Err(AdmissionError::InvalidLifetime.into());
-    }
-    if max_uses.is_some_and(|uses| !(1..=MAX_TOKEN_USES).contains(&uses)) {
-        return Err(AdmissionError::InvalidUseLimit.into());
-    }
-
-    let generation = settings_after(earlier, cluster)?.token_generations.of(role);
-    let public_key = secret.public_key(cluster.id);
-    let server_key = secret.server_key(cluster.id);
-    Ok(write_token(JoinToken {
-        public_key,
-        server_key: cluster
-            .keys
-            .seal(&seal_context(&public_key), &server_key.0)?,
-        role,
-        generation,
-        created: now.wall,
-        expires: WallTime(now.wall.0 + lifetime.as_millis() as u64),
-        max_uses,
-        used_by: BTreeSet::new(),
-        is_revoked: false,
-    }))
-}
-
-/// Defines the revocation of an issued token.
-pub fn define_revoke_token(id: TokenId) -> Definition<'static> {
-    Definition::new("token.revoke", move |context| {
-        revoke_token(id, context.cluster)
-    })
-}
-
-/// Validates the revocation of an issued token.
-fn revoke_token(id: TokenId, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
-    let token = cluster
-        .store
-        .join_token(id)
-        .ok_or(AdmissionError::TokenNotFound(id))?;
-    Ok(write_token(JoinToken {
-        is_revoked: true,
-        ..token.clone()
-    }))
-}
-
-/// Defines the invalidation of all tokens.
-pub fn define_rotate_tokens() -> Definition<'static> {
-    Definition::new("token.rotate", |context| {
-        let roles = BTreeSet::from([Role::Full, Role::Worker]);
-        rotate_tokens(&roles, context.earlier, context.cluster)
-    })
-    .batchable()
-}
-
-/// Returns the write that invalidates all tokens of `roles`. Only a role that had a standing token
-/// gets a new one.
-fn rotate_tokens(
-    roles: &BTreeSet<Role>,
-    earlier: &Changes,
-    cluster: &ClusterState,
-) -> Result<ValidatedWrite, RequestError> {
-    let old = settings_after(earlier, cluster)?;
-    let new = ClusterSettings {
-        token_generations: old.token_generations.rotated(roles),
-        ..old.clone()
-    };
-    Ok(write_settings(new, cluster))
-}
-
-/// Like [`rotate_tokens`], but gives each of `roles` a standing token.
-pub fn renew_standing_tokens(
-    roles: &BTreeSet<Role>,
-    earlier: &Changes,
-    cluster: &ClusterState,
-) -> Result<ValidatedWrite, RequestError> {
-    let old = settings_after(earlier, cluster)?;
-    let rotated = old.token_generations.rotated(roles);
-    let new = ClusterSettings {
-        token_generations: rotated.with_standing_tokens(roles),
-        ..old.clone()
-    };
-    Ok(write_settings(new, cluster))
-}
-
-/// Defines the replacement of all signing keys.
-pub fn define_rotate_node_keys() -> Definition<'static> {
-    Definition::new("cluster.rotate-node-keys", |context| {
-        rotate_node_keys(context.earlier, context.cluster)
-    })
-    .batchable()
-}
-
-/// Returns the write that makes every node replace its signing key.
-fn rotate_node_keys(
-    earlier: &Changes,
-    cluster: &ClusterState,
-) -> Result<ValidatedWrite, RequestError> {
-    let old = settings_after(earlier, cluster)?;
-    let new = ClusterSettings {
-        node_key_generation: old.node_key_generation.saturating_add(1),
-        ..old.clone()
-    };
-    Ok(write_settings(new, cluster))
-}
+use peer_model::time::Now;
+use peer_model::trust::{Admission, JoinToken, PublicKey, Role};
 
 /// Defines the admission of a node.
 pub fn define_admit(candidate: &Candidate) -> Definition<'_> {
@@ -269,93 +134,6 @@ fn member_count(cluster: &ClusterState) -> usize {
         .count()
 }
 
-/// Checks that the token with this public key can admit `node`.
-pub fn check_token(
-    public_key: &PublicKey,
-    node: NodeId,
-    cluster: &ClusterState,
-    now: WallTime,
-) -> Result<ValidToken, RequestError> {
-    match issued_token(public_key, cluster) {
-        Some(token) => check_issued_token(token, node, cluster, now),
-        None => check_standing_token(public_key, cluster),
-    }
-}
-
-fn check_issued_token(
-    token: &JoinToken,
-    node: NodeId,
-    cluster: &ClusterState,
-    now: WallTime,
-) -> Result<ValidToken, RequestError> {
-    match token.state(settings(cluster)?.token_generations, now) {
-        TokenState::Valid => {}
-        // A node may repeat its join, even if its use was the last one.
-        TokenState::UsedUp if token.used_by.contains(&node) => {}
-        state => return Err(AdmissionError::InvalidToken(state).into()),
-    }
-
-    let context = seal_context(&token.public_key);
-    let opened = cluster.keys.keyring().open(&context, &token.server_key);
-    let server_key = opened
-        .ok()
-        .and_then(|bytes| bytes.try_into().ok())
-        .ok_or(AdmissionError::KeyUnavailable)?;
-
-    Ok(ValidToken {
-        role: token.role,
-        server_key: ServerKey(server_key),
-    })
-}
-
-fn check_standing_token(
-    public_key: &PublicKey,
-    cluster: &ClusterState,
-) -> Result<ValidToken, RequestError> {
-    let generations = settings(cluster)?.token_generations;
-    for role in [Role::Full, Role::Worker] {
-        if !generations.has_standing_token(role) {
-            continue;
-        }
-
-        let secret = standing_token(role, cluster)?;
-        if secret.public_key(cluster.id) == *public_key {
-            return Ok(ValidToken {
-                role,
-                server_key: secret.server_key(cluster.id),
-            });
-        }
-    }
-
-    Err(AdmissionError::UnknownToken.into())
-}
-
-/// Returns the secret of a role's standing token. Fails if the role has none.
-pub fn standing_token(role: Role, cluster: &ClusterState) -> Result<TokenSecret, RequestError> {
-    let generations = settings(cluster)?.token_generations;
-    if !generations.has_standing_token(role) {
-        return Err(AdmissionError::UnknownToken.into());
-    }
-
-    derive_standing_token(role, generations.of(role), cluster)
-}
-
-/// Derives the secret that a role's standing token has in `generation`.
-pub fn derive_standing_token(
-    role: Role,
-    generation: u64,
-    cluster: &ClusterState,
-) -> Result<TokenSecret, RequestError> {
-    // The generation is part of the input, so raising it invalidates the token.
-    let purpose = format!("standing token: {} {generation}", role.as_str());
-    let derived = cluster.keys.keyring().derive(purpose.as_bytes());
-    let secret = derived
-        .ok()
-        .and_then(|bytes| bytes.first_chunk().copied())
-        .ok_or(AdmissionError::KeyUnavailable)?;
-    Ok(TokenSecret(secret))
-}
-
 /// Finds an issued token. The id is only derived from the key, so the whole key is compared too.
 fn issued_token<'a>(public_key: &PublicKey, cluster: &'a ClusterState) -> Option<&'a JoinToken> {
     cluster
@@ -371,20 +149,6 @@ fn settings(cluster: &ClusterState) -> Result<&ClusterSettings, RequestError> {
         .ok_or(RequestError::SettingsMissing)
 }
 
-/// Returns the cluster's settings after the changes `earlier` of the same batch.
-fn settings_after<'a>(
-    earlier: &'a Changes,
-    cluster: &'a ClusterState,
-) -> Result<&'a ClusterSettings, RequestError> {
-    for (_, value) in earlier {
-        if let Some(Value::Cluster(settings)) = value {
-            return Ok(settings);
-        }
-    }
-
-    settings(cluster)
-}
-
 /// Returns the context to which a token's sealed server key is bound.
 fn seal_context(public_key: &PublicKey) -> Vec<u8> {
     [b"join token ".as_slice(), &public_key.0].concat()
@@ -393,8 +157,4 @@ fn seal_context(public_key: &PublicKey) -> Vec<u8> {
 fn write_token(token: JoinToken) -> ValidatedWrite {
     let id = token.id();
     ValidatedWrite::put(id, Key::JoinToken(id), Value::JoinToken(token))
-}
-
-fn write_settings(settings: ClusterSettings, cluster: &ClusterState) -> ValidatedWrite {
-    ValidatedWrite::put(cluster.id, Key::Cluster, Value::Cluster(settings))
 }

@@ -1,0 +1,100 @@
+//! The published ports of a changed service: their numbers, and who may reach them.
+//!
+//! See [`super`] for *restriction*, *dynamic* and *retired*.
+
+use super::ServiceValidator;
+use crate::https::commands::routes::RouteCheck;
+use crate::io::{RequestError, Warning};
+use crate::ports::commands::{assign_ports, check_cluster_ports};
+use crate::ports::private::{absent_nodes_warning, opening_warning};
+use crate::ports::published::{dynamic_ports, reserved_ports};
+use crate::ports::restrictions::Exposure;
+use peer_model::ids::ServiceId;
+use peer_model::services::{Restriction, Service};
+use peer_model::spec::{PublishedPort, ServiceSpec};
+use peer_model::time::Now;
+use std::collections::BTreeSet;
+
+impl ServiceValidator<'_> {
+    /// Validates the spec's ports and routes, and returns the ports with their numbers. `previous`
+    /// are the ports that the service publishes now.
+    pub(in crate::services) fn assign_ports(
+        &self,
+        id: ServiceId,
+        spec: &ServiceSpec,
+        previous: &[PublishedPort],
+    ) -> Result<Vec<PublishedPort>, RequestError> {
+        let ports = assign_ports(id, &spec.ports, previous, self.store, self.members)?;
+        check_cluster_ports(id, spec, &ports, self.store, self.specs)?;
+
+        let routes = RouteCheck {
+            id,
+            spec,
+            ports: &ports,
+            store: self.store,
+            specs: self.specs,
+        };
+        routes.run()?;
+        Ok(ports)
+    }
+
+    /// Returns the ports that the service publishes, followed by those that are reserved for it.
+    pub(in crate::services) fn own_ports(&self, service: &Service) -> Vec<PublishedPort> {
+        let mut ports = service.ports.clone();
+        ports.extend_from_slice(reserved_ports(service, self.store));
+        ports
+    }
+
+    /// Returns the service's retired ports after a change to the spec `new`, which publishes
+    /// `new_ports`.
+    pub(in crate::services) fn retired_ports(
+        &self,
+        service: &Service,
+        new: &ServiceSpec,
+        new_ports: &[PublishedPort],
+    ) -> Vec<PublishedPort> {
+        let mut candidates = reserved_ports(service, self.store).to_vec();
+        if let Some(old) = self.specs.get(service.current) {
+            candidates.extend(dynamic_ports(&old.ports, &service.ports));
+        }
+
+        // The ports that stay dynamic are not retired, and no port is retired twice.
+        let key = |port: &PublishedPort| (port.protocol, port.published, port.target);
+        let mut known: BTreeSet<_> = dynamic_ports(&new.ports, new_ports)
+            .iter()
+            .map(key)
+            .collect();
+        let mut retired = Vec::new();
+        for port in candidates {
+            let is_new = known.insert(key(&port));
+            if is_new {
+                retired.push(port);
+            }
+        }
+        retired
+    }
+
+    /// Sets the restriction of the otherwise unchanged `service` for a change to `new` and its
+    /// `ports`. Returns the warnings about ports that the change opens or cannot close everywhere.
+    pub(in crate::services) fn change_access(
+        &self,
+        service: &mut Service,
+        new: &ServiceSpec,
+        ports: &[PublishedPort],
+        now: Now,
+    ) -> Vec<Warning> {
+        let old = service.current;
+        let mut warnings = Vec::from_iter(opening_warning(service, old, new, ports, self.specs));
+
+        let before = self.specs.exposure(service, old);
+        let restricted = before.restricted_ports(&Exposure::new(new, ports));
+        warnings.extend(absent_nodes_warning(&restricted, self.members, self.store));
+
+        let next = Restriction::after(service.restriction.as_ref(), restricted, now.wall);
+        if next.is_some() {
+            service.restriction = next;
+        }
+
+        warnings
+    }
+}

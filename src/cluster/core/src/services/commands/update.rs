@@ -1,0 +1,243 @@
+//! Validation of a service update, and the decision whether it needs a new revision.
+//!
+//! See [`super`] for *revision*, *hook*, *sealed* and *retired*.
+
+use super::{ServiceValidator, StoredSpec, label_warnings, write_service};
+use crate::canary::commands::{check_running_tasks, check_stable_ports};
+use crate::command::write::ValidatedWrite;
+use crate::https::commands::routes::{
+    certificate_warnings, changed_target_warning, shared_route_warning,
+};
+use crate::io::{RequestError, Warning};
+use crate::jobs::commands::{schedule_changes, unscheduled_warning};
+use crate::jobs::owned::{HookAction, idle_hook_warning};
+use crate::ports::private::check_rollback_target;
+use crate::trust::sealing::open_spec;
+use crate::volumes::spec_changes::{check_data, release_disowned};
+use crate::volumes::writers::check_writers;
+use peer_model::ids::{PublicId, ServiceId};
+use peer_model::images::ImageRef;
+use peer_model::record::{Hlc, RevisionId};
+use peer_model::services::{Revision, Service};
+use peer_model::spec::{self, PublishedPort, ServiceSpec, SpecError, SwarmError};
+use peer_model::time::Now;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+impl ServiceValidator<'_> {
+    /// Validates a service update. `new_object` is an object that the same write creates.
+    pub fn update(
+        &mut self,
+        id: ServiceId,
+        version: Option<Hlc>,
+        spec_json: String,
+        auth: Option<String>,
+        new_object: Option<PublicId>,
+        now: Now,
+    ) -> Result<ValidatedWrite, RequestError> {
+        let mut service = self.find_unowned(id, version)?;
+        let old_spec = self.specs.get(service.current).map(Arc::as_ref);
+
+        let (spec, mut warnings) = spec::parse_with_warnings(&spec_json)?;
+        check_immutable_fields(&service, old_spec, &spec)?;
+        let about_labels = label_warnings(&spec, old_spec, self.store)?;
+
+        // Check the spec against the other records: objects, volumes, routes and ports.
+        self.check_references(&spec, old_spec, new_object)?;
+        warnings.extend(check_writers(
+            &spec,
+            old_spec,
+            self.store,
+            self.specs,
+            self.keyring,
+            &self.nodes,
+        )?);
+        check_data(&spec, Some(&service), self.store, self.specs)?;
+        let released = release_disowned(&spec, &service, self.store, self.specs);
+        warnings.extend(certificate_warnings(
+            id, &spec, self.store, self.specs, now.wall,
+        ));
+        warnings.extend(shared_route_warning(id, &spec, self.store, self.specs));
+        warnings.extend(old_spec.and_then(|old| changed_target_warning(old, &spec)));
+        let ports = self.assign_ports(id, &spec, &self.own_ports(&service))?;
+
+        // The remaining checks compare the spec with stored revisions, so it needs their form.
+        let new = self.seal(id, spec, spec_json, auth)?;
+        self.check_against_revisions(&service, &new.parsed, &ports)?;
+
+        // Do not repeat the warnings that were already reported for the old spec.
+        self.drop_known_warnings(&mut warnings, id, service.current);
+        let old_lacked_workers =
+            old_spec.is_some_and(|old| self.missing_workers_warning(old).is_some());
+        if !old_lacked_workers && let Some(warning) = self.missing_workers_warning(&new.parsed) {
+            warnings.push(warning);
+        }
+
+        // These are repeated, because `docker stack deploy` prints the warnings of updates only.
+        warnings.extend(about_labels);
+        warnings.extend(self.change_access(&mut service, &new.parsed, &ports, now));
+
+        service.retired_ports = self.retired_ports(&service, &new.parsed, &ports);
+        service.ports = ports;
+        service.before_last_write = Some(service.current);
+        service.updated = now.wall;
+
+        let action = self.hook_action(&service, old_spec, &new.parsed);
+        warnings.extend(idle_hook_warning(old_spec, &new.parsed, action));
+        warnings.extend(unscheduled_warning(old_spec, &new.parsed));
+        let runs = schedule_changes(&service, old_spec, &new.parsed, self.store, now.wall);
+
+        let write = self.write_update(service, new, action, now)?;
+        Ok(write.with(runs, warnings).with(released, Vec::new()))
+    }
+
+    /// Checks the spec `new` and its `ports` against the revisions that keep running beside it, or
+    /// to which a rollback would return.
+    fn check_against_revisions(
+        &self,
+        service: &Service,
+        new: &ServiceSpec,
+        ports: &[PublishedPort],
+    ) -> Result<(), RequestError> {
+        let stable = self.stable_revision(service);
+        check_running_tasks(service, new, self.store, self.specs)?;
+        check_stable_ports(service, stable, new, ports, self.store, self.specs)?;
+
+        let is_same_spec = false;
+        let target = self.rollback_target(service, is_same_spec);
+        check_rollback_target(service, target, new, ports, self.store, self.specs)?;
+        Ok(())
+    }
+
+    /// Returns the write of a valid update. It has a new revision only if the update needs one.
+    fn write_update(
+        &mut self,
+        mut service: Service,
+        mut new: StoredSpec,
+        action: HookAction,
+        now: Now,
+    ) -> Result<ValidatedWrite, RequestError> {
+        let old = self.store.revision(service.id, service.current);
+
+        // An update without credentials keeps the old ones, but only for the same registry. An
+        // engine sends them to whichever registry the image names.
+        let old_spec = self.specs.get(service.current);
+        let has_other_registry = old_spec.is_some_and(|old| registry(old) != registry(&new.parsed));
+        if new.registry_auth.is_none() && !has_other_registry {
+            new.registry_auth = old.and_then(|old| old.registry_auth.clone());
+        }
+
+        // The parsed specs are compared, because the docker CLI re-encodes the JSON that it read.
+        let is_same_spec = self.specs.get(service.current).map(Arc::as_ref) == Some(&new.parsed);
+
+        // A new revision retries a failed update. It also runs a job again, as every update does in
+        // Swarm. In all other cases, an update may get by with the existing revision.
+        let runs_job = new.parsed.mode.is_job() && new.parsed.schedule.is_none();
+        let runs_again = self.has_failed_update(&service) || runs_job || action == HookAction::Run;
+        if !runs_again && let Some(old) = old {
+            // An update that changes nothing keeps the rollback target.
+            let is_same_auth = old.registry_auth == new.registry_auth;
+            if is_same_auth && old.spec_json == new.json {
+                return Ok(write_service(service, None));
+            }
+
+            // New credentials alone create no revision, because they affect only future pulls.
+            if !is_same_auth && is_same_spec {
+                let revision = Revision {
+                    registry_auth: new.registry_auth,
+                    ..old.clone()
+                };
+                return Ok(write_service(service, Some(revision)));
+            }
+        }
+
+        // A revision whose hook has not succeeded is no rollback target.
+        if !self.awaits_pre_start(&service) {
+            service.previous = Some(self.rollback_target(&service, is_same_spec));
+        }
+        service.blocked_revisions = self.store.blocked_revisions(&service);
+        if action == HookAction::Keep {
+            service.pre_start = service.requested_hook();
+        }
+        service.current = self.new_revision(service.id, now);
+        service.rolled_back = false;
+        service.rejection = None;
+
+        self.write_revision(service, new, action, now)
+    }
+
+    /// Returns true if the latest update was paused or rolled back.
+    fn has_failed_update(&self, service: &Service) -> bool {
+        if service.rejection.is_some() {
+            return true;
+        }
+
+        self.current_rollout(service)
+            .is_some_and(|rollout| rollout.state.is_paused() || rollout.state.is_rollback())
+    }
+
+    /// Removes those `warnings` that the spec of the revision `old` causes too.
+    fn drop_known_warnings(
+        &self,
+        warnings: &mut Vec<Warning>,
+        service: ServiceId,
+        old: RevisionId,
+    ) {
+        if warnings.is_empty() {
+            return;
+        }
+
+        if let Some(revision) = self.store.revision(service, old)
+            && let Ok(json) = open_spec(revision, self.keyring)
+            && let Ok((_, known)) = spec::parse_with_warnings(&json)
+        {
+            let known: BTreeSet<String> =
+                known.into_iter().map(|warning| warning.message).collect();
+            warnings.retain(|warning| !known.contains(&warning.message));
+        }
+    }
+}
+
+/// Checks that an update keeps the service's name and its kind of mode.
+fn check_immutable_fields(
+    service: &Service,
+    old: Option<&ServiceSpec>,
+    new: &ServiceSpec,
+) -> Result<(), RequestError> {
+    if new.name != service.name {
+        let reason = format!(
+            "expected {}, found {}: create a new service instead",
+            service.name, new.name
+        );
+        return Err(immutable_field(
+            "Name",
+            "renaming services is not supported",
+            &reason,
+        ));
+    }
+
+    // Only the variant is fixed. The number of replicas may change.
+    if let Some(old) = old
+        && std::mem::discriminant(&old.mode) != std::mem::discriminant(&new.mode)
+    {
+        let reason = "the mode cannot be changed: remove the service and create it again";
+        return Err(immutable_field(
+            "Mode",
+            "service mode change is not allowed",
+            reason,
+        ));
+    }
+
+    Ok(())
+}
+
+/// Returns the error for a change of a field that is fixed when the service is created.
+fn immutable_field(field: &str, swarm_text: &str, reason: &str) -> RequestError {
+    SpecError::new(field, reason)
+        .in_swarm(SwarmError::Unimplemented, swarm_text)
+        .into()
+}
+
+fn registry(spec: &ServiceSpec) -> &str {
+    ImageRef::parse(&spec.task.container.image).registry()
+}
