@@ -24,6 +24,7 @@
 //!
 //! Start with `state_machine`, which drives one task. `steps` has the work of each of its steps.
 //!
+//! - `assignment` describes a task to run. `engine_events` handles the engine's reports.
 //! - `attempt` and `container` hold the state of the current attempt and of its container.
 //! - `engine_ops` and `op_tracker` run engine operations, and `status` reports the results.
 //! - `container_config`, `file_templates` and `named_resources` prepare new containers.
@@ -54,9 +55,11 @@
 //!   **fence** it is to stop it because that permit has expired.
 //! - A **sealed** value is still encrypted, because this node lacks its key.
 
+mod assignment;
 mod attempt;
 mod container;
 mod container_config;
+mod engine_events;
 mod engine_ops;
 mod fencing;
 mod file_templates;
@@ -77,83 +80,20 @@ mod writers;
 
 pub use readiness::{ReadinessPorts, ServedPorts};
 
+pub use assignment::{AnonymousVolumes, Assignment};
+
 use container_config::LocalNode;
 use index::{IndexKeys, TaskIndex};
 use named_resources::NamedResources;
 use peer_model::engine::*;
-use peer_model::ids::{PublicId, ServiceId, TaskId};
+use peer_model::ids::TaskId;
 use peer_model::nodes::EngineState;
-use peer_model::nodes::generic_resources;
-use peer_model::secrets::{ResolvedFile, ResolvedNetwork};
-use peer_model::spec::ServiceSpec;
-use peer_model::tasks::{Task, TaskStatus};
+use peer_model::tasks::TaskStatus;
 use peer_model::time::{MonoTime, Now, earlier_deadline};
 use state_machine::TaskMachine;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Duration;
-
-/// A container listing is requested again if there is no response within this time.
-const LIST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Minimum interval between container listings.
-const MIN_LIST_INTERVAL: Duration = Duration::from_secs(1);
-/// Delay before requesting a listing after one has failed, or after the engine reconnected without
-/// sending one.
-const LIST_RETRY_DELAY: Duration = Duration::from_secs(5);
-
-/// A task assigned to this node, with everything needed to run it.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Assignment {
-    /// The task record written by the leader.
-    pub task: Task,
-    /// The service's id, used in the container's labels and templates.
-    pub service_id: PublicId,
-    /// The service's name, used in the container's name and labels.
-    pub service_name: String,
-    /// The spec of the task's revision. `None` until that record has been replicated, and the task
-    /// waits until then.
-    pub spec: Option<Arc<ServiceSpec>>,
-    /// The `X-Registry-Auth` header for pulling the image.
-    pub auth: Option<String>,
-    /// Whether the service currently has ports or routes that lead to the task through the routing
-    /// mesh. The task's own revision may differ.
-    pub ingress: bool,
-    /// The ports to probe.
-    pub readiness: ReadinessPorts,
-    /// The secrets and configs to provide to the container.
-    pub files: Vec<ResolvedFile>,
-    /// The networks to attach the container to.
-    pub networks: Vec<ResolvedNetwork>,
-    /// The node-local volumes that belong to the task's slot alone, and that it writes to.
-    pub volumes: Vec<String>,
-    /// What becomes of the container's anonymous volumes.
-    pub anonymous_volumes: AnonymousVolumes,
-    /// For a one-off task that must not share `volumes` with its owner, that service.
-    pub volume_owner: Option<ServiceId>,
-    /// If set, no image is pulled and no container is created, and the task's status shows this
-    /// reason. The spec, `auth` and `files` may be sealed. An existing container is not affected.
-    pub create_blocked: Option<String>,
-    /// If set, no container is started, and the task's status shows this reason. A container that
-    /// is already running continues.
-    pub start_blocked: Option<String>,
-    /// The status that this node last stored. It is read only when the task is first assigned in
-    /// this generation of the agent.
-    pub stored_status: Option<TaskStatus>,
-}
-
-/// The treatment of a task's anonymous volumes.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AnonymousVolumes {
-    /// They are deleted with their container.
-    Disposable,
-    /// They pass from one container to the next.
-    Kept {
-        /// The paths from the task's status that [`Assignment::start_blocked`] and
-        /// [`Assignment::volumes`] already cover. A container with another one does not start.
-        known_paths: Vec<String>,
-    },
-}
 
 /// An action or report that the caller of [`Executor::poll_output`] must handle.
 #[derive(Debug, Clone, PartialEq)]
@@ -443,38 +383,6 @@ impl Executor {
         self.request_list_if_needed(now);
     }
 
-    /// Handles an operation result, a container listing or a change in the engine's reachability.
-    pub fn handle_engine(&mut self, event: EngineEvent, now: Now) {
-        match event {
-            EngineEvent::Done { op, result } => self.engine_done(op, result, now),
-            EngineEvent::Progress { op, message } => {
-                if let Some(task) = self.task_of(op) {
-                    self.advance(task, now, |machine, _| machine.handle_progress(&message));
-                }
-            }
-            EngineEvent::Observed(containers) => {
-                // The listing is complete, so a task that it omits has no containers any more.
-                let mut all = group_by_task(containers);
-                for task in self.containers.keys() {
-                    all.entry(*task).or_default();
-                }
-                self.engine_observed(all, now);
-            }
-            EngineEvent::Changed(changes) if self.containers_listed => {
-                self.engine_observed(changes, now)
-            }
-            // Changes are relative to a complete listing.
-            EngineEvent::Changed(_) => {}
-            EngineEvent::ProcessExited { task, pid } => {
-                self.advance(task, now, |machine, _| machine.handle_process_exit(pid));
-            }
-            EngineEvent::Reachable(info) => self.engine_reachable(info, now),
-            EngineEvent::Unreachable(reason) => self.engine_unreachable(reason, now),
-        }
-
-        self.request_list_if_needed(now);
-    }
-
     /// Handles confirmation that this node forwards to the task's container.
     pub fn handle_routes_applied(&mut self, task: TaskId, now: Now) {
         self.advance(task, now, |machine, _| machine.handle_routes_applied());
@@ -521,189 +429,6 @@ impl Executor {
     /// Returns the next queued output. Call it after every input until it returns `None`.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outbox.queue.pop_front()
-    }
-
-    // ---- Engine events
-
-    /// Returns the task that is waiting for this operation.
-    pub fn task_of(&self, op: OpId) -> Option<TaskId> {
-        self.index.task_of(op)
-    }
-
-    /// Returns whether the executor is still waiting for this operation's result.
-    pub fn is_awaiting(&self, op: OpId) -> bool {
-        self.is_pending_list(op) || self.task_of(op).is_some()
-    }
-
-    fn is_pending_list(&self, op: OpId) -> bool {
-        self.pending_list.is_some_and(|list| list.op == op)
-    }
-
-    fn engine_done(&mut self, op: OpId, result: Result<(), OpError>, now: Now) {
-        if self.is_pending_list(op) {
-            match result {
-                Ok(()) => self.pending_list = None,
-                Err(_) => self.list_failed(now),
-            }
-            return;
-        }
-
-        // Ignore results of operations that timed out, were abandoned or predate an engine outage.
-        let Some(task) = self.task_of(op) else { return };
-        self.advance(task, now, |machine, ctx| {
-            machine.handle_op_result(result, ctx)
-        });
-    }
-
-    /// Applies a listing, in which `changes` has all containers of each task that it mentions.
-    fn engine_observed(&mut self, changes: ContainersByTask, now: Now) {
-        if self.engine != EngineState::Ready {
-            return;
-        }
-        self.listing_count += 1;
-        self.outbox.list_requested = false;
-
-        let mut affected = BTreeSet::new();
-        for (task, listed) in changes {
-            if self.set_containers(task, listed) {
-                affected.insert(task);
-            }
-        }
-
-        // All tasks wait for the first listing.
-        if self.containers_listed {
-            affected.extend(self.index.listing_watchers());
-        } else {
-            affected.extend(self.tasks.keys());
-        }
-        self.containers_listed = true;
-
-        for task in affected {
-            self.advance(task, now, TaskMachine::handle_listing);
-        }
-
-        if self.left_cluster {
-            for task in self.orphaned_tasks() {
-                self.remove_task(task, now);
-            }
-        }
-    }
-
-    /// Replaces a task's containers. Returns true if they have changed.
-    fn set_containers(&mut self, task: TaskId, listed: Vec<ObservedContainer>) -> bool {
-        let old = self.containers_of(task);
-        let is_unchanged = old.len() == listed.len()
-            && listed.iter().all(|new| old.get(&new.attempt) == Some(new));
-        if is_unchanged {
-            return false;
-        }
-
-        self.restore_named_resources(task, &listed);
-        self.containers.remove(&task);
-
-        // If several containers have the same attempt number, a running one is preferred.
-        for container in listed {
-            let attempts = self.containers.entry(task).or_default();
-            if is_running(&container) || !attempts.contains_key(&container.attempt) {
-                attempts.insert(container.attempt, container);
-            }
-        }
-        true
-    }
-
-    fn engine_reachable(&mut self, info: EngineInfo, now: Now) {
-        let has_reconnected = self.engine != EngineState::Ready;
-        if has_reconnected {
-            self.engine_reconnected(now);
-        }
-
-        if has_reconnected || self.info.as_ref() != Some(&info) {
-            self.set_engine_info(info);
-            self.report_engine();
-        }
-    }
-
-    fn engine_reconnected(&mut self, now: Now) {
-        self.engine = EngineState::Ready;
-
-        // The engine driver sends a listing by itself. Request one only if that does not arrive.
-        self.pending_list = None;
-        self.list_not_before = now.mono + LIST_RETRY_DELAY;
-
-        for machine in self.tasks.values_mut() {
-            machine.handle_engine_reconnected(now);
-        }
-        for task in self.task_ids() {
-            self.reindex(task);
-        }
-    }
-
-    fn set_engine_info(&mut self, info: EngineInfo) {
-        self.node.os = info.os.clone();
-        self.node.arch = info.arch.clone();
-
-        let names = info.labels.get(generic_resources::RESOURCE_NAMES_LABEL);
-        self.named_resources.advertised = names
-            .map(|text| generic_resources::parse_names(text))
-            .unwrap_or_default();
-        self.info = Some(info);
-    }
-
-    fn engine_unreachable(&mut self, reason: String, now: Now) {
-        self.containers_listed = false;
-        self.pending_list = None;
-        for machine in self.tasks.values_mut() {
-            machine.handle_engine_disconnected();
-        }
-
-        let state = EngineState::Unreachable(reason);
-        if self.engine != state {
-            self.engine = state;
-            self.report_engine();
-        }
-
-        for task in self.task_ids() {
-            self.advance_without_input(task, now);
-        }
-    }
-
-    fn report_engine(&mut self) {
-        self.outbox.queue.push_back(Output::EngineState {
-            state: self.engine.clone(),
-            info: self.info.clone(),
-        });
-    }
-
-    fn list_failed(&mut self, now: Now) {
-        self.pending_list = None;
-        self.list_not_before = now.mono + LIST_RETRY_DELAY;
-    }
-
-    /// Requests a container listing if a task needs one, or if none has arrived since the engine
-    /// became reachable.
-    fn request_list_if_needed(&mut self, now: Now) {
-        self.next_list_at = None;
-        if self.engine != EngineState::Ready || self.pending_list.is_some() {
-            return;
-        }
-
-        let is_needed =
-            !self.containers_listed || self.outbox.list_requested || self.index.needs_listing();
-        if !is_needed {
-            return;
-        }
-        if now.mono < self.list_not_before {
-            self.next_list_at = Some(self.list_not_before);
-            return;
-        }
-
-        let op = self.outbox.push_engine_op(EngineOp::List);
-        self.pending_list = Some(PendingList {
-            op,
-            deadline: now.mono + LIST_TIMEOUT,
-        });
-        self.outbox.list_requested = false;
-        self.list_not_before = now.mono + MIN_LIST_INTERVAL;
     }
 
     // ---- Running the state machines

@@ -15,8 +15,6 @@
 //! result decides whether an update or a change of a route's target has succeeded, and whether the
 //! task still receives requests on the previous target.
 //!
-//! A *run* is a sequence of consecutive port numbers.
-//!
 //! The [crate's documentation](crate#terms) defines *probe* and *assignment*.
 
 use peer_model::limits::MAX_PROBED_PORTS;
@@ -54,9 +52,9 @@ pub struct ReadinessPorts {
     /// The ports that are probed only because routes had them as targets. They may stay closed, so
     /// the task does not wait for them, and its status does not list them as closed.
     pub(super) optional: BTreeSet<u16>,
-    /// The lowest TCP ports, if all of them are in runs that are not probed. They are tested only
-    /// while the task starts.
-    start_of_run: BTreeSet<u16>,
+    /// The lowest TCP ports, if `probed` would be empty because all of them are in the long ranges
+    /// that [`probed_ports`] omits. They are probed only while the task starts.
+    probed_at_start_only: BTreeSet<u16>,
     /// The ports that the service's other tasks have open. `None` if none of them is running.
     served: Option<BTreeSet<u16>>,
     /// True if the service publishes a UDP port. See [`crate::route_wait`].
@@ -88,7 +86,7 @@ impl ReadinessPorts {
         readiness.probed = &probed_ports(ports) | &route_targets;
         readiness.route_targets = route_targets;
         if readiness.probed.is_empty() {
-            readiness.start_of_run = tcp.into_iter().take(MAX_PROBED_PORTS).collect();
+            readiness.probed_at_start_only = tcp.into_iter().take(MAX_PROBED_PORTS).collect();
         }
 
         let all_ports = readiness.at_start();
@@ -127,7 +125,7 @@ impl ReadinessPorts {
 
     /// Returns the ports that are probed while the task starts.
     pub(super) fn at_start(&self) -> BTreeSet<u16> {
-        &self.probed | &self.start_of_run
+        &self.probed | &self.probed_at_start_only
     }
 
     /// Returns the ports that a starting task with these open ports still waits for.

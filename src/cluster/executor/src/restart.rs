@@ -43,9 +43,9 @@ pub(super) struct AttemptOutcome {
     pub restarts: u32,
     /// The attempt's terminal phase.
     pub phase: TaskPhase,
-    /// Whether the attempt ended during an engine or agent outage. It then does not count toward
-    /// `max_attempts`.
-    pub exempt: bool,
+    /// Whether the attempt ended during an engine or agent outage. The task then restarts without
+    /// the policy's delay, unless the backoff is active.
+    pub during_outage: bool,
     /// Whether the task restarts even if it has used up `max_attempts`.
     pub ignores_limit: bool,
 }
@@ -97,7 +97,7 @@ impl RestartHistory {
             return RestartDecision::GiveUp;
         }
 
-        RestartDecision::RestartAfter(self.delay(policy.delay, outcome.exempt))
+        RestartDecision::RestartAfter(self.delay(policy.delay, outcome.during_outage))
     }
 
     fn attempts_exhausted(&self, policy: &RestartPolicy, restarts: u32, now: MonoTime) -> bool {
@@ -116,9 +116,13 @@ impl RestartHistory {
         used >= policy.max_attempts
     }
 
-    fn delay(&self, policy_delay: Duration, exempt: bool) -> Duration {
+    fn delay(&self, policy_delay: Duration, during_outage: bool) -> Duration {
         if self.consecutive_short_runs <= BACKOFF_THRESHOLD {
-            return if exempt { Duration::ZERO } else { policy_delay };
+            return if during_outage {
+                Duration::ZERO
+            } else {
+                policy_delay
+            };
         }
 
         // A policy without a delay must also back off.
@@ -140,7 +144,7 @@ mod tests {
         AttemptOutcome {
             restarts,
             phase: TaskPhase::Failed,
-            exempt: false,
+            during_outage: false,
             ignores_limit: false,
         }
     }
@@ -194,7 +198,7 @@ mod tests {
     fn restart_after_outage_is_immediate_unless_crash_looping() {
         let mut history = RestartHistory::default();
         let outcome = AttemptOutcome {
-            exempt: true,
+            during_outage: true,
             ..failed(0)
         };
         history.record_end(None);

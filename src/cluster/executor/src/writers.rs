@@ -33,24 +33,28 @@ impl Executor {
                     continue;
                 }
 
-                let name = match self.containers_of(writer).values().next_back() {
-                    Some(container) => container.name.clone(),
-                    None => format!("of task {writer}"),
-                };
-                let message =
-                    format!("waiting for container {name} to stop writing to volume {volume}");
-
-                // The executor never stops the container of an unknown task.
-                if !self.tasks.contains_key(&writer) {
-                    return Some(format!(
-                        "{message}; its task is unknown, so stop it with `docker stop` on its node"
-                    ));
-                }
-                return Some(message);
+                return Some(self.describe_writer(writer, volume));
             }
         }
 
         None
+    }
+
+    /// Returns the message of a task that waits for `writer` to stop using `volume`.
+    fn describe_writer(&self, writer: TaskId, volume: &str) -> String {
+        let name = match self.containers_of(writer).values().next_back() {
+            Some(container) => container.name.clone(),
+            None => format!("of task {writer}"),
+        };
+        let message = format!("waiting for container {name} to stop writing to volume {volume}");
+
+        // The executor never stops the container of an unknown task.
+        if !self.tasks.contains_key(&writer) {
+            return format!(
+                "{message}; its task is unknown, so stop it with `docker stop` on its node"
+            );
+        }
+        message
     }
 
     /// Returns whether a container of `task` may be running.
@@ -102,11 +106,9 @@ impl TaskMachine {
         keeps_volumes && self.current_container(ctx.containers).is_none()
     }
 
-    /// Returns whether the container has an anonymous volume that the assignment does not cover
-    /// yet. The status reports the volume, which causes a new assignment.
-    pub(super) fn has_unknown_volumes(&mut self, ctx: &TaskContext<'_>) -> bool {
-        self.record_anonymous_volumes(ctx);
-
+    /// Returns whether the status lists an anonymous volume that the assignment does not cover yet.
+    /// Publishing that status causes a new assignment.
+    pub(super) fn has_unknown_volumes(&self) -> bool {
         let assignment = self.assignment.as_ref();
         let Some(AnonymousVolumes::Kept { known_paths }) =
             assignment.map(|assignment| &assignment.anonymous_volumes)
@@ -117,15 +119,15 @@ impl TaskMachine {
         paths.any(|path| !known_paths.contains(path))
     }
 
-    /// Returns whether the start must wait for an earlier writer, and shows that in the status.
-    pub(super) fn waits_for_writer(&mut self, ctx: &TaskContext<'_>) -> bool {
+    /// Shows the wait for an earlier writer in the status and schedules the next check, or ends the
+    /// wait if there is no such writer.
+    pub(super) fn update_writer_wait(&mut self, ctx: &TaskContext<'_>) {
         let Some(message) = &ctx.writer_wait else {
             self.writer_check_at = None;
-            return false;
+            return;
         };
 
         self.status.message.clone_from(message);
         self.writer_check_at = Some(ctx.now.mono + CHECK_INTERVAL);
-        true
     }
 }

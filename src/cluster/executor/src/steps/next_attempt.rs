@@ -71,7 +71,7 @@ impl TaskMachine {
                 .attempt
                 .saturating_sub(self.status.outage_restarts),
             phase: self.status.phase,
-            exempt: interruption == Some(Interruption::Outage),
+            during_outage: interruption == Some(Interruption::Outage),
             ignores_limit: interruption.is_some() && !is_job,
         };
         match self.restart_history.decide(policy, outcome, now) {

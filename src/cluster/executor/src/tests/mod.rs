@@ -14,10 +14,13 @@ use peer_model::ids::{ClusterId, NodeId, PublicId, ServiceId};
 use peer_model::invariants;
 use peer_model::limits::DRAIN_GRACE;
 use peer_model::record::{Hlc, RevisionId};
+use peer_model::spec::ServiceSpec;
 use peer_model::spec::*;
+use peer_model::tasks::Task;
 use peer_model::tasks::{DesiredState, Slot, TaskPhase};
 use peer_model::time::WallTime;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 pub(super) const LOCAL_NODE: NodeId = NodeId::from_u128(7);
 pub(super) const OWNER: ContainerOwner = ContainerOwner {
