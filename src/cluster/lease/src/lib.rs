@@ -25,6 +25,10 @@
 //! - `recovery`: restoring a voter's promises after a restart.
 //! - `log_view`: the positions of the command log, which decide who can be elected.
 //! - `members`: the liveness and roles of the cluster's members.
+//! - `forced_recovery`: an operator's replacement of the voter set.
+//! - `durable`: the state that survives a restart.
+//! - `queries`: who leads and who votes, as this node sees it.
+//! - `timeouts`: the durations of the protocol.
 //! - `jitter`: the random and optional delays.
 //! - `fingerprint`: the state hash for the model checker.
 //!
@@ -52,191 +56,52 @@
 //! - A **worker** is a node whose role lets it only run tasks, so it never votes.
 
 mod acceptor;
+mod durable;
 mod fingerprint;
+mod forced_recovery;
 #[cfg(test)]
 mod harness;
 mod jitter;
 mod log_view;
 mod members;
 mod proposer;
+mod queries;
 mod reconfiguration;
 mod recovery;
 #[cfg(test)]
 mod tests;
+mod timeouts;
 
 pub use log_view::LogState;
+
+pub use timeouts::{ReconfigTimeouts, Timing};
+
+pub use durable::DurableState;
 
 use acceptor::{Acceptor, Grant};
 use jitter::Jitter;
 use log_view::LogView;
 use members::Members;
-use peer_model::command_log::{LeaderTerm, LogPosition};
+use peer_model::command_log::LeaderTerm;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::nodes::Liveness;
 use peer_model::record::Term;
 use peer_model::time::MonoTime;
-use peer_model::voter_set::{Epoch, VoterSet, VoterSetId};
+use peer_model::voter_set::VoterSet;
 use peer_model::wire::message::LeaseMessage;
 use proposer::{CampaignSchedule, Role};
 use reconfiguration::ChangeGate;
 use recovery::{Recovery, RecoveryResponse};
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 /// The maximum size of a voter set. A larger set is ignored, because no correct leader creates one.
 pub const MAX_VOTERS: usize = 16;
 /// The highest valid round. The limit leaves headroom for later rounds.
 const MAX_ROUND: u64 = u64::MAX / 2;
-/// How many rounds a forced recovery skips, to exceed those that the lost voters may have used.
-const FORCED_RECOVERY_ROUND_GAP: u64 = 1_000;
 /// How long a node that resigned lets the other voters campaign first.
 const RESIGNATION_PERIOD: Duration = Duration::from_secs(10 * 60);
-
-/// The durations of the lease protocol.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Timing {
-    /// How long a voter's grant lasts, measured from when the voter receives the proposal.
-    pub grant_duration: Duration,
-    /// How long the leader's lease lasts, measured from before it sends the proposal.
-    ///
-    /// If clock rates are within 1 ± r, this must be at most `grant_duration * (1 - r) / (1 + r)`.
-    /// It is capped at 94% of `grant_duration`, which allows r = 3%.
-    pub lease_duration: Duration,
-    /// How often the leader renews its lease. Capped at half of `lease_duration`. That is often
-    /// enough, because unanswered proposals are resent long before the next renewal.
-    pub renew_interval: Duration,
-}
-
-impl Timing {
-    /// Limits the durations to values that keep the protocol safe.
-    fn clamped(self) -> Self {
-        let grant_duration = self.grant_duration.max(Duration::from_millis(10));
-        let mut lease_duration = self
-            .lease_duration
-            .min(grant_duration * 94 / 100)
-            .max(Duration::from_millis(6));
-        let renew_interval = self
-            .renew_interval
-            .clamp(Duration::from_millis(1), lease_duration / 2);
-
-        if is_injected(Bug::ActsAfterLeaseExpiry) {
-            lease_duration = grant_duration * 2;
-        }
-        if is_injected(Bug::NoDriftMargin) {
-            lease_duration = grant_duration;
-        }
-
-        Self {
-            grant_duration,
-            lease_duration,
-            renew_interval,
-        }
-    }
-
-    /// Returns how long before the end of its lease the leader stops acting. This gives its last
-    /// decisions time to be sent.
-    fn safety_margin(self) -> Duration {
-        self.lease_duration / 18
-    }
-
-    /// Returns the delay between successive candidates, so that the first usually wins before the
-    /// second starts.
-    fn candidate_stagger(self) -> Duration {
-        self.lease_duration / 28
-    }
-
-    /// Returns how long to wait for a response before resending a message.
-    fn resend_interval(self) -> Duration {
-        self.lease_duration / 10
-    }
-
-    /// Returns how long a candidate whose log is behind lets the other voters campaign. It covers
-    /// the stagger of five voters and one election.
-    fn behind_candidate_delay(self) -> Duration {
-        self.lease_duration / 4
-    }
-
-    /// Returns how long a change of the voter set may stay uncommitted before it is reverted (R6).
-    fn commit_timeout(self) -> Duration {
-        self.lease_duration / 3
-    }
-}
-
-/// The timeouts after which the leader changes the voter set.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ReconfigTimeouts {
-    /// How long a voter must be both down and silent towards the leader before it is replaced. A
-    /// value that is too short replaces voters that are only restarting.
-    pub replace_after: Duration,
-    /// How long a live voter may ignore lease messages (for example, because its disk is stalled)
-    /// before it is replaced. Replacement requires another node that does respond.
-    pub replace_unresponsive_after: Duration,
-    /// How long a node must have been alive before it can become a voter.
-    pub admit_after: Duration,
-    /// Replaces `admit_after` while there are fewer than three voters. It is short because losing a
-    /// single voter then loses the quorum and possibly all cluster state.
-    pub bootstrap_admit_after: Duration,
-}
-
-impl Default for ReconfigTimeouts {
-    fn default() -> Self {
-        Self {
-            replace_after: Duration::from_secs(10),
-            replace_unresponsive_after: Duration::from_secs(30),
-            admit_after: Duration::from_secs(2),
-            bootstrap_admit_after: Duration::from_millis(200),
-        }
-    }
-}
-
-/// The lease state that must survive a restart. It is persisted atomically.
-#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub struct DurableState {
-    /// The highest ballot that this voter has promised. It accepts no lower ballot.
-    pub promised: Term,
-    /// The latest voter set that this node has seen. It may not be committed yet.
-    pub voter_set: VoterSet,
-    /// The highest round that this node has used as a candidate.
-    pub round_used: u64,
-    /// The highest ballot that other voters reported during recovery. This voter promises and
-    /// accepts no lower ballot.
-    ///
-    /// It is separate from `promised`, which also identifies the node that may have a grant.
-    pub promise_floor: Term,
-    /// The log position that other nodes reported during recovery. This voter promises no candidate
-    /// whose log is behind it.
-    pub log_floor: LogPosition,
-    /// True if the disk is known to be restored from a snapshot and recovery has not completed yet.
-    pub restored: bool,
-}
-
-impl DurableState {
-    /// Returns the state of a node that has never voted.
-    pub fn new(voter_set: VoterSet) -> Self {
-        Self {
-            promised: Term::ZERO,
-            voter_set,
-            round_used: 0,
-            promise_floor: Term::ZERO,
-            log_floor: LogPosition::START,
-            restored: false,
-        }
-    }
-
-    /// Returns the lowest ballot that this voter may promise or accept.
-    fn min_ballot(&self) -> Term {
-        self.promised.max(self.promise_floor)
-    }
-
-    /// Returns the highest round that appears in this state.
-    fn highest_round(&self) -> u64 {
-        self.round_used
-            .max(self.min_ballot().round)
-            .max(self.voter_set.id.term.round)
-    }
-}
 
 /// An action or notification for the caller, which must process outputs in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -358,149 +223,6 @@ impl Lease {
         self.jitter = Jitter::disabled();
         self.schedule_campaign(now);
         self
-    }
-
-    // Queries.
-
-    /// Returns the term if this node may act as the leader at `now`. Call it again before each
-    /// decision.
-    pub fn held_term(&self, now: MonoTime) -> Option<Term> {
-        match &self.role {
-            Role::Leading(leading) if leading.holds_lease(now, self.timing) => Some(leading.ballot),
-            _ => None,
-        }
-    }
-
-    /// Like [`Lease::held_term`], but also returns when the node must stop acting unless a renewal
-    /// succeeds.
-    pub fn held_until(&self, now: MonoTime) -> Option<(Term, MonoTime)> {
-        match &self.role {
-            Role::Leading(leading) if leading.holds_lease(now, self.timing) => {
-                Some((leading.ballot, leading.expires_at(self.timing)))
-            }
-            _ => None,
-        }
-    }
-
-    /// Returns this node's best guess of the current leader and its term. The result is
-    /// informational and must not be used for decisions that affect safety.
-    pub fn leader(&self, now: MonoTime) -> Option<(NodeId, Term)> {
-        if let Some(term) = self.held_term(now) {
-            return Some((self.me, term));
-        }
-
-        let term = self
-            .term_of_grant(now)
-            .or_else(|| self.term_of_hint(now))
-            .or_else(|| self.term_of_voter_set())?;
-
-        // This node does not hold the lease, so a term of its own is outdated.
-        (term.node != self.me).then_some((term.node, term))
-    }
-
-    /// Returns the term of the other node to which this voter has an unexpired grant.
-    fn term_of_grant(&self, now: MonoTime) -> Option<Term> {
-        let term = self.acceptor.active_grant(now)?.ballot;
-
-        // Recovery may leave a placeholder grant to `NO_NODE`, which does not identify a leader.
-        (term.node != self.me && term.node != recovery::NO_NODE).then_some(term)
-    }
-
-    fn term_of_hint(&self, now: MonoTime) -> Option<Term> {
-        let hint = self.leader_hint?;
-        (hint.expires > now).then_some(hint.term)
-    }
-
-    /// Returns the term that wrote the latest voter set, if this node is not a voter. Such a node
-    /// receives no renewals, so it has no better evidence.
-    fn term_of_voter_set(&self) -> Option<Term> {
-        let term = self.durable.voter_set.id.term;
-        if self.is_voter() || term == Term::ZERO {
-            return None;
-        }
-        self.members.may_be_up(term.node).then_some(term)
-    }
-
-    /// Returns how often the leader and the voters exchange renewal messages.
-    pub fn renew_interval(&self) -> Duration {
-        self.timing.renew_interval
-    }
-
-    /// Returns the highest ballot that this voter has promised.
-    pub fn promised(&self) -> Term {
-        self.durable.promised
-    }
-
-    /// Returns the ballot and expiry time of this voter's grant, if it is unexpired.
-    pub fn granted(&self, now: MonoTime) -> Option<(Term, MonoTime)> {
-        let grant = self.acceptor.active_grant(now)?;
-        Some((grant.ballot, grant.expires))
-    }
-
-    /// Returns this node's own ballot while it is a candidate or the leader.
-    pub fn ballot(&self) -> Option<Term> {
-        self.role.ballot()
-    }
-
-    /// Returns this node's ballot if a majority has promised it, even if it has no lease yet.
-    pub fn proposing_ballot(&self) -> Option<Term> {
-        match &self.role {
-            Role::Leading(leading) => Some(leading.ballot),
-            _ => None,
-        }
-    }
-
-    /// Returns this node's term from [`Output::Acquired`] until [`Output::Lost`].
-    ///
-    /// It reads no clock, so a later term may already have a leader. That is enough for the command
-    /// log, whose voters reject the entries of earlier terms.
-    pub fn elected_term(&self) -> Option<LeaderTerm> {
-        match &self.role {
-            Role::Leading(leading) if leading.has_acquired_lease() => {
-                Some(self.in_own_epoch(leading.ballot))
-            }
-            _ => None,
-        }
-    }
-
-    /// Returns the lowest term whose log entries this node may store.
-    pub fn fence(&self) -> LeaderTerm {
-        // A candidate's log must stay as its `Prepare` describes it, even before its own promise.
-        let own_ballot = self.role.ballot().unwrap_or(Term::ZERO);
-        self.in_own_epoch(self.durable.min_ballot().max(own_ballot))
-    }
-
-    /// Returns false on a worker and during recovery, when this node's vote must not count.
-    pub fn may_vote(&self) -> bool {
-        !self.is_worker() && !self.is_recovering()
-    }
-
-    /// Returns the voter set if this node is the leader and has no uncommitted change.
-    pub fn committed_voter_set(&self) -> Option<&VoterSet> {
-        let Role::Leading(leading) = &self.role else {
-            return None;
-        };
-
-        let voter_set = &self.durable.voter_set;
-        (leading.committed == Some(voter_set.id)).then_some(voter_set)
-    }
-
-    /// Returns the last position of the leader's log at the time when it committed its voter set.
-    pub fn log_at_voter_set_commit(&self) -> Option<LogPosition> {
-        match &self.role {
-            Role::Leading(leading) => leading.committed.map(|_| leading.log_at_commit),
-            _ => None,
-        }
-    }
-
-    /// Returns the latest voter set that this node has seen. It may not be committed yet.
-    pub fn voter_set(&self) -> &VoterSet {
-        &self.durable.voter_set
-    }
-
-    /// Returns true if this node is in its latest voter set.
-    pub fn is_voter(&self) -> bool {
-        self.durable.voter_set.voters.contains(&self.me)
     }
 
     /// Returns when [`Lease::handle_deadline`] must be called next.
@@ -765,48 +487,6 @@ impl Lease {
         }
 
         self.step_down(now);
-    }
-
-    /// Makes this node the sole voter, on an operator's command, after a majority of the voters is
-    /// permanently lost. The new set's higher epoch supersedes any set that the lost voters still
-    /// have. R8 then adds voters.
-    ///
-    /// Forced recoveries on two nodes produce different epochs, and the higher one wins when the
-    /// two sides communicate. If the old majority is still running behind a partition, there are
-    /// two leaders until it heals. The operator accepts that risk.
-    pub fn force_recover(&mut self, now: MonoTime) {
-        self.step_down(now);
-        self.recovery = None;
-        self.disk_unverified = false;
-        self.durable.restored = false;
-
-        // The operator accepts the loss of the entries that this node does not have.
-        self.durable.log_floor = LogPosition::START;
-        self.log.forget_reports();
-
-        let round = self
-            .highest_round
-            .saturating_add(FORCED_RECOVERY_ROUND_GAP)
-            .min(MAX_ROUND);
-        self.highest_round = round;
-        self.durable.round_used = round;
-
-        let latest_epoch = self.durable.voter_set.id.epoch.max(self.log.term.epoch);
-        let epoch = Epoch {
-            number: latest_epoch.number.saturating_add(1),
-            node: self.me,
-        };
-        let id = VoterSetId {
-            epoch,
-            term: self.own_ballot(round),
-            version: 0,
-        };
-        let voters = BTreeSet::from([self.me]);
-        self.durable.voter_set = VoterSet { id, voters };
-        self.save();
-
-        self.campaign = CampaignSchedule::default();
-        self.schedule_campaign(now);
     }
 
     // Helpers for the submodules.

@@ -34,13 +34,17 @@
 //! has removed the other, can therefore have changed the set without any other voter that the disk
 //! lists. With such a *small* set, the node queries all members.
 //!
+//! This file handles the messages. `responses` evaluates what the other nodes have reported.
+//!
 //! R10 is a lease rule in `docs/internals/consensus.md`.
 //!
 //! The [crate's documentation](crate#terms) defines *promise*, *ballot*, *grant*, *voter set* and
 //! *generation*. In short, a grant is a voter's time-limited vote for the lease, and a generation
 //! is one run of the agent.
 
-use super::{DurableState, Lease, LogState, is_valid_voter_set};
+mod responses;
+
+use super::{Lease, LogState, is_valid_voter_set};
 use peer_model::command_log::LogPosition;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -49,10 +53,7 @@ use peer_model::time::MonoTime;
 use peer_model::voter_set::VoterSet;
 use peer_model::wire::message::{LeaseMessage, RecoveryState};
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
-/// The maximum number of times that the interval between recovery queries doubles.
-const MAX_BACKOFF_EXPONENT: u32 = 3;
 /// An id that no node has. A grant to it blocks promises to all candidates.
 pub(super) const NO_NODE: NodeId = NodeId::from_u128(0);
 /// The size of the largest *small* voter set, which one of its voters can change alone.
@@ -84,153 +85,6 @@ pub(super) struct RecoveryResponse {
     pub state: RecoveryState,
     /// The positions of the node's log.
     pub log: LogState,
-}
-
-impl Recovery {
-    /// Starts a recovery whose first queries are due immediately.
-    fn new(nonce: u64, old_grants_expire_at: MonoTime, now: MonoTime) -> Self {
-        Self {
-            nonce,
-            responses: BTreeMap::new(),
-            old_grants_expire_at,
-            trust_disk_at: None,
-            next_query_at: now,
-            attempts: 0,
-        }
-    }
-
-    fn highest_promise(&self) -> Term {
-        self.responses
-            .values()
-            .map(|response| response.promised)
-            .max()
-            .unwrap_or(Term::ZERO)
-    }
-
-    /// Returns the highest reported applied position, and the node that reported it.
-    fn highest_applied(&self) -> Option<(LogPosition, NodeId)> {
-        let responses = self.responses.iter();
-        responses
-            .map(|(node, response)| (response.log.applied, *node))
-            .max()
-    }
-
-    /// Returns the highest last position that a voter has reported. A non-voter's uncommitted
-    /// entries do not count: it cannot be elected, and no other node can fetch them.
-    fn highest_last(&self, voter_set: &VoterSet) -> LogPosition {
-        self.responses
-            .iter()
-            .filter(|(node, _)| voter_set.voters.contains(node))
-            .map(|(_, response)| response.log.last)
-            .max()
-            .unwrap_or(LogPosition::START)
-    }
-
-    /// Returns the time of the next query or, if earlier and allowed, of the disk fallback.
-    pub fn deadline(&self, durable: &DurableState) -> MonoTime {
-        match self.fallback_at(durable) {
-            Some(at) => at.min(self.next_query_at),
-            None => self.next_query_at,
-        }
-    }
-
-    /// Returns when the node may trust its disk. It never may if the disk is known to be restored.
-    fn fallback_at(&self, durable: &DurableState) -> Option<MonoTime> {
-        if durable.restored {
-            None
-        } else {
-            self.trust_disk_at
-        }
-    }
-
-    /// Starts the wait for the disk fallback when a majority has responded, and cancels it when
-    /// that is no longer the case.
-    fn update_fallback(&mut self, me: NodeId, voter_set: &VoterSet, at: MonoTime) {
-        // A node whose own disk was restored may have lost the evidence about this disk.
-        let witnesses = self
-            .responses
-            .iter()
-            .filter(|(_, response)| response.state != RecoveryState::Restored)
-            .map(|(node, _)| node);
-
-        if !voter_set.is_majority(witnesses.chain([&me])) {
-            self.trust_disk_at = None;
-        } else if self.trust_disk_at.is_none() {
-            self.trust_disk_at = Some(at);
-        }
-    }
-
-    /// Returns true if `node` has responded, and was not recovering itself.
-    fn has_recovered(&self, node: NodeId) -> bool {
-        self.responses
-            .get(&node)
-            .is_some_and(|response| response.state == RecoveryState::Recovered)
-    }
-
-    /// Returns true if the recovered voters that have responded intersect every majority that this
-    /// voter may have been part of.
-    fn has_enough_recovered_voters(&self, voter_set: &VoterSet) -> bool {
-        let voters = &voter_set.voters;
-        if voters.len() <= MAX_SMALL_SET {
-            return false;
-        }
-
-        let recovered = voters.iter().filter(|node| self.has_recovered(**node));
-        recovered.count() >= required_responses(voters.len())
-    }
-
-    fn have_all_responded(&self, peers: &BTreeSet<NodeId>) -> bool {
-        peers.iter().all(|node| self.responses.contains_key(node))
-    }
-
-    /// Returns the peers to query now, and schedules the next queries with exponential backoff.
-    fn take_due_queries(
-        &mut self,
-        peers: BTreeSet<NodeId>,
-        interval: Duration,
-        now: MonoTime,
-    ) -> Vec<NodeId> {
-        if self.next_query_at > now {
-            return Vec::new();
-        }
-
-        self.next_query_at = now + interval * (1 << self.attempts.min(MAX_BACKOFF_EXPONENT));
-        self.attempts += 1;
-
-        // A peer that was recovering is queried again, because it counts for more afterwards.
-        peers
-            .into_iter()
-            .filter(|node| !self.has_recovered(*node))
-            .collect()
-    }
-}
-
-/// Returns true if an injected bug is active that recovery would hide. Recovery is then skipped.
-pub(super) fn would_mask_injected_bug() -> bool {
-    let masked = [
-        Bug::NoBootWait,
-        Bug::ForgottenPromise,
-        Bug::AckBeforeFsync,
-        Bug::AcceptsStaleVoterSet,
-        Bug::NoPromiseRecovery,
-    ];
-    masked.into_iter().any(is_injected)
-}
-
-/// Returns how many other voters must respond in order to intersect every majority that includes
-/// this voter, both in a set of size `voters` and in its successor.
-fn required_responses(voters: usize) -> usize {
-    let majority = |n: usize| n / 2 + 1;
-
-    // Find the fewest other current voters that such a majority can contain. A majority of a grown
-    // set may include this voter and the new voter. Neither of them counts. The unchanged set
-    // needs no case, because its majorities are at least as large as those of a shrunk set.
-    let others_if_grown = majority(voters + 1).saturating_sub(2);
-    let others_if_shrunk = majority(voters.saturating_sub(1)).saturating_sub(1);
-    let fewest_others = others_if_grown.min(others_if_shrunk).min(voters);
-
-    // There are `voters - 1` other voters, and fewer than `fewest_others` may stay silent.
-    voters - fewest_others
 }
 
 impl Lease {
@@ -490,6 +344,34 @@ impl Lease {
 
         self.schedule_campaign(now);
     }
+}
+
+/// Returns true if an injected bug is active that recovery would hide. Recovery is then skipped.
+pub(super) fn would_mask_injected_bug() -> bool {
+    let masked = [
+        Bug::NoBootWait,
+        Bug::ForgottenPromise,
+        Bug::AckBeforeFsync,
+        Bug::AcceptsStaleVoterSet,
+        Bug::NoPromiseRecovery,
+    ];
+    masked.into_iter().any(is_injected)
+}
+
+/// Returns how many other voters must respond in order to intersect every majority that includes
+/// this voter, both in a set of size `voters` and in its successor.
+fn required_responses(voters: usize) -> usize {
+    let majority = |n: usize| n / 2 + 1;
+
+    // Find the fewest other current voters that such a majority can contain. A majority of a grown
+    // set may include this voter and the new voter. Neither of them counts. The unchanged set
+    // needs no case, because its majorities are at least as large as those of a shrunk set.
+    let others_if_grown = majority(voters + 1).saturating_sub(2);
+    let others_if_shrunk = majority(voters.saturating_sub(1)).saturating_sub(1);
+    let fewest_others = others_if_grown.min(others_if_shrunk).min(voters);
+
+    // There are `voters - 1` other voters, and fewer than `fewest_others` may stay silent.
+    voters - fewest_others
 }
 
 #[cfg(test)]

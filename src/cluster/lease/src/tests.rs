@@ -7,7 +7,9 @@ mod retirement;
 
 use super::harness::{Conditions, MS, SECOND, World, node_id, timing};
 use super::*;
+use peer_model::command_log::LogPosition;
 use peer_model::injected_bugs::inject_in_thread;
+use peer_model::voter_set::{Epoch, VoterSetId};
 use peer_model::wire::message::RecoveryState;
 use rand::RngExt;
 use std::collections::BTreeSet;
