@@ -1,5 +1,4 @@
-//! Gossip: received packets on their way to foca, and foca's effects on their way to the member
-//! table and the caller.
+//! Gossip: received packets on their way to foca. The module `effects` handles foca's results.
 //!
 //! foca applies every update in a packet. If this node does not accept some of the updates, foca
 //! therefore gets the packet's header and the accepted updates separately.
@@ -10,27 +9,18 @@
 //! The [crate's documentation](crate#terms) defines *gossip*, *direct message*, *generation*,
 //! *rejoin*, *suspicion* and *worker*.
 
-use super::foca_adapter::FocaEffects;
-use super::identity::{self, Identity, Member as FocaMember, PacketView};
+mod effects;
+
+use super::identity::{self, Member as FocaMember, PacketView};
 use super::neighbors::is_probe_packet;
-use super::table::LivenessChange;
-use super::{Membership, Output, SyncScope};
+use super::{Membership, SyncScope};
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_MEMBERS;
-use peer_model::nodes::Liveness;
-use peer_model::time::{MonoTime, earlier_deadline};
-use peer_model::wire::message::Message;
-use std::time::Duration;
-
-/// The delay before a change is gossiped. It batches changes that arrive together.
-const GOSSIP_DELAY: Duration = Duration::from_millis(10);
-/// The gossip period while any update has not been retransmitted often enough.
-const GOSSIP_PERIOD: Duration = Duration::from_millis(200);
+use peer_model::time::MonoTime;
 
 /// The sender of a packet could not be added to the table, so the packet was dropped.
 struct SenderNotAdmitted;
 
-// Received packets.
 impl Membership {
     /// Handles a foca packet or a direct probe. The caller must have authenticated `from`.
     pub fn handle_gossip(&mut self, from: NodeId, packet: &[u8], now: MonoTime) {
@@ -176,11 +166,13 @@ impl Membership {
             }
 
             let reports_other_down = update.state() == foca::State::Down && id.node != self.me.node;
-            let is_accepted = if reports_other_down {
-                self.accept_down_report(id.node, id.generation)
-            } else {
-                true
-            };
+            if !reports_other_down {
+                accepted.push(update.clone());
+                continue;
+            }
+
+            // This may start a check instead.
+            let is_accepted = self.accept_down_report(id.node, id.generation);
             if is_accepted {
                 accepted.push(update.clone());
             }
@@ -222,161 +214,5 @@ impl Membership {
         self.table.remove(evicted);
         let effects = self.swim.forget_down(evicted);
         self.apply_effects(effects, SyncScope::NoMembers, None);
-    }
-}
-
-// Calls to foca, and their effects.
-impl Membership {
-    /// Announces this node to `member`.
-    pub(super) fn announce_to(&mut self, member: Identity) {
-        let effects = self.swim.announce(member);
-        self.apply_effects(effects, SyncScope::NoMembers, None);
-    }
-
-    /// Sends one round of gossip.
-    pub(super) fn send_gossip(&mut self) {
-        let effects = self.swim.gossip();
-        self.apply_effects(effects, SyncScope::NoMembers, None);
-    }
-
-    /// Sends one round of gossip if it is due and there are updates left.
-    pub(super) fn gossip_if_due(&mut self, now: MonoTime) {
-        let is_due = self.gossip_at.is_some_and(|at| at <= now);
-        if !is_due {
-            return;
-        }
-
-        self.gossip_at = None;
-        if self.swim.has_pending_updates() {
-            self.send_gossip();
-        }
-    }
-
-    /// Ensures that the next round of gossip starts within `wait`.
-    fn gossip_within(&mut self, wait: Duration) {
-        self.gossip_at = earlier_deadline(self.gossip_at, Some(self.now + wait));
-    }
-
-    /// Executes foca's effects and updates the table. `sender` is the member whose direct message
-    /// caused the effects, if any.
-    pub(super) fn apply_effects(
-        &mut self,
-        effects: FocaEffects,
-        scope: SyncScope,
-        sender: Option<NodeId>,
-    ) {
-        if effects.failed {
-            self.reject();
-        }
-
-        for (to, packet) in effects.sends {
-            self.send_foca_packet(to, packet);
-        }
-
-        let subset = scope.including(effects.changed);
-        let has_nothing_to_sync = subset.as_ref().is_some_and(Vec::is_empty);
-        if !has_nothing_to_sync {
-            self.sync_table(subset, sender);
-        }
-
-        if self.swim.has_pending_updates() && self.swim.active_count() > 0 {
-            self.gossip_within(GOSSIP_PERIOD * self.load.slowdown());
-        }
-
-        // If all members seem to be down, this node is probably the one that is partitioned.
-        if effects.idle {
-            self.table.presume_down_members_alive();
-        }
-
-        // `defunct` means that other members have marked this node as down.
-        if effects.defunct {
-            self.rejoin(self.me.generation.saturating_add(1), sender);
-        } else if effects.idle {
-            self.rejoin(self.me.generation.saturating_add(1), None);
-        }
-    }
-
-    fn send_foca_packet(&mut self, to: Identity, packet: Vec<u8>) {
-        let (to, packet) = self.redirect_gossip(&packet).unwrap_or((to, packet));
-        if self.is_valid_peer(to.node) {
-            self.outputs.push_back(Output::Send {
-                to: to.node,
-                addr: to.addr,
-                message: Message::Gossip(packet),
-                datagram: true,
-            });
-        }
-    }
-
-    /// Updates the table from foca's list for the members in `subset`, or for all members if
-    /// `None`.
-    pub(super) fn sync_table(&mut self, subset: Option<Vec<NodeId>>, sender: Option<NodeId>) {
-        let members: Vec<FocaMember> = match subset {
-            Some(nodes) => self.swim.find_all(&nodes).cloned().collect(),
-            None => {
-                self.swim.rebuild_positions();
-                self.swim.members().cloned().collect()
-            }
-        };
-
-        let mut changes = Vec::new();
-        for member in &members {
-            if let Some(change) = self.sync_member(member) {
-                changes.push(change);
-            }
-        }
-
-        if !changes.is_empty() {
-            self.gossip_within(GOSSIP_DELAY);
-            self.refresh_dependents();
-            self.ensure_neighbors();
-        }
-        for change in changes {
-            self.report_change(change, sender);
-        }
-
-        self.swim.resize_config();
-    }
-
-    /// Copies one of foca's entries to the table. Returns the change of liveness, if any.
-    fn sync_member(&mut self, member: &FocaMember) -> Option<LivenessChange> {
-        let identity = member.id();
-        if !self.is_valid_peer(identity.node) {
-            return None;
-        }
-
-        // This compares the entry with the table, so it must come before the update.
-        self.queue_for_dependents(member);
-
-        let (change, addr_changed) = self.table.observe(member, self.now);
-        if addr_changed {
-            self.outputs.push_back(Output::AddrChanged {
-                node: identity.node,
-                addr: identity.addr,
-            });
-        }
-        change
-    }
-
-    /// Reports a change of liveness to the caller and reacts to the change. `sender` is the member
-    /// whose direct message caused the change, if any.
-    pub(super) fn report_change(&mut self, change: LivenessChange, sender: Option<NodeId>) {
-        let LivenessChange { node, from, to } = change;
-        self.outputs.push_back(Output::Changed { node, from, to });
-
-        match to {
-            Liveness::Alive => {
-                self.heartbeats.restart_wait(node, self.detector_now());
-                self.ping_if_unresponsive(node);
-
-                let is_new_or_returning = from != Some(Liveness::Suspect);
-                if is_new_or_returning && sender == Some(node) {
-                    self.send_full_table(node);
-                }
-            }
-            Liveness::Suspect => self.on_member_suspected(node),
-            Liveness::Away => self.refresh_dependents(),
-            Liveness::Down => {}
-        }
     }
 }

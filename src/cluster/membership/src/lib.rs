@@ -24,6 +24,7 @@
 //! - `timers` compensates for local stalls, `local_health` slows the probes of an unhealthy node,
 //!   and `load` extends the timeouts under load.
 //! - `rejoin` repairs partitions, and `workers` limits the trust in reports from workers.
+//! - `snapshot` saves and restores the members, and `leaving` handles leaves and removals.
 //! - `foca_adapter` and `identity` connect this crate to foca.
 //!
 //! # Terms
@@ -71,11 +72,13 @@ mod gossip;
 mod harness;
 mod heartbeat;
 mod identity;
+mod leaving;
 mod load;
 mod local_health;
 mod neighbors;
 mod push_pull;
 mod rejoin;
+mod snapshot;
 #[cfg(test)]
 mod statistical_tests;
 mod suspicion;
@@ -97,10 +100,10 @@ use local_health::LocalHealth;
 use neighbors::Neighbors;
 pub use neighbors::select_neighbors;
 use peer_model::ids::NodeId;
-use peer_model::limits::{self, MAX_MEMBERS, RESTART_GRACE};
+use peer_model::limits::{self, MAX_MEMBERS};
 use peer_model::nodes::Liveness;
 use peer_model::time::{MonoTime, earlier_deadline};
-use peer_model::wire::message::{MemberEntry, MemberState, Message};
+use peer_model::wire::message::{MemberEntry, Message};
 pub use push_pull::MembersPart;
 use rand::SeedableRng;
 use rand::rngs::ChaCha8Rng;
@@ -110,7 +113,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 use suspicion::Suspicions;
-use table::{MemberInfo, MemberTable};
+use table::MemberTable;
 use timers::{TimerEvent, Timers};
 use workers::Workers;
 
@@ -403,36 +406,6 @@ impl Membership {
         self.rejected
     }
 
-    /// Returns all known members, with this node first, for persisting or for a join response.
-    ///
-    /// The result is only suitable for [`Membership::restore`], which treats the entries as a list
-    /// of addresses. The result includes members that have not been seen in this generation.
-    pub fn snapshot(&self) -> Vec<MemberEntry> {
-        let mut entries = self.shared_entries();
-
-        // A member that left gracefully is expected to return, even after this node restarts.
-        for entry in &mut entries {
-            if self.table.liveness(entry.node) == Some(Liveness::Away) {
-                entry.state = MemberState::Suspect;
-            }
-        }
-
-        let listed: BTreeSet<NodeId> = entries.iter().map(|entry| entry.node).collect();
-        for (node, info) in self.table.iter() {
-            if !listed.contains(&node) {
-                entries.push(info.as_entry(node, state_to_restore(info)));
-            }
-        }
-        entries.truncate(MAX_MEMBERS);
-
-        // foca's list has a random order. Sort it, so that an unchanged table is not persisted
-        // again.
-        if let Some((_own_entry, others)) = entries.split_first_mut() {
-            others.sort_by_key(|entry| entry.node);
-        }
-        entries
-    }
-
     /// Returns the entries that this node shares with other nodes: its own entry and the entries in
     /// foca's list.
     fn shared_entries(&self) -> Vec<MemberEntry> {
@@ -455,151 +428,6 @@ impl Membership {
     /// Returns true unless `node` is this node or was removed from the cluster.
     fn is_valid_peer(&self, node: NodeId) -> bool {
         node != self.me.node && !self.removed.contains(&node)
-    }
-
-    /// Adds members from the persisted table or from a join response, and starts announcing this
-    /// node to those members.
-    ///
-    /// The added members are not alive yet. The first member that responds sends its whole table,
-    /// which provides the liveness of the other members.
-    pub fn restore(&mut self, members: Vec<MemberEntry>, now: MonoTime) {
-        self.now = now;
-        self.deadline.take();
-
-        for entry in members.iter().take(MAX_MEMBERS) {
-            if entry.node != self.me.node {
-                self.restore_member(entry, now);
-            } else if entry.generation > self.me.generation {
-                self.rejoin(entry.generation.saturating_add(1), None);
-            }
-        }
-
-        self.schedule.announce_now(now);
-    }
-
-    fn restore_member(&mut self, entry: &MemberEntry, now: MonoTime) {
-        if !self.is_valid_peer(entry.node) || entry.generation > identity::MAX_GENERATION {
-            return;
-        }
-
-        let identity = Identity::new(entry.node, entry.addr, entry.generation);
-        let presumed_alive = entry.state != MemberState::Down;
-        let is_new = self.table.get(entry.node).is_none();
-        let is_added = self.table.add_candidate(&identity, presumed_alive, now);
-
-        // After a cluster-wide power failure, the machines start at different times.
-        if is_new && is_added && presumed_alive {
-            self.table.set_away(entry.node, now + RESTART_GRACE, now);
-        }
-    }
-
-    /// Handles a member's graceful leave. The member is away for the restart grace period.
-    pub fn handle_leaving(&mut self, from: NodeId, now: MonoTime) {
-        if !self.begin_input(now) || !self.is_valid_peer(from) {
-            return;
-        }
-
-        self.stop_investigating(from);
-        if !self.table.is_live(from) {
-            return;
-        }
-
-        self.relay_leaving(from);
-        if let Some(change) = self.table.set_away(from, now + RESTART_GRACE, now) {
-            self.report_change(change, None);
-        }
-
-        // Do not gossip the leave. A node that missed the leave message would mark the
-        // member as down sooner than its failure detector would.
-        let member = self.swim.find(from);
-        let update = member.map(|member| FocaMember::down(member.id().clone()));
-        let effects = self.swim.apply_without_gossip(Vec::from_iter(update));
-        self.apply_effects(effects, SyncScope::Members(vec![from]), None);
-    }
-
-    /// Handles the graceful leave of `node`, which a full node has relayed.
-    pub fn handle_relayed_leaving(&mut self, node: NodeId, generation: u64, now: MonoTime) {
-        let known = self.table.get(node);
-        if known.is_some_and(|info| info.generation == generation) {
-            self.handle_leaving(node, now);
-        }
-    }
-
-    /// Passes the leave of `node` on to this node's neighbors and dependents. In a large cluster,
-    /// the member's agent may exit before it has connected to all members.
-    fn relay_leaving(&mut self, node: NodeId) {
-        if !self.is_large_cluster() || self.is_worker(self.me.node) {
-            return;
-        }
-        let Some(Identity { generation, .. }) = self.table.identity(node) else {
-            return;
-        };
-
-        let mut recipients = BTreeSet::from_iter(self.neighbors());
-        recipients.extend(self.dependents());
-        recipients.remove(&node);
-
-        for to in recipients {
-            let message = Message::MemberLeaving { node, generation };
-            self.send_message(to, message, Delivery::Stream);
-        }
-    }
-
-    /// Permanently removes a member on an operator's command. The member receives no more
-    /// announcements, and no gossip can add the member again.
-    pub fn remove(&mut self, node: NodeId) {
-        if !self.is_valid_peer(node) {
-            return;
-        }
-
-        self.removed.insert(node);
-        self.deadline.take();
-        self.set_worker(node, false);
-        self.stop_investigating(node);
-
-        if let Some(info) = self.table.remove(node)
-            && info.liveness != Liveness::Down
-        {
-            self.outputs.push_back(Output::Changed {
-                node,
-                from: Some(info.liveness),
-                to: Liveness::Down,
-            });
-        }
-
-        let tombstone = FocaMember::down(Identity::tombstone(node));
-        let effects = self.swim.apply_without_gossip(vec![tombstone]);
-        self.apply_effects(effects, SyncScope::Members(vec![node]), None);
-    }
-
-    /// Sends a leave message to all live members. Afterwards this node sends nothing and ignores
-    /// messages.
-    ///
-    /// The members in `first` come first, because the agent of a large cluster may exit before it
-    /// has connected to all members.
-    pub fn leave(&mut self, first: &BTreeSet<NodeId>, now: MonoTime) {
-        if !self.begin_input(now) {
-            return;
-        }
-
-        let mut live: Vec<Identity> = self
-            .swim
-            .active()
-            .map(|member| member.id().clone())
-            .collect();
-        live.sort_by_key(|member| !first.contains(&member.node));
-
-        for Identity { node, addr, .. } in live {
-            self.outputs.push_back(Output::Send {
-                to: node,
-                addr,
-                message: Message::Leaving,
-                datagram: false,
-            });
-        }
-
-        self.has_left = true;
-        self.timers.clear();
     }
 
     /// Returns when [`Membership::handle_deadline`] must be called next, or `None` after leaving.
@@ -773,15 +601,5 @@ impl Membership {
         if let Some(entry) = self.swim.find(node).map(identity::to_entry) {
             self.send_entries(node, vec![entry, self.own_entry()], reply);
         }
-    }
-}
-
-/// Returns the state in a snapshot of a member that foca does not list. [`Membership::restore`]
-/// presumes that a member is alive unless its state is down.
-fn state_to_restore(info: &MemberInfo) -> MemberState {
-    if info.presumed_alive {
-        MemberState::Suspect
-    } else {
-        MemberState::Down
     }
 }

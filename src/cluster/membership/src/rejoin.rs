@@ -1,7 +1,7 @@
 //! Periodic repair of the member list, and rejoining after a partition. foca does neither.
 //!
 //! - **Announcements.** foca stops when it has no live members and never contacts down members.
-//!   This module announces this node to some of the down or away members every few seconds,
+//!   This node announces itself to some of the down or away members every few seconds,
 //!   forever. Announcements are more frequent while a recently started node is alone.
 //! - **Push-pull.** Gossip can miss some nodes. Every few seconds this node compares its table with
 //!   a random neighbor (see `push_pull`). A member that becomes alive receives the whole table
@@ -12,22 +12,24 @@
 //!   starts a new foca instance with a higher generation, keeps the live members, and announces
 //!   itself to the other members.
 //!
+//! This file has the schedule and the rejoin. `announcements` and `table_sync` have the other two.
+//!
 //! foca is the library that implements SWIM.
 //!
 //! The [crate's documentation](crate#terms) defines *live*, *away*, *presumed alive*, *generation*,
 //! *neighbor*, *suspicion* and *full node*.
 
+mod announcements;
+mod table_sync;
+
 use super::identity::{self, Identity, Member as FocaMember};
 use super::{FocaAdapter, Membership, Output, Reply, SyncScope};
 use peer_model::ids::NodeId;
-use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::limits::MAX_DIRECT_PUSH_NODES;
 use peer_model::nodes::Liveness;
 use peer_model::time::MonoTime;
-use peer_model::wire::message::{MemberEntry, MemberState};
+use peer_model::wire::message::MemberState;
 use rand::RngExt;
 use rand::rngs::ChaCha8Rng;
-use rand::seq::{IteratorRandom, SliceRandom};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -37,9 +39,6 @@ const ANNOUNCE_PERIOD: Duration = Duration::from_secs(5);
 const ANNOUNCE_PERIOD_ALONE: Duration = Duration::from_secs(1);
 /// For how long after a start this node repairs its member table more often.
 const STARTUP_PHASE: Duration = Duration::from_secs(10);
-/// The number of announcements at a time if more members are missing than a small cluster has. Each
-/// one needs a TLS handshake, and one response is enough to receive the whole table.
-const ANNOUNCES_IN_LARGE_CLUSTER: usize = 8;
 /// How often this node compares its table with a neighbor.
 const PUSH_PULL_PERIOD: Duration = Duration::from_secs(5);
 /// The push-pull period while heartbeats replace most probes.
@@ -48,11 +47,6 @@ const PUSH_PULL_PERIOD_IDLE: Duration = Duration::from_secs(10);
 const PUSH_PULL_PERIOD_STARTUP: Duration = Duration::from_millis(700);
 /// The rate limit for sending the whole table to members that become alive.
 const FULL_SYNCS_PER_SECOND: u32 = 4;
-/// The maximum number of stale suspicions that this node takes over per push-pull.
-const STALE_SUSPECTS_PER_TICK: usize = 8;
-/// A suspicion is stale after this multiple of the minimum suspicion timeout. The node that raised
-/// the suspicion has probably failed.
-const STALE_SUSPICION_MULTIPLIER: u32 = 4;
 /// The minimum time between rejoins. Two agents with the same id would otherwise supersede each
 /// other in a tight loop.
 const MIN_REJOIN_INTERVAL: Duration = Duration::from_millis(200);
@@ -202,12 +196,6 @@ impl RejoinLimiter {
     }
 }
 
-/// A member that is down or away, and that may receive an announcement.
-struct AbsentMember {
-    identity: Identity,
-    presumed_alive: bool,
-}
-
 fn jittered(period: Duration, rng: &mut ChaCha8Rng) -> Duration {
     period.mul_f64(rng.random_range(0.8..1.2))
 }
@@ -223,120 +211,6 @@ impl Membership {
         }
         if self.schedule.push_pull_at <= self.now {
             self.start_push_pull();
-        }
-    }
-
-    fn announce_to_down_and_away(&mut self) {
-        for member in self.select_announcement_recipients() {
-            self.announce_to(member.identity);
-        }
-
-        let is_alone = self.swim.active_count() == 0;
-        let period = if is_alone && self.schedule.is_starting_up(self.now) {
-            ANNOUNCE_PERIOD_ALONE
-        } else {
-            ANNOUNCE_PERIOD
-        };
-        self.schedule.announce_at = self.now + jittered(period, &mut self.rng);
-    }
-
-    /// Selects the members for one round of announcements, with the most useful ones first.
-    fn select_announcement_recipients(&mut self) -> Vec<AbsentMember> {
-        let mut absent = self.absent_members();
-        absent.shuffle(&mut self.rng);
-
-        // The sorts are stable, so the last one has the highest priority.
-        if self.schedule.presumed_alive_first {
-            absent.sort_by_key(|member| !member.presumed_alive);
-        }
-        self.schedule.presumed_alive_first = !self.schedule.presumed_alive_first;
-
-        // Only a full node can provide the member table.
-        absent.sort_by_key(|member| self.is_worker(member.identity.node));
-
-        if absent.len() > MAX_DIRECT_PUSH_NODES {
-            absent.truncate(ANNOUNCES_IN_LARGE_CLUSTER);
-        }
-        absent
-    }
-
-    fn absent_members(&self) -> Vec<AbsentMember> {
-        if is_injected(Bug::NoReannounce) {
-            return Vec::new();
-        }
-
-        self.table
-            .iter()
-            .filter(|(_, info)| !info.is_live())
-            .map(|(node, info)| AbsentMember {
-                identity: Identity::new(node, info.addr, info.generation),
-                presumed_alive: info.presumed_alive,
-            })
-            .collect()
-    }
-
-    fn start_push_pull(&mut self) {
-        let period = self.push_pull_period() * self.load.slowdown();
-        self.schedule.push_pull_at = self.now + jittered(period, &mut self.rng);
-
-        // Also repair any difference between foca's list and the table that was missed.
-        self.sync_table(None, None);
-        self.take_over_stale_suspicions();
-        self.ping_unresponsive_members();
-
-        if let Some(node) = self.random_neighbor() {
-            self.send_table_hashes(node);
-            self.query_missing_members(node);
-        }
-    }
-
-    fn push_pull_period(&self) -> Duration {
-        if self.schedule.is_starting_up(self.now) {
-            PUSH_PULL_PERIOD_STARTUP
-        } else if self.can_probe_slowly() {
-            PUSH_PULL_PERIOD_IDLE
-        } else {
-            PUSH_PULL_PERIOD
-        }
-    }
-
-    fn random_neighbor(&mut self) -> Option<NodeId> {
-        let neighbors = self.preferred_neighbors();
-        self.swim
-            .active()
-            .map(|member| member.id().node)
-            .filter(|node| neighbors.contains(node))
-            .choose(&mut self.rng)
-    }
-
-    /// Takes over stale suspicions by starting this node's own timeout for each suspect. Normally
-    /// only the node that raises a suspicion has a timeout. If that node failed or the refutation
-    /// was lost, the member would otherwise stay suspect forever.
-    fn take_over_stale_suspicions(&mut self) {
-        let max_age = STALE_SUSPICION_MULTIPLIER * self.timing().suspect_to_down;
-        let stale: Vec<NodeId> = self
-            .table
-            .iter()
-            .filter(|(_, info)| info.liveness == Liveness::Suspect)
-            .filter(|(_, info)| self.now.since(info.since) > max_age)
-            .map(|(node, _)| node)
-            .take(STALE_SUSPECTS_PER_TICK)
-            .collect();
-
-        for node in stale {
-            self.mark_suspect(node);
-        }
-    }
-
-    /// Sends the whole table to a member that became alive and contacted this node directly.
-    pub(super) fn send_full_table(&mut self, node: NodeId) {
-        // The member would not trust a worker's table.
-        if self.is_worker(self.me.node) {
-            return;
-        }
-
-        if self.full_sync_limiter.try_acquire(self.now) {
-            self.send_entries(node, self.shared_entries(), Reply::Requested);
         }
     }
 
@@ -359,50 +233,6 @@ impl Membership {
             vec![newer_entry, self.own_entry()],
             Reply::NotRequested,
         );
-    }
-
-    /// Announces this node to a *seed*: a member at an address that an operator has given. Its
-    /// response corrects the table, whose addresses may all be outdated.
-    pub fn contact_seed(&mut self, node: NodeId, addr: SocketAddr, now: MonoTime) {
-        if !self.begin_input(now) || !self.is_valid_peer(node) {
-            return;
-        }
-
-        self.seed_member = Some(node);
-        self.announce_at_address(node, addr);
-
-        // A worker sends its table only on request.
-        if self.is_worker(node) {
-            self.send_entries(node, vec![self.own_entry()], Reply::Requested);
-        }
-    }
-
-    /// Announces this node to the missing full nodes that a worker lists as alive, if that worker
-    /// is the seed. The entries are not stored, because only the members' responses are trusted.
-    pub(super) fn follow_seed_hints(&mut self, from: NodeId, entries: &[MemberEntry]) {
-        if self.seed_member != Some(from) {
-            return;
-        }
-
-        let hints: Vec<&MemberEntry> = entries
-            .iter()
-            .filter(|entry| entry.state == MemberState::Alive && !self.is_worker(entry.node))
-            .filter(|entry| self.is_valid_peer(entry.node) && !self.table.is_live(entry.node))
-            .take(ANNOUNCES_IN_LARGE_CLUSTER)
-            .collect();
-        for entry in hints {
-            self.announce_at_address(entry.node, entry.addr);
-        }
-    }
-
-    /// Announces this node to `node` at `addr`, unless that member is live.
-    fn announce_at_address(&mut self, node: NodeId, addr: SocketAddr) {
-        if self.table.is_live(node) {
-            return;
-        }
-
-        let generation = self.table.get(node).map_or(0, |info| info.generation);
-        self.announce_to(Identity::new(node, addr, generation));
     }
 
     /// Announces this node's new address. A generation has only one address, so the node rejoins at

@@ -16,8 +16,12 @@
 //!   time for a refutation. If the suspicions of all members expire, or the isolation lasts too
 //!   long, the node marks all members as down together and rejoins.
 //!
+//! This file raises suspicions, and the module `expiry` ends those that time out.
+//!
 //! The [crate's documentation](crate#terms) defines *direct check*, *indirect probe*, *refute*,
 //! *incarnation*, *neighbor*, *rejoin* and *detector time*.
+
+mod expiry;
 
 use super::identity::{self, Member as FocaMember};
 use super::timers::TimerEvent;
@@ -38,8 +42,6 @@ const MAX_TIMEOUT_MULTIPLIER: u32 = 3;
 const UNRESOLVED_SUSPICION_MULTIPLIER: u32 = 2;
 /// A node is isolated after this many probe periods without a message from any member.
 const ISOLATION_PERIODS: u32 = 3;
-/// After being isolated for this long, a node concludes that it is partitioned from the cluster.
-const MAX_ISOLATION: Duration = Duration::from_secs(6);
 
 /// This node's suspicion of one member. All times are in detector time.
 #[derive(Debug)]
@@ -370,122 +372,6 @@ impl Membership {
         if let Some(deadline) = self.suspicions.confirm(node, confirmer, min_timeout) {
             self.schedule_suspicion_timeout(node, deadline.since(self.detector_now()));
         }
-    }
-
-    /// Handles the checks and suspicions whose timers have fired, but whose timeouts the load has
-    /// extended. They have no further timers, because the load may rise or fall at any time.
-    pub(super) fn handle_extended_timeouts(&mut self) {
-        for node in self.checks.nodes() {
-            self.finish_check(node);
-        }
-        for node in self.suspicions.nodes() {
-            self.handle_suspicion_timeout(node);
-        }
-    }
-
-    /// Marks the suspect as down if the suspicion has timed out, unless the suspect has sent a
-    /// message since the suspicion began or this node is isolated.
-    pub(super) fn handle_suspicion_timeout(&mut self, node: NodeId) {
-        let now = self.detector_now();
-        let Some(suspicion) = self.suspicions.open.get(&node) else {
-            return;
-        };
-        if now < suspicion.expires_at {
-            return;
-        }
-
-        if self.is_resolved(suspicion) {
-            self.suspicions.cancel(node);
-            return;
-        }
-
-        // The suspect is running, although its refutation has not arrived.
-        let last_seen = self.table.get(node).and_then(|info| info.last_seen);
-        if last_seen.is_some_and(|at| at > suspicion.since) {
-            self.restart_suspicion(node);
-            return;
-        }
-
-        // Load extends the timeout. `handle_extended_timeouts` tries again at the next probe.
-        let reference_slowdown = suspicion.reference_slowdown.unwrap_or(1);
-        let slowdown = self.load.slowdown_of(node).max(reference_slowdown);
-        if slowdown > 1 && now < suspicion.deadline(self.config.suspect_to_down * slowdown) {
-            return;
-        }
-
-        // Without a reference round trip, the suspicion stays open until a later probe.
-        let has_reference_round_trip = suspicion.reference_slowdown.is_some();
-        if self.is_isolated() {
-            self.handle_timeout_while_isolated(node);
-        } else if has_reference_round_trip {
-            self.expire_suspicion(node);
-        }
-    }
-
-    /// Starts a new timeout for `node`, and requests all confirmations again.
-    fn restart_suspicion(&mut self, node: NodeId) {
-        let now = self.detector_now();
-        let timeout = self.config.suspect_to_down;
-        if let Some(suspicion) = self.suspicions.open.get_mut(&node) {
-            suspicion.restart(timeout, now);
-        }
-
-        self.schedule_suspicion_timeout(node, timeout);
-        self.request_confirmations(node);
-    }
-
-    /// Defers the expired suspicion of `node`, or marks all members as down together. An isolated
-    /// node cannot distinguish the failure of one member from its own partition.
-    fn handle_timeout_while_isolated(&mut self, node: NodeId) {
-        let now = self.detector_now();
-
-        let all_members_expired = self
-            .swim
-            .active()
-            .all(|member| self.suspicions.is_expired(member.id().node, now));
-        if all_members_expired {
-            for suspect in self.suspicions.nodes() {
-                self.expire_suspicion(suspect);
-            }
-            return;
-        }
-
-        if self.local_health.silence(now) > MAX_ISOLATION * self.load.slowdown() {
-            self.mark_all_down();
-            return;
-        }
-
-        let retry_after = self.timing().probe_period;
-        self.timers
-            .schedule_within(TimerEvent::SuspicionTimeout(node), retry_after, self.now);
-    }
-
-    /// Ends the suspicion of `node`, and marks the member as down unless it has refuted.
-    fn expire_suspicion(&mut self, node: NodeId) {
-        let Some(suspicion) = self.suspicions.open.remove(&node) else {
-            return;
-        };
-        if self.is_resolved(&suspicion) {
-            return;
-        }
-
-        self.mark_down(node);
-
-        // A member that is running rejoins when it receives this entry.
-        self.send_member_its_entry(node, Reply::NotRequested);
-    }
-
-    /// Marks all members as down after a long isolation. foca then reports that it is idle, which
-    /// triggers a rejoin.
-    fn mark_all_down(&mut self) {
-        let updates = self
-            .swim
-            .active()
-            .map(|member| identity::with_state(member, foca::State::Down))
-            .collect();
-
-        let effects = self.swim.apply_without_gossip(updates);
-        self.apply_effects(effects, SyncScope::All, None);
     }
 }
 

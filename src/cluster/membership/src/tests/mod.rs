@@ -11,6 +11,7 @@ mod whole_runs;
 use super::harness::{LivenessReport, MS, SEC, Sim, addr, id, member_entries, timing};
 use super::*;
 use peer_model::limits::RESTART_GRACE;
+use peer_model::wire::message::MemberState;
 use rand::RngExt;
 
 fn median(mut values: Vec<Duration>) -> Duration {
