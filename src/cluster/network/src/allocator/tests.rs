@@ -4,7 +4,9 @@ use super::*;
 use crate::testing::{node_id, task};
 use peer_model::networks::{is_host_address, overlaps};
 use peer_model::secrets::ObjectKind;
+use peer_model::tasks::DesiredState;
 use proptest::prelude::*;
+use std::collections::BTreeSet;
 
 const INGRESS: ObjectId = ObjectId::from_u128(1);
 const SERVICE: ServiceId = ServiceId::from_u128(1);

@@ -1,5 +1,10 @@
 //! The replicas behind one service's virtual IPs and names.
 //!
+//! A *list name* is a DNS name that resolves to the replicas and not to a virtual IP, such as
+//! `tasks.web`. A *first replica* is a starting task that belongs to the service's initial start:
+//! see [`Replicas::first_replica_limit`]. The *winners* of a [`RankedSet`] are its values with the
+//! lowest rank. The module `on_network` has the lists of one network.
+//!
 //! DNS lists all ready replicas, because clients use it to find their peers. It omits those on
 //! suspect nodes if there are others. An agent that restarts does not change the list.
 //!
@@ -11,17 +16,17 @@
 //! list names: they resolve to that task only while they list no other. The task is also listed for
 //! the other starting tasks of its service. The ready ones find it only if it is a first replica.
 //!
-//! A *list name* is a DNS name that resolves to the replicas and not to a virtual IP, such as
-//! `tasks.web`. The *winners* of a [`RankedSet`] are its values with the lowest rank.
-//!
 //! The [crate's documentation](crate#terms) defines *virtual IP*, *backend*, *liveness* and
 //! *canary*.
 
-use super::backends::{BackendRank, Backends};
-use super::names::{NameClaims, NameRank};
+mod on_network;
+
+pub use on_network::NetworkReplicas;
+
+use super::backends::BackendRank;
+use super::names::NameClaims;
 use super::ranked_set::RankedSet;
-use crate::table::{MAX_STARTING_TASKS, Name, Scope, StartingTasks};
-use peer_model::ids::{ObjectId, ServiceId, TaskId};
+use peer_model::ids::{ObjectId, TaskId};
 use peer_model::nodes::Liveness;
 use peer_model::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,115 +75,8 @@ pub struct Replicas {
     /// The creation times of the ready tasks.
     ready_created: RankedSet<WallTime, ()>,
     /// The starting tasks. Those up to [`Self::first_replica_limit`] are first replicas.
-    waiting: BTreeSet<(Seniority, TaskId)>,
+    starting: BTreeSet<(Seniority, TaskId)>,
     networks: BTreeMap<ObjectId, NetworkReplicas>,
-}
-
-/// A service's replicas on one network.
-#[derive(Debug, Default)]
-pub struct NetworkReplicas {
-    /// The service's virtual IP.
-    pub virtual_ip: Option<Ipv4Addr>,
-    /// The service's peer group.
-    pub peer_group: String,
-    /// The backends of the virtual IP.
-    pub backends: Backends,
-    /// The names that list the winners of `ready` and `first`.
-    list_names: BTreeSet<Name>,
-    /// The ready replicas, ranked by whether their node is suspect.
-    ready: RankedSet<bool, Ipv4Addr>,
-    /// The first replicas that wait for their ports.
-    first: RankedSet<(), Ipv4Addr>,
-    /// The first replicas that wait for their health check.
-    first_unhealthy: StartingList,
-    /// All replicas that are not ready.
-    starting: StartingList,
-}
-
-/// Starting replicas, and the names on which they have a weak claim.
-#[derive(Debug, Default)]
-struct StartingList {
-    names: BTreeSet<Name>,
-    addresses: RankedSet<(), Ipv4Addr>,
-}
-
-impl StartingList {
-    fn set_names(&mut self, new: BTreeSet<Name>, claims: &mut NameClaims) {
-        for name in self.names.symmetric_difference(&new) {
-            let is_added = new.contains(name);
-            for address in self.addresses.winners() {
-                claims.update(name, NameRank::StartingTask, Some(address), is_added);
-            }
-        }
-        self.names = new;
-    }
-
-    /// Adds or removes one replica.
-    fn update(&mut self, address: Ipv4Addr, is_added: bool, claims: &mut NameClaims) {
-        for (address, is_added) in self.addresses.update((), address, is_added) {
-            for name in &self.names {
-                claims.update(name, NameRank::StartingTask, Some(address), is_added);
-            }
-        }
-    }
-
-    fn is_empty(&self) -> bool {
-        self.addresses.best().is_none()
-    }
-}
-
-impl NetworkReplicas {
-    /// Replaces the names that list the replicas of `service`.
-    pub fn set_list_names(
-        &mut self,
-        service: ServiceId,
-        new: BTreeSet<Name>,
-        names: &mut NameClaims,
-    ) {
-        for name in self.list_names.symmetric_difference(&new) {
-            let is_added = new.contains(name);
-            for address in self.ready.winners().chain(self.first.winners()) {
-                names.update(name, NameRank::Service, Some(address), is_added);
-            }
-        }
-
-        let mut starting_names = new.clone();
-        let mut for_ready_members = BTreeSet::new();
-        for name in &new {
-            starting_names.insert(name.in_scope(Scope::Members(service)));
-            for_ready_members.insert(name.in_scope(Scope::ReadyMembers(service)));
-        }
-        self.starting.set_names(starting_names, names);
-        self.first_unhealthy.set_names(for_ready_members, names);
-
-        self.list_names = new;
-    }
-
-    /// Returns the starting replicas, unless there are none or another replica is ready.
-    pub fn starting_tasks(&self) -> Option<StartingTasks> {
-        if self.backends.has_ready() || self.starting.is_empty() {
-            return None;
-        }
-
-        let addresses = self.starting.addresses.winners();
-        Some(StartingTasks {
-            peer_group: self.peer_group.clone(),
-            addresses: addresses.take(MAX_STARTING_TASKS).collect(),
-        })
-    }
-
-    /// Adds addresses to the names that list the replicas, or removes them.
-    fn apply_list_changes(&self, changes: Vec<(Ipv4Addr, bool)>, names: &mut NameClaims) {
-        for (address, is_added) in changes {
-            for name in &self.list_names {
-                names.update(name, NameRank::Service, Some(address), is_added);
-            }
-        }
-    }
-
-    fn is_empty(&self) -> bool {
-        self.list_names.is_empty() && self.ready.best().is_none() && self.starting.is_empty()
-    }
 }
 
 impl Replicas {
@@ -203,12 +101,12 @@ impl Replicas {
             return;
         }
 
-        // First remove the task from the waiting ones, under the limit that applied so far.
+        // First remove the task from the starting ones, under the limit that applied so far.
         let old = self.tasks.remove(&task);
         let old_limit = self.first_replica_limit();
         if let Some(old) = &old {
-            let was_waiting = self.waiting.remove(&(old.seniority, task));
-            if was_waiting && old.seniority <= old_limit {
+            let was_starting = self.starting.remove(&(old.seniority, task));
+            if was_starting && old.seniority <= old_limit {
                 update_first_replica(&mut self.networks, old, false, names);
             }
         }
@@ -227,7 +125,7 @@ impl Replicas {
 
         let Some(new) = new else { return };
         if new.readiness != Readiness::Ready {
-            self.waiting.insert((new.seniority, task));
+            self.starting.insert((new.seniority, task));
             if new.seniority <= limit {
                 update_first_replica(&mut self.networks, &new, true, names);
             }
@@ -235,8 +133,8 @@ impl Replicas {
         self.tasks.insert(task, new);
     }
 
-    /// Lists the waiting tasks between the two limits if the limit has risen, and withdraws them if
-    /// it has fallen.
+    /// Lists the starting tasks between the two limits if the limit has risen, and withdraws them
+    /// if it has fallen.
     fn move_limit(&mut self, old_limit: Seniority, limit: Seniority, names: &mut NameClaims) {
         // With the highest id, each bound lies after all tasks of that seniority.
         let last_id = TaskId::from_u128(u128::MAX);
@@ -246,7 +144,7 @@ impl Replicas {
         );
 
         let is_added = limit > old_limit;
-        for (_, task) in self.waiting.range(between) {
+        for (_, task) in self.starting.range(between) {
             if let Some(replica) = self.tasks.get(task) {
                 update_first_replica(&mut self.networks, replica, is_added, names);
             }
@@ -324,9 +222,13 @@ fn update_first_replica(
     for (network, address) in &replica.addresses {
         let on_network = networks.entry(*network).or_default();
         if replica.readiness == Readiness::AwaitsHealth {
-            on_network.first_unhealthy.update(*address, is_added, names);
+            on_network
+                .first_awaiting_health
+                .update(*address, is_added, names);
         } else {
-            let changes = on_network.first.update((), *address, is_added);
+            let changes = on_network
+                .first_awaiting_ports
+                .update((), *address, is_added);
             on_network.apply_list_changes(changes, names);
         }
     }
