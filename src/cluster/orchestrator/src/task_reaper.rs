@@ -71,14 +71,9 @@ impl ServiceReconciler<'_> {
             }
 
             let status = self.tasks.status(task.id);
-            if !is_reapable(task, status, self.nodes, soft_state, self.now.mono) {
-                continue;
-            }
-            if self.records_job_progress(task) {
-                continue;
-            }
-
-            if self.is_desired(task.slot) && self.has_completed_previous_revision(task) {
+            if !is_reapable(task, status, self.nodes, soft_state, self.now.mono)
+                || self.records_needed_result(task)
+            {
                 continue;
             }
 
@@ -93,33 +88,52 @@ impl ServiceReconciler<'_> {
             }
         }
 
-        // Always keep the newest task, because the slot's retry backoff is computed from it.
-        let keep_count = self.input.history_limit.max(1);
-        for mut history in histories.into_values() {
-            history.sort_unstable();
-            if history.len() > keep_count && history[0].created > self.now.wall {
-                probes::hit("a task from before the clock was set back was pruned first");
-            }
-
-            let kept_failure = self.latest_failure_of_schedule(&history);
-            for entry in history.iter().rev().skip(keep_count) {
-                if Some(entry.id) == kept_failure {
-                    let task = &self.tasks[entry.id];
-                    let slot = task.slot;
-                    let remaining = remaining_failure_retention(task, self.now.wall);
-
-                    self.wake_at(slot, self.now.mono + remaining);
-                    if !remaining.is_zero() {
-                        continue;
-                    }
-                }
-                to_delete.push(entry.id);
-            }
+        for history in histories.into_values() {
+            to_delete.extend(self.prune_history(history));
         }
 
         for id in to_delete {
             self.tasks.remove(id);
         }
+    }
+
+    /// Returns the tasks that no longer fit in one slot's `history`. A scheduled job keeps its
+    /// latest failure for longer, and gets a timer for the end of that time.
+    fn prune_history(&mut self, mut history: Vec<HistoryEntry>) -> Vec<TaskId> {
+        // Always keep the newest task, because the slot's retry backoff is computed from it.
+        let keep_count = self.input.history_limit.max(1);
+
+        history.sort_unstable();
+        if history.len() > keep_count && history[0].created > self.now.wall {
+            probes::hit("a task from before the clock was set back was pruned first");
+        }
+
+        let displaced = history.iter().rev().skip(keep_count);
+        let mut pruned: Vec<TaskId> = displaced.map(|entry| entry.id).collect();
+
+        if let Some(failure) = self.latest_failure_of_schedule(&history)
+            && pruned.contains(&failure)
+        {
+            let task = &self.tasks[failure];
+            let slot = task.slot;
+            let remaining = remaining_failure_retention(task, self.now.wall);
+
+            self.wake_at(slot, self.now.mono + remaining);
+            if !remaining.is_zero() {
+                pruned.retain(|id| *id != failure);
+            }
+        }
+
+        pruned
+    }
+
+    /// Returns whether later reconciliations still need the result of this stopped task.
+    fn records_needed_result(&self, task: &Task) -> bool {
+        if self.records_job_progress(task) {
+            return true;
+        }
+
+        self.is_desired(task.slot) && self.has_completed_previous_revision(task)
     }
 
     /// Returns the newest unsuccessful task in the sorted `history` of a scheduled job. Later runs

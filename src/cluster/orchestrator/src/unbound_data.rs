@@ -6,7 +6,8 @@
 //!
 //! A *copy* is the data under such a name on one node. The copies are independent of each other. A
 //! binding lists a service as *separate* if the service uses another copy than the bound one.
-//! [`crate::volumes`] defines *claim* and *binding*.
+//! [`crate::volumes`] defines *claim* and *binding*. Only a claim that writes to a volume *binds*
+//! it. A claim is *spread* if the replicas that share it already run on several nodes.
 //!
 //! Invariant: a new binding stops no task that has already written to its own copy.
 
@@ -56,9 +57,10 @@ impl ServiceReconciler<'_> {
 
     /// Returns a volume that the task writes to, and whose binding does not apply to its service.
     fn separate_volume(&self, task: &Task) -> Option<String> {
-        let claims = self.claims(task);
-        let mut volumes = self.slot_volumes(task).into_iter();
-        let separate = volumes.find(|volume| volume.binds() && !claims.contains(volume))?;
+        // `claims` omits exactly the volumes whose binding lists the service as separate.
+        let applicable = self.claims(task);
+        let mut all = self.slot_volumes(task).into_iter();
+        let separate = all.find(|claim| claim.binds() && !applicable.contains(claim))?;
         Some(separate.name)
     }
 
@@ -89,8 +91,8 @@ impl ServiceReconciler<'_> {
         // Replicas that run on several nodes were not placed by a binding, so they have their own
         // copies. The exception is a volume that is still unused: they are then readers that
         // started before its first writer.
-        let is_unaffected = !binding.is_unused && self.is_spread(claim);
-        is_unaffected || self.is_kept_from(task, binding)
+        let has_own_copy = !binding.is_unused && self.is_spread(claim);
+        has_own_copy || self.is_kept_from(task, binding)
     }
 
     /// Returns whether the replicas that have this claim in common run on several nodes.

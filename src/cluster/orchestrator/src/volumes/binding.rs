@@ -1,0 +1,149 @@
+//! Creation and update of bindings, from the nodes on which the live tasks are placed.
+//!
+//! The [parent module](super) defines *claim*, *binding*, *committed*, *hold*, *release* and
+//! *separate*.
+
+use super::is_working;
+use crate::ServiceReconciler;
+use peer_model::ids::{NodeId, TaskId};
+use peer_model::spec::VolumeClaim;
+use peer_model::tasks::{DesiredState, Task, TaskPhase};
+use peer_model::time::WallTime;
+use peer_model::volumes::names::is_derived;
+use peer_model::volumes::{DERIVED_VOLUMES_SINCE, VolumeBinding};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+/// A task's node as a candidate for an unbound volume. The lowest value gets the binding, and the
+/// fields are compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct BindingCandidate {
+    /// A prepared task ranks before a running one.
+    desired: DesiredState,
+    created: Reverse<WallTime>,
+    volume: String,
+    node: NodeId,
+    task: TaskId,
+}
+
+impl ServiceReconciler<'_> {
+    /// Binds each unbound volume to the node of the newest task that writes to it.
+    pub(crate) fn bind_volumes(&mut self) {
+        let mut candidates = Vec::new();
+        for task in self.tasks.live().filter(|task| !self.is_finished(task)) {
+            let Some(node) = task.node else { continue };
+            for claim in self.claims(task) {
+                let is_unbound = self.binding(&claim.name).is_none();
+                if claim.binds() && is_unbound && self.accepts_bindings(node) {
+                    candidates.push(BindingCandidate {
+                        desired: task.desired,
+                        created: Reverse(task.created),
+                        volume: claim.name,
+                        node,
+                        task: task.id,
+                    });
+                }
+            }
+        }
+
+        // Only the first candidate for each volume finds it unbound.
+        candidates.sort_unstable();
+        for candidate in candidates {
+            if self.binding(&candidate.volume).is_some() {
+                continue;
+            }
+
+            let separate = if self.has_run(&self.tasks[candidate.task]) {
+                self.services_with_other_copy(&candidate.volume, candidate.node)
+            } else {
+                BTreeSet::new()
+            };
+            self.volumes
+                .bind(&candidate.volume, candidate.node, separate, self.now.wall);
+        }
+
+        self.update_bindings();
+    }
+
+    /// Returns whether a volume may be bound to the node.
+    ///
+    /// An operator releases a volume to get its task off a node that is unavailable or drained, so
+    /// such a node gets no new bindings.
+    fn accepts_bindings(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(is_working) && !self.is_drained(node)
+    }
+
+    /// Records in the stored bindings what the live tasks show about them.
+    fn update_bindings(&mut self) {
+        let records = self.input.records;
+
+        let tasks: Vec<Task> = self
+            .tasks
+            .live()
+            .filter(|task| !self.slot_volumes(task).is_empty())
+            .cloned()
+            .collect();
+        for task in &tasks {
+            for claim in self.slot_volumes(task) {
+                // Leave a binding on hold unchanged: the hold's coordinator relies on its version.
+                let binding = records.volume(&claim.name);
+                let Some(binding) = binding.filter(|binding| binding.hold.is_none()) else {
+                    continue;
+                };
+
+                if task.node == Some(binding.node) {
+                    self.record_task_on_bound_node(task, &claim, binding);
+                } else {
+                    self.record_task_on_other_node(task, &claim, binding);
+                }
+            }
+        }
+    }
+
+    /// Lists the service as separate in `binding` if the task has data of its own on its node.
+    fn record_task_on_other_node(
+        &mut self,
+        task: &Task,
+        claim: &VolumeClaim,
+        binding: &VolumeBinding,
+    ) {
+        let records = self.input.records;
+        let service = self.service.id;
+
+        if binding.applies_to(service) && self.is_separate(task, claim, binding) {
+            let separate = &mut self.volumes.edit(binding).separate;
+            separate.retain(|other| records.service(*other).is_some());
+            separate.insert(service);
+        }
+    }
+
+    /// Updates `binding` for a task that is on the node of the volume.
+    fn record_task_on_bound_node(
+        &mut self,
+        task: &Task,
+        claim: &VolumeClaim,
+        binding: &VolumeBinding,
+    ) {
+        let service = self.service.id;
+
+        // The constraints have changed, and the task mounts the bound volume after all.
+        if !binding.applies_to(service) && !self.is_spread(claim) {
+            self.volumes.edit(binding).separate.remove(&service);
+        }
+
+        // Record that the volume has been used. From then on, its node reports the volume if it is
+        // missing, even if the node has lost its own record of it.
+        let is_running = self.phase(task.id) == TaskPhase::Running;
+        if binding.is_unused && is_running && self.can_check_data(binding) {
+            self.volumes.edit(binding).is_unused = false;
+        }
+    }
+
+    /// Returns whether the agent of the volume's node can find the volume. An older agent would
+    /// report a host directory or an anonymous volume as missing.
+    fn can_check_data(&self, binding: &VolumeBinding) -> bool {
+        let node = self.nodes.get(&binding.node);
+        !is_derived(&binding.name)
+            || node.is_some_and(|node| node.description.protocol.max >= DERIVED_VOLUMES_SINCE)
+    }
+}
