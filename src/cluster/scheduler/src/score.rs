@@ -9,9 +9,6 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-/// The parent of the branches on the outermost level of a [`SpreadTree`].
-const ROOT: u32 = u32::MAX;
-
 /// A node's score for one request. [`SpreadTree::compare`] applies the criteria in the order of the
 /// fields, and lower is better.
 #[derive(Debug, Clone, Copy)]
@@ -39,7 +36,7 @@ pub struct Score {
 pub struct SpreadTree {
     levels: usize,
     /// Branch indices: `levels` consecutive entries for each node.
-    path: Vec<u32>,
+    path: Vec<usize>,
     /// Number of the service's tasks below each branch.
     tasks: Vec<u32>,
 }
@@ -57,8 +54,9 @@ impl SpreadTree {
             return tree;
         }
 
-        // A branch is identified by its parent and by its value of the level's attribute.
-        let mut branch_ids: BTreeMap<(u32, Cow<'_, str>), u32> = BTreeMap::new();
+        // A branch is identified by its parent and by its value of the level's attribute. The
+        // branches of the outermost level have no parent.
+        let mut branch_ids: BTreeMap<(Option<usize>, Cow<'_, str>), usize> = BTreeMap::new();
 
         // There is one allocation for each node, sorted by id. The cursor therefore finds the
         // service's tasks on all nodes in a single pass.
@@ -71,11 +69,9 @@ impl SpreadTree {
                 .usage_for(request, service_reservations.get(allocation.node.id))
                 .service_tasks;
 
-            let mut parent = ROOT;
+            let mut parent = None;
             for attribute in preferences {
-                // The number of branches is at most nodes times levels, so the conversion does not
-                // fail. The fallback only avoids a panic, and differs from `ROOT`.
-                let next_branch = u32::try_from(tree.tasks.len()).unwrap_or(ROOT - 1);
+                let next_branch = tree.tasks.len();
                 let branch = *branch_ids
                     .entry((parent, allocation.node.attribute(attribute)))
                     .or_insert(next_branch);
@@ -83,9 +79,9 @@ impl SpreadTree {
                     tree.tasks.push(0);
                 }
 
-                tree.tasks[branch as usize] += tasks_on_node;
+                tree.tasks[branch] += tasks_on_node;
                 tree.path.push(branch);
-                parent = branch;
+                parent = Some(branch);
             }
         }
 
@@ -104,7 +100,7 @@ impl SpreadTree {
             .get(path_offset..path_offset + self.levels)
             .unwrap_or_default();
         path.iter()
-            .map(|branch| self.tasks.get(*branch as usize).copied().unwrap_or(0))
+            .map(|branch| self.tasks.get(*branch).copied().unwrap_or(0))
     }
 
     /// Compares two scored nodes. `Less` means that `a` is better. The node id breaks any remaining
