@@ -26,41 +26,26 @@
 //!
 //! The [crate's documentation](crate#terms) defines *log*, *emptied*, *version vector*, *push*,
 //! *delta*, *tombstone* and *disk rollback*.
+//!
+//! This module handles the messages of a round. `pages` builds a delta, and `push` merges pushes.
+
+mod pages;
+mod push;
 
 use super::version_vector::{MAX_BUCKETS, bucket_index};
 use super::{Output, Store};
+use pages::Page;
+pub(super) use pages::estimated_size;
+pub use pages::records_per_message;
 use peer_model::ids::NodeId;
-use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::limits::{MAX_DELTA_BYTES, MAX_DELTA_RECORDS};
-use peer_model::record::{LogId, Record};
-use peer_model::time::{MonoTime, Now, WallTime};
+use peer_model::record::LogId;
+use peer_model::time::{MonoTime, WallTime};
 use peer_model::wire::message::{Message, Scope, VersionVector};
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 /// With at most this many logs, sending the whole version vector costs no more than comparing
 /// bucket hashes.
 const MAX_LOGS_WITHOUT_BUCKETS: usize = 24;
-
-/// The place of a page within its delta.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Page {
-    First,
-    Later,
-}
-
-/// The result of merging the records of a push.
-#[derive(Default)]
-struct MergedPush {
-    /// The records over which the version vector has advanced.
-    records: Vec<Arc<Record>>,
-    /// Those of `records` that this node has never had.
-    unseen: Vec<Arc<Record>>,
-    /// The logs of `records`.
-    changed_logs: BTreeSet<LogId>,
-    /// This node's version of each log in the push, for the acknowledgement.
-    acked: VersionVector,
-}
 
 impl Store {
     /// Starts an anti-entropy round with `to`. The nodes compare hashes and exchange the records
@@ -261,132 +246,6 @@ impl Store {
             .all(|(log, number)| self.peer_has(node, *log, *number))
     }
 
-    /// Handles [`Message::Push`]. Returns the records that were new to this node. In a large
-    /// cluster the caller forwards them to other nodes.
-    pub fn handle_push(
-        &mut self,
-        from: NodeId,
-        records: Vec<Record>,
-        now: Now,
-    ) -> Vec<Arc<Record>> {
-        let mut unseen = self.merge_push(from, records, now);
-        unseen.extend(self.merge_early_records(now));
-        unseen
-    }
-
-    /// Merges the buffered records whose gap has closed. Returns those that were new to this node.
-    pub(super) fn merge_early_records(&mut self, now: Now) -> Vec<Arc<Record>> {
-        let mut unseen = Vec::new();
-        while let Some(run) = self.early_records.pop_ready(&self.versions) {
-            unseen.extend(self.merge_push(run.sender, run.records, now));
-        }
-        unseen
-    }
-
-    /// Returns when [`Store::handle_deadline`] must be called next.
-    pub fn deadline(&self) -> Option<MonoTime> {
-        self.early_records.deadline()
-    }
-
-    /// Requests the records that pushes have skipped, if they have not arrived in time.
-    pub fn handle_deadline(&mut self, now: MonoTime) {
-        for sender in self.early_records.take_overdue_senders(now) {
-            if !self.is_receiving_delta(now) {
-                self.repair_gap(sender);
-            }
-        }
-    }
-
-    /// Merges the pushed records that leave no gap, buffers the others, and acknowledges the push.
-    /// Returns the records that this node has never had.
-    fn merge_push(&mut self, from: NodeId, mut records: Vec<Record>, now: Now) -> Vec<Arc<Record>> {
-        records.sort_by_key(Record::position);
-
-        // The sender has the records that it pushed. If it forwards this node's own writes, it may
-        // still lack later ones.
-        let mut peer_versions = VersionVector::new();
-        for record in &records {
-            let (log, number) = record.position();
-            peer_versions.insert(log, number);
-        }
-
-        let merged = self.merge_consecutive(from, records, now);
-
-        self.peer_progress.record_ack(from, &peer_versions);
-        self.commit(&merged.records, merged.changed_logs);
-        let versions = merged.acked;
-        self.send(from, Message::PushAck { versions });
-        merged.unseen
-    }
-
-    /// Merges each of `records` that directly follows this node's version of its log, and buffers
-    /// those that follow a gap. `records` must be sorted by position.
-    fn merge_consecutive(&mut self, from: NodeId, records: Vec<Record>, now: Now) -> MergedPush {
-        let mut merged = MergedPush::default();
-        let mut blocked_logs = BTreeSet::new();
-
-        for record in records {
-            let (log, number) = record.position();
-            let known = self.versions.get(log);
-            merged.acked.insert(log, known);
-            if number <= known || blocked_logs.contains(&log) {
-                continue;
-            }
-
-            // The rest of the log would follow a gap that cannot close yet.
-            if self.check_too_far_ahead(&record, now) {
-                blocked_logs.insert(log);
-                continue;
-            }
-
-            let leaves_gap = number > known.saturating_add(1);
-            if leaves_gap && !is_injected(Bug::VersionVectorSkipsGap) {
-                self.early_records.insert(from, record, now.mono);
-                continue;
-            }
-
-            // A record of an emptied log is not new. Nodes would otherwise relay it forever.
-            let record = (self.allocator)(record);
-            if number > self.versions.highest_ever(log) {
-                merged.unseen.push(record.clone());
-            }
-
-            self.versions.set(log, number);
-            merged.changed_logs.insert(log);
-            merged.acked.insert(log, number);
-            self.merge(&record);
-            merged.records.push(record);
-        }
-
-        merged
-    }
-
-    /// Starts anti-entropy for all logs after a gap in one log. A missing record may have been
-    /// superseded by a record in another log. Requesting only one log would make the version vector
-    /// cover a key that this node does not have.
-    fn repair_gap(&mut self, peer: NodeId) {
-        if !self.has_few_logs() {
-            self.start_anti_entropy(peer);
-            return;
-        }
-
-        // Only this node is known to lack records. Marking the request as reverse prevents a
-        // request in return.
-        let request = Message::DeltaRequest {
-            nonce: 0,
-            scope: Scope::All,
-            versions: self.versions.logs().clone(),
-            is_reverse: true,
-        };
-        self.send(peer, request);
-    }
-
-    /// Handles [`Message::PushAck`] by recording the versions that `from` has on disk.
-    pub fn handle_push_ack(&mut self, from: NodeId, acked: &VersionVector) {
-        self.detect_disk_rollback(acked);
-        self.peer_progress.record_ack(from, acked);
-    }
-
     /// Discards the acknowledgements and the incomplete delta of a node that has left or restarted.
     pub fn forget_peer(&mut self, node: NodeId) {
         self.peer_progress.forget(node);
@@ -400,66 +259,6 @@ impl Store {
     /// Sets the voters. The store tracks their acknowledgements for all logs.
     pub fn set_voters(&mut self, voters: BTreeSet<NodeId>) {
         self.peer_progress.set_voters(voters);
-    }
-
-    /// Builds one page of the records in `scope` that are above `peer_versions`. For each log, the
-    /// page covers the numbers after its `base`, up to and including its `up_to`.
-    fn build_delta_page(
-        &self,
-        nonce: u64,
-        scope: Scope,
-        peer_versions: &VersionVector,
-        page: Page,
-    ) -> Message {
-        let mut records = Vec::new();
-        let mut base = VersionVector::new();
-        let mut up_to = VersionVector::new();
-        let mut bytes = 0;
-        let mut has_more = false;
-
-        'logs: for (log, last) in self.versions.in_scope(&scope) {
-            if !self.is_relaying && log.author != self.me {
-                continue;
-            }
-
-            let known = peer_versions.get(&log).copied().unwrap_or(0);
-            // A later page lists the base of every log, so that it cannot be mistaken for a first
-            // page.
-            if page == Page::Later && known > 0 {
-                base.insert(log, known);
-            }
-
-            if known >= last {
-                up_to.insert(log, last);
-                continue;
-            }
-
-            base.insert(log, known);
-            for (&(_, number), record) in self.by_log.range((log, known + 1)..=(log, last)) {
-                let size = estimated_size(record);
-                let is_full = bytes + size > MAX_DELTA_BYTES || records.len() >= MAX_DELTA_RECORDS;
-
-                // Every page has at least one record, even if that exceeds the limit.
-                if is_full && !records.is_empty() {
-                    up_to.insert(log, number - 1);
-                    has_more = true;
-                    break 'logs;
-                }
-
-                bytes += size;
-                records.push(record.as_ref().clone());
-            }
-            up_to.insert(log, last);
-        }
-
-        Message::Delta {
-            nonce,
-            scope,
-            base,
-            records,
-            up_to,
-            has_more,
-        }
     }
 
     /// Reports a disk rollback if a peer has more of this node's own writes than this node has.
@@ -493,25 +292,4 @@ impl Store {
     pub(super) fn send(&mut self, to: NodeId, message: Message) {
         self.outputs.push_back(Output::Send { to, message });
     }
-}
-
-/// Returns how many records from the start of `records` fit in one message. The result is at least
-/// 1.
-pub fn records_per_message(records: &[Record]) -> usize {
-    let mut bytes = 0;
-    let mut count = 0;
-    for record in records.iter().take(MAX_DELTA_RECORDS) {
-        bytes += estimated_size(record);
-        if bytes > MAX_DELTA_BYTES {
-            break;
-        }
-        count += 1;
-    }
-
-    count.max(1)
-}
-
-/// Returns an upper bound of the encoded size of a record in bytes.
-pub(super) fn estimated_size(record: &Record) -> usize {
-    128 + record.key.encoded_len() + record.value_len()
 }

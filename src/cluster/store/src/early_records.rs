@@ -80,7 +80,7 @@ impl EarlyRecords {
         let mut records = Vec::new();
         while let Some(entry) = waiting.first_entry() {
             let number = *entry.key();
-            if number - 1 > last_number || entry.get().sender != sender {
+            if follows_gap(number, last_number) || entry.get().sender != sender {
                 break;
             }
 
@@ -103,7 +103,8 @@ impl EarlyRecords {
     fn first_ready(&self, versions: &VersionTracker) -> Option<(LogId, NodeId)> {
         self.logs.iter().find_map(|(log, waiting)| {
             let (number, first) = waiting.first_key_value()?;
-            (number - 1 <= versions.get(*log)).then_some((*log, first.sender))
+            let is_ready = !follows_gap(*number, versions.get(*log));
+            is_ready.then_some((*log, first.sender))
         })
     }
 
@@ -117,4 +118,9 @@ impl EarlyRecords {
         let records = dropped.logs.values().flat_map(BTreeMap::values);
         records.map(|early| early.sender).collect()
     }
+}
+
+/// Returns true if a record is missing between the numbers `last` and `number`.
+fn follows_gap(number: u32, last: u32) -> bool {
+    number - 1 > last
 }

@@ -15,7 +15,8 @@
 //!
 //! Replication uses Scuttlebutt (van Renesse et al., 2008). See the `anti_entropy` module, which
 //! builds on `version_vector`, `delta` and `peer_progress`. `records` indexes the stored records,
-//! and `lookups` reads them by type.
+//! and `lookups` reads them by type. `own_writes` and `merge` add records, and `disk` loads and
+//! persists them.
 //!
 //! Each generation of an agent numbers its writes from 1 in its own log ([`LogId`]). Only one
 //! process assigns the numbers of a log, so a disk that was restored from a snapshot cannot produce
@@ -43,9 +44,12 @@
 
 mod anti_entropy;
 mod delta;
+mod disk;
 mod early_records;
 mod lookups;
+mod merge;
 mod ordered;
+mod own_writes;
 mod peer_progress;
 mod records;
 mod snapshot;
@@ -58,37 +62,21 @@ pub use snapshot::Snapshot;
 mod tests;
 
 use delta::PartialDelta;
+pub use disk::{LoadError, decode_disk_record_key, disk_log_key, disk_record_key};
 use early_records::EarlyRecords;
 use peer_model::ids::{NodeId, ServiceId};
-use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits;
-use peer_model::record::{Hlc, Key, LogId, Record, Stamp, Term, Value};
+use peer_model::record::{Hlc, Key, LogId, Record, Value};
 use peer_model::services::Service;
 use peer_model::services::rollout::Rollout;
-use peer_model::time::{MonoTime, Now, WallTime};
-use peer_model::wire::codec::{self, CodecError};
-use peer_model::wire::envelope::Writer;
+use peer_model::time::MonoTime;
 use peer_model::wire::message::{Message, VersionVector};
 use peer_model::wire::version::Feature;
 use peer_progress::PeerProgress;
 use records::RecordIndex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 use version_vector::VersionTracker;
-
-/// Prefix of the disk keys of records. The encoded record key follows it.
-const RECORD_PREFIX: u8 = b'r';
-/// Prefix of the disk keys of version vector entries. The encoded log id follows it.
-const LOG_PREFIX: u8 = b'n';
-/// Bit mask that limits the random jump of the hybrid clock at startup to 16 milliseconds.
-const STARTUP_CLOCK_JUMP_MASK: u32 = 0xf_ffff;
-/// Size limit for decoding the key or the value of a version vector entry.
-const MAX_LOG_ENTRY_BYTES: usize = 64;
-/// Minimum interval between two reports of refused records of the same node.
-const REFUSAL_REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of nodes whose refused records are reported within one interval.
-const MAX_REFUSAL_REPORTS: usize = 1_024;
 
 /// A record's log, and its number in that log.
 type Position = (LogId, u32);
@@ -202,76 +190,7 @@ pub enum Output {
 /// leave no room for the timestamps of new writes.
 const MAX_TIMESTAMP: Hlc = Hlc(u64::MAX / 2);
 
-/// The reason why the stored records could not be loaded.
-#[derive(Debug, thiserror::Error)]
-pub enum LoadError {
-    /// A disk entry could not be decoded.
-    #[error("record {key:02x?}: {reason}")]
-    Record {
-        /// The entry's disk key.
-        key: Vec<u8>,
-        /// The decoding error.
-        reason: CodecError,
-    },
-    /// The record under this disk key belongs to a different key.
-    #[error("record {0:02x?} does not match its key")]
-    KeyMismatch(Vec<u8>),
-    /// The record under this disk key has an impossibly high timestamp.
-    #[error("record {0:02x?} has an invalid timestamp")]
-    InvalidTimestamp(Vec<u8>),
-}
-
 impl Store {
-    /// Loads the store from the disk entries in `durable`, ignoring entries with other prefixes.
-    /// `generation` must be a new random value for each run of the agent.
-    pub fn load<'a>(
-        me: NodeId,
-        generation: u64,
-        allocator: RecordAllocator,
-        durable: impl IntoIterator<Item = (&'a Vec<u8>, &'a Vec<u8>)>,
-    ) -> Result<Self, LoadError> {
-        let mut store = Self::empty(me, generation, allocator);
-
-        let mut logs = VersionVector::new();
-        for (key, bytes) in durable {
-            let decode_error = |reason| LoadError::Record {
-                key: key.clone(),
-                reason,
-            };
-            match key.split_first() {
-                Some((&RECORD_PREFIX, _)) => {
-                    let record = decode_disk_record(key, bytes)?;
-                    if record.key.is_ordered() {
-                        store.insert_ordered(record);
-                    } else {
-                        store.clock = store.clock.max(record.stamp.hlc);
-                        store.insert(allocator(record));
-                    }
-                }
-                Some((&LOG_PREFIX, log)) => {
-                    let log = codec::decode(log, MAX_LOG_ENTRY_BYTES).map_err(decode_error)?;
-                    let number = codec::decode(bytes, MAX_LOG_ENTRY_BYTES).map_err(decode_error)?;
-                    logs.insert(log, number);
-                }
-                _ => {}
-            }
-        }
-
-        // The records are loaded first, because a log without records gets no version.
-        for (log, number) in logs {
-            if log.author == me {
-                store.previous_generations.insert(log.generation, number);
-            }
-            if store.has_records(log) {
-                store.versions.set(log, number);
-            }
-        }
-
-        store.start_own_log(generation);
-        store.possibly_empty_logs.clear();
-        Ok(store)
-    }
-
     fn empty(me: NodeId, seed: u64, allocator: RecordAllocator) -> Self {
         Self {
             me,
@@ -303,31 +222,6 @@ impl Store {
             outputs: VecDeque::new(),
         }
     }
-
-    /// Starts the log of this generation, under an id that no known earlier generation has used.
-    fn start_own_log(&mut self, random: u64) {
-        let mut generation = (random ^ (random >> 32)) as u32;
-        while self.previous_generations.contains_key(&generation) {
-            generation = generation.wrapping_add(1);
-        }
-
-        if is_injected(Bug::ReusesLogAfterRestart) {
-            generation = 1;
-            self.own_number = self.previous_generations.get(&1).copied().unwrap_or(0);
-        }
-        self.own_log.generation = generation;
-        self.peer_progress
-            .set_tracked_logs(BTreeSet::from([self.own_log]));
-
-        // Two generations that start from the same disk snapshot must not issue the same
-        // timestamps, because a timestamp permanently identifies a revision. Each generation
-        // therefore advances the clock by its own random amount.
-        if !self.is_empty() {
-            self.clock.0 += u64::from(generation & STARTUP_CLOCK_JUMP_MASK);
-        }
-    }
-
-    // Reads
 
     /// Returns the value of `key`, or `None` if it is absent or deleted.
     #[inline]
@@ -462,95 +356,6 @@ impl Store {
         next.is_some_and(|((next_log, _), _)| *next_log == log)
     }
 
-    // Writes
-
-    /// Returns a new timestamp that is higher than all timestamps issued or accepted so far, even
-    /// if the wall clock went backward.
-    pub fn next_timestamp(&mut self, now: Now) -> Hlc {
-        self.clock = Hlc::new(now.wall, 0).max(Hlc(self.clock.0 + 1));
-        self.clock
-    }
-
-    /// Writes `changes` atomically with this node as the author, and returns their stamps. A `None`
-    /// value writes a tombstone. The records to persist and push are queued as outputs.
-    ///
-    /// No key may be ordered, and each value must match its key. `term` must be the leader's term
-    /// for leader-owned keys, and [`Term::ZERO`] for other keys and for a new provisional task.
-    /// Debug builds assert all of this.
-    pub fn write(
-        &mut self,
-        changes: Vec<(Key, Option<Value>)>,
-        term: Term,
-        now: Now,
-    ) -> Vec<Stamp> {
-        let mut records = Vec::with_capacity(changes.len());
-        for (key, value) in changes {
-            records.push(self.append(key, value, term, now));
-        }
-
-        let stamps = records.iter().map(|record| record.stamp).collect();
-        self.commit_own(records);
-        stamps
-    }
-
-    /// Adds a record with a new timestamp to this generation's log. The caller must persist and
-    /// push it.
-    fn append(&mut self, key: Key, value: Option<Value>, term: Term, now: Now) -> Arc<Record> {
-        debug_assert!(!key.is_ordered(), "{key:?} belongs to the command log");
-        debug_assert!(
-            value.as_ref().is_none_or(|v| key.matches_value(v)),
-            "the value does not match the key {key:?}"
-        );
-
-        let stamp = Stamp {
-            term,
-            hlc: self.next_timestamp(now),
-            author: self.me,
-        };
-        let seq = self.next_seq();
-        let record = (self.allocator)(Record {
-            key,
-            value,
-            extension: None,
-            stamp,
-            seq,
-        });
-        debug_assert!(
-            has_valid_term(&record),
-            "wrong term for {:?}: only leader-owned keys have a term",
-            record.key
-        );
-
-        self.insert_if_newer(&record);
-        record
-    }
-
-    /// Persists and pushes new records of this generation's log.
-    fn commit_own(&mut self, records: Vec<Arc<Record>>) {
-        if !records.is_empty() {
-            self.commit(&records, BTreeSet::from([self.own_log]));
-            self.push(records);
-        }
-    }
-
-    /// Queues new records of this node for sending to the other nodes.
-    fn push(&mut self, records: Vec<Arc<Record>>) {
-        let records = records.into_iter().map(Arc::unwrap_or_clone).collect();
-        self.outputs.push_back(Output::Push(records));
-    }
-
-    fn next_seq(&mut self) -> u64 {
-        if self.own_number == u32::MAX {
-            // The numbers of this log are exhausted, so start a new log.
-            self.own_log.generation = self.own_log.generation.wrapping_add(1);
-            self.own_number = 0;
-        }
-
-        self.own_number += 1;
-        self.versions.set(self.own_log, self.own_number);
-        self.own_log.seq(self.own_number)
-    }
-
     /// Returns true if [`Store::poll_output`] would return an output.
     pub fn has_outputs(&self) -> bool {
         !self.outputs.is_empty()
@@ -561,167 +366,6 @@ impl Store {
         limits::shrink_if_empty(&mut self.outputs);
         self.outputs.pop_front()
     }
-
-    /// Validates and merges a received record. Returns true if it became the current version of its
-    /// key.
-    fn merge(&mut self, record: &Arc<Record>) -> bool {
-        if let Some(reason) = rejection_reason(record) {
-            self.rejected_count += 1;
-            self.outputs.push_back(Output::Rejected {
-                author: record.stamp.author,
-                reason,
-            });
-            return false;
-        }
-
-        self.clock = self.clock.max(record.stamp.hlc);
-        self.insert_if_newer(record)
-    }
-
-    /// Returns true, and reports the refusal, if the record's timestamp is too far ahead of the
-    /// local clock.
-    ///
-    /// The version vector advances past an invalid record, but not past this one, because the local
-    /// clock may be the wrong one. Until the clock is fixed, this node neither stores nor
-    /// acknowledges this record or any later record of its log.
-    fn check_too_far_ahead(&mut self, record: &Record, now: Now) -> bool {
-        if !is_too_far_ahead(record, now) {
-            return false;
-        }
-
-        let reason = "its timestamp is too far ahead (max_clock_drift): \
-                      check the clocks of that node and this node";
-        self.report_refused(record.stamp.author, 1, reason, now.mono);
-        true
-    }
-
-    /// Counts `count` records of `author` that were refused and will be sent again. Reports them at
-    /// most once a minute for each author.
-    pub fn report_refused(
-        &mut self,
-        author: NodeId,
-        count: u64,
-        reason: &'static str,
-        now: MonoTime,
-    ) {
-        if count == 0 {
-            return;
-        }
-        self.rejected_count += count;
-
-        let reported = &mut self.refusal_reported_at;
-        reported.retain(|_, reported_at| now.since(*reported_at) < REFUSAL_REPORT_INTERVAL);
-        if reported.contains_key(&author) || reported.len() >= MAX_REFUSAL_REPORTS {
-            return;
-        }
-
-        reported.insert(author, now);
-        self.outputs.push_back(Output::Rejected { author, reason });
-    }
-
-    /// Stores the record if it is newer than the current version of its key. Returns true if it was
-    /// stored.
-    fn insert_if_newer(&mut self, record: &Arc<Record>) -> bool {
-        if let Some(stored) = self.records.get(&record.key)
-            && version_order(record) <= version_order(stored)
-        {
-            return false;
-        }
-
-        self.outputs.push_back(Output::Changed(record.key.clone()));
-        self.insert(record.clone());
-        true
-    }
-
-    /// Makes `record` the current version of its key in all indexes, even if it is not newer.
-    fn insert(&mut self, record: Arc<Record>) {
-        if let Some(old) = self.records.insert(record.clone()) {
-            self.remove_from_log_index(&old);
-        }
-        self.by_log.insert(record.position(), record);
-    }
-
-    fn remove_from_log_index(&mut self, old: &Record) {
-        let (log, number) = old.position();
-        self.by_log.remove(&(log, number));
-        if self.possibly_empty_logs.last() != Some(&log) {
-            self.possibly_empty_logs.push(log);
-        }
-    }
-
-    /// Queues one disk write, which is all that *commit* means in this crate. It contains those of
-    /// `records` that are still current, and the version vector entries of `changed_logs` and of
-    /// the logs that lost records.
-    fn commit(&mut self, records: &[Arc<Record>], mut changed_logs: BTreeSet<LogId>) {
-        let mut writes: Vec<DiskWrite> = records
-            .iter()
-            .filter(|record| self.is_current(record))
-            .map(|record| {
-                (
-                    disk_record_key(&record.key),
-                    Some(codec::encode(record.as_ref())),
-                )
-            })
-            .collect();
-
-        changed_logs.extend(self.possibly_empty_logs.drain(..));
-        for log in changed_logs {
-            self.commit_log(log, &mut writes);
-        }
-
-        if !writes.is_empty() {
-            writes.sort_unstable();
-            self.outputs.push_back(Output::Persist(writes));
-        }
-    }
-
-    fn is_current(&self, record: &Arc<Record>) -> bool {
-        let stored = self.records.get(&record.key);
-        stored.is_some_and(|stored| Arc::ptr_eq(stored, record))
-    }
-
-    /// Removes `log` from the version vector if it has no current record, and adds the change of
-    /// its disk entry to `writes`.
-    fn commit_log(&mut self, log: LogId, writes: &mut Vec<DiskWrite>) {
-        let number = self.versions.get(log);
-        if !self.has_records(log) {
-            self.versions.set(log, 0);
-        }
-
-        let is_own = log.author == self.me;
-        if is_own && log != self.own_log {
-            let highest = self.previous_generations.entry(log.generation).or_default();
-            *highest = (*highest).max(number);
-        }
-
-        // The entries of this node's own logs stay on disk, even if a log is empty. They are
-        // needed to detect a disk rollback.
-        if !is_own && self.versions.get(log) == 0 {
-            writes.push((disk_log_key(log), None));
-        } else if number > 0 {
-            writes.push((disk_log_key(log), Some(codec::encode(&number))));
-        }
-    }
-}
-
-/// Decodes and checks the record that is stored under the disk key `key`.
-fn decode_disk_record(key: &[u8], bytes: &[u8]) -> Result<Record, LoadError> {
-    let mut record: Record =
-        codec::decode(bytes, limits::MAX_MESSAGE_BYTES).map_err(|reason| LoadError::Record {
-            key: key.to_vec(),
-            reason,
-        })?;
-    if key != disk_record_key(&record.key) {
-        return Err(LoadError::KeyMismatch(key.to_vec()));
-    }
-
-    // An earlier release may have stored this value without being able to check it.
-    hide_mismatched_value(&mut record);
-
-    if record.stamp.hlc > MAX_TIMESTAMP {
-        return Err(LoadError::InvalidTimestamp(key.to_vec()));
-    }
-    Ok(record)
 }
 
 /// Makes a value that does not match its key opaque, so that no lookup returns it.
@@ -731,93 +375,4 @@ fn hide_mismatched_value(record: &mut Record) {
     {
         *value = Value::Unknown(Box::new(value.to_raw()));
     }
-}
-
-/// The rank of a version among those of its key. The highest wins, and the fields are compared in
-/// order.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct VersionOrder {
-    term: Term,
-    hlc: Hlc,
-    /// Two generations that started from the same disk snapshot can issue the same stamp. The
-    /// position then breaks the tie in the same way on all nodes.
-    position: Position,
-}
-
-fn version_order(record: &Record) -> VersionOrder {
-    VersionOrder {
-        term: record.stamp.term,
-        hlc: record.stamp.hlc,
-        position: record.position(),
-    }
-}
-
-/// Returns true if a record has a term exactly if the leader owns its key. A provisional task
-/// is exempt, because a node writes it without a leader.
-fn has_valid_term(record: &Record) -> bool {
-    let has_term = record.stamp.term != Term::ZERO;
-    record.key.is_leader_owned() == has_term || record.is_provisional_task()
-}
-
-/// Returns true if the record's timestamp is more than the allowed drift ahead of the local clock.
-fn is_too_far_ahead(record: &Record, now: Now) -> bool {
-    let max_drift_ms = limits::MAX_CLOCK_DRIFT.as_millis() as u64;
-    let limit = WallTime(now.wall.0.saturating_add(max_drift_ms));
-    record.stamp.hlc.wall() > limit && !is_injected(Bug::HlcUnbounded)
-}
-
-/// Returns the reason why a received record is invalid, or `None` if it is valid.
-fn rejection_reason(record: &Record) -> Option<&'static str> {
-    if let Some(value) = &record.value
-        && !record.key.matches_value(value)
-    {
-        return Some("its value does not match its key");
-    }
-    if record.key.encoded_len() > limits::MAX_KEY_BYTES
-        || record.value_len() > limits::MAX_RECORD_BYTES
-    {
-        return Some("it is larger than the limit (max_record_bytes)");
-    }
-
-    if record.key.is_ordered() {
-        return Some("its key changes only through the command log");
-    }
-    if !has_valid_term(record) {
-        return Some("leader-owned records must have a term, and other records must not");
-    }
-    if record.stamp.term != Term::ZERO && record.stamp.term.node != record.stamp.author {
-        return Some("it is a leader-owned record, but its author is not the leader of its term");
-    }
-    if belongs_to_other_node(record) {
-        return Some("it belongs to one node, but another node wrote it");
-    }
-
-    None
-}
-
-/// Returns true if only one node may write the record's value, and its author is another node. Any
-/// node may write a tombstone.
-fn belongs_to_other_node(record: &Record) -> bool {
-    let author = record.stamp.author;
-    match (&record.key, &record.value) {
-        (Key::TaskStatus(_), Some(Value::TaskStatus(status))) => status.node != author,
-        (Key::TaskStatus(_), _) | (_, None) => false,
-        (key, Some(_)) => key.writer() == Writer::Node && key.owner() != Some(author),
-    }
-}
-
-/// Returns the record key in a disk key, or `None` if the disk entry is not a record.
-pub fn decode_disk_record_key(entry: &[u8]) -> Option<Key> {
-    let encoded = entry.strip_prefix(&[RECORD_PREFIX])?;
-    codec::decode(encoded, limits::MAX_MESSAGE_BYTES).ok()
-}
-
-/// Returns the disk key under which the record of `key` is stored.
-pub fn disk_record_key(key: &Key) -> Vec<u8> {
-    codec::encode_with_prefix(RECORD_PREFIX, key)
-}
-
-/// Returns the disk key under which the version vector entry of `log` is stored.
-pub fn disk_log_key(log: LogId) -> Vec<u8> {
-    codec::encode_with_prefix(LOG_PREFIX, &log)
 }

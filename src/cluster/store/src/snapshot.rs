@@ -10,7 +10,8 @@
 //! The [crate's documentation](crate#terms) defines *worker*, *full node*, *log*, *version vector*
 //! and *delta*.
 
-use super::{Delta, Output, Store, disk_record_key, is_too_far_ahead, rejection_reason};
+use super::merge::{is_too_far_ahead, rejection_reason};
+use super::{Delta, Output, Store, disk_record_key};
 use peer_model::ids::NodeId;
 use peer_model::record::{Key, LogId, Record};
 use peer_model::time::Now;

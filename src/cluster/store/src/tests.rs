@@ -8,9 +8,10 @@ mod tombstones;
 use super::*;
 use peer_model::audit::{Actor, AuditEntry};
 use peer_model::ids::TaskId;
-use peer_model::record::WriteId;
+use peer_model::record::{Stamp, Term, WriteId};
 use peer_model::tasks::TaskStatus;
-use peer_model::time::MonoTime;
+use peer_model::time::{MonoTime, Now, WallTime};
+use peer_model::wire::codec;
 use peer_model::wire::message::Scope;
 use proptest::prelude::*;
 

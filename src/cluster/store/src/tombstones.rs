@@ -56,32 +56,32 @@ impl Store {
         horizon: WallTime,
         now: MonoTime,
     ) -> Vec<Key> {
-        let mut version_on_all_members: BTreeMap<LogId, u32> = BTreeMap::new();
+        let mut common_versions: BTreeMap<LogId, u32> = BTreeMap::new();
         let mut acked_by_all = BTreeMap::new();
         let mut collectable = Vec::new();
 
         for record in self.records.tombstones_before(horizon) {
             let position = record.position();
             let (log, number) = position;
-            let on_all_members = *version_on_all_members
+            let common_version = *common_versions
                 .entry(log)
                 .or_insert_with(|| self.lowest_version(members, log));
 
             let mut is_settled = false;
-            if number <= on_all_members {
+            if number <= common_version {
                 let since = self.acked_by_all.get(&position).copied().unwrap_or(now);
                 acked_by_all.insert(position, since);
                 is_settled = now.since(since) >= MAX_MESSAGE_DELAY;
             }
 
-            let is_on_all_members = is_settled || self.collected_by_peers.contains(&position);
-            if is_on_all_members || is_injected(Bug::TombstoneCollectedUnacked) {
+            let is_collectable = is_settled || self.collected_by_peers.contains(&position);
+            if is_collectable || is_injected(Bug::TombstoneCollectedUnacked) {
                 collectable.push(record.key.clone());
             }
         }
 
         self.acked_by_all = acked_by_all;
-        let tracked_logs = version_on_all_members.into_keys().chain([self.own_log]);
+        let tracked_logs = common_versions.into_keys().chain([self.own_log]);
         self.peer_progress.set_tracked_logs(tracked_logs.collect());
         collectable
     }
