@@ -42,13 +42,13 @@ impl LoadBalancer {
             prefers_canary = self.next_is_canary(split, options, client);
         }
 
-        let mut groups = [
-            (&split.stable, &mut self.previous_stable),
-            (&split.canary, &mut self.previous_canary),
-        ];
-        if prefers_canary {
-            groups.reverse();
-        }
+        let stable = (&split.stable, &mut self.previous_stable);
+        let canary = (&split.canary, &mut self.previous_canary);
+        let groups = if prefers_canary {
+            [canary, stable]
+        } else {
+            [stable, canary]
+        };
 
         // Fall back to the other group if the preferred one has no replica left.
         for (backends, previous) in groups {
@@ -66,7 +66,7 @@ impl LoadBalancer {
         if options.sticky_source {
             // The hash is the same on every node and in every step, so a client that has reached
             // the canary stays there as the share grows.
-            return rendezvous_hash(client, TaskId::from_u128(0)) % 100 < u64::from(split.percent);
+            return percentile_of(client) < u64::from(split.percent);
         }
 
         self.split_cursor.next_is_canary(split.percent)
@@ -97,6 +97,11 @@ fn select_backend<'a>(
     }
 
     backends.iter_after(previous).find(is_eligible)
+}
+
+/// Returns a number below 100 that depends only on `client`.
+fn percentile_of(client: IpAddr) -> u64 {
+    rendezvous_hash(client, TaskId::from_u128(0)) % 100
 }
 
 /// Returns the rendezvous hash of `client` and `task`.

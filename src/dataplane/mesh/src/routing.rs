@@ -8,23 +8,26 @@
 //! *deregistered*, *drain*, *tunnel*, *split*, *frontend* and *blocked*.
 
 mod active_routes;
+mod port_status;
 mod redirect_loop;
+mod statistics;
 mod tracked;
+mod waits;
 
 use super::load_balancer::LoadBalancer;
 use super::traffic::TaskCounters;
-use super::view::{MeshView, PortTotals, PortView, ReplicaState, ReplicaView};
 use arc_swap::{ArcSwap, Guard};
 use parking_lot::{Mutex, MutexGuard};
 use peer_model::https::CertificateTable;
-use peer_model::ids::{NodeId, TaskId};
+use peer_model::ids::TaskId;
 use peer_model::spec::PortOptions;
-use peer_routing::{Backend, BackendAddress, Backends, Frontend, Port, RouteTable};
+use peer_routing::{Backend, Frontend, Port, RouteTable};
 use slab::Slab;
+use statistics::{PortCounters, ReplicaStats};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
@@ -79,27 +82,6 @@ struct Inner {
     taken: BTreeSet<(Port, IpAddr)>,
     /// The private ports whose `listen` matches no address of this node.
     unmatched: BTreeSet<Port>,
-}
-
-/// The live counters behind [`PortTotals`].
-#[derive(Default)]
-pub struct PortCounters {
-    connections: AtomicU64,
-    open: AtomicU64,
-    retries: AtomicU64,
-    failures: AtomicU64,
-    sent: AtomicU64,
-    received: AtomicU64,
-}
-
-/// The live counters behind a [`ReplicaView`].
-struct ReplicaStats {
-    node: NodeId,
-    target: u16,
-    local: bool,
-    open: u64,
-    total: u64,
-    failures: u64,
 }
 
 /// The replica that was selected for a connection or request.
@@ -204,55 +186,11 @@ impl RoutingState {
         self.table_changed.notified()
     }
 
-    /// Completes when the node of a remote `backend` is considered down. Never completes for a
-    /// local backend.
-    pub async fn wait_for_node_down(&self, backend: &Backend) {
-        // Do not subscribe for a local backend: that takes a lock which all requests share.
-        if matches!(backend.address, BackendAddress::Local(_)) {
-            return std::future::pending().await;
-        }
-
-        loop {
-            // Subscribe before reading the table, so that no update is missed.
-            let table_changed = self.next_table_change();
-            if self.table.load().down_nodes.contains(&backend.node) {
-                return;
-            }
-            table_changed.await;
-        }
-    }
-
-    /// Completes when `target` of the local `task` is no longer in the table, for example because
-    /// its container has stopped.
-    pub async fn wait_for_local_removal(&self, task: TaskId, target: Port) {
-        let key = (task, target);
-        loop {
-            // Subscribe before reading the table, so that no update is missed.
-            let table_changed = self.next_table_change();
-            if !self.lock().table.local_targets.contains_key(&key) {
-                return;
-            }
-            table_changed.await;
-        }
-    }
-
     /// Returns true if `client` may use `port` on this node's address `local`.
     pub fn admits(&self, port: Port, client: IpAddr, local: IpAddr) -> bool {
         let inner = self.lock();
         let access = inner.table.access.get(&port);
         access.is_none_or(|access| access.admits(client, local))
-    }
-
-    /// Completes when [`Self::admits`] no longer holds.
-    pub async fn wait_until_denied(&self, port: Port, client: IpAddr, local: IpAddr) {
-        loop {
-            // Subscribe before reading the table, so that no update is missed.
-            let access_changed = self.access_changed.notified();
-            if !self.admits(port, client, local) {
-                return;
-            }
-            access_changed.await;
-        }
     }
 
     /// Selects a replica for a connection from `client` to `frontend`, and starts tracking the
@@ -297,30 +235,6 @@ impl RoutingState {
         })
     }
 
-    /// Returns all traffic counters. Those that can no longer change are also removed, so they are
-    /// returned for the last time.
-    pub fn traffic_counters(&self) -> Vec<((Frontend, TaskId), Arc<TaskCounters>)> {
-        let mut inner = self.lock();
-        let mut all = Vec::with_capacity(inner.traffic.len());
-
-        for ((frontend, task), counters) in std::mem::take(&mut inner.traffic) {
-            // A request or connection that is in progress holds another reference.
-            let is_in_use = Arc::strong_count(&counters) > 1;
-            if is_in_use || is_in_split(&inner.table, frontend, task) {
-                inner.traffic.insert((frontend, task), counters.clone());
-            }
-            all.push(((frontend, task), counters));
-        }
-
-        all
-    }
-
-    /// Returns true if a frontend has a split, or if counters of an earlier split are left.
-    pub fn is_counting(&self) -> bool {
-        let inner = self.lock();
-        inner.table.has_splits() || !inner.traffic.is_empty()
-    }
-
     /// Looks up a local replica for an incoming tunnel, and starts tracking the connection under
     /// the same lock. Returns `None` if `target` is not a published target of `task`.
     pub fn admit_tunnel(
@@ -353,26 +267,6 @@ impl RoutingState {
             activity,
             frontend,
         }
-    }
-
-    /// Records that a replica refused a connection or did not respond, which causes a retry.
-    pub fn record_replica_failure(&self, frontend: impl Into<Frontend>, task: TaskId) {
-        let frontend: Frontend = frontend.into();
-        let mut inner = self.lock();
-        if let Some(replica) = inner.replicas.get_mut(&(frontend, task)) {
-            replica.failures += 1;
-        }
-
-        let counters = inner.totals.entry(frontend).or_default();
-        counters.retries.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Records that a client could not be served.
-    pub fn record_client_failure(&self, frontend: impl Into<Frontend>) {
-        let frontend: Frontend = frontend.into();
-        let mut inner = self.lock();
-        let counters = inner.totals.entry(frontend).or_default();
-        counters.failures.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns true if every connection to `task` is closed or has been idle for
@@ -426,157 +320,10 @@ impl RoutingState {
     pub fn may_pool(&self, frontend: Frontend, task: TaskId, target: u16) -> bool {
         self.table.load().allows_keep_alive(frontend, task, target)
     }
-
-    /// Replaces the set of ports that cannot be bound, each with its error.
-    pub fn set_blocked(&self, blocked: BTreeMap<Port, String>) {
-        self.lock().blocked = blocked;
-    }
-
-    /// Replaces the private ports whose `listen` matches no address. Returns true if they changed.
-    pub fn set_unmatched(&self, ports: &BTreeSet<Port>) -> bool {
-        let previous = std::mem::replace(&mut self.lock().unmatched, ports.clone());
-        previous != *ports
-    }
-
-    /// Records the addresses of open ports on which another program listens.
-    pub fn set_taken_addresses(&self, taken: BTreeSet<(Port, IpAddr)>) {
-        self.lock().taken = taken;
-    }
-
-    /// Returns the value of the last [`Self::set_taken_addresses`].
-    pub fn taken_addresses(&self) -> BTreeSet<(Port, IpAddr)> {
-        self.lock().taken.clone()
-    }
-
-    /// Returns the published ports, except those that could not be bound.
-    pub fn open_ports(&self) -> BTreeSet<Port> {
-        let inner = self.lock();
-        inner
-            .table
-            .ports
-            .keys()
-            .filter(|port| !inner.blocked.contains_key(port))
-            .copied()
-            .collect()
-    }
-
-    /// Returns the current ports, replicas and counters.
-    pub fn view(&self) -> MeshView {
-        let routes = self.routes().stats();
-        let inner = self.lock();
-        let ports = inner.table.ports.iter();
-        MeshView {
-            plane: "userspace",
-            ports: ports
-                .map(|(port, backends)| inner.port_view(*port, backends))
-                .collect(),
-            host_mode_ports: inner.table.host_mode_ports.iter().copied().collect(),
-            routes,
-        }
-    }
-}
-
-impl Inner {
-    /// Counts a new connection through `frontend` to `backend`. Returns the frontend's counters.
-    fn count_connection(&mut self, frontend: Frontend, backend: &Backend) -> Arc<PortCounters> {
-        let replica = self
-            .replicas
-            .entry((frontend, backend.task))
-            .or_insert_with(|| ReplicaStats::new(backend));
-        replica.open += 1;
-        replica.total += 1;
-
-        let counters = self.totals.entry(frontend).or_default();
-        counters.open.fetch_add(1, Ordering::Relaxed);
-        counters.connections.fetch_add(1, Ordering::Relaxed);
-        counters.clone()
-    }
-
-    fn port_view(&self, port: Port, backends: &Backends) -> PortView {
-        let frontend = Frontend::Port(port);
-        let mut replicas = Vec::new();
-        for backend in backends.iter() {
-            let unused = ReplicaStats::new(backend);
-            let stats = self
-                .replicas
-                .get(&(frontend, backend.task))
-                .unwrap_or(&unused);
-            replicas.push(stats.view(backend.task, ReplicaState::Routable));
-        }
-
-        let all_tasks = (frontend, TaskId::from_u128(0))..=(frontend, TaskId::from_u128(u128::MAX));
-        for ((_, task), stats) in self.replicas.range(all_tasks) {
-            if stats.open > 0 && !backends.contains(*task) {
-                replicas.push(stats.view(*task, ReplicaState::Draining));
-            }
-        }
-
-        let (protocol, number) = port;
-        let totals = self.totals.get(&frontend).map(|counters| counters.totals());
-        PortView {
-            protocol,
-            port: number,
-            last_port: self.table.ranges.get(&port).copied(),
-            options: self.table.options(port),
-            access: self.table.access.get(&port).cloned().unwrap_or_default(),
-            is_unmatched: self.unmatched.contains(&port),
-            path: "userspace",
-            blocked: self.blocked.get(&port).cloned(),
-            totals: totals.unwrap_or_default(),
-            replicas,
-        }
-    }
 }
 
 /// Returns true if `table` sends new connections on `frontend` to `task`.
 fn is_routable(table: &RouteTable, frontend: Frontend, task: TaskId) -> bool {
     let backends = table.backends(frontend);
     backends.is_some_and(|backends| backends.contains(task))
-}
-
-/// Returns true if `frontend` has a split, and `task` is in one of its groups.
-fn is_in_split(table: &RouteTable, frontend: Frontend, task: TaskId) -> bool {
-    let split = table.split(frontend);
-    split.is_some_and(|split| split.stable.contains(task) || split.canary.contains(task))
-}
-
-impl PortCounters {
-    fn totals(&self) -> PortTotals {
-        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        PortTotals {
-            connections: read(&self.connections),
-            open: read(&self.open),
-            retries: read(&self.retries),
-            failures: read(&self.failures),
-            sent_bytes: read(&self.sent),
-            received_bytes: read(&self.received),
-        }
-    }
-}
-
-impl ReplicaStats {
-    fn new(backend: &Backend) -> Self {
-        let local = matches!(backend.address, BackendAddress::Local(_));
-        Self {
-            node: backend.node,
-            target: backend.target,
-            local,
-            open: 0,
-            total: 0,
-            failures: 0,
-        }
-    }
-
-    fn view(&self, task: TaskId, state: ReplicaState) -> ReplicaView {
-        ReplicaView {
-            task,
-            node: self.node,
-            target: self.target,
-            local: self.local,
-            state,
-            open: self.open,
-            total: self.total,
-            failures: self.failures,
-        }
-    }
 }

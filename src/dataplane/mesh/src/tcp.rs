@@ -161,3 +161,16 @@ async fn transfer(
         close_gracefully(stream);
     }
 }
+
+/// Returns true if the client has already sent data.
+fn has_pending_data(client: &TcpStream) -> bool {
+    socket2::SockRef::from(client)
+        .peek(&mut [std::mem::MaybeUninit::uninit()])
+        .is_ok_and(|count| count > 0)
+}
+
+/// Converts an IPv4-mapped IPv6 address, as a dual-stack listener reports it, to the IPv4 address
+/// that replicas expect.
+pub fn canonical(addr: SocketAddr) -> SocketAddr {
+    SocketAddr::new(addr.ip().to_canonical(), addr.port())
+}

@@ -135,6 +135,15 @@ pub fn rewrite_request(
     let host = resolve_host(parts, local_addr)?;
     add_forwarded_headers(&mut parts.headers, client_ip, &host);
 
+    set_request_target(parts, host, h2)
+}
+
+/// Sets the version, the URI and `Host` for HTTP/2 if `h2` is set, and else for HTTP/1.1.
+fn set_request_target(
+    parts: &mut Parts,
+    host: HeaderValue,
+    h2: bool,
+) -> Result<(), InvalidRequest> {
     // HTTP/2 has the authority in the URI. HTTP/1.1 has it in the `Host` header.
     let path = parts
         .uri

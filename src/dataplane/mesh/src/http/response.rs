@@ -70,10 +70,23 @@ pub fn proxy_response(
 
     attempt.finish(RequestOutcome::Success);
     let replica_upgrade = hyper::upgrade::on(&mut response);
+    spawn_upgraded(exchange, connection, client_upgrade, replica_upgrade);
+
+    Ok(response.map(|_| ResponseBody::Generated(None)))
+}
+
+/// Spawns the task that serves an upgraded connection, until it ends or the proxy must close it.
+fn spawn_upgraded(
+    exchange: &Exchange<'_>,
+    connection: TrackedConnection,
+    client_upgrade: OnUpgrade,
+    replica_upgrade: OnUpgrade,
+) {
     let client_info = exchange.client.clone();
     let usage = exchange.usage().cloned();
     let routing = exchange.context.routing.clone();
     let stop = exchange.context.stop.clone();
+
     tokio::spawn(async move {
         tokio::select! {
             () = relay_upgraded(connection, client_upgrade, replica_upgrade) => {}
@@ -86,8 +99,6 @@ pub fn proxy_response(
         drop(usage);
         drop(client_info);
     });
-
-    Ok(response.map(|_| ResponseBody::Generated(None)))
 }
 
 /// Waits until both sides have switched protocols, and then copies bytes between them.

@@ -68,6 +68,42 @@ impl Upload {
         self.remaining_bytes = max_bytes;
     }
 
+    /// Counts `frame`, and removes forbidden trailers from it. Fails if it exceeds the limit.
+    fn accept_frame(&mut self, frame: &mut Frame<Bytes>) -> Result<(), UploadError> {
+        if let Some(trailers) = frame.trailers_mut() {
+            rewrite_trailers(trailers);
+        }
+
+        let bytes = frame.data_ref().map_or(0, Bytes::len);
+        let Some(remaining_bytes) = self.remaining_bytes.checked_sub(bytes as u64) else {
+            self.record(bytes, UploadState::Abandoned);
+            return Err(UploadError::TooLarge);
+        };
+        self.remaining_bytes = remaining_bytes;
+
+        let next = if frame.is_trailers() || self.is_end_stream() {
+            UploadState::Done
+        } else {
+            UploadState::AwaitingReplica
+        };
+        self.record(bytes, next);
+        Ok(())
+    }
+
+    /// Records that the body has no more frames. Fails if the client has cut it off.
+    fn accept_end(&mut self) -> Result<(), UploadError> {
+        // `usage` is present only until the first end.
+        let was_open = self.usage.is_some();
+        self.record(0, UploadState::Done);
+
+        // hyper reports a reset with the code NO_ERROR as the end of the body. The replica would
+        // then accept a truncated body as complete.
+        if self.is_h2 && was_open && !self.is_end_stream() {
+            return Err(UploadError::Truncated);
+        }
+        Ok(())
+    }
+
     fn record(&mut self, bytes: usize, next: UploadState) {
         if let Some(usage) = &self.usage {
             usage.record_upload(bytes, next);
@@ -95,35 +131,16 @@ impl Body for Upload {
             return Poll::Pending;
         };
 
-        if let Some(Ok(frame)) = &mut frame {
-            if let Some(trailers) = frame.trailers_mut() {
-                rewrite_trailers(trailers);
+        let checked = match &mut frame {
+            Some(Ok(frame)) => this.accept_frame(frame),
+            Some(Err(_)) => {
+                this.record(0, UploadState::Done);
+                Ok(())
             }
-
-            let bytes = frame.data_ref().map_or(0, Bytes::len);
-            let Some(remaining_bytes) = this.remaining_bytes.checked_sub(bytes as u64) else {
-                this.record(bytes, UploadState::Abandoned);
-                return Poll::Ready(Some(Err(UploadError::TooLarge)));
-            };
-            this.remaining_bytes = remaining_bytes;
-
-            let next = if frame.is_trailers() || this.is_end_stream() {
-                UploadState::Done
-            } else {
-                UploadState::AwaitingReplica
-            };
-            this.record(bytes, next);
-        } else {
-            // The body has ended or failed. `usage` is present only until the first end.
-            let was_open = this.usage.is_some();
-            this.record(0, UploadState::Done);
-
-            // hyper reports a reset with the code NO_ERROR as the end of the body. The replica
-            // would then accept a truncated body as complete.
-            let is_h2_end = this.is_h2 && frame.is_none();
-            if is_h2_end && was_open && !this.is_end_stream() {
-                return Poll::Ready(Some(Err(UploadError::Truncated)));
-            }
+            None => this.accept_end(),
+        };
+        if let Err(error) = checked {
+            return Poll::Ready(Some(Err(error)));
         }
 
         Poll::Ready(frame.map(|result| result.map_err(UploadError::Read)))

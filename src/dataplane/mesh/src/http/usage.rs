@@ -15,6 +15,7 @@
 //! how full the port's budget is. To *evict* a connection is to reset it. The *edge* is the proxy
 //! for the routes on the HTTP and HTTPS ports.
 
+mod checks;
 mod prefetch;
 mod queue;
 mod request;
@@ -26,8 +27,8 @@ pub use queue::Ticket;
 pub use request::{RequestUsage, UploadState};
 
 use super::budget::{PortBudget, Pressure};
-use super::stall::{Delay, Progress};
-use super::{CONNECTION_WINDOW, MAX_HEAD_BYTES, MAX_STREAMS};
+use super::stall::Progress;
+use super::{MAX_HEAD_BYTES, MAX_STREAMS};
 use crate::routing::RoutingState;
 use hyper::body::Body;
 use hyper::{Request, Version};
@@ -175,36 +176,6 @@ impl ConnectionState {
         self.requests.len() + self.queue.len() < MAX_REQUESTS && self.cancels <= MAX_CANCELS
     }
 
-    /// Runs one periodic check: updates the delays and the backlogs, and finds what has timed out.
-    fn check(&mut self, now: Instant, pressure: Pressure) -> Findings {
-        let mut findings = Findings::default();
-
-        let write_delay = self.blocked_write.as_mut().map(|write| write.observe(now));
-        if let Some(delay) = write_delay {
-            findings.is_waiting = true;
-            if delay.has_timed_out(pressure) {
-                findings.eviction = Some("the client does not read");
-            }
-        }
-
-        if let Some(progress) = &mut self.after_fin {
-            findings.is_waiting = true;
-            let delay = progress.observe(now).without_stall();
-            if delay.has_timed_out(pressure) {
-                findings.eviction = Some("the client has closed its side, and gets no response");
-            }
-        }
-
-        if self.requests.is_empty() && !self.is_relaying {
-            self.idle_since.get_or_insert(now);
-        }
-
-        self.check_head(now, pressure, &mut findings);
-        self.check_buffers(now, pressure, write_delay, &mut findings);
-        self.check_requests(now, pressure, write_delay, &mut findings);
-        findings
-    }
-
     /// Returns true if the connection has been handshaking, idle or slow for a while. A stream
     /// that has nothing to send, such as a quiet WebSocket, is productive.
     fn is_unproductive(&self, now: Instant) -> bool {
@@ -233,110 +204,9 @@ impl ConnectionState {
             .is_some_and(|at| now - at < NEW_REQUEST_AGE)
     }
 
-    /// Evicts a connection with a large incomplete head or TLS message under pressure. Otherwise,
-    /// the timeouts for handshakes and request heads apply.
-    fn check_head(&mut self, now: Instant, pressure: Pressure, findings: &mut Findings) {
-        let mut incomplete_bytes = self.tls_input_bytes;
-        if self.requests.is_empty() {
-            incomplete_bytes += self.head_bytes;
-        }
-
-        if incomplete_bytes <= UNCHARGED_BYTES {
-            self.large_head_since = None;
-            return;
-        }
-
-        findings.is_waiting = true;
-        let waited = now - *self.large_head_since.get_or_insert(now);
-        if pressure.is_too_slow(waited) {
-            findings.eviction = Some("a request head or a TLS message is incomplete");
-        }
-    }
-
-    /// Updates the backlog in the connection's own buffers, and evicts a connection whose input
-    /// piles up under pressure.
-    fn check_buffers(
-        &mut self,
-        now: Instant,
-        pressure: Pressure,
-        write_delay: Option<Delay>,
-        findings: &mut Findings,
-    ) {
-        self.backlog_bytes = 0;
-
-        // The proxy may also stop reading while it cannot write.
-        if write_delay.is_some_and(Delay::is_slow) {
-            self.backlog_bytes = self.buffers.unsent_bytes + self.buffers.unread_bytes;
-            return;
-        }
-
-        // The input of a TCP connection waits in the kernel.
-        if self.buffers.unread_bytes == 0 {
-            return;
-        }
-        let Some(read) = &mut self.paused_read else {
-            return;
-        };
-
-        findings.is_waiting = true;
-        let delay = read.observe(now).without_stall();
-        if delay.is_slow() {
-            self.backlog_bytes = self.buffers.unread_bytes;
-        }
-        if delay.has_timed_out(pressure) {
-            findings.eviction = Some("unread input holds too much memory");
-        }
-    }
-
     fn held_bytes(&self) -> usize {
         let stream = self.buffers.fixed_bytes + self.backlog_bytes + self.tls_input_bytes;
         stream + self.request_bytes + self.queue.held_bytes() + self.head_bytes + self.window_bytes
-    }
-
-    /// Updates the backlog of each request, and resets those that have timed out. `write_delay` is
-    /// present while the socket accepts no more bytes.
-    fn check_requests(
-        &mut self,
-        now: Instant,
-        pressure: Pressure,
-        write_delay: Option<Delay>,
-        findings: &mut Findings,
-    ) {
-        let mut slow_bytes = 0;
-        self.request_bytes = 0;
-        self.window_bytes = 0;
-
-        for request in self.requests.values_mut() {
-            let download = request.observe_download(now, write_delay);
-            let upload = request.observe_upload(now);
-            if download.is_some() || upload.is_some() {
-                findings.is_waiting = true;
-            }
-
-            // The buffers in front of a slow receiver are probably full.
-            request.backlog_bytes = 0;
-            if download.is_some_and(Delay::is_slow) {
-                request.backlog_bytes += request.read_ahead_bytes;
-                slow_bytes += request.held_bytes();
-            }
-            let awaits_replica = request.upload_state == UploadState::AwaitingReplica;
-            if awaits_replica && upload.is_some_and(Delay::is_slow) {
-                request.backlog_bytes += request.uploaded_bytes.min(UPLOAD_BUFFER_BYTES);
-                if self.is_h2 {
-                    self.window_bytes = self.total_read_bytes.min(CONNECTION_WINDOW as usize);
-                }
-            }
-            self.request_bytes += request.held_bytes();
-
-            let mut delays = [download, upload].into_iter().flatten();
-            if delays.any(|delay| delay.has_timed_out(pressure)) {
-                request.reset(now, findings);
-            }
-        }
-
-        if pressure != Pressure::Low && slow_bytes > MAX_SLOW_BYTES {
-            findings.eviction = Some("unread responses hold too much memory");
-        }
     }
 
     /// Counts a request that ended before its response.

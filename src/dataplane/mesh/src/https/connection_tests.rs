@@ -1,12 +1,14 @@
 //! Tests of the edge's connections over loopback: TLS, PROXY headers, relays and the ports.
 
 use super::request::tests::table_of;
+use super::tls::Hello;
 use super::*;
 use crate::tests::{LOCALHOST, Mesh, free_port, replica, round_trip, table, within};
 use crate::{DataPlane, TunnelFuture};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use peer_io_util::tls::crypto_provider;
+use peer_model::https::edge::EdgeSettings;
 use peer_model::https::host::HostName;
 use peer_model::https::{CertificateChain, SecretText, UnsealedCertificate};
 use peer_model::ids::NodeId;

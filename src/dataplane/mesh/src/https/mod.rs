@@ -19,6 +19,7 @@ mod challenge;
 #[cfg(test)]
 mod connection_tests;
 pub mod forwarded;
+mod handshake;
 pub mod layers;
 pub mod proxy_header;
 pub mod relay;
@@ -29,24 +30,24 @@ mod tls;
 pub use access_log::{flush_access_log, log_refused_connection};
 
 use crate::connection_limits::Shortage;
-use crate::http::{self, ClientInfo, ClientStream, Handler, ProxyContext, RawStream};
+use crate::http::{self, ClientInfo, Handler, ProxyContext, RawStream};
 use crate::tcp::canonical;
 use crate::tunnel::TunnelOpener;
-use admission::{Admission, Admissions};
+use admission::Admissions;
+use handshake::Opened;
 use peer_model::https::CertificateTable;
-use peer_model::https::edge::EdgeSettings;
 use peer_model::ids::NodeId;
 use peer_model::spec::Protocol;
 use peer_routing::{Port, RouteTable};
 use proxy_header::ClientAddresses;
-use relay::{RelayHandle, RelayRequest};
+use relay::RelayRequest;
 use relayed_clients::RelayedClients;
 use request::EdgeClient;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tls::{Alert, Hello, TlsServer};
+use tls::TlsServer;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -91,18 +92,6 @@ pub fn ports(table: &RouteTable) -> BTreeMap<Port, Entrance> {
     }
 
     ports
-}
-
-/// The result of a connection's handshake.
-enum Opened {
-    /// This node serves the requests.
-    Local(ClientStream, EdgeClient),
-    /// A full node has accepted the connection.
-    Relayed {
-        client: Box<RawStream>,
-        server: Box<RawStream>,
-        handle: Box<RelayHandle>,
-    },
 }
 
 /// The state that all connections of the edge share.
@@ -223,85 +212,6 @@ impl Edge {
             }
         }
     }
-
-    /// Performs everything that precedes the first request, and completes `info`.
-    async fn open(
-        &self,
-        entrance: Entrance,
-        mut stream: RawStream,
-        info: &mut ClientInfo,
-        admission: &mut Admission,
-    ) -> io::Result<Opened> {
-        let settings = self.context.routing.table().edge.clone();
-        let is_trusted_proxy = identify_client(entrance, &mut stream, info, &settings).await?;
-
-        // A trusted proxy has the connections of many clients, so it has no limit per address.
-        let client_ip = info.remote_addr.ip();
-        if !settings.is_trusted_proxy(client_ip) {
-            let is_within_limit = admission.count_source(client_ip);
-            if !is_within_limit {
-                self.context.routing.record_client_failure(info.port);
-                return Err(io::Error::other("the address has too many connections"));
-            }
-        }
-
-        if entrance == Entrance::Http {
-            let client = EdgeClient {
-                certificate_hosts: None,
-                is_trusted_proxy,
-            };
-            return Ok(Opened::Local(ClientStream::Plain(Box::new(stream)), client));
-        }
-
-        info.usage.set_buffers(tls::buffers(entrance));
-        stream.start_tls(info.usage.clone());
-
-        let hello = Hello::read(stream).await?;
-        let Some(host) = hello.server_name() else {
-            return refuse(hello, Alert::UnrecognizedName).await;
-        };
-
-        let site = match self.tls.site(&host) {
-            Ok(site) => site,
-            // A connection is relayed only once, so that it cannot loop.
-            Err(_) if entrance == Entrance::Https && self.may_relay(&host) => {
-                return self.open_relay(hello, addresses_of(info)).await;
-            }
-            Err(alert) => return refuse(hello, alert).await,
-        };
-
-        let stream = self.tls.accept(hello, &site).await?;
-        let client = EdgeClient {
-            certificate_hosts: Some(site.hosts),
-            is_trusted_proxy,
-        };
-        Ok(Opened::Local(stream, client))
-    }
-
-    /// Returns true if a full node may have a certificate for `host` that this node lacks.
-    fn may_relay(&self, host: &str) -> bool {
-        let routing = &self.context.routing;
-        if routing.certificates().relays.is_empty() {
-            return false;
-        }
-
-        let table = routing.table();
-        table.hosts.routes_of(host).next().is_some()
-    }
-
-    async fn open_relay(&self, hello: Hello, client: ClientAddresses) -> io::Result<Opened> {
-        let table = self.context.routing.certificates();
-        let accepted = relay::connect(&*self.tunnels, &table.relays, client).await;
-        let Some((server, handle)) = accepted else {
-            return refuse(hello, Alert::InternalError).await;
-        };
-
-        Ok(Opened::Relayed {
-            client: Box::new(hello.into_raw()),
-            server: Box::new(server),
-            handle: Box::new(handle),
-        })
-    }
 }
 
 /// Returns true if the client has ended the connection itself, as every TCP health check does.
@@ -319,49 +229,7 @@ async fn end_of_grace(stop: &CancellationToken) {
     tokio::time::sleep(http::FIRST_REQUEST_GRACE).await;
 }
 
-/// Reads a trusted proxy's header, and puts its addresses into `info`. Returns true if the
-/// forwarding headers of the connection's requests count.
-async fn identify_client(
-    entrance: Entrance,
-    stream: &mut RawStream,
-    info: &mut ClientInfo,
-    settings: &EdgeSettings,
-) -> io::Result<bool> {
-    // The address is only a worker's claim.
-    if entrance == Entrance::Relay {
-        return Ok(false);
-    }
-
-    if !settings.is_trusted_proxy(info.remote_addr.ip()) {
-        return Ok(false);
-    }
-    if !settings.accept_proxy_protocol {
-        return Ok(true);
-    }
-
-    let header = proxy_header::read(stream).await?;
-    if let Some(client) = header.client {
-        set_addresses(info, client);
-    }
-
-    // A proxy that sends this header passes on the client's own HTTP headers, so they do not count.
-    Ok(false)
-}
-
-fn addresses_of(info: &ClientInfo) -> ClientAddresses {
-    ClientAddresses {
-        from: info.remote_addr,
-        to: info.local_addr,
-    }
-}
-
 fn set_addresses(info: &mut ClientInfo, client: ClientAddresses) {
     info.remote_addr = canonical(client.from);
     info.local_addr = canonical(client.to);
-}
-
-/// Sends `alert`, and returns the error for the log.
-async fn refuse(hello: Hello, alert: Alert) -> io::Result<Opened> {
-    tls::refuse(hello.into_raw(), alert).await?;
-    Err(io::Error::other(format!("sent the TLS alert {alert:?}")))
 }

@@ -9,8 +9,12 @@
 //! The *edge* is this node's proxy on the HTTP and HTTPS ports. The *hello* is the client's first
 //! TLS message, which names the host. A *worker* is a node that only runs tasks.
 
+mod hello;
+mod turns;
+
 use super::Entrance;
-use crate::http::{ClientStream, RawStream, StreamBuffers, TUNNEL_WINDOW_BYTES};
+use crate::http::{ClientStream, StreamBuffers, TUNNEL_WINDOW_BYTES};
+pub use hello::{Alert, Hello, refuse};
 use parking_lot::{Mutex, MutexGuard};
 use peer_io_util::tls::crypto_provider;
 use peer_model::https::host::HostName;
@@ -19,17 +23,14 @@ use rustls::ServerConfig;
 use rustls::crypto::ring::Ticketer;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::{Accepted, Acceptor, NoServerSessionStorage, ProducesTickets};
+use rustls::server::{NoServerSessionStorage, ProducesTickets};
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::io;
 use std::num::NonZero;
-use std::pin::pin;
 use std::sync::{Arc, OnceLock};
-use std::task::Poll;
-use tokio::io::AsyncWriteExt;
 use tokio::sync::Semaphore;
 use tokio_rustls::server::StartHandshake;
+use turns::take_turns;
 
 /// A browser's hello with a post-quantum key share has about 2 KiB.
 const MAX_HELLO_BYTES: usize = 16 * 1024;
@@ -49,86 +50,6 @@ pub fn buffers(entrance: Entrance) -> StreamBuffers {
         fixed_bytes: SESSION_BYTES,
         unsent_bytes: MAX_UNSENT_BYTES,
         unread_bytes,
-    }
-}
-
-/// The reason why the edge refuses a hello. The values are those of RFC 8446, section 6.
-#[derive(Debug, Clone, Copy)]
-pub enum Alert {
-    /// The host's key exists, but cannot be used or reached.
-    InternalError = 80,
-    /// The hello names no host, or one without a certificate.
-    UnrecognizedName = 112,
-}
-
-/// Sends a fatal alert in response to a hello, and closes `stream`.
-pub async fn refuse(stream: RawStream, alert: Alert) -> io::Result<()> {
-    // The record's type, its version, its length, and the level "fatal".
-    let record = [21, 3, 3, 0, 2, 2, alert as u8];
-    send_and_close(stream, &record).await
-}
-
-async fn send_and_close(mut stream: RawStream, bytes: &[u8]) -> io::Result<()> {
-    stream.write_all(bytes).await?;
-    stream.close_gracefully();
-    Ok(())
-}
-
-/// A connection whose hello has been read, but not answered.
-pub struct Hello {
-    stream: RawStream,
-    accepted: Accepted,
-    /// All bytes that were read from `stream`.
-    received: Vec<u8>,
-    /// How many of those bytes rustls has taken.
-    taken: usize,
-}
-
-impl Hello {
-    /// Reads the hello. The caller limits the time.
-    pub async fn read(mut stream: RawStream) -> io::Result<Self> {
-        let mut acceptor = Acceptor::default();
-        let mut received = Vec::new();
-        let mut taken = 0;
-
-        loop {
-            if taken == received.len() {
-                stream.read_more(&mut received, MAX_HELLO_BYTES).await?;
-            }
-            taken += acceptor.read_tls(&mut &received[taken..])?;
-
-            match acceptor.accept() {
-                Ok(None) => {}
-                Ok(Some(accepted)) => {
-                    return Ok(Self {
-                        stream,
-                        accepted,
-                        received,
-                        taken,
-                    });
-                }
-                Err((error, mut alert)) => {
-                    let mut record: Vec<u8> = Vec::new();
-                    alert.write_all(&mut record)?;
-                    send_and_close(stream, &record).await?;
-                    return Err(io::Error::other(error));
-                }
-            }
-        }
-    }
-
-    /// Returns the host that the client requests, in lowercase.
-    pub fn server_name(&self) -> Option<String> {
-        let hello = self.accepted.client_hello();
-        let name = hello.server_name()?;
-        Some(name.trim_end_matches('.').to_ascii_lowercase())
-    }
-
-    /// Returns the stream as it was before the hello was read.
-    pub fn into_raw(mut self) -> RawStream {
-        self.stream.cancel_tls();
-        self.stream.unread(&self.received);
-        self.stream
     }
 }
 
@@ -272,40 +193,4 @@ impl TlsServer {
             }
         }
     }
-}
-
-/// Runs `work`, and lets the other ready tasks run before each of its steps.
-///
-/// A signature takes far longer than a request, and Tokio has no priorities. Without turns, each
-/// request would wait behind all handshakes of a flood. A handshake that waits for its client holds
-/// no turn.
-async fn take_turns<T>(turns: &Semaphore, work: impl Future<Output = T>) -> T {
-    let mut work = pin!(work);
-
-    loop {
-        let turn = turns.acquire().await;
-        tokio::task::yield_now().await;
-        let step = poll_fn(|cx| Poll::Ready(work.as_mut().poll(cx))).await;
-        drop(turn);
-
-        if let Poll::Ready(result) = step {
-            return result;
-        }
-        next_wake().await;
-    }
-}
-
-/// Suspends the task once. The caller must have arranged that the task is woken.
-async fn next_wake() {
-    let mut was_suspended = false;
-
-    poll_fn(|_| {
-        if was_suspended {
-            return Poll::Ready(());
-        }
-
-        was_suspended = true;
-        Poll::Pending
-    })
-    .await;
 }

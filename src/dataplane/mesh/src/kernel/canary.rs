@@ -130,21 +130,21 @@ impl WithdrawnCanaries {
     /// Records that the rules `new` have replaced `old`.
     pub fn update(&mut self, old: &Rules, new: &Rules, now: Instant) {
         // Add all canary replicas of the old rules, and then remove those that are still in use.
-        for (&port, groups) in &old.splits {
+        for (&port, rule) in &old.ports {
             let (protocol, _) = port;
             if protocol != Protocol::Udp {
                 continue;
             }
 
-            let canaries = groups.iter().filter(|group| group.is_canary);
+            let canaries = rule.groups().iter().filter(|group| group.is_canary);
             for addr in canaries.flat_map(|group| &group.targets) {
                 self.due_at.insert((port, *addr), now + MOVE_FLOWS_AFTER);
             }
         }
 
         self.due_at.retain(|(port, addr), _| {
-            let targets = new.ports.get(port);
-            targets.is_none_or(|targets| !targets.contains(addr))
+            let rule = new.ports.get(port);
+            rule.is_none_or(|rule| !rule.targets.contains(addr))
         });
     }
 

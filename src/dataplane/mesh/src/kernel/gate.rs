@@ -10,8 +10,9 @@
 //! An *entrance* is an interface and a local address at which packets from other machines arrive.
 //! The *generation* is the kernel's counter of changes to all nftables rules.
 
+mod watch;
+
 use crate::firewall::{self, Entrance, Firewall, Sources, all_sources};
-use peer_linux::tool::ToolError;
 use peer_model::spec::Protocol;
 use peer_routing::Port;
 use rangemap::RangeInclusiveSet;
@@ -19,9 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
-
-/// Lists the tables of iptables-legacy, whose changes do not raise the nftables generation.
-const LEGACY_TABLES: &str = "/proc/thread-self/net/ip_tables_names";
+pub use watch::FirewallWatch;
 
 /// Port numbers by protocol.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -111,7 +110,7 @@ impl Gate {
                 // The firewalls treat all ports of a segment alike, so its first port stands for
                 // all. Segments that admit the same clients share one opening.
                 let mut by_sources: BTreeMap<Sources, RangeInclusiveSet<u16>> = BTreeMap::new();
-                for segment in split(numbers, &boundaries) {
+                for segment in split_at_boundaries(numbers, &boundaries) {
                     let sources =
                         admitted_by_all(firewalls, (protocol, *segment.start()), entrance);
                     if !sources.is_empty() {
@@ -169,7 +168,10 @@ impl Gate {
 }
 
 /// Splits `numbers` into ranges that contain a boundary only as their first number.
-fn split(numbers: &RangeInclusiveSet<u16>, boundaries: &BTreeSet<u16>) -> Vec<RangeInclusive<u16>> {
+fn split_at_boundaries(
+    numbers: &RangeInclusiveSet<u16>,
+    boundaries: &BTreeSet<u16>,
+) -> Vec<RangeInclusive<u16>> {
     let mut segments = Vec::new();
     for range in numbers.iter() {
         let mut first = *range.start();
@@ -220,133 +222,9 @@ fn format_set<'a, T: PartialEq + 'a, D: Display>(
     format!("{{ {} }}", items.join(", "))
 }
 
-/// The result of reading the firewall.
-#[derive(Default, PartialEq)]
-enum Reading {
-    /// There is no reading.
-    #[default]
-    Missing,
-    /// Neither ufw nor firewalld is active.
-    Inactive,
-    Active(Firewall),
-}
-
-/// Keeps the gate in line with the firewall and the interfaces.
-#[derive(Default)]
-pub struct FirewallWatch {
-    current: Reading,
-    /// The reading before `current`, if that differed, and otherwise [`Reading::Missing`]. It
-    /// applies too until a second reading confirms `current`, because a reload of ufw removes all
-    /// rules for a moment.
-    previous: Reading,
-    /// The nftables generation of `current`, or `None` if the firewall must be read again.
-    generation: Option<u32>,
-    /// The last result of [`Self::gate`], unless the firewall has changed since.
-    gate: Option<Gate>,
-}
-
-impl FirewallWatch {
-    /// Reads the firewall if it may have changed. Changes of iptables-legacy are found only with
-    /// `checks_legacy`.
-    ///
-    /// # Errors
-    /// Fails if the firewall cannot be read. The last reading then stays in effect. Without one,
-    /// the gate is closed.
-    pub async fn refresh(
-        &mut self,
-        generation: Option<u32>,
-        checks_legacy: bool,
-    ) -> Result<(), ToolError> {
-        let is_unchanged = generation.is_some() && generation == self.generation;
-        if is_unchanged && !(checks_legacy && uses_legacy_iptables()) {
-            return Ok(());
-        }
-
-        self.generation = None;
-        let reading = match Firewall::read_if_managed().await {
-            Ok(Some(firewall)) => Reading::Active(firewall),
-            Ok(None) => Reading::Inactive,
-            Err(error) => {
-                if self.current == Reading::Missing {
-                    self.record(Reading::Active(Firewall::closed()));
-                }
-                return Err(error);
-            }
-        };
-
-        self.record(reading);
-
-        // While a change is unconfirmed, `generation` stays `None`, so the next call reads again.
-        let is_confirmed = self.previous == Reading::Missing;
-        if is_confirmed {
-            self.generation = generation;
-        }
-        Ok(())
-    }
-
-    /// Makes `reading` the current one. If it equals that one, it confirms it and ends `previous`.
-    fn record(&mut self, reading: Reading) {
-        if reading != self.current {
-            self.previous = std::mem::replace(&mut self.current, reading);
-            self.gate = None;
-        } else if self.previous != Reading::Missing {
-            self.previous = Reading::Missing;
-            self.gate = None;
-        }
-    }
-
-    /// Returns true if [`Self::refresh`] has run.
-    pub fn has_reading(&self) -> bool {
-        self.current != Reading::Missing
-    }
-
-    /// Forgets the firewall. It is not watched while no port is published.
-    pub fn reset(&mut self) {
-        *self = Self::default();
-    }
-
-    /// Returns the gate for `ports`, or `None` if none is needed.
-    pub fn gate(&mut self, ports: PortSet) -> Option<Gate> {
-        let mut firewalls = Vec::new();
-        for reading in [&self.previous, &self.current] {
-            if let Reading::Active(firewall) = reading {
-                firewalls.push(firewall);
-            }
-        }
-        if firewalls.is_empty() || ports.0.is_empty() {
-            return None;
-        }
-
-        let interfaces = Interfaces::list();
-        let is_current = |gate: &Gate| gate.ports == ports && gate.interfaces == interfaces;
-        if !self.gate.as_ref().is_some_and(is_current) {
-            self.gate = Some(Gate::new(&firewalls, ports, interfaces));
-        }
-        self.gate.clone()
-    }
-}
-
-fn uses_legacy_iptables() -> bool {
-    std::fs::read_to_string(LEGACY_TABLES).is_ok_and(|names| names.contains("filter"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn firewall_that_disappears_applies_until_a_second_reading_confirms_it() {
-        let mut ports = PortSet::default();
-        ports.insert((Protocol::Tcp, 5432), 5432);
-        let mut watch = FirewallWatch::default();
-        watch.record(Reading::Active(Firewall::closed()));
-
-        watch.record(Reading::Inactive);
-        assert!(watch.gate(ports.clone()).is_some());
-
-        watch.record(Reading::Inactive);
-        assert_eq!(watch.gate(ports), None);
-    }
 
     #[test]
     fn range_is_split_at_each_boundary_inside_it() {
@@ -354,6 +232,6 @@ mod tests {
         let boundaries = BTreeSet::from([0, 80, 81, 100, 150, 200, 201]);
 
         let expected = [80..=80, 100..=149, 150..=199, 200..=200];
-        assert_eq!(split(&numbers, &boundaries), expected);
+        assert_eq!(split_at_boundaries(&numbers, &boundaries), expected);
     }
 }

@@ -149,6 +149,7 @@ fn watched_ports(table: &RouteTable, bound: &BTreeSet<Port>) -> BTreeSet<Port> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kernel::rules::PortRule;
     use peer_model::spec::Protocol;
     use peer_routing::Backends;
 
@@ -219,7 +220,9 @@ mod tests {
         swarm.correct_blocked(&table, &bound, &installed, &mut blocked);
         assert_eq!(blocked[&8081], "8081/tcp is served by Swarm");
 
-        installed.ports.insert(WEB, Vec::new());
+        installed
+            .ports
+            .insert(WEB, PortRule::round_robin(Vec::new()));
         swarm.correct_blocked(&table, &bound, &installed, &mut blocked);
         assert!(blocked.is_empty());
     }

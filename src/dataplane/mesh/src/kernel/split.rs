@@ -38,15 +38,19 @@ impl Group {
     /// The targets never use direct ports. The receiving node would select a replica again, and
     /// could not tell which group this node selected.
     pub fn from_split(split: &Split) -> Vec<Self> {
-        let canary = Self::new(&split.canary, true).filter(|_| split.percent > 0);
         let stable = Self::new(&split.stable, false);
+        if split.percent == 0 {
+            return Vec::from_iter(stable);
+        }
 
-        match (canary, stable) {
-            (Some(mut canary), Some(stable)) if split.percent < 100 => {
+        // A group that the kernel cannot reach leaves all connections to the other one.
+        match (Self::new(&split.canary, true), stable) {
+            (Some(canary), Some(_)) if split.percent >= 100 => vec![canary],
+            (Some(mut canary), Some(stable)) => {
                 canary.percent = Some(split.percent);
                 vec![canary, stable]
             }
-            (Some(only), _) | (None, Some(only)) => vec![only],
+            (Some(only), None) | (None, Some(only)) => vec![only],
             (None, None) => Vec::new(),
         }
     }

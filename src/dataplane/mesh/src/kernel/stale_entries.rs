@@ -19,7 +19,9 @@
 
 use super::netfilter::Netfilter;
 use super::rules::{self, Rules, Target};
-use peer_linux::conntrack::{ConnectionState, ConntrackEntry, EntryFilter, Timeouts};
+use peer_linux::conntrack::{
+    ConnectionState, ConntrackDump, ConntrackEntry, EntryFilter, Timeouts,
+};
 use peer_linux::removal::REROUTE_AFTER;
 use peer_model::ids::NodeId;
 use peer_model::limits::DRAIN_GRACE;
@@ -135,17 +137,7 @@ impl StaleEntryCleaner {
             since.elapsed() < REMOVED_TARGET_MAX_AGE || down_ips.contains(addr.ip())
         });
 
-        let dump = match scan {
-            Scan::Full => netfilter.dump(EntryFilter::All),
-            Scan::Recent | Scan::Unreachable => {
-                let down = targets
-                    .iter()
-                    .filter(|(_, addr)| down_ips.contains(addr.ip()));
-                let scanned = down.chain(self.removed_targets.keys());
-                netfilter.dump_for(&scanned.map(|(_, addr)| *addr.ip()).collect())
-            }
-        };
-        let Some(dump) = dump else {
+        let Some(dump) = self.dump(netfilter, scan, &targets, &down_ips) else {
             return;
         };
 
@@ -165,6 +157,26 @@ impl StaleEntryCleaner {
         self.removed_targets.retain(|target, since| {
             targets_with_entries.contains(target) || since.elapsed() < REMOVED_TARGET_MIN_AGE
         });
+    }
+
+    /// Lists the entries that `scan` examines. `installed` has the targets of the rules.
+    fn dump(
+        &self,
+        netfilter: &mut Netfilter,
+        scan: Scan,
+        installed: &BTreeSet<Target>,
+        down_ips: &BTreeSet<Ipv4Addr>,
+    ) -> Option<ConntrackDump> {
+        match scan {
+            Scan::Full => netfilter.dump(EntryFilter::All),
+            Scan::Recent | Scan::Unreachable => {
+                let down = installed
+                    .iter()
+                    .filter(|(_, addr)| down_ips.contains(addr.ip()));
+                let scanned = down.chain(self.removed_targets.keys());
+                netfilter.dump_for(&scanned.map(|(_, addr)| *addr.ip()).collect())
+            }
+        }
     }
 
     /// Returns true if `entry`, whose target is no longer in the rules, must be deleted.

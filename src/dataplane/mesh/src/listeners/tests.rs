@@ -1,5 +1,6 @@
 //! Tests of inherited sockets and of private ports, over loopback.
 
+use super::desired::listen_addresses;
 use super::*;
 use crate::DataPlane;
 use crate::tests::{
@@ -8,6 +9,7 @@ use crate::tests::{
 };
 use peer_io_util::held_sockets::{HeldSocket, SharedSocket};
 use peer_model::spec::PortLabel;
+use std::io;
 use std::net::Ipv4Addr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};

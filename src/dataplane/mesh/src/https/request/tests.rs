@@ -1,10 +1,11 @@
 //! Tests of the decisions about requests, and of the counters of routes.
 
 use super::*;
+use crate::https::challenge::CHALLENGE_PREFIX;
 use crate::https::layers::hsts;
 use bytes::Bytes;
 use http_body_util::Full;
-use hyper::header::{HeaderMap, STRICT_TRANSPORT_SECURITY};
+use hyper::header::{HOST, HeaderMap, STRICT_TRANSPORT_SECURITY};
 use peer_model::https::CertificateTable;
 use peer_model::https::edge::EdgeSettings;
 use peer_model::ids::{NodeId, ServiceId};
