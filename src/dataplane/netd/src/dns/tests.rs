@@ -1,7 +1,9 @@
 //! Tests of the DNS server on loopback addresses, which need no privileges.
 
+use super::message::Request;
+use super::resolver::RecentAnswers;
 use super::*;
-use hickory_proto::op::{Edns, Message, OpCode, Query};
+use hickory_proto::op::{Edns, Message, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{RData, Record, RecordType};
 use peer_model::ids::ObjectId;

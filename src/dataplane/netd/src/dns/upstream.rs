@@ -185,17 +185,34 @@ fn parse_server(line: &str, port: u16) -> Option<SocketAddr> {
 
 /// Sends `request` to `server` over the client's protocol, and waits for a valid response.
 async fn exchange(server: SocketAddr, request: &Request) -> io::Result<(ResponseCode, Vec<u8>)> {
+    match request.protocol {
+        Protocol::Tcp => exchange_over_tcp(server, request).await,
+        Protocol::Udp => exchange_over_udp(server, request).await,
+    }
+}
+
+async fn exchange_over_tcp(
+    server: SocketAddr,
+    request: &Request,
+) -> io::Result<(ResponseCode, Vec<u8>)> {
     let id = rand::random();
     let query = request.with_id(id);
 
-    if request.protocol == Protocol::Tcp {
-        let mut stream = TcpStream::connect(server).await?;
-        write_frame(&mut stream, &query).await?;
-        let response = read_frame(&mut stream, usize::MAX).await?;
-        return request
-            .relay(id, &response)
-            .ok_or_else(|| io::Error::other("the response does not match the query"));
-    }
+    let mut stream = TcpStream::connect(server).await?;
+    write_frame(&mut stream, &query).await?;
+    let response = read_frame(&mut stream, usize::MAX).await?;
+    request
+        .relay(id, &response)
+        .ok_or_else(|| io::Error::other("the response does not match the query"))
+}
+
+/// Repeats the query until a valid response arrives.
+async fn exchange_over_udp(
+    server: SocketAddr,
+    request: &Request,
+) -> io::Result<(ResponseCode, Vec<u8>)> {
+    let id = rand::random();
+    let query = request.with_id(id);
 
     let any: IpAddr = if server.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()

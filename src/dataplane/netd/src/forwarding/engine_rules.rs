@@ -13,12 +13,14 @@
 //! A *listing* is one output of `iptables -S`. A rule is *expected* if the engine's settings call
 //! for it, *known* once it has existed, and *missing* if it is known and the last listing lacks it.
 
+mod listing;
+
 use super::{DEFAULT_BRIDGE, egress};
 use ipnet::Ipv4Net;
+use listing::{Listing, commit};
 use peer_io_util::engine_config::{EngineFirewall, engine_instance};
 use peer_linux::netlink::Netlink;
 use peer_linux::tool::{ToolError, run};
-use peer_model::networks::BRIDGE_PREFIX;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -32,10 +34,6 @@ pub const RULES_FILE: &str = "engine-rules";
 const MAX_LISTING_AGE: Duration = Duration::from_secs(15);
 /// How long a restarted engine may take to install the rules that were missing.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The routing mesh keeps its own rule directly behind this one.
-const USER_JUMP: &str = "-A FORWARD -j DOCKER-USER";
-/// Since Docker 28, the rules of the bridges are behind this jump.
-const ENGINE_JUMP: &str = "-A FORWARD -j DOCKER-FORWARD";
 
 /// A bridge of the engine that exists on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -112,85 +110,6 @@ impl AwaitedRules {
     }
 }
 
-/// The output of `iptables -S` for two tables.
-#[derive(Default)]
-struct Listing {
-    filter: String,
-    nat: String,
-}
-
-impl Listing {
-    async fn read() -> Result<Self, ToolError> {
-        Ok(Self {
-            filter: run("iptables", &["-w", "5", "-S"], "").await?,
-            nat: run("iptables", &["-w", "5", "-t", "nat", "-S"], "").await?,
-        })
-    }
-
-    fn has_line(&self, line: &str) -> bool {
-        self.filter.lines().any(|other| other == line)
-    }
-
-    fn has_fallback(&self) -> bool {
-        self.has_line(&format!("-A {}", fallback_rule()))
-    }
-
-    fn contains(&self, rule: &Rule) -> bool {
-        let (table, interface, target) = match rule {
-            Rule::Jump => return self.has_line(ENGINE_JUMP),
-            Rule::Accept(bridge) => (&self.filter, format!(" -i {bridge} "), "-j ACCEPT"),
-            Rule::Masquerade(bridge) => (&self.nat, format!(" -o {bridge} "), "-j MASQUERADE"),
-        };
-
-        table
-            .lines()
-            .any(|line| line.contains(&interface) && line.ends_with(target))
-    }
-
-    /// Returns the commands that add the missing fallback rules. None are needed unless the policy
-    /// drops packets.
-    fn fallback_commands(&self) -> Vec<String> {
-        let mut commands = Vec::new();
-        if !self.has_line("-P FORWARD DROP") {
-            return commands;
-        }
-
-        for line in ["-N DOCKER-USER", USER_JUMP] {
-            if !self.has_line(line) {
-                commands.push(line.to_owned());
-            }
-        }
-
-        if !self.has_fallback() {
-            commands.push(format!("-A {}", fallback_rule()));
-        }
-        commands
-    }
-
-    /// Deletes the fallback rule for the bridges. The jump is the engine's, and stays.
-    async fn remove_fallback(&self) -> Result<(), ToolError> {
-        if !self.has_fallback() {
-            return Ok(());
-        }
-
-        commit(&[format!("-D {}", fallback_rule())]).await
-    }
-}
-
-/// Accepts the packets that cross a bridge. The host guard keeps different bridges apart.
-fn fallback_rule() -> String {
-    let bridges = format!("-i {BRIDGE_PREFIX}+ -o {BRIDGE_PREFIX}+");
-    format!(r#"FORWARD {bridges} -m comment --comment "peer network" -j ACCEPT"#)
-}
-
-/// Runs iptables commands in one transaction.
-async fn commit(commands: &[String]) -> Result<(), ToolError> {
-    let input = format!("*filter\n{}\nCOMMIT\n", commands.join("\n"));
-    run("iptables-restore", &["-w", "5", "--noflush"], &input)
-        .await
-        .map(drop)
-}
-
 /// Removes the fallback rule. Errors are ignored, because the node may have no iptables.
 pub async fn uninstall() {
     if let Ok(listing) = Listing::read().await {
@@ -239,9 +158,14 @@ impl EngineRules {
         &self.untranslated
     }
 
-    /// Returns true if rules for `bridges` have disappeared, and updates the fallback rules.
+    /// Returns true if the last listing lacked a known rule.
+    pub fn has_missing_rules(&self) -> bool {
+        !self.missing.is_empty()
+    }
+
+    /// Looks for rules of `bridges` that have disappeared, and updates the fallback rules.
     /// Without `must_list`, it runs `iptables` only if something may have changed.
-    pub async fn are_missing(&mut self, bridges: Vec<Bridge>, must_list: bool) -> bool {
+    pub async fn update(&mut self, bridges: Vec<Bridge>, must_list: bool) {
         let generation = self.netlink.generation().ok();
         let is_unchanged = generation == self.generation && bridges == self.bridges;
         let is_recent = self
@@ -257,8 +181,6 @@ impl EngineRules {
                 tracing::debug!(%error, "cannot check the engine's iptables rules");
             }
         }
-
-        !self.missing.is_empty()
     }
 
     /// Reads the engine's settings, and notices when the engine has a new process.
@@ -292,8 +214,23 @@ impl EngineRules {
         };
 
         let missing_before = std::mem::take(&mut self.missing);
+        self.find_missing(&listing).await;
+
+        let is_engine_known = !self.known.engine.is_empty();
+        if is_engine_known
+            && self.known != known_before
+            && let Err(error) = self.known.save(&self.file)
+        {
+            tracing::debug!(%error, "cannot save the list of the engine's iptables rules");
+        }
+
+        self.update_fallback(&listing, &missing_before).await
+    }
+
+    /// Updates the known and the missing rules from `listing`.
+    async fn find_missing(&mut self, listing: &Listing) {
         let expected = expected_rules(self.settings, &self.bridges);
-        self.missing = update_known(&mut self.known.rules, expected, &listing);
+        self.missing = update_known(&mut self.known.rules, expected, listing);
 
         // Forget the rules that a restarted engine has not installed in time.
         for rule in self.awaited.expire(&self.missing, Instant::now()) {
@@ -306,21 +243,21 @@ impl EngineRules {
             self.known.rules.clear();
             self.missing.clear();
         }
+    }
 
-        let is_engine_known = !self.known.engine.is_empty();
-        if is_engine_known
-            && self.known != known_before
-            && let Err(error) = self.known.save(&self.file)
-        {
-            tracing::debug!(%error, "cannot save the list of the engine's iptables rules");
-        }
-
+    /// Adds the fallback rules after a flush, and removes them when no rule is missing.
+    /// `missing_before` has the rules that the previous listing lacked.
+    async fn update_fallback(
+        &self,
+        listing: &Listing,
+        missing_before: &BTreeSet<Rule>,
+    ) -> Result<(), ToolError> {
         if self.missing.is_empty() {
             return listing.remove_fallback().await;
         }
 
         // The engine removes a network's rules just before its bridge, so require two listings.
-        let mut still_missing = self.missing.intersection(&missing_before);
+        let mut still_missing = self.missing.intersection(missing_before);
         let is_filter_flushed = still_missing.any(|rule| !matches!(rule, Rule::Masquerade(_)));
         let commands = listing.fallback_commands();
         if is_filter_flushed && !commands.is_empty() {
@@ -383,6 +320,7 @@ fn update_known(
 
 #[cfg(test)]
 mod tests {
+    use super::listing::USER_JUMP;
     use super::*;
 
     const ACCEPT: &str = "-A FORWARD -i pb-a ! -o pb-a -j ACCEPT";

@@ -19,11 +19,13 @@
 //! A fault is reported after [`MAX_FAILURES`] consecutive rounds. Counting rounds instead of time
 //! keeps a stalled process from causing an alarm, and lets the other repairs finish first.
 
+mod check;
 mod dns_probe;
 mod egress;
 mod engine_rules;
 mod ports;
 mod probe;
+mod probing;
 mod routes;
 mod settings;
 mod zones;
@@ -31,17 +33,12 @@ mod zones;
 pub use engine_rules::{RULES_FILE, uninstall};
 
 use crate::{RouterConfig, SharedTable, read};
+use check::Check;
 use engine_rules::{Bridge, EngineRules};
-use futures_util::future::join_all;
-use ipnet::Ipv4Net;
 use peer_io_util::task;
-use peer_linux::forwarding_probe::PORT;
 use peer_linux::namespace::Namespace;
 use peer_model::networks::bridge_name;
-use peer_model::problem::{ConditionKind, NodeProblem};
-use peer_network::table::Target;
-use ports::Candidates;
-use probe::{Destination, RouterAddresses};
+use peer_model::problem::NodeProblem;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -54,77 +51,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 const FAILING_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of consecutive rounds in which a check must fail.
 const MAX_FAILURES: u32 = 5;
-/// The number of containers that one round probes. The rounds take turns over the others.
-const ADDRESSES_PER_ROUND: usize = 16;
-/// How long the ports that a search has found are used. A container may listen on others later.
-const MAX_PORT_AGE: Duration = Duration::from_secs(60);
 pub const DEFAULT_BRIDGE: &str = "docker0";
-
-/// One check. If several fail, the first in this order is reported.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Check {
-    EngineRules,
-    DefaultBridge,
-    /// Forwarding is enabled on this interface, which has the default route.
-    Uplink(String),
-    /// The node routes the address of this container to its bridge.
-    Route(Ipv4Addr),
-    Loop,
-    Container(Ipv4Addr),
-    /// The node forwards DNS queries on the bridge of this container.
-    Dns(Ipv4Addr),
-    /// A rule masquerades each bridge's subnet. It is last, because it is only a warning.
-    Egress,
-}
-
-impl Check {
-    /// Describes the failure. `untranslated` has the subnets that no rule masquerades.
-    fn problem(&self, untranslated: &BTreeSet<Ipv4Net>) -> NodeProblem {
-        let restart = "restart Docker on the node: `systemctl restart docker`".to_owned();
-        let find_rule = "on the node, look for a rule that drops forwarded packets with \
-                         `iptables-save` and `nft list ruleset`; a list of allowed ports must have \
-                         those on which the containers listen"
-            .to_owned();
-
-        let (cause, fix) = match self {
-            Self::EngineRules => (
-                "another program removed Docker's iptables rules, which forward the packets of \
-                 containers",
-                restart,
-            ),
-            Self::DefaultBridge => ("the bridge docker0 is down or has no route", restart),
-            Self::Uplink(interface) => (
-                "the node does not forward packets from the interface of its default route",
-                format!("on the node, run `sysctl -w net/ipv4/conf/{interface}/forwarding=1`"),
-            ),
-            Self::Route(address) => (
-                "a route of the node, as of a VPN, hides the addresses of containers",
-                format!(
-                    "on the node, find it with `ip route get {address}` and `ip rule`, and remove \
-                     it or exclude that subnet from it"
-                ),
-            ),
-            Self::Loop => (
-                "the node does not forward connections to published ports",
-                find_rule,
-            ),
-            Self::Container(_) => (
-                "the node does not forward packets to its containers",
-                find_rule,
-            ),
-            Self::Dns(_) => (
-                "the node does not forward the DNS queries of its containers",
-                "on the node, allow UDP port 53 within peer's bridges, for example with `iptables \
-                 -I DOCKER-USER -i pb-+ -o pb-+ -j RETURN`"
-                    .to_owned(),
-            ),
-            Self::Egress => return egress::problem(untranslated),
-        };
-
-        let cause = format!("{cause}, so other nodes avoid its replicas");
-        NodeProblem::error(ConditionKind::ForwardingFailed, cause, fix)
-    }
-}
 
 /// Starts the checks for the router in `namespace`. Returns the current problem.
 pub fn start(
@@ -162,7 +89,8 @@ struct Monitor {
     last_probed: Ipv4Addr,
     /// The checks that failed in the last round, each with its number of consecutive failures.
     failures: BTreeMap<Check, u32>,
-    /// The port on which each check has passed after it failed on another. The default is [`PORT`].
+    /// The port on which each check has passed after it failed on another. The default is
+    /// [`PORT`](peer_linux::forwarding_probe::PORT).
     ports: BTreeMap<Check, u16>,
     ports_cleared_at: Instant,
 }
@@ -177,25 +105,30 @@ impl Monitor {
                 Err(error) => tracing::debug!(%error, "cannot check the forwarding of packets"),
             }
 
-            let confirmed = self
-                .failures
-                .iter()
-                .find(|(_, count)| **count >= MAX_FAILURES);
-            let untranslated = self.engine_rules.untranslated_subnets();
-            let problem = confirmed.map(|(check, _)| check.problem(untranslated));
+            let problem = self.confirmed_problem();
             if *problems.borrow() != problem {
                 problems.send_replace(problem);
             }
 
-            // A failure of `Egress` comes from a setting of the engine. It can last, and needs no
-            // quick recovery.
-            let mut failing = self.failures.keys();
-            let interval = if failing.all(|check| matches!(check, Check::Egress)) {
-                IDLE_INTERVAL
-            } else {
-                FAILING_INTERVAL
-            };
-            sleep_until(started + interval).await;
+            sleep_until(started + self.round_interval()).await;
+        }
+    }
+
+    /// Returns the problem of the first check that has failed in [`MAX_FAILURES`] rounds.
+    fn confirmed_problem(&self) -> Option<NodeProblem> {
+        let mut failures = self.failures.iter();
+        let (check, _) = failures.find(|(_, count)| **count >= MAX_FAILURES)?;
+        Some(check.problem(self.engine_rules.untranslated_subnets()))
+    }
+
+    fn round_interval(&self) -> Duration {
+        // A failure of `Egress` comes from a setting of the engine. It can last, and needs no
+        // quick recovery.
+        let mut failing = self.failures.keys();
+        if failing.all(|check| matches!(check, Check::Egress)) {
+            IDLE_INTERVAL
+        } else {
+            FAILING_INTERVAL
         }
     }
 
@@ -243,149 +176,14 @@ impl Monitor {
 
         // While a failure is not confirmed yet, list the engine's rules in every round.
         let is_unconfirmed = self.failures.values().any(|count| *count < MAX_FAILURES);
-        if self.engine_rules.are_missing(bridges, is_unconfirmed).await {
+        self.engine_rules.update(bridges, is_unconfirmed).await;
+        if self.engine_rules.has_missing_rules() {
             failed.push(Check::EngineRules);
         }
         if !self.engine_rules.untranslated_subnets().is_empty() {
             failed.push(Check::Egress);
         }
         Ok(failed)
-    }
-
-    /// Probes the loop and some containers, and returns the probes that failed.
-    async fn probe(&mut self, bridges: &[Bridge]) -> io::Result<Vec<Check>> {
-        if self.ports_cleared_at.elapsed() >= MAX_PORT_AGE {
-            self.ports.clear();
-            self.ports_cleared_at = Instant::now();
-        }
-
-        let mut destinations = BTreeMap::new();
-        let ingress = read(&self.table).ingress.filter(|_| self.accepts_ingress);
-        if let Some(ingress) = ingress {
-            destinations.insert(Check::Loop, Destination::Loop(ingress.host));
-        }
-
-        // Every selected container gets a TCP probe. Those on an existing bridge also get a DNS
-        // probe.
-        let mut routers = BTreeMap::new();
-        let mut on_bridges = Vec::new();
-        for address in self.next_addresses() {
-            destinations.insert(Check::Container(address), Destination::Container(address));
-
-            let Some(on_bridge) = self.router_beside(address, bridges) else {
-                continue;
-            };
-            on_bridges.push(address);
-
-            if let Some(ingress) = ingress {
-                let router = RouterAddresses {
-                    on_bridge,
-                    on_ingress: ingress.router,
-                };
-                routers.insert(Check::Container(address), router);
-            }
-        }
-
-        let sockets = probe::open_sockets(&self.router, destinations.len())?;
-        let mut probes = Vec::new();
-        for (socket, (check, destination)) in sockets.into_iter().zip(&destinations) {
-            let port = self.ports.get(check).copied().unwrap_or(PORT);
-            let router = routers.get(check).copied();
-            probes.push(probe::fails(socket, *destination, port, router));
-        }
-        let dns_probes = dns_probe::failing(&self.router, &on_bridges);
-        let (results, without_dns) = tokio::join!(join_all(probes), dns_probes);
-
-        let mut failed = BTreeMap::new();
-        for ((check, destination), has_failed) in destinations.into_iter().zip(results) {
-            if has_failed {
-                failed.insert(check, destination);
-            }
-        }
-
-        self.try_other_ports(&mut failed).await;
-
-        let dns_checks = without_dns?.into_iter().map(Check::Dns);
-        Ok(failed.into_keys().chain(dns_checks).collect())
-    }
-
-    /// Returns the router's address on the bridge of `container`, if that is one of `bridges`.
-    fn router_beside(&self, container: Ipv4Addr, bridges: &[Bridge]) -> Option<Ipv4Addr> {
-        let table = read(&self.table);
-        let subnet = table.networks.get(&table.address(container)?.network)?;
-
-        let name = bridge_name(subnet.network);
-        let exists = bridges.iter().any(|bridge| bridge.name == name);
-        exists.then_some(subnet.router)
-    }
-
-    /// Removes the `failed` checks that pass on another port, and keeps that port for later rounds.
-    async fn try_other_ports(&mut self, failed: &mut BTreeMap<Check, Destination>) {
-        // A search is expensive. It follows the second failure, and then every fifth.
-        let mut due = Vec::new();
-        for (check, destination) in failed.iter() {
-            let count = self.failures.get(check).copied().unwrap_or_default();
-            if count % MAX_FAILURES == 1 {
-                due.push((check.clone(), *destination));
-            }
-        }
-        if due.is_empty() {
-            return;
-        }
-
-        let candidates = Candidates::read().await;
-        let mut searches = Vec::new();
-        for (_, destination) in &due {
-            let search = probe::find_forwarded_port(&self.router, *destination, &candidates);
-            searches.push(search);
-        }
-        let results = join_all(searches).await;
-
-        for ((check, _), port) in due.into_iter().zip(results) {
-            if let Some(port) = port {
-                failed.remove(&check);
-                self.ports.insert(check, port);
-            }
-        }
-    }
-
-    /// Returns the containers' addresses for this round: those that failed, and the next others.
-    fn next_addresses(&mut self) -> BTreeSet<Ipv4Addr> {
-        let mut local = Vec::new();
-        for (prefix, address) in &read(&self.table).addresses {
-            let is_local = match address.target {
-                Target::Container(_) => true,
-                Target::Host => self.accepts_ingress,
-                Target::Node(_) | Target::Virtual(_) => false,
-            };
-            if is_local {
-                local.push(prefix.addr());
-            }
-        }
-
-        let mut selected: BTreeSet<Ipv4Addr> = local
-            .iter()
-            .copied()
-            .filter(|address| self.has_failed(*address))
-            .collect();
-
-        // Fill the round with the addresses after `last_probed`, and wrap around at the end.
-        let next = local.partition_point(|address| *address <= self.last_probed);
-        local.rotate_left(next);
-        for address in local {
-            if selected.len() >= ADDRESSES_PER_ROUND {
-                break;
-            }
-            selected.insert(address);
-            self.last_probed = address;
-        }
-        selected
-    }
-
-    /// Returns true if a probe of `container` failed in the last round.
-    fn has_failed(&self, container: Ipv4Addr) -> bool {
-        let checks = [Check::Container(container), Check::Dns(container)];
-        checks.iter().any(|check| self.failures.contains_key(check))
     }
 
     /// Returns the engine's default bridge and the bridges of the table's networks, if they exist.

@@ -9,6 +9,7 @@
 //! one schedule.
 
 mod schedule;
+mod session;
 mod socket;
 #[cfg(test)]
 mod tests;
@@ -19,15 +20,16 @@ use peer_io_util::clock::aligned_interval;
 use peer_io_util::task;
 use peer_linux::namespace::Namespace;
 use peer_model::ids::NodeId;
-use schedule::{Budget, Probe, Schedule};
-use socket::{ProbeSocket, Reply};
+use schedule::Budget;
+use session::Session;
+use socket::ProbeSocket;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Interval, MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use traffic::TrafficCounter;
 
 const BACKGROUND_TICK: Duration = Duration::from_millis(200);
@@ -206,113 +208,4 @@ fn publish(reports: &watch::Sender<Report>, report: Report) {
         *current = report;
         has_changed
     });
-}
-
-/// A [`Schedule`] with its socket and its timer.
-struct Session {
-    socket: ProbeSocket,
-    ticks: Interval,
-    schedule: Schedule,
-    peers: BTreeMap<NodeId, Ipv4Addr>,
-}
-
-impl Session {
-    /// Logs the error and returns `None` if the socket cannot be opened.
-    fn open(router: &Namespace, source: Ipv4Addr, tick: Duration, budget: Budget) -> Option<Self> {
-        let socket = ProbeSocket::open(router, source)
-            .inspect_err(|error| tracing::warn!(%error, "failed to probe the other nodes"))
-            .ok()?;
-
-        let mut ticks = interval(tick);
-        // Catching up after a stall would leave the peers no time to reply.
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-
-        Some(Self {
-            socket,
-            ticks,
-            schedule: Schedule::new(budget),
-            peers: BTreeMap::new(),
-        })
-    }
-
-    /// Replaces the peers. The state of a peer is reset if its address has changed.
-    fn set_peers(&mut self, peers: BTreeMap<NodeId, Ipv4Addr>) {
-        for node in self.peers.keys() {
-            if !peers.contains_key(node) {
-                self.schedule.remove(*node);
-            }
-        }
-        for (node, address) in &peers {
-            if self.peers.get(node) != Some(address) {
-                self.schedule.insert(*node);
-            }
-        }
-
-        self.peers = peers;
-    }
-
-    /// Probes each peer until its MTU is known, and records what it finds in `results`.
-    async fn measure(&mut self, results: &mut BTreeMap<NodeId, ProbeResult>) {
-        while !self.peers.is_empty() {
-            let Some(reply) = self.step().await else {
-                continue;
-            };
-            let Some(result) = results.get_mut(&reply.node) else {
-                continue;
-            };
-
-            // The result is the shortest round trip of a small packet.
-            let is_small = !matches!(reply.probe, Probe::Padded(_));
-            if is_small && result.round_trip.is_none_or(|best| reply.round_trip < best) {
-                result.round_trip = Some(reply.round_trip);
-            }
-
-            result.mtu = self.schedule.mtu(reply.node);
-            if result.mtu.is_some() {
-                self.peers.remove(&reply.node);
-                self.schedule.remove(reply.node);
-            }
-        }
-    }
-
-    /// Processes the next reply, which it returns, or the next tick. It is safe to cancel.
-    async fn step(&mut self) -> Option<Reply> {
-        tokio::select! {
-            biased;
-            reply = self.socket.receive() => {
-                // A reply counts only if it comes from the address of the node that it names.
-                if reply.sender != *self.peers.get(&reply.node)? {
-                    return None;
-                }
-
-                self.schedule.receive(reply.node, reply.probe);
-                Some(reply)
-            }
-            _ = self.ticks.tick(), if !self.schedule.can_skip() => {
-                self.send_due_probes();
-                None
-            }
-        }
-    }
-
-    /// Ends or continues the idle state of the schedule.
-    fn after_traffic_check(&mut self, has_traffic: bool) {
-        if has_traffic {
-            self.schedule.activate();
-        } else if self.schedule.can_skip() {
-            self.schedule.skip(u64::from(TRAFFIC_CHECK_TICKS) - 1);
-            self.send_due_probes();
-
-            // An overdue tick would repeat the probe before its reply can arrive.
-            self.ticks.reset();
-        }
-    }
-
-    fn send_due_probes(&mut self) {
-        for (node, probe) in self.schedule.tick() {
-            if let Some(address) = self.peers.get(&node) {
-                self.socket.send(node, *address, probe);
-            }
-        }
-    }
 }

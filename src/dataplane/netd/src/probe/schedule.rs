@@ -14,7 +14,10 @@
 //! together with a small *control* probe. It counts as too large only if the control probe is
 //! answered, so an outage does not reduce the MTU.
 
+mod mtu_search;
+
 use super::Report;
+use mtu_search::Search;
 use peer_model::ids::NodeId;
 use peer_model::networks::NETWORK_MTU;
 use std::cmp::Reverse;
@@ -40,10 +43,6 @@ const SLOW_REPLY_TICKS: u32 = 3;
 const MTU_INTERVAL: u64 = 150;
 /// The smallest MTU that is reported. Every IPv4 host accepts packets of this size.
 const MIN_MTU: u16 = 576;
-/// The number of lost probes that show that the current MTU is too large.
-const LOSSES_TO_REDUCE: u32 = 12;
-/// The same for any other size. A wrong result makes the MTU a little too small for a while.
-const LOSSES_TO_SKIP: u32 = 3;
 
 /// The maximum numbers of probes in one tick.
 #[derive(Debug, Clone, Copy)]
@@ -92,19 +91,6 @@ struct Peer {
     /// The tick of the next search. `None` before the first reply.
     next_search: Option<u64>,
     search: Option<Search>,
-}
-
-/// A binary search for the path MTU, which is in `low..=high`.
-#[derive(Debug)]
-struct Search {
-    low: u16,
-    high: u16,
-    /// The size that is being tested.
-    size: u16,
-    /// If true, the next probe of `size` is followed by a control probe.
-    needs_control: bool,
-    /// The number of probes of `size` that were lost although their control probe was answered.
-    losses: u32,
 }
 
 impl Schedule {
@@ -335,46 +321,6 @@ impl Peer {
             needs_control: false,
             losses: 0,
         })
-    }
-}
-
-impl Search {
-    /// Records a reply, and returns the MTU if the search has finished. `current` is the MTU in
-    /// use.
-    fn receive(&mut self, probe: Probe, current: u16) -> Option<u16> {
-        match probe {
-            Probe::Padded(size) if size == self.size => self.low = size,
-            Probe::Control(size) if size == self.size => {
-                // The padded probe was sent first, so its reply would have arrived by now.
-                self.losses += 1;
-                let required_losses = if size == current {
-                    LOSSES_TO_REDUCE
-                } else {
-                    LOSSES_TO_SKIP
-                };
-                if self.losses < required_losses {
-                    return None;
-                }
-                self.high = size - 1;
-            }
-            _ => return None,
-        }
-
-        if self.low >= self.high {
-            return Some(self.low);
-        }
-
-        // If the current MTU works, the next larger size shows whether it has increased.
-        self.size = if self.low == current {
-            current + 1
-        } else {
-            (self.low + self.high).div_ceil(2)
-        };
-
-        // A size after the first is likely to fail, so its first probe has a control probe too.
-        self.needs_control = true;
-        self.losses = 0;
-        None
     }
 }
 

@@ -6,19 +6,20 @@
 //! The [parent module](super) has a sketch. In this module, the *host* is the node's own namespace.
 //! The *ingress* link connects it to the router, and carries the traffic of published ports.
 
+mod netlink;
+
 use crate::Context;
 use futures_util::TryStreamExt;
 use ipnet::Ipv4Net;
-use peer_io_util::task;
+use netlink::{Link, Netlink, ignoring, to_io};
 use peer_linux::ROUTER_PORT_PREFIX;
 use peer_linux::namespace::Namespace;
 use peer_model::networks::{BRIDGE_PREFIX, INGRESS_INTERFACE, NETWORK_MTU, Subnet, bridge_name};
 use peer_network::table::Ingress;
 use rtnetlink::packet_route::AddressFamily;
-use rtnetlink::packet_route::address::AddressAttribute;
-use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkFlags, LinkMessage};
+use rtnetlink::packet_route::link::{InfoData, InfoVeth};
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteScope};
-use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use rtnetlink::{LinkUnspec, LinkVeth, RouteMessageBuilder};
 use rustix::io::Errno;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -41,136 +42,11 @@ pub enum LocalRoute {
     Host(Ipv4Addr),
 }
 
-/// The state of a link.
-#[derive(Default)]
-pub struct Link {
-    /// The interface index.
-    pub index: u32,
-    /// The number of bytes sent.
-    pub sent_bytes: u64,
-    /// The number of bytes received.
-    pub received_bytes: u64,
-    name: String,
-    alias: String,
-    /// The index of the bridge of which the link is a port.
-    bridge: Option<u32>,
-    is_up: bool,
-    mtu: u32,
-}
-
-impl From<LinkMessage> for Link {
-    fn from(message: LinkMessage) -> Self {
-        let is_up = message.header.flags.contains(LinkFlags::Up);
-        let mut link = Self {
-            index: message.header.index,
-            is_up,
-            ..Self::default()
-        };
-
-        for attribute in message.attributes {
-            match attribute {
-                LinkAttribute::IfName(name) => link.name = name,
-                LinkAttribute::IfAlias(alias) => link.alias = alias,
-                LinkAttribute::Mtu(mtu) => link.mtu = mtu,
-                LinkAttribute::Controller(index) => link.bridge = Some(index),
-                LinkAttribute::Stats64(stats) => {
-                    link.sent_bytes = stats.tx_bytes;
-                    link.received_bytes = stats.rx_bytes;
-                }
-                _ => {}
-            }
-        }
-        link
-    }
-}
-
 /// Returns the MAC address of the router's link with `address`. It is the same after every restart,
 /// so the containers' ARP entries stay valid.
 pub fn mac_address(address: Ipv4Addr) -> [u8; 6] {
     let [a, b, c, d] = address.octets();
     [0x02, 0x70, a, b, c, d]
-}
-
-/// A routing netlink connection to one namespace.
-struct Netlink {
-    handle: Handle,
-}
-
-impl Netlink {
-    /// Connects to the calling thread's namespace.
-    fn open() -> io::Result<Self> {
-        let (connection, handle, _) = rtnetlink::new_connection()?;
-        task::spawn(connection);
-        Ok(Self { handle })
-    }
-
-    async fn find(&self, name: &str) -> io::Result<Option<Link>> {
-        let mut links = std::pin::pin!(self.handle.link().dump().match_name(name).execute());
-        let found = links.try_next().await;
-        Ok(ignoring(Errno::NODEV, found)?.map(Link::from))
-    }
-
-    async fn get(&self, name: &str) -> io::Result<Link> {
-        self.find(name)
-            .await?
-            .ok_or_else(|| io::Error::other(format!("link {name} has disappeared")))
-    }
-
-    async fn set(&self, link: rtnetlink::LinkMessageBuilder<LinkUnspec>) -> io::Result<()> {
-        let request = self.handle.link().set(link.build());
-        request.execute().await.map_err(to_io)
-    }
-
-    async fn delete(&self, link: &Link) -> io::Result<()> {
-        let request = self.handle.link().del_ifindex(link.index);
-        ignoring(Errno::NODEV, request.execute().await)
-    }
-
-    async fn add_address(&self, link: &Link, address: Ipv4Net) -> io::Result<()> {
-        let mut request =
-            self.handle
-                .address()
-                .add_ip(link.index, address.addr().into(), address.prefix_len());
-
-        // In a /31, the broadcast address would be the address of one end.
-        request
-            .message_mut()
-            .attributes
-            .retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
-        ignoring(Errno::EXIST, request.execute().await)
-    }
-
-    /// Makes sure that `link` is up, and has `address` and the route to its subnet.
-    async fn restore(&self, link: &Link, address: Ipv4Net) -> io::Result<()> {
-        if !link.is_up {
-            self.set(LinkUnspec::new_with_ifindex(link.index).up())
-                .await?;
-        }
-        self.add_address(link, address).await?;
-
-        let route = RouteMessageBuilder::<Ipv4Addr>::new_static()
-            .destination_prefix(address.network(), address.prefix_len())
-            .output_interface(link.index)
-            .scope(RouteScope::Link)
-            .pref_source(address.addr())
-            .build();
-        ignoring(Errno::EXIST, self.handle.route().add(route).execute().await)
-    }
-}
-
-fn to_io(error: rtnetlink::Error) -> io::Error {
-    match error {
-        rtnetlink::Error::NetlinkError(message) => message.to_io(),
-        other => io::Error::other(other.to_string()),
-    }
-}
-
-/// Treats the error `harmless` as success.
-fn ignoring<T: Default>(harmless: Errno, result: Result<T, rtnetlink::Error>) -> io::Result<T> {
-    match result.map_err(to_io) {
-        Err(error) if Errno::from_io_error(&error) == Some(harmless) => Ok(T::default()),
-        result => result,
-    }
 }
 
 /// Configures links and routes in the router and in the node's namespace.
