@@ -1,47 +1,37 @@
 //! Docker images of the greeter, built from the running binary so that the demo needs no registry.
 //!
-//! One layer holds the binary and its libraries. The image configurations share it, one per
-//! variant. The image names use an unusable registry (`localhost:1`), so the engine can never pull
-//! a third-party image in their place. All images and containers carry the label `peer.demo` and
-//! are removed when the demo ends.
+//! The image names use an unusable registry (`localhost:1`), so the engine can never pull a
+//! third-party image in their place. All images and containers carry the label `peer.demo` and are
+//! removed when the demo ends.
 
-use super::archive::append_file;
-use super::greeter::{Greeter, PORT};
+mod build;
+mod reachability;
+
+use super::greeter::Greeter;
 use super::self_bundle::SelfBundle;
 use anyhow::{Context, bail, ensure};
 use bollard::Docker;
 use bollard::errors::Error;
-use bollard::models::{ContainerCreateBody, ContainerInspectResponse, SystemVersion};
+use bollard::models::{ContainerCreateBody, SystemVersion};
 use bollard::query_parameters::{
-    CreateContainerOptions, ImportImageOptionsBuilder, InspectContainerOptions,
-    InspectImageOptions, ListContainersOptionsBuilder, RemoveContainerOptionsBuilder,
-    RemoveImageOptions, StartContainerOptions,
+    CreateContainerOptions, ImportImageOptionsBuilder, InspectImageOptions,
+    ListContainersOptionsBuilder, RemoveContainerOptionsBuilder, RemoveImageOptions,
 };
+use build::build_archive;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use peer_model::engine::LABEL_CLUSTER;
-use serde_json::{Value, json};
 use std::collections::HashMap;
-use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 /// The repository name of the greeter images.
 pub const REPOSITORY: &str = "localhost:1/demo/greeter";
 const LABEL: &str = "peer.demo";
 const LABEL_VALUE: &str = "greeter";
-/// An unprivileged user and group. The greeter needs no privileges.
-const USER: &str = "65534:65534";
 /// Timeout for the initial version request.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait for the test container to respond. Connections to an unreachable container
-/// hang.
-const TEST_CONTAINER_TIMEOUT: Duration = Duration::from_secs(5);
-const MAX_GREETING_BYTES: u64 = 4_096;
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A Docker Engine on which the demo can run.
 pub struct DemoDocker {
@@ -85,45 +75,10 @@ impl DemoDocker {
         result
     }
 
-    async fn check_container(&self, id: &str) -> anyhow::Result<()> {
-        self.docker
-            .start_container(id, None::<StartContainerOptions>)
-            .await?;
-
-        match timeout(TEST_CONTAINER_TIMEOUT, self.wait_for_greeter(id)).await {
-            Ok(result) => result,
-            Err(_) => bail!("its containers are not reachable from this process"),
-        }
-    }
-
-    async fn wait_for_greeter(&self, id: &str) -> anyhow::Result<()> {
-        loop {
-            let container = self
-                .docker
-                .inspect_container(id, None::<InspectContainerOptions>)
-                .await?;
-
-            if let Some(state) = &container.state
-                && state.running == Some(false)
-            {
-                let code = state.exit_code.unwrap_or(-1);
-                bail!("the greeter exited immediately with code {code}");
-            }
-
-            if let Some(ip) = address(&container)
-                && greeter_responds(ip).await.unwrap_or(false)
-            {
-                return Ok(());
-            }
-
-            sleep(POLL_INTERVAL).await;
-        }
-    }
-
     /// Loads the images into the engine, unless it already has all of them.
     async fn load_images(&self) -> anyhow::Result<()> {
         let bundle = tokio::task::spawn_blocking(SelfBundle::from_current_process).await??;
-        let archive = tokio::task::spawn_blocking(move || archive(&bundle)).await??;
+        let archive = tokio::task::spawn_blocking(move || build_archive(&bundle)).await??;
 
         // Inspect every name, because loading would replace an unrelated image that has one.
         let mut has_all_images = true;
@@ -260,27 +215,6 @@ fn architecture() -> &'static str {
     }
 }
 
-fn address(container: &ContainerInspectResponse) -> Option<IpAddr> {
-    let networks = container.network_settings.as_ref()?.networks.as_ref()?;
-    networks
-        .values()
-        .find_map(|network| network.ip_address.as_ref()?.parse().ok())
-}
-
-/// Returns whether a greeter responds at `ip`. The body is checked because some networks have a
-/// proxy that accepts every connection.
-async fn greeter_responds(ip: IpAddr) -> std::io::Result<bool> {
-    let mut stream = TcpStream::connect((ip, PORT)).await?;
-    stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await?;
-
-    let mut response = Vec::new();
-    stream
-        .take(MAX_GREETING_BYTES)
-        .read_to_end(&mut response)
-        .await?;
-    Ok(String::from_utf8_lossy(&response).contains(" from greeter "))
-}
-
 fn ignore_missing_or_in_use(response: Result<(), Error>) -> anyhow::Result<()> {
     match response {
         Err(Error::DockerResponseServerError {
@@ -294,83 +228,12 @@ fn ignore_missing_or_in_use(response: Result<(), Error>) -> anyhow::Result<()> {
     }
 }
 
-/// An archive in the format of `docker load`.
-struct Archive {
-    bytes: Vec<u8>,
-    /// The name and id of each image.
-    images: Vec<(String, String)>,
-}
-
-/// Builds the archive with the images of all variants.
-fn archive(bundle: &SelfBundle) -> anyhow::Result<Archive> {
-    let layer = bundle.layer()?;
-    let digest = sha256(&layer);
-
-    let mut tar = tar::Builder::new(Vec::new());
-    append_file(&mut tar, "layer.tar", &layer)?;
-    drop(layer);
-
-    let mut manifest = Vec::new();
-    let mut images = Vec::new();
-    for greeter in Greeter::ALL {
-        let config = config(bundle, greeter, &digest).to_string();
-        let id = sha256(config.as_bytes());
-        let config_file = format!("{id}.json");
-        append_file(&mut tar, &config_file, config.as_bytes())?;
-
-        let name = image_name(greeter);
-        manifest.push(json!({"Config": config_file, "RepoTags": [name], "Layers": ["layer.tar"]}));
-        images.push((name, format!("sha256:{id}")));
-    }
-
-    let manifest = Value::from(manifest).to_string();
-    append_file(&mut tar, "manifest.json", manifest.as_bytes())?;
-
-    Ok(Archive {
-        bytes: tar.into_inner()?,
-        images,
-    })
-}
-
-/// Returns the image configuration of one variant. `layer` is the digest of the shared layer.
-fn config(bundle: &SelfBundle, greeter: Greeter, layer: &str) -> Value {
-    const EPOCH: &str = "1970-01-01T00:00:00Z";
-
-    let mut entrypoint = bundle.command();
-    entrypoint.extend(["greeter".to_owned(), greeter.tag()]);
-
-    let mut container_config = json!({
-        "Entrypoint": entrypoint,
-        "User": USER,
-        "ExposedPorts": {format!("{PORT}/tcp"): {}},
-        "Labels": {LABEL: LABEL_VALUE},
-    });
-
-    if greeter == Greeter::Sick {
-        let mut test = vec!["CMD".to_owned()];
-        test.extend(entrypoint);
-        test.push("--check".to_owned());
-        container_config["Healthcheck"] =
-            json!({"Test": test, "Interval": 1_000_000_000, "Retries": 3});
-    }
-
-    json!({
-        "architecture": architecture(),
-        "os": "linux",
-        "created": EPOCH,
-        "config": container_config,
-        "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{layer}")]},
-        "history": [{"created": EPOCH, "created_by": "peer demo"}],
-    })
-}
-
-fn sha256(bytes: &[u8]) -> String {
-    hex::encode(ring::digest::digest(&ring::digest::SHA256, bytes))
-}
-
 #[cfg(test)]
 mod tests {
+    use super::build::image_config;
     use super::*;
+    use serde_json::Value;
+    use serde_json::json;
 
     #[test]
     fn agent_socket_and_other_architecture_are_rejected() {
@@ -402,17 +265,17 @@ mod tests {
     #[test]
     fn archive_is_reproducible() {
         let bundle = SelfBundle::for_test();
-        let first = archive(&bundle).unwrap();
-        let second = archive(&bundle).unwrap();
+        let first = build_archive(&bundle).unwrap();
+        let second = build_archive(&bundle).unwrap();
         assert_eq!(first.images, second.images);
         assert_eq!(first.bytes, second.bytes);
         let names: Vec<&str> = first.images.iter().map(|(name, _)| name.as_str()).collect();
         assert_eq!(names[0], "localhost:1/demo/greeter:1");
         assert_eq!(names.len(), 6);
-        let sick = config(&bundle, Greeter::Sick, "ab");
+        let sick = image_config(&bundle, Greeter::Sick, "ab");
         assert_eq!(sick["config"]["Healthcheck"]["Test"][0], "CMD");
         assert_eq!(
-            config(&bundle, Greeter::Bad, "ab")["config"].get("Healthcheck"),
+            image_config(&bundle, Greeter::Bad, "ab")["config"].get("Healthcheck"),
             None
         );
     }

@@ -1,6 +1,16 @@
 //! Tests of the flag validation of `peer start`.
+use super::values::interface_name;
+use super::values::parse_address;
+use super::values::parse_advertise_addr;
+use super::values::parse_engine;
 use super::*;
 use clap::Parser;
+use peer_agent::EngineChoice;
+use peer_agent::MeshChoice;
+use peer_agent::StartOptions;
+use peer_model::nodes::Availability;
+use std::net::IpAddr;
+use std::net::Ipv4Addr;
 
 #[derive(Debug, Parser)]
 struct TestCli {
