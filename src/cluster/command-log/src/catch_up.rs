@@ -149,6 +149,8 @@ impl CatchUp {
         }
     }
 
+    /// Resends the outstanding request if that is due. After [`MAX_RESENDS`], gives up the transfer
+    /// and returns to fetching entries, or gives up the gap.
     pub fn handle_deadline(&mut self, applied: LogPosition, now: MonoTime, outbox: &mut Outbox) {
         if self.deadline().is_none_or(|deadline| deadline > now) {
             return;

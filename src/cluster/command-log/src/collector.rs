@@ -70,9 +70,15 @@ impl Collector {
 
         // A batch that ends before the applied position has nothing new, but the next one may.
         let is_applied = batch.end().index < storage.applied().index;
-        let is_usable = is_applied || storage.merge(batch, outbox);
+        if !is_applied {
+            let is_stored = storage.merge(batch, outbox);
+            if !is_stored {
+                self.finish_node(from);
+                return;
+            }
+        }
 
-        if is_usable && batch.end() < last {
+        if batch.end() < last {
             self.send_request(from, batch.end(), outbox);
         } else {
             self.finish_node(from);

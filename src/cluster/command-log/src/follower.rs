@@ -14,6 +14,7 @@ use peer_model::injected_bugs::{Bug, is_injected};
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Fence {
     pub lowest_term: LeaderTerm,
+    /// False on a worker, and on a voter that is recovering its promises.
     pub may_vote: bool,
 }
 
@@ -50,16 +51,19 @@ impl Follower {
         storage.raise_term(term, outbox);
         storage.commit_through(append.committed, outbox);
 
-        if storage.merge(&append.batch, outbox) {
+        let is_stored = storage.merge(&append.batch, outbox);
+        if is_stored {
             let position = append.batch.end();
             outbox.send_when_durable(term.leader(), LogMessage::Appended { term, position });
             return None;
         }
 
+        // The batch does not fit this log. Fetching helps only if committed entries are missing.
         let committed = append.committed;
         if committed <= storage.applied() {
             return None;
         }
+
         self.deferred = Some(append);
         Some(committed)
     }
