@@ -1,8 +1,8 @@
 //! Startup of the core, either from persisted state or as a new node.
 //!
 //! A *generation* is one run of the agent. A new node either joins a cluster, or creates one as its
-//! *founder*. A node's *admission* is the record that makes it a member. The lease state holds the
-//! node's *promises*: its votes in elections, which it must never forget.
+//! *founder*. The lease state holds the node's *promises*: its votes in elections, which it must
+//! never forget.
 //!
 //! # Invariants
 //!
@@ -10,12 +10,15 @@
 //! - A new node's initial state is one atomic disk write, together with that number.
 //! - A node that has started before never starts without its lease state, which holds its promises.
 
+mod founder;
+mod hostname;
+
 use crate::cluster::keys::ClusterKeys;
 use crate::cluster::{ClusterState, Members, SpecCache, StoreExt};
 use crate::cluster_events::ChangeTracker;
 use crate::housekeeping::Housekeeping;
 use crate::https::CertificatePublisher;
-use crate::io::{Boot, Effect, FirstBoot, Timing};
+use crate::io::{Boot, Effect, Timing};
 use crate::leader::Leader;
 use crate::local::{BindingCheck, LocalDescription, LocalTasks, PermitClient};
 use crate::outbox::{Outbox, Writes};
@@ -27,20 +30,16 @@ use crate::requests::queue::RequestQueue;
 use crate::routing::{Deregistrations, Routes};
 use crate::shutdown::Shutdown;
 use crate::trust::roster::RosterPublisher;
-use crate::{Core, disk, entries};
+use crate::{Core, disk};
 use peer_command_log::Log;
 use peer_executor::Executor;
 use peer_lease::{DurableState, Lease};
 use peer_membership::Membership;
-use peer_model::audit::{Actor, AuditEntry};
 use peer_model::engine::ContainerOwner;
 use peer_model::ids::TaskId;
 use peer_model::limits;
-use peer_model::nodes::NodeSpec;
-use peer_model::record::{ClusterSettings, Key, Term, Value, WriteId};
-use peer_model::spec::{Constraint, NodeAttribute};
+use peer_model::record::Key;
 use peer_model::time::{MonoTime, Now, WallTime};
-use peer_model::trust::{Admission, NodeKeys, Role};
 use peer_model::voter_set::VoterSet;
 use peer_model::wire::codec;
 use peer_model::wire::message::MemberEntry;
@@ -145,37 +144,6 @@ impl Core {
             core.warn_about_new_hostname(&old_hostname);
         }
         Ok(core)
-    }
-
-    /// Logs that this node has a new name, and which services have a constraint on the `old` one.
-    fn warn_about_new_hostname(&mut self, old: &str) {
-        let ClusterState { store, specs, .. } = &self.cluster;
-        let names_old = |constraint: &Constraint| {
-            constraint.attribute == NodeAttribute::Hostname
-                && constraint.value.eq_ignore_ascii_case(old)
-        };
-
-        let mut services = Vec::new();
-        for service in store.services() {
-            if service.owner.is_none()
-                && let Some(spec) = specs.get(service.current)
-                && spec.task.placement.constraints.iter().any(names_old)
-            {
-                services.push(service.name.as_str());
-            }
-        }
-
-        let new = &self.description.get().hostname;
-        let mut warning = format!("this node's name has changed from {old} to {new}");
-        if !services.is_empty() {
-            warning += &format!(
-                ", but the constraints of these services still have the old name: {}",
-                services.join(", ")
-            );
-        }
-        self.outbox.warn(format!(
-            "{warning}; to keep the old name, start with --hostname {old}"
-        ));
     }
 
     /// Creates the components, none of which has seen a record yet.
@@ -283,95 +251,6 @@ impl Core {
         joined_members
     }
 
-    /// Commits the first entry of a new cluster, and returns its disk writes.
-    fn found_cluster(&mut self, boot: &Boot, first_boot: FirstBoot, now: Now) -> Writes {
-        let index = first_index(&first_boot, now);
-        let is_restored = is_restored(&first_boot);
-        let mut values = self.initial_values(boot, first_boot, now);
-        if is_restored {
-            let entry = self.restore_audit_entry(boot, now);
-            values.insert(Key::Audit(entry.id), Value::Audit(entry));
-        }
-
-        let changes = values
-            .into_iter()
-            .map(|(key, value)| (key, Some(value)))
-            .collect();
-        let stamp = entries::next_stamp(Term::ZERO, &mut self.cluster, now);
-
-        let ClusterState { store, log, .. } = &mut self.cluster;
-        log.found(index, entries::encode_changes(changes, stamp, index));
-
-        let mut all_writes = Writes::new();
-        while let Some(output) = log.poll_output() {
-            if let peer_command_log::Output::Apply { entry, writes } = output {
-                all_writes.extend(writes);
-                all_writes.extend(store.apply_ordered(entries::decode_changes(&entry)));
-            }
-        }
-
-        // `start_components` reports every record as changed.
-        while store.poll_output().is_some() {}
-        all_writes
-    }
-
-    /// Returns the entry that explains why a restored cluster has objects, but no audit log.
-    fn restore_audit_entry(&mut self, boot: &Boot, now: Now) -> AuditEntry {
-        AuditEntry {
-            id: WriteId {
-                hlc: self.cluster.store.next_version(now),
-                author: boot.node,
-            },
-            time: now.wall,
-            hostname: boot.hostname.clone(),
-            actor: Actor::agent(),
-            action: "cluster.restore".to_owned(),
-            object: String::new(),
-            revision: None,
-        }
-    }
-
-    /// Returns the first records of a new cluster. The initial values in `first_boot` are in
-    /// plaintext, and take precedence over the default settings.
-    fn initial_values(
-        &mut self,
-        boot: &Boot,
-        first_boot: FirstBoot,
-        now: Now,
-    ) -> BTreeMap<Key, Value> {
-        let first_key = self
-            .cluster
-            .keys
-            .create_first_key(&first_boot.initial_values);
-        let mut values = BTreeMap::from_iter(first_key);
-        values.insert(Key::Cluster, Value::Cluster(ClusterSettings::new(now.wall)));
-        values.insert(
-            Key::NetworkSettings,
-            Value::NetworkSettings(first_boot.network_settings),
-        );
-
-        for (key, value) in first_boot.initial_values {
-            match self.cluster.keys.seal_value(value) {
-                Ok(sealed) => {
-                    values.insert(key, sealed);
-                }
-                Err(error) => self
-                    .outbox
-                    .warn(format!("skipped the initial record {key:?}: {error}")),
-            }
-        }
-
-        let spec = NodeSpec {
-            availability: first_boot.availability,
-            labels: first_boot.labels,
-            ..NodeSpec::new(boot.node)
-        };
-        let admission = founder_admission(boot, now);
-        values.insert(Key::NodeSpec(boot.node), Value::NodeSpec(spec));
-        values.insert(Key::Admission(boot.node), Value::Admission(admission));
-        values
-    }
-
     /// Passes the stored records, run permits and members to the components, and runs them.
     fn start_components(
         &mut self,
@@ -431,24 +310,6 @@ fn lease_timing(timing: &Timing) -> peer_lease::Timing {
     }
 }
 
-/// Returns the admission of the node that creates a cluster. That node admits itself.
-fn founder_admission(boot: &Boot, now: Now) -> Admission {
-    Admission {
-        node: boot.node,
-        role: Role::Full,
-        has_changed_role: false,
-        keys: NodeKeys {
-            signing: boot.signing_key,
-            encryption: peer_crypto::encryption_public_key(&boot.secrets.encryption_key),
-        },
-        hostname: boot.hostname.clone(),
-        admitted_by: boot.node,
-        token: None,
-        source: None,
-        admitted: now.wall,
-    }
-}
-
 /// Returns the persisted lease state, or the initial one on the first start.
 fn read_lease_state(boot: &Boot) -> Result<DurableState, BootError> {
     if let Some(durable) = read_value(boot, disk::LEASE, "lease state")? {
@@ -482,22 +343,4 @@ fn read_value<T: serde::de::DeserializeOwned>(
         Ok(value) => Ok(Some(value)),
         Err(reason) => Err(BootError::Value { name, reason }),
     }
-}
-
-/// Returns the index of a new cluster's first entry.
-///
-/// A restored cluster lacks the replies of the original one. It starts at the time in milliseconds,
-/// far above that cluster's indexes, so that a retry of an old command is not decided again.
-fn first_index(first_boot: &FirstBoot, now: Now) -> u64 {
-    if is_restored(first_boot) {
-        now.wall.0.max(1)
-    } else {
-        1
-    }
-}
-
-/// Returns true if the new cluster comes from a backup, which lists the nodes of the original one.
-fn is_restored(first_boot: &FirstBoot) -> bool {
-    let mut keys = first_boot.initial_values.iter().map(|(key, _)| key);
-    keys.any(|key| matches!(key, Key::FormerNode(_)))
 }

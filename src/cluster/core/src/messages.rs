@@ -2,20 +2,17 @@
 //!
 //! A *worker* is a node that may only run tasks. All other nodes are *full nodes*.
 //!
-//! Records travel in two ways. Their author *pushes* them at once. In *anti-entropy*, two nodes
-//! compare their version vectors, first by a hash, and send each other a *delta* with the missing
-//! records. The *nonce* of a delta request is 0, except in a new leader's catch-up and in a
-//! worker's request for a snapshot.
-//!
-//! A *snapshot* is a delta with all records of the leader. A node is *outdated* if it last ran more
-//! than a day ago. It then replaces its records with a snapshot instead of merging deltas.
+//! Records travel in two ways. Their author *pushes* them at once. *Anti-entropy* repairs lost
+//! pushes, and [`deltas`] handles its responses.
 //!
 //! # Invariants
 //!
 //! - Messages from a removed node are dropped unread.
 //! - A component sees a message from a worker only after `trust::worker_filter` has admitted it.
-//! - Only an exchange with a full node counts as being in sync, because a worker relays no records
-//!   of other nodes.
+
+mod deltas;
+
+pub use deltas::DeltaPurpose;
 
 use crate::controller::Notification;
 use crate::https::key_holders;
@@ -29,7 +26,7 @@ use peer_model::record::LogId;
 use peer_model::time::Now;
 use peer_model::trust::sealed::DataKey;
 use peer_model::wire::codec;
-use peer_model::wire::message::{Message, Scope, VersionVector, is_from_later_version};
+use peer_model::wire::message::{Message, is_from_later_version};
 use peer_store::Delta;
 
 /// The reason that is logged when a worker's records are refused.
@@ -121,8 +118,8 @@ impl Core {
         let Self {
             cluster, outbox, ..
         } = self;
-        let is_blocked = self.disk_age.blocks(from, &message, cluster, outbox);
-        if is_blocked {
+        let flow = self.disk_age.screen(from, &message, cluster, outbox);
+        if flow.is_break() {
             return;
         }
 
@@ -285,135 +282,6 @@ impl Core {
         if !keys.is_empty() {
             let response = Message::DataKeys { keys };
             self.cluster.members.send(to, &response, &mut self.outbox);
-        }
-    }
-
-    /// Handles the response that `from` has the same version vector as this node.
-    fn on_hash_match(&mut self, from: NodeId, hash: u64, now: Now) {
-        let is_from_full_node = !self.cluster.is_worker(from);
-        let still_matches = self.cluster.store.handle_hash_match(from, hash);
-
-        if still_matches && is_from_full_node {
-            self.resync
-                .mark_in_sync(&mut self.cluster, &mut self.rng, now.mono);
-            self.is_synchronized = true;
-            self.housekeeping
-                .orphans
-                .mark_in_sync(&self.cluster, now.mono);
-        }
-    }
-
-    /// Sends `from` the records that it lacks, given its `versions` within `scope`.
-    ///
-    /// `is_reverse` is true if the request is itself the response to a request of this node. It
-    /// then causes no further request.
-    fn on_delta_request(
-        &mut self,
-        from: NodeId,
-        nonce: u64,
-        scope: Scope,
-        versions: VersionVector,
-        is_reverse: bool,
-        now: Now,
-    ) {
-        let is_worker = self.cluster.is_worker(self.cluster.me());
-        let is_from_full_node = !self.cluster.is_worker(from);
-
-        // A request with a nonce needs all records, but a worker sends only its own. A new leader
-        // that has missed this node's demotion would wrongly count the response as a catch-up.
-        if is_worker && nonce != 0 {
-            return;
-        }
-
-        // The requester of a snapshot reverts what it lacks, so a new leader must catch up first.
-        // Such a request has a nonce, and also sets `is_reverse`.
-        let is_snapshot = nonce != 0 && is_reverse;
-        let holds_lease = self.cluster.lease.held_term(now.mono).is_some();
-        if is_snapshot && holds_lease && !self.leader.is_ready() {
-            return;
-        }
-
-        self.cluster.store.handle_delta_request(
-            from,
-            nonce,
-            scope.clone(),
-            &versions,
-            is_reverse,
-            now.mono,
-        );
-
-        // The request also shows which of this worker's records the full node lacks. A reverse
-        // request does not, because it lists the logs whose last tombstone was collected.
-        if is_worker && is_from_full_node && !is_reverse {
-            self.resync.compare(
-                &scope,
-                &versions,
-                &mut self.cluster,
-                &mut self.rng,
-                now.mono,
-            );
-        }
-    }
-
-    /// Handles one page of the records that this node has requested from `from`.
-    fn on_delta(&mut self, from: NodeId, mut page: Delta, now: Now) {
-        let Self {
-            cluster, outbox, ..
-        } = self;
-        let is_worker = cluster.is_worker(cluster.me());
-        let is_from_full_node = !cluster.is_worker(from);
-        let nonce = page.nonce;
-
-        replication::drop_forged_records(
-            from,
-            &mut page.records,
-            Some(&mut page.up_to),
-            cluster,
-            outbox,
-        );
-
-        // An outdated node accepts only the snapshot that it has requested.
-        if self.disk_age.is_outdated() {
-            let me = cluster.me();
-            if let Some(snapshot) = cluster.store.handle_snapshot_page(from, page, now) {
-                self.disk_age
-                    .resynchronize(&snapshot, me, &mut cluster.store, outbox, now);
-                self.is_synchronized = true;
-            }
-            return;
-        }
-
-        // A snapshot is not merged. A worker uses it to revert the records that only it has.
-        if cluster.store.is_snapshot(from, nonce) {
-            self.resync.handle_page(from, page, cluster, outbox, now);
-            return;
-        }
-
-        if !page.records.is_empty() {
-            self.anti_entropy.record_delta();
-        }
-
-        // The merge consumes the page, and only a worker needs the sender's versions afterwards.
-        let sender_versions = is_worker.then(|| (page.scope.clone(), page.up_to.clone()));
-        let rejected_before = cluster.store.rejected_count();
-        let is_complete = cluster.store.handle_delta(from, page, now);
-
-        // Only a complete delta from a full node counts as being in sync.
-        if !is_from_full_node {
-            return;
-        }
-        if !is_complete {
-            if cluster.store.rejected_count() != rejected_before {
-                self.leader.delta_rejected(from, nonce, now.mono);
-            }
-            return;
-        }
-
-        self.is_synchronized = true;
-        self.leader.delta_merged(from, nonce);
-        if let Some((scope, versions)) = sender_versions {
-            self.resync
-                .compare(&scope, &versions, cluster, &mut self.rng, now.mono);
         }
     }
 }

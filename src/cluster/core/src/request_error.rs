@@ -9,15 +9,27 @@
 //! An *object* is any resource of the API, except in variants with an `ObjectKind`, where it is a
 //! secret or config.
 
+mod admission;
+mod canary;
+mod edge;
+mod queue;
+mod repository;
+mod run;
+
+pub use admission::AdmissionError;
+pub use canary::CanaryError;
+pub use edge::EdgeError;
+pub use queue::QueueError;
+pub use repository::RepositoryError;
+pub use run::RunError;
+
 use crate::ticket::Ticket;
 use peer_api_types::{ErrorCode, ResourceKind, ResourceRef};
 use peer_model::https::TlsError;
-use peer_model::https::edge::EdgeSettingsError;
-use peer_model::ids::{CommandId, NodeId, PublicId, TokenId};
-use peer_model::limits::{self, MAX_MEMBERS};
+use peer_model::ids::{CommandId, PublicId};
+use peer_model::limits;
 use peer_model::secrets::{ObjectKind, ObjectMetaError};
 use peer_model::spec::{PublishMode, SpecError};
-use peer_model::trust::{MAX_TOKEN_USES, TokenState};
 use peer_model::volumes::{HoldPurpose, MAX_VOLUME_NAME_BYTES};
 use peer_network::allocator::SubnetError;
 use serde::{Deserialize, Serialize};
@@ -406,29 +418,6 @@ pub enum RequestError {
     },
 }
 
-/// The reason why a request about a repository or a backup was refused.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum RepositoryError {
-    /// The labels of these services name the repository.
-    #[error("the repository is in use: first remove the peer.backup labels of {0}")]
-    InUse(String),
-    /// The repository has this unfinished operation.
-    #[error("the repository is in use by the {0}: wait, or end it with `peer volume repo cancel`")]
-    Busy(String),
-    /// The repository has [`limits::MAX_OPERATIONS`] unfinished operations.
-    #[error("too many operations wait for the repository: see them with `peer volume repo ls`")]
-    QueueFull,
-    /// The service of this volume has no command for a dump.
-    #[error("no service of volume {0} has the label peer.backup.dump-command, which a dump needs")]
-    NoDumpCommand(String),
-    /// The request names no repository, and the cluster has none.
-    #[error("the cluster has no repository: add one with `peer volume repo add`")]
-    NoRepository,
-    /// The request names no repository, and the cluster has these.
-    #[error("the cluster has several repositories: select one of {0} with --repo")]
-    Ambiguous(String),
-}
-
 impl RequestError {
     /// Returns the error for a missing object. `name` is its name or id.
     pub fn not_found(kind: impl Into<ResourceKind>, name: impl ToString) -> Self {
@@ -542,294 +531,6 @@ impl RequestError {
         match self {
             Self::NotFound(resource) | Self::AlreadyExists(resource) => Some(resource),
             _ => None,
-        }
-    }
-}
-
-/// The reason why a node cannot be admitted, or a token cannot be issued or revoked.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum AdmissionError {
-    /// This node does not have the cluster key.
-    #[error("this node does not have the cluster key: try again, or use another full node")]
-    KeyUnavailable,
-    /// The cluster does not know the token.
-    #[error(
-        "wrong token (it may have expired or been rotated, and Docker's join tokens change when a \
-         full node is removed): run `peer token` on a full node"
-    )]
-    UnknownToken,
-    /// The token is no longer valid.
-    #[error("the token is no longer valid ({}): run `peer token` on a full node", .0.as_str())]
-    InvalidToken(TokenState),
-    /// No issued token has this id.
-    #[error("token {0} not found: see `peer token ls`")]
-    TokenNotFound(TokenId),
-    /// Another node has this id, or had it before its removal.
-    #[error("node id {0} is in use")]
-    NodeIdInUse(NodeId),
-    /// The cluster has the maximum number of members.
-    #[error(
-        "the cluster already has {MAX_MEMBERS} members: remove unused nodes with `peer node rm`"
-    )]
-    ClusterFull,
-    /// The lifetime of a new token is out of range.
-    #[error("a token must be valid for at least one second and at most ten years")]
-    InvalidLifetime,
-    /// The use limit of a new token is out of range.
-    #[error("the number of uses must be between 1 and {MAX_TOKEN_USES}")]
-    InvalidUseLimit,
-}
-
-impl AdmissionError {
-    /// Returns the code that the API sends for this error.
-    pub fn code(&self) -> ErrorCode {
-        match self {
-            Self::KeyUnavailable => ErrorCode::Unavailable,
-            Self::TokenNotFound(_) => ErrorCode::NotFound,
-            Self::NodeIdInUse(_) | Self::ClusterFull => ErrorCode::Conflict,
-            Self::UnknownToken
-            | Self::InvalidToken(_)
-            | Self::InvalidLifetime
-            | Self::InvalidUseLimit => ErrorCode::InvalidArgument,
-        }
-    }
-}
-
-/// The reason why the edge, which serves the HTTP routes, cannot accept a change.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum EdgeError {
-    /// Another service has a route for the same host and path.
-    #[error(
-        "{field}: service '{service}' already has the route for {address}: remove it there first, \
-         or use another host or path"
-    )]
-    RouteInUse {
-        /// The JSON path of the route's label.
-        field: String,
-        /// The host and the path.
-        address: String,
-        /// The name of the other service.
-        service: String,
-    },
-    /// The routes would need a port that a service publishes.
-    #[error(
-        "routes need port {port}/tcp on every node, but service '{service}' publishes it: remove \
-         that port, or give the routes another one with `peer tls settings`"
-    )]
-    PortPublished {
-        /// The port of the edge.
-        port: u16,
-        /// The name of the service that publishes it.
-        service: String,
-    },
-    /// The service would publish a port that the routes need.
-    #[error(
-        "{PORTS_FIELD}: port {port}/tcp cannot be published, because the routes of service \
-         '{service}' need it on every node: use a route instead, or publish another port"
-    )]
-    PortNeededByRoutes {
-        /// The port of the edge.
-        port: u16,
-        /// The name of one service that has a route.
-        service: String,
-    },
-    /// The cluster would have this many routes, which is too many.
-    #[error(
-        "the cluster would have {0} routes, more than the {max} allowed: remove routes, or use \
-         wildcard hosts",
-        max = limits::MAX_CLUSTER_ROUTES
-    )]
-    TooManyRoutes(usize),
-    /// The settings are invalid.
-    #[error(transparent)]
-    InvalidSettings(#[from] EdgeSettingsError),
-    /// A redirect would lead back to itself.
-    #[error(
-        "{field}: the redirects would form the loop {chain}: first remove one of these routes, or \
-         give it a target"
-    )]
-    RedirectLoop {
-        /// The JSON path of the route's label.
-        field: String,
-        /// The host and the path of each route in the loop.
-        chain: String,
-    },
-}
-
-impl EdgeError {
-    /// Returns the code that the API sends for this error.
-    pub fn code(&self) -> ErrorCode {
-        match self {
-            Self::RouteInUse { .. } => ErrorCode::Conflict,
-            Self::PortPublished { .. } | Self::PortNeededByRoutes { .. } => ErrorCode::PortInUse,
-            Self::TooManyRoutes(_) | Self::InvalidSettings(_) | Self::RedirectLoop { .. } => {
-                ErrorCode::InvalidArgument
-            }
-        }
-    }
-}
-
-/// The reason why a canary release cannot be promoted or aborted. The strings are service names.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum CanaryError {
-    /// The latest rollout has no canary release. Also returned if the request has no release id,
-    /// and the latest release has already ended.
-    #[error("service {0} has no canary release in progress")]
-    NotInProgress(String),
-    /// The request names another release than the latest one.
-    #[error(
-        "that change is not the latest canary release of service {0}: check `peer service history \
-         {0}`"
-    )]
-    OtherRelease(String),
-    /// The request names a later step than the current one.
-    #[error("the canary release of service {0} has not reached that step yet")]
-    StepNotReached(String),
-    /// An aborted release cannot be promoted.
-    #[error(
-        "the canary release of service {0} was already aborted or rolled back: update the service \
-         to try again"
-    )]
-    AlreadyAborted(String),
-    /// A promoted release cannot be aborted.
-    #[error(
-        "the canary release of service {0} has passed all of its steps: run `peer service rollback \
-         {0}` to undo it"
-    )]
-    AlreadyPromoted(String),
-}
-
-/// The reason why a request about runs or owned jobs is refused. A single string is a service's name.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum RunError {
-    /// Only a scheduled job can be triggered.
-    #[error("service {0} has no schedule: to run it again, use `peer service update --force {0}`")]
-    NotScheduled(String),
-    /// The job has an unfinished run that a new one may not replace.
-    #[error("job {0} is still running: wait, or stop that run with `peer service cancel {0}`")]
-    StillRunning(String),
-    /// The request needs another kind of service than the job of a hook or a command.
-    #[error(
-        "{job} is the job of a pre-start hook or of a command: use the service {owner} instead"
-    )]
-    Owned {
-        /// The job's name.
-        job: String,
-        /// The name of the service that owns it.
-        owner: String,
-    },
-    /// Only the job of a command accepts signals.
-    #[error("service {0} is not the job of a command")]
-    NotCommand(String),
-    /// Another service has the name that the hook's job needs.
-    #[error(
-        "the pre-start hook needs the name {0}, which another service has: remove that service"
-    )]
-    NameTaken(String),
-    /// The service has the maximum number of unfinished commands.
-    #[error(
-        "service {0} already runs {max} commands: see `peer service runs {0}`",
-        max = limits::MAX_RUNNING_COMMANDS
-    )]
-    TooManyCommands(String),
-    /// The command is empty.
-    #[error("the command is empty")]
-    EmptyCommand,
-    /// The timeout is out of range.
-    #[error("the timeout must be between 1s and {}h", limits::MAX_RUN_TIMEOUT.as_secs() / 3_600)]
-    InvalidTimeout,
-    /// The command would be a second writer on a bound volume.
-    #[error(
-        "a task of service {service} writes to volume {volume}: use --no-volumes, run the command \
-         in that task with `peer service exec`, or scale the service to 0 first"
-    )]
-    VolumeInUse {
-        /// The service's name.
-        service: String,
-        /// The volume's name.
-        volume: String,
-    },
-    /// A rollback would start the tasks of a revision without its hook.
-    #[error(
-        "the pre-start hook of that revision has not succeeded, and a rollback runs no hook: \
-         deploy it as an update, or select another revision of {0}"
-    )]
-    PreStartNotPassed(String),
-    /// The run to cancel has ended, waits for an earlier one, or does not exist.
-    #[error("run {number} of {job} is not in progress: see `peer service runs {job}`")]
-    NotActive {
-        /// The job's name.
-        job: String,
-        /// The number of the run.
-        number: u64,
-    },
-}
-
-impl RunError {
-    /// Returns the code that the API sends for this error.
-    pub fn code(&self) -> ErrorCode {
-        match self {
-            Self::StillRunning(_)
-            | Self::NameTaken(_)
-            | Self::TooManyCommands(_)
-            | Self::VolumeInUse { .. }
-            | Self::NotActive { .. }
-            | Self::PreStartNotPassed(_) => ErrorCode::Conflict,
-            Self::NotScheduled(_)
-            | Self::Owned { .. }
-            | Self::NotCommand(_)
-            | Self::EmptyCommand
-            | Self::InvalidTimeout => ErrorCode::InvalidArgument,
-        }
-    }
-}
-
-/// The reason why a node's queue refuses a request.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum QueueError {
-    /// This kind of request is never queued.
-    #[error(
-        "only changes of services, secrets, configs and networks can be queued: send this request \
-         without queueing"
-    )]
-    NotQueueable,
-    /// An earlier request for the same object has no outcome yet.
-    #[error(
-        "a change of {name} is already queued: wait for its outcome, or cancel it with `peer queue \
-         rm {command}`"
-    )]
-    ObjectQueued {
-        /// The object's name.
-        name: String,
-        /// The earlier request.
-        command: CommandId,
-    },
-    /// The queue has reached one of its limits.
-    #[error(
-        "the queue is full: it holds at most {} requests and {} bytes: cancel some with `peer \
-         queue rm`",
-        limits::MAX_QUEUED_REQUESTS,
-        limits::MAX_QUEUE_BYTES
-    )]
-    Full,
-    /// The queue has no such request.
-    #[error("no such queued request on this node: {0}")]
-    NotFound(CommandId),
-    /// The request was sent, and has no outcome yet.
-    #[error(
-        "request {0} was already sent and may still take effect, so it cannot be cancelled: see \
-         its outcome with `peer queue ls`"
-    )]
-    AlreadySent(CommandId),
-}
-
-impl QueueError {
-    /// Returns the code that the API sends for this error.
-    pub fn code(&self) -> ErrorCode {
-        match self {
-            Self::NotQueueable => ErrorCode::InvalidArgument,
-            Self::NotFound(_) => ErrorCode::NotFound,
-            Self::ObjectQueued { .. } | Self::Full | Self::AlreadySent(_) => ErrorCode::Conflict,
         }
     }
 }

@@ -1,4 +1,7 @@
 //! Validation of the requests about the receivers of alerts.
+//!
+//! A *receiver* is a webhook to which the cluster sends alerts. Its *incidents* are the alerts that
+//! the leader has opened for it. They are recorded, so that the next leader continues them.
 
 use crate::cluster::ClusterState;
 use crate::command::definition::{Action, Definition};
@@ -29,15 +32,7 @@ fn validate(
 ) -> Result<ValidatedWrite, RequestError> {
     match request {
         AlertRequest::Add { settings, webhook } => add(settings, &webhook, cluster),
-        AlertRequest::Remove(name) => {
-            let mut write = ValidatedWrite::delete(&name, existing_key(&name, cluster)?);
-
-            let incidents = Key::Incidents(name);
-            if cluster.store.get(&incidents).is_some() {
-                write.changes.push((incidents, None));
-            }
-            Ok(write)
-        }
+        AlertRequest::Remove(name) => remove(name, cluster),
         AlertRequest::Record {
             receiver,
             version,
@@ -50,15 +45,25 @@ fn validate(
             if cluster.store.index(&key) != version {
                 return Err(RequestError::OutOfSequence);
             }
-            Ok(ValidatedWrite::put(
-                receiver,
-                key,
-                Value::Incidents(incidents),
-            ))
+
+            let value = Value::Incidents(incidents);
+            Ok(ValidatedWrite::put(receiver, key, value))
         }
     }
 }
 
+/// Validates the removal of a receiver, together with its incidents.
+fn remove(name: String, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
+    let mut write = ValidatedWrite::delete(&name, existing_key(&name, cluster)?);
+
+    let incidents = Key::Incidents(name);
+    if cluster.store.get(&incidents).is_some() {
+        write.changes.push((incidents, None));
+    }
+    Ok(write)
+}
+
+/// Returns the key of the receiver `name`. Fails if there is no such receiver.
 fn existing_key(name: &str, cluster: &ClusterState) -> Result<Key, RequestError> {
     let key = Key::Receiver(name.to_owned());
     match cluster.store.get(&key) {

@@ -1,4 +1,4 @@
-//! Queries for alerts and their receivers.
+//! Queries for alerts and their *receivers*, the webhooks to which they are sent.
 
 use crate::query::Query;
 use crate::trust::sealing::open_encoded;
@@ -77,6 +77,8 @@ impl Query<'_> {
         // Every voter follows the alerts, so that a change of the leader restarts no delay.
         let may_lead = cluster.lease.is_voter() && cluster.has_quorum();
         let leader = cluster.leader(self.now.mono).map(|(node, _)| node);
+
+        // Any other node needs only its local alerts, and only without a leader or a working disk.
         let conditions = if may_lead {
             self.conditions()
         } else if leader.is_none() || self.outbox.disk_error().is_some() {

@@ -4,18 +4,19 @@
 //! *policy* is what its `peer.backup` labels specify. A *dump* is the output of its dump command.
 //! A volume is *bound* to the node that has its data.
 
+mod labels;
+
+pub use labels::ineffective_backup_labels;
+
 use crate::backups::planner::due_at;
 use crate::backups::policies;
 use crate::backups::policies::ScheduledBackup;
 use crate::query::Query;
 use crate::query::describe::age;
+use labels::{competing_policies, misconfiguration};
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::backups::{BackupStatus, RepositoryWork, Target};
-use peer_model::services::Service;
-use peer_model::spec::{Consistency, DUMP_VOLUME_LABEL, ServiceSpec};
-use peer_model::tasks::TaskPhase;
-use peer_store::Store;
-use std::collections::BTreeMap;
+use peer_model::spec::Consistency;
 use std::time::Duration;
 
 /// How late a scheduled backup may start while its repository is idle.
@@ -23,8 +24,8 @@ const START_GRACE: Duration = Duration::from_secs(10 * 60);
 /// How long the problems of a manual backup are reported. No later backup may ever clear them.
 const MANUAL_REPORT_TIME: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Adds the conditions of all policies, backups and repositories. Those of the nodes and the volumes
-/// must already be in the list.
+/// Adds the conditions of all policies, backups and repositories. Those of the nodes and the
+/// volumes must already be in the list.
 pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     let store = &query.cluster.store;
 
@@ -45,11 +46,8 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
         conditions.extend(failed_cleanup(status));
     }
     for repository in store.repositories() {
-        conditions.extend(
-            store
-                .repository_work(&repository.name)
-                .and_then(failed_check),
-        );
+        let work = store.repository_work(&repository.name);
+        conditions.extend(work.and_then(failed_check));
     }
 }
 
@@ -76,135 +74,6 @@ fn complete_restore_advice(query: &Query<'_>, condition: &mut Condition) {
             "its backup is a dump, so first set how to load it with `{command}`; then {}",
             condition.fix
         );
-    }
-}
-
-/// Reports a policy that names no existing repository.
-pub fn ineffective_backup_labels(spec: &ServiceSpec, store: &Store) -> Option<Condition> {
-    let name = spec.backup.as_ref()?.repository.as_ref()?;
-    if store.repository(name).is_some() {
-        return None;
-    }
-
-    Some(Condition::error(
-        ConditionKind::BackupMisconfigured,
-        Subject::service(&spec.name),
-        format!("nothing is backed up, because the repository {name} does not exist"),
-        format!("add it with `peer volume repo add {name}`, or correct the label peer.backup.repo"),
-    ))
-}
-
-/// Reports a policy that is misplaced, names no existing repository or covers no volume, or whose
-/// dump stands for no known volume.
-fn misconfiguration(query: &Query<'_>, service: &Service, spec: &ServiceSpec) -> Option<Condition> {
-    let store = &query.cluster.store;
-    let kind = ConditionKind::BackupMisconfigured;
-    let subject = Subject::service(&spec.name);
-
-    if spec.has_misplaced_backup_policy() {
-        return Some(Condition::error(
-            kind,
-            subject,
-            "nothing is backed up, because the peer.backup labels are not those of the service",
-            "move them to `deploy.labels` in the Compose file",
-        ));
-    }
-
-    let policy = spec.backup.as_ref()?;
-    if let Some(condition) = ineffective_backup_labels(spec, store) {
-        return Some(condition);
-    }
-
-    // The volumes of the image are known only once a task runs.
-    let groups = policies::groups_of(service, spec, query.cluster);
-    let has_running_task = store
-        .tasks_of(service.id)
-        .filter_map(|task| store.status_of(task))
-        .any(|status| status.phase == TaskPhase::Running);
-    if groups.is_empty() && (has_running_task || !spec.can_bind_volumes()) {
-        return Some(Condition::error(
-            kind,
-            subject,
-            "nothing is backed up, because backups cover only bound volumes, and the service has \
-             none",
-            "use a volume with one replica, or with `{{.Task.Slot}}` in its name, or remove the \
-             peer.backup labels",
-        ));
-    }
-
-    for claim in spec.plain_claims().iter().filter(|claim| claim.binds()) {
-        let binding = store.volume(&claim.name);
-        if binding.is_some_and(|binding| !binding.applies_to(service.id)) {
-            return Some(Condition::error(
-                kind,
-                subject,
-                format!(
-                    "its data in {} is not backed up, because that name is bound for other data",
-                    claim.name
-                ),
-                "move the data to a path or a volume that only this service uses",
-            ));
-        }
-    }
-
-    if policy.method.consistency != Consistency::Dump {
-        return None;
-    }
-    let volume = groups.first()?.volumes.first()?;
-    unknown_dumped_volume(query, spec, volume)
-}
-
-/// Reports a dump if the labels do not show which volume it stands for. `volume` is any bound
-/// volume of the service.
-fn unknown_dumped_volume(query: &Query<'_>, spec: &ServiceSpec, volume: &str) -> Option<Condition> {
-    let scope = policies::dump_scope(volume, query.cluster)?;
-    if scope.dumped.is_some() {
-        return None;
-    }
-
-    Some(Condition::warning(
-        ConditionKind::BackupMisconfigured,
-        Subject::service(&spec.name),
-        "the labels do not show which volume's data is in the dump, so each backup also copies all \
-         volumes",
-        format!(
-            "name that volume's path in the container: `peer service update --label-add \
-             {DUMP_VOLUME_LABEL}=PATH {}`",
-            spec.name
-        ),
-    ))
-}
-
-/// Reports the services whose volume follows the different policy of another service.
-fn competing_policies(query: &Query<'_>, conditions: &mut Vec<Condition>) {
-    let cluster = query.cluster;
-    let effective = policies::groups_with_policy(cluster);
-
-    let mut by_volume = BTreeMap::new();
-    for group in &effective {
-        by_volume.extend(group.volumes.iter().map(|volume| (volume, group)));
-    }
-
-    for (service, spec) in policies::services(cluster).filter(|(_, spec)| spec.backup.is_some()) {
-        let groups = policies::groups_of(service, spec, cluster);
-        for volume in groups.iter().flat_map(|group| &group.volumes) {
-            let Some(other) = by_volume
-                .get(volume)
-                .filter(|other| other.policy != spec.backup.as_ref())
-            else {
-                continue;
-            };
-
-            conditions.push(Condition::warning(
-                ConditionKind::BackupMisconfigured,
-                Subject::service(&service.name),
-                format!("volume {volume} follows the backup labels of {} instead", other.service.name),
-                "remove the peer.backup labels of one service with `peer service update --label-rm`",
-            ));
-
-            // One condition for each service is enough.
-            break;
-        }
     }
 }
 
@@ -246,10 +115,12 @@ fn overdue(status: &BackupStatus) -> Option<Condition> {
 /// Reports a scheduled backup that no leader has started.
 fn late_start(query: &Query<'_>, backup: &ScheduledBackup<'_>, conditions: &mut Vec<Condition>) {
     let store = &query.cluster.store;
-    let Some(due) = due_at(backup, store).filter(|due| query.now.wall.since(*due) >= START_GRACE)
-    else {
+    let Some(due) = due_at(backup, store) else {
         return;
     };
+    if query.now.wall.since(due) < START_GRACE {
+        return;
+    }
 
     // The backup waits for its turn.
     let work = store.repository_work(backup.repository);
@@ -272,6 +143,7 @@ fn late_start(query: &Query<'_>, backup: &ScheduledBackup<'_>, conditions: &mut 
     }
 }
 
+/// Reports a failed backup for [`MANUAL_REPORT_TIME`].
 fn manual_failure(query: &Query<'_>, status: &BackupStatus) -> Option<Condition> {
     let failure = status.failure.as_ref()?;
     if age(query, failure.time) >= MANUAL_REPORT_TIME {

@@ -6,36 +6,23 @@
 //!   once it has an *assignment* to an agent, and is finished once it has an *outcome*.
 //! - A *target* is what is backed up: a volume or the cluster itself. Its *status* is the record
 //!   with its latest results and its position in its schedule.
-//! - An *instant* is a time at which a schedule starts a backup.
 //! - A *post-command* is the command that a service runs after its backup.
 
-use super::policies::Snapshots;
+mod results;
+
 use crate::cluster::{Changes, ClusterState};
 use peer_model::backups::{
-    Assignment, BackupFailure, BackupJob, BackupStatus, BackupSuccess, Job, Operation,
-    OperationOutcome, RepositoryWork, Retention, ScheduleState, Target,
+    Assignment, BackupStatus, Job, Operation, OperationOutcome, RepositoryWork, Retention, Target,
 };
 use peer_model::limits::MAX_OPERATIONS;
 use peer_model::problem::printable;
 use peer_model::record::{Key, Value};
-use peer_model::spec::Consistency;
 use peer_model::time::WallTime;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The time between two checks of a repository.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-/// The time after which a failed check is repeated.
-const CHECK_RETRY_DELAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// The waits before the retries of a scheduled backup. The last one outlasts the lock of a machine
-/// that has lost power, which restic considers stale after 30 minutes.
-const RETRY_DELAYS: [Duration; 3] = [
-    Duration::from_secs(30),
-    Duration::from_secs(5 * 60),
-    Duration::from_secs(30 * 60),
-];
-/// A backup that may have kept a task stopped for longer than this is not retried.
-const MAX_REPEATED_DOWNTIME: Duration = Duration::from_secs(5 * 60);
 
 /// Collects the changes of one entry. An entry adds at most one operation, whose id is its index.
 pub struct WorkEditor<'a> {
@@ -158,90 +145,6 @@ impl<'a> WorkEditor<'a> {
         self.drop_old_operations();
     }
 
-    /// Updates the status of each target of a finished backup, unless it never started.
-    fn record_backup(
-        &mut self,
-        operation: &Operation,
-        job: &BackupJob,
-        outcome: &OperationOutcome,
-    ) {
-        let Some(Assignment { started, .. }) = operation.assignment else {
-            return;
-        };
-        let now = self.now;
-        let repository = self.work.name.clone();
-
-        let was_long_outage = job.method.consistency == Consistency::Stop
-            && now.since(started) > MAX_REPEATED_DOWNTIME;
-        let may_retry = !was_long_outage && !operation.is_cancelled;
-
-        for (index, target) in job.targets.iter().enumerate() {
-            let consistency = Snapshots::of(job, target, self.cluster).recorded_mode();
-            let Some(status) = self.status(target) else {
-                continue;
-            };
-            status.cleanup_error.clone_from(&outcome.cleanup_error);
-
-            // A backup into another repository leaves the target's schedule alone.
-            let schedule = status.schedule.as_mut();
-            let mut schedule = schedule.filter(|schedule| schedule.repository == repository);
-
-            // The instants during a backup are skipped, so that a slow one leaves time between two.
-            if let Some(schedule) = &mut schedule
-                && operation.is_scheduled
-            {
-                schedule.attempted_until = schedule.attempted_until.max(now);
-                if outcome.error.is_some() {
-                    record_scheduled_failure(schedule, started, may_retry, now);
-                }
-            }
-
-            if let Some(reason) = outcome.error.clone() {
-                // An operator who has cancelled their own backup needs no report of it.
-                if operation.is_scheduled || !operation.is_cancelled {
-                    status.failure = Some(BackupFailure { time: now, reason });
-                }
-            } else if let Some(snapshot) = outcome.snapshots.get(index) {
-                if let Some(schedule) = schedule {
-                    schedule.failed_instant = None;
-                    schedule.retry_at = None;
-                }
-                status.failure = None;
-                status.success = Some(BackupSuccess {
-                    time: started,
-                    repository: repository.clone(),
-                    snapshot: snapshot.clone(),
-                    consistency,
-                });
-            }
-        }
-    }
-
-    /// Records the result of a check, and schedules the next one. After a failed check of the data,
-    /// the next check reads the data too.
-    fn record_check(&mut self, operation: &Operation, outcome: &OperationOutcome) {
-        if !operation.is_cancelled {
-            self.work.check_error.clone_from(&outcome.error);
-
-            let has_read_data = matches!(
-                operation.job,
-                Job::Check {
-                    read_data: true,
-                    ..
-                }
-            );
-            self.work.needs_data_check = has_read_data && outcome.error.is_some();
-        }
-
-        if operation.is_scheduled {
-            let delay = match outcome.error {
-                Some(_) => CHECK_RETRY_DELAY,
-                None => CHECK_INTERVAL,
-            };
-            self.work.next_check = self.now + delay;
-        }
-    }
-
     /// Drops the oldest finished operation if more than [`MAX_OPERATIONS`] have finished.
     fn drop_old_operations(&mut self) {
         let finished = self.work.operations.len() - self.work.unfinished().count();
@@ -285,19 +188,6 @@ impl<'a> WorkEditor<'a> {
 
         changes
     }
-}
-
-/// Marks the schedule as overdue, and sets the time of the retry if one remains.
-fn record_scheduled_failure(
-    schedule: &mut ScheduleState,
-    started: WallTime,
-    may_retry: bool,
-    now: WallTime,
-) {
-    schedule.failed_instant = schedule.failed_instant.or(Some(started));
-
-    let delay = RETRY_DELAYS.get(usize::from(schedule.retries));
-    schedule.retry_at = delay.filter(|_| may_retry).map(|delay| now + *delay);
 }
 
 /// Returns the change that stores `status`.

@@ -12,26 +12,24 @@
 //! - A *post-command* is the command that a service runs after its backup. It becomes an operation
 //!   of its own if the backup ends without it.
 
-use super::editor::{CHECK_INTERVAL, WorkEditor, status_change};
+mod schedules;
+
+pub use schedules::due_at;
+
+use super::editor::{CHECK_INTERVAL, WorkEditor};
 use super::policies::{ScheduledBackup, scheduled_backups};
 use crate::cluster::{Changes, ClusterState, StoreExt};
 use peer_api_types::ConditionKind;
-use peer_model::backups::{
-    Assignment, BackupStatus, Job, OperationOutcome, Retention, ScheduleState, Target,
-};
+use peer_model::backups::{Assignment, Job, OperationOutcome, Retention};
 use peer_model::ids::NodeId;
-use peer_model::limits::{POST_COMMAND_TIMEOUT, SCHEDULE_CLOCK_TOLERANCE};
-use peer_model::record::Key;
+use peer_model::limits::POST_COMMAND_TIMEOUT;
 use peer_model::tasks::TaskPhase;
 use peer_model::time::WallTime;
-use peer_store::Store;
-use std::collections::BTreeSet;
+use schedules::track_schedules;
 use std::time::Duration;
 
 /// How long after an operation's timeout the leader waits for the agent's own report.
 const REPORT_MARGIN: Duration = POST_COMMAND_TIMEOUT.saturating_mul(3);
-/// The maximum number of changed schedules in one plan, so that it fits into an entry.
-const MAX_SCHEDULE_CHANGES: usize = 256;
 
 /// Returns the leader's next entry, which may be empty. The log must have no uncommitted entry.
 pub fn plan(cluster: &ClusterState, now: WallTime) -> Changes {
@@ -61,77 +59,6 @@ pub fn plan(cluster: &ClusterState, now: WallTime) -> Changes {
     }
 
     Changes::new()
-}
-
-/// Gives each target a position in its current schedule, and deletes the state of lost targets.
-fn track_schedules(backups: &[ScheduledBackup<'_>], store: &Store, now: WallTime) -> Changes {
-    let mut changes = Changes::new();
-    let mut scheduled = BTreeSet::new();
-
-    for backup in backups {
-        for target in &backup.job.targets {
-            scheduled.insert(target);
-
-            let stored = store.backup_status(target);
-            let old = stored.and_then(|status| status.schedule.as_ref());
-            if old.is_some_and(|old| is_current(old, backup, now)) {
-                continue;
-            }
-
-            let mut status = stored
-                .cloned()
-                .unwrap_or_else(|| BackupStatus::new(target.clone(), now));
-            status.schedule = Some(ScheduleState {
-                expression: backup.schedule.expression.clone(),
-                repository: backup.repository.to_owned(),
-                attempted_until: now,
-                // Only a success ends an overdue backup.
-                failed_instant: old.and_then(|old| old.failed_instant),
-                retries: 0,
-                retry_at: None,
-            });
-            changes.push(status_change(status));
-        }
-    }
-
-    for status in store.backup_statuses() {
-        let exists = match &status.target {
-            Target::Volume(name) => store.volume(name).is_some(),
-            Target::Cluster(repository) => store.repository(repository).is_some(),
-        };
-
-        if !exists {
-            changes.push((Key::BackupStatus(status.target.clone()), None));
-        } else if status.schedule.is_some() && !scheduled.contains(&status.target) {
-            changes.push(status_change(BackupStatus {
-                schedule: None,
-                ..status.clone()
-            }));
-        }
-    }
-
-    changes.truncate(MAX_SCHEDULE_CHANGES);
-    changes
-}
-
-/// Returns true if `state` belongs to this schedule, and is not from a clock that was ahead.
-fn is_current(state: &ScheduleState, backup: &ScheduledBackup<'_>, now: WallTime) -> bool {
-    if state.attempted_until.since(now) > SCHEDULE_CLOCK_TOLERANCE {
-        return false;
-    }
-
-    state.expression == backup.schedule.expression && state.repository == backup.repository
-}
-
-/// Returns when a scheduled backup should start next, for an instant or as a retry.
-pub fn due_at(backup: &ScheduledBackup<'_>, store: &Store) -> Option<WallTime> {
-    let mut times = Vec::new();
-    for target in &backup.job.targets {
-        let state = store.backup_status(target)?.schedule.as_ref()?;
-        times.extend(backup.schedule.next_after(state.attempted_until));
-        times.extend(state.retry_at);
-    }
-    times.into_iter().min()
 }
 
 /// A node's rank as the agent of an operation. The lowest value is selected, and the fields are

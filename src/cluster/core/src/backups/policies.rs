@@ -5,18 +5,15 @@
 //! - A service's *policy* is what its `peer.backup` labels specify.
 //! - A *slot* is one replica's position in a service.
 //! - A volume is *bound* to the node that has its data.
-//! - A *target* is what is backed up: a volume or the cluster itself.
-//! - A *dump* is the output of a service's dump command, such as a database's export. A *live copy*
-//!   has the volume's files, read while the task runs.
+
+mod dumps;
+
+pub use dumps::{DumpScope, Snapshots, dump_scope};
 
 use crate::cluster::ClusterState;
 use peer_model::backups::{BackupJob, Repository, Retention, Target};
-use peer_model::ids::ServiceId;
 use peer_model::services::Service;
-use peer_model::spec::{
-    BackupMethod, BackupPolicy, Consistency, DUMP_VOLUME_LABEL, DumpedVolume, Mode,
-    RESTORE_COMMAND_LABEL, Schedule, ServiceSpec,
-};
+use peer_model::spec::{BackupMethod, BackupPolicy, Consistency, Mode, Schedule, ServiceSpec};
 use peer_model::tasks::Slot;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -162,101 +159,6 @@ pub fn group_of<'a>(volume: &str, cluster: &'a ClusterState) -> Option<VolumeGro
         .find(|group| group.volumes.contains(volume))
 }
 
-/// How one slot of a service relates to its dump.
-#[derive(Debug, Clone)]
-pub struct DumpScope {
-    /// The service.
-    pub service: ServiceId,
-    /// The service's name.
-    pub service_name: String,
-    /// The service's policy.
-    pub policy: BackupPolicy,
-    /// The volumes whose data is in the dump. `None` if the labels do not settle that.
-    pub dumped: Option<Vec<DumpedVolume>>,
-}
-
-impl DumpScope {
-    /// Returns true if the dump is known to lack the data of `volume`.
-    pub fn excludes(&self, volume: &str) -> bool {
-        let dumped = self.dumped.as_ref();
-        dumped.is_some_and(|dumped| dumped.iter().all(|other| other.name != volume))
-    }
-
-    /// Returns the command that adds the labels which the restore of a dump still needs, if any.
-    pub fn missing_labels_command(&self) -> Option<String> {
-        let mut flags = String::new();
-        if self.policy.restore_command.is_none() {
-            flags.push_str(&format!(" --label-add {RESTORE_COMMAND_LABEL}=COMMAND"));
-        }
-        if self.dumped.is_none() {
-            flags.push_str(&format!(" --label-add {DUMP_VOLUME_LABEL}=PATH"));
-        }
-
-        (!flags.is_empty()).then(|| format!("peer service update -d{flags} {}", self.service_name))
-    }
-}
-
-/// Returns the scope of the dumps of the slot that has `volume`, if its service dumps or loads any.
-pub fn dump_scope(volume: &str, cluster: &ClusterState) -> Option<DumpScope> {
-    let mut candidates = services(cluster);
-    candidates.find_map(|(service, spec)| dump_scope_in(service, spec, volume, cluster))
-}
-
-fn dump_scope_in(
-    service: &Service,
-    spec: &ServiceSpec,
-    volume: &str,
-    cluster: &ClusterState,
-) -> Option<DumpScope> {
-    let policy = spec.backup.as_ref()?;
-    if policy.method.dump_command.is_none() && policy.restore_command.is_none() {
-        return None;
-    }
-
-    let mut slots = volumes_by_slot(service, spec, cluster).into_iter();
-    let (slot, volumes) = slots.find(|(_, volumes)| volumes.contains(volume))?;
-    Some(DumpScope {
-        service: service.id,
-        service_name: service.name.clone(),
-        policy: policy.clone(),
-        dumped: spec.dumped_volumes(service.public_id(), slot, &volumes),
-    })
-}
-
-/// What a backup stores for one target.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Snapshots {
-    /// One snapshot in this mode.
-    One(Consistency),
-    /// The dump and a live copy, because it is unknown whether the dump has the volume's data.
-    DumpAndCopy,
-}
-
-impl Snapshots {
-    /// Returns what `job` stores for `target`. A volume whose data is not in the dump is copied.
-    pub fn of(job: &BackupJob, target: &Target, cluster: &ClusterState) -> Self {
-        let mode = job.method.consistency;
-        let (Consistency::Dump, Target::Volume(name)) = (mode, target) else {
-            return Self::One(mode);
-        };
-
-        let owner = services(cluster).find(|(service, _)| Some(service.id) == job.service);
-        match owner.and_then(|(service, spec)| dump_scope_in(service, spec, name, cluster)) {
-            Some(scope) if scope.excludes(name) => Self::One(Consistency::Live),
-            Some(DumpScope { dumped: None, .. }) => Self::DumpAndCopy,
-            Some(_) | None => Self::One(Consistency::Dump),
-        }
-    }
-
-    /// Returns the mode of the snapshot that is recorded as the target's backup.
-    pub fn recorded_mode(self) -> Consistency {
-        match self {
-            Self::One(mode) => mode,
-            Self::DumpAndCopy => Consistency::Dump,
-        }
-    }
-}
-
 /// Returns the backup of the cluster itself into `repository`.
 pub fn cluster_job(repository: &Repository) -> BackupJob {
     let policy = repository.cluster_policy.as_ref();
@@ -272,22 +174,21 @@ pub fn cluster_job(repository: &Repository) -> BackupJob {
     }
 }
 
-/// Returns all scheduled backups. No target is in two of them.
+/// Returns all scheduled backups. No volume is in two of them.
 pub fn scheduled_backups(cluster: &ClusterState) -> Vec<ScheduledBackup<'_>> {
     let mut backups = Vec::new();
 
     for group in groups_with_policy(cluster) {
+        let Some(policy) = group.policy else {
+            continue;
+        };
+
         // The schedule pauses, because no task can run the commands or change the data.
-        if group.is_scaled_down
-            && group
-                .policy
-                .is_some_and(|policy| policy.method.needs_task())
-        {
+        if group.is_scaled_down && policy.method.needs_task() {
             continue;
         }
 
-        if let Some(policy) = group.policy
-            && let Some(schedule) = &policy.schedule
+        if let Some(schedule) = &policy.schedule
             && let Some(repository) = &policy.repository
             && cluster.store.repository(repository).is_some()
         {

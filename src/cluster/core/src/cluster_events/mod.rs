@@ -46,10 +46,9 @@ pub struct ClusterEvent {
 }
 
 /// The type of object that a [`ClusterEvent`] is about.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-/// The type of object that a [`ClusterEvent`] is about.
 ///
 /// `docs/reference/events.md` is generated from the comments below.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ClusterEventKind {
     /// A cluster member. Its state is `ready`, `down`, `disconnected` or `unknown`, and its role is
     /// `manager` or `worker`. Actions: `create`, `update`, `remove`. Attributes: `state.*`,

@@ -160,6 +160,7 @@ impl CertificatePublisher {
         has_new_hosts
     }
 
+    /// Computes the table, and updates the timer and the lists of opened and missing certificates.
     fn build_table(
         &mut self,
         cluster: &ClusterState,
@@ -173,7 +174,11 @@ impl CertificatePublisher {
             KeyAccess::None => Vec::new(),
             KeyAccess::Site | KeyAccess::All => records.all_served(&self.hosts.modes),
         };
-        let next_change = next_validity_change(&records).filter(|_| !selected.is_empty());
+        let next_change = if selected.is_empty() {
+            None
+        } else {
+            next_validity_change(&records)
+        };
         self.timer = WallTimer::new(next_change, now);
         let certificates = self.open_all(selected, cluster, outbox, now.mono);
 

@@ -1,41 +1,29 @@
 //! The meaning of the TLS records for one host.
 //!
 //! The leader's planner, the table of the data plane and the queries all use these rules, so that
-//! operators see what the cluster does.
+//! operators see what the cluster does. This module selects the certificate of a host. [`attempts`]
+//! and [`limits`] determine when the next one may be ordered.
 //!
 //! # Terms
 //!
 //! - An operator *adds* a certificate. The certificate authority (CA) *issues* one after an order.
-//! - An *attempt* is one try to order a certificate, or to create or update the account at the CA.
-//!   It is *open* until it has a result, and *interrupted* if its leader was lost before that.
-//! - A *shared limit* is a rate limit of the CA that one attempt has reached, and that applies to
-//!   the whole account or domain.
 //! - A key is *exposed* if a node that is no longer trusted may have it. Its *key generation* is
 //!   then lower than the current one: `site` for certificates, and `account` for accounts.
 //! - The time [`AT_ONCE`] means that there is no wait.
 
-use super::schedule::{self, AT_ONCE};
-use peer_model::https::host::{HostName, parent_domain};
+mod attempts;
+mod limits;
+
+use super::schedule;
+use super::schedule::AT_ONCE;
+use peer_model::https::host::HostName;
 use peer_model::https::{
-    AcmeRegistration, AcmeSettings, Attempts, Certificate, CertificateId, CertificateOrder,
-    KeyGenerations, LimitScope, PendingOrder,
+    AcmeRegistration, AcmeSettings, Attempts, Certificate, CertificateId, KeyGenerations,
 };
-use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::limits::{MAX_ACME_ORDERS, MAX_CLOCK_DRIFT};
-use peer_model::record::Term;
 use peer_model::spec::TlsMode;
 use peer_model::time::WallTime;
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
-
-/// The period in which the cluster starts at most [`MAX_ACME_ORDERS`] attempts.
-const RATE_LIMIT_PERIOD: Duration = Duration::from_secs(3 * 60 * 60);
-/// How often an interrupted order is resumed without a backoff. The order may be what crashes the
-/// leaders.
-const MAX_RESUMPTIONS: u32 = 3;
-/// The first attempt that starts when an order has this age is the last one that continues it.
-const MAX_ORDER_AGE: Duration = Duration::from_secs(60 * 60);
 
 /// Where a host gets its certificate from, or why it gets none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -122,17 +110,6 @@ impl<'a> TlsRecords<'a> {
         };
         records.shared_limits = records.find_shared_limits();
         records
-    }
-
-    fn find_shared_limits(&self) -> Vec<&'a Attempts> {
-        let orders = self.store.certificate_orders();
-        orders
-            .filter_map(|order| self.order_attempts(&order.host))
-            .chain(self.account_attempts())
-            .filter(|attempts| attempts.scope != LimitScope::Host)
-            .filter(|attempts| !self.is_from_wrong_clock(attempts))
-            .filter(|attempts| self.now < schedule::shared_wait_end(attempts))
-            .collect()
     }
 
     /// Returns every host that an added certificate names.
@@ -311,202 +288,4 @@ impl<'a> TlsRecords<'a> {
 
         self.is_account_exposed(account) || settings.email.as_ref() != Some(&account.email)
     }
-
-    /// Returns the attempts for the account at the current CA.
-    pub fn account_attempts(&self) -> Option<&'a Attempts> {
-        let attempts = self.store.acme_state()?.account_attempts.as_ref()?;
-        self.is_current_ca(&attempts.ticket.directory)
-            .then_some(attempts)
-    }
-
-    /// Returns the attempts for the account that count towards its backoff. Earlier failures, such
-    /// as a refused email address, must not delay the replacement of a key that is exposed later.
-    pub fn counted_account_attempts(&self) -> Option<&'a Attempts> {
-        self.account_attempts()
-            .filter(|attempts| attempts.ticket.key_generation == self.generations.account)
-    }
-
-    /// Like [`Self::allowed_at`], for the account.
-    pub fn account_allowed_at(&self) -> WallTime {
-        let attempts = self.account_attempts();
-        let allowed_at = self.allowed_at(attempts);
-        if self.counted_account_attempts().is_some() {
-            return allowed_at;
-        }
-
-        // The backoff does not count, so only a wait that the CA has requested remains.
-        attempts.map_or(AT_ONCE, |attempts| attempts.retry_after.min(allowed_at))
-    }
-
-    /// Like [`Self::shared_limit_until`], for the account's job. The replacement of an exposed key
-    /// does not wait, because a former node could reach such a limit with that key.
-    pub fn account_limited_until(&self) -> WallTime {
-        if let Some(account) = self.account
-            && self.is_account_exposed(account)
-        {
-            return AT_ONCE;
-        }
-
-        let limits = self.shared_limits.iter().copied();
-        limits
-            .filter(|attempts| attempts.scope == LimitScope::Account)
-            .map(schedule::shared_wait_end)
-            .max()
-            .unwrap_or(AT_ONCE)
-    }
-
-    /// Returns the attempts for a host at the current CA.
-    pub fn order_attempts(&self, host: &HostName) -> Option<&'a Attempts> {
-        let attempts = self.store.certificate_order(host)?.attempts.as_ref()?;
-        self.is_current_ca(&attempts.ticket.directory)
-            .then_some(attempts)
-    }
-
-    /// Returns the order that the next attempt can continue.
-    pub fn pending(&self, order: &'a CertificateOrder) -> Option<&'a PendingOrder> {
-        if is_injected(Bug::ForgetsPendingOrder) {
-            return None;
-        }
-
-        let pending = order.pending.as_ref()?;
-        if pending.account_url != self.account?.url {
-            return None;
-        }
-
-        // The age counts up to the latest attempt, and not up to now. A slow CA may have issued the
-        // certificate during a backoff that is longer than the limit.
-        let checked = order.attempts.as_ref()?.started;
-        if distance(pending.created, checked) >= MAX_ORDER_AGE {
-            return None;
-        }
-
-        (pending.key_generation >= self.generations.site).then_some(pending)
-    }
-
-    /// Returns the number of attempts that count towards the backoff. A change of the settings may
-    /// have removed the cause of the earlier ones.
-    pub fn attempt_count(&self, attempts: Option<&Attempts>) -> u32 {
-        match attempts {
-            Some(attempts) if self.has_same_settings(attempts) => attempts.count,
-            _ => 0,
-        }
-    }
-
-    fn has_same_settings(&self, attempts: &Attempts) -> bool {
-        self.acme
-            .is_some_and(|settings| settings.version == attempts.ticket.settings_version)
-    }
-
-    /// Returns true if the times are from a clock that was far ahead. They could block a host for
-    /// years.
-    fn is_from_wrong_clock(&self, attempts: &Attempts) -> bool {
-        attempts.started.since(self.now) > MAX_CLOCK_DRIFT
-    }
-
-    /// Returns the attempts that have reached the account's or the domain's limit for which a host
-    /// waits longest.
-    pub fn shared_limit(&self, host: &HostName) -> Option<&'a Attempts> {
-        let limits = self.shared_limits.iter().copied();
-        limits
-            .filter(|attempts| self.is_in_scope(host, &attempts.scope))
-            .max_by_key(|attempts| schedule::shared_wait_end(attempts))
-    }
-
-    /// Returns when the host's wait for [`Self::shared_limit`] ends.
-    pub fn shared_limit_until(&self, host: &HostName) -> WallTime {
-        let limit = self.shared_limit(host);
-        limit.map_or(AT_ONCE, schedule::shared_wait_end)
-    }
-
-    /// Returns true if a shared limit with this scope delays the host's order. A domain's limit
-    /// does not delay the renewal of a certificate from the current CA.
-    fn is_in_scope(&self, host: &HostName, scope: &LimitScope) -> bool {
-        let domain = match scope {
-            LimitScope::Host => return false,
-            LimitScope::Account => return true,
-            LimitScope::Domain(domain) => domain,
-        };
-
-        let mut names = std::iter::successors(Some(host.as_str()), |name| parent_domain(name));
-        if !names.any(|name| name == domain.as_str()) {
-            return false;
-        }
-
-        let issued = self.issued(host);
-        !issued.is_some_and(|certificate| self.is_from_current_ca(certificate))
-    }
-
-    /// Returns when the backoff and the CA allow the attempt that follows `attempts`.
-    pub fn allowed_at(&self, attempts: Option<&Attempts>) -> WallTime {
-        let Some(attempts) = attempts else {
-            return AT_ONCE;
-        };
-
-        if self.is_from_wrong_clock(attempts) {
-            return AT_ONCE;
-        }
-
-        if self.has_same_settings(attempts) {
-            attempts.backoff_until.max(attempts.retry_after)
-        } else {
-            attempts.retry_after
-        }
-    }
-
-    /// Like [`Self::allowed_at`], for a host that has no running attempt.
-    pub fn order_allowed_at(&self, host: &HostName) -> WallTime {
-        let attempts = self.order_attempts(host);
-        let is_interrupted = attempts.is_some_and(|attempts| attempts.is_open);
-        let order = self.store.certificate_order(host);
-        let limited_until = self.shared_limit_until(host);
-        if is_injected(Bug::IgnoresOrderBackoff) {
-            return limited_until;
-        }
-
-        // An interrupted order is resumed without a backoff.
-        if is_interrupted
-            && let Some(pending) = order.and_then(|order| self.pending(order))
-            && pending.resumptions < MAX_RESUMPTIONS
-        {
-            return limited_until;
-        }
-        self.allowed_at(attempts).max(limited_until)
-    }
-
-    /// Returns the starts of the attempts that count towards the rate limit.
-    pub fn recent_orders(&self) -> Vec<WallTime> {
-        let Some(state) = self.store.acme_state() else {
-            return Vec::new();
-        };
-
-        let starts = state.recent_orders.iter().copied();
-        starts
-            .filter(|start| self.distance_to(*start) < RATE_LIMIT_PERIOD)
-            .collect()
-    }
-
-    /// Returns when the rate limit allows the next attempt.
-    pub fn rate_limited_until(&self) -> WallTime {
-        let recent = self.recent_orders();
-        match recent.iter().min() {
-            Some(oldest) if recent.len() >= MAX_ACME_ORDERS => *oldest + RATE_LIMIT_PERIOD,
-            _ => AT_ONCE,
-        }
-    }
-
-    /// Returns how long ago `time` was. A time in the future counts by its distance too, so that a
-    /// clock that was set back delays nothing for long.
-    pub fn distance_to(&self, time: WallTime) -> Duration {
-        distance(self.now, time)
-    }
-
-    /// Returns true if the leader of `term` is waiting for the result of the latest attempt.
-    pub fn is_running(attempts: &Attempts, term: Term) -> bool {
-        attempts.is_open && attempts.ticket.term == term
-    }
-}
-
-/// Returns the time between two instants, in either order.
-fn distance(a: WallTime, b: WallTime) -> Duration {
-    a.since(b).max(b.since(a))
 }

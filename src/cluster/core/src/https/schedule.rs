@@ -1,5 +1,6 @@
 //! The backoff of failed attempts, and the time at which a certificate is renewed.
 //!
+//! An *attempt* is one try to get a certificate or an account from the certificate authority (CA).
 //! All times are on the wall clock, because they must survive restarts and changes of the leader.
 
 use peer_model::backoff::Backoff;
@@ -106,7 +107,8 @@ pub fn is_early_renewal(certificate: &Certificate, now: WallTime) -> bool {
     now < certificate.stored + certificate.chain.lifetime() / 3
 }
 
-/// Returns when an issued certificate is renewed.
+/// Returns when an issued certificate is renewed. `is_exposed` is true if a node that is no longer
+/// trusted may have its key.
 pub fn renewal_time(certificate: &Certificate, is_exposed: bool) -> WallTime {
     let chain = &certificate.chain;
     let regular = regular_renewal(chain);
@@ -114,11 +116,13 @@ pub fn renewal_time(certificate: &Certificate, is_exposed: bool) -> WallTime {
         return regular;
     };
 
-    let wanted = match issuance.renew_at {
-        _ if is_exposed => AT_ONCE,
-        // Even a late window must leave time for retries.
-        Some(suggested) => suggested.min(chain.not_after - chain.lifetime() / 6),
-        None => regular,
+    let wanted = if is_exposed {
+        AT_ONCE
+    } else if let Some(suggested) = issuance.renew_at {
+        // Even a late suggestion of the CA must leave time for retries.
+        suggested.min(chain.not_after - chain.lifetime() / 6)
+    } else {
+        regular
     };
 
     // A CA may suggest to renew every certificate at once, and an operator may remove many nodes

@@ -96,6 +96,7 @@ impl<'a> Query<'a> {
     fn run_status(&self, job: &Service, run: &Run) -> RunStatus {
         let all_tasks = self.cluster.store.tasks_of(job.id);
         let mut tasks: Vec<&Task> = all_tasks.filter(|task| run.includes(task)).collect();
+        // The failed tasks come first.
         tasks.sort_by_key(|task| (!self.has_task_failed(task), task.slot, task.created));
 
         let result = run.result.as_ref();

@@ -17,9 +17,8 @@ use crate::cluster::ClusterState;
 use crate::command::Command;
 use crate::command::write::ValidatedWrite;
 use crate::controller::{Context, Controller};
-use crate::entries;
 use crate::io::{Fingerprint, Reply, RequestError};
-use crate::requests;
+use crate::{entries, requests};
 use peer_model::ids::{CommandId, NodeId};
 use peer_model::limits::MAX_ENTRY_BYTES;
 use peer_model::probes;
@@ -71,6 +70,16 @@ struct Retirement {
     deadline: Option<MonoTime>,
 }
 
+/// The progress of a command that removes or demotes a full node.
+enum Departure {
+    /// The command waits until the node has left the voter set.
+    RetirementStarted,
+    /// The node has left the voter set, so the command can take effect.
+    Retired,
+    /// The retirement has timed out, or this leader has handed over too often.
+    Refused,
+}
+
 impl CommandDecider {
     /// Creates the decider of a new term, with the `handovers` of this node's previous term.
     pub fn new(handovers: Handovers) -> Self {
@@ -80,7 +89,8 @@ impl CommandDecider {
         }
     }
 
-    /// Decides the oldest command, if there is one. Returns true if it changed the log or the lease.
+    /// Decides the oldest command, if there is one. Returns true if it changed the log or the
+    /// lease.
     ///
     /// The caller must lead in `term`, and the log must have no uncommitted entry.
     fn decide_next(&mut self, term: Term, cluster: &mut ClusterState, now: Now) -> bool {
@@ -117,24 +127,13 @@ impl CommandDecider {
         if let Ok(write) = &outcome
             && let Some(node) = write.departing
         {
-            // Even a node that is not a voter must be kept from becoming one.
-            if self.retirement.is_none() {
-                let may_retire = if node == cluster.me() {
-                    let handovers = self.handovers.record(id);
-                    handovers <= MAX_HANDOVERS
-                } else {
-                    true
-                };
-                if may_retire {
-                    self.start_retirement(id, node, cluster, now.mono);
-                    return true;
+            match self.advance_departure(id, node, cluster, now.mono) {
+                Departure::RetirementStarted => return true,
+                Departure::Retired => {}
+                Departure::Refused => {
+                    probes::hit("a voter could not leave the voter set in time");
+                    outcome = Err(crate::nodes::commands::quorum_at_risk(node, cluster));
                 }
-            }
-
-            // The command is refused after too many handovers, or if the retirement has timed out.
-            if self.retirement.is_none() || !cluster.lease.is_retired(node) {
-                probes::hit("a voter could not leave the voter set in time");
-                outcome = Err(crate::nodes::commands::quorum_at_risk(node, cluster));
             }
         }
 
@@ -142,8 +141,36 @@ impl CommandDecider {
         true
     }
 
-    /// Makes the lease move `node` out of the voter set. If that node is the leader itself, it hands
-    /// over, and the command's sender repeats the command to the next leader.
+    /// Takes the next step for a valid `command` that removes or demotes `node`. Even a node that
+    /// is not a voter is retired, because it must be kept from becoming one.
+    fn advance_departure(
+        &mut self,
+        command: CommandId,
+        node: NodeId,
+        cluster: &mut ClusterState,
+        now: MonoTime,
+    ) -> Departure {
+        // The wait for an earlier step's retirement has ended, by success or by timeout.
+        if self.retirement.is_some() {
+            if cluster.lease.is_retired(node) {
+                return Departure::Retired;
+            }
+            return Departure::Refused;
+        }
+
+        if node == cluster.me() {
+            let handovers = self.handovers.record(command);
+            if handovers > MAX_HANDOVERS {
+                return Departure::Refused;
+            }
+        }
+
+        self.start_retirement(command, node, cluster, now);
+        Departure::RetirementStarted
+    }
+
+    /// Makes the lease move `node` out of the voter set. If that node is the leader itself, it
+    /// hands over, and the command's sender repeats the command to the next leader.
     fn start_retirement(
         &mut self,
         command: CommandId,

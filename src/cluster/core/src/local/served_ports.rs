@@ -69,6 +69,7 @@ impl ServedPortsIndex {
         let own = self.by_task.get(&task.id);
 
         // `ServedPorts::All` is the lowest value, so the range starts at the service's first entry.
+        // The filter drops the entry that only `task` itself has.
         self.by_service
             .counts_from((task.service, ServedPorts::All))
             .take_while(|((service, _), _)| *service == task.service)

@@ -11,11 +11,14 @@
 //! If the whole cluster was down, every node is outdated. A node therefore keeps its records if it
 //! is elected, or if a new leader needs them to catch up.
 //!
+//! A *generation* is one run of the agent, and a *log* is the sequence of records that it wrote.
+//!
 //! Invariant: the records that this generation has written are never reverted.
 
 use crate::cluster::ClusterState;
 use crate::disk;
 use crate::io::{DiscardReason, Notice};
+use crate::messages::DeltaPurpose;
 use crate::outbox::Outbox;
 use peer_model::ids::NodeId;
 use peer_model::limits::TOMBSTONE_RETENTION;
@@ -25,6 +28,7 @@ use peer_model::wire::message::Message;
 use peer_store::{Snapshot, Store};
 use rand::RngExt;
 use rand::rngs::ChaCha8Rng;
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 /// How often a running node saves the time.
@@ -95,19 +99,19 @@ impl DiskAge {
         }
     }
 
-    /// Returns true if this node must drop `message`, because it is outdated.
+    /// Handles a message on behalf of an outdated node. Returns `Break` if the caller must drop it.
     ///
-    /// On an outdated node, this has two side effects. The store receives the sender's versions,
-    /// and the catch-up request of a new leader ends the outdated state.
-    pub fn blocks(
+    /// The store receives the sender's versions, and the catch-up request of a new leader ends the
+    /// outdated state. On any other node, this does nothing.
+    pub fn screen(
         &mut self,
         from: NodeId,
         message: &Message,
         cluster: &mut ClusterState,
         outbox: &mut Outbox,
-    ) -> bool {
+    ) -> ControlFlow<()> {
         if !self.is_outdated {
-            return false;
+            return ControlFlow::Continue(());
         }
 
         // The versions of another node can prove that the disk was restored, which the lease must
@@ -121,22 +125,25 @@ impl DiskAge {
             } => {
                 cluster.store.handle_push_ack(from, versions);
 
-                // A nonce marks a leader's catch-up, or with `is_reverse` a request for a snapshot.
-                let is_catch_up = *nonce != 0 && !is_reverse && !cluster.is_worker(from);
-                if is_catch_up {
-                    self.keep_records(outbox);
+                let purpose = DeltaPurpose::of(*nonce, *is_reverse);
+                if purpose != DeltaPurpose::CatchUp || cluster.is_worker(from) {
+                    return ControlFlow::Break(());
                 }
-                !is_catch_up
+                self.keep_records(outbox);
             }
             Message::Delta { nonce, up_to, .. } => {
                 cluster.store.handle_push_ack(from, up_to);
-                !cluster.store.is_snapshot(from, *nonce)
+
+                if !cluster.store.is_snapshot(from, *nonce) {
+                    return ControlFlow::Break(());
+                }
             }
             Message::HashMatch { .. } | Message::NextPageRequest { .. } | Message::Push { .. } => {
-                true
+                return ControlFlow::Break(());
             }
-            _ => false,
+            _ => {}
         }
+        ControlFlow::Continue(())
     }
 
     fn keep_records(&mut self, outbox: &mut Outbox) {

@@ -31,6 +31,8 @@
 //! - Only a worker reverts records.
 //! - No acknowledged write is reverted, because the leader has all of them.
 
+mod revert;
+
 use crate::cluster::ClusterState;
 use crate::io::{DiscardReason, Notice};
 use crate::outbox::Outbox;
@@ -44,6 +46,7 @@ use peer_model::wire::message::{Scope, VersionVector};
 use peer_store::{Delta, Snapshot, Store};
 use rand::RngExt;
 use rand::rngs::ChaCha8Rng;
+use revert::{dependent_logs, revert_refused, revert_replaced_and_lost};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -285,89 +288,4 @@ fn request_snapshot(cluster: &mut ClusterState, rng: &mut ChaCha8Rng, now: MonoT
         let nonce = rng.random_range(1..u64::MAX);
         cluster.store.request_snapshot(leader, nonce);
     }
-}
-
-/// Returns the logs that must be reverted together with `lost_logs`.
-///
-/// A reverted record may have superseded a write that the leader lacks too. If the version vector
-/// still covered that write, this worker would never request it again. The writes that `leader` has
-/// made since the snapshot are later than the reverted records.
-fn dependent_logs(
-    lost_logs: &BTreeSet<LogId>,
-    snapshot: &Snapshot,
-    leader: NodeId,
-    cluster: &ClusterState,
-) -> BTreeSet<LogId> {
-    if replaced_and_lost_keys(lost_logs, snapshot, &cluster.store).is_empty() {
-        return BTreeSet::new();
-    }
-
-    let mut logs = cluster.store.logs_with_superseded_tail(snapshot);
-    logs.retain(|log| log.author != cluster.me() && log.author != leader);
-    if !logs.is_subset(lost_logs) {
-        probes::hit("a worker reverted a log whose write a lost record may have superseded");
-    }
-    logs
-}
-
-/// Returns the keys of the records that the leader has replaced, whichever node wrote them, and of
-/// the records of `lost_logs` that the leader lacks.
-fn replaced_and_lost_keys(
-    lost_logs: &BTreeSet<LogId>,
-    snapshot: &Snapshot,
-    store: &Store,
-) -> Vec<Key> {
-    // Any other record that the snapshot lacks may simply be newer than the snapshot.
-    differing_keys(store, snapshot, |record| {
-        let (log, number) = record.position();
-
-        // The leader has passed this position, but no longer has the record.
-        let is_replaced = snapshot.covers((log, number));
-        is_replaced || lost_logs.contains(&log)
-    })
-}
-
-/// Reverts the records of [`replaced_and_lost_keys`]. Returns their number.
-fn revert_replaced_and_lost(
-    lost_logs: BTreeSet<LogId>,
-    snapshot: &Snapshot,
-    store: &mut Store,
-) -> usize {
-    let stale = replaced_and_lost_keys(&lost_logs, snapshot, store);
-
-    // This also sets this node's version of each lost log back to the leader's.
-    let count = stale.len();
-    store.revert(stale, lost_logs, snapshot);
-    count
-}
-
-/// Reverts this worker's own records that the full nodes refuse. Returns their number.
-///
-/// The log keeps its numbers. The next delta simply omits these positions, as it omits those of
-/// records that were replaced, so the full nodes accept the rest of the log.
-fn revert_refused(snapshot: &Snapshot, cluster: &mut ClusterState) -> usize {
-    let me = cluster.me();
-    let refused = differing_keys(&cluster.store, snapshot, |record| {
-        record.stamp.author == me && permission(record, &cluster.store) != Permission::Granted
-    });
-
-    let count = refused.len();
-    cluster.store.revert(refused, BTreeSet::new(), snapshot);
-    count
-}
-
-/// Returns the keys of the merged records that satisfy `select` and are not in the snapshot.
-fn differing_keys(
-    store: &Store,
-    snapshot: &Snapshot,
-    select: impl Fn(&Record) -> bool,
-) -> Vec<Key> {
-    let differs = |record: &&Record| snapshot.records.get(&record.key) != Some(*record);
-    store
-        .records()
-        .filter(|record| !record.key.is_ordered())
-        .filter(differs)
-        .filter(|record| select(record))
-        .map(|record| record.key.clone())
-        .collect()
 }

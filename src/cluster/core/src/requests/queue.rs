@@ -15,27 +15,23 @@
 //!   contain it. A restart therefore cannot apply it twice, or report it as expired.
 //! - At most one request is sent and undecided, so requests take effect in order.
 
+mod item;
+
+pub use item::Item;
+
 use crate::cluster::ClusterState;
-use crate::command::Command;
-use crate::command::audit::printable;
-use crate::command::definition::{Definition, QueueSubject};
-use crate::disk;
-use crate::entries;
-use crate::io::{PersistId, QueueError, Reply, RequestError, Warning, WarningCode};
+use crate::io::{PersistId, QueueError, RequestError, Warning, WarningCode};
 use crate::outbox::Outbox;
-use crate::ticket::{self, Fingerprint};
-use peer_api_types::{QueueState, QueuedRequest};
+use crate::ticket::Fingerprint;
+use crate::{disk, ticket};
+use item::{State, seal_context};
+use peer_api_types::QueuedRequest;
 use peer_command_log::Outcome;
 use peer_model::ids::CommandId;
-use peer_model::limits::{
-    MAX_ERROR_CHARS, MAX_MESSAGE_BYTES, MAX_QUEUE_BYTES, MAX_QUEUED_REQUESTS, QUEUE_LIFETIME,
-};
-use peer_model::record::Key;
+use peer_model::limits::{MAX_MESSAGE_BYTES, MAX_QUEUE_BYTES, MAX_QUEUED_REQUESTS};
 use peer_model::time::{Now, WallTime};
-use peer_model::trust::sealed::Sealed;
 use peer_model::wire::codec;
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The queue's token in the log. Drivers count their request ids up from zero.
@@ -64,187 +60,6 @@ enum Replay {
     Saving { number: u64, persist: PersistId },
     /// Waits for the leader's decision of the item `number`.
     Submitted { number: u64 },
-}
-
-/// One request, as it is stored on disk.
-#[derive(Serialize, Deserialize)]
-pub struct Item {
-    command: CommandId,
-    queued_at: WallTime,
-    client: String,
-    action: String,
-    subject: Subject,
-    state: State,
-}
-
-/// The stored form of a [`QueueSubject`], whose name is printable.
-#[derive(Serialize, Deserialize)]
-struct Subject {
-    /// The name that the list shows.
-    name: String,
-    keys: BTreeSet<Key>,
-}
-
-#[derive(Serialize, Deserialize)]
-enum State {
-    /// The request has never been sent. `request` is the encoded [`Command`].
-    Waiting {
-        request: Sealed,
-    },
-    /// The request may have been sent. No entry up to the index `since` decides it.
-    Sent {
-        request: Sealed,
-        since: u64,
-    },
-    Applied,
-    /// The error's text is sealed, because it may quote a service's environment.
-    Refused {
-        reason: Option<Sealed>,
-    },
-    /// The request was not sent within [`QUEUE_LIFETIME`].
-    Expired,
-    /// The request may have been sent, but this node has no decision for it.
-    Unknown,
-}
-
-impl Item {
-    /// Seals a command for the queue.
-    ///
-    /// # Errors
-    ///
-    /// Fails if this kind of request cannot be queued, or if it names no valid object.
-    pub fn new(
-        command: &Command,
-        definition: Definition<'_>,
-        id: CommandId,
-        cluster: &mut ClusterState,
-        now: WallTime,
-    ) -> Result<Self, RequestError> {
-        let find_subject = definition.queue_subject.ok_or(QueueError::NotQueueable)?;
-        let subject = Subject::new(find_subject(cluster)?);
-        let request = cluster.keys.seal(&context(id), &codec::encode(command))?;
-        let client = command.actor.as_ref().map(|actor| printable(&actor.client));
-
-        Ok(Self {
-            command: id,
-            queued_at: now,
-            client: client.unwrap_or_default(),
-            action: definition.action.name(cluster).unwrap_or_default(),
-            subject,
-            state: State::Waiting { request },
-        })
-    }
-
-    /// Returns the sealed request while it has no outcome.
-    fn sealed_request(&self) -> Option<&Sealed> {
-        match &self.state {
-            State::Waiting { request } | State::Sent { request, .. } => Some(request),
-            _ => None,
-        }
-    }
-
-    fn is_open(&self) -> bool {
-        self.sealed_request().is_some()
-    }
-
-    /// Returns the fingerprint of the request while it has no outcome.
-    fn fingerprint(&self, cluster: &ClusterState) -> Option<Fingerprint> {
-        let keyring = cluster.keys.keyring();
-        let bytes = keyring
-            .open(&context(self.command), self.sealed_request()?)
-            .ok()?;
-        let command: Command = codec::decode(&bytes, bytes.len()).ok()?;
-        command.fingerprint
-    }
-
-    /// Decodes a reply that the log has for this item's id.
-    fn decode_reply(&self, bytes: &[u8], cluster: &ClusterState) -> Option<Reply> {
-        entries::decode_reply(bytes, self.fingerprint(cluster), &cluster.keys)
-    }
-
-    fn size(&self) -> usize {
-        self.sealed_request().map_or(0, |request| request.0.len())
-    }
-
-    /// Returns the state that follows from the log's replies or from the time, if it is a new one.
-    fn next_state(&self, cluster: &mut ClusterState, now: WallTime) -> Option<State> {
-        let is_undecided = self.is_open() || matches!(self.state, State::Unknown);
-        if !is_undecided {
-            return None;
-        }
-
-        // The decision can arrive after this node has stopped waiting for it, or has restarted.
-        let stored = cluster.log.reply(self.command);
-        if let Some(reply) = stored.and_then(|bytes| self.decode_reply(bytes, cluster)) {
-            return Some(State::decided(self.command, reply, cluster));
-        }
-
-        if now.since(self.queued_at) < QUEUE_LIFETIME {
-            return None;
-        }
-
-        match self.state {
-            State::Waiting { .. } => Some(State::Expired),
-            State::Sent { .. } => Some(State::Unknown),
-            _ => None,
-        }
-    }
-
-    fn view(&self, cluster: &ClusterState) -> QueuedRequest {
-        let state = match self.state {
-            State::Waiting { .. } => QueueState::Waiting,
-            State::Sent { .. } => QueueState::Sent,
-            State::Applied => QueueState::Applied,
-            State::Refused { .. } => QueueState::Refused,
-            State::Expired => QueueState::Expired,
-            State::Unknown => QueueState::Unknown,
-        };
-        let reason = match &self.state {
-            State::Refused { reason } => reason.as_ref(),
-            _ => None,
-        };
-        let error = reason
-            .and_then(|text| {
-                cluster
-                    .keys
-                    .keyring()
-                    .open(&context(self.command), text)
-                    .ok()
-            })
-            .and_then(|text| String::from_utf8(text).ok());
-
-        QueuedRequest {
-            id: self.command.to_string(),
-            created_at: self.queued_at.rfc3339(),
-            client: self.client.clone(),
-            action: self.action.clone(),
-            object: self.subject.name.clone(),
-            state,
-            error,
-        }
-    }
-}
-
-impl State {
-    fn decided(command: CommandId, reply: Reply, cluster: &mut ClusterState) -> Self {
-        let Err(error) = reply else {
-            return Self::Applied;
-        };
-
-        let text: String = error.to_string().chars().take(MAX_ERROR_CHARS).collect();
-        Self::Refused {
-            reason: cluster.keys.seal(&context(command), text.as_bytes()).ok(),
-        }
-    }
-}
-
-impl Subject {
-    fn new(subject: QueueSubject) -> Self {
-        Self {
-            name: printable(&subject.name),
-            keys: subject.keys,
-        }
-    }
 }
 
 impl RequestQueue {
@@ -370,19 +185,19 @@ impl RequestQueue {
             return Err(QueueError::NotFound(command));
         };
 
-        let text = match self.items.get(&number).map(|item| &item.state) {
+        let warn =
+            |text: &str| Warning::new(WarningCode::General, format!("request {command} {text}"));
+        let warning = match self.items.get(&number).map(|item| &item.state) {
             Some(State::Sent { .. }) => return Err(QueueError::AlreadySent(command)),
-            Some(State::Applied) => Some("was already applied, and stays in effect"),
-            Some(State::Unknown) => Some("was sent and may have taken effect: check `peer audit`"),
+            Some(State::Applied) => Some(warn("was already applied, and stays in effect")),
+            Some(State::Unknown) => Some(warn(
+                "was sent and may have taken effect: check `peer audit`",
+            )),
             _ => None,
         };
 
         self.delete(number, outbox);
-        Ok(
-            text.map(|text| {
-                Warning::new(WarningCode::General, format!("request {command} {text}"))
-            }),
-        )
+        Ok(warning)
     }
 
     fn delete(&mut self, number: u64, outbox: &mut Outbox) {
@@ -502,7 +317,11 @@ impl RequestQueue {
             return;
         };
 
-        match cluster.keys.keyring().open(&context(*command), request) {
+        match cluster
+            .keys
+            .keyring()
+            .open(&seal_context(*command), request)
+        {
             Ok(bytes) => {
                 cluster.log.submit(TOKEN, *command, *since, bytes, now.mono);
                 self.replay = Replay::Submitted { number };
@@ -539,19 +358,18 @@ impl RequestQueue {
     }
 }
 
-/// Returns the associated data that binds a sealed value to one request.
-fn context(command: CommandId) -> Vec<u8> {
-    [&b"queued request"[..], &command.as_u128().to_be_bytes()].concat()
-}
-
 fn disk_key(number: u64) -> Vec<u8> {
     [DISK_PREFIX, &number.to_be_bytes()].concat()
 }
 
 #[cfg(test)]
 mod tests {
+    use super::item::Subject;
     use super::*;
+    use crate::command::definition::QueueSubject;
     use peer_model::ids::ServiceId;
+    use peer_model::record::Key;
+    use peer_model::trust::sealed::Sealed;
 
     #[test]
     fn queued_request_matches_golden_bytes() {

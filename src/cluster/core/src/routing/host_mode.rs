@@ -77,15 +77,16 @@ impl HostModePorts {
 
 /// Returns a task's ports, including those whose number the engine has chosen.
 fn ports_of(spec: &ServiceSpec, status: Option<&TaskStatus>) -> Vec<Port> {
+    // The status lists the chosen numbers in the order of the spec's ports that have none.
     let mut chosen = status.iter().flat_map(|status| &status.chosen_ports);
 
     let mut ports = Vec::new();
     for port in spec.host_ports() {
-        let number = match port.published {
-            0 => chosen.next().copied(),
-            number => Some(number),
-        };
-        ports.extend(number.map(|number| (port.protocol, number)));
+        if port.published != 0 {
+            ports.push((port.protocol, port.published));
+        } else if let Some(number) = chosen.next() {
+            ports.push((port.protocol, *number));
+        }
     }
     ports
 }

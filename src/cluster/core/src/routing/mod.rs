@@ -28,37 +28,32 @@
 //!   to that version.
 
 mod deregister;
+mod endpoints;
 mod host_mode;
+mod last_backend;
 mod network;
 mod previous_targets;
+mod problems;
+mod publish;
 mod restrictions;
 
 pub use deregister::{Deregistrations, MAX_PENDING_CONFIRMATIONS};
 pub use network::{ambiguous_name_problem, hostnames_on_networks};
 pub use previous_targets::{moves_between, previous_targets, target_moves};
 
-use crate::cluster::{ClusterState, StoreExt};
-use crate::io::Effect;
-use crate::outbox::Outbox;
+pub use endpoints::routing_rank;
+
+use crate::cluster::StoreExt;
+use endpoints::{has_traffic_problem, liveness_of, may_lose_containers, task_liveness};
 use host_mode::HostModePorts;
-use network::{NetworkRoutes, NetworkUpdate};
-use peer_executor::Executor;
+use network::NetworkRoutes;
 use peer_model::canary::Canary;
 use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::networks::NetworkSupport;
-use peer_model::nodes::{EngineState, Liveness, NodeDescription};
-use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::record::{Key, RevisionId};
-use peer_model::services::Service;
-use peer_model::spec::{PortAccess, PortOptions, Protocol, PublishedPort, ServiceSpec};
-use peer_model::tasks::{Task, TaskStatus};
-use peer_network::table::Target;
-use peer_network::{Change, NetworkTable};
-use peer_routing::{
-    CanaryTraffic, Endpoint, Frontend, Port, PortConflicts, PortOwner, RouteTarget, Router,
-    ServicePorts, Subnets,
-};
+use peer_network::NetworkTable;
+use peer_routing::{CanaryTraffic, PortConflicts, Router};
 use peer_store::Store;
 use previous_targets::last_converged_revision;
 use restrictions::Restrictions;
@@ -248,81 +243,6 @@ impl Routes {
         self.network.as_ref().map(NetworkRoutes::table)
     }
 
-    /// Replaces the nodes that do not respond to the router's probes, and logs the changes.
-    pub fn set_unreachable(
-        &mut self,
-        nodes: BTreeSet<NodeId>,
-        cluster: &ClusterState,
-        outbox: &mut Outbox,
-    ) {
-        let old = std::mem::replace(&mut self.unreachable, nodes);
-        let changed = &old ^ &self.unreachable;
-        for node in changed {
-            self.node_changed(node, &cluster.store);
-
-            // For a node that has failed, a warning about its network would be misleading.
-            if cluster.members.liveness(node) != Liveness::Alive {
-                continue;
-            }
-
-            let name = cluster.store.hostname(node);
-            if old.contains(&node) {
-                outbox.inform(format!(
-                    "node {name} is reachable on the cluster network again"
-                ));
-            } else {
-                let port = cluster.members.address(node).map_or(0, |addr| addr.port());
-                outbox.warn(format!(
-                    "node {name} is unreachable on the cluster network (UDP port {port}), so its \
-                     tasks receive no traffic from this node unless a service has no others: run \
-                     `peer network check`"
-                ));
-            }
-        }
-    }
-
-    /// Replaces the ports on which other nodes do not accept direct connections, and logs the new
-    /// entries.
-    pub fn set_blocked_direct_ports(
-        &mut self,
-        blocked: BTreeMap<NodeId, BTreeSet<u16>>,
-        cluster: &ClusterState,
-        outbox: &mut Outbox,
-    ) {
-        let old = self.direct_port_problems(cluster);
-        self.blocked_direct_ports = blocked;
-
-        for problem in self.direct_port_problems(cluster) {
-            if !old.contains(&problem) {
-                outbox.warn(format!("{}: {}", problem.cause, problem.fix));
-            }
-        }
-    }
-
-    /// Returns a problem for each live node that does not accept direct connections.
-    pub fn direct_port_problems(&self, cluster: &ClusterState) -> Vec<NodeProblem> {
-        self.blocked_direct_ports
-            .iter()
-            .filter(|(node, _)| cluster.members.liveness(**node) == Liveness::Alive)
-            .map(|(node, ports)| direct_port_problem(&cluster.store.hostname(*node), ports))
-            .collect()
-    }
-
-    /// Records the start or the end of a failure of the router, and logs it.
-    pub fn set_network_failure(&mut self, failure: Option<String>, outbox: &mut Outbox) {
-        if failure == self.network_failure {
-            return;
-        }
-
-        match &failure {
-            Some(reason) => outbox.warn(format!(
-                "cannot update the cluster network on this node: {reason}"
-            )),
-            None => outbox.inform("the cluster network on this node is up to date again"),
-        }
-        self.network_failure = failure;
-    }
-
     /// Returns a local task's addresses on the networks that the router serves.
     pub fn network_addresses(&self, task: TaskId, store: &Store) -> Vec<Ipv4Addr> {
         let Some(table) = self.network_table() else {
@@ -409,251 +329,6 @@ impl Routes {
         routed
     }
 
-    /// Recomputes the outdated entries and publishes the tables that changed. Returns true if it
-    /// published any.
-    ///
-    /// The store must have reported all its changes. Otherwise, a table would combine entries from
-    /// before and after one write, and could leave a port without its backends.
-    pub fn publish(
-        &mut self,
-        cluster: &ClusterState,
-        executor: &Executor,
-        outbox: &mut Outbox,
-    ) -> bool {
-        debug_assert!(
-            !cluster.store.has_outputs(),
-            "the routes are published before the store has reported its changes"
-        );
-
-        let version_before = self.version;
-
-        // The route table depends on the network table, so that one is updated first.
-        let mut routes_changed = self.publish_network_table(cluster, outbox);
-        routes_changed |= self.update_route_table(cluster, executor, outbox);
-        if routes_changed {
-            self.version += 1;
-            self.mesh_progress.sent = self.version;
-            self.restrictions.record_table(self.version, &cluster.store);
-            outbox.push_now(Effect::UpdateRoutes {
-                version: self.version,
-                table: self.router.table().clone(),
-            });
-        }
-
-        self.version != version_before
-    }
-
-    /// Updates and publishes the network table, and marks the routes that depend on it. Returns
-    /// true if that has already changed the route table.
-    fn publish_network_table(&mut self, cluster: &ClusterState, outbox: &mut Outbox) -> bool {
-        let Some(network) = &mut self.network else {
-            return false;
-        };
-        let old_ingress = network.table().ingress;
-        let NetworkUpdate {
-            changes,
-            ingress_changed,
-            direct_peers,
-        } = network.update(cluster, &self.unreachable);
-        let table = network.table();
-
-        // A route contains its backend's address on the ingress network, if that is reachable.
-        if table.ingress != old_ingress {
-            self.dirty_services
-                .extend(cluster.store.services().map(|service| service.id));
-        }
-        for node in ingress_changed {
-            for task in cluster.store.tasks_on(node) {
-                self.dirty_tasks.insert((task.service, task.id));
-            }
-        }
-
-        let mut routes_changed = false;
-        if let Some(peers) = direct_peers {
-            routes_changed |= self.router.set_direct_peers(peers);
-        }
-        let changes_subnets =
-            |change: &Change| matches!(change, Change::Ingress(_) | Change::Network(..));
-        if changes.iter().any(changes_subnets) {
-            routes_changed |= self.router.set_subnets(subnets_of(table));
-        }
-
-        if !changes.is_empty() {
-            self.version += 1;
-            self.network_progress.sent = self.version;
-            outbox.push_now(Effect::UpdateNetwork {
-                version: self.version,
-                changes,
-            });
-        }
-        routes_changed
-    }
-
-    /// Recomputes the dirty parts of the route table. Returns true if the table has changed.
-    fn update_route_table(
-        &mut self,
-        cluster: &ClusterState,
-        executor: &Executor,
-        outbox: &mut Outbox,
-    ) -> bool {
-        let mut changed = false;
-
-        if !self.dirty_services.is_empty() {
-            for service in std::mem::take(&mut self.dirty_services) {
-                changed |= self.update_service(service, cluster, executor);
-
-                // A new restriction needs a confirmation even if the table's content is the same.
-                changed |= self.restrictions.update_service(service, cluster);
-            }
-            self.log_port_conflicts(&cluster.store, outbox);
-        }
-
-        for (service, id) in std::mem::take(&mut self.dirty_tasks) {
-            let task = cluster
-                .store
-                .task(id)
-                .filter(|task| task.service == service);
-            let endpoint = task.and_then(|task| self.endpoint(task, cluster, executor));
-            changed |= self.router.update_task(service, id, endpoint);
-        }
-
-        for task in std::mem::take(&mut self.changed_addresses) {
-            let address = executor.address(task);
-            changed |= self.router.prune_draining_targets(task, address);
-        }
-
-        if let Some(ports) = self.host_mode_ports.update(cluster) {
-            changed |= self.router.set_host_mode_ports(ports);
-        }
-
-        if std::mem::take(&mut self.edge_dirty) {
-            changed |= self.router.set_edge_settings(cluster.store.edge_settings());
-        }
-
-        // The data plane needs the down nodes only if it forwards anything.
-        if self.members_dirty && self.router.table().frontends().next().is_some() {
-            self.members_dirty = false;
-            let down = cluster
-                .members
-                .others()
-                .filter(|member| member.liveness == Liveness::Down)
-                .map(|member| member.node);
-            changed |= self.router.set_down_nodes(down.collect());
-        }
-
-        changed
-    }
-
-    /// Recomputes the ports, routes and backends of a service. Returns true if the table has
-    /// changed.
-    fn update_service(
-        &mut self,
-        id: ServiceId,
-        cluster: &ClusterState,
-        executor: &Executor,
-    ) -> bool {
-        let store = &cluster.store;
-        self.converged_revisions.remove(&id);
-
-        let Some(service) = store.service(id) else {
-            return self.remove_routes(id);
-        };
-        let ports = &service.ports;
-        let routes = cluster.specs.routes(service);
-        if routes.is_empty() && !ports.iter().any(peer_routing::is_routed) {
-            return self.remove_routes(id);
-        }
-
-        // Only the spec shows which ports are private, so no port may open without it.
-        let Some(spec) = cluster.specs.get(service.current) else {
-            return false;
-        };
-
-        if !routes.is_empty() {
-            let converged = last_converged_revision(id, store);
-            self.converged_revisions.insert(id, converged);
-        }
-
-        let endpoints: Vec<Endpoint> = store
-            .tasks_of(id)
-            .filter_map(|task| self.endpoint(task, cluster, executor))
-            .collect();
-        let published = ServicePorts {
-            name: &service.name,
-            created: service.created,
-            ports,
-            options: port_options(service, ports, cluster),
-            routes,
-            access: port_access(spec, ports),
-            canary: canary_traffic(id, store),
-            handover: PortOwner::from_labels(&spec.labels),
-        };
-        self.router.update(id, &published, endpoints.into_iter())
-    }
-
-    /// Removes all routes of a service. Returns true if the table has changed.
-    fn remove_routes(&mut self, service: ServiceId) -> bool {
-        self.router
-            .update(service, &ServicePorts::default(), std::iter::empty())
-    }
-
-    /// Returns a task as a possible backend, or `None` if it has no node with a known address.
-    fn endpoint(
-        &self,
-        task: &Task,
-        cluster: &ClusterState,
-        executor: &Executor,
-    ) -> Option<Endpoint> {
-        let node = task.node?;
-        let node_addr = cluster.members.address(node)?;
-        let status = status_for_routing(task, &cluster.store);
-        let liveness = liveness_of(node, cluster, &self.unreachable);
-        let liveness = task_liveness(liveness, task, &cluster.store);
-        let canary = canary_of(task.service, &cluster.store);
-        let is_in_canary_slot = canary.is_some_and(|canary| canary.has_slot(task.slot));
-
-        Some(Endpoint {
-            task: task.id,
-            node,
-            node_addr,
-            routable: peer_routing::is_routable(task, status, liveness),
-            open_ports: peer_routing::open_ports(task, status, liveness),
-            previous_targets: previous_targets(task, &cluster.store, &cluster.specs),
-            liveness: routing_rank(liveness, status, cluster.store.description(node)),
-            local_ip: executor.address(task.id),
-            ingress_ip: self
-                .network
-                .as_ref()
-                .and_then(|network| network.ingress_ip(task)),
-            is_canary: is_in_canary_slot && !is_injected(Bug::RoutesIgnoreCanaryShare),
-        })
-    }
-
-    /// Logs new port conflicts. A rollback of format version 1 can restore a port that another
-    /// service has taken meanwhile. The later service is then unreachable on that port.
-    fn log_port_conflicts(&mut self, store: &Store, outbox: &mut Outbox) {
-        let conflicts = self.router.conflicts();
-        for (&(port, later), &first) in conflicts {
-            let is_logged = self.port_conflicts.get(&(port, later)) == Some(&first);
-            if !is_logged {
-                outbox.warn(port_conflict_message(port, first, later, store));
-            }
-        }
-
-        self.port_conflicts = conflicts.clone();
-    }
-
-    /// Returns the service's ports that route to another service, each with a warning.
-    pub fn port_conflicts_of(&self, service: ServiceId, store: &Store) -> BTreeMap<Port, String> {
-        let mut warnings = BTreeMap::new();
-        for (&(port, later), &first) in self.router.conflicts() {
-            if later == service {
-                warnings.insert(port, port_conflict_message(port, first, later, store));
-            }
-        }
-        warnings
-    }
-
     /// Records that the address of a local task's container has changed. Only a running container
     /// has one.
     pub fn address_changed(&mut self, task: TaskId, has_address: bool, store: &Store) {
@@ -668,152 +343,6 @@ impl Routes {
         self.changed_addresses.insert(task);
         self.mark_task(task, store);
     }
-
-    /// Returns true if a port, a route or a virtual IP of this deregistered task has no backend
-    /// left, so that clients must wait for the replacement.
-    fn is_last_backend(&self, id: TaskId, cluster: &ClusterState) -> bool {
-        let store = &cluster.store;
-        let Some(task) = store.task(id) else {
-            return false;
-        };
-        let Some(service) = store.service(task.service) else {
-            return false;
-        };
-
-        let has_emptied_port = |port: &PublishedPort| {
-            let frontend = Frontend::Port((port.protocol, port.published));
-            self.has_emptied(frontend, port.target, id, store)
-        };
-        if service.ports.iter().any(has_emptied_port) {
-            return true;
-        }
-
-        let previous = previous_targets(task, store, &cluster.specs);
-        for route in cluster.specs.routes(service) {
-            let Some(to) = RouteTarget::of(service.id, route) else {
-                continue;
-            };
-
-            let target = previous.get(&to.target).copied().unwrap_or(to.target);
-            if self.has_emptied(Frontend::Route(to), target, id, store) {
-                return true;
-            }
-        }
-
-        let Some(virtual_ips) = store.virtual_ips(service.id) else {
-            return false;
-        };
-        virtual_ips
-            .addresses
-            .values()
-            .any(|ip| self.lacks_backends(*ip))
-    }
-
-    /// Returns true if the deregistration of `task` has left `frontend` without a backend. `target`
-    /// is the container's port behind it.
-    fn has_emptied(&self, frontend: Frontend, target: u16, task: TaskId, store: &Store) -> bool {
-        let table = self.router.table();
-
-        // A preview port is empty while the canary starts, which must not shorten a drain.
-        if table.options(frontend).preview {
-            return false;
-        }
-
-        // The task did not listen on the port, so it was no backend before either.
-        let status = store.status(task);
-        let was_closed = status.is_some_and(|status| status.closed_ports.contains(&target));
-        if frontend.protocol() == Protocol::Tcp && was_closed {
-            return false;
-        }
-
-        table
-            .backends(frontend)
-            .is_some_and(|backends| backends.is_empty())
-    }
-
-    /// Returns true if `ip` is a virtual IP in the network table that has no ready backend.
-    fn lacks_backends(&self, ip: Ipv4Addr) -> bool {
-        let Some(table) = self.network_table() else {
-            return false;
-        };
-        if table.waiting.contains_key(&ip) {
-            return true;
-        }
-
-        let target = table.address(ip).map(|address| &address.target);
-        matches!(target, Some(Target::Virtual(backends)) if backends.is_empty())
-    }
-}
-
-/// Returns the subnets of the network table that the routing mesh needs.
-fn subnets_of(table: &NetworkTable) -> Subnets {
-    let internal = table.networks.values().filter(|subnet| subnet.internal);
-    Subnets {
-        ingress: table.ingress.map(|ingress| ingress.subnet),
-        internal: internal.map(|subnet| subnet.prefix).collect(),
-    }
-}
-
-fn direct_port_problem(hostname: &str, ports: &BTreeSet<u16>) -> NodeProblem {
-    let ports: Vec<String> = ports.iter().map(|port| format!("{port}/tcp")).collect();
-    let ports = ports.join(", ");
-    NodeProblem::warning(
-        ConditionKind::DirectPortBlocked,
-        format!(
-            "node {hostname} does not accept direct connections to {ports}, so its replicas are \
-             reached through the cluster network"
-        ),
-        "allow the published ports between the nodes, or run `peer network settings \
-         --direct-ports off`",
-    )
-}
-
-/// Returns the warning that a port routes to the service `first`, and not to `later`.
-fn port_conflict_message(
-    (protocol, port): Port,
-    first: ServiceId,
-    later: ServiceId,
-    store: &Store,
-) -> String {
-    let name = |id: ServiceId| match store.service(id) {
-        Some(service) => service.name.clone(),
-        None => id.to_string(),
-    };
-    let protocol = protocol.as_str();
-    let first = name(first);
-    let later = name(later);
-
-    format!(
-        "port {port}/{protocol} routes to service {first}, which publishes it too: {later} is \
-         unreachable on that port; give it another port, or remove {first}"
-    )
-}
-
-/// Returns the options of the ports that do not use the defaults, from the current spec.
-fn port_options(
-    service: &Service,
-    ports: &[PublishedPort],
-    cluster: &ClusterState,
-) -> BTreeMap<Port, PortOptions> {
-    let Some(spec) = cluster.specs.get(service.current) else {
-        return BTreeMap::new();
-    };
-
-    ports
-        .iter()
-        .map(|port| ((port.protocol, port.published), spec.port_options(port)))
-        .filter(|(_, options)| *options != PortOptions::default())
-        .collect()
-}
-
-/// Returns the access rules of those of `ports` that are private.
-fn port_access(spec: &ServiceSpec, ports: &[PublishedPort]) -> BTreeMap<Port, PortAccess> {
-    ports
-        .iter()
-        .filter(|port| peer_routing::is_routed(port))
-        .map(|port| ((port.protocol, port.published), spec.port_access(port)))
-        .filter(|(_, access)| access.is_private())
-        .collect()
 }
 
 /// Returns the service's latest canary release, if its rollout has one.
@@ -821,49 +350,9 @@ fn canary_of(service: ServiceId, store: &Store) -> Option<&Canary> {
     store.rollout(service)?.canary.as_ref()
 }
 
-/// Returns the status that decides whether a task receives traffic. A task whose process has exited
-/// has none. Neither has a *stray* canary task, which a deposed leader created and which the
-/// service's rollout does not account for.
-fn status_for_routing<'a>(task: &Task, store: &'a Store) -> Option<&'a TaskStatus> {
-    if task.is_stray_canary(store.rollout(task.service)) {
-        return None;
-    }
-
-    store
-        .status_of(task)
-        .filter(|status| !status.has_lost_process)
-}
-
 /// Returns the traffic for the service's canary slots, if it has any.
 fn canary_traffic(service: ServiceId, store: &Store) -> Option<CanaryTraffic> {
     CanaryTraffic::new(canary_of(service, store)?, store.canary_command(service))
-}
-
-/// Returns true if the node reports that traffic does not reach its containers.
-fn has_traffic_problem(node: NodeId, store: &Store) -> bool {
-    let description = store.description(node);
-    description.is_some_and(|description| description.traffic_problem().is_some())
-}
-
-/// Returns a node's liveness for routing. A member counts as suspect if connections from this node
-/// would fail: only other nodes can reach its agent, the tunnel to it is broken, or it reports a
-/// traffic problem. Its replicas are then used only if a service has no others, so a false alarm
-/// never leaves a service without backends.
-fn liveness_of(node: NodeId, cluster: &ClusterState, unreachable: &BTreeSet<NodeId>) -> Liveness {
-    let members = &cluster.members;
-    let liveness = members.liveness(node);
-    if node == members.me() {
-        return liveness;
-    }
-
-    let is_cut_off = members.detector.is_unresponsive(node)
-        || unreachable.contains(&node)
-        || has_traffic_problem(node, &cluster.store);
-    if is_cut_off {
-        liveness.max(Liveness::Suspect)
-    } else {
-        liveness
-    }
 }
 
 /// Adds `node` to `set`, or removes it. Returns true if the set has changed.
@@ -872,44 +361,5 @@ fn set_member(set: &mut BTreeSet<NodeId>, node: NodeId, is_member: bool) -> bool
         set.insert(node)
     } else {
         set.remove(&node)
-    }
-}
-
-/// Returns true if the node's containers may stop at any moment, because its machine shuts down or
-/// its engine does not respond.
-fn may_lose_containers(node: NodeId, store: &Store) -> bool {
-    store.description(node).is_some_and(|description| {
-        description.is_shutting_down || matches!(description.engine, EngineState::Unreachable(_))
-    })
-}
-
-/// Returns the liveness that ranks a routable task among the replicas of its service.
-///
-/// A paused task serves nothing, and the tasks of a machine that shuts down are certain to stop.
-/// They rank last, also behind replicas whose node is suspect or away, as all other nodes are when
-/// this agent starts. They stay routable for a service without other replicas, because withdrawing
-/// them would only refuse connections that they may still serve.
-pub(crate) fn routing_rank(
-    liveness: Liveness,
-    status: Option<&TaskStatus>,
-    node: Option<&NodeDescription>,
-) -> Liveness {
-    let is_paused = status.is_some_and(|status| status.is_paused);
-    let is_shutting_down = node.is_some_and(|node| node.is_shutting_down);
-
-    if is_paused || is_shutting_down {
-        Liveness::Down
-    } else {
-        liveness
-    }
-}
-
-/// Returns the liveness by which a task is routed, given that of its node. A task that may stop at
-/// any moment counts as suspect, so the replicas on nodes that are alive are preferred.
-fn task_liveness(node: Liveness, task: &Task, store: &Store) -> Liveness {
-    if task.node.is_some_and(|id| may_lose_containers(id, store)) {
-        node.max(Liveness::Suspect)
-    } else {
-        node
     }
 }

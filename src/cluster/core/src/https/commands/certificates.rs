@@ -1,20 +1,26 @@
-//! Validation of the operators' requests about certificates.
+//! Validation of the operators' requests that add or remove a certificate.
 //!
-//! [`peer_model::https`] defines *added*, *issued*, *attempt* and *key generation*.
+//! An operator *adds* a certificate, and the certificate authority (CA) *issues* one after an
+//! order. A key is *exposed* if a node that is no longer trusted may have it. Its *key generation*
+//! is then lower than the current one.
 
-use crate::cluster::{Changes, ClusterState};
+mod renewal;
+mod settings;
+
+pub use renewal::define_renew;
+pub use settings::define_update_settings;
+
+use crate::cluster::ClusterState;
 use crate::command::definition::Definition;
 use crate::command::write::ValidatedWrite;
-use crate::https::schedule::AT_ONCE;
-use crate::https::{Provider, TlsRecords};
+use crate::https::TlsRecords;
 use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
 use crate::query::list_names;
 use crate::trust::sealing::open_secret_text;
 use peer_model::https::host::HostName;
 use peer_model::https::{
-    AcmeSettings, AcmeSettingsChange, AcmeState, Attempts, Certificate, CertificateChain,
-    CertificateId, CertificateOrder, ExternalAccount, TlsError, UnsealedCertificate,
-    UnsealedExternalAccount,
+    AcmeState, Certificate, CertificateChain, CertificateId, CertificateOrder, TlsError,
+    UnsealedCertificate,
 };
 use peer_model::limits::MAX_ADDED_CERTIFICATES;
 use peer_model::record::{Key, Value};
@@ -24,75 +30,6 @@ use std::time::Duration;
 
 /// How far the leader's clock may be behind that of a CA that has just issued a certificate.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(5 * 60);
-
-/// Defines a change of the ACME settings.
-pub fn define_update_settings(change: &AcmeSettingsChange) -> Definition<'_> {
-    Definition::new("tls.update-acme", move |context| {
-        update_settings(change.clone(), context.earlier, context.cluster)
-    })
-    .batchable()
-}
-
-/// Validates a change of the ACME settings, after the changes `earlier` of the same batch.
-fn update_settings(
-    change: AcmeSettingsChange,
-    earlier: &Changes,
-    cluster: &mut ClusterState,
-) -> Result<ValidatedWrite, RequestError> {
-    let old = settings_after(earlier, &cluster.store);
-    let mut new = change.apply_to(old.clone())?;
-    if let Some(eab) = change.eab {
-        new.eab = eab.map(|eab| seal_eab(eab, cluster)).transpose()?;
-    }
-
-    // A script that repeats its settings must not end the backoffs.
-    if new == old {
-        let unchanged = ValidatedWrite::new(cluster.id, Key::AcmeSettings, Changes::new());
-        return Ok(unchanged);
-    }
-    new.version = old.version.saturating_add(1);
-
-    // Another CA has its own rate limit.
-    let mut changes = Changes::new();
-    if new.directory != old.directory && cluster.store.acme_state().is_some() {
-        changes.push((Key::AcmeState, None));
-    }
-
-    let value = Value::AcmeSettings(Box::new(new));
-    Ok(ValidatedWrite::put(cluster.id, Key::AcmeSettings, value).with(changes, Vec::new()))
-}
-
-fn settings_after(earlier: &Changes, store: &Store) -> AcmeSettings {
-    for (_, value) in earlier {
-        if let Some(Value::AcmeSettings(settings)) = value {
-            return settings.as_ref().clone();
-        }
-    }
-
-    store.acme_settings().cloned().unwrap_or_default()
-}
-
-/// Seals an external account binding. Returns the stored one if that is the same.
-fn seal_eab(
-    eab: UnsealedExternalAccount,
-    cluster: &mut ClusterState,
-) -> Result<ExternalAccount, RequestError> {
-    eab.validate()?;
-    let context = ExternalAccount::SEAL_CONTEXT;
-
-    let settings = cluster.store.acme_settings();
-    if let Some(old) = settings.and_then(|settings| settings.eab.as_ref())
-        && old.key_id == eab.key_id
-        && open_secret_text(context, &old.key, cluster.keys.keyring()).as_ref() == Ok(&eab.key)
-    {
-        return Ok(old.clone());
-    }
-
-    Ok(ExternalAccount {
-        key: cluster.keys.seal(context, eab.key.0.as_bytes())?,
-        key_id: eab.key_id,
-    })
-}
 
 /// Defines the addition of a certificate.
 pub fn define_add<'a>(name: &'a str, certificate: &'a UnsealedCertificate) -> Definition<'a> {
@@ -262,79 +199,6 @@ fn in_use_warning(
     };
     let text = format!("{cause}: check `peer route ls`");
     Some(Warning::new(WarningCode::General, text))
-}
-
-/// Defines the renewal of a host's certificate.
-pub fn define_renew(host: &HostName) -> Definition<'_> {
-    Definition::new("tls.renew", move |context| {
-        renew(host.clone(), context.cluster, context.now.wall)
-    })
-}
-
-/// Validates the request to order a host's certificate now. It ends the backoffs of the host and of
-/// the account, but not a wait that the CA has requested.
-fn renew(
-    host: HostName,
-    cluster: &ClusterState,
-    now: WallTime,
-) -> Result<ValidatedWrite, RequestError> {
-    let store = &cluster.store;
-    let records = TlsRecords::new(store, now);
-
-    let provider = match cluster.route_hosts().get(&host) {
-        Some(mode) => records.provider(&host, *mode),
-        None => Provider::Off,
-    };
-    if let Some(obstacle) = provider.obstacle() {
-        let reason = obstacle.to_owned();
-        return Err(TlsError::NotOrdered { host, reason }.into());
-    }
-
-    let mut warnings = Vec::new();
-    let limited_until = rate_limited_until(&host, &records);
-    if now < limited_until {
-        let time = limited_until.rfc3339_seconds();
-        let text = format!("the order waits until {time} because of the CA's rate limits");
-        warnings.push(Warning::new(WarningCode::General, text));
-    }
-
-    let mut changes = Changes::new();
-    if let Some(state) = store.acme_state()
-        && let Some(attempts) = &state.account_attempts
-    {
-        changes.push(state_change(AcmeState {
-            account_attempts: Some(without_backoff(attempts)),
-            ..state.clone()
-        }));
-    }
-
-    let old = store.certificate_order(&host).cloned();
-    let mut order = old.unwrap_or_else(|| CertificateOrder::new(host));
-    order.attempts = order.attempts.as_ref().map(without_backoff);
-    order.is_requested = true;
-
-    // The CA may never finish the pending order. A running job has its own copy, and continues.
-    order.pending = None;
-    Ok(put_order(order).with(changes, warnings))
-}
-
-/// Returns the end of the waits that an operator cannot skip.
-fn rate_limited_until(host: &HostName, records: &TlsRecords<'_>) -> WallTime {
-    let attempts = [records.order_attempts(host), records.account_attempts()];
-    attempts
-        .into_iter()
-        .flatten()
-        .map(|attempts| attempts.retry_after)
-        .fold(records.rate_limited_until(), WallTime::max)
-        .max(records.shared_limit_until(host))
-}
-
-fn without_backoff(attempts: &Attempts) -> Attempts {
-    Attempts {
-        count: 0,
-        backoff_until: AT_ONCE,
-        ..attempts.clone()
-    }
 }
 
 /// Returns the write that stores a certificate.

@@ -1,4 +1,7 @@
 //! Queries for HTTP routes and the settings of the edge, which serves them.
+//!
+//! A route's *target* is the port in the container, and its *destination* ([`RouteTarget`]) is that
+//! port of its service. After the target has changed, a task can still serve the previous one.
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::ports::published::tcp_publishers;
@@ -119,10 +122,12 @@ impl Query<'_> {
 
         let mut tasks = TargetTasks::default();
         for task in store.tasks_of(target.service) {
-            let status = store.status_of(task).filter(|status| !status.has_ended());
-            let Some(status) = status.filter(|_| task.desired.is_live()) else {
+            let Some(status) = store.status_of(task) else {
                 continue;
             };
+            if !task.desired.is_live() || status.has_ended() {
+                continue;
+            }
 
             if status.closed_ports.contains(&target.target) {
                 tasks.closed += 1;

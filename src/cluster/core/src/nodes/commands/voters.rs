@@ -1,0 +1,61 @@
+//! The check that the cluster keeps its quorum without one of its nodes.
+//!
+//! The *voters* are the full nodes that elect the leader, and a *quorum* is a majority of them. A
+//! node is *reachable* if the failure detector considers it alive or suspect. R8 is a lease rule in
+//! `docs/internals/consensus.md`.
+
+use crate::cluster::{ClusterState, StoreExt};
+use crate::io::RequestError;
+use peer_model::ids::NodeId;
+
+/// The size of a voter set, and the number of its voters that are reachable.
+pub(super) struct VoterCount {
+    reachable: usize,
+    total: usize,
+}
+
+impl VoterCount {
+    pub(super) fn is_majority(&self) -> bool {
+        self.reachable > self.total / 2
+    }
+}
+
+/// Counts the voters once `id` has left them, and a reachable full node has taken its place if
+/// there is one.
+///
+/// Of three voters with one down and no replacement, only that one can therefore leave. The leader
+/// does not drop it by itself, because it may return, and fewer than three voters tolerate no
+/// failure (R8).
+pub(super) fn remaining_voters(id: NodeId, cluster: &ClusterState) -> VoterCount {
+    let mut voters = cluster.lease.voter_set().voters.clone();
+    if voters.contains(&id) {
+        let mut full_nodes = cluster.members.reachable_full_nodes();
+        if let Some(replacement) = full_nodes.find(|node| !voters.contains(node)) {
+            voters.insert(replacement);
+        }
+        voters.remove(&id);
+    }
+
+    let reachable = voters
+        .iter()
+        .filter(|voter| cluster.members.is_reachable(**voter));
+    VoterCount {
+        reachable: reachable.count(),
+        total: voters.len(),
+    }
+}
+
+/// Returns the error for a voter that cannot leave the voter set.
+pub fn quorum_at_risk(id: NodeId, cluster: &ClusterState) -> RequestError {
+    let count = remaining_voters(id, cluster);
+    if count.is_majority() {
+        return RequestError::VoterChangeTimedOut {
+            hostname: cluster.store.hostname(id),
+        };
+    }
+
+    RequestError::QuorumAtRisk {
+        alive: count.reachable,
+        voters: count.total,
+    }
+}
