@@ -12,7 +12,7 @@ use peer_model::ids::ServiceId;
 use peer_model::probes;
 use peer_model::record::{Hlc, Key, Value};
 use peer_model::time::Now;
-use peer_orchestrator::RollbackRequest;
+use peer_orchestrator::{RollbackFailure, RollbackRequest};
 use peer_store::Store;
 
 /// The maximum number of planned changes in one entry. A binding takes less than 1 kB.
@@ -59,18 +59,18 @@ impl Planner {
             let current = cluster.store.service(id).map(|service| service.current);
             let is_still_current = current == Some(request.rejection.revision);
 
-            let mut refusal = None;
+            let mut failure = RollbackFailure::Obsolete;
             if is_still_current {
                 match roll_back_automatically(request, cluster, now) {
                     Ok(changes) => {
                         self.awaits_entry = true;
                         return changes;
                     }
-                    Err(error) => refusal = Some(error.to_string()),
+                    Err(error) => failure = RollbackFailure::Refused(error.to_string()),
                 }
             }
 
-            self.orchestrator.rollback_failed(id, refusal);
+            self.orchestrator.rollback_failed(id, failure);
             self.schedule();
         }
 
