@@ -3,6 +3,8 @@
 //! The subcommands match the docker CLI. The additional `update` subcommand stores new content and
 //! rolls it out to each service according to that service's update policy.
 
+mod pretty;
+
 use super::client::{Client, POLL_INTERVAL, no_such, with_optional_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
@@ -10,7 +12,7 @@ use super::inspect::{InspectFormat, print_objects};
 use super::list::{self, FilteredListArgs, Row};
 use super::progress::{self, Operation, WaitOptions};
 use super::table::natural_cmp;
-use super::units::{format_ago, format_timestamp};
+use super::units::format_ago;
 use crate::flag_values::parse_pair;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -19,6 +21,7 @@ use jiff::Timestamp;
 use peer_api_types::{
     CreateResponse, EmptyResponse, Object, ObjectSpec, RenewResponse, ServiceRef, percent_encode,
 };
+use pretty::{pretty_config, pretty_secret};
 use std::io::Read;
 
 /// The type of object that a command operates on.
@@ -371,61 +374,6 @@ fn driver_name(secret: &Object) -> &str {
         .as_ref()
         .and_then(|driver| driver.name.as_deref())
         .unwrap_or_default()
-}
-
-fn pretty_labels(object: &Object) -> String {
-    let mut lines = String::new();
-    for (key, value) in object.spec.labels.iter().flatten() {
-        if value.is_empty() {
-            lines.push_str(&format!(" - {key}\n"));
-        } else {
-            lines.push_str(&format!(" - {key}={value}\n"));
-        }
-    }
-
-    if lines.is_empty() {
-        lines
-    } else {
-        format!("Labels:\n{lines}")
-    }
-}
-
-fn pretty_secret(secret: &Object, _: Timestamp) -> String {
-    format!(
-        "ID:              {}\n\
-         Name:              {}\n\
-         {}\
-         Driver:            {}\n\
-         Created at:        {}\n\
-         Updated at:        {}\n",
-        secret.id,
-        secret.name(),
-        pretty_labels(secret),
-        driver_name(secret),
-        format_timestamp(&secret.created_at),
-        format_timestamp(&secret.updated_at),
-    )
-}
-
-fn pretty_config(config: &Object, _: Timestamp) -> String {
-    let data = STANDARD
-        .decode(config.spec.data.as_deref().unwrap_or_default())
-        .unwrap_or_default();
-
-    format!(
-        "ID:\t\t\t{}\n\
-         Name:\t\t\t{}\n\
-         {}\
-         Created at:            \t{}\n\
-         Updated at:            \t{}\n\
-         Data:\n{}\n",
-        config.id,
-        config.name(),
-        pretty_labels(config),
-        format_timestamp(&config.created_at),
-        format_timestamp(&config.updated_at),
-        String::from_utf8_lossy(&data),
-    )
 }
 
 async fn update(

@@ -155,14 +155,6 @@ const EQUIVALENT_COMMANDS: &[(&str, &str)] = &[
     ("drain", "peer node update --availability drain NODE"),
 ];
 
-fn suggest_command(error: &clap::Error) -> Option<CliError> {
-    let Some(ContextValue::String(input)) = error.get(ContextKind::InvalidSubcommand) else {
-        return None;
-    };
-    let (_, equivalent) = EQUIVALENT_COMMANDS.iter().find(|(name, _)| name == input)?;
-    Some(CliError::usage(format!("unknown command {input:?}")).hint(format!("use: {equivalent}")))
-}
-
 /// Returns an error to print instead of clap's, if the unknown flag or command is in one of the
 /// tables.
 pub fn explain(error: &clap::Error, root: &Command, args: &[OsString]) -> Option<CliError> {
@@ -187,6 +179,14 @@ pub fn explain(error: &clap::Error, root: &Command, args: &[OsString]) -> Option
         CliError::usage(format!("{input}: {}", entry.reason))
             .hint(entry.alternative.replace("FLAG", input)),
     )
+}
+
+fn suggest_command(error: &clap::Error) -> Option<CliError> {
+    let Some(ContextValue::String(input)) = error.get(ContextKind::InvalidSubcommand) else {
+        return None;
+    };
+    let (_, equivalent) = EQUIVALENT_COMMANDS.iter().find(|(name, _)| name == input)?;
+    Some(CliError::usage(format!("unknown command {input:?}")).hint(format!("use: {equivalent}")))
 }
 
 /// Returns the subcommand path in `args`, for example "service create".

@@ -24,6 +24,15 @@ pub struct RolloutState {
     pub serving: Option<u64>,
 }
 
+/// What one progress line stands for.
+#[derive(PartialEq, Eq)]
+enum Grouping {
+    /// A slot. The lines are numbered.
+    BySlot,
+    /// A node. The lines are named after the nodes' ids.
+    ByNode,
+}
+
 /// The task that is counted for one slot or node.
 struct TaskLine<'a> {
     /// The id of the progress line, such as `2/5`.
@@ -35,11 +44,10 @@ struct TaskLine<'a> {
 pub struct TaskCounts<'a> {
     lines: Vec<TaskLine<'a>>,
     /// Number of tasks that are running or have completed. For a job, only the latter count.
-    running: usize,
+    done: usize,
     /// Desired number of tasks. `None` for a global service until the leader has reported it.
     desired: Option<usize>,
-    /// True if the lines are numbered, and false if they are named after nodes.
-    is_numbered: bool,
+    grouping: Grouping,
     is_job: bool,
 }
 
@@ -65,7 +73,7 @@ impl<'a> TaskCounts<'a> {
 
         let mut counts = match service.spec.mode_kind() {
             Some(ModeKind::Global) => Self::per_node(tasks, node_count, |task| {
-                is_alive(&task.node_id) && is_wanted(task)
+                is_alive(&task.node_id) && is_current_global_task(task)
             }),
             Some(ModeKind::GlobalJob) => Self::per_node(tasks, node_count, |_| true).into_job(),
             Some(ModeKind::ReplicatedJob) => {
@@ -78,11 +86,12 @@ impl<'a> TaskCounts<'a> {
             _ => Self::per_slot(tasks, slot_count(service.spec.replicas()), is_alive),
         };
 
-        // Only the verdict shows that a periodic task has completed and awaits its next run.
+        // A periodic task that awaits its next run is not counted above. If the cluster reports
+        // that the service has converged, all tasks are done.
         if progress.rollout.state == VerdictState::Converged
             && let Some(desired) = counts.desired
         {
-            counts.running = desired;
+            counts.done = desired;
         }
         counts
     }
@@ -95,7 +104,7 @@ impl<'a> TaskCounts<'a> {
             .count();
 
         Self {
-            running: completed,
+            done: completed,
             is_job: true,
             ..self
         }
@@ -120,7 +129,7 @@ impl<'a> TaskCounts<'a> {
             }
         }
 
-        let running = slots.values().filter(|task| is_up(task)).count();
+        let done = slots.values().filter(|task| is_up(task)).count();
         let lines = slots
             .into_values()
             .zip(1..)
@@ -132,9 +141,9 @@ impl<'a> TaskCounts<'a> {
 
         Self {
             lines,
-            running,
+            done,
             desired: Some(replicas),
-            is_numbered: true,
+            grouping: Grouping::BySlot,
             is_job: false,
         }
     }
@@ -150,7 +159,7 @@ impl<'a> TaskCounts<'a> {
             keep_least_advanced(&mut by_node, task.node_id.as_str(), task);
         }
 
-        let running = by_node.values().filter(|task| is_up(task)).count();
+        let done = by_node.values().filter(|task| is_up(task)).count();
         let lines = by_node
             .into_iter()
             .map(|(node, task)| TaskLine {
@@ -161,16 +170,16 @@ impl<'a> TaskCounts<'a> {
 
         Self {
             lines,
-            running,
+            done,
             desired,
-            is_numbered: false,
+            grouping: Grouping::ByNode,
             is_job: false,
         }
     }
 
     /// Returns true if all desired tasks are running or have completed.
     pub fn are_all_up(&self) -> bool {
-        self.desired.is_some_and(|desired| self.running >= desired)
+        self.desired.is_some_and(|desired| self.done >= desired)
     }
 
     /// Returns how long the most recently started task has been running, if any is.
@@ -233,7 +242,7 @@ impl<'a> TaskCounts<'a> {
         };
 
         if self.is_job {
-            let text = format!("{} out of {desired} complete", self.running);
+            let text = format!("{} out of {desired} complete", self.done);
             display.set("job progress", &text);
         } else {
             display.set(OVERALL_LINE, &self.overall_text(desired, rollout));
@@ -244,7 +253,7 @@ impl<'a> TaskCounts<'a> {
         }
 
         // The tasks that do not exist yet get empty lines.
-        if self.is_numbered {
+        if self.grouping == Grouping::BySlot {
             for number in self.lines.len() + 1..=desired {
                 display.reserve(&format!("{number}/{desired}"));
             }
@@ -261,21 +270,18 @@ impl<'a> TaskCounts<'a> {
     }
 
     fn overall_text(&self, desired: usize, rollout: RolloutState) -> String {
-        let (prefix, done) = if rollout.rolling_back {
+        let (prefix, verb) = if rollout.rolling_back {
             ("rolling back update: ", "done")
         } else {
             ("", "updated")
         };
-        let mut text = format!(
-            "{prefix}{} out of {desired} tasks",
-            self.running.min(desired)
-        );
+        let mut text = format!("{prefix}{} out of {desired} tasks", self.done.min(desired));
 
         if let Some(serving) = rollout.serving {
             // In a start-first update, the old and the new task both run briefly. Do not show more
             // than the desired number.
             let serving = serving.min(u64::try_from(desired).unwrap_or(u64::MAX));
-            text.push_str(&format!(" {done}, {serving} of {desired} serving"));
+            text.push_str(&format!(" {verb}, {serving} of {desired} serving"));
         }
 
         text
@@ -339,7 +345,7 @@ fn slot_count(replicas: Option<u64>) -> usize {
 
 /// Returns true if a task of a global service should run, or has ended and is not restarted. A
 /// drained or ineligible node keeps its last task in the list, and that task must not count.
-fn is_wanted(task: &Task) -> bool {
+fn is_current_global_task(task: &Task) -> bool {
     !task.desired_state.is_terminal() || task.peer_restarts_exhausted
 }
 

@@ -1,8 +1,10 @@
 //! Progress tests against a fake agent that returns a scripted state for each poll.
 
+use super::counts::TaskCounts;
+use super::watcher::STALLED_ROLLBACK_POLLS;
 use super::*;
 use crate::testing::{FakeAgent, FakeRequest, console, from_json};
-use peer_api_types::ServiceProgress;
+use peer_api_types::{Node, ServiceProgress, Task};
 use serde_json::{Value, json};
 
 /// The agent's state at one poll: the update's state and message, and each task's state.

@@ -85,6 +85,8 @@ impl ServicePoll {
         let mut service: Service = client.get(&path).await?;
         let progress = service.peer_progress.take().unwrap_or_default();
 
+        // `progress` describes only the latest revision. It is *observed* once the leader has
+        // reacted to that revision.
         let mut verdict = match revision {
             Some(revision) if progress.is_observed && revision != progress.revision => {
                 earlier_verdict(target, revision, client).await?
@@ -99,6 +101,7 @@ impl ServicePoll {
                 | (Operation::ScaleWhilePaused, VerdictState::Paused)
         );
         if is_earlier_failure {
+            // This verdict covers only the tasks, and not the update.
             verdict = progress.tasks.clone();
         }
 

@@ -1,9 +1,9 @@
 //! The flags that set a canary policy, and `peer service promote` and `peer service abort`.
 
 use super::flags::{WaitArgs, edit_list};
-use super::{AcceptedWrite, fetch_service};
+use super::write::AcceptedWrite;
 use crate::canary;
-use crate::client::{Client, with_optional_query};
+use crate::client::{Client, fetch_service, with_optional_query};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::flag_values::set_label;

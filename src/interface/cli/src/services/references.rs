@@ -3,6 +3,9 @@
 //! Users give names, but Docker's spec requires ids. Each name is therefore resolved before the
 //! spec is sent.
 
+mod values;
+mod windows;
+
 use super::flags::edit_list;
 use crate::client::{Client, with_query};
 use crate::error::CliError;
@@ -10,139 +13,11 @@ use crate::list::encode_filters;
 use clap::Args;
 use peer_api_types::{
     ConfigReference, ContainerSpec, FileTarget, Network, NetworkAttachmentConfig, Object, Scope,
-    SecretReference, ServiceSpec, StringMap, omit_empty, percent_encode,
+    SecretReference, ServiceSpec, omit_empty, percent_encode,
 };
-use peer_compose::syntax::{UnclosedQuote, split_fields};
 use peer_model::spec::{BRIDGE_NETWORK, HOST_NETWORK};
-use std::str::FromStr;
-
-/// An invalid `--secret`, `--config` or `--network` value.
-#[derive(Debug, thiserror::Error)]
-pub enum ReferenceFlagError {
-    #[error(transparent)]
-    Quoting(#[from] UnclosedQuote),
-    #[error("{0}: expected {0}=VALUE")]
-    MissingValue(String),
-    #[error("unknown field {0:?}: expected source, target, uid, gid or mode")]
-    UnknownFileField(String),
-    #[error("source is missing: expected the name of a secret or config")]
-    MissingSource,
-    #[error("invalid mode {0:?}: expected a file mode, for example 0440")]
-    InvalidMode(String),
-    #[error("unknown field {0:?}: expected name, alias or driver-opt")]
-    UnknownNetworkField(String),
-    #[error("name is missing: expected the name of a network")]
-    MissingNetworkName,
-    #[error("expected file://NAME, registry://NAME or config://NAME")]
-    CredentialSpec,
-}
-
-/// The value of `--secret` or `--config`: `NAME`, or `source=NAME,target=…,uid=…,gid=…,mode=…`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FileReferenceFlag {
-    source: String,
-    target: String,
-    uid: String,
-    gid: String,
-    mode: u32,
-}
-
-impl FromStr for FileReferenceFlag {
-    type Err = ReferenceFlagError;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let mut file = Self {
-            source: String::new(),
-            target: String::new(),
-            uid: "0".to_owned(),
-            gid: "0".to_owned(),
-            mode: 0o444,
-        };
-
-        if !text.contains(['=', ',']) {
-            text.clone_into(&mut file.source);
-        } else {
-            for field in split_fields(text)? {
-                let (key, value) = field
-                    .split_once('=')
-                    .ok_or_else(|| ReferenceFlagError::MissingValue(field.clone()))?;
-                match key.trim().to_ascii_lowercase().as_str() {
-                    "source" | "src" => value.clone_into(&mut file.source),
-                    "target" => value.clone_into(&mut file.target),
-                    "uid" => value.clone_into(&mut file.uid),
-                    "gid" => value.clone_into(&mut file.gid),
-                    "mode" => file.mode = parse_mode(value)?,
-                    _ => return Err(ReferenceFlagError::UnknownFileField(key.to_owned())),
-                }
-            }
-        }
-
-        if file.source.is_empty() {
-            return Err(ReferenceFlagError::MissingSource);
-        }
-        if file.target.is_empty() {
-            file.target.clone_from(&file.source);
-        }
-        Ok(file)
-    }
-}
-
-/// Parses a file mode like Go parses an integer: a leading 0 means octal.
-fn parse_mode(text: &str) -> Result<u32, ReferenceFlagError> {
-    let parsed = match text.strip_prefix("0o").or_else(|| text.strip_prefix('0')) {
-        Some("") => Ok(0),
-        Some(octal) => u32::from_str_radix(octal, 8),
-        None => text.parse(),
-    };
-    parsed.map_err(|_| ReferenceFlagError::InvalidMode(text.to_owned()))
-}
-
-/// The value of `--network`: `NAME`, or `name=NAME,alias=…,driver-opt=KEY=VALUE`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NetworkFlag {
-    name: String,
-    aliases: Vec<String>,
-    driver_options: StringMap,
-}
-
-impl FromStr for NetworkFlag {
-    type Err = ReferenceFlagError;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let mut network = Self {
-            name: String::new(),
-            aliases: Vec::new(),
-            driver_options: StringMap::new(),
-        };
-
-        if !text.contains(['=', ',']) {
-            text.clone_into(&mut network.name);
-        } else {
-            for field in split_fields(text)? {
-                let (key, value) = field
-                    .split_once('=')
-                    .ok_or_else(|| ReferenceFlagError::MissingValue(field.clone()))?;
-                match key.trim().to_ascii_lowercase().as_str() {
-                    "name" => value.clone_into(&mut network.name),
-                    "alias" => network.aliases.push(value.to_owned()),
-                    "driver-opt" => {
-                        let missing = || ReferenceFlagError::MissingValue(field.clone());
-                        let (option, value) = value.split_once('=').ok_or_else(missing)?;
-                        network
-                            .driver_options
-                            .insert(option.trim().to_owned(), value.trim().to_owned());
-                    }
-                    _ => return Err(ReferenceFlagError::UnknownNetworkField(key.to_owned())),
-                }
-            }
-        }
-
-        if network.name.is_empty() {
-            return Err(ReferenceFlagError::MissingNetworkName);
-        }
-        Ok(network)
-    }
-}
+use values::{FileReferenceFlag, NetworkFlag};
+use windows::WindowsFlags;
 
 /// The secret, config and network flags of `service create`.
 #[derive(Debug, Default, Args)]
@@ -186,70 +61,27 @@ pub struct ReferenceEdits {
     windows: WindowsFlags,
 }
 
-/// Docker's flags for Windows containers. They are hidden, because such tasks cannot run on Linux.
-#[derive(Debug, Default, Args)]
-struct WindowsFlags {
-    #[arg(long, hide = true)]
-    isolation: Option<String>,
-    #[arg(long, hide = true, value_parser = parse_credential_spec)]
-    credential_spec: Option<CredentialSpecFlag>,
+impl ReferenceArgs {
+    /// Resolves the names and adds the references to `spec`. Fails if an object does not exist, or
+    /// if a network is local to one node.
+    pub async fn apply(&self, spec: &mut ServiceSpec, client: &Client) -> Result<(), CliError> {
+        edit_file_references::<SecretReference>(&self.secret, &[], spec, client).await?;
+        edit_file_references::<ConfigReference>(&self.config, &[], spec, client).await?;
+        self.windows.apply(spec, client).await?;
+        edit_networks(&self.network, &[], spec, client).await
+    }
 }
 
-/// The value of `--credential-spec`: `SCHEME://NAME`.
-#[derive(Debug, Clone)]
-struct CredentialSpecFlag {
-    /// The key in Docker's `CredentialSpec` that the scheme stands for.
-    key: &'static str,
-    name: String,
-}
-
-fn parse_credential_spec(text: &str) -> Result<CredentialSpecFlag, ReferenceFlagError> {
-    let (scheme, name) = text.split_once("://").unwrap_or_default();
-    let key = match scheme {
-        "file" => "File",
-        "registry" => "Registry",
-        "config" => "Config",
-        _ => return Err(ReferenceFlagError::CredentialSpec),
-    };
-
-    Ok(CredentialSpecFlag {
-        key,
-        name: name.to_owned(),
-    })
-}
-
-impl WindowsFlags {
-    async fn apply(&self, spec: &mut ServiceSpec, client: &Client) -> Result<(), CliError> {
-        let container = spec.container_mut();
-        if let Some(isolation) = &self.isolation {
-            container.isolation = Some(isolation.clone());
-        }
-        let Some(CredentialSpecFlag { key, name }) = self.credential_spec.clone() else {
-            return Ok(());
-        };
-
-        // A config is named by its id. It also needs a reference, which has a runtime instead of a
-        // file.
-        let source = if key == "Config" {
-            let id = resolve_object_id("config", &name, client).await?;
-            let config = ConfigReference {
-                id: Some(id.clone()),
-                name: Some(name),
-                runtime: Some(StringMap::new()),
-                ..Default::default()
-            };
-            edit_list(&mut container.configs, |list| {
-                list.retain(|entry| entry.runtime.is_none());
-                list.push(config);
-            });
-            id
-        } else {
-            name
-        };
-
-        let privileges = container.privileges.get_or_insert_default();
-        privileges.credential_spec = Some([(key.to_owned(), source)].into());
-        Ok(())
+impl ReferenceEdits {
+    /// Resolves the names and updates the references in `spec`. Fails if a network or an added
+    /// object does not exist, or if a network is local to one node.
+    pub async fn apply(&self, spec: &mut ServiceSpec, client: &Client) -> Result<(), CliError> {
+        edit_file_references::<SecretReference>(&self.secret_add, &self.secret_rm, spec, client)
+            .await?;
+        edit_file_references::<ConfigReference>(&self.config_add, &self.config_rm, spec, client)
+            .await?;
+        self.windows.apply(spec, client).await?;
+        edit_networks(&self.network_add, &self.network_rm, spec, client).await
     }
 }
 
@@ -300,30 +132,6 @@ macro_rules! impl_file_reference {
 
 impl_file_reference!(SecretReference, "secret", secrets);
 impl_file_reference!(ConfigReference, "config", configs);
-
-impl ReferenceArgs {
-    /// Resolves the names and adds the references to `spec`. Fails if an object does not exist, or
-    /// if a network is local to one node.
-    pub async fn apply(&self, spec: &mut ServiceSpec, client: &Client) -> Result<(), CliError> {
-        edit_file_references::<SecretReference>(&self.secret, &[], spec, client).await?;
-        edit_file_references::<ConfigReference>(&self.config, &[], spec, client).await?;
-        self.windows.apply(spec, client).await?;
-        edit_networks(&self.network, &[], spec, client).await
-    }
-}
-
-impl ReferenceEdits {
-    /// Resolves the names and updates the references in `spec`. Fails if a network or an added
-    /// object does not exist, or if a network is local to one node.
-    pub async fn apply(&self, spec: &mut ServiceSpec, client: &Client) -> Result<(), CliError> {
-        edit_file_references::<SecretReference>(&self.secret_add, &self.secret_rm, spec, client)
-            .await?;
-        edit_file_references::<ConfigReference>(&self.config_add, &self.config_rm, spec, client)
-            .await?;
-        self.windows.apply(spec, client).await?;
-        edit_networks(&self.network_add, &self.network_rm, spec, client).await
-    }
-}
 
 /// Adds and removes secret or config references. An added reference replaces one with the same name
 /// and target.

@@ -4,7 +4,7 @@
 use super::*;
 use crate::fixtures;
 use crate::testing::{FakeAgent, console, error_response, from_json, not_found};
-use peer_api_types::{ErrorBody, ErrorCode, ResourceKind};
+use peer_api_types::{ErrorBody, ErrorCode, ResourceKind, ServiceSpec};
 use serde_json::{Value, json};
 
 fn parse_args(args: &[&str]) -> Result<crate::Command, clap::Error> {

@@ -91,6 +91,8 @@ impl Session {
     /// Opens the shared connection. `ssh` may prompt if the CLI is in the foreground of a terminal.
     pub async fn log_in(&self) -> Result<(), CliError> {
         let can_prompt = has_terminal();
+
+        // The command `true` ends at once, and `ControlPersist` keeps the connection open.
         let mut ssh = self.ssh(
             &["ControlMaster=yes", "ControlPersist=yes"],
             can_prompt,
@@ -115,6 +117,8 @@ impl Session {
                 status.await
             }
         };
+
+        // A user at a prompt may take any time.
         let timeout = if can_prompt {
             Duration::MAX
         } else {
@@ -146,6 +150,7 @@ impl Session {
         ssh
     }
 
+    /// Returns the command that runs `line` on the host, with the session's control socket.
     fn ssh(&self, options: &[&str], can_prompt: bool, line: &str) -> Command {
         let mut ssh = Command::new("ssh");
         ssh.args(["-T", "-a", "-x", "-S"])

@@ -69,10 +69,10 @@ pub async fn pin(
         _ => {}
     }
 
-    // From here on, the deployed service matters only if it runs the same tag.
-    let old = old.filter(|old| reference::is_same_or_pinned(old.spec.image(), &tag));
+    // The remaining cases query the registry.
+    let old_with_same_tag = old.filter(|old| reference::is_same_or_pinned(old.spec.image(), &tag));
     if let Err(error) = registries.pin(spec, client).await {
-        if let Some(old) = old {
+        if let Some(old) = old_with_same_tag {
             keep_image(spec, old);
             console.warn_once(&format!(
                 "{error}; services that have it stay on their version"
@@ -84,9 +84,13 @@ pub async fn pin(
     }
 
     // Only a tag that now has another digest can upgrade the data of a bound volume.
-    let Some(old) = old.filter(|old| old.spec.image() != spec.image()) else {
+    let Some(old) = old_with_same_tag else {
         return Ok(None);
     };
+    let has_tag_moved = old.spec.image() != spec.image();
+    if !has_tag_moved {
+        return Ok(None);
+    }
     if resolve == ResolveImage::Always || !bound.contains(old, client).await? {
         return Ok(None);
     }

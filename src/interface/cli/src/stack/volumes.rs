@@ -1,4 +1,7 @@
 //! The checks of a stack's data, before a deploy changes anything.
+//!
+//! A volume is *bound* once the cluster has tied it to the node that has its data. A deploy would
+//! *hide* that data if it started a service on an empty volume in place of the bound one.
 
 mod groups;
 
@@ -25,23 +28,15 @@ pub async fn check_data(
     obsolete: &[Service],
     client: &Client,
 ) -> Result<(), CliError> {
-    let parse_deployed = |service: &Service| parse(service.spec.clone(), false).ok();
     let obsolete = Vec::from_iter(obsolete.iter().filter_map(parse_deployed));
 
     let mut hostnames = None;
     let mut errors = Vec::new();
     for service in &stack.services {
         // An invalid spec fails when it is written, or in `check_services`.
-        let is_built = stack.builds_image(service.spec.image());
-        let Ok(mut new) = parse(service.spec.clone(), is_built) else {
+        let Some(new) = parse_new(service, stack) else {
             continue;
         };
-
-        // `parse` has replaced the name of a built image with a placeholder.
-        service
-            .spec
-            .image()
-            .clone_into(&mut new.task.container.image);
 
         let old = deployed.get(&service.name).and_then(parse_deployed);
         if old.as_ref().is_some_and(|old| has_same_data(&new, old)) {
@@ -49,10 +44,7 @@ pub async fn check_data(
         }
 
         // The leader checks the replicas too, but only after the deploy has run its migrations.
-        let previous = deployed
-            .get(&service.name)
-            .and_then(|old| old.previous_spec.clone());
-        let previous = previous.and_then(|spec| parse(spec, false).ok());
+        let previous = deployed.get(&service.name).and_then(parse_previous);
         if let Err(error) = new.check_replicas(&Vec::from_iter(old.iter().chain(&previous))) {
             errors.push(spec_error(&error, &service.short_name));
             continue;
@@ -69,6 +61,25 @@ pub async fn check_data(
     }
 
     combine_errors(errors)
+}
+
+/// Parses the spec that the deploy would give a service of `stack`.
+fn parse_new(service: &peer_compose::Service, stack: &Stack) -> Option<ServiceSpec> {
+    let image = service.spec.image();
+    let mut spec = parse(service.spec.clone(), stack.builds_image(image)).ok()?;
+
+    // `parse` has replaced the name of a built image with a placeholder.
+    image.clone_into(&mut spec.task.container.image);
+    Some(spec)
+}
+
+fn parse_deployed(service: &Service) -> Option<ServiceSpec> {
+    parse(service.spec.clone(), false).ok()
+}
+
+/// Parses the spec that a deployed service had before its last update.
+fn parse_previous(service: &Service) -> Option<ServiceSpec> {
+    parse(service.previous_spec.clone()?, false).ok()
 }
 
 /// Returns true if both specs have the same mode and mounts, and treat anonymous volumes alike.

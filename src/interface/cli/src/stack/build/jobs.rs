@@ -1,4 +1,6 @@
 //! The builds of a deploy, each after those whose images it uses.
+//!
+//! A *base* is an image that a build reads, as in `FROM`. The deploy may build a base itself.
 
 use crate::error::CliError;
 use crate::stack::folder::Project;
@@ -63,14 +65,15 @@ struct Planner<'a> {
 
 impl Planner<'_> {
     /// Adds the job of `image` after those of its bases. An image that is only a base gets
-    /// `user_platform`, which is that of the build that reads it.
-    fn add(&mut self, image: &str, user_platform: Option<&str>) -> Result<(), CliError> {
+    /// `reader_platform`, which is that of the build that reads it.
+    fn add(&mut self, image: &str, reader_platform: Option<&str>) -> Result<(), CliError> {
         if !self.visited.insert(image.to_owned()) {
             return Ok(());
         }
 
         let build = &self.stack.builds[image];
-        let inherited = user_platform.filter(|_| !is_deployed(image, self.stack));
+        let is_only_base = !is_deployed(image, self.stack);
+        let inherited = if is_only_base { reader_platform } else { None };
         let platform = match self.platform.or(inherited) {
             Some(platform) => platform.to_owned(),
             None => platform_for(image, self.stack, self.nodes)?,
@@ -91,6 +94,7 @@ impl Planner<'_> {
             }
         }
 
+        // Images with the same build and platform share one job.
         let mut jobs = self.jobs.iter_mut();
         match jobs.find(|job| job.build == *build && job.platform == platform) {
             Some(job) => job.images.push(image.to_owned()),

@@ -1,4 +1,7 @@
 //! The files that a build receives, and the refusal of a build that would publish private ones.
+//!
+//! A *private* file has secrets or local data, and no image may get it. `leaks` decides which files
+//! are private. A context *includes* a file unless its `.dockerignore` excludes it.
 
 use super::dockerfile::Dockerfile;
 use super::dockerignore::{DockerIgnore, literal_pattern};
@@ -37,14 +40,17 @@ pub struct BuildContext {
 impl BuildContext {
     /// Reads the main context of `build`. Returns `None` if that is a URL.
     pub fn main(build: &Build, uses_buildkit: bool) -> Option<Self> {
+        // A local context is always an absolute path.
         if build.context.is_relative() {
             return None;
         }
-        if !uses_buildkit {
-            return Some(Self::read(build, &build.context, Role::Classic));
-        }
 
-        Some(Self::read(build, &build.context, Role::BuildKit))
+        let role = if uses_buildkit {
+            Role::BuildKit
+        } else {
+            Role::Classic
+        };
+        Some(Self::read(build, &build.context, role))
     }
 
     /// Reads the additional contexts of `build` that are local folders.

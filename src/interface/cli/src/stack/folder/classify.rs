@@ -1,5 +1,8 @@
 //! The rules that decide what a mounted path of the project is.
 //!
+//! [`Facts::classify`] derives the path's [`Kind`] from what it holds on this machine ([`Local`])
+//! and from what it is in the cluster ([`Deployed`]). A *placeholder* is a file such as `.gitkeep`.
+//!
 //! Invariant: a path that the deployed stack keeps in a volume or on a node changes its kind only
 //! if the user has added `:ro` to it. Any other change would hide the data.
 
@@ -48,16 +51,18 @@ impl Local {
             let files = git?.files(path, selection)?;
             Some(files.iter().any(|file| is_wanted(file)))
         };
-        let is_real =
+
+        // A placeholder does not count, nor does the README of a folder such as `data`.
+        let is_content =
             |file: &Path| !(is_placeholder(file) || (is_named_like_data(path) && is_readme(file)));
 
-        if has_any(Selection::Tracked, &is_real) == Some(true) {
+        if has_any(Selection::Tracked, &is_content) == Some(true) {
             return match has_any(Selection::Ignored, &is_named_like_database) {
                 Some(true) => Self::TrackedWithDatabase,
                 _ => Self::Tracked,
             };
         }
-        match has_any(Selection::Untracked, &is_real) {
+        match has_any(Selection::Untracked, &is_content) {
             Some(false) => Self::Ignored,
             Some(true) | None => Self::Unknown,
         }

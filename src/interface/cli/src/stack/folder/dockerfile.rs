@@ -4,11 +4,14 @@
 //! Variables are expanded only in `FROM`, and the `WORKDIR` of a base image is unknown. A
 //! destination that depends on either stays relative, and stands for every path that ends with it.
 
+mod syntax;
+
 use super::dockerignore::Pattern;
 use peer_compose::clean;
 use peer_model::images::ImageRef;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use syntax::{arguments, flags, instructions};
 
 /// Files that an instruction reads.
 struct Source {
@@ -49,7 +52,7 @@ impl Source {
 }
 
 /// One source of a `COPY` or an `ADD`. A `FROM` copies all files of its base.
-struct Copy {
+struct CopiedSource {
     source: Source,
     destination: PathBuf,
 }
@@ -61,7 +64,7 @@ pub struct Dockerfile {
     pub images: BTreeSet<String>,
     /// The name of each stage, which can be empty.
     stages: Vec<String>,
-    copies: Vec<Copy>,
+    copies: Vec<CopiedSource>,
     /// The bind mounts of `RUN`.
     mounts: Vec<Source>,
 }
@@ -70,7 +73,10 @@ impl Dockerfile {
     /// Parses the `text` for a build with these `args`.
     pub fn parse(text: &str, args: &BTreeMap<String, String>) -> Self {
         let mut dockerfile = Self::default();
+
+        // The variables of the `ARG` instructions before the first stage, which `FROM` can use.
         let mut global_args = BTreeMap::new();
+        // The working directory of each stage, by its name.
         let mut workdirs: BTreeMap<String, PathBuf> = BTreeMap::new();
 
         for line in instructions(text) {
@@ -83,7 +89,7 @@ impl Dockerfile {
 
             match (keyword.to_ascii_uppercase().as_str(), words.as_slice()) {
                 ("ARG", _) if dockerfile.stages.is_empty() => {
-                    global_args.extend(words.iter().filter_map(|word| argument(word, args)));
+                    global_args.extend(words.iter().filter_map(|word| define_variable(word, args)));
                 }
                 ("FROM", [base, ..]) => {
                     let base = expand(base, &global_args);
@@ -126,7 +132,7 @@ impl Dockerfile {
     }
 
     fn add_copy(&mut self, from: Option<&str>, path: &str, destination: PathBuf) {
-        self.copies.push(Copy {
+        self.copies.push(CopiedSource {
             source: Source::new(from, path),
             destination,
         });
@@ -179,7 +185,7 @@ fn is_same_name(a: &str, b: &str) -> bool {
 }
 
 /// Returns the name and the value that a word of `ARG` defines in a build with `args`.
-fn argument(word: &str, args: &BTreeMap<String, String>) -> Option<(String, String)> {
+fn define_variable(word: &str, args: &BTreeMap<String, String>) -> Option<(String, String)> {
     let (name, default) = match word.split_once('=') {
         Some((name, default)) => (name, Some(default.trim_matches(['"', '\'']))),
         None => (word, None),
@@ -202,14 +208,6 @@ fn expand(text: &str, args: &BTreeMap<String, String>) -> String {
     text
 }
 
-/// Returns the values of the flags with this `prefix`, from the text after a keyword.
-fn flags<'a>(text: &'a str, prefix: &'a str) -> impl Iterator<Item = &'a str> {
-    text.split_whitespace()
-        .take_while(|word| word.starts_with("--"))
-        .filter_map(move |word| word.strip_prefix(prefix))
-        .map(|value| value.trim_matches(['"', '\'']))
-}
-
 /// Parses the value of `--mount`. Returns `None` unless it is a bind mount, which is the default.
 fn bind_mount(text: &str) -> Option<Source> {
     let fields = BTreeMap::from_iter(text.split(',').filter_map(|field| field.split_once('=')));
@@ -220,56 +218,6 @@ fn bind_mount(text: &str) -> Option<Source> {
     }
     let path = field("source").or(field("src")).unwrap_or("/");
     Some(Source::new(field("from"), path))
-}
-
-/// Joins the lines of each instruction, and drops the comments and the here-documents.
-fn instructions(text: &str) -> Vec<String> {
-    let mut instructions = Vec::new();
-    let mut current = String::new();
-    let mut lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
-
-    while let Some(line) = lines.next() {
-        if line.is_empty() || line.starts_with('#') {
-            continue;
-        }
-
-        current.push_str(line.trim_end_matches('\\'));
-        if line.ends_with('\\') {
-            current.push(' ');
-            continue;
-        }
-
-        // Skip the body of each here-document `<<NAME`. If no later line is `NAME`, the `<<` is an
-        // operator of the shell.
-        for word in current.split_whitespace() {
-            let name = word.strip_prefix("<<").unwrap_or_default();
-            let name = name.trim_matches(['-', '"', '\'']);
-
-            let mut after = lines.clone();
-            if !name.is_empty() && after.any(|line| line == name) {
-                lines = after;
-            }
-        }
-        instructions.push(std::mem::take(&mut current));
-    }
-
-    instructions
-}
-
-/// Returns the arguments of an instruction, in either form, without its flags.
-fn arguments(text: &str) -> Vec<String> {
-    let mut text = text.trim();
-    while text.starts_with("--") {
-        let (_, rest) = text.split_once(char::is_whitespace).unwrap_or_default();
-        text = rest.trim_start();
-    }
-
-    serde_json::from_str(text).unwrap_or_else(|_| {
-        let words = text.split_whitespace();
-        words
-            .map(|word| word.trim_matches('"').to_owned())
-            .collect()
-    })
 }
 
 fn source_pattern(source: &str) -> Option<Pattern> {

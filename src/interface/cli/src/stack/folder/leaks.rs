@@ -13,8 +13,11 @@ use std::path::{Path, PathBuf};
 /// The mounted paths that can have private files. They have no symbolic links.
 #[derive(Default)]
 pub struct PrivatePaths {
+    /// Folders with local data. All of their files are private.
     data: Vec<PathBuf>,
+    /// Single files. One is private if it is named like a key, or if Git ignores it.
     files: Vec<PathBuf>,
+    /// The other folders. Only the keys in them that Git does not track are private.
     folders: Vec<PathBuf>,
 }
 

@@ -71,8 +71,11 @@ impl Project {
         // `${PWD}` can lead to the project through a symbolic link.
         let mut roots = vec![&self.dir];
         roots.extend(self.git.as_ref().map(|git| &git.root));
+
+        // The root of the file system would make every path local.
         roots.retain(|root| root.parent().is_some());
 
+        // Find the ancestor that is one of these roots, and spell the path from the real root.
         path.ancestors().find_map(|ancestor| {
             let root = roots.iter().find(|root| ***root == resolve(ancestor))?;
             Some(clean(&root.join(path.strip_prefix(ancestor).ok()?)))

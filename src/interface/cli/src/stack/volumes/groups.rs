@@ -3,6 +3,8 @@
 //! The cluster binds a volume when it places the first task that writes to it. It does not know the
 //! services that a deploy creates later, so it could bind two volumes of one of them to different
 //! nodes. A common label prevents that.
+//!
+//! To *bind* a volume is to tie it to one node. A *claim* is one service's use of a volume.
 
 use crate::stack::validate::parse;
 use peer_compose::Stack;
@@ -32,6 +34,7 @@ pub fn label_volume_groups(stack: &mut Stack) {
     }
 }
 
+/// Returns the claims of each service, in the order of the stack's services.
 fn claims_by_service(stack: &Stack) -> Vec<Vec<VolumeClaim>> {
     let mut claims = Vec::new();
     for service in &stack.services {
@@ -43,6 +46,7 @@ fn claims_by_service(stack: &Stack) -> Vec<Vec<VolumeClaim>> {
     claims
 }
 
+/// Returns the connected components of the services. A bound volume connects all that mount it.
 fn find_groups(claims: &[Vec<VolumeClaim>]) -> Vec<Group> {
     // A volume that all services only read is not bound.
     let writes = claims.iter().flatten().filter(|claim| claim.binds());
@@ -57,6 +61,7 @@ fn find_groups(claims: &[Vec<VolumeClaim>]) -> Vec<Group> {
             shared: BTreeSet::new(),
         };
 
+        // The service's group absorbs each earlier group with which it shares a volume.
         for other in std::mem::take(&mut groups) {
             let common = &joined.volumes & &other.volumes;
             if common.is_empty() {

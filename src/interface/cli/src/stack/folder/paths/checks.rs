@@ -1,0 +1,132 @@
+//! The checks that refuse a deploy in which a replaced mount would hide or lose data.
+
+use super::{PATH_LABEL, PathMount, ProjectPath, Replacer, escape, mounts_of};
+use crate::error::CliError;
+use crate::stack::folder::classify::{Kind, Local};
+use crate::stack::folder::files::is_named_like_database;
+use std::path::Path;
+
+impl Replacer<'_> {
+    /// Fails if the `sources` that `mount` would leave out have a database that the service can write
+    /// to. Each task would lose its writes.
+    pub(super) fn check_no_database(
+        &self,
+        sources: &Path,
+        mount: &PathMount,
+    ) -> Result<(), CliError> {
+        if !mount.is_writable {
+            return Ok(());
+        }
+
+        // Deeper down, a database that Git does not ignore is usually for tests.
+        let mut files = self.project.ignored_files(sources);
+        let entries = std::fs::read_dir(sources).into_iter().flatten().flatten();
+        files.extend(entries.map(|entry| entry.path()));
+
+        // A database below one of the service's other mounts does not depend on this one.
+        let others = mounts_of(&self.stack.services[mount.service].spec).iter();
+        let targets = others.filter_map(|other| other.target.as_ref());
+        let inner_targets = Vec::from_iter(targets.filter(|target| {
+            Path::new(target).starts_with(&mount.target) && **target != mount.target
+        }));
+
+        for file in files {
+            let Ok(rest) = file.strip_prefix(sources) else {
+                continue;
+            };
+            let place = Path::new(&mount.target).join(rest);
+            let is_mounted = inner_targets.iter().any(|target| place.starts_with(target));
+
+            if is_named_like_database(&file) && file.is_file() && !is_mounted {
+                let file = escape(&self.project.relative(&file));
+                return Err(CliError::new(format!(
+                    "a deploy leaves these sources out, so each update would reset the database {file}"
+                ))
+                .hint(
+                    "move it into a folder that Git ignores and mount that, or delete the file or \
+                     this mount if production does not use it",
+                ));
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Fails if `mount` would replace the volume of another folder, as after a renaming.
+    pub(super) fn check_not_renamed(
+        &self,
+        mount: &PathMount,
+        volume: &str,
+    ) -> Result<(), CliError> {
+        let Some(old) = self.deployed_mount(mount) else {
+            return Ok(());
+        };
+        let options = old.volume_options.as_ref();
+        let old_path = options.and_then(|options| options.labels.as_ref()?.get(PATH_LABEL));
+
+        let (Some(old_path), Some(old_volume)) = (old_path, old.source.as_deref()) else {
+            return Ok(());
+        };
+        if old_volume == volume {
+            return Ok(());
+        }
+
+        let target = &mount.target;
+        let prefix = format!("{}_", self.stack.name);
+        let name = old_volume.strip_prefix(&prefix).unwrap_or(old_volume);
+        Err(CliError::new(format!(
+            "its empty volume would hide the data of {} at {target}",
+            escape(old_path)
+        ))
+        .hint(format!(
+            "to keep that data, mount {name}:{target} instead, and add {name} to the top-level \
+             volumes; to start empty, use a new name in the same way"
+        )))
+    }
+
+    /// Fails if a service would look in `outer` for the data of a folder inside it. That data is in a
+    /// volume of its own.
+    pub(super) fn check_inner_data(
+        &self,
+        outer: &ProjectPath,
+        all: &[ProjectPath],
+    ) -> Result<(), CliError> {
+        for inner in all {
+            let Ok(rest) = inner.real.strip_prefix(&outer.real) else {
+                continue;
+            };
+
+            // A service that only reads an untracked part of a data folder expects the writer's files.
+            let is_read_part =
+                outer.kind == Kind::Data && matches!(inner.local, Local::Empty | Local::Ignored);
+            if inner.relative == outer.relative || (inner.kind != Kind::Data && !is_read_part) {
+                continue;
+            }
+
+            for mount in &outer.uses {
+                let target = Path::new(&mount.target).join(rest);
+                let is_own = |other: &PathMount| other.service == mount.service;
+                let is_nested =
+                    |other: &PathMount| is_own(other) && target == Path::new(&other.target);
+                let is_unshared = inner.uses.iter().all(is_own);
+                let mounts_inner_too = inner.uses.iter().any(is_nested);
+                if is_unshared || mounts_inner_too {
+                    continue;
+                }
+
+                let service = &self.stack.services[mount.service].short_name;
+                let inner = escape(&inner.relative);
+                return Err(CliError::new(format!(
+                    "{service} would not share the files of {inner}, which another service mounts \
+                     separately"
+                ))
+                .hint(format!(
+                    "add {inner}:{} to the volumes of {service}",
+                    target.display()
+                )));
+            }
+        }
+
+        Ok(())
+    }
+}
