@@ -1,7 +1,12 @@
 //! The `ipv4_address` of a project's services.
 //!
-//! Tasks move and overlap during an update, so they cannot keep one address. The address becomes the
-//! service's virtual IP instead. Its network reserves it, so that no task gets it first.
+//! Tasks move and overlap during an update, so they cannot keep one address. An entry therefore has
+//! one of these outcomes:
+//!
+//! - The address becomes the service's virtual IP. Its network reserves it, so that no task gets it
+//!   first. The load fails if the address is taken or outside the subnet.
+//! - If the service cannot have such a virtual IP, the address is left out with a warning. The load
+//!   fails instead if the address appears in a container's settings, such as its environment.
 
 use crate::context::LoadReport;
 use crate::error::{ComposeError, KeyError};
@@ -28,21 +33,20 @@ pub fn apply(
         let Some(definition) = section.get(&owner) else {
             continue;
         };
-        let has_virtual_ip = definition.value["deploy"]["endpoint_mode"] != "dnsrr";
 
         let mut fixed = Vec::new();
-        for (network, field) in requests(&definition) {
+        for (network, field) in requested_addresses(&definition) {
             let text = field.text()?;
             let address = text
                 .parse()
                 .map_err(|_| field.error(KeyError::InvalidAddress(text)))?;
 
-            match subnets_of(network, networks).filter(|_| has_virtual_ip) {
-                Some(subnets) => {
+            match virtual_ip_support(&definition, network, networks) {
+                VirtualIp::FromSubnets(subnets) => {
                     reserve(address, &owner, subnets).map_err(|reason| field.error(reason))?;
                     fixed.push(address.to_string());
                 }
-                None => leave_out(address, &owner, &field, services, report)?,
+                VirtualIp::Impossible => leave_out(address, &owner, &field, services, report)?,
             }
         }
 
@@ -68,21 +72,47 @@ fn requests<'a>(service: &Field<'a>) -> Vec<(&'a str, Field<'a>)> {
     requests
 }
 
-/// Returns the subnets of a network, if the project creates it and it has virtual IPs.
-fn subnets_of<'a>(short_name: &str, networks: &'a mut [Network]) -> Option<&'a mut [IpamConfig]> {
-    let network = networks
+/// Whether a service can have a fixed virtual IP on one network.
+enum VirtualIp<'a> {
+    /// It can, and one of these subnets must contain the address.
+    FromSubnets(&'a mut [IpamConfig]),
+    Impossible,
+}
+
+/// Decides whether `service` can have a fixed virtual IP on the network `short_name`.
+fn virtual_ip_support<'a>(
+    service: &Field<'_>,
+    short_name: &str,
+    networks: &'a mut [Network],
+) -> VirtualIp<'a> {
+    // With DNS round robin, the service has no virtual IP.
+    if service.value["deploy"]["endpoint_mode"] == "dnsrr" {
+        return VirtualIp::Impossible;
+    }
+
+    // The list omits a network to which no service is attached.
+    let Some(network) = networks
         .iter_mut()
-        .find(|network| network.short_name == short_name)?;
-    let request = network.create.as_mut()?;
+        .find(|network| network.short_name == short_name)
+    else {
+        return VirtualIp::Impossible;
+    };
+
+    // The project does not create an external network, so it cannot reserve an address there.
+    let Some(request) = &mut network.create else {
+        return VirtualIp::Impossible;
+    };
+
+    // Only an overlay has virtual IPs.
     if request.driver.as_deref() != Some(OVERLAY) {
-        return None;
+        return VirtualIp::Impossible;
     }
 
     let subnets = request
         .ipam
         .as_mut()
         .and_then(|ipam| ipam.config.as_deref_mut());
-    Some(subnets.unwrap_or_default())
+    VirtualIp::FromSubnets(subnets.unwrap_or_default())
 }
 
 /// Makes `address` an auxiliary address of the subnet that has it.
@@ -106,8 +136,8 @@ fn reserve(address: Ipv4Addr, owner: &str, subnets: &mut [IpamConfig]) -> Result
     Ok(())
 }
 
-/// Warns that `owner` does not get `address`. Fails if a service is configured with it, because that
-/// service would reach nothing, or a wrong task.
+/// Warns that `owner` does not get `address`. Fails if the container settings of any service
+/// contain the address, because that service would reach nothing, or a wrong task.
 fn leave_out(
     address: Ipv4Addr,
     owner: &str,

@@ -1,4 +1,5 @@
-//! The state that all steps of loading a stack share.
+//! The state that all steps of loading a stack share: the read-only [`Context`], and the
+//! [`LoadReport`] that collects warnings and errors.
 
 use crate::dialect::Dialect;
 use crate::error::ComposeError;
@@ -73,7 +74,8 @@ pub struct UnknownKey {
 /// Problems collected during loading, which become warnings and errors at the end.
 #[derive(Debug, Default)]
 pub struct LoadReport {
-    /// Paths of keys that change a spec although `docker stack deploy` ignores them.
+    /// Paths of keys that change a spec although `docker stack deploy` ignores them. A warning
+    /// lists them, because a user who changes tools would get other tasks.
     pub applied: Vec<String>,
     /// Unknown keys, which become errors.
     pub unknown: Vec<UnknownKey>,

@@ -3,11 +3,14 @@
 //! `docker stack deploy` accepts only the short syntax, and ignores it. A dependency in that syntax
 //! is therefore optional: it never makes a file invalid or a deploy fail.
 
+mod order;
+
 use crate::context::LoadReport;
 use crate::dialect::{Dialect, Rule};
 use crate::error::{ComposeError, KeyError, LoadError, Obstacle};
 use crate::field::Field;
 use crate::service::Service;
+use order::sort_after_dependencies;
 use peer_api_types::{ModeKind, RestartCondition, RestartPolicy, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -132,7 +135,9 @@ fn remove_impossible(
             if has_no_replicas(&services[index].spec) && spec.is_some_and(has_no_replicas) {
                 services[index].depends_on.remove(&name);
             } else if let Some(obstacle) = obstacle(spec, dependency.condition) {
-                errors.extend(reject(&mut services[index], &name, obstacle, report).err());
+                if let Err(error) = fail_or_remove(&mut services[index], &name, obstacle, report) {
+                    errors.push(error);
+                }
             } else if !dialect.has(Rule::RequiresDependencies)
                 && dependency.condition == Condition::Healthy
                 && lacks_health_check(spec)
@@ -150,31 +155,6 @@ fn remove_impossible(
         return Err(LoadError(errors));
     }
     Ok(())
-}
-
-/// Puts each of `services`, which are sorted by name, after its dependencies.
-fn sort_after_dependencies(
-    mut services: Vec<Service>,
-    report: &mut LoadReport,
-) -> Result<Vec<Service>, LoadError> {
-    let mut sorted = Vec::new();
-    while !services.is_empty() {
-        // The remaining services are still sorted by name.
-        let remains = |name: &String| {
-            services
-                .binary_search_by(|other| other.short_name.cmp(name))
-                .is_ok()
-        };
-        let unblocked = services
-            .iter()
-            .position(|service| !service.depends_on.keys().any(remains));
-
-        match unblocked {
-            Some(index) => sorted.push(services.remove(index)),
-            None => break_cycle(&mut services, report)?,
-        }
-    }
-    Ok(sorted)
 }
 
 /// Gives the services that must complete Compose's default, `restart: "no"`. `docker stack deploy`
@@ -259,44 +239,13 @@ fn lacks_health_check(spec: Option<&ServiceSpec>) -> bool {
     container.is_none_or(|container| container.healthcheck.is_none())
 }
 
-/// Returns the index of the first of `services` that `service` depends on.
-fn first_dependency(service: &Service, services: &[Service]) -> Option<usize> {
-    services
-        .iter()
-        .position(|other| service.depends_on.contains_key(&other.short_name))
-}
-
-/// Removes one optional dependency that is part of a cycle, or fails if that cycle has none. Each of
-/// `services` must depend on one of them.
-fn break_cycle(services: &mut [Service], report: &mut LoadReport) -> Result<(), ComposeError> {
-    let next = |index: usize| first_dependency(&services[index], services).unwrap_or(index);
-
-    // A walk along the dependencies with as many steps as there are services ends in a cycle.
-    let mut in_cycle = 0;
-    for _ in 0..services.len() {
-        in_cycle = next(in_cycle);
-    }
-
-    // Continue around the cycle to its first optional dependency, if it has one.
-    for _ in 0..services.len() {
-        let name = &services[next(in_cycle)].short_name;
-        if !is_required(&services[in_cycle], name) {
-            break;
-        }
-        in_cycle = next(in_cycle);
-    }
-
-    let name = services[next(in_cycle)].short_name.clone();
-    reject(&mut services[in_cycle], &name, Obstacle::Cycle, report)
-}
-
 fn is_required(service: &Service, name: &str) -> bool {
     let dependency = service.depends_on.get(name);
     dependency.is_some_and(|dependency| dependency.required)
 }
 
 /// Fails if the dependency `name` is required. Otherwise removes it with a warning.
-fn reject(
+fn fail_or_remove(
     service: &mut Service,
     name: &str,
     obstacle: Obstacle,

@@ -3,6 +3,9 @@
 //!
 //! Invariant: every key of Docker Compose's schema has a row in [`table`], or lies below a key that
 //! is not applied. The conversion therefore reads only the keys that it applies.
+//!
+//! A *place* is a key path in which `*` stands for a name, such as `services.*.build`. The table
+//! has one [`Section`] of rows for each place with fixed keys.
 
 #[cfg(test)]
 mod reference;

@@ -105,6 +105,7 @@ pub fn load_project(options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
 fn load_as(dialect: Dialect, options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
     let mut report = LoadReport::default();
 
+    // Relative paths start at `dir`, the folder of the first file.
     let first = options.files.first().ok_or(ComposeError::NoFile)?;
     let current_dir = current_dir(&options.environment);
     let dir = clean(&current_dir.join(first).join(".."));
@@ -149,17 +150,11 @@ fn load_as(dialect: Dialect, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
     check_variables(&merged, &profiles, &context)?;
     complete_services(&mut merged, &profiles, &context)?;
 
+    // The errors of the next two checks take precedence over that of the conversion.
     let converted = convert_with_builds(merged, &profiles, &context, &mut report);
     variables.check_used().map_err(ComposeError::from)?;
 
-    // Report unknown keys first, because a misspelled key often causes the other errors.
-    if !report.unknown.is_empty() {
-        let errors = report.unknown.into_iter().map(unknown_key_error).collect();
-        return Err(LoadError(errors));
-    }
-    if !report.refused.is_empty() {
-        return Err(LoadError(report.refused));
-    }
+    fail_on_reported_errors(&mut report)?;
     let mut stack = converted?;
 
     // `applied` lists the keys that `docker stack deploy` would ignore, for a warning.
@@ -174,6 +169,23 @@ fn load_as(dialect: Dialect, options: &LoadOptions<'_>) -> Result<Stack, LoadErr
     stack.notes = std::mem::take(&mut report.notes);
     stack.warnings = warnings(report);
     Ok(stack)
+}
+
+/// Fails with the errors that did not stop the conversion. Unknown keys come first, because a
+/// misspelled key often causes the other errors.
+fn fail_on_reported_errors(report: &mut LoadReport) -> Result<(), LoadError> {
+    let unknown = std::mem::take(&mut report.unknown);
+    if !unknown.is_empty() {
+        return Err(LoadError(
+            unknown.into_iter().map(unknown_key_error).collect(),
+        ));
+    }
+
+    let refused = std::mem::take(&mut report.refused);
+    if !refused.is_empty() {
+        return Err(LoadError(refused));
+    }
+    Ok(())
 }
 
 /// Returns the variables of the process and of the command's files, or else of the `.env` in `dir`.
@@ -313,14 +325,9 @@ fn report_dotenv_variables(dialect: Dialect, variables: &Environment, report: &m
         );
         report.warn(".env", message);
     } else {
-        let files = report
-            .variable_files
-            .iter()
-            .filter_map(|file| file.file_name());
-        let file = files
-            .map(|name| name.display().to_string())
-            .next()
-            .unwrap_or_default();
+        let mut files = report.variable_files.iter();
+        let first = files.find_map(|file| file.file_name());
+        let file = first.unwrap_or_default().display().to_string();
         report.notes.push(format!("variables from {file}: {names}"));
     }
 }

@@ -7,13 +7,18 @@
 //! A *zero* value is one that Go cannot distinguish from an absent one, such as `false`, `0` or
 //! `""`. See [`is_zero`].
 
+mod lists;
+
 use crate::context::{Context, LoadReport};
 use crate::document::{LIST_OR_MAP_KEYS, list_to_mapping};
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
-use crate::{environment, ports, unset, volumes};
+use crate::{environment, unset};
+use lists::{merge_entries, take_list};
 use serde_json::{Map, Value, json};
-use std::collections::BTreeMap;
+
+/// Takes the place of a key, so that none of the rules for specific keys applies.
+const NO_KEY: &str = "";
 
 /// Merges the file `later` into `merged`.
 pub fn merge_file(
@@ -118,7 +123,7 @@ fn merge_service(
         }
     }
 
-    merge_value(earlier, later, "", path, report);
+    merge_value(earlier, later, NO_KEY, path, report);
 }
 
 /// Replaces the service's `env_file` with the equivalent `environment`.
@@ -138,82 +143,7 @@ fn inline_env_files(service: &mut Value, path: &str, context: &Context<'_>) {
     }
 }
 
-/// Removes and returns the list under `key`, which is empty if it is missing or null. Returns
-/// `None` for a value of another type, and leaves it in `service`.
-fn take_list(service: &mut Value, key: &str) -> Option<Vec<Value>> {
-    let service = service.as_object_mut()?;
-
-    match service.remove(key).unwrap_or_default() {
-        Value::Array(list) => Some(list),
-        Value::Null => Some(Vec::new()),
-        invalid => {
-            service.insert(key.to_owned(), invalid);
-            None
-        }
-    }
-}
-
-/// Which of the two merged files a list entry comes from.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Origin {
-    Earlier,
-    Later,
-}
-
-/// Keeps the last entry for each published port, mount target, or secret or config.
-fn merge_entries(
-    entries: &mut Vec<Value>,
-    added: Vec<Value>,
-    key: &str,
-    path: &str,
-    report: &mut LoadReport,
-) {
-    let earlier = entries.drain(..).map(|entry| (Origin::Earlier, entry));
-    let later = added.into_iter().map(|entry| (Origin::Later, entry));
-
-    let mut by_identity: BTreeMap<String, (Origin, Value)> = BTreeMap::new();
-    let mut invalid = Vec::new();
-    for (origin, entry) in earlier.chain(later) {
-        let Some(identified) = identify(&Field::new(path, &entry), key) else {
-            invalid.push(entry);
-            continue;
-        };
-
-        for (identity, entry) in identified {
-            if let Some((replaced_origin, replaced)) = by_identity.get(&identity) {
-                // Only the later file's entry for the same protocol is an intended override.
-                let is_override =
-                    *replaced_origin != origin && replaced.get("protocol") == entry.get("protocol");
-                if !is_override {
-                    warn(
-                        report,
-                        path,
-                        &format!("only the last entry for {identity} is kept"),
-                    );
-                }
-            }
-
-            by_identity.insert(identity, (origin, entry));
-        }
-    }
-
-    entries.extend(by_identity.into_values().map(|(_, entry)| entry));
-    entries.extend(invalid);
-}
-
-/// Pairs an entry of the list `key` with the identity by which it is merged. A range of ports
-/// becomes several entries. Returns `None` if the entry is invalid.
-fn identify(entry: &Field<'_>, key: &str) -> Option<Vec<(String, Value)>> {
-    let identity = match key {
-        "ports" => return ports::split_for_merge(entry),
-        "volumes" => volumes::target(entry)?,
-        _ => entry.get("source").as_ref().unwrap_or(entry).text().ok()?,
-    };
-    Some(vec![(identity, entry.value.clone())])
-}
-
-/// Merges the values of `key`, a key of a service or of one of its sections. An empty `key` selects
-/// no rule for a specific key.
+/// Merges the values of `key`, a key of a service or of one of its sections.
 fn merge_value(
     earlier: &mut Value,
     mut later: Value,
@@ -305,7 +235,7 @@ fn merge_map_entry(
     report: &mut LoadReport,
 ) {
     match map_key {
-        "environment" if is_zero(&later, "") && !is_zero(earlier, "") => {
+        "environment" if is_zero(&later, NO_KEY) && !is_zero(earlier, NO_KEY) => {
             let error = ComposeError::Key(path.to_owned(), KeyError::EmptyOverride);
             report.refused.push(error);
         }
@@ -337,7 +267,7 @@ fn replace_network_attachment(
 
 /// Merges a service's `logging`. Another driver replaces the earlier driver and its options.
 fn merge_logging(earlier: &mut Value, mut later: Value, path: &str, report: &mut LoadReport) {
-    let has_driver = |logging: &Value| !is_zero(&logging["driver"], "");
+    let has_driver = |logging: &Value| !is_zero(&logging["driver"], NO_KEY);
     if has_driver(earlier) && has_driver(&later) && earlier["driver"] != later["driver"] {
         *earlier = later;
         return;
@@ -345,7 +275,7 @@ fn merge_logging(earlier: &mut Value, mut later: Value, path: &str, report: &mut
 
     match (earlier.get_mut("options"), later["options"].take()) {
         (Some(Value::Object(options)), Value::Object(added)) => options.extend(added),
-        (_, added) if is_zero(&added, "") => {}
+        (_, added) if is_zero(&added, NO_KEY) => {}
         _ => warn(
             report,
             path,
@@ -357,11 +287,10 @@ fn merge_logging(earlier: &mut Value, mut later: Value, path: &str, report: &mut
     if !has_driver(&later) {
         later["driver"] = Value::Null;
     }
-    merge_value(earlier, later, "", path, report);
+    merge_value(earlier, later, NO_KEY, path, report);
 }
 
 /// Returns true if Docker cannot distinguish the value of `key` from an absent one when it merges.
-/// An empty `key` selects no rule for a specific key.
 fn is_zero(value: &Value, key: &str) -> bool {
     let field = Field::new(key, value);
 

@@ -1,4 +1,6 @@
 //! Merges definitions as Docker Compose does, for `extends`, `include` and the files of a project.
+//!
+//! A value is *normalized* once [`normalize`] has rewritten each key in one of its syntaxes.
 
 use crate::dialect::Dialect;
 use crate::shape::{Shape, normalize};
@@ -42,7 +44,9 @@ fn remove(value: &mut Value, keys: &[&str]) {
     }
 }
 
+/// Merges `later` over `base`, by the rule for the [`Shape`] of the key at `path`.
 fn merge_value(base: &mut Value, later: Value, path: &[&str]) {
+    // The options of a logging driver do not apply to another one.
     let has_other_driver = |later: &Value| match (base.get("driver"), later.get("driver")) {
         (Some(earlier), Some(later)) => earlier != later,
         _ => false,
@@ -68,7 +72,9 @@ fn merge_value(base: &mut Value, later: Value, path: &[&str]) {
         (Shape::Subnets, Value::Array(base), Value::Array(later)) => {
             *base = merge_subnets(base, later);
         }
+        // `normalize` then removes the items that these replace.
         (Shape::Set(_), Value::Array(base), Value::Array(later)) => base.extend(later),
+        // Any other list gets the items that it does not have yet.
         (_, Value::Array(base), Value::Array(mut later)) => {
             let existing = BTreeSet::from_iter(base.iter().map(Value::to_string));
             later.retain(|item| !existing.contains(&item.to_string()));

@@ -1,4 +1,5 @@
 //! The settings of a project that are not in its services: its files, its name and its profiles.
+//! Also adds the dependencies that Docker Compose derives from other keys of a service.
 
 use crate::document::ComposeFile;
 use crate::error::ComposeError;
@@ -150,6 +151,13 @@ fn name_in_files(
     Ok(None)
 }
 
+/// An entry of `depends_on` that another key implies.
+struct ImpliedDependency {
+    name: String,
+    /// The value of the entry's option `restart`.
+    restart: bool,
+}
+
 /// Adds the services that a normalized service names in `links`, in `volumes_from` or as the owner of
 /// a namespace to its `depends_on`.
 pub fn add_implied_dependencies(service: &mut Value) {
@@ -163,27 +171,33 @@ pub fn add_implied_dependencies(service: &mut Value) {
     };
     let name_of = |entry: &str| entry.split(':').next().unwrap_or_default().to_owned();
 
-    // The name of each dependency, and its option `restart`.
     let mut implied = Vec::new();
     for link in texts("links") {
-        implied.push((name_of(&link), true));
+        implied.push(ImpliedDependency {
+            name: name_of(&link),
+            restart: true,
+        });
     }
-    for mode in ["network_mode", "ipc", "pid", "uts", "cgroup"]
-        .map(texts)
-        .concat()
-    {
-        implied.extend(
-            mode.strip_prefix("service:")
-                .map(|name| (name.to_owned(), true)),
-        );
+    for key in ["network_mode", "ipc", "pid", "uts", "cgroup"] {
+        for mode in texts(key) {
+            if let Some(name) = mode.strip_prefix("service:") {
+                implied.push(ImpliedDependency {
+                    name: name.to_owned(),
+                    restart: true,
+                });
+            }
+        }
     }
     for source in texts("volumes_from") {
         if !source.starts_with("container:") {
-            implied.push((name_of(&source), false));
+            implied.push(ImpliedDependency {
+                name: name_of(&source),
+                restart: false,
+            });
         }
     }
 
-    for (name, restart) in implied {
+    for ImpliedDependency { name, restart } in implied {
         if service["depends_on"].is_null() {
             service["depends_on"] = json!({});
         }

@@ -4,6 +4,10 @@
 //! `peer stack deploy`, with those of `docker stack deploy`. [`Rule`] lists the differences.
 
 mod inherited;
+mod syntax;
+mod tmpfs;
+
+pub use syntax::{is_windows_path, parse, selinux_option, split_short_syntax};
 
 use crate::context::{Context, LoadReport, clean};
 use crate::dialect::Rule;
@@ -11,14 +15,12 @@ use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use crate::resources::{ResolvedName, labels_with_namespace, resolve_name};
 use crate::service::DeclaredResources;
-use peer_api_types::{
-    BindOptions, Driver, Mount, MountType, StringMap, TmpfsOptions, VolumeOptions, omit_empty,
-};
+use peer_api_types::{Driver, Mount, MountType, StringMap, VolumeOptions, omit_empty};
 use peer_model::spec::RELABEL_PREFIX;
-use peer_model::units::Bytes;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use tmpfs::tmpfs;
 
 /// A named volume: its name in the cluster, and the options with which a node creates it if it is
 /// missing.
@@ -26,6 +28,22 @@ pub struct Volume {
     name: String,
     labels: Option<StringMap>,
     driver: Option<Driver>,
+}
+
+impl Volume {
+    /// Makes `mount` refer to this volume, and gives it the options that create the volume.
+    fn apply_to(&self, mount: &mut Mount) {
+        mount.source = Some(self.name.clone());
+
+        let options = mount.volume_options.get_or_insert_default();
+        if let Some(labels) = &self.labels {
+            options
+                .labels
+                .get_or_insert_default()
+                .extend(labels.clone());
+        }
+        options.driver_config = self.driver.clone();
+    }
 }
 
 /// Converts the `volumes` section. The result is keyed by the names in the Compose file.
@@ -174,28 +192,8 @@ fn mount(
         ("tmpfs" | "npipe" | "image", _) => {}
         // Only docker stack deploy drops the options of an anonymous volume.
         ("volume", None) if context.dialect.has(Rule::MountsLikeCompose) => {}
-        ("volume", None) => {
-            let dropped = mount.volume_options.take();
-            if dropped.is_some_and(|options| options != VolumeOptions::default()) {
-                report.warn(
-                    &field.path,
-                    "an anonymous volume gets no options: give it a name",
-                );
-            }
-        }
-        ("volume", Some(name)) => {
-            let volume = find_volume(name, volumes, field)?;
-            mount.source = Some(volume.name.clone());
-
-            let options = mount.volume_options.get_or_insert_default();
-            if let Some(labels) = &volume.labels {
-                options
-                    .labels
-                    .get_or_insert_default()
-                    .extend(labels.clone());
-            }
-            options.driver_config = volume.driver.clone();
-        }
+        ("volume", None) => drop_anonymous_options(&mut mount, field, report),
+        ("volume", Some(name)) => find_volume(name, volumes, field)?.apply_to(&mut mount),
         ("cluster", Some(name)) => {
             if !name.starts_with("group:") {
                 mount.source = Some(find_volume(name, volumes, field)?.name.clone());
@@ -206,6 +204,17 @@ fn mount(
     }
 
     Ok(mount)
+}
+
+/// Removes the options of an anonymous volume, with a warning if it has any.
+fn drop_anonymous_options(mount: &mut Mount, entry: &Field<'_>, report: &mut LoadReport) {
+    let dropped = mount.volume_options.take();
+    if dropped.is_some_and(|options| options != VolumeOptions::default()) {
+        report.warn(
+            &entry.path,
+            "an anonymous volume gets no options: give it a name",
+        );
+    }
 }
 
 /// Gives a project's mount a clean target, and only the options of its own type.
@@ -241,18 +250,6 @@ fn creates_host_path(entry: &Field<'_>) -> Result<bool, ComposeError> {
 
     let create = bind.optional("create_host_path", Field::boolean)?;
     Ok(create.unwrap_or(true))
-}
-
-/// Returns the option `z` or `Z` of an entry, if it has one.
-pub fn selinux_option(entry: &Field<'_>) -> Option<String> {
-    let parts = split_short_syntax(entry.value.as_str().unwrap_or_default());
-    let options = match parts.as_slice() {
-        [_, _, options] => options,
-        _ => entry.value["bind"]["selinux"].as_str()?,
-    };
-
-    let option = options.split(',').rfind(|name| matches!(*name, "z" | "Z"));
-    option.map(str::to_owned)
 }
 
 /// Returns the container labels that make a node relabel the sources of bind mounts for SELinux. A
@@ -291,242 +288,4 @@ fn find_volume<'a>(
     volumes
         .get(name)
         .ok_or_else(|| entry.error(KeyError::UndefinedVolume(name.to_owned())))
-}
-
-/// Returns true for `C:\dir` and `\\server\share`.
-pub fn is_windows_path(path: &str) -> bool {
-    match path.as_bytes() {
-        [b'\\', b'\\', ..] => true,
-        [drive, b':', b'/' | b'\\', ..] => drive.is_ascii_alphabetic(),
-        _ => false,
-    }
-}
-
-/// Parses an entry of a service's `volumes`. The source is not resolved.
-pub fn parse(field: &Field<'_>, report: &mut LoadReport) -> Result<Mount, ComposeError> {
-    if field.value.is_object() {
-        parse_long_syntax(field, report)
-    } else {
-        parse_short_syntax(field, report)
-    }
-}
-
-/// Splits an entry at its colons. As in Docker, a colon after a single letter belongs to a Windows
-/// drive and does not split.
-pub fn split_short_syntax(text: &str) -> Vec<String> {
-    let mut parts: Vec<String> = Vec::new();
-    for part in text.split(':') {
-        match parts.last_mut() {
-            Some(drive) if is_drive_letter(drive) => *drive = format!("{drive}:{part}"),
-            _ => parts.push(part.to_owned()),
-        }
-    }
-    parts
-}
-
-fn is_drive_letter(text: &str) -> bool {
-    text.chars().count() == 1 && text.chars().all(char::is_alphabetic)
-}
-
-/// Parses `[SOURCE:]TARGET[:OPTIONS]`. A source is either a path or the name of a volume.
-fn parse_short_syntax(field: &Field<'_>, report: &mut LoadReport) -> Result<Mount, ComposeError> {
-    let text = field.text()?;
-    let parts = split_short_syntax(&text);
-    let (source, target, options) = match parts.as_slice() {
-        [target] => ("", target, ""),
-        [source, target] => (source.as_str(), target, ""),
-        [source, target, options] => (source.as_str(), target, options.as_str()),
-        _ => return Err(field.error(KeyError::InvalidMount(text))),
-    };
-
-    if let Some((first, _)) = text.split_once(':')
-        && is_drive_letter(first)
-    {
-        report.warn(
-            &field.path,
-            "a single letter is a Windows drive, as in docker stack deploy: give a volume a \
-             longer name",
-        );
-    }
-
-    let is_path =
-        source.starts_with(['.', '/', '~']) || source.starts_with(r"\\") || source.contains(':');
-    let kind = if is_path {
-        MountType::Bind
-    } else {
-        MountType::Volume
-    };
-    let mut mount = Mount {
-        kind: Some(kind),
-        source: omit_empty(source.to_owned()),
-        target: Some(target.clone()),
-        ..Mount::default()
-    };
-
-    for option in options.split(',').filter(|option| !option.is_empty()) {
-        match option {
-            "ro" => mount.read_only = Some(true),
-            "rw" => mount.read_only = None,
-            "nocopy" if !is_path => {
-                mount.volume_options.get_or_insert_default().no_copy = Some(true)
-            }
-            "rprivate" | "private" | "rshared" | "shared" | "rslave" | "slave" if is_path => {
-                mount.bind_options.get_or_insert_default().propagation = Some(option.to_owned());
-            }
-            // The other valid options change nothing here, and `restrictions` refuses the rest.
-            _ => {}
-        }
-    }
-
-    Ok(mount)
-}
-
-fn parse_long_syntax(field: &Field<'_>, report: &mut LoadReport) -> Result<Mount, ComposeError> {
-    let Some(kind) = field.keyword("type")? else {
-        return Err(field.error(KeyError::MissingMountType));
-    };
-
-    Ok(Mount {
-        kind: Some(kind),
-        source: field.non_empty("source")?,
-        target: field.non_empty("target")?,
-        read_only: field
-            .optional("read_only", Field::boolean)?
-            .and_then(omit_empty),
-        consistency: field.non_empty("consistency")?,
-        bind_options: field.optional("bind", |options| bind_options(options, report))?,
-        volume_options: field.optional("volume", volume_options)?,
-        tmpfs_options: field.optional("tmpfs", |options| tmpfs_options(options, report))?,
-        ..Mount::default()
-    })
-}
-
-fn bind_options(field: &Field<'_>, report: &mut LoadReport) -> Result<BindOptions, ComposeError> {
-    let value = field.lenient_map()?;
-    let field = Field::new(&field.path, &value);
-
-    let propagation = field.non_empty("propagation")?;
-    let mut create_mountpoint = None;
-    if let Some(create) = field.get("create_host_path") {
-        create_mountpoint = match create.boolean() {
-            // This is the default, so the spec stays the same as Docker's.
-            Ok(false) => None,
-            converted => report.apply_or_refuse(&create.path, converted),
-        };
-    }
-
-    let mut options = BindOptions {
-        propagation,
-        create_mountpoint,
-        ..BindOptions::default()
-    };
-
-    if let Some(recursive) = field.get("recursive") {
-        let flag = match recursive.text()?.as_str() {
-            "" | "enabled" => return Ok(options),
-            "disabled" => "NonRecursive",
-            "writable" => "ReadOnlyNonRecursive",
-            "readonly" => "ReadOnlyForceRecursive",
-            _ => return Err(recursive.error(KeyError::InvalidRecursion)),
-        };
-        options.extra.insert(flag.to_owned(), json!(true));
-        report.record_applied(&recursive.path);
-    }
-    Ok(options)
-}
-
-fn volume_options(field: &Field<'_>) -> Result<VolumeOptions, ComposeError> {
-    let value = field.lenient_map()?;
-    let field = Field::new(&field.path, &value);
-
-    Ok(VolumeOptions {
-        no_copy: field
-            .optional("nocopy", Field::boolean)?
-            .and_then(omit_empty),
-        subpath: field.non_empty("subpath")?,
-        labels: field.optional("labels", Field::labels)?,
-        ..VolumeOptions::default()
-    })
-}
-
-fn tmpfs_options(field: &Field<'_>, report: &mut LoadReport) -> Result<TmpfsOptions, ComposeError> {
-    let value = field.lenient_map()?;
-    let field = Field::new(&field.path, &value);
-
-    let size_bytes = field.optional("size", Field::bytes)?.and_then(omit_empty);
-    let mode = match field.get("mode") {
-        Some(mode) => report.apply_or_refuse(&mode.path, mode.mode()),
-        None => None,
-    };
-
-    Ok(TmpfsOptions {
-        size_bytes,
-        mode,
-        ..TmpfsOptions::default()
-    })
-}
-
-/// Converts a `tmpfs` entry such as `/run:size=64m,mode=1777` to a mount. `others` are the
-/// service's other mounts.
-fn tmpfs(
-    field: &Field<'_>,
-    others: &[Mount],
-    context: &Context<'_>,
-    report: &mut LoadReport,
-) -> Result<Mount, ComposeError> {
-    let text = field.text()?;
-    let (target, options) = text.split_once(':').unwrap_or((&text, ""));
-    if !target.starts_with('/') {
-        return Err(field.error(KeyError::RelativeMountTarget(target.to_owned())));
-    }
-
-    let is_taken = others
-        .iter()
-        .filter_map(|other| other.target.as_ref())
-        .any(|other| Path::new(other) == Path::new(target));
-    if is_taken {
-        return Err(field.error(KeyError::DuplicateMountTarget(target.to_owned())));
-    }
-
-    let mut mount = Mount {
-        kind: Some(MountType::Tmpfs),
-        target: Some(target.to_owned()),
-        ..Mount::default()
-    };
-
-    for option in options.split(',').filter(|option| !option.is_empty()) {
-        match option.split_once('=').unwrap_or((option, "")) {
-            ("size", size) => {
-                let Bytes(size) = size
-                    .parse::<Bytes>()
-                    .map_err(|reason| field.error(reason))?;
-                mount.tmpfs_options.get_or_insert_default().size_bytes = Some(size);
-            }
-            ("mode", mode) => {
-                let mode = u32::from_str_radix(mode, 8)
-                    .map_err(|_| field.error(KeyError::InvalidTmpfsMode))?;
-                mount.tmpfs_options.get_or_insert_default().mode = Some(mode);
-            }
-            ("ro" | "rw", _) => mount.read_only = omit_empty(option == "ro"),
-            // The engine mounts every tmpfs with these.
-            ("noexec" | "nosuid" | "nodev", _) => {}
-            // A stack does not get this option, so that it keeps its spec.
-            ("exec", _) if context.dialect.has(Rule::MountsLikeCompose) => {
-                let options = mount.tmpfs_options.get_or_insert_default();
-                options
-                    .extra
-                    .insert("Options".to_owned(), json!([["exec"]]));
-            }
-            ("uid" | "gid", _) => report.warn(
-                &field.path,
-                format!("{option} is left out, so the directory belongs to root; use mode=1777"),
-            ),
-            _ => report.warn(
-                &field.path,
-                format!("ignoring the unsupported option {option:?}"),
-            ),
-        }
-    }
-
-    Ok(mount)
 }
