@@ -1,17 +1,20 @@
 //! Metrics that are read from the core, the data plane and the operating system at scrape time.
 
-use super::scrape::{Labels, Scrape, labels};
+mod mesh;
+mod process;
+
+pub use mesh::mesh;
+pub use process::process;
+
+use super::scrape::{Scrape, labels};
 use peer_core::view::{ClusterView, HealthView, LogStatus, NodeView, ServiceView};
 use peer_io_util::clock::wall;
-use peer_mesh::{MeshView, PortView};
 use peer_model::nodes::Liveness;
 use peer_model::nodes::disk::DiskSpace;
-use peer_model::spec::Protocol;
 use peer_model::tasks::TaskPhase;
 use peer_model::trust::Role;
 use peer_operations::Snapshot;
 use peer_operations::images::traffic;
-use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -354,100 +357,6 @@ pub fn health(scrape: &mut Scrape, health: &HealthView, snapshot: &Snapshot) {
         "Writes of this node that each other `node` has not acknowledged",
         rows,
     );
-}
-
-/// Adds the traffic metrics of this node's published ports, by service, port and protocol.
-pub fn mesh(scrape: &mut Scrape, view: &MeshView, snapshot: &Snapshot) {
-    let owners = snapshot.port_owners();
-    let per_port = |value: fn(&PortView) -> u64| {
-        let rows = view
-            .ports
-            .iter()
-            .map(|port| (port_labels(port, &owners), value(port)));
-        rows.collect::<Vec<_>>()
-    };
-
-    let mut counter = |name, help, value| scrape.counters(name, help, per_port(value));
-    counter(
-        "mesh_connections",
-        "Connections (on an HTTP-aware port: requests) sent to replicas through this node's port",
-        |port| port.totals.connections,
-    );
-    counter("mesh_retries", "Retries on another replica", |port| {
-        port.totals.retries
-    });
-    counter(
-        "mesh_failures",
-        "Client connections that could not be routed to a replica",
-        |port| port.totals.failures,
-    );
-    counter(
-        "mesh_sent_bytes",
-        "Bytes sent to replicas. HTTP-aware ports count only bodies",
-        |port| port.totals.sent_bytes,
-    );
-    counter(
-        "mesh_received_bytes",
-        "Bytes received from replicas",
-        |port| port.totals.received_bytes,
-    );
-
-    scrape.gauges(
-        "mesh_connections_open",
-        "Connections (on an HTTP-aware port: requests) that are open",
-        per_port(|port| port.totals.open),
-    );
-    scrape.gauges(
-        "mesh_port_blocked",
-        "1 while the port cannot be opened on this node",
-        per_port(|port| u64::from(port.blocked.is_some())),
-    );
-}
-
-fn port_labels(port: &PortView, owners: &BTreeMap<(Protocol, u16), &str>) -> Labels {
-    let service = owners.get(&(port.protocol, port.port)).copied();
-
-    labels(&[
-        ("service", service.unwrap_or_default()),
-        ("port", &port.port.to_string()),
-        ("protocol", port.protocol.as_str()),
-    ])
-}
-
-/// Adds the standard process metrics with the `peer_` prefix. Metrics that need `/proc` have no
-/// value without it.
-pub fn process(scrape: &mut Scrape) {
-    scrape.optional_gauge(
-        "process_resident_memory_bytes",
-        "Resident memory of the agent",
-        status_field("VmRSS:").map(|kilobytes| kilobytes * 1024),
-    );
-
-    let times = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
-    let seconds = times.tv_sec as f64 + times.tv_nsec as f64 / 1e9;
-    scrape.add(
-        "process_cpu_seconds",
-        "CPU time of the agent",
-        ConstCounter::new(seconds),
-    );
-
-    scrape.optional_gauge(
-        "process_open_fds",
-        "Open file descriptors of the agent",
-        std::fs::read_dir("/proc/self/fd").ok().map(Iterator::count),
-    );
-}
-
-/// Returns the number in the line of `/proc/self/status` that starts with `name`.
-fn status_field(name: &str) -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    status
-        .lines()
-        .find_map(|line| line.strip_prefix(name))?
-        .split_whitespace()
-        .next()?
-        .parse()
-        .ok()
 }
 
 fn liveness_name(liveness: Liveness) -> &'static str {

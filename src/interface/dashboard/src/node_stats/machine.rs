@@ -52,12 +52,13 @@ impl CpuSampler {
         }
 
         let now = sample().map(|times| (Instant::now(), times));
-        let before = self
-            .last_sample
-            .filter(|_| age.is_some_and(|age| age <= MAX_SAMPLE_AGE));
-        self.cpu = before
-            .zip(now)
-            .and_then(|((_, before), (_, now))| cpu_usage_between(before, now));
+        let is_previous_recent = age.is_some_and(|age| age <= MAX_SAMPLE_AGE);
+        self.cpu = match (self.last_sample, now) {
+            (Some((_, before)), Some((_, now))) if is_previous_recent => {
+                cpu_usage_between(before, now)
+            }
+            _ => None,
+        };
 
         self.last_sample = now;
         self.cpu
