@@ -4,7 +4,8 @@
 //! account whose response was lost, and needs no second external account binding.
 //!
 //! A key is *exposed* if a node that is no longer trusted may have it. The job then requests a new
-//! one with `replaces_key`.
+//! one with `replaces_key`. The *next key* is one that the cluster has stored for an earlier
+//! attempt, and that the CA may or may not have accepted.
 
 use crate::client::CaClient;
 use crate::error::{Error, Refusal};

@@ -2,18 +2,23 @@
 //!
 //! Each step depends only on the order's status at the CA, so a job can continue from wherever an
 //! earlier leader has stopped. That leader's last request may still arrive during the job.
+//! The status goes from `pending` (the host is not validated yet) through `ready` and `processing`
+//! to `valid`, or it becomes `invalid`.
 //!
 //! A DNS hook may control only some of the hosts' zones. If it fails, the order continues with
 //! HTTP-01. The CA has validated nothing by then, so an attempt fails at most one validation.
 
+mod explain;
+
 use crate::client::CaClient;
-use crate::error::{Error, describe, problem_kind};
+use crate::error::{Error, problem_kind};
 use crate::hook::DnsRecord;
 use crate::report::{Cluster, deliver};
 use crate::{account, renewal};
+use explain::{explain_challenge, explain_invalid};
 use instant_acme::{
     Account, AuthorizationStatus, ChallengeStatus, ChallengeType, Identifier, NewOrder, Order,
-    OrderStatus, Problem,
+    OrderStatus,
 };
 use peer_identity::site_certs;
 use peer_model::backoff::Backoff;
@@ -39,8 +44,6 @@ const RETRY_PAUSES: [Duration; 3] = [
     Duration::from_secs(1),
     Duration::from_secs(4),
 ];
-/// Takes the place of a problem that is missing or empty.
-const NO_REASON: &str = "it has given no reason";
 
 /// One run of an [`OrderJob`].
 pub struct Attempt<'a> {
@@ -84,7 +87,7 @@ impl Attempt<'_> {
         loop {
             let opened = match self.resume(account).await {
                 Ok(Some(resumed)) => return Ok(resumed),
-                Ok(None) => self.start(account).await,
+                Ok(None) => self.start_order(account).await,
                 Err(error) => Err(error),
             };
 
@@ -132,11 +135,11 @@ impl Attempt<'_> {
     }
 
     /// Creates an order and its key, and waits until the cluster has stored both.
-    async fn start(&self, account: &Account) -> Result<(Order, SecretText), Error> {
+    async fn start_order(&self, account: &Account) -> Result<(Order, SecretText), Error> {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
             .map_err(|error| Error::unusable("new key", error))?;
         let key = SecretText(key.serialize_pem());
-        let order = self.create(account).await?;
+        let order = self.request_new_order(account).await?;
         tracing::info!(host = %self.job.host, order = order.url(), "ordering a certificate");
 
         let report = AcmeReport::OrderStarted {
@@ -151,7 +154,8 @@ impl Attempt<'_> {
         Ok((order, key))
     }
 
-    async fn create(&self, account: &Account) -> Result<Order, Error> {
+    /// Sends the request that creates the order. A renewal names the certificate that it replaces.
+    async fn request_new_order(&self, account: &Account) -> Result<Order, Error> {
         let names = [Identifier::Dns(self.job.host.to_string())];
         let replaced = self.job.replaces_pem.as_deref();
 
@@ -244,7 +248,7 @@ impl Attempt<'_> {
         let mut retries = 0;
         while let Err(error) = self.start_challenge(order, &kind).await {
             // The CA refuses to start a challenge that has just ended.
-            let status = fetch_status(order, &error).await;
+            let status = status_after_failure(order, &error).await;
             if status.is_some_and(|status| status != OrderStatus::Pending) {
                 break;
             }
@@ -292,6 +296,7 @@ impl Attempt<'_> {
         }
     }
 
+    /// Sends the signing request for `key`, after which the CA issues the certificate.
     async fn finalize(&self, order: &mut Order, key: &SecretText) -> Result<(), Error> {
         let request = signing_request(self.job.host.as_str(), key)
             .map_err(|error| Error::unusable("key of the order", error))?;
@@ -299,7 +304,7 @@ impl Attempt<'_> {
         let mut retries = 0;
         while let Err(error) = order.finalize_csr(&request).await.map_err(Error::from) {
             // The response may have been lost, or an earlier leader has finalized with this key.
-            let status = fetch_status(order, &error).await;
+            let status = status_after_failure(order, &error).await;
             match status {
                 Some(OrderStatus::Processing | OrderStatus::Valid) => break,
                 Some(OrderStatus::Invalid) => return Err(error),
@@ -391,68 +396,13 @@ fn may_be_caused_by_replaces(error: &Error) -> bool {
 
 /// Returns the order's status after a request has failed with `error`. Returns `None` if the CA
 /// has requested a pause, or does not provide the status.
-async fn fetch_status(order: &mut Order, error: &Error) -> Option<OrderStatus> {
+async fn status_after_failure(order: &mut Order, error: &Error) -> Option<OrderStatus> {
     if error.retry_after().is_some() {
         return None;
     }
 
     let state = order.refresh().await.ok()?;
     Some(state.status)
-}
-
-/// Returns the CA's reason for an invalid order. The order itself often has none.
-async fn explain_invalid(order: &mut Order) -> Error {
-    let reason = match explain_challenge(order).await {
-        Some(reason) => Some(reason),
-        None => order.state().error.as_ref().map(explain),
-    };
-
-    Error::OrderInvalid(reason.unwrap_or_else(|| NO_REASON.to_owned()))
-}
-
-/// Returns the problem of the failed challenge, with advice if there is any.
-///
-/// The CA's response decides the advice, because an earlier attempt may have started another kind
-/// of challenge.
-async fn explain_challenge(order: &mut Order) -> Option<String> {
-    let mut authorizations = order.authorizations();
-    let authorization = authorizations.next().await?.ok()?;
-
-    let mut challenges = authorization.challenges.iter();
-    let challenge = challenges.find(|challenge| challenge.error.is_some())?;
-    let problem = challenge.error.as_ref()?;
-
-    let has_wrong_response = matches!(
-        problem_kind(problem),
-        "connection" | "dns" | "incorrectResponse" | "unauthorized"
-    );
-    let advice = match challenge.r#type {
-        _ if !has_wrong_response && !is_empty(problem) => "",
-        ChallengeType::Dns01 => {
-            ": check that the DNS hook waits until the record is visible, and that it fails for a \
-             name outside its zones"
-        }
-        // The CA connects from several countries, and each time to one address of each family.
-        _ => {
-            ": check that every address of the host leads to port 80 of the nodes, from any \
-             country; the CA does not skip a node that is down"
-        }
-    };
-    Some(explain(problem) + advice)
-}
-
-/// Returns the text of an order's or a challenge's problem.
-fn explain(problem: &Problem) -> String {
-    if is_empty(problem) {
-        return NO_REASON.to_owned();
-    }
-
-    describe(problem)
-}
-
-/// ZeroSSL reports a failed validation as an empty problem.
-fn is_empty(problem: &Problem) -> bool {
-    problem.r#type.is_none() && problem.detail.is_none()
 }
 
 /// Returns the certificate signing request as DER.
