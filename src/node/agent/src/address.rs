@@ -5,14 +5,16 @@
 //! saved, and the agent returns to the preferred address when it reappears. The interface may only
 //! have been down, and the substitute may be unreachable for other nodes.
 
+mod host;
+
+pub(super) use host::Host;
+
 use super::AgentConfig;
 use anyhow::bail;
 use peer_identity::DataDir;
 use peer_identity::data_dir::ADDR as ADDR_FILE;
-use peer_model::networks::{BRIDGE_PREFIX, INGRESS_INTERFACE};
 use peer_model::problem::{ConditionKind, NodeProblem};
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 /// Marker in the address file: the address was assigned to a local interface.
 const LOCAL_MARKER: &str = "own";
@@ -26,22 +28,6 @@ pub(super) trait Interfaces {
     fn has(&self, ip: IpAddr) -> bool;
     /// Returns the address that other machines most likely reach.
     fn best(&self) -> Option<IpAddr>;
-}
-
-/// The machine on which this process runs.
-pub(super) struct Host;
-
-impl Interfaces for Host {
-    fn has(&self, ip: IpAddr) -> bool {
-        // Other errors, such as a lack of descriptors, are no evidence that the address is gone.
-        // With `net.ipv4.ip_nonlocal_bind=1` every bind succeeds, so a loss is not detected.
-        !UdpSocket::bind((ip, 0))
-            .is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
-    }
-
-    fn best(&self) -> Option<IpAddr> {
-        default_route_ip().or_else(any_external_ip)
-    }
 }
 
 /// Contents of the address file.
@@ -122,7 +108,8 @@ impl AdvertisedAddress {
             was_local: interfaces.has(preferred) || (chosen == saved.ip && saved.was_local),
             is_explicit: explicit.is_some(),
             listen: config.listen.ip(),
-            // The check below then replaces a lost address at once.
+            // As if the earlier checks had missed the address, so that the `check` below replaces a
+            // lost one at once. If the machine has the address, that check resets the count.
             missed_checks: CHECKS_UNTIL_LOST,
         };
 
@@ -133,6 +120,7 @@ impl AdvertisedAddress {
 
         address.check(dir, interfaces);
 
+        // The saved address wins over a better one, which may surprise the operator.
         if explicit.is_none()
             && saved.ip == Some(address.current.ip())
             && let Some(best) = interfaces.best()
@@ -247,46 +235,6 @@ impl AdvertisedAddress {
             tracing::warn!("cannot save this node's address: {error}");
         }
     }
-}
-
-/// Returns the address of an external interface, preferably IPv4.
-fn any_external_ip() -> Option<IpAddr> {
-    let interfaces = if_addrs::get_if_addrs().ok()?;
-    let ips: Vec<IpAddr> = interfaces
-        .iter()
-        .filter(|interface| is_external(interface))
-        .map(if_addrs::Interface::ip)
-        .collect();
-
-    ips.iter().find(|ip| ip.is_ipv4()).or(ips.first()).copied()
-}
-
-/// Returns false for loopback and link-local addresses, and for container bridges.
-fn is_external(interface: &if_addrs::Interface) -> bool {
-    const BRIDGE_PREFIXES: &[&str] = &[
-        "docker",
-        "br-",
-        "veth",
-        "virbr",
-        "cni",
-        BRIDGE_PREFIX,
-        INGRESS_INTERFACE,
-    ];
-
-    let is_bridge = BRIDGE_PREFIXES
-        .iter()
-        .any(|prefix| interface.name.starts_with(prefix));
-    !interface.is_loopback() && !interface.is_link_local() && !is_bridge
-}
-
-/// Returns the source address of the default route. Connecting a UDP socket sends no packet.
-fn default_route_ip() -> Option<IpAddr> {
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
-    // An unused address that RFC 5737 reserves for documentation.
-    socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
-
-    let ip = socket.local_addr().ok()?.ip();
-    (!ip.is_unspecified()).then_some(ip)
 }
 
 #[cfg(test)]

@@ -4,6 +4,10 @@
 //! start can therefore repeat the first start in full. The file is removed once the state is
 //! durable, so a state file that goes missing later is never mistaken for a first start.
 
+mod ignored_flags;
+
+pub(super) use ignored_flags::{ignored_flags_warning, ignored_network_flags_warning};
+
 use super::address::{AdvertisedAddress, Host};
 use super::{AgentConfig, JoinTarget, StartError, address_pools};
 use anyhow::Context;
@@ -12,8 +16,8 @@ use peer_identity::data_dir::BOOTSTRAP as BOOTSTRAP_FILE;
 use peer_identity::{DataDir, Identity, Token, random};
 use peer_model::ids::ClusterId;
 use peer_model::limits::MAX_MESSAGE_BYTES;
-use peer_model::networks::{NetworkSettings, NetworkSettingsChange};
-use peer_model::nodes::{Availability, NodeSpec};
+use peer_model::networks::NetworkSettings;
+use peer_model::nodes::Availability;
 use peer_model::time::WallTime;
 use peer_model::trust::Role;
 use peer_model::wire::codec;
@@ -142,77 +146,6 @@ pub(super) fn resume_first_boot(
     let bootstrap_file: BootstrapFile = codec::decode(&bytes, MAX_MESSAGE_BYTES)
         .with_context(|| dir.path().join(BOOTSTRAP_FILE).display().to_string())?;
     Ok(Some(to_first_boot(bootstrap_file, config)))
-}
-
-/// Returns a warning if `--label` or `--availability` differ from the node's spec.
-///
-/// These flags apply only at the first start, because an operator may have updated the node since
-/// then.
-pub(super) fn ignored_flags_warning(config: &AgentConfig, node_spec: &NodeSpec) -> Option<String> {
-    let mut flags = Vec::new();
-    let mut update = Vec::new();
-
-    for (key, value) in &config.labels {
-        if node_spec.labels.get(key) != Some(value) {
-            flags.push(format!("--label {key}={value}"));
-            update.push(format!("--label-add {key}={value}"));
-        }
-    }
-    if let Some(requested) = config.availability
-        && requested != node_spec.availability
-    {
-        flags.push(format!("--availability {}", requested.as_str()));
-        update.push(format!("--availability {}", requested.as_str()));
-    }
-
-    if flags.is_empty() {
-        return None;
-    }
-    Some(format!(
-        "{} applies only at a node's first start and is ignored; to apply it, run: peer node \
-         update {} {}",
-        flags.join(" "),
-        update.join(" "),
-        config.hostname
-    ))
-}
-
-/// Returns a warning about the network flags that differ from the cluster's `settings`, or about
-/// all of them if those are not known yet. These flags apply only to a new cluster.
-pub(super) fn ignored_network_flags_warning(
-    requested: &NetworkSettingsChange,
-    settings: Option<&NetworkSettings>,
-) -> Option<String> {
-    let mut flags = Vec::new();
-
-    if let Some(pools) = &requested.address_pools
-        && settings.is_none_or(|settings| settings.address_pools != *pools)
-    {
-        for pool in pools {
-            flags.push(format!("--default-addr-pool {pool}"));
-        }
-    }
-    if let Some(length) = requested.subnet_prefix_len
-        && settings.is_none_or(|settings| settings.subnet_prefix_len != length)
-    {
-        flags.push(format!("--default-addr-pool-mask-length {length}"));
-    }
-    if let Some(encrypted) = requested.encrypted
-        && settings.is_none_or(|settings| settings.encrypted != encrypted)
-    {
-        let value = if encrypted { "on" } else { "off" };
-        flags.push(format!("--network-encryption {value}"));
-    }
-
-    if flags.is_empty() {
-        return None;
-    }
-    let flags = flags.join(" ");
-    let update = flags.replace("--network-encryption", "--encryption");
-    Some(format!(
-        "{flags} applies only when a cluster is created and is ignored; to apply it, run: peer \
-         network settings {update}"
-    ))
 }
 
 /// Removes the bootstrap file once the state is durable. From then on, a missing state file is an

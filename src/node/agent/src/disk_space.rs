@@ -4,6 +4,8 @@
 //! [`start`] also starts the task that watches the disk of the data directory.
 //!
 //! A *copy* is an image from a push or from another node. It expires even on a disk with space.
+//! The *ledger* lists the images that the agent has downloaded. The engine's *root* is the
+//! directory in which it stores them.
 
 use peer_engine::docker::EngineRoot;
 use peer_engine::{AnyEngine, DockerEngine};
@@ -108,7 +110,9 @@ async fn clean_up(
     while triggers.changed().await.is_ok() {
         // The engine's directory if it is short of space, and otherwise `None`.
         let root = triggers.borrow_and_update().clone();
-        if root.is_some() || expiry_at <= Instant::now() {
+        let is_short_of_space = root.is_some();
+
+        if is_short_of_space || expiry_at <= Instant::now() {
             expiry_at = Instant::now() + EXPIRY_INTERVAL;
 
             if let Err(error) = remove_images(&engine, &agent, root.as_ref()).await {
@@ -120,7 +124,7 @@ async fn clean_up(
             tracing::debug!(%error, "cannot save the list of downloaded images; retrying later");
         }
 
-        if root.is_some() {
+        if is_short_of_space {
             sleep(CLEANUP_INTERVAL).await;
         }
     }

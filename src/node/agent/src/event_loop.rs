@@ -6,8 +6,18 @@
 //! records or engine events wait.
 //!
 //! The loop shares its runtime only with the transport, and must spawn no task there.
+//!
+//! This file receives the events. `effects` executes their results, `notices` logs, `streams` hands
+//! incoming streams to their handlers, and `upkeep` has the periodic check of the node.
 
-use crate::address::{AdvertisedAddress, Host};
+mod effects;
+mod notices;
+mod streams;
+mod upkeep;
+
+pub use streams::StreamHandlers;
+
+use crate::address::AdvertisedAddress;
 use crate::autolock::KeyFileUpdater;
 use crate::duplicate::{self, RefusedAgent};
 use crate::inbox::Inbox;
@@ -15,14 +25,11 @@ use crate::issuer::IssuerTask;
 use crate::trace::TraceWriter;
 use crate::{ExitReason, bootstrap, cluster_network};
 use peer_api::events::EventLog;
-use peer_api::tls_listener::TlsServer;
 use peer_core::Core;
 use peer_core::cluster_events::ClusterEventKind;
 use peer_core::io::{
-    Effect, Event, MeshEvent, NetworkEvent, Notice, Reply, Request, RequestError, RequestId,
-    RequestOptions,
+    Event, MeshEvent, NetworkEvent, Reply, Request, RequestError, RequestId, RequestOptions,
 };
-use peer_dashboard::node_stats::NodeStats;
 use peer_dashboard::{MetricsRecorder, NoticeCounters};
 use peer_disk::{Disk, DiskEvent};
 use peer_engine::{Bridges, EngineHandle};
@@ -30,25 +37,17 @@ use peer_identity::{DataDir, Identity};
 use peer_io_util::clock::{Clock, aligned_interval};
 use peer_io_util::log_names;
 use peer_io_util::problems::ProblemReports;
-use peer_mesh::{DataPlane, TunnelKind};
-use peer_model::engine::{EngineEvent, OpId};
-use peer_model::ids::{NodeId, TaskId};
+use peer_mesh::DataPlane;
+use peer_model::engine::EngineEvent;
 use peer_model::networks::Attachments;
-use peer_model::problem::{ConditionKind, NodeProblem};
 use peer_model::time::Now;
 use peer_model::trust::Role;
 use peer_netd::RouterHandle;
 use peer_operations::agent_handle::{AgentCondition, Command};
-use peer_operations::containers::{ContainerService, ForwardService};
-use peer_operations::logs::LogService;
-use peer_operations::networks::probe::ProbeService;
-use peer_operations::volumes::VolumeService;
-use peer_transport::stream::{self, StreamError, StreamKind};
 use peer_transport::{Net, NetEvent, Refusal};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -78,22 +77,6 @@ pub struct Drivers {
     pub dir: DataDir,
     pub address: AdvertisedAddress,
     pub watchdog: crate::watchdog::WatchdogLink,
-}
-
-/// The handlers of the streams that other agents open, except for the mesh's tunnels.
-#[derive(Clone)]
-pub struct StreamHandlers {
-    /// The runtime of all handlers, including the mesh's.
-    pub runtime: Handle,
-    pub logs: LogService,
-    pub node_stats: NodeStats,
-    pub probes: ProbeService,
-    pub doctor: peer_operations::doctor::DoctorService,
-    pub volumes: VolumeService,
-    pub images: Arc<peer_operations::images::ImageService>,
-    pub containers: ContainerService,
-    pub forwards: ForwardService,
-    pub api: Arc<TlsServer>,
 }
 
 /// The queues from which the loop receives events.
@@ -407,85 +390,6 @@ impl EventLoop {
         self.observers.events.add(cluster_events);
     }
 
-    /// Follows a change of the machine's address, and passes the node's problems to the core.
-    /// Also updates the set of links that stay open.
-    fn check_condition(&mut self) {
-        let regular_peers = self.core.query().regular_peers();
-        self.drivers.net.keep_links(regular_peers);
-
-        if let Some(addr) = self.drivers.address.check(&self.drivers.dir, &Host) {
-            self.drivers.net.reconnect();
-            if let Some(router) = &self.drivers.router {
-                router.set_address(addr);
-            }
-            self.observers.condition.set_changed_address(addr.ip());
-            self.handle_event(Event::AddressChanged(addr));
-        }
-
-        let reporter = self.observers.condition.problems().clone();
-        let duplicates = duplicate::problems(&self.core, &self.drivers.net);
-        reporter.set(ConditionKind::DuplicateNode, duplicates);
-        reporter.set(ConditionKind::AddressLost, self.drivers.address.problem());
-        reporter.set(ConditionKind::KeyNotSaved, self.save_keys());
-        reporter.set(
-            ConditionKind::RedirectLoop,
-            self.drivers.mesh.redirect_loops(),
-        );
-
-        // Most reports repeat the previous one, and need not wake the core.
-        for (kind, problems) in reporter.take() {
-            let reported = self.reported_problems.entry(kind.clone()).or_default();
-            if *reported != problems {
-                reported.clone_from(&problems);
-                self.handle_event(Event::Problems { kind, problems });
-            }
-        }
-    }
-
-    /// Saves the keys that are due or that could not be saved before. Returns the failures.
-    fn save_keys(&mut self) -> Vec<NodeProblem> {
-        let mut causes = Vec::new();
-        if let Err(error) = self.rotate_key_if_due() {
-            causes.push(format!(
-                "cannot replace the node's signing key, so the old key stays valid: {error:#}"
-            ));
-        }
-        causes.extend(self.key_file.retry(&self.drivers.dir));
-
-        let fix = "check the disk of the data directory with `df -h`; the agent retries by itself";
-        causes
-            .into_iter()
-            .map(|cause| NodeProblem::warning(ConditionKind::KeyNotSaved, cause, fix))
-            .collect()
-    }
-
-    /// Replaces this node's keys if an operator has requested that. They are saved before any node
-    /// sees them, because other nodes then refuse the old signing key.
-    fn rotate_key_if_due(&mut self) -> anyhow::Result<()> {
-        let generation = self.core.query().node_key_generation();
-        if generation <= self.identity.key_generation() || self.removed {
-            return Ok(());
-        }
-
-        let rotated = Arc::new(self.identity.rotated(generation)?);
-        let secrets = rotated.secrets()?;
-        self.drivers.dir.save(&rotated)?;
-        self.drivers.net.replace_identity(rotated.clone())?;
-        self.identity = rotated;
-
-        self.handle_event(Event::EncryptionKeyChanged(secrets));
-        self.handle_event(Event::SigningKeyChanged(self.identity.roster_entry().key));
-
-        if let Some(router) = &mut self.drivers.router {
-            router.set_private_key(self.identity.wireguard_key());
-            let public_key = router.public_key();
-            self.handle_event(Event::WireGuardKeyChanged(public_key));
-        }
-
-        tracing::info!("replaced this node's keys");
-        Ok(())
-    }
-
     fn on_disk(&mut self, event: DiskEvent) {
         if self.bootstrapping && matches!(event, DiskEvent::Done(_)) {
             self.bootstrapping = false;
@@ -521,70 +425,7 @@ impl EventLoop {
         }
     }
 
-    /// Passes an incoming stream to the handler that its first byte selects. A worker may open only
-    /// the mesh's tunnels, relay streams and image streams.
-    fn dispatch_stream(
-        &self,
-        from: NodeId,
-        send: peer_transport::SendStream,
-        mut recv: peer_transport::RecvStream,
-    ) {
-        let StreamHandlers {
-            runtime,
-            containers,
-            forwards,
-            logs,
-            node_stats,
-            probes,
-            doctor,
-            volumes,
-            images,
-            api,
-        } = self.drivers.streams.clone();
-        let mesh = self.drivers.mesh.clone();
-        let net = self.drivers.net.clone();
-        let is_full = self.core.query().role(from) == Role::Full;
-
-        runtime.spawn(async move {
-            let kind = match stream::accept(&send, &mut recv, peer_mesh::TUNNEL_TIMEOUT).await {
-                Ok(kind) => kind,
-                Err(StreamError::UnknownKind(byte)) => {
-                    tracing::debug!(%from, byte, "ignoring a stream of an unknown kind");
-                    return;
-                }
-                // The stream was closed or timed out before its first byte.
-                Err(_) => return,
-            };
-            if !is_full && !kind.is_open_to_workers() {
-                tracing::debug!(%from, ?kind, "ignoring a stream that a worker may not open");
-                return;
-            }
-
-            // The large futures are boxed, so that the tasks of all other streams stay small.
-            match kind {
-                StreamKind::MeshConnection => {
-                    mesh.accept_tunnel(TunnelKind::Connection, send, recv)
-                }
-                StreamKind::MeshRequests => mesh.accept_tunnel(TunnelKind::Requests, send, recv),
-                StreamKind::MeshDatagrams => mesh.accept_tunnel(TunnelKind::Datagrams, send, recv),
-                StreamKind::EdgeRelay => mesh.accept_edge_relay(from, send, recv),
-                StreamKind::Logs => logs.serve(send, recv).await,
-                StreamKind::Stats => node_stats.serve(send, recv).await,
-                StreamKind::Probe => probes.serve(send, recv).await,
-                StreamKind::Doctor => doctor.serve(send, recv).await,
-                StreamKind::Volumes => volumes.serve(send, recv).await,
-                StreamKind::Containers => Box::pin(containers.serve(from, send, recv)).await,
-                StreamKind::Forward => Box::pin(forwards.serve(from, send, recv)).await,
-                StreamKind::Images => Box::pin(images.serve(from, is_full, send, recv)).await,
-                StreamKind::Relay => {
-                    if let Some(addr) = net.remote_addr(from) {
-                        Box::pin(api.serve_relay(from, addr.ip(), send, recv)).await;
-                    }
-                }
-            }
-        });
-    }
-
+    /// Runs a read-only query of the API, or passes its request to the core.
     fn on_command(&mut self, command: Command) {
         match command {
             Command::Query(query) => {
@@ -627,222 +468,5 @@ impl EventLoop {
             options,
         };
         span.in_scope(|| self.handle_event(event));
-    }
-
-    /// Executes the core's pending effects in order.
-    fn execute_effects(&mut self) {
-        while let Some(effect) = self.core.poll_effect() {
-            if let Some(trace) = &mut self.observers.trace {
-                trace.record_effect(&effect, self.clock.now());
-            }
-            self.execute(effect);
-        }
-    }
-
-    fn execute(&mut self, effect: Effect) {
-        match effect {
-            Effect::Send {
-                to,
-                addr,
-                datagram,
-                bytes,
-            } => {
-                self.observers.metrics.record_sent(&bytes);
-                self.drivers.net.send(to, addr, bytes, datagram);
-            }
-            Effect::Persist {
-                id,
-                writes,
-                is_retry,
-            } => {
-                if is_retry {
-                    self.drivers.disk.retry_persist(id, writes);
-                } else {
-                    self.drivers.disk.persist(id, writes);
-                }
-            }
-            Effect::Engine { op, operation } => {
-                self.observers.metrics.start_engine_call(op, &operation);
-                self.span_for_op(op)
-                    .in_scope(|| self.drivers.engine.submit(op, operation));
-            }
-            Effect::UpdateRoutes { version, table } => self.drivers.mesh.apply(version, table),
-            // The handshakes in progress still need the keys. The data plane ends with the agent.
-            Effect::UpdateCertificates(_) if self.removed => {}
-            Effect::UpdateCertificates(table) => self.drivers.mesh.set_certificates(table),
-            Effect::WorkChanged(kind) => self.observers.condition.announce_work(kind),
-            Effect::AwaitMeshDrained {
-                task,
-                deregistered_everywhere,
-            } => self
-                .drivers
-                .mesh
-                .await_drained(task, deregistered_everywhere),
-            Effect::UpdateNetwork { version, changes } => {
-                if let Some(router) = &self.drivers.router {
-                    router.update(version, changes);
-                }
-            }
-            Effect::AwaitNetworkDrained { task, addresses } => {
-                if let Some(router) = &self.drivers.router {
-                    router.await_drained(task, addresses);
-                }
-            }
-            Effect::Reply { id, reply } => self.send_reply(id, reply),
-            Effect::Ban(nodes) => self.drivers.net.ban(nodes),
-            Effect::Roster(entries) => self.drivers.net.update_roster(entries),
-            Effect::Notice(notice) => self.on_notice(notice),
-            Effect::Stopped => self.exit_reason = Some(self.reason_for_stop()),
-        }
-    }
-
-    fn send_reply(&mut self, id: RequestId, reply: Reply) {
-        self.observers.metrics.finish_request(id, &reply);
-
-        if let Some(request) = self.pending_requests.remove(&id) {
-            if request.removes_this_node && reply.is_ok() {
-                self.leaving = true;
-            }
-
-            self.log_accepted_change(&reply, &request.span);
-            // The client may have disconnected.
-            let _ = request.reply.send(reply);
-        }
-    }
-
-    fn reason_for_stop(&self) -> ExitReason {
-        if !self.removed {
-            ExitReason::Stopped
-        } else if self.leaving {
-            ExitReason::Left
-        } else {
-            ExitReason::Removed
-        }
-    }
-
-    /// Returns the tracing span for an engine operation. It names the task and the service change
-    /// that created the task.
-    fn span_for_op(&self, op: OpId) -> tracing::Span {
-        match self.core.query().task_of(op) {
-            Some(task) => {
-                let change = self.name_task(task);
-                tracing::info_span!("engine", %task, change)
-            }
-            None => tracing::Span::none(),
-        }
-    }
-
-    /// Registers a task's name for the log, and returns the id of the change that created the task.
-    fn name_task(&self, task: TaskId) -> Option<String> {
-        log_names::insert(task, &self.core.query().task_name(task)?);
-        self.core.query().change_of_task(task)
-    }
-
-    /// Registers a member's address as its name for the log, until its hostname is known.
-    fn name_new_member(&self, node: NodeId) {
-        if !log_names::contains(node)
-            && let Some(addr) = self.core.query().member_address(node)
-        {
-            log_names::insert(node, &addr.to_string());
-        }
-    }
-
-    /// Logs an accepted service change in the request's span. The change id links this line to the
-    /// later rollout and task lines.
-    fn log_accepted_change(&self, reply: &Reply, request_span: &tracing::Span) {
-        let Ok(receipt) = reply else { return };
-        let Ok(service_id) = receipt.id.parse() else {
-            return;
-        };
-        let Some((service, change)) = self.core.query().change_of_service(service_id) else {
-            return;
-        };
-
-        request_span.record("change", &change);
-        request_span.in_scope(|| tracing::info!(service, change, "change accepted"));
-    }
-
-    /// Counts and logs a notice. If this node was removed, also records that and stops listening.
-    fn on_notice(&mut self, notice: Notice) {
-        self.observers.counters.count(&notice);
-
-        match notice {
-            Notice::NodeUp(node) => {
-                self.name_new_member(node);
-                tracing::info!(%node, "node is up");
-            }
-            Notice::NodeDown(node) if self.core.query().is_removed(node) => {
-                tracing::info!(%node, "node was removed")
-            }
-            Notice::NodeDown(node) => tracing::warn!(%node, "node is down"),
-            Notice::LeaseAcquired { term } => tracing::info!(term, "this node holds the lease"),
-            Notice::LeaseLost { term } => {
-                tracing::info!(term, "this node no longer holds the lease")
-            }
-            Notice::VoterSetChanged { voters } => {
-                let voters: Vec<String> = voters.iter().map(NodeId::to_string).collect();
-                tracing::info!(voters = voters.join(", "), "voter set changed");
-            }
-            Notice::TaskStatus { task, phase, error } => {
-                let change = self.name_task(task);
-                if error.is_empty() {
-                    tracing::info!(%task, change, phase, "task");
-                } else {
-                    tracing::warn!(%task, change, phase, error, "task");
-                }
-            }
-            Notice::RolloutState {
-                service,
-                state,
-                message,
-            } => {
-                let (service, change) = self.core.query().change_of_service(service).unzip();
-                // The field name `message` is taken by the log line's own text.
-                tracing::info!(service, change, state, detail = message, "rollout");
-            }
-            Notice::RebalanceStarted { service, moves } => {
-                let service = self
-                    .core
-                    .query()
-                    .change_of_service(service)
-                    .map(|(name, _)| name);
-                tracing::info!(
-                    service,
-                    moves,
-                    "rebalancing automatically; see `peer cluster settings`"
-                );
-            }
-            Notice::Removed => {
-                self.removed = true;
-
-                // The other nodes now reject this one. A client tries another address after a
-                // refused connection, but not after a TLS alert or an HTTP error.
-                self.drivers.mesh.stop_listening();
-
-                // The notice can precede the reply to this node's own request to leave.
-                let mut requests = self.pending_requests.values();
-                if requests.any(|request| request.removes_this_node) {
-                    self.leaving = true;
-                }
-
-                if self.leaving {
-                    tracing::info!(
-                        "this node is leaving the cluster: stopping its containers and erasing its \
-                         keys and state"
-                    );
-                } else {
-                    tracing::error!(
-                        "this node was removed from the cluster: stopping its containers and \
-                         erasing its keys and state"
-                    );
-                }
-            }
-            Notice::RecordsDiscarded { count, reason } => tracing::warn!(
-                "replaced {count} records with the leader's, because {}",
-                reason.as_str()
-            ),
-            Notice::Warning(text) => tracing::warn!("{text}"),
-            Notice::Info(text) => tracing::info!("{text}"),
-        }
     }
 }
