@@ -7,6 +7,7 @@
 //! The [crate's documentation](crate#terms) defines *revision* and *sealed*.
 
 use super::edit::edit;
+use super::update::has_task_template;
 use crate::trust::sealed::DataKeyId;
 use serde_json::json;
 
@@ -21,7 +22,7 @@ pub fn env_json(env: &[String]) -> String {
 /// result is in canonical form.
 pub fn with_env_placeholder(spec_json: &str, env: &[String], id: DataKeyId) -> String {
     // The orchestrator must still detect that each task has its own identity.
-    let template = if env.iter().any(|text| super::has_task_template(text)) {
+    let template = if env.iter().any(|text| has_task_template(text)) {
         "{{.Task.ID}}"
     } else {
         ""

@@ -101,6 +101,6 @@ impl ServiceSpec {
 }
 
 /// Returns true if `text` appears to contain a template whose value differs between tasks.
-fn has_task_template(text: &str) -> bool {
+pub(super) fn has_task_template(text: &str) -> bool {
     text.contains("{{") && text.contains(".Task")
 }
