@@ -21,19 +21,6 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-/// Returns true if the client has already sent data.
-fn has_pending_data(client: &TcpStream) -> bool {
-    socket2::SockRef::from(client)
-        .peek(&mut [std::mem::MaybeUninit::uninit()])
-        .is_ok_and(|count| count > 0)
-}
-
-/// Converts an IPv4-mapped IPv6 address, as a dual-stack listener reports it, to the IPv4 address
-/// that replicas expect.
-pub fn canonical(addr: SocketAddr) -> SocketAddr {
-    SocketAddr::new(addr.ip().to_canonical(), addr.port())
-}
-
 /// Proxies the connection of the client at `from` to a replica, and tries others if it is
 /// unreachable. `to` is the address to which the client connected.
 ///

@@ -59,7 +59,7 @@ pub fn apply(
 }
 
 /// Returns each `ipv4_address` of a service with the short name of its network.
-fn requests<'a>(service: &Field<'a>) -> Vec<(&'a str, Field<'a>)> {
+fn requested_addresses<'a>(service: &Field<'a>) -> Vec<(&'a str, Field<'a>)> {
     let networks = service.get("networks").and_then(|all| all.entries().ok());
 
     let mut requests = Vec::new();

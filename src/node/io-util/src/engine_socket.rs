@@ -200,7 +200,7 @@ mod tests {
         }
 
         /// Checks the socket as if [`SEARCH_INTERVAL`] had passed.
-        fn observe(&mut self) -> bool {
+        fn detect_stopped_engine(&mut self) -> bool {
             self.socket.missed_at = None;
             let path = self.root.join("docker.sock");
             self.socket.detect_stopped_engine(&path, &self.root)

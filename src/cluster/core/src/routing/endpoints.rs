@@ -52,7 +52,7 @@ impl Routes {
 /// Returns the status that decides whether a task receives traffic. A task whose process has exited
 /// has none. Neither has a *stray* canary task, which a deposed leader created and which the
 /// service's rollout does not account for.
-fn status_for_routing<'a>(task: &Task, store: &'a Store) -> Option<&'a TaskStatus> {
+pub(super) fn status_for_routing<'a>(task: &Task, store: &'a Store) -> Option<&'a TaskStatus> {
     if task.is_stray_canary(store.rollout(task.service)) {
         return None;
     }

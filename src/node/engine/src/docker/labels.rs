@@ -54,7 +54,7 @@ pub(super) fn count_resources(resources: &[GenericResourcesInner]) -> GenericRes
 }
 
 /// Collects the names of the named generic resources by kind.
-fn named_resources(resources: &[GenericResourcesInner]) -> ResourceNames {
+pub(super) fn named_resources(resources: &[GenericResourcesInner]) -> ResourceNames {
     let mut names = ResourceNames::new();
     for resource in resources {
         if let Some(named) = &resource.named_resource_spec

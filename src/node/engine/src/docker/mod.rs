@@ -442,7 +442,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
-    use super::labels::count_resources;
+    use super::labels::{count_resources, named_resources};
     use super::op_stop::signal_name;
     use super::*;
     use bollard::errors::Error;
@@ -479,7 +479,7 @@ mod tests {
             "bad=0,gpu=2,ssd=3"
         );
         assert_eq!(
-            generic_resources::format_names(&super::named_resources(&resources)),
+            generic_resources::format_names(&named_resources(&resources)),
             "gpu=UUID1,gpu=UUID2"
         );
     }

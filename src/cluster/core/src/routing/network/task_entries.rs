@@ -3,6 +3,7 @@
 use super::hostnames::hostname;
 use super::{NetworkRoutes, stack_of};
 use crate::cluster::{ClusterState, StoreExt};
+use crate::routing::endpoints::status_for_routing;
 use crate::routing::{liveness_of, routing_rank, task_liveness};
 use peer_model::ids::NodeId;
 use peer_model::tasks::{Task, TaskStatus};
@@ -39,7 +40,7 @@ impl NetworkRoutes {
         let status = store.status_of(task);
         let liveness = liveness_of(node, cluster, unreachable);
         let liveness = task_liveness(liveness, task, store);
-        let routed_status = crate::routing::status_for_routing(task, store);
+        let routed_status = status_for_routing(task, store);
         let is_routable = peer_routing::is_routable(task, routed_status, liveness);
         let awaits_ports =
             !is_routable && peer_routing::open_ports(task, routed_status, liveness).is_some();
