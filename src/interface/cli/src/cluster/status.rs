@@ -24,7 +24,7 @@ Examples:
 pub struct StatusArgs {
     /// Format the output: json, or a Go template such as '{{.Quorum}}'
     #[arg(long, value_name = "FORMAT")]
-    format: Option<String>,
+    pub(super) format: Option<String>,
 }
 
 /// Runs `peer status`.

@@ -33,27 +33,6 @@ pub struct Plan {
     jobs: Vec<String>,
 }
 
-fn is_job(service: &Service) -> bool {
-    !matches!(
-        service.spec.mode_kind(),
-        Some(ModeKind::Replicated | ModeKind::Global)
-    )
-}
-
-fn uses_secret(service: &ServicePlan, secret: &Object) -> bool {
-    let mut references = service
-        .original
-        .container()
-        .into_iter()
-        .flat_map(|container| container.secrets.iter().flatten());
-    references.any(|reference| reference.id.as_ref() == Some(&secret.id))
-}
-
-/// Returns the object that has the same name as `wanted`.
-pub fn find_by_name<'a>(objects: &'a [Object], wanted: &Object) -> Option<&'a Object> {
-    objects.iter().find(|object| object.name() == wanted.name())
-}
-
 impl Plan {
     /// Plans the move of the groups that contain the `selected` stacks, or of all groups.
     pub fn new(swarm: Inventory, peer: Inventory, selected: &[String]) -> Result<Self, CliError> {

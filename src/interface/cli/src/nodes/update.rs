@@ -24,24 +24,24 @@ Examples:
 pub struct Update {
     /// Hostname or ID of the node
     #[arg(value_name = "NODE")]
-    node: String,
+    pub(super) node: String,
     /// Availability of the node: active, pause (no new tasks) or drain (no tasks)
     #[arg(long, value_name = "active|pause|drain")]
     #[arg(value_parser = ["active", "pause", "drain"], hide_possible_values = true)]
-    availability: Option<String>,
+    pub(super) availability: Option<String>,
     /// Before a drain, move the volumes that are bound to the node; each task stops during its copy
     #[arg(long)]
-    move_volumes: bool,
+    pub(super) move_volumes: bool,
     /// Role of the node: full (or manager), or worker
     #[arg(long, value_name = "full|worker")]
     #[arg(value_parser = ["full", "manager", "worker"], hide_possible_values = true)]
-    role: Option<String>,
+    pub(super) role: Option<String>,
     /// Add or update a node label
     #[arg(long, value_name = "KEY=VALUE", value_parser = crate::flag_values::parse_pair)]
-    label_add: Vec<(String, String)>,
+    pub(super) label_add: Vec<(String, String)>,
     /// Remove a node label
     #[arg(long, value_name = "KEY")]
-    label_rm: Vec<String>,
+    pub(super) label_rm: Vec<String>,
 }
 
 impl Update {

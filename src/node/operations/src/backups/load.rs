@@ -293,7 +293,6 @@ fn lazy_archive(container: TaskContainer, path: String) -> Upload {
 #[cfg(test)]
 mod tests {
     use super::ready::has_public_listener;
-    use super::*;
 
     #[test]
     fn temporary_server_on_loopback_is_no_public_listener() {
