@@ -13,6 +13,7 @@
 use crate::cluster::{Changes, ClusterState};
 use crate::entries;
 use crate::outbox::Outbox;
+use crate::routing::Restrictions;
 use peer_model::ids::NodeId;
 use peer_model::record::{Key, Term};
 use peer_model::time::{MonoTime, Now};
@@ -68,6 +69,8 @@ pub struct Context<'a> {
     /// The term in which this node leads.
     pub term: Term,
     pub cluster: &'a mut ClusterState,
+    /// The restrictions of ports that the nodes have applied.
+    pub restrictions: &'a Restrictions,
     pub rng: &'a mut ChaCha8Rng,
     pub outbox: &'a mut Outbox,
     pub now: Now,

@@ -124,9 +124,13 @@ impl Core {
         self.disk_age
             .step(&mut self.cluster, &mut self.rng, &mut self.outbox, now.mono);
 
-        let step = self
-            .leader
-            .step(&mut self.cluster, &mut self.rng, &mut self.outbox, now);
+        let step = self.leader.step(
+            &mut self.cluster,
+            &self.routes.restrictions,
+            &mut self.rng,
+            &mut self.outbox,
+            now,
+        );
         progressed |= step.progressed;
         for (node, response) in step.responses {
             self.deliver(node, response, now);

@@ -125,6 +125,7 @@ mod routing;
 mod secrets;
 mod services;
 mod shutdown;
+pub mod stacks;
 mod tasks;
 #[cfg(test)]
 mod tests;

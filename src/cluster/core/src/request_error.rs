@@ -15,6 +15,7 @@ mod edge;
 mod queue;
 mod repository;
 mod run;
+mod stack;
 
 pub use admission::AdmissionError;
 pub use canary::CanaryError;
@@ -22,6 +23,7 @@ pub use edge::EdgeError;
 pub use queue::QueueError;
 pub use repository::RepositoryError;
 pub use run::RunError;
+pub use stack::StackError;
 
 use crate::ticket::Ticket;
 use peer_api_types::{ErrorCode, ResourceKind, ResourceRef};
@@ -416,6 +418,9 @@ pub enum RequestError {
         /// The hostname of the destination.
         hostname: String,
     },
+    /// A stack or its release is not in the state that the request needs.
+    #[error(transparent)]
+    Stack(#[from] StackError),
 }
 
 impl RequestError {
@@ -473,6 +478,7 @@ impl RequestError {
             Self::Queue(error) => error.code(),
             Self::Edge(error) => error.code(),
             Self::Run(error) => error.code(),
+            Self::Stack(error) => error.code(),
             Self::ObjectRenamed => ErrorCode::ImmutableContent,
             Self::InvalidSpec(_)
             | Self::InvalidObject(_)

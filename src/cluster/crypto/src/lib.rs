@@ -14,3 +14,12 @@ pub use keyring::{ClusterSecret, Keyring, SealError, data_key_id, open_with};
 pub use signing::{Signature, SigningKey};
 pub use token::{ClientKey, JoinProof, ServerDigest, ServerKey, TokenSecret};
 pub use unlock::{UnlockError, UnlockKey};
+
+/// Returns the SHA-256 digest of the concatenation of `parts`.
+pub fn digest(parts: &[&[u8]]) -> Vec<u8> {
+    let mut context = ring::digest::Context::new(&ring::digest::SHA256);
+    for part in parts {
+        context.update(part);
+    }
+    context.finish().as_ref().to_vec()
+}

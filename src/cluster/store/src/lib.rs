@@ -53,11 +53,13 @@ mod own_writes;
 mod peer_progress;
 mod records;
 mod snapshot;
+mod staging;
 mod tombstones;
 mod version_vector;
 pub use anti_entropy::records_per_message;
 pub use delta::Delta;
 pub use snapshot::Snapshot;
+pub use staging::Displaced;
 #[cfg(test)]
 mod tests;
 

@@ -7,6 +7,7 @@
 
 mod certificates;
 mod services;
+mod stacks;
 mod tasks;
 mod trust;
 mod volumes;

@@ -75,7 +75,7 @@ impl RecordIndex {
         Self {
             hasher: FixedState::with_seed(seed),
             by_key: HashTable::new(),
-            live: Default::default(),
+            live: std::array::from_fn(|_| OrderedRecords::new()),
             tombstones: OrderedRecords::new(),
             tombstone_ages: BTreeMap::new(),
             tasks_by_slot: BTreeMap::new(),

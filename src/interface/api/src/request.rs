@@ -26,7 +26,7 @@ const MAX_REGISTRY_AUTH_BYTES: usize = 64 * 1024;
 pub struct ParsedRequest {
     /// The query parameters.
     pub query: Query,
-    /// The body, at most [`MAX_API_BODY_BYTES`] long.
+    /// The body.
     pub body: String,
     /// The API version prefix of the path, if it has one.
     pub version: Option<ApiVersion>,
@@ -37,8 +37,17 @@ impl ParsedRequest {
     /// Reads a request. Fails if the query is invalid, or the body is too large, too slow or not
     /// UTF-8.
     pub async fn read(request: Request) -> Result<Self, ApiError> {
+        Self::read_up_to(request, MAX_API_BODY_BYTES, "MAX_API_BODY_BYTES").await
+    }
+
+    /// Like [`Self::read`], for a body of at most `max_bytes`. `limit` names that limit in the error.
+    pub async fn read_up_to(
+        request: Request,
+        max_bytes: usize,
+        limit: &str,
+    ) -> Result<Self, ApiError> {
         let (parts, body) = request.into_parts();
-        let body = read_body(body).await?;
+        let body = read_body_up_to(body, max_bytes, limit).await?;
 
         let query = Query::from_uri(&parts.uri)?;
         consistency::record_content(&query.0, &body);
@@ -162,24 +171,26 @@ fn rounded_by_javascript(text: &str, version: u64, current: u64) -> bool {
 
 /// Reads the whole body, up to [`MAX_API_BODY_BYTES`].
 pub async fn read_body(body: Body) -> Result<String, ApiError> {
-    let reading = axum::body::to_bytes(body, MAX_API_BODY_BYTES);
+    read_body_up_to(body, MAX_API_BODY_BYTES, "MAX_API_BODY_BYTES").await
+}
+
+async fn read_body_up_to(body: Body, max_bytes: usize, limit: &str) -> Result<String, ApiError> {
+    let reading = axum::body::to_bytes(body, max_bytes);
     let Ok(result) = tokio::time::timeout(BODY_TIMEOUT, reading).await else {
         let reason = "timed out reading the request body";
         return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, reason));
     };
-    let bytes = result.map_err(body_error)?;
+    let bytes = result.map_err(|error| body_error(error, max_bytes, limit))?;
 
     String::from_utf8(bytes.into())
         .map_err(|error| ApiError::invalid(format!("the request body is not valid UTF-8: {error}")))
 }
 
 /// Converts a failure to read a body. One that is too large has its own status.
-fn body_error(error: axum::Error) -> ApiError {
+fn body_error(error: axum::Error, max_bytes: usize, limit: &str) -> ApiError {
     let source = std::error::Error::source(&error);
     if source.is_some_and(|source| source.is::<http_body_util::LengthLimitError>()) {
-        let reason = format!(
-            "the request body is larger than {MAX_API_BODY_BYTES} bytes (MAX_API_BODY_BYTES)"
-        );
+        let reason = format!("the request body is larger than {max_bytes} bytes ({limit})");
         return ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason);
     }
 

@@ -430,7 +430,7 @@ impl EventLoop {
         match command {
             Command::Query(query) => {
                 let started_at = Instant::now();
-                query(&self.core);
+                query(&mut self.core);
                 let duration = started_at.elapsed();
 
                 // Waiting records and engine events now get as much time as the query took.

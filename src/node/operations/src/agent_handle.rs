@@ -32,7 +32,7 @@ pub use client::{
 const MAX_CONCURRENT_QUERIES: usize = 4;
 
 /// A read-only function of the core. It runs inside the agent loop, so it must be fast.
-pub type CoreQuery = Box<dyn FnOnce(&Core) + Send>;
+pub type CoreQuery = Box<dyn FnOnce(&mut Core) + Send>;
 
 /// A message to the agent loop.
 pub enum Command {
@@ -190,6 +190,14 @@ impl AgentHandle {
         &self,
         query: impl FnOnce(&Core) -> T + Send + 'static,
     ) -> Result<T, RequestError> {
+        self.try_changes(|core| query(core)).await
+    }
+
+    /// Like [`Self::query`], for a query that makes changes and takes them back, such as a plan.
+    pub async fn try_changes<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&mut Core) -> T + Send + 'static,
+    ) -> Result<T, RequestError> {
         let result = self
             .query_any(Box::new(|core| Box::new(query(core))))
             .await?;
@@ -201,7 +209,7 @@ impl AgentHandle {
     /// the compiler would generate a channel and a task for each.
     async fn query_any(
         &self,
-        query: Box<dyn FnOnce(&Core) -> AnyResult + Send>,
+        query: Box<dyn FnOnce(&mut Core) -> AnyResult + Send>,
     ) -> Result<AnyResult, RequestError> {
         let (reply, receiver) = oneshot::channel();
         let query: CoreQuery = Box::new(move |core| {

@@ -187,6 +187,8 @@ string_enum! {
         NetworksAreLocal = "networks_are_local",
         /// The requested subnet is inside a node's route.
         SubnetOverlap = "subnet_overlap",
+        /// An object of a removed stack remains, because something else uses it.
+        InUse = "in_use",
         /// A published port routes to another service.
         PortConflict = "port_conflict",
         /// A job keeps the old version of a renewed secret or config.

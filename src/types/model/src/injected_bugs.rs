@@ -182,6 +182,10 @@ bugs! {
     RepeatsScheduledInstant = "repeats-scheduled-instant",
     /// The tasks of a new revision start without waiting for the pre-start hook.
     IgnoresPreStart = "ignores-pre-start",
+    /// A release continues although another command has changed one of its services.
+    ReleaseIgnoresOverride = "release-ignores-override",
+    /// A release writes its other services without waiting for the pre-start hooks.
+    ReleaseSkipsHookWait = "release-skips-hook-wait",
 }
 
 /// Whether this build contains the bugs.

@@ -75,6 +75,7 @@ pub mod record;
 pub mod secrets;
 pub mod services;
 pub mod spec;
+pub mod stacks;
 pub mod tasks;
 pub mod ticket;
 pub mod time;

@@ -56,6 +56,23 @@ pub const MAX_REVISIONS: usize = 20;
 /// Maximum number of tasks that one rebalancing of a service moves. Each move visits every node.
 pub const MAX_REBALANCE_MOVES: usize = 500;
 
+// Stacks.
+
+/// Maximum number of services of one stack. The leader validates a release in one step.
+pub const MAX_STACK_SERVICES: usize = 1_000;
+/// Maximum number of networks, secrets and configs of one stack.
+pub const MAX_STACK_OBJECTS: usize = 2_000;
+/// Maximum size of a release: the specs, the secrets, the configs and the Compose files of a stack.
+pub const MAX_RELEASE_BYTES: usize = 32 * 1024 * 1024;
+/// Maximum size of the variables that the cluster holds for one stack.
+pub const MAX_VARIABLES_BYTES: usize = 256 * 1024;
+/// Number of releases in the history of a stack. The one that the stack runs is always kept.
+pub const MAX_RELEASES: usize = 20;
+/// Maximum number of a stack's files whose names the cluster remembers.
+pub const MAX_STACK_FILES: usize = 64;
+/// How long a release without a timeout may keep a newer one waiting.
+pub const DEFAULT_RELEASE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+
 // Tasks.
 
 /// Timeout for pulling an image.

@@ -44,6 +44,15 @@ impl From<ObjectKind> for ResourceKind {
     }
 }
 
+impl From<peer_api_types::FileKind> for ObjectKind {
+    fn from(kind: peer_api_types::FileKind) -> Self {
+        match kind {
+            peer_api_types::FileKind::Secret => Self::Secret,
+            peer_api_types::FileKind::Config => Self::Config,
+        }
+    }
+}
+
 impl ObjectKind {
     /// Returns the lowercase name of the kind.
     pub fn as_str(self) -> &'static str {

@@ -9,6 +9,7 @@
 //! *verdict* is the result of comparing the traffic of the two revisions. A *command* is the record
 //! of an operator's requests to promote steps or to abort.
 
+use crate::cluster::ClusterState;
 use crate::cluster_events::change_id;
 use crate::query::Query;
 use peer_api_types::{CanarySample, CanaryStatus, CanaryStep, RevisionTraffic};
@@ -20,6 +21,7 @@ use peer_model::ids::ServiceId;
 use peer_model::record::{Key, RevisionId};
 use peer_model::services::Service;
 use peer_model::spec;
+use peer_store::Store;
 use std::borrow::Cow;
 
 impl Query<'_> {
@@ -77,7 +79,7 @@ impl Query<'_> {
 
         let (state, percent) = match canary {
             Some(canary) if canary.phase.is_active() => {
-                self.active_state(service.id, canary, steps)
+                active_state(&self.cluster.store, service.id, canary, steps)
             }
             Some(canary) => ended_state(canary.outcome),
             None => ended_state(report.outcome),
@@ -118,39 +120,53 @@ impl Query<'_> {
         let policy = self.cluster.specs.get(revision)?.canary.as_ref()?;
         Some(&policy.steps)
     }
+}
 
-    /// Returns the state and the traffic percentage of an active release.
-    fn active_state(
-        &self,
-        service: ServiceId,
-        canary: &Canary,
-        steps: &[spec::CanaryStep],
-    ) -> (&'static str, u8) {
-        let command = self
-            .cluster
-            .store
-            .canary_command(service)
-            .filter(|command| command.canary == canary.id);
+/// Returns the state and the traffic percentage of an active release.
+fn active_state(
+    store: &Store,
+    service: ServiceId,
+    canary: &Canary,
+    steps: &[spec::CanaryStep],
+) -> (&'static str, u8) {
+    let command = store
+        .canary_command(service)
+        .filter(|command| command.canary == canary.id);
 
-        // A step without a duration waits until an operator promotes or aborts the release.
-        let is_manual = steps
-            .get(usize::from(canary.step))
-            .is_some_and(|step| step.duration.is_none());
-        // An operator has promoted the steps with an index below `promoted_steps`.
-        let has_command =
-            command.is_some_and(|command| command.abort || command.promoted_steps > canary.step);
-        let rollout = self.cluster.store.rollout(service);
-        let is_held = rollout.is_some_and(|rollout| rollout.is_held_for_traffic());
-        let state = match canary.phase {
-            CanaryPhase::Starting => "starting",
-            _ if has_command => "running",
-            _ if is_manual => "waiting",
-            _ if is_held => "held",
-            _ => "running",
-        };
+    // A step without a duration waits until an operator promotes or aborts the release.
+    let is_manual = steps
+        .get(usize::from(canary.step))
+        .is_some_and(|step| step.duration.is_none());
+    // An operator has promoted the steps with an index below `promoted_steps`.
+    let has_command =
+        command.is_some_and(|command| command.abort || command.promoted_steps > canary.step);
+    let rollout = store.rollout(service);
+    let is_held = rollout.is_some_and(|rollout| rollout.is_held_for_traffic());
+    let state = match canary.phase {
+        CanaryPhase::Starting => "starting",
+        _ if has_command => "running",
+        _ if is_manual => "waiting",
+        _ if is_held => "held",
+        _ => "running",
+    };
 
-        (state, canary.traffic_share(command).unwrap_or(0))
-    }
+    (state, canary.traffic_share(command).unwrap_or(0))
+}
+
+/// Returns true if the service has a canary release at a step that only an operator can end.
+pub fn awaits_promotion(service: &Service, cluster: &ClusterState) -> bool {
+    let store = &cluster.store;
+    let rollout = store
+        .rollout(service.id)
+        .filter(|it| it.to == service.current);
+    let Some(canary) = rollout.and_then(|rollout| rollout.active_canary()) else {
+        return false;
+    };
+
+    let spec = cluster.specs.get(service.current);
+    let policy = spec.and_then(|spec| spec.canary.as_ref());
+    policy
+        .is_some_and(|policy| active_state(store, service.id, canary, &policy.steps).0 == "waiting")
 }
 
 /// Returns the state and the share of a release that has ended.

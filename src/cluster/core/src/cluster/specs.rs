@@ -10,6 +10,7 @@ use super::StoreExt;
 use crate::outbox::Outbox;
 use peer_model::ids::ServiceId;
 use peer_model::record::RevisionId;
+use peer_model::services::Revision;
 use peer_model::spec::{self, ServiceSpec, VolumeClaim};
 use peer_model::tasks::Task;
 use peer_store::Store;
@@ -62,6 +63,25 @@ impl SpecCache {
                 "cannot parse a revision of service {service}: {error}"
             )),
         }
+    }
+
+    /// Parses the spec of a revision that is not committed. Returns true if it has added the spec,
+    /// which the caller must then remove with [`SpecCache::unstage`].
+    pub fn stage(&mut self, revision: &Revision) -> bool {
+        let Entry::Vacant(entry) = self.specs.entry(revision.id) else {
+            return false;
+        };
+        let Ok(spec) = spec::parse(&revision.spec_json) else {
+            return false;
+        };
+
+        entry.insert(Arc::new(spec));
+        true
+    }
+
+    /// Removes a spec that [`SpecCache::stage`] has added.
+    pub fn unstage(&mut self, id: RevisionId) {
+        self.specs.remove(&id);
     }
 
     /// Returns the name of a task's service. Once the service is removed, only the spec has it.

@@ -309,6 +309,9 @@ impl EventRecorder {
             | Key::BackupStatus(_)
             | Key::Receiver(_)
             | Key::Incidents(_)
+            | Key::Stack(_)
+            | Key::Release(..)
+            | Key::ReleasePart(_)
             | Key::JoinToken(_)
             | Key::VoterSet
             | Key::Cluster

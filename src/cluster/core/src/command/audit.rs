@@ -122,7 +122,7 @@ fn object_name(write: &ValidatedWrite, cluster: &ClusterState) -> String {
         }
         (_, Some(Value::Admission(admission))) => admission.hostname.clone(),
         (Key::IngressNetwork, _) => peer_model::networks::INGRESS_NETWORK.to_owned(),
-        (Key::Volume(name) | Key::RepositoryWork(name), _) => name.clone(),
+        (Key::Volume(name) | Key::RepositoryWork(name) | Key::Release(name, _), _) => name.clone(),
         (Key::NodeSpec(node), _) => store.hostname(*node),
         (Key::Rebalance(id) | Key::CanaryCommand(id) | Key::JobRuns(_, id), _) => store
             .service(*id)

@@ -10,7 +10,15 @@ use peer_model::images::pushed::{ImageVersion, PushedImage};
 use peer_model::record::{Key, RevisionId, Value};
 use peer_model::services::Service;
 use peer_model::spec::ServiceSpec;
+use peer_model::time::WallTime;
 use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How long a replaced version is kept although nothing names it. Another deploy may push the same
+/// name before the first one has submitted its release.
+const SUBMISSION_GRACE: Duration = Duration::from_secs(10 * 60);
+/// The number of versions that are kept for that reason.
+const MAX_UNUSED_VERSIONS: usize = 4;
 
 /// Returns the images that a spec names: those of its tasks, and those of its pre-start steps.
 pub fn images_of(spec: &ServiceSpec) -> Vec<&str> {
@@ -24,15 +32,21 @@ pub fn images_of(spec: &ServiceSpec) -> Vec<&str> {
 /// Defines the push of an image.
 pub fn define_push<'a>(name: &'a str, version: &'a ImageVersion) -> Definition<'a> {
     Definition::new("image.push", move |context| {
-        Ok(push(name.to_owned(), version.clone(), context.cluster))
+        let now = context.now.wall;
+        Ok(push(name.to_owned(), version.clone(), context.cluster, now))
     })
 }
 
 /// Makes `current` the latest version of a name. Keeps the earlier versions that a rollback may
 /// need.
-fn push(name: String, current: ImageVersion, cluster: &ClusterState) -> ValidatedWrite {
+fn push(
+    name: String,
+    current: ImageVersion,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> ValidatedWrite {
     let previous = match cluster.store.pushed_image(&name) {
-        Some(old) => versions_to_keep(old, &current, cluster),
+        Some(old) => versions_to_keep(old, &current, cluster, now),
         None => Vec::new(),
     };
 
@@ -45,24 +59,36 @@ fn push(name: String, current: ImageVersion, cluster: &ClusterState) -> Validate
     ValidatedWrite::put(name, key, Value::PushedImage(image))
 }
 
-/// Returns the versions of `old`, other than `new`, that a stored revision names by their digest.
+/// Returns the versions of `old`, other than `new`, that a stored revision or release names by their
+/// digest, and those that a deploy may be about to submit.
 fn versions_to_keep(
     old: &PushedImage,
     new: &ImageVersion,
     cluster: &ClusterState,
+    now: WallTime,
 ) -> Vec<ImageVersion> {
-    let specs = cluster.specs.all().values();
-    let pinned: BTreeSet<&str> = specs
-        .flat_map(|spec| images_of(spec))
+    let of_revisions = cluster
+        .specs
+        .all()
+        .values()
+        .flat_map(|spec| images_of(spec));
+    let of_releases = cluster.store.all_releases().flat_map(|it| &it.images);
+    let pinned: BTreeSet<&str> = of_revisions
+        .chain(of_releases.map(String::as_str))
         .filter_map(|image| ImageRef::parse(image).digest)
         .collect();
 
-    old.previous
-        .iter()
-        .chain([&old.current])
-        .filter(|version| version.id != new.id && pinned.contains(version.id.as_str()))
-        .cloned()
-        .collect()
+    let versions = Vec::from_iter(old.previous.iter().chain([&old.current]));
+    let first_recent = versions.len().saturating_sub(MAX_UNUSED_VERSIONS);
+
+    let mut kept = Vec::new();
+    for (position, version) in versions.into_iter().enumerate() {
+        let is_recent = position >= first_recent && now.since(version.pushed) < SUBMISSION_GRACE;
+        if version.id != new.id && (is_recent || pinned.contains(version.id.as_str())) {
+            kept.push(version.clone());
+        }
+    }
+    kept
 }
 
 /// Defines the removal of a pushed image.

@@ -36,6 +36,7 @@ mod request;
 
 pub use crate::request_error::{
     AdmissionError, CanaryError, EdgeError, QueueError, RepositoryError, RequestError, RunError,
+    StackError,
 };
 pub use crate::ticket::{Fingerprint, InvalidTicket, Ticket};
 

@@ -16,6 +16,7 @@ use peer_model::record::{Hlc, RevisionId, SwarmSettings};
 use peer_model::secrets::ObjectKind;
 use peer_model::services::rebalance::{Moves, RebalancePolicy};
 use peer_model::spec::OneOff;
+use peer_model::stacks::StackRequest;
 use peer_model::time::WallTime;
 use peer_model::trust::access::{ClientCertificate, UnsealedApiCa};
 use peer_model::trust::{NodeKeys, PublicKey, Role};
@@ -352,6 +353,14 @@ pub enum Request {
     Alert(Box<AlertRequest>),
     /// Records in the audit log that the client reads a backup of this volume. It needs no quorum.
     RecordSnapshotRead(String),
+    /// Changes a stack as a whole.
+    Stack(Box<StackRequest>),
+}
+
+impl From<StackRequest> for Request {
+    fn from(request: StackRequest) -> Self {
+        Self::Stack(Box::new(request))
+    }
 }
 
 impl From<RepositoryRequest> for Request {

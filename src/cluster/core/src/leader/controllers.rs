@@ -12,6 +12,7 @@ use super::tasks::TaskController;
 use crate::backups::controller::BackupScheduler;
 use crate::controller::{Context, Controller};
 use crate::https::controller::AcmeScheduler;
+use crate::stacks::controller::ReleaseController;
 use std::iter::once;
 use std::time::Duration;
 
@@ -36,6 +37,7 @@ impl Controllers {
     ) -> Self {
         let others: Vec<Box<dyn Controller>> = vec![
             Box::new(BackupScheduler::default()),
+            Box::new(ReleaseController::default()),
             Box::new(GarbageCollector::new(tombstone_retention)),
         ];
         Self {

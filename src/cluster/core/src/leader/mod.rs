@@ -53,6 +53,7 @@ use crate::consensus;
 use crate::controller::{Context, Notification};
 use crate::io::Notice;
 use crate::outbox::Outbox;
+use crate::routing::Restrictions;
 use clock_check::ClockCheck;
 use commands::{CommandDecider, Handovers};
 use controllers::Controllers;
@@ -221,6 +222,7 @@ impl Leader {
     pub fn step(
         &mut self,
         cluster: &mut ClusterState,
+        restrictions: &Restrictions,
         rng: &mut ChaCha8Rng,
         outbox: &mut Outbox,
         now: Now,
@@ -249,6 +251,7 @@ impl Leader {
         let mut context = Context {
             term: state.term,
             cluster,
+            restrictions,
             rng,
             outbox,
             now,

@@ -2,12 +2,15 @@
 //!
 //! Such a node serves the port as before. Its kernel does so even while the agent is not running.
 
+use crate::cluster::ClusterState;
 use crate::cluster::StoreExt;
 use crate::query::Query;
 use crate::query::describe::{age, list};
+use crate::routing::Restrictions;
 use peer_api_types::{Condition, ConditionKind, Subject};
 use peer_model::ids::NodeId;
 use peer_model::services::Service;
+use peer_model::time::Now;
 use peer_routing::Port;
 use std::time::Duration;
 
@@ -38,16 +41,12 @@ impl PendingRestriction {
         })
     }
 
-    /// Returns true if a node is expected to apply the service's latest change at any moment.
-    pub fn awaits_node(&self, query: &Query<'_>, service: &Service) -> bool {
-        let mut nodes = self.nodes.iter();
-        nodes.any(|node| is_awaited(query, service, *node))
-    }
-
     /// Returns true if a node should have applied the restriction by now.
     fn is_overdue(&self, query: &Query<'_>, service: &Service) -> bool {
         let mut nodes = self.nodes.iter();
-        nodes.any(|node| !is_awaited(query, service, *node) && !has_just_joined(query, *node))
+        nodes.any(|node| {
+            !is_awaited(service, *node, query.cluster, query.now) && !has_just_joined(query, *node)
+        })
     }
 
     /// Names the nodes and the ports.
@@ -93,10 +92,21 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     }
 }
 
+/// Returns true if a node is expected to apply the service's latest restriction at any moment.
+pub fn is_applying_restriction(
+    service: &Service,
+    restrictions: &Restrictions,
+    cluster: &ClusterState,
+    now: Now,
+) -> bool {
+    let mut pending = restrictions.pending_nodes(service.id, cluster).into_iter();
+    pending.any(|node| is_awaited(service, node, cluster, now))
+}
+
 /// Returns true if the node is reachable, and the service has only just changed.
-fn is_awaited(query: &Query<'_>, service: &Service, node: NodeId) -> bool {
-    let is_recent = age(query, service.updated) < APPLY_GRACE;
-    is_recent && query.cluster.members.is_reachable(node)
+fn is_awaited(service: &Service, node: NodeId, cluster: &ClusterState, now: Now) -> bool {
+    let age = Duration::from_millis(now.wall.0.abs_diff(service.updated.0));
+    age < APPLY_GRACE && cluster.members.is_reachable(node)
 }
 
 /// Returns true if the node is new. It writes its description before it has any route table.

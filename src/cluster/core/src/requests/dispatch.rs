@@ -104,6 +104,7 @@ pub fn route(request: &Request) -> Route<'_> {
             full,
         } => canary::define_promote(*id, change.as_deref(), *step, *full),
         Request::AbortCanary { id, change } => canary::define_abort(*id, change.as_deref()),
+        Request::Stack(request) => crate::stacks::commands::define(request),
 
         // Jobs.
         Request::TriggerJob { id } => jobs::define_trigger(*id),

@@ -56,7 +56,7 @@ use peer_network::NetworkTable;
 use peer_routing::{CanaryTraffic, PortConflicts, Router};
 use peer_store::Store;
 use previous_targets::last_converged_revision;
-use restrictions::Restrictions;
+pub use restrictions::Restrictions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 

@@ -44,7 +44,7 @@ pub fn define_create<'a>(kind: ObjectKind, spec_json: &'a str, data: &'a [u8]) -
 }
 
 /// Validates the creation of an object.
-fn create(
+pub(crate) fn create(
     kind: ObjectKind,
     spec_json: String,
     data: Vec<u8>,
@@ -157,7 +157,7 @@ pub fn define_update(
 }
 
 /// Validates a change of an object's labels.
-fn update(
+pub(crate) fn update(
     kind: ObjectKind,
     id: ObjectId,
     version: Option<Hlc>,
@@ -198,7 +198,7 @@ pub fn define_remove(
 }
 
 /// Validates the removal of an object.
-fn remove(
+pub(crate) fn remove(
     kind: ObjectKind,
     id: ObjectId,
     created: Option<WallTime>,

@@ -129,6 +129,8 @@ pub struct ServiceValidator<'a> {
     members: &'a Members,
     pub(crate) keyring: &'a Keyring,
     pub(super) nodes: BTreeMap<NodeId, NodeInfo>,
+    /// False after [`Self::skip_hooks`].
+    pub(crate) runs_hooks: bool,
 }
 
 /// A requested spec in the form in which it is stored, with a placeholder for the environment.
@@ -159,7 +161,13 @@ impl<'a> ServiceValidator<'a> {
             members,
             keyring: keys.keyring(),
             nodes,
+            runs_hooks: true,
         }
+    }
+
+    /// Makes new revisions start without their pre-start hooks, because those have run before.
+    pub fn skip_hooks(&mut self) {
+        self.runs_hooks = false;
     }
 
     /// Validates a new service.
@@ -216,7 +224,8 @@ impl<'a> ServiceValidator<'a> {
         };
 
         let runs = schedule_changes(&service, None, &new.parsed, self.store, now.wall);
-        let write = self.write_revision(service, new, HookAction::Run, now)?;
+        let action = self.hook_action(&service, None, &new.parsed);
+        let write = self.write_revision(service, new, action, now)?;
         Ok(write.with(runs, warnings))
     }
 

@@ -8,13 +8,12 @@
 //! automatically. A *restriction* is a change that removes a published port or changes who may
 //! reach a private one. Each node reports when it has applied it.
 
-use crate::ports::conditions::PendingRestriction;
+use crate::ports::conditions::{PendingRestriction, is_applying_restriction};
 use crate::query::Query;
 use peer_api_types::{ServiceProgress, VerdictState};
 use peer_model::record::RevisionId;
 use peer_model::services::Service;
 use peer_model::services::progress::{Progress, RolloutVerdict};
-use peer_model::tasks::TaskStatus;
 
 impl Query<'_> {
     /// Returns the verdicts on the service's latest change.
@@ -35,7 +34,7 @@ impl Query<'_> {
             rollout: progress.rollout.to_api(),
             tasks: progress.tasks.to_api(),
             desired_tasks: progress.slots.into(),
-            has_started: self.has_started_task(service),
+            has_started: self.cluster.has_started_task(service),
             is_complete: progress.is_complete,
             warning: progress.warning.clone(),
         };
@@ -51,7 +50,8 @@ impl Query<'_> {
         };
 
         let has_converged = verdicts.rollout.state == VerdictState::Converged;
-        if has_converged && pending.awaits_node(self, service) {
+        let restrictions = &self.routes.restrictions;
+        if has_converged && is_applying_restriction(service, restrictions, self.cluster, self.now) {
             verdicts.rollout = RolloutVerdict::InProgress.to_api();
         }
 
@@ -65,18 +65,6 @@ impl Query<'_> {
     fn latest_progress(&self, service: &Service) -> Option<&Progress> {
         let progress = self.cluster.store.progress(service.id)?;
         progress.is_about(service).then_some(progress)
-    }
-
-    /// Returns true if the container of an up-to-date task has started.
-    fn has_started_task(&self, service: &Service) -> bool {
-        let store = &self.cluster.store;
-        let current = service.current;
-
-        store
-            .tasks_of(service.id)
-            .filter(|task| task.desired.is_live() && self.is_up_to_date(task, current))
-            .filter_map(|task| store.status_of(task))
-            .any(TaskStatus::has_started)
     }
 
     /// Returns the verdict on the rollout of one of the service's revisions.

@@ -85,7 +85,7 @@ struct Restoration {
 
 impl<'a> ServiceValidator<'a> {
     /// Validates a manual return to the revision `to`, or to the previous revision.
-    fn roll_back(
+    pub(crate) fn roll_back(
         &mut self,
         id: ServiceId,
         version: Option<Hlc>,

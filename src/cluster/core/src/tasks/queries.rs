@@ -9,6 +9,7 @@ use crate::query::view::{RunPermit, TaskView};
 use peer_model::engine::OpId;
 use peer_model::ids::{NodeId, PublicId, ServiceId, TaskId};
 use peer_model::record::{Key, RevisionId};
+use peer_model::services::Service;
 use peer_model::tasks::{Slot, Task, TaskPhase, TaskStatus};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -116,36 +117,10 @@ impl<'a> Query<'a> {
             spec: specs.get(task.revision).cloned(),
             up_to_date: shared
                 .current
-                .is_some_and(|current| self.is_up_to_date(task, current)),
+                .is_some_and(|current| self.cluster.is_up_to_date(task, current)),
             stale_reason: self.stale_reason(task),
             is_lost: self.is_lost(task),
         }
-    }
-
-    /// Returns true if the task need not be replaced to run its service's `current` revision.
-    pub(crate) fn is_up_to_date(&self, task: &Task, current: RevisionId) -> bool {
-        if task.revision == current {
-            return true;
-        }
-
-        let ClusterState { store, specs, .. } = self.cluster;
-        let Some(desired) = specs.get(current) else {
-            return false;
-        };
-        let Some(spec) = specs.get(task.revision) else {
-            return false;
-        };
-
-        // A job's task from an earlier run is outdated even if the spec is equal.
-        if spec.mode.is_job() || desired.needs_replacement(spec) {
-            return false;
-        }
-
-        // Only the leader evaluates placement, so a task with different placement rules counts as
-        // outdated until the rollout ends.
-        let rollout = store.rollout(task.service);
-        let is_rolling_out = rollout.is_some_and(|rollout| rollout.state.is_active());
-        !is_rolling_out || desired.task.placement == spec.task.placement
     }
 
     /// Returns true if the task is running on a node that is not down. Swarm also counts tasks on
@@ -254,5 +229,42 @@ impl<'a> Query<'a> {
     /// Returns the task that an engine operation belongs to.
     pub fn task_of(&self, op: OpId) -> Option<TaskId> {
         self.executor.task_of(op)
+    }
+}
+
+impl ClusterState {
+    /// Returns true if the task need not be replaced to run its service's `current` revision.
+    pub(crate) fn is_up_to_date(&self, task: &Task, current: RevisionId) -> bool {
+        if task.revision == current {
+            return true;
+        }
+
+        let ClusterState { store, specs, .. } = self;
+        let Some(desired) = specs.get(current) else {
+            return false;
+        };
+        let Some(spec) = specs.get(task.revision) else {
+            return false;
+        };
+
+        // A job's task from an earlier run is outdated even if the spec is equal.
+        if spec.mode.is_job() || desired.needs_replacement(spec) {
+            return false;
+        }
+
+        // Only the leader evaluates placement, so a task with different placement rules counts as
+        // outdated until the rollout ends.
+        let rollout = store.rollout(task.service);
+        let is_rolling_out = rollout.is_some_and(|rollout| rollout.state.is_active());
+        !is_rolling_out || desired.task.placement == spec.task.placement
+    }
+
+    /// Returns true if the container of an up-to-date task of `service` has started.
+    pub(crate) fn has_started_task(&self, service: &Service) -> bool {
+        self.store
+            .tasks_of(service.id)
+            .filter(|task| task.desired.is_live() && self.is_up_to_date(task, service.current))
+            .filter_map(|task| self.store.status_of(task))
+            .any(|status| status.has_started())
     }
 }

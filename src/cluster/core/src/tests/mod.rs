@@ -29,6 +29,7 @@ mod removal;
 mod restored_ports;
 mod sealing;
 mod services;
+mod stacks;
 mod versions;
 mod volumes;
 mod work;

@@ -39,6 +39,9 @@ pub(crate) enum KeyKind {
     Repository,
     BackupStatus,
     Receiver,
+    Stack,
+    Release,
+    ReleasePart,
     Unknown,
 }
 
@@ -72,6 +75,9 @@ impl KeyKind {
             Key::Repository(_) | Key::RepositoryWork(_) => KeyKind::Repository,
             Key::BackupStatus(_) => KeyKind::BackupStatus,
             Key::Receiver(_) | Key::Incidents(_) => KeyKind::Receiver,
+            Key::Stack(_) => KeyKind::Stack,
+            Key::Release(..) => KeyKind::Release,
+            Key::ReleasePart(_) => KeyKind::ReleasePart,
             Key::RemovedNodes(_) => KeyKind::RemovedNodes,
             Key::Admission(_) => KeyKind::Admission,
             Key::JoinToken(_) => KeyKind::JoinToken,

@@ -23,6 +23,7 @@ pub mod secrets;
 mod service_error;
 pub mod services;
 pub mod settings;
+pub mod stacks;
 pub mod swarm;
 pub mod system;
 pub mod tasks;

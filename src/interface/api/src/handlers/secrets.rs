@@ -15,7 +15,7 @@ use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, lookup};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use peer_api_types::{CompareResponse, ErrorCode, ObjectSpec, Warning, WarningCode};
+use peer_api_types::{CompareResponse, ErrorCode, FileKind, ObjectSpec, Warning, WarningCode};
 use peer_core::io::Request as CoreRequest;
 use peer_core::view::ObjectView;
 use peer_crypto::SealError;
@@ -92,20 +92,7 @@ fn find_in<'a>(
 pub async fn create(api: &Api, kind: ObjectKind, call: &ParsedRequest) -> ApiResult {
     let (spec, data) = parse_body(kind, call)?;
     let data = data.unwrap_or_default();
-
-    // Swarm accepts any template, so a broken one is only a warning.
-    let mut warnings = Vec::new();
-    if let Some((field, reason)) = template_problem(&spec, &data) {
-        warnings.push(Warning::for_field(WarningCode::General, field, &reason));
-    }
-    if let Some(driver) = secret_driver(&spec) {
-        let reason = format!(
-            "peer runs no secret drivers, so {driver} is not called: tasks that use this secret \
-             are rejected"
-        );
-        warnings.push(Warning::for_field(WarningCode::NoEffect, "Driver", &reason));
-    }
-    check_content_size(kind, &spec, &data)?;
+    let warnings = check_new_object(kind, &spec, &data)?;
 
     let request = CoreRequest::CreateObject {
         kind,
@@ -115,6 +102,34 @@ pub async fn create(api: &Api, kind: ObjectKind, call: &ParsedRequest) -> ApiRes
     let mut receipt = api.agent.request(request).await?;
     receipt.warnings.extend(warnings);
     response::created(receipt)
+}
+
+/// Checks a secret or config of a release. Returns its warnings.
+pub fn check_for_stack(kind: FileKind, spec: &mut ObjectSpec) -> Result<Vec<Warning>, ApiError> {
+    let kind = ObjectKind::from(kind);
+    drop_unknown_keys(kind, spec)?;
+
+    let mut without_data = spec.clone();
+    let data = decode_data(without_data.data.take())?.unwrap_or_default();
+    check_new_object(kind, &json!(without_data).to_string(), &data)
+}
+
+fn check_new_object(kind: ObjectKind, spec: &str, data: &[u8]) -> Result<Vec<Warning>, ApiError> {
+    // Swarm accepts any template, so a broken one is only a warning.
+    let mut warnings = Vec::new();
+    if let Some((field, reason)) = template_problem(spec, data) {
+        warnings.push(Warning::for_field(WarningCode::General, field, &reason));
+    }
+    if let Some(driver) = secret_driver(spec) {
+        let reason = format!(
+            "peer runs no secret drivers, so {driver} is not called: tasks that use this secret \
+             are rejected"
+        );
+        warnings.push(Warning::for_field(WarningCode::NoEffect, "Driver", &reason));
+    }
+    check_content_size(kind, spec, data)?;
+
+    Ok(warnings)
 }
 
 /// Rejects content that is too large, or empty. Only a secret with a driver has no content.
@@ -252,6 +267,13 @@ fn parse_body(
     call: &ParsedRequest,
 ) -> Result<(String, Option<Vec<u8>>), ApiError> {
     let mut spec: ObjectSpec = request::json(&call.body)?;
+    drop_unknown_keys(kind, &mut spec)?;
+
+    let data = decode_data(spec.data.take())?;
+    Ok((json!(spec).to_string(), data))
+}
+
+fn drop_unknown_keys(kind: ObjectKind, spec: &mut ObjectSpec) -> Result<(), ApiError> {
     spec.drop_unknown_keys().map_err(request::wrong_type)?;
     // Only `renew` gives a meaning to an explicit `null`.
     spec.extra.retain(|key, _| key == "Templating");
@@ -270,14 +292,12 @@ fn parse_body(
     if let Some(driver) = &mut spec.driver {
         driver.drop_unknown_keys().map_err(request::wrong_type)?;
     }
+    Ok(())
+}
 
+fn decode_data(text: Option<String>) -> Result<Option<Vec<u8>>, ApiError> {
     // Go's decoder skips line breaks, which the `base64` command inserts.
-    let data = spec
-        .data
-        .take()
-        .map(|text| STANDARD.decode(text.replace(['\r', '\n'], "")))
-        .transpose();
-    let data =
-        data.map_err(|error| ApiError::invalid_field("Data", format!("not base64: {error}")))?;
-    Ok((json!(spec).to_string(), data))
+    text.map(|text| STANDARD.decode(text.replace(['\r', '\n'], "")))
+        .transpose()
+        .map_err(|error| ApiError::invalid_field("Data", format!("not base64: {error}")))
 }

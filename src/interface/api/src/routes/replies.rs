@@ -1,7 +1,7 @@
 //! The responses to a retry whose first attempt has succeeded. Each function is a
 //! [`RetryReply`](crate::consistency::RetryReply).
 
-use crate::handlers::jobs;
+use crate::handlers::{jobs, stacks};
 use crate::response::{self, ApiResult};
 use peer_core::io::WriteReceipt;
 
@@ -19,6 +19,10 @@ pub fn no_content(_receipt: WriteReceipt, _segments: &[&str]) -> ApiResult {
 
 pub fn network_created(receipt: WriteReceipt, _segments: &[&str]) -> ApiResult {
     response::network_created(receipt)
+}
+
+pub fn release_created(receipt: WriteReceipt, _segments: &[&str]) -> ApiResult {
+    stacks::release_created(&receipt)
 }
 
 pub fn run_created(receipt: WriteReceipt, _segments: &[&str]) -> ApiResult {

@@ -18,8 +18,8 @@ use crate::handlers::services::{history, rebalance};
 use crate::handlers::trust::{autolock, clients, identity, tokens};
 use crate::handlers::{
     alerts, audit, backups, canary, cluster, cluster_backup, dashboard, doctor, engine, events,
-    https, images, jobs, logs, networks, nodes, ports, queue, secrets, services, settings, swarm,
-    system, tasks, volumes,
+    https, images, jobs, logs, networks, nodes, ports, queue, secrets, services, settings, stacks,
+    swarm, system, tasks, volumes,
 };
 use peer_model::networks::INGRESS_NETWORK;
 use peer_model::secrets::ObjectKind;
@@ -143,6 +143,32 @@ routes! {
         => Parsed(|api, _| forward::check(api, target));
     ("POST", ["peer", "forward", target]): Admin, Local, Cluster
         => Raw(|api, request| forward::connect(api, target, request));
+
+    // Stacks
+    ("GET", ["peer", "stacks"]): AllRedacted, Read, Cluster
+        => Parsed(|api, _| stacks::list(api));
+    ("GET", ["peer", "stacks", stack]): AllRedacted, Read, Cluster
+        => Parsed(|api, _| stacks::inspect(api, stack));
+    ("DELETE", ["peer", "stacks", stack]): Admin, Command(updated), Cluster
+        => Parsed(|api, call| stacks::remove(api, stack, call));
+    ("POST", ["peer", "stacks", stack, "plan"]): Admin, Read, Cluster
+        => Raw(|api, request| stacks::plan(api, stack, request));
+    ("POST", ["peer", "stacks", stack, "releases"]): Admin, Command(release_created), Cluster
+        => Raw(|api, request| stacks::submit(api, stack, request));
+    ("POST", ["peer", "stacks", stack, "undo"]): Admin, Command(release_created), Cluster
+        => Parsed(|api, call| stacks::undo(api, stack, call));
+    ("POST", ["peer", "stacks", stack, "cancel"]): Admin, Command(no_content), Cluster
+        => Parsed(|api, call| stacks::cancel(api, stack, call));
+    ("GET", ["peer", "stacks", stack, "releases"]): AllRedacted, Read, Cluster
+        => Parsed(|api, _| stacks::history(api, stack));
+    ("GET", ["peer", "stacks", stack, "releases", number]): AllRedacted, Read, Cluster
+        => Parsed(|api, _| stacks::release(api, stack, number));
+    ("GET", ["peer", "stacks", stack, "releases", number, "manifest"]): Admin, Read, Cluster
+        => Parsed(|api, _| stacks::manifest(api, stack, number));
+    ("GET", ["peer", "stacks", stack, "variables"]): Admin, Read, Cluster
+        => Parsed(|api, _| stacks::variables(api, stack));
+    ("POST", ["peer", "stacks", stack, "variables"]): Admin, Command(no_content), Cluster
+        => Parsed(|api, call| stacks::set_variables(api, stack, call));
 
     // Canary releases
     ("GET", ["peer", "services", service, "canary"]): AllRedacted, Read, Cluster

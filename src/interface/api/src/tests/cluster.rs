@@ -381,7 +381,7 @@ pub fn start_agent(cluster: Arc<Mutex<Cluster>>) -> AgentHandle {
         while let Some(command) = commands.recv().await {
             let mut cluster = cluster.lock();
             match command {
-                Command::Query(query) => query(cluster.core()),
+                Command::Query(query) => query(&mut cluster.nodes.get_mut(&API_NODE).unwrap().core),
                 Command::Request(request, options, _, replies) => {
                     let reply = cluster.serve_request(*request, options);
                     publish_index(&cluster);

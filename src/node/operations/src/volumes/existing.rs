@@ -43,32 +43,59 @@ pub async fn search(
     let Ok(spec) = spec::parse(spec_json) else {
         return Ok(Vec::new());
     };
-    let mut claims = spec.plain_claims();
-    claims.retain(|claim| claim.binds() || may_read_existing_volume(&spec, claim));
-    if claims.is_empty() {
-        return Ok(Vec::new());
-    }
+    Search::new(coordinator).bindings_for(&spec).await
+}
 
-    let scope = SnapshotScope {
-        nodes: true,
-        volumes: true,
-        ..SnapshotScope::SERVICES
-    };
-    let snapshot = coordinator.agent.snapshot(scope).await?;
-    let eligible = eligible_nodes(&snapshot, &spec);
+/// The searches for several specs. They share one copy of the cluster's state.
+pub struct Search<'a> {
+    coordinator: &'a Coordinator,
+    /// Taken at its first use.
+    snapshot: Option<Snapshot>,
+}
 
-    let mut bindings = Vec::new();
-    for claim in claims {
-        if is_known(&snapshot, &spec, &claim.name) {
-            continue;
-        }
-
-        let findings = query_nodes(coordinator, &snapshot, &claim.name).await;
-        if let Some(node) = select_node(&claim, findings, &eligible) {
-            bindings.push((claim.name, node));
+impl<'a> Search<'a> {
+    /// Prepares the searches.
+    pub fn new(coordinator: &'a Coordinator) -> Self {
+        Self {
+            coordinator,
+            snapshot: None,
         }
     }
-    Ok(bindings)
+
+    /// Like [`search`], for a parsed spec.
+    pub async fn bindings_for(
+        &mut self,
+        spec: &ServiceSpec,
+    ) -> Result<Vec<(String, NodeId)>, OperationError> {
+        let mut claims = spec.plain_claims();
+        claims.retain(|claim| claim.binds() || may_read_existing_volume(spec, claim));
+        if claims.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let scope = SnapshotScope {
+            nodes: true,
+            volumes: true,
+            ..SnapshotScope::SERVICES
+        };
+        let snapshot = match &mut self.snapshot {
+            Some(snapshot) => snapshot,
+            none => none.insert(self.coordinator.agent.snapshot(scope).await?),
+        };
+
+        let mut bindings = Vec::new();
+        for claim in claims {
+            if is_known(snapshot, spec, &claim.name) {
+                continue;
+            }
+
+            let findings = query_nodes(self.coordinator, snapshot, &claim.name).await;
+            if let Some(node) = select_node(&claim, findings, &eligible_nodes(snapshot, spec)) {
+                bindings.push((claim.name, node));
+            }
+        }
+        Ok(bindings)
+    }
 }
 
 /// Binds the results of a [`search`] for a service that exists. Its update follows.

@@ -6,6 +6,7 @@ use crate::https::CertificateId;
 use crate::https::host::HostName;
 use crate::ids::{NodeId, ObjectId, ServiceId, TaskId, TokenId};
 use crate::secrets::ObjectKind;
+use crate::stacks::PartId;
 use crate::trust::sealed::KeyId;
 use crate::wire::envelope::{RawKey, Writer};
 use serde::{Deserialize, Serialize};
@@ -131,6 +132,12 @@ pub enum Key {
     Receiver(String),
     /// The incidents of the receiver with this name. Written by the leader.
     Incidents(String),
+    /// The variables and the lifetime of the stack with this name. Written by operators.
+    Stack(String),
+    /// The release of a stack that has this number. Written by operators and by the leader.
+    Release(String, u64),
+    /// A piece of a release's manifest. Written by operators.
+    ReleasePart(PartId),
     /// A key that this build cannot read, usually because a later release has introduced its kind.
     Unknown(Box<RawKey>),
 }

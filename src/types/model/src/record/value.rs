@@ -21,6 +21,7 @@ use crate::services::progress::Progress;
 use crate::services::rebalance::{Rebalance, RebalancePolicy};
 use crate::services::rollout::Rollout;
 use crate::services::{Revision, Service};
+use crate::stacks::{Part, Release, Stack};
 use crate::tasks::{Task, TaskStatus};
 use crate::time::WallTime;
 use crate::trust::access::{ApiCa, ApiClient};
@@ -147,6 +148,12 @@ pub enum Value {
     Receiver(Box<Receiver>),
     /// Value of [`Key::Incidents`].
     Incidents(Vec<Incident>),
+    /// Value of [`Key::Stack`].
+    Stack(Box<Stack>),
+    /// Value of [`Key::Release`].
+    Release(Box<Release>),
+    /// Value of [`Key::ReleasePart`].
+    ReleasePart(Part),
     /// A value that this build cannot read. It can appear under any key.
     Unknown(Box<RawValue>),
 }
@@ -173,6 +180,9 @@ impl Key {
             (Key::RepositoryWork(name), Value::RepositoryWork(work)) => work.name == *name,
             (Key::BackupStatus(target), Value::BackupStatus(status)) => status.target == *target,
             (Key::Receiver(name), Value::Receiver(receiver)) => receiver.settings.name == *name,
+            (Key::Stack(name), Value::Stack(stack)) => stack.name == *name,
+            (Key::Release(..), Value::Release(release)) => release.key() == *self,
+            (Key::ReleasePart(id), Value::ReleasePart(part)) => part.id == *id,
             (Key::Task(id), Value::Task(task)) => task.id == *id,
             (Key::TaskStatus(id), Value::TaskStatus(status)) => status.task == *id,
             (Key::Audit(id), Value::Audit(entry))

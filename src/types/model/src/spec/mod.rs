@@ -15,6 +15,7 @@ mod container;
 mod container_spec;
 mod defaults;
 pub mod devices;
+mod diff;
 mod docker_socket;
 mod edit;
 mod error;
@@ -55,6 +56,7 @@ pub use defaults::{
     default_update_config,
 };
 pub use devices::HardwareAccess;
+pub use diff::{differences, equal_ignoring_empty, migrate_networks};
 pub use docker_socket::{DOCKER_SOCKET_LABEL, DockerSocket};
 pub use edit::{with_image, with_replaced_file_refs, with_replicas};
 pub use error::{SpecError, SwarmError};
@@ -71,7 +73,7 @@ pub use jobs::schedule::{
     SCHEDULE_SUSPEND_LABEL, SCHEDULE_TIMEOUT_LABEL, SCHEDULE_TIMEZONE_LABEL, Schedule,
 };
 pub use labels::node_label_warnings;
-pub use parse::{parse, parse_with_warnings};
+pub use parse::{parse, parse_with_warnings, parse_without_files};
 pub use placement::{PlacementError, is_in_network};
 pub use ports::access::{PortAccess, PortAccessError, PortLabel};
 pub use ports::groups::{PortGroup, group_ports, probed_ports};

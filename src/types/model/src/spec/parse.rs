@@ -45,6 +45,20 @@ pub fn parse(json: &str) -> Result<ServiceSpec, SpecError> {
     Ok(spec)
 }
 
+/// Parses the spec of a Compose file without its secrets and configs, which have no ids yet.
+pub fn parse_without_files(
+    mut spec: peer_api_types::ServiceSpec,
+) -> Result<ServiceSpec, SpecError> {
+    // A credential spec can refer to a config.
+    let container = spec.container_mut();
+    container.secrets = None;
+    container.configs = None;
+    container.privileges = None;
+
+    let canonical = super::CanonicalSpec::parse(&serde_json::json!(spec).to_string())?;
+    parse(&canonical.to_string())
+}
+
 /// Like [`parse()`], but also returns a warning for each setting that has no effect or that
 /// prevents the tasks from running.
 pub fn parse_with_warnings(json: &str) -> Result<(ServiceSpec, Vec<Warning>), SpecError> {

@@ -25,7 +25,7 @@ use super::version::Feature;
 use crate::ids::NodeId;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::record::{Key, Record, Stamp, Value};
-use features::{FeatureRule, revision_feature, service_feature};
+use features::{FeatureRule, RELEASES, revision_feature, service_feature};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// An encoded key.
@@ -218,6 +218,9 @@ record_kinds! {
     63 => BackupStatus(target), version 1, Feature::BASE;
     65 => Receiver(name), version 1, Feature::BASE;
     66 => Incidents(receiver), version 1, Feature::BASE;
+    70 => Stack(name), version 1, RELEASES;
+    71 => Release(stack, number), version 1, RELEASES;
+    72 => ReleasePart(id), version 1, RELEASES;
     101 => Rollout(service), version 1, Feature::BASE;
     102 => Task(task), version 1, Feature::BASE;
     103 => Subnet(network), version 1, Feature::BASE;

@@ -8,7 +8,7 @@
 //! - A host and a path belong to one service, or to several of one stack. Docker's CLI writes the
 //!   services of a stack in any order, so a route that moves may be added before it is removed.
 //!   Only an update may do that, because that CLI prints no warning for a service that it creates.
-//!   `peer stack deploy` checks its files itself, so it may also create one, and gets no warning.
+//!   A release is checked as a whole, so it may also create one, and gets no warning.
 //! - While the cluster has a route, no service publishes a TCP port of the edge, in any mode.
 //!
 //! An unchecked rollback (see [`crate::services::migration`]) can have broken both. The route table
@@ -30,11 +30,9 @@ use peer_model::ids::ServiceId;
 use peer_model::limits::MAX_CLUSTER_ROUTES;
 use peer_model::services::Service;
 use peer_model::spec::{PublishedPort, Route, ServiceSpec};
+use peer_model::stacks::DEPLOY_STAMP_LABEL;
 use peer_store::Store;
 use std::collections::BTreeMap;
-
-/// The label in which `peer stack deploy` records its timestamp. See `peer_compose`.
-const DEPLOY_STAMP_LABEL: &str = "com.peer.stack.deployed";
 
 /// The new state of one service, which may not exist yet, beside the cluster's records.
 pub struct RouteCheck<'a> {
@@ -176,8 +174,8 @@ fn check_unpublished(port: u16, own: Option<ServiceId>, store: &Store) -> Result
     }
 }
 
-/// Returns true if `peer stack deploy` writes `spec` to the service `id`. That command refuses
-/// files that would leave a route with two services, so a route that it shares is moving.
+/// Returns true if a release writes `spec` to the service `id`. The leader refuses a release that
+/// would leave a route with two services, so a route that it shares is moving.
 ///
 /// Other commands keep the timestamp of the last deploy, or remove it.
 fn is_from_stack_deploy(

@@ -40,7 +40,7 @@ impl ServiceValidator<'_> {
         old: Option<&ServiceSpec>,
         new: &ServiceSpec,
     ) -> HookAction {
-        if new.pre_start.is_none() {
+        if new.pre_start.is_none() || !self.runs_hooks {
             return HookAction::Drop;
         }
         if self.would_repeat_unknown_step(service, old, new) {

@@ -78,6 +78,9 @@ impl Planner {
             | Key::BackupStatus(_)
             | Key::Receiver(_)
             | Key::Incidents(_)
+            | Key::Stack(_)
+            | Key::Release(..)
+            | Key::ReleasePart(_)
             | Key::CanaryReport(..)
             | Key::JoinToken(_)
             | Key::SwarmSettings

@@ -245,7 +245,7 @@ impl<'a> ServiceSurvey<'a> {
     }
 
     fn is_up_to_date(&self, task: &Task) -> bool {
-        self.query.is_up_to_date(task, self.service.current)
+        self.query.cluster.is_up_to_date(task, self.service.current)
     }
 
     fn live_task<'t>(&'t self, task: &'t Task, slot: &'t [&'t Task]) -> LiveTask<'t> {

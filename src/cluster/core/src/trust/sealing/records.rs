@@ -15,6 +15,7 @@ use peer_model::record::Value;
 use peer_model::secrets::Object;
 use peer_model::services::Revision;
 use peer_model::spec;
+use peer_model::stacks::Stack;
 use peer_model::trust::access::ApiCa;
 use peer_model::trust::sealed::MetricsToken;
 
@@ -121,6 +122,15 @@ fn sealed_field(value: &mut Value) -> Option<(Vec<u8>, &mut Vec<u8>)> {
             Receiver::seal_context(&receiver.settings.name),
             &mut receiver.webhook.0,
         )),
+        Value::Stack(stack) => Some((
+            Stack::seal_context(&stack.name),
+            &mut stack.variables.as_mut()?.0,
+        )),
+        Value::Release(release) => Some((
+            Stack::seal_context(&release.stack),
+            &mut release.earlier_variables.as_mut()?.0,
+        )),
+        Value::ReleasePart(part) => Some((part.id.seal_context(), &mut part.bytes.0)),
         Value::CertificateOrder(order) => Some((
             PendingOrder::seal_context(&order.host),
             &mut order.pending.as_mut()?.key.0,

@@ -85,6 +85,21 @@ async fn create_in_cluster(api: &Api, spec: &NetworkCreateRequest) -> ApiResult 
     store_network(api, spec, ignored).await
 }
 
+/// Checks a network that a release would create. Returns warnings for its ignored settings.
+pub async fn check_for_stack(
+    api: &Api,
+    spec: &mut NetworkCreateRequest,
+    existing: &[NetworkView],
+) -> Result<Vec<Warning>, ApiError> {
+    drop_unknown_keys(spec).map_err(request::wrong_type)?;
+
+    if !is_for_cluster(spec) || spec.ingress == Some(true) {
+        let reason = "the network of a stack must have the scope swarm, and cannot be the ingress";
+        return Err(ApiError::invalid(reason));
+    }
+    validate_cluster_network(api, spec, existing).await
+}
+
 fn name_conflict(name: &str, reason: String) -> ApiError {
     let body =
         ErrorBody::new(ErrorCode::AlreadyExists, reason).with_resource(ResourceKind::Network, name);

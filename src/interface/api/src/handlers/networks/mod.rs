@@ -22,7 +22,7 @@ mod service_spec;
 pub mod standalone;
 mod validate;
 
-pub use create::create;
+pub use create::{check_for_stack, create};
 pub use delete::delete;
 pub use prune::prune;
 pub use read::{inspect, list};
@@ -103,7 +103,7 @@ pub async fn forward(api: &Api, segments: &[&str], request: Request) -> ApiResul
     }
 }
 
-async fn list_cluster_networks(api: &Api) -> Result<Vec<NetworkView>, ApiError> {
+pub async fn list_cluster_networks(api: &Api) -> Result<Vec<NetworkView>, ApiError> {
     Ok(api.agent.snapshot(SnapshotScope::NETWORKS).await?.networks)
 }
 

@@ -14,6 +14,7 @@ use peer_core::io::{Request as CoreRequest, WriteReceipt};
 use peer_core::view::{ObjectView, ServiceView};
 use peer_model::ids::ObjectId;
 use peer_model::secrets::{Object, ObjectKind};
+use peer_model::stacks::ROTATED_LABEL;
 use peer_operations::SnapshotScope;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,8 +35,7 @@ pub async fn renew(
     let previous = &find_to_renew(&objects, kind, reference)?.object;
     let versions = Versions::of(previous, &objects);
 
-    // The services that use one of the `old` versions get the new one. `peer stack deploy` passes
-    // `move=false`, because it updates the services itself, together with its other changes.
+    // The services that use one of the `old` versions get the new one.
     let old: BTreeSet<ObjectId> = match call.query.text("move") {
         Some("false") => BTreeSet::new(),
         _ => versions.views.iter().map(|view| view.object.id).collect(),
@@ -55,7 +55,13 @@ pub async fn renew(
     }
 
     let name = versions.next_name(&objects);
-    let spec_json = next_version_spec(previous, request_spec, &name, versions.base_name)?;
+    let spec_json = next_version_spec(
+        previous,
+        request_spec,
+        &name,
+        versions.base_name,
+        !old.is_empty(),
+    )?;
     let data = data.unwrap_or_default();
 
     // The new version goes to running services at once, so a broken template is an error here.
@@ -184,6 +190,7 @@ fn next_version_spec(
     mut requested: RawObject,
     name: &str,
     base_name: &str,
+    is_rotation: bool,
 ) -> Result<String, ApiError> {
     // Labels in the request replace the labels of the previous version.
     let requested_labels: Option<BTreeMap<String, String>> = requested
@@ -191,6 +198,11 @@ fn next_version_spec(
         .and_then(|text| serde_json::from_str(text).ok());
     let mut labels = requested_labels.unwrap_or_else(|| previous.labels.clone());
     labels.insert(VERSION_OF_LABEL.to_owned(), base_name.to_owned());
+    if is_rotation {
+        labels.insert(ROTATED_LABEL.to_owned(), true.to_string());
+    } else {
+        labels.remove(ROTATED_LABEL);
+    }
 
     let mut spec = RawObject::parse(&previous.spec_json).unwrap_or_default();
     // The new version has its own content.

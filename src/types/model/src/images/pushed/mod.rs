@@ -19,7 +19,7 @@ pub struct PushedImage {
     pub name: String,
     /// The latest push.
     pub current: ImageVersion,
-    /// The earlier pushes to which a retained revision was pinned at the time of the latest one.
+    /// The earlier pushes that a revision or a release could still need at the time of the latest one.
     pub previous: Vec<ImageVersion>,
 }
 

@@ -205,6 +205,18 @@ impl Route {
         }
     }
 
+    /// Returns the URL at which clients reach the route.
+    pub fn url(&self, settings: &crate::https::edge::EdgeSettings) -> String {
+        let Self { host, path, .. } = self;
+
+        match (self.tls, settings.http_port, settings.https_port) {
+            (TlsMode::Off, 80, _) => format!("http://{host}{path}"),
+            (TlsMode::Off, port, _) => format!("http://{host}:{port}{path}"),
+            (_, _, 443) => format!("https://{host}{path}"),
+            (_, _, port) => format!("https://{host}:{port}{path}"),
+        }
+    }
+
     /// Returns the settings for forwarding, unless the route is a redirect.
     pub fn proxy(&self) -> Option<&ProxyRoute> {
         match &self.action {

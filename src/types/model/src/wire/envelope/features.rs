@@ -22,6 +22,12 @@ impl<T, F: Fn(&T) -> Feature> FeatureRule<T> for F {
     }
 }
 
+/// An older leader would not carry out a release.
+pub(super) const RELEASES: Feature = Feature {
+    name: "a release of a stack",
+    since: crate::stacks::RELEASES_SINCE,
+};
+
 /// A leader of version 1 would take an automatic rollback for an operator's, and would run a
 /// completed one-shot task again.
 pub(super) fn service_feature(service: &Service) -> Feature {

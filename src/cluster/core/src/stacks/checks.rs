@@ -1,0 +1,143 @@
+//! The checks that need all services of a release. The validation of one service cannot make them,
+//! because it does not see what the files contain.
+//!
+//! A deployed service is *obsolete* if the files no longer contain it.
+
+use super::Refusal;
+use super::order::{Obstacles, Transition, describe_port, fixed_ports};
+use crate::cluster::StoreExt;
+use crate::io::{Warning, WarningCode};
+use peer_model::spec::{PublishMode, SHARED_LABEL, ServiceSpec, SpecError};
+use peer_store::Store;
+use std::collections::BTreeMap;
+
+/// Fails if two services have the same route. The validation of one service accepts that, because
+/// it cannot distinguish it from a route that is moving.
+pub fn check_distinct_routes(transitions: &[Transition<'_>]) -> Result<(), Refusal> {
+    let mut owners = BTreeMap::new();
+
+    for Transition { new, .. } in transitions {
+        for route in &new.routes {
+            if let Some(other) = owners.insert((&route.host, &route.path), &new.name)
+                && *other != new.name
+            {
+                let name = &new.name;
+                let address = route.address();
+                let reason = format!("services {other} and {name} both have the route {address}");
+                return Err(Refusal::of_stack(
+                    reason,
+                    "give one of them another host or path",
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Fails if the new service `new` is an `obsolete` one under another name, and would start without
+/// its data.
+pub fn check_renaming(
+    new: &ServiceSpec,
+    obsolete: &[&ServiceSpec],
+    store: &Store,
+) -> Result<(), SpecError> {
+    let hostname_of = |volume: &str| {
+        let binding = store.volume(volume);
+        binding.map_or_else(String::new, |binding| store.hostname(binding.node))
+    };
+
+    for removed in obsolete {
+        new.check_renaming(removed, store, &hostname_of)?;
+    }
+    Ok(())
+}
+
+/// Fails if the release cannot work while the `obsolete` services remain.
+pub fn check_kept_services(
+    transitions: &[Transition<'_>],
+    obsolete: &[&ServiceSpec],
+) -> Result<(), Refusal> {
+    for transition in transitions.iter().filter(|it| it.old.is_none()) {
+        check_renamed_writer(transition.new, obsolete)?;
+    }
+
+    let mut owners = BTreeMap::new();
+    for spec in obsolete {
+        for address in ingress_addresses(spec) {
+            owners.insert(address, &spec.name);
+        }
+    }
+
+    for Transition { new, .. } in transitions {
+        for address in ingress_addresses(new) {
+            if let Some(owner) = owners.get(&address) {
+                let name = &new.name;
+                let reason = format!(
+                    "service {name} needs {address} of {owner}, which is no longer in the files"
+                );
+                return Err(Refusal::of_stack(
+                    reason,
+                    "deploy with --prune to remove it first",
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a renamed service would run beside the old one on its volume.
+fn check_renamed_writer(new: &ServiceSpec, obsolete: &[&ServiceSpec]) -> Result<(), Refusal> {
+    if obsolete.is_empty() || new.task.container.mounts.is_empty() {
+        return Ok(());
+    }
+
+    // Files that lack the old service cannot declare that both are meant to run.
+    let mut new = new.clone();
+    new.labels.remove(SHARED_LABEL);
+
+    for old in obsolete {
+        if let Some(writer) = new.second_writer(old).filter(|it| it.is_same_program) {
+            let reason = format!(
+                "service {} would run the same program on volume {} as {}, which is no longer in \
+                 the files, and that can corrupt the data",
+                new.name, writer.volume, old.name
+            );
+            let hint = "deploy with --prune, which removes the old service first and keeps the \
+                        volume's data";
+            return Err(Refusal::of_stack(reason, hint));
+        }
+    }
+    Ok(())
+}
+
+/// Returns a warning for each `obsolete` service that remains, although it is in the way.
+pub fn kept_service_warnings(
+    transitions: &[Transition<'_>],
+    obsolete: &[&ServiceSpec],
+) -> Vec<Warning> {
+    let obstacles = Obstacles::new(obsolete);
+
+    let mut warnings = Vec::new();
+    for Transition { new, .. } in transitions {
+        for (owner, resource) in obstacles.resources_of(new) {
+            let message = format!(
+                "service {owner} is no longer in the files, but still uses {resource}, which {} \
+                 needs: deploy with --prune to remove it first",
+                new.name
+            );
+            warnings.push(Warning::new(WarningCode::General, message));
+        }
+    }
+    warnings
+}
+
+/// Describes the ports and routes that a spec has on all nodes, such as `port 80/tcp`.
+fn ingress_addresses(spec: &ServiceSpec) -> Vec<String> {
+    let ports = fixed_ports(spec).filter(|port| port.mode != PublishMode::Host);
+    let routes = spec.routes.iter();
+
+    ports
+        .map(describe_port)
+        .chain(routes.map(|route| format!("route {}", route.address())))
+        .collect()
+}

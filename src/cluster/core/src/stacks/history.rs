@@ -1,0 +1,108 @@
+//! The releases of one stack: which of them are active, and which one the stack runs.
+
+use super::storage::delete_parts;
+use crate::cluster::Changes;
+use peer_model::limits::MAX_RELEASES;
+use peer_model::stacks::{Outcome, Phase, Release, Section};
+use peer_model::time::WallTime;
+use peer_store::Store;
+
+/// The kept releases of a stack, oldest first.
+pub struct History<'a> {
+    releases: Vec<&'a Release>,
+    store: &'a Store,
+}
+
+impl<'a> History<'a> {
+    /// Reads the releases of `stack`.
+    pub fn of(stack: &str, store: &'a Store) -> Self {
+        let releases = store.releases(stack).collect();
+        Self { releases, store }
+    }
+
+    /// Iterates over the releases.
+    pub fn newest_first(&self) -> impl Iterator<Item = &'a Release> {
+        self.releases.iter().rev().copied()
+    }
+
+    /// Returns the release that has started and has not ended.
+    pub fn running(&self) -> Option<&'a Release> {
+        self.newest_first().find(|release| release.is_running())
+    }
+
+    /// Returns the release that starts next.
+    pub fn waiting(&self) -> Option<&'a Release> {
+        let mut releases = self.newest_first();
+        releases.find(|release| release.phase == Phase::Waiting)
+    }
+
+    /// Returns true if a release is running or waiting.
+    pub fn is_busy(&self) -> bool {
+        self.newest_first().any(Release::is_active)
+    }
+
+    /// Returns the latest ended release whose changes remain.
+    pub fn in_force(&self) -> Option<&'a Release> {
+        self.newest_first().find(|release| is_in_force(release))
+    }
+
+    /// Like [`Self::in_force`], as it was before the release with this number.
+    pub fn in_force_before(&self, number: u64) -> Option<&'a Release> {
+        let mut releases = self.newest_first();
+        releases.find(|release| release.number < number && is_in_force(release))
+    }
+
+    /// Returns the release whose manifest has the stack's current files.
+    pub fn current_files(&self) -> Option<&'a Release> {
+        self.files_of(self.in_force()?)
+    }
+
+    /// Returns the release whose manifest has the files of `release`, if it is kept.
+    pub fn files_of(&self, release: &Release) -> Option<&'a Release> {
+        self.store.release(&release.stack, release.files_of?)
+    }
+
+    /// Returns the deletions that make room for one more release. They spare the release that the
+    /// stack runs, and the last successful one, however many releases have failed since.
+    pub fn trim(&self) -> Changes {
+        let last_success = self.newest_first().find(|release| release.has_succeeded());
+        let spared = [self.in_force(), self.current_files(), last_success];
+        let spared = spared.map(|release| release.map(|release| release.number));
+
+        self.newest_first()
+            .skip(MAX_RELEASES - 1)
+            .filter(|release| !release.is_active() && !spared.contains(&Some(release.number)))
+            .flat_map(|release| delete(release, self.store))
+            .collect()
+    }
+
+    /// Returns the deletions of all releases.
+    pub fn clear(&self) -> Changes {
+        let releases = self.newest_first();
+        Changes::from_iter(releases.flat_map(|release| delete(release, self.store)))
+    }
+}
+
+fn is_in_force(release: &Release) -> bool {
+    if release.is_active() || release.has_reverted_services() {
+        return false;
+    }
+
+    release.has_succeeded() || release.has_changed_services()
+}
+
+fn delete(release: &Release, store: &Store) -> Changes {
+    let mut changes = delete_parts(release.id, &[Section::Manifest, Section::Contents], store);
+    changes.push((release.key(), None));
+    changes
+}
+
+/// Returns the changes that end a release.
+pub fn end(mut release: Release, outcome: Outcome, store: &Store, now: WallTime) -> Changes {
+    release.phase = Phase::Ended(outcome);
+    release.ended = Some(now);
+
+    let mut changes = delete_parts(release.id, &[Section::Contents], store);
+    changes.push(release.into_change());
+    changes
+}

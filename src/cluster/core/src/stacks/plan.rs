@@ -1,0 +1,300 @@
+//! The validation of a release. It makes all changes in a [`Trial`], without waiting for a service.
+//!
+//! The same code gives a client the *plan* of a release, which lists those changes.
+
+use super::commands::{Accepted, Submitter};
+use super::draft::Draft;
+use super::order::{self, Transition};
+use super::trial::Trial;
+use super::writer::Writer;
+use super::{Deployed, Refusal, checks};
+use crate::Core;
+use crate::cluster::ClusterState;
+use crate::images::commands::images_of;
+use crate::io::{RequestError, StackError, Warning};
+use peer_api_types::{ChangeAction, ManifestService, PlanWarning, PlannedChange, ResourceKind};
+use peer_model::audit::Actor;
+use peer_model::images::ImageRef;
+use peer_model::spec::{STACK_LABEL, ServiceSpec, parse_without_files};
+use peer_model::stacks::{Phase, Release, SpecSource, Submission};
+use peer_model::time::Now;
+use peer_model::wire::codec;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The size that a release's record may reach. It shares each entry with a service's records.
+const MAX_RECORD_BYTES: usize = 700 * 1024;
+/// The validation stops after this many invalid parts.
+const MAX_REFUSALS: usize = 20;
+
+/// What a release would do if it started now.
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// The changes. They include the removal of each service that the files lack.
+    pub changes: Vec<PlannedChange>,
+    /// Lines about the decisions that the files do not show.
+    pub notes: Vec<String>,
+    /// The warnings of the changes.
+    pub warnings: Vec<PlanWarning>,
+    /// Why the release is invalid.
+    pub refusals: Vec<Refusal>,
+    /// Why the release is invalid only because it does not prune.
+    pub needs_prune: Option<Refusal>,
+}
+
+impl Plan {
+    pub(super) fn warn(&mut self, part: &str, warnings: Vec<Warning>) {
+        for warning in warnings {
+            let part = part.to_owned();
+            self.warnings.push(PlanWarning { part, warning });
+        }
+    }
+}
+
+impl Core {
+    /// Validates a release against this node's records, as the leader would. It changes no record.
+    pub fn plan_release(&mut self, stack: &str, submission: &Submission, draft: &Draft) -> Plan {
+        let now = self.last_now;
+        let cluster = &mut self.cluster;
+        let submitter = Submitter {
+            client: Actor::agent(),
+            origin: cluster.me(),
+        };
+
+        let mut plan = Plan::default();
+        match Accepted::new(stack, submission, draft, submitter, cluster, now) {
+            Ok(accepted) => _ = try_release(&accepted.release, draft, &mut plan, cluster, now),
+            Err(error) => plan.refusals.push(error.into()),
+        }
+        plan
+    }
+}
+
+/// Validates a waiting release, and returns its record at its start.
+pub(super) fn start(
+    release: &Release,
+    draft: &Draft,
+    cluster: &mut ClusterState,
+    now: Now,
+) -> Result<Release, Refusal> {
+    let mut plan = Plan::default();
+    let started = try_release(release, draft, &mut plan, cluster, now);
+
+    match plan.refusals.into_iter().chain(plan.needs_prune).next() {
+        Some(refusal) => Err(refusal),
+        None => Ok(started),
+    }
+}
+
+/// Fills `plan`, and returns the record of the release at its start. That record is meaningless if
+/// the plan has a refusal.
+fn try_release(
+    release: &Release,
+    draft: &Draft,
+    plan: &mut Plan,
+    cluster: &mut ClusterState,
+    now: Now,
+) -> Release {
+    let mut started = release.clone();
+    started.phase = Phase::Running;
+
+    if draft.manifest.services.is_empty() && !release.steps.is_empty() {
+        order_revisions(&mut started, cluster);
+    } else if let Err(refusal) = order_manifest(&mut started, draft, plan, cluster) {
+        plan.refusals.push(refusal);
+    }
+    if !plan.refusals.is_empty() {
+        return started;
+    }
+
+    let mut finished = started.clone();
+    let mut writer = Writer::new(Trial::new(cluster), &mut finished, draft, now);
+    let refusals = write_everything(&mut writer);
+
+    let details = writer.into_plan();
+    plan.changes.splice(..0, details.changes);
+    plan.warnings.extend(details.warnings);
+    plan.refusals = refusals;
+
+    let bytes = codec::nested_len(&finished);
+    if bytes > MAX_RECORD_BYTES {
+        let error = RequestError::RecordTooLarge { bytes };
+        plan.refusals.push(error.into());
+    }
+    plan.notes = finished.notes;
+    started
+}
+
+/// Makes all changes of a release in order, and returns the reasons why some have failed.
+fn write_everything(writer: &mut Writer<'_>) -> Vec<Refusal> {
+    // The services that use a missing object would only repeat its error.
+    while writer.has_missing_objects() {
+        if let Err(refusal) = writer.write_objects() {
+            return vec![refusal];
+        }
+        writer.start_entry();
+    }
+
+    let positions = 0..writer.release.steps.len();
+    let results = positions.map(|position| writer.write_step(position));
+    results.filter_map(Result::err).take(MAX_REFUSALS).collect()
+}
+
+/// Sorts the steps of a release that returns services to their earlier revisions.
+fn order_revisions(release: &mut Release, cluster: &ClusterState) {
+    let mut transitions = Vec::new();
+    for step in &release.steps {
+        if let SpecSource::Revision(revision) = step.source
+            && let Some(new) = cluster.specs.get(revision)
+        {
+            transitions.push(Transition {
+                source: step.source,
+                old: Deployed::find(&step.name, cluster).map(|deployed| deployed.spec),
+                new,
+                dependencies: BTreeSet::new(),
+            });
+        }
+    }
+
+    release.steps = order::steps(&transitions, &[]);
+}
+
+/// Gives a release its steps and the services to prune, and makes the checks that need all services.
+fn order_manifest(
+    release: &mut Release,
+    draft: &Draft,
+    plan: &mut Plan,
+    cluster: &ClusterState,
+) -> Result<(), Refusal> {
+    let services = &draft.manifest.services;
+    let specs = parse_all(&release.stack, services, plan);
+    if !plan.refusals.is_empty() {
+        return Ok(());
+    }
+
+    let transitions = transitions(release, services, &specs, cluster)?;
+    checks::check_distinct_routes(&transitions)?;
+
+    let obsolete = obsolete_services(release, draft, cluster);
+    for (service, transition) in services.iter().zip(&transitions) {
+        if transition.old.is_none() {
+            checks::check_renaming(transition.new, &obsolete, &cluster.store)
+                .map_err(|error| Refusal::of_part(service_part(service), error))?;
+        }
+    }
+
+    let prunes = release.options.prunes;
+    if prunes && services.is_empty() && !obsolete.is_empty() {
+        let reason = "the files define no services, so --prune would remove all of them";
+        let hint = format!("to remove the stack, run: peer stack rm {}", release.stack);
+        return Err(Refusal::of_stack(reason.to_owned(), hint));
+    }
+    if !prunes {
+        plan.needs_prune = checks::check_kept_services(&transitions, &obsolete).err();
+        plan.warn("", checks::kept_service_warnings(&transitions, &obsolete));
+    }
+
+    // A plan that needs to prune shows what would happen if it did.
+    let removes_obsolete = prunes || plan.needs_prune.is_some();
+    let pruned = if removes_obsolete { &obsolete[..] } else { &[] };
+
+    release.steps = order::steps(&transitions, pruned);
+    release.to_prune = pruned.iter().map(|spec| spec.name.clone()).collect();
+    release.images = pinned_images(&specs);
+
+    for spec in obsolete {
+        plan.changes.push(PlannedChange {
+            action: ChangeAction::Remove,
+            kind: ResourceKind::Service,
+            name: spec.name.clone(),
+            ..PlannedChange::default()
+        });
+    }
+    Ok(())
+}
+
+/// Parses the specs of a manifest. Adds a refusal to `plan` for each invalid one.
+fn parse_all(stack: &str, services: &[ManifestService], plan: &mut Plan) -> Vec<ServiceSpec> {
+    let mut specs = Vec::new();
+
+    for service in services {
+        let error = match parse_without_files(service.spec.clone()) {
+            Ok(spec) if spec.labels.get(STACK_LABEL).is_some_and(|it| it == stack) => {
+                specs.push(spec);
+                continue;
+            }
+            Ok(_) => {
+                RequestError::invalid_field("Labels", format!("{STACK_LABEL} must be {stack}"))
+            }
+            Err(error) => error.into(),
+        };
+
+        if plan.refusals.len() < MAX_REFUSALS {
+            plan.refusals
+                .push(Refusal::of_part(service_part(service), error));
+        }
+    }
+    specs
+}
+
+/// Pairs each of the manifest's `specs` with the deployed spec of the same name.
+fn transitions<'a>(
+    release: &Release,
+    services: &[ManifestService],
+    specs: &'a [ServiceSpec],
+    cluster: &'a ClusterState,
+) -> Result<Vec<Transition<'a>>, Refusal> {
+    let positions = BTreeMap::from_iter(services.iter().map(|service| &service.key).zip(0..));
+    let mut names = BTreeSet::new();
+
+    let mut transitions = Vec::new();
+    for ((service, new), position) in services.iter().zip(specs).zip(0..) {
+        if !names.insert(&new.name) {
+            let error = StackError::Refused(format!("two services have the name {}", new.name));
+            return Err(Refusal::of_part(service_part(service), error));
+        }
+
+        let dependencies = service.depends_on.keys();
+        let dependencies = dependencies.filter_map(|key| positions.get(key).copied());
+        let old = Deployed::find(&new.name, cluster);
+        let own = old.filter(|old| old.stack() == Some(&release.stack));
+
+        transitions.push(Transition {
+            source: SpecSource::Manifest(position),
+            old: own.map(|deployed| deployed.spec),
+            new,
+            dependencies: dependencies.collect(),
+        });
+    }
+    Ok(transitions)
+}
+
+/// Returns the stack's deployed services that the files no longer contain.
+fn obsolete_services<'a>(
+    release: &Release,
+    draft: &Draft,
+    cluster: &'a ClusterState,
+) -> Vec<&'a ServiceSpec> {
+    let manifest = &draft.manifest;
+    let mut known = BTreeSet::from_iter(manifest.services.iter().map(ManifestService::name));
+    known.extend(manifest.disabled_services.iter().map(String::as_str));
+
+    Deployed::in_stack(&release.stack, cluster)
+        .into_iter()
+        .map(|deployed| deployed.spec)
+        .filter(|spec| !known.contains(spec.name.as_str()))
+        .collect()
+}
+
+fn pinned_images(specs: &[ServiceSpec]) -> BTreeSet<String> {
+    specs
+        .iter()
+        .flat_map(images_of)
+        .filter(|image| ImageRef::parse(image).digest.is_some())
+        .map(str::to_owned)
+        .collect()
+}
+
+/// Returns the path of a service in the files.
+pub(super) fn service_part(service: &ManifestService) -> String {
+    format!("services.{}", service.key)
+}

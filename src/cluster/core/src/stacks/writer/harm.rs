@@ -1,0 +1,129 @@
+//! The reasons why the rollback of a stack leaves out a service.
+
+use crate::cluster::ClusterState;
+use peer_model::record::RevisionId;
+use peer_model::services::Service;
+use peer_model::services::progress::RolloutVerdict;
+use peer_model::spec::{RestartCondition, ServiceSpec};
+use peer_model::stacks::BUILT_LABEL;
+use peer_model::tasks::{Task, TaskPhase};
+
+/// What the return of a service to an earlier spec could do.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Harm {
+    /// The earlier spec would repeat work that must run once, such as a migration.
+    RepeatsWork,
+    /// A suspended job would run on its schedule again.
+    ResumesSchedule,
+    /// The earlier image would run on data that the new image may have upgraded.
+    DowngradesData,
+}
+
+impl Harm {
+    /// Returns the harm of giving `service` the spec `earlier`. `revision` has that spec, if one does.
+    pub fn of(
+        service: &Service,
+        earlier: &ServiceSpec,
+        revision: Option<RevisionId>,
+        cluster: &ClusterState,
+    ) -> Option<Self> {
+        let current = cluster.specs.get(service.current)?;
+
+        if repeats_work(service, earlier, revision, cluster) {
+            return Some(Self::RepeatsWork);
+        }
+        if is_suspended(current) && !is_suspended(earlier) {
+            return Some(Self::ResumesSchedule);
+        }
+
+        // An image that a deploy builds is the user's own application.
+        let has_new_image = current.task.container.image != earlier.task.container.image;
+        let is_built = current.labels.contains_key(BUILT_LABEL);
+        if has_new_image && !is_built && has_run_on_volume(service, cluster) {
+            return Some(Self::DowngradesData);
+        }
+        None
+    }
+
+    /// Returns true if creating a pruned service again would repeat its work.
+    pub fn is_done_by_creating(spec: &ServiceSpec) -> bool {
+        spec.schedule.is_none() && (spec.mode.is_job() || is_one_shot(spec))
+    }
+
+    /// Returns the reason as a clause.
+    pub fn reason(self) -> &'static str {
+        match self {
+            Self::RepeatsWork => "its earlier revision must not run again",
+            Self::ResumesSchedule => "it must stay suspended",
+            Self::DowngradesData => "its new image may have upgraded the data in its volume",
+        }
+    }
+}
+
+fn is_suspended(spec: &ServiceSpec) -> bool {
+    spec.schedule.as_ref().is_some_and(|it| it.is_suspended)
+}
+
+/// Returns true if a task that exits with 0 is not restarted. A server has completed nothing, even
+/// if it has such a restart policy.
+fn is_one_shot(spec: &ServiceSpec) -> bool {
+    spec.task.restart.condition != RestartCondition::Any && spec.ports.is_empty()
+}
+
+fn repeats_work(
+    service: &Service,
+    earlier: &ServiceSpec,
+    revision: Option<RevisionId>,
+    cluster: &ClusterState,
+) -> bool {
+    // Only its schedule or an operator starts a scheduled job. As in Swarm, every change of another
+    // job starts a new run.
+    if earlier.schedule.is_some() {
+        return false;
+    }
+    if earlier.mode.is_job() {
+        return true;
+    }
+    if !is_one_shot(earlier) {
+        return false;
+    }
+
+    // The stored form is comparable with the specs of tasks.
+    let specs = &cluster.specs;
+    let stored = revision.and_then(|revision| specs.get(revision));
+    let current = specs.get(service.current);
+    if stored.is_some_and(|stored| current.is_some_and(|current| current.task == stored.task)) {
+        return false;
+    }
+
+    let has_completed = |task: &&Task| {
+        let status = cluster.store.status_of(task);
+        status.is_some_and(|status| status.phase == TaskPhase::Complete)
+    };
+    let mut completed = cluster.store.tasks_of(service.id).filter(has_completed);
+
+    // Without a revision, it is not known which spec has completed.
+    completed.any(|task| match (stored, specs.get(task.revision)) {
+        (Some(stored), Some(own)) => own.task.container == stored.task.container,
+        _ => true,
+    })
+}
+
+/// Returns true if the current image may have written to a bound volume. An image whose update has
+/// failed counts as not having done so: that is how a database refuses files that it cannot upgrade.
+fn has_run_on_volume(service: &Service, cluster: &ClusterState) -> bool {
+    let store = &cluster.store;
+
+    let tasks = store.tasks_of(service.id);
+    let mut claims = tasks.flat_map(|task| cluster.specs.claims(task, store));
+    if !claims.any(|claim| store.volume(&claim.name).is_some()) {
+        return false;
+    }
+
+    let progress = store.progress(service.id).filter(|it| it.is_about(service));
+    match progress.map(|progress| &progress.rollout) {
+        Some(RolloutVerdict::Converged) => true,
+        Some(RolloutVerdict::InProgress) | None => cluster.has_started_task(service),
+        Some(_) => false,
+    }
+}

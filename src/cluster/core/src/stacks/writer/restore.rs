@@ -1,0 +1,146 @@
+//! The return of a service to an earlier spec. It runs no pre-start hook.
+
+use super::Writer;
+use super::harm::Harm;
+use super::services::{api_spec, canonical_json, open_revision, service_change};
+use crate::io::RequestError;
+use crate::services::commands::ServiceValidator;
+use peer_api_types::{ChangeAction, ServiceSpec};
+use peer_model::jobs::PreStartState;
+use peer_model::record::RevisionId;
+use peer_model::services::Service;
+use peer_model::spec::parse_without_files;
+use peer_model::stacks::{Failure, StepState, Verb};
+
+/// The result of an attempt to return a service to an earlier spec.
+pub enum Restoration {
+    /// The service already has the spec, in this revision.
+    Needless(RevisionId),
+    /// The service was written.
+    Done {
+        revision: RevisionId,
+        from: RevisionId,
+    },
+    /// The service was left as it is.
+    Harmful(Harm),
+}
+
+impl Writer<'_> {
+    /// Rolls back the update of a step, after its release has failed or was cancelled. `before` is
+    /// the revision that the update has replaced.
+    pub fn revert_step(&mut self, position: usize, before: RevisionId) {
+        let name = self.release.steps[position].name.clone();
+        let remains = |reason: &str| StepState::NotReverted {
+            before,
+            reason: reason.to_owned(),
+        };
+
+        // After a rollback, the next release would run that hook again without a decision.
+        if self.is_hook_outcome_unknown(&name) {
+            let reason = "the outcome of its pre-start hook is unknown";
+            self.release.steps[position].state = remains(reason);
+            return;
+        }
+
+        self.release.steps[position].state = match self.restore_revision(&name, before) {
+            Ok(Restoration::Needless(revision) | Restoration::Done { revision, .. }) => {
+                StepState::Reverted(revision)
+            }
+            Ok(Restoration::Harmful(harm)) => remains(harm.reason()),
+            Err(error) => {
+                self.release.add_failure(Failure {
+                    message: format!("the rollback of service {name} failed too: {error}"),
+                    service: name,
+                    ..Failure::default()
+                });
+                remains("its rollback was refused")
+            }
+        };
+    }
+
+    fn is_hook_outcome_unknown(&self, name: &str) -> bool {
+        self.own_service(name).is_some_and(|deployed| {
+            let state = self.cluster().store.pre_start_state(deployed.service);
+            matches!(state, PreStartState::Unknown(_))
+        })
+    }
+
+    /// Returns a service to the spec of one of its revisions, but keeps the rotations since then.
+    pub(super) fn restore_revision(
+        &mut self,
+        name: &str,
+        revision: RevisionId,
+    ) -> Result<Restoration, RequestError> {
+        let old = self.record_of(name)?;
+        let mut spec = api_spec(&open_revision(old.id, revision, self.cluster())?)?;
+
+        // The revision has full names, to which the versions of this release do not apply.
+        let selected = std::mem::take(&mut self.lookups().selected);
+        let resolved = self.resolve(&mut spec);
+        self.lookups().selected = selected;
+
+        resolved?;
+        self.restore(&old, spec)
+    }
+
+    /// Gives the service `old` an earlier `spec`. That is a rollback if a revision still has the
+    /// spec, and otherwise an update.
+    pub(super) fn restore(
+        &mut self,
+        old: &Service,
+        spec: ServiceSpec,
+    ) -> Result<Restoration, RequestError> {
+        let differences = self.differences_from(old.id, old.current, &spec)?;
+        if differences.is_empty() {
+            return Ok(Restoration::Needless(old.current));
+        }
+
+        let target = self.revision_with(old, &spec)?;
+        let parsed = parse_without_files(spec.clone())?;
+        if let Some(harm) = Harm::of(old, &parsed, target, self.cluster()) {
+            return Ok(Restoration::Harmful(harm));
+        }
+
+        let mut validator = ServiceValidator::new(self.trial.cluster);
+        validator.skip_hooks();
+        let write = match target {
+            Some(_) => validator.roll_back(old.id, None, target, self.now)?,
+            None => {
+                let (spec_json, _) = canonical_json(&spec)?;
+                validator.update(old.id, None, spec_json, None, None, self.now)?
+            }
+        };
+
+        let name = &old.name;
+        self.apply(write, service_change(Verb::RollBack, name), "")?;
+        self.describe_service(ChangeAction::RollBack, name, "", differences);
+
+        Ok(Restoration::Done {
+            revision: self.record_of(name)?.current,
+            from: old.current,
+        })
+    }
+
+    /// Returns a revision of `service` that has `spec`, and whose hook has not failed.
+    fn revision_with(
+        &mut self,
+        service: &Service,
+        spec: &ServiceSpec,
+    ) -> Result<Option<RevisionId>, RequestError> {
+        let store = &self.cluster().store;
+        let blocked = store.blocked_revisions(service);
+
+        let mut candidates = Vec::from_iter(store.revisions(service.id).map(|it| it.id));
+        candidates.retain(|id| !service.is_revision_of_predecessor(*id));
+        candidates.retain(|id| blocked.iter().all(|entry| entry.revision != *id));
+
+        // The usual target of a rollback comes first, and then the newest.
+        candidates.sort_by_key(|id| Some(*id) == service.previous);
+        for id in candidates.into_iter().rev() {
+            if self.differences_from(service.id, id, spec)?.is_empty() {
+                return Ok(Some(id));
+            }
+        }
+        Ok(None)
+    }
+}

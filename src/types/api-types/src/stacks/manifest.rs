@@ -1,0 +1,149 @@
+//! The *manifest* of a release: all networks, secrets, configs and services of a stack.
+//!
+//! The cluster stores a manifest as JSON, so a field can be added, but never renamed.
+//!
+//! Each part has a `key`, which is its name in the Compose files, and a `name` in the cluster.
+
+use crate::{NetworkCreateRequest, ObjectSpec, ServiceSpec, StringMap};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The desired state of a stack.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Manifest {
+    /// The networks that the services use.
+    pub networks: Vec<ManifestNetwork>,
+    /// The secrets and configs.
+    pub objects: Vec<ManifestObject>,
+    /// The services, each after its dependencies.
+    pub services: Vec<ManifestService>,
+    /// The names of services that are neither deployed nor pruned.
+    pub disabled_services: BTreeSet<String>,
+    /// What a client needs to interpolate the files again. The cluster does not interpret it.
+    pub source: String,
+}
+
+/// A network of a manifest.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ManifestNetwork {
+    /// The name in the files.
+    pub key: String,
+    /// The name in the cluster.
+    pub name: String,
+    /// The settings with which it is created if it is missing. `None` for an external network.
+    pub spec: Option<NetworkCreateRequest>,
+}
+
+/// The type of a [`ManifestObject`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum FileKind {
+    /// A secret.
+    #[default]
+    Secret,
+    /// A config.
+    Config,
+}
+
+impl FileKind {
+    /// Returns `secret` or `config`.
+    pub fn noun(self) -> &'static str {
+        match self {
+            Self::Secret => "secret",
+            Self::Config => "config",
+        }
+    }
+
+    /// Returns `secrets` or `configs`, which is both the Compose key and the API's path segment.
+    pub fn plural(self) -> &'static str {
+        match self {
+            Self::Secret => "secrets",
+            Self::Config => "configs",
+        }
+    }
+}
+
+/// A secret or config of a manifest.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ManifestObject {
+    /// The type.
+    pub kind: FileKind,
+    /// The name in the files.
+    pub key: String,
+    /// The name in the cluster, without a version suffix.
+    pub name: String,
+    /// The labels, the drivers and the content. `None` for an external object. A stored manifest
+    /// has no content, but `digest` and `version` in its place.
+    pub spec: Option<ObjectSpec>,
+    /// Identifies the content. The cluster sets it if `spec` has content.
+    pub digest: String,
+    /// The name of the version that has the content. It is ignored if `spec` has content.
+    pub version: String,
+}
+
+/// A service of a manifest.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ManifestService {
+    /// The name in the files.
+    pub key: String,
+    /// The spec, which has the name in the cluster. It refers to networks, secrets and configs by
+    /// their names.
+    pub spec: ServiceSpec,
+    /// The value of `X-Registry-Auth`. Without one, the service keeps its credentials. The cluster
+    /// never returns it.
+    pub registry_auth: Option<String>,
+    /// True if the client has built the image.
+    pub is_built: bool,
+    /// The services that this one waits for, by their keys.
+    pub depends_on: BTreeMap<String, Dependency>,
+    /// The ID of the node that already has the data, for each unbound volume. The agent sets it.
+    pub existing_volumes: StringMap,
+}
+
+impl ManifestService {
+    /// Returns the name in the cluster.
+    pub fn name(&self) -> &str {
+        self.spec.name.as_deref().unwrap_or_default()
+    }
+}
+
+/// The state of a dependency that its dependent waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum DependencyCondition {
+    /// `service_started`
+    Started,
+    /// `service_healthy`
+    Healthy,
+    /// `service_completed_successfully`
+    Completed,
+}
+
+/// One entry of `depends_on`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Dependency {
+    /// The state to wait for.
+    pub condition: DependencyCondition,
+    /// If false, the dependent is also deployed if the condition cannot be met.
+    pub required: bool,
+}
+
+impl Dependency {
+    /// An entry in the short syntax of `docker stack deploy`.
+    pub const SHORT: Self = Self {
+        condition: DependencyCondition::Started,
+        required: false,
+    };
+}
+
+/// The specs have passwords.
+impl std::fmt::Debug for Manifest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Manifest({} services)", self.services.len())
+    }
+}
