@@ -258,6 +258,10 @@ impl Renderer<'_> {
                 Ok(value)
             }
             Term::Field(names) if !args.is_empty() => label(names, &args, dot),
+            Term::Variable(name, names) if !args.is_empty() => {
+                let owner = self.term(&Term::Variable(name.clone(), Vec::new()), dot)?;
+                label(names, &args, &owner)
+            }
             head => self.term(head, dot),
         }
     }

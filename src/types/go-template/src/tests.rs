@@ -95,10 +95,8 @@ fn common_templates_render_like_go() {
         );
     }
     let row = json!({ "Labels": "a=1,b=2" });
-    assert_eq!(
-        render_text(r#"{{.Label "b"}}{{.Label "c"}}"#, &row).as_deref(),
-        Ok("2")
-    );
+    let text = r#"{{.Label "b"}}{{.Label "c"}}{{$.Label "a"}}{{$row := .}}{{$row.Label "b"}}"#;
+    assert_eq!(render_text(text, &row).as_deref(), Ok("212"));
 }
 
 #[test]
