@@ -81,8 +81,8 @@ struct Batch {
 
 #[derive(Default)]
 struct Batches {
-    dumps: Batch,
     archives: Batch,
+    dumps: Batch,
 }
 
 /// A snapshot that restic has confirmed.

@@ -36,12 +36,12 @@ pub struct PlannedTask<'a> {
 /// Checks every node for the tasks that use `volumes`, and orders the nodes by their number of
 /// tasks, fewest first.
 ///
-/// `name` is the volume that the client named, and errors refer to it. It is not among `volumes` if
-/// it is not bound yet, but the destination's agent must support it too.
+/// `names` are the volumes that the client named, and errors refer to them. One that is not bound
+/// yet is not among `volumes`, but the destination's agent must support it too.
 pub fn rank_nodes(
     snapshot: &Snapshot,
     volumes: &[&VolumeView],
-    name: &str,
+    names: &[&str],
     planned: &[PlannedTask<'_>],
 ) -> Vec<Candidate> {
     let nodes = scheduler_nodes(snapshot);
@@ -51,8 +51,9 @@ pub fn rank_nodes(
     let services = services_of_all(snapshot, volumes);
 
     // A host directory or an anonymous volume has a derived name, which older agents cannot handle.
-    let has_derived_name =
-        is_derived(name) || volumes.iter().any(|view| is_derived(&view.binding.name));
+    let has_derived_name = names.iter().any(|name| is_derived(name))
+        || volumes.iter().any(|view| is_derived(&view.binding.name));
+    let name = &names.join(", ");
 
     let mut candidates = Vec::new();
     for node in nodes.values() {
@@ -97,7 +98,7 @@ pub fn check_node(
     name: &str,
     node: NodeId,
 ) -> Result<Endpoint, VolumeError> {
-    let mut candidates = rank_nodes(snapshot, volumes, name, &[]).into_iter();
+    let mut candidates = rank_nodes(snapshot, volumes, &[name], &[]).into_iter();
 
     match candidates.find(|candidate| candidate.node == node) {
         Some(candidate) => candidate.endpoint,

@@ -129,7 +129,7 @@ fn destinations(cluster: &Snapshot, names: &[&str], bound: &[&VolumeView]) -> Ve
         return vec![view.binding.node];
     }
 
-    let ranked = rank_nodes(cluster, bound, &names.join(", "), &[]).into_iter();
+    let ranked = rank_nodes(cluster, bound, names, &[]).into_iter();
     let mut suitable: Vec<_> = ranked
         .filter_map(|candidate| candidate.endpoint.ok())
         .collect();

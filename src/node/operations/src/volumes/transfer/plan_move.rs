@@ -165,7 +165,7 @@ impl<'a> MovePlanner<'a> {
     /// Returns the other nodes that can run the tasks of `bound` and its group, best first.
     fn destinations(&self, bound: &VolumeView) -> Vec<Endpoint> {
         let volumes = group(self.snapshot, bound);
-        rank_nodes(self.snapshot, &volumes, &bound.binding.name, &self.tasks)
+        rank_nodes(self.snapshot, &volumes, &[&bound.binding.name], &self.tasks)
             .into_iter()
             .filter(|candidate| candidate.node != bound.binding.node)
             .filter_map(|candidate| candidate.endpoint.ok())
