@@ -24,6 +24,14 @@ pub const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-pr
 pub const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
+/// The headers that are hop-by-hop even if `Connection` does not list them.
+static HOP_BY_HOP: [HeaderName; 5] = [
+    CONNECTION,
+    KEEP_ALIVE,
+    PROXY_CONNECTION,
+    TRANSFER_ENCODING,
+    UPGRADE,
+];
 
 /// Returns true if `method` is idempotent (RFC 9110, 9.2.2), so that a request may be retried.
 pub fn is_idempotent(method: &Method) -> bool {
@@ -81,6 +89,11 @@ pub fn requested_upgrade(parts: &Parts) -> Option<HeaderValue> {
 
 /// Removes the standard hop-by-hop headers and those that `Connection` lists.
 fn remove_hop_by_hop(headers: &mut HeaderMap) {
+    // Many messages have none of them, and one scan costs less than hashing each name.
+    if !headers.keys().any(|name| HOP_BY_HOP.contains(name)) {
+        return;
+    }
+
     let listed: Vec<HeaderName> = tokens(headers, &CONNECTION)
         // Most messages list only this, which is removed below. An empty list allocates nothing.
         .filter(|item| !item.eq_ignore_ascii_case("keep-alive"))
@@ -91,15 +104,8 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
         // have that proxy's address (CVE-2022-31813).
         .filter(|name| !is_forwarding_header(name.as_str()))
         .collect();
-    let standard = [
-        CONNECTION,
-        KEEP_ALIVE,
-        PROXY_CONNECTION,
-        TRANSFER_ENCODING,
-        UPGRADE,
-    ];
 
-    for name in listed.iter().chain(&standard) {
+    for name in listed.iter().chain(&HOP_BY_HOP) {
         headers.remove(name);
     }
 }
