@@ -112,6 +112,19 @@ pub const ALL: &[&str] = &[
     "the analysis found more errors",
     "the analysis found a higher latency",
     "the analysis found more failed connections",
+    "a release was refused",
+    "a release waited for another",
+    "another leader continued a release",
+    "a deploy succeeded",
+    "a release of variables succeeded",
+    "a stack returned to an earlier release",
+    "a release was undone",
+    "a detached release was applied",
+    "a release failed",
+    "a release rolled back",
+    "a release was cancelled",
+    "a waiting release was replaced",
+    "a release was overridden",
 ];
 
 /// The probe for a detected disk rollback. Only the `rewind` profile can reach it.

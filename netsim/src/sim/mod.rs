@@ -10,8 +10,8 @@
 //! From the top down:
 //!
 //! - `world` is the event loop. Start reading there.
-//! - `workload`, `joins`, `volumes`, `releases`, `faults`, `recovery`, `clients` and `traffic` act
-//!   on the cluster from outside.
+//! - `workload`, `joins`, `volumes`, `stacks`, `releases`, `faults`, `recovery`, `clients` and
+//!   `traffic` act on the cluster from outside.
 //! - `cluster` runs the cores and executes their effects.
 //! - `acme` simulates a certificate authority and the agents' issuers.
 //! - `check` holds the invariant checks.
@@ -56,6 +56,7 @@ pub mod run;
 pub mod scale;
 pub mod shrink;
 pub(crate) mod spec;
+mod stacks;
 mod standalone;
 pub mod timeline;
 pub mod trace;

@@ -12,7 +12,7 @@ use super::event::SimEvent;
 use super::node::{Node, Nodes};
 use crate::rng::Rng;
 use peer_core::io::{
-    BarrierKind, Event, Reply, Request, RequestError, RequestId, RequestOptions, Ticket,
+    BarrierKind, Event, Reply, Request, RequestError, RequestId, RequestOptions, StackError, Ticket,
 };
 use peer_model::audit::Actor;
 use peer_model::command_log::LogPosition;
@@ -249,6 +249,9 @@ fn log_reply(ctx: &mut Context, attempt: &Attempt, reply: &Reply) {
         }
         Err(RequestError::NoQuorum { .. }) => ctx.coverage.hit("a request found no quorum"),
         Err(RequestError::OutOfSequence) => ctx.coverage.hit("a write lost a race"),
+        Err(RequestError::Stack(StackError::Refused(_))) => {
+            ctx.coverage.hit("a release was refused")
+        }
         Err(_) => ctx.coverage.hit("a write was rejected"),
     }
 

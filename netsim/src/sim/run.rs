@@ -9,6 +9,7 @@ use super::trace::Trace;
 use super::world::World;
 use peer_model::jobs::Run;
 use peer_model::probes;
+use peer_model::stacks::Release;
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -37,6 +38,8 @@ pub struct Outcome {
     pub running_images: BTreeMap<String, usize>,
     /// The last committed runs of each job, by its name.
     pub job_runs: BTreeMap<String, Vec<Run>>,
+    /// The kept releases of each stack, oldest first, by its name.
+    pub releases: BTreeMap<String, Vec<Release>>,
     /// Number of messages sent between nodes.
     pub messages: u64,
     /// Number of bytes sent between nodes.
@@ -145,6 +148,7 @@ fn collect_outcome(plan: &Plan, world: World) -> Outcome {
         failed_requests: clients.failed,
         running_images: count_running_images(&cluster.nodes),
         job_runs: cluster.check.runs.runs_by_name(),
+        releases: cluster.check.stack_releases(),
         messages: cluster.net.sent,
         bytes: cluster.net.bytes,
         trace_text,

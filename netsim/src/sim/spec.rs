@@ -20,6 +20,19 @@ pub fn secret_content(name: &str) -> Vec<u8> {
     format!("{PLAINTEXT_MARKER}{name}").into_bytes()
 }
 
+/// Returns the content that the files of a stack give their secret `name` in one of their versions.
+pub fn secret_version_content(name: &str, version: u32) -> Vec<u8> {
+    format!("{PLAINTEXT_MARKER}{name}#{version}").into_bytes()
+}
+
+/// Returns whether a secret with this name may have `content`. The name of a stack's secret can
+/// have a suffix such as `.v2`, which the cluster chooses.
+pub fn is_secret_content(name: &str, content: &[u8]) -> bool {
+    let base = name.split_once(".v").map_or(name, |(base, _)| base);
+    let mut without_version = content.split(|byte| *byte == b'#');
+    without_version.next() == Some(&secret_content(base))
+}
+
 /// Returns the JSON spec of a service with these settings.
 pub fn spec_json(name: &str, params: &ServiceParams) -> String {
     let mode = match params.replicas {

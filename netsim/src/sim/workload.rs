@@ -8,10 +8,11 @@ use super::context::Context;
 use super::engine::ImageBehavior;
 use super::event::SimEvent;
 use super::node::Nodes;
-use super::plan::{Change, NetworkParams, Op, Plan, PlannedOp};
+use super::plan::{Change, NetworkParams, Op, Plan, PlannedOp, StackCommand};
 use super::releases;
 use super::requests::{Attempt, deliver_when_awake};
 use super::spec;
+use super::stacks::{Client, Sender, Sending};
 use super::volumes::{self, VolumeMoves};
 use peer_core::Core;
 use peer_core::inspect::Inspector;
@@ -25,6 +26,7 @@ use peer_model::nodes::Availability;
 use peer_model::secrets::ObjectKind;
 use peer_model::services::rollout::Rollout;
 use peer_model::spec::{Mode, OneOff, SCHEDULE_SUSPEND_LABEL};
+use peer_model::stacks::ReleaseId;
 use peer_model::trust::Role;
 use peer_model::wire::codec;
 use peer_model::wire::message::Message;
@@ -43,6 +45,8 @@ pub struct Workload {
     retries: BTreeMap<usize, Request>,
     /// The join tokens that the operators have, by their names in the plan.
     tokens: BTreeMap<String, TokenSecret>,
+    /// The clients that are uploading the parts of a large release.
+    senders: Vec<Sender>,
     /// The volume moves in progress.
     pub moves: VolumeMoves,
 }
@@ -59,6 +63,7 @@ impl Workload {
             initial_nodes: plan.nodes,
             retries: BTreeMap::new(),
             tokens: BTreeMap::new(),
+            senders: Vec::new(),
             moves: VolumeMoves::default(),
         }
     }
@@ -110,6 +115,9 @@ impl Workload {
                 .moves
                 .start(ctx, cluster, node, volume, *target, *copy_ms),
             Op::ReleaseVolume { volume } => volumes::release(ctx, cluster, node, volume),
+            Op::Stack { stack, command } => {
+                self.run_stack_command(ctx, cluster, node, op_index, stack, command)
+            }
             Op::SendUnknown { target, tag } => {
                 releases::send_message(ctx, cluster, node, *target, *tag)
             }
@@ -146,7 +154,48 @@ impl Workload {
         }
     }
 
-    /// Sends the request of a planned operation to `node`, and schedules its retry if it has one.
+    /// Starts the client of a planned command for a stack.
+    fn run_stack_command(
+        &mut self,
+        ctx: &mut Context,
+        cluster: &mut Cluster,
+        node: usize,
+        op_index: usize,
+        stack: &str,
+        command: &StackCommand,
+    ) {
+        let id = ReleaseId(op_index as u64);
+        let core = cluster.nodes[node].core.as_ref();
+        let Some(prepared) = core.and_then(|core| Client { core, stack, id }.prepare(command))
+        else {
+            log_skipped_op(ctx, node, &self.ops[op_index].op);
+            return;
+        };
+
+        if let Some(intent) = prepared.intent {
+            cluster.check.stacks.record_intent(intent);
+        }
+        self.advance_sender(ctx, cluster, Sender::new(op_index, node, prepared.requests));
+    }
+
+    /// Lets each client of a large release send its next request.
+    pub fn advance_uploads(&mut self, ctx: &mut Context, cluster: &mut Cluster) {
+        for sender in std::mem::take(&mut self.senders) {
+            self.advance_sender(ctx, cluster, sender);
+        }
+    }
+
+    fn advance_sender(&mut self, ctx: &mut Context, cluster: &mut Cluster, mut sender: Sender) {
+        match sender.advance(ctx, cluster) {
+            Sending::Waiting => self.senders.push(sender),
+            Sending::Last(request) => {
+                self.send_planned(ctx, cluster, sender.node, sender.op_index, *request);
+            }
+            Sending::Abandoned => {}
+        }
+    }
+
+    /// Builds the request of a planned operation, and sends it to `node`.
     fn send_request(
         &mut self,
         ctx: &mut Context,
@@ -154,13 +203,25 @@ impl Workload {
         node: usize,
         op_index: usize,
     ) {
+        let op = &self.ops[op_index].op;
+        match build_request(cluster, node, op, &self.tokens) {
+            Some(request) => self.send_planned(ctx, cluster, node, op_index, request),
+            None => log_skipped_op(ctx, node, op),
+        }
+    }
+
+    /// Sends the request of a planned operation to `node`, and schedules its retry if it has one.
+    fn send_planned(
+        &mut self,
+        ctx: &mut Context,
+        cluster: &mut Cluster,
+        node: usize,
+        op_index: usize,
+        request: Request,
+    ) {
         let PlannedOp {
             op, retry_after_ms, ..
         } = &self.ops[op_index];
-        let Some(request) = build_request(cluster, node, op, &self.tokens) else {
-            ctx.log(Some(node), || format!("operator: nothing to do for {op:?}"));
-            return;
-        };
 
         if let Some(after_ms) = retry_after_ms {
             self.retries.insert(op_index, request.clone());
@@ -250,6 +311,10 @@ impl Workload {
 
 fn log_op(ctx: &mut Context, node: Option<usize>, op: &Op) {
     ctx.log(node, || format!("operator: {op:?}"));
+}
+
+fn log_skipped_op(ctx: &mut Context, node: usize, op: &Op) {
+    ctx.log(Some(node), || format!("operator: nothing to do for {op:?}"));
 }
 
 /// Sends an attempt of the request of `op`.
@@ -584,6 +649,7 @@ fn build_request(
         | Op::RemoveContainer { .. }
         | Op::MoveVolume { .. }
         | Op::ReleaseVolume { .. }
+        | Op::Stack { .. }
         | Op::SendUnknown { .. } => None,
     }
 }

@@ -289,6 +289,7 @@ impl World {
 
         cluster.check.each_second(ctx, &mut cluster.nodes);
         self.workload.moves.advance(ctx, cluster);
+        self.workload.advance_uploads(ctx, cluster);
         self.faults.advance_recovery(ctx, cluster);
 
         if self.convergence.converged_at.is_some() {

@@ -46,6 +46,8 @@ const EXPECTED_INVARIANTS: &[(&str, &str)] = &[
     ("starts-before-grant-committed", "J1"),
     ("repeats-scheduled-instant", "J2"),
     ("ignores-pre-start", "J3"),
+    ("release-ignores-override", "G2"),
+    ("release-skips-hook-wait", "G6"),
 ];
 
 /// Each bug must violate an invariant within the first 200 seeds, or in its written plan.

@@ -1,13 +1,8 @@
 //! Scripted schedules, pre-start hooks and commands. J1 to J4 check each simulation, and the tests
 //! check how its runs end.
 
-use crate::planned_op;
 use crate::trust::plan;
-use netsim::sim::generate::{Profile, RunSize, generate_plan};
-use netsim::sim::plan::{
-    Change, Fault, JobParams, NetworkAttachment, NetworkParams, Op, Plan, PlannedFault,
-    ServiceParams,
-};
+use netsim::sim::plan::{Change, Fault, JobParams, Op, Plan, PlannedFault, ServiceParams};
 use netsim::sim::run::{Outcome, TraceLevel, run};
 use peer_model::jobs::RunOutcome::{
     Cancelled, Failed, Missed, Skipped, Succeeded, TimedOut, Unknown,
@@ -28,7 +23,7 @@ const UPDATE_S: u64 = 15;
 
 /// Returns a plan with exact clocks. The times of `ops` are seconds, and those of `faults` are
 /// milliseconds. Node 0 is the first leader.
-fn scenario(secs: u64, ops: Vec<(u64, Op)>, faults: Vec<(u64, Fault)>) -> Plan {
+pub fn scenario(secs: u64, ops: Vec<(u64, Op)>, faults: Vec<(u64, Fault)>) -> Plan {
     let mut plan = plan(NODES, secs, ops);
     plan.faults = faults
         .into_iter()
@@ -49,7 +44,7 @@ fn scenario(secs: u64, ops: Vec<(u64, Op)>, faults: Vec<(u64, Fault)>) -> Plan {
 }
 
 #[track_caller]
-fn run_without_violation(plan: &Plan) -> Outcome {
+pub fn run_without_violation(plan: &Plan) -> Outcome {
     let outcome = run(plan, TraceLevel::Events);
     assert_eq!(outcome.violation, None, "{}", outcome.trace_text);
     outcome
@@ -61,7 +56,7 @@ fn outcomes_of(outcome: &Outcome, job: &str) -> Vec<RunOutcome> {
 }
 
 #[track_caller]
-fn assert_outcomes(outcome: &Outcome, job: &str, expected: &[RunOutcome]) {
+pub fn assert_outcomes(outcome: &Outcome, job: &str, expected: &[RunOutcome]) {
     let log = &outcome.trace_text;
     assert_eq!(outcomes_of(outcome, job), expected, "{job}\n{log}");
 }
@@ -100,7 +95,7 @@ fn job(name: &str, replicas: Option<u64>, command: &str, labels: &[(&str, &str)]
     }
 }
 
-fn update(service: &str, change: Change) -> Op {
+pub fn update(service: &str, change: Change) -> Op {
     Op::Update {
         service: service.to_owned(),
         change,
@@ -379,84 +374,5 @@ fn commands_end_with_their_results_when_leader_is_killed() {
 
     for (number, result) in (1..).zip([Succeeded, Failed, TimedOut, Cancelled]) {
         assert_outcomes(&outcome, &format!("web.run-{number}"), &[result]);
-    }
-}
-
-// ---- Random faults
-
-/// Returns runs of every kind: schedules with and without retries, and the hooks and commands of a
-/// service on a cluster network. The times are seconds.
-fn mixed_runs() -> Vec<(u64, Op)> {
-    let retrying = Op::CreateJob {
-        service: "retries".to_owned(),
-        spec: JobParams {
-            replicas: Some(2),
-            command: "exit 0 3000".to_owned(),
-            restarts: true,
-            labels: label_map(&[EVERY_5_S]),
-        },
-    };
-    let network = Op::CreateNetwork {
-        network: "blog".to_owned(),
-        spec: NetworkParams::default(),
-    };
-    let service = Op::Create {
-        service: "blog".to_owned(),
-        spec: ServiceParams {
-            labels: label_map(&[(PRE_START_LABEL, "exit 0 2000")]),
-            networks: vec![NetworkAttachment {
-                network: "blog".to_owned(),
-                aliases: Vec::new(),
-            }],
-            ..ServiceParams::plain(2, 0)
-        },
-    };
-
-    let mut ops = scheduled_jobs();
-    ops.extend([(5, network), (6, retrying), (7, service)]);
-    for release in 2..6 {
-        let command = Op::RunCommand {
-            service: "blog".to_owned(),
-            command: "exit 0 4000".to_owned(),
-            timeout_s: 30,
-            detached: true,
-        };
-        let image = Change::Image(format!("app:{release}"));
-
-        ops.push((release * 15, update("blog", image)));
-        ops.push((release * 15 + 5, command));
-    }
-
-    let jobs = ["skips", "retries", "global", "blog.pre-start"];
-    for (at_s, job) in (16..90).step_by(5).zip(jobs.iter().cycle()) {
-        let job = (*job).to_owned();
-        ops.push((at_s, Op::CancelRun { job }));
-    }
-
-    ops
-}
-
-mod long {
-    use super::*;
-
-    #[test]
-    fn runs_keep_invariants_under_random_faults() {
-        let mut failures = Vec::new();
-
-        for profile in Profile::ALL {
-            for seed in 1..=8 {
-                let mut plan = generate_plan(seed, profile, RunSize { nodes: 5, secs: 90 });
-                for (at_s, op) in mixed_runs() {
-                    plan.ops.push(planned_op(at_s * 1_000, 0, op));
-                }
-                plan.ops.sort_by_key(|op| op.at_ms);
-
-                if let Some(violation) = run(&plan, TraceLevel::Off).violation {
-                    failures.push(format!("{} {seed}: {violation:?}", profile.name()));
-                }
-            }
-        }
-
-        assert!(failures.is_empty(), "{failures:#?}");
     }
 }

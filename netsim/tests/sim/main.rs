@@ -27,6 +27,7 @@ mod releases;
 mod rollback;
 mod short;
 mod simulator;
+mod stacks;
 mod sweeps;
 mod trust;
 

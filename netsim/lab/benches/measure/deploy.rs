@@ -12,8 +12,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 /// The node that builds the image. It leaves the cluster, so that it acts as a laptop.
-const BUILDER: usize = 1;
-const SERVERS: [usize; 3] = [2, 3, 4];
+pub const BUILDER: usize = 1;
+pub const SERVERS: [usize; 3] = [2, 3, 4];
 const TIMEOUT: Duration = Duration::from_secs(120);
 const COMPOSE_FILE: &str = "services: {web: {build: ., image: 'layered:1', ports: ['9000:5000'], \
                             deploy: {replicas: 3, update_config: {order: start-first, monitor: 1s}}}}";
@@ -26,11 +26,8 @@ struct Round {
 
 /// Runs the benchmark in a new lab.
 pub fn run(target: &Target, rounds: Rounds) -> Result<()> {
-    let mut lab = Lab::up(target.lab_config(1 + SERVERS.len()))?;
-    wait_ready(&lab, BUILDER)?;
-    lab.peer_ok(BUILDER, &["leave"])?;
-
-    let project = create_project(&lab)?;
+    let mut lab = start_lab(target)?;
+    let project = create_project(&lab, COMPOSE_FILE)?;
     let deploy = format!(
         "peer -H unix://{} deploy --no-build -c {project}/compose.yaml",
         lab.socket(SERVERS[0]).display()
@@ -42,7 +39,7 @@ pub fn run(target: &Target, rounds: Rounds) -> Result<()> {
     for version in 1..=rounds.count {
         build(&lab, &project, version)?;
         results.push(Round {
-            first_response: time_first_response(&lab, &deploy, version)?,
+            first_response: time_until(&lab, &deploy, || greetings(version).any(|is_new| is_new))?,
             export: time_on(&lab, BUILDER, "docker save layered:1 >/dev/null")?,
         });
     }
@@ -63,8 +60,16 @@ pub fn run(target: &Target, rounds: Rounds) -> Result<()> {
     target.store(vec![table])
 }
 
+/// Starts the servers and the builder.
+pub fn start_lab(target: &Target) -> Result<Lab> {
+    let lab = Lab::up(target.lab_config(1 + SERVERS.len()))?;
+    wait_ready(&lab, BUILDER)?;
+    lab.peer_ok(BUILDER, &["leave"])?;
+    Ok(lab)
+}
+
 /// Creates the project and its base image, which does not compress. Returns its directory.
-fn create_project(lab: &Lab) -> Result<String> {
+pub fn create_project(lab: &Lab, compose_file: &str) -> Result<String> {
     let project = format!("{}/layered", lab.config.dir.display());
     let script = format!(
         "mkdir {project}; cd {project}; cp ../image/greeter .
@@ -74,29 +79,33 @@ fn create_project(lab: &Lab) -> Result<String> {
     );
     run_on(lab, BUILDER, &script)?;
 
-    std::fs::write(format!("{project}/compose.yaml"), COMPOSE_FILE)?;
+    std::fs::write(format!("{project}/compose.yaml"), compose_file)?;
     Ok(project)
 }
 
-/// Builds `layered:1`, which adds one small layer to the base image.
-fn build(lab: &Lab, project: &str, version: usize) -> Result<()> {
-    let script = format!(
+/// Returns a script that enters the project and sets its version, which is one small layer.
+pub fn write_version(project: &str, version: usize) -> String {
+    format!(
         r#"cd {project}; echo {version} >version
         printf '%s\n' 'FROM base:1' 'COPY version /' 'ENTRYPOINT ["/greeter", "{version}"]' \
-            >Dockerfile
-        DOCKER_BUILDKIT=0 docker build -q -t layered:1 ."#
-    );
+            >Dockerfile"#
+    )
+}
+
+fn build(lab: &Lab, project: &str, version: usize) -> Result<()> {
+    let change = write_version(project, version);
+    let script = format!("{change}; DOCKER_BUILDKIT=0 docker build -q -t layered:1 .");
     run_on(lab, BUILDER, &script)?;
     Ok(())
 }
 
-/// Runs `deploy` to its end, and returns the seconds after which `version` first responded.
-fn time_first_response(lab: &Lab, deploy: &str, version: usize) -> Result<f64> {
+/// Runs `deploy` to its end, and returns the seconds after which `is_live` first held.
+pub fn time_until(lab: &Lab, deploy: &str, is_live: impl Fn() -> bool) -> Result<f64> {
     std::thread::scope(|scope| {
         let started_at = Instant::now();
         let deploying = scope.spawn(|| run_on(lab, BUILDER, deploy));
 
-        let responded = wait_until("the release responds", TIMEOUT, || serves_version(version));
+        let responded = wait_until("the release responds", TIMEOUT, is_live);
         let seconds = started_at.elapsed().as_secs_f64();
 
         let deployed = deploying.join().map_err(|_| anyhow!("a thread panicked"))?;
@@ -105,11 +114,11 @@ fn time_first_response(lab: &Lab, deploy: &str, version: usize) -> Result<f64> {
     })
 }
 
-/// Returns whether this version of the greeter responds to one of a few requests to each node.
-fn serves_version(version: usize) -> bool {
+/// Sends a few requests to each node, and yields for each whether this version has responded.
+pub fn greetings(version: usize) -> impl Iterator<Item = bool> {
     let greeting = format!("Hello from greeter {version} ");
 
-    SERVERS.repeat(4).into_iter().any(|node| {
+    SERVERS.repeat(4).into_iter().map(move |node| {
         let port: SocketAddr = format!("{}:9000", address(node))
             .parse()
             .expect("a node has an IPv4 address");

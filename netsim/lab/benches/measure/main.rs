@@ -8,6 +8,7 @@
     reason = "the benchmarks use real clocks and files"
 )]
 
+mod compose;
 mod deploy;
 mod engines;
 mod network;
@@ -58,6 +59,8 @@ enum Benchmark {
     Backup(volumes::Options),
     /// Compare the deploy of a small change with one export of its image
     Deploy(Rounds),
+    /// Compare a deploy on three nodes with Compose on one engine (needs docker-compose)
+    Compose(Rounds),
     /// Measure many agents on loopback with the built-in engine (needs neither root nor Docker)
     Scale(scale::Options),
 }
@@ -86,6 +89,7 @@ fn main() -> Result<()> {
         Benchmark::Move(options) => volumes::run_move(&target, &options),
         Benchmark::Backup(options) => volumes::run_backup(&target, &options),
         Benchmark::Deploy(rounds) => deploy::run(&target, rounds),
+        Benchmark::Compose(rounds) => compose::run(&target, rounds),
         Benchmark::Scale(options) => scale::run(&target, &options),
     }
 }

@@ -56,6 +56,7 @@ mod port_forward;
 mod private_ports;
 mod registries;
 mod release_image;
+mod releases;
 mod rollback;
 mod security;
 mod setup_teardown;

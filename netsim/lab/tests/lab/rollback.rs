@@ -1,9 +1,9 @@
-//! Automatic rollbacks across an upgrade.
+//! Rollbacks of services and stacks across an upgrade.
 
-use crate::support::{Cluster, output_text, path_from_env, refuses_tcp, start_load};
-use netsim_lab::{Lab, image};
+use crate::support::{Cluster, output_text, path_from_env, refuses_tcp, require_peer, start_load};
+use netsim_lab::{Lab, busybox_image, image};
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::Path;
 
 const NODES: usize = 3;
 const PORT: u16 = 9000;
@@ -38,28 +38,28 @@ fn assert_rolled_back(cluster: &Cluster) {
     }
 }
 
-/// `PEER_TEST_OLD_RELEASE` is the program of a release whose rollbacks do not write the service.
-#[test]
-fn upgrade_from_old_release_keeps_rollback_and_restarts_no_task() {
-    let old_release = path_from_env("PEER_TEST_OLD_RELEASE");
-    let mut new_release = PathBuf::new();
+/// Starts a cluster whose agents and client are the program `PEER_TEST_OLD_RELEASE`.
+fn old_cluster() -> Cluster {
     let cluster = Cluster::bring_up(NODES, |mut config| {
-        new_release = config.peer.replace(old_release).unwrap();
+        config.peer = Some(path_from_env("PEER_TEST_OLD_RELEASE"));
         Lab::up(config)
     });
     cluster.wait_voters(1, NODES);
+    cluster
+}
+
+/// The rollbacks of the old release do not write the service.
+#[test]
+fn upgrade_from_old_release_keeps_rollback_and_restarts_no_task() {
+    let cluster = old_cluster();
+    let new_release = require_peer();
     cluster.create(1, "web", PORT, &["--replicas", "3"]);
     cluster.wait_running(1, "web", "1", 3);
     fail_update(&cluster, 1);
     cluster.wait_running(1, "web", "1", 3);
     assert_rolled_back(&cluster);
 
-    let containers = || -> BTreeSet<String> {
-        (1..=NODES)
-            .flat_map(|node| cluster.containers(node, "web"))
-            .collect()
-    };
-    let before = containers();
+    let before = containers_of(&cluster, "web");
 
     // A new agent first follows an old leader. The election then has agents of both releases.
     let leader = cluster.leader(1).expect("the cluster should have a leader");
@@ -74,9 +74,117 @@ fn upgrade_from_old_release_keeps_rollback_and_restarts_no_task() {
         load.stop();
     }
 
-    assert_eq!(containers(), before);
+    assert_eq!(containers_of(&cluster, "web"), before);
 
     fail_update(&cluster, 2);
     assert_rolled_back(&cluster);
+    cluster.tear_down();
+}
+
+/// `IMAGE` stands for the lab's busybox. `VERSION` changes the image, the secret, the config and
+/// the mounted file of `web`, and nothing of `db`.
+const PROJECT: &str = r#"
+printf 'FROM IMAGE\nENV BUILD=VERSION\n' > Dockerfile
+echo VERSION | tee secret.txt config.txt > page.txt
+
+cat > compose.yaml <<'END'
+x-service: &service
+  entrypoint: [sleep, '1000']
+  stop_grace_period: 0s
+  deploy: {update_config: {monitor: 1s}, rollback_config: {monitor: 1s}}
+services:
+  db:
+    <<: *service
+    image: IMAGE
+    environment: {PASSWORD: hunter2}
+    volumes: ['data:/data']
+  web:
+    <<: *service
+    build: .
+    depends_on: [db]
+    secrets: [key]
+    configs: [settings]
+    volumes: ['./page.txt:/page.txt:ro']
+volumes: {data: {}}
+secrets: {key: {file: secret.txt}}
+configs: {settings: {file: config.txt}}
+END
+"#;
+
+/// Deploys a version of the stack `name` with the program `client`, and returns its output.
+fn deploy(cluster: &Cluster, client: &Path, name: &str, version: &str) -> String {
+    let dir = cluster.lab.config.dir.join(name);
+    std::fs::create_dir_all(&dir).unwrap();
+
+    let project = PROJECT
+        .replace("IMAGE", &busybox_image())
+        .replace("VERSION", version);
+    let dir = dir.display();
+    let client = client.display();
+    let script = format!("set -e; exec 2>&1; cd {dir}\n{project}\n{client} deploy --timeout 90s");
+    cluster.run(1, &script)
+}
+
+/// Returns the ids of a service's running containers on all nodes.
+fn containers_of(cluster: &Cluster, service: &str) -> BTreeSet<String> {
+    (1..=NODES)
+        .flat_map(|node| cluster.containers(node, service))
+        .collect()
+}
+
+/// Asserts that the service `web` of a stack has one container, with all parts of `version`.
+#[track_caller]
+fn assert_web_runs(cluster: &Cluster, stack: &str, version: &str) {
+    let script = "echo $BUILD; cat /run/secrets/key /settings /page.txt";
+
+    let mut outputs = Vec::new();
+    for node in 1..=NODES {
+        for container in cluster.containers(node, &format!("{stack}_web")) {
+            outputs.push(cluster.exec(node, &container, script));
+        }
+    }
+    assert_eq!(outputs, [format!("{version}\n").repeat(4)]);
+}
+
+/// The old release deploys a stack without a record of the deploy.
+#[test]
+fn stack_keeps_rollback_and_accepts_deploys_after_upgrade_from_old_release() {
+    let cluster = old_cluster();
+    let old_release = path_from_env("PEER_TEST_OLD_RELEASE");
+    let new_release = require_peer();
+    for stack in ["blog", "shop"] {
+        for version in ["one", "two"] {
+            deploy(&cluster, &old_release, stack, version);
+        }
+    }
+
+    let databases = || ["blog_db", "shop_db"].map(|service| containers_of(&cluster, service));
+    let databases_before = databases();
+    let web_before = containers_of(&cluster, "shop_web");
+    for node in 1..=NODES {
+        cluster.lab.install(node, &new_release);
+        cluster.restart_agent(node);
+    }
+
+    // The first release of one stack is a rollback, and that of the other an unchanged deploy.
+    let roll_back = |stack: &str| {
+        let client = new_release.display();
+        cluster.run(1, &format!("{client} stack rollback --timeout 90s {stack}"));
+    };
+    roll_back("blog");
+    assert_web_runs(&cluster, "blog", "one");
+
+    let output = deploy(&cluster, &new_release, "shop", "two");
+    assert!(output.contains("Stack shop has no changes"), "{output}");
+    assert_eq!(containers_of(&cluster, "shop_web"), web_before);
+
+    // The unchanged deploy has not replaced the target of the rollback.
+    roll_back("shop");
+    assert_web_runs(&cluster, "shop", "one");
+
+    deploy(&cluster, &new_release, "blog", "three");
+    assert_web_runs(&cluster, "blog", "three");
+
+    assert_eq!(databases(), databases_before);
     cluster.tear_down();
 }

@@ -9,7 +9,7 @@
 //! The conditions for services, drains and routes are in `desired_state`. Those for the cluster
 //! network are in `addresses` and `network`, and those for workers and keys are in `keys`.
 //! `certificates` checks what the nodes serve, and `conditions` what they report about the final
-//! state.
+//! state. `stacks` checks the releases.
 
 use super::addresses::unsettled_address;
 use super::certificates::wrong_certificate;
@@ -192,6 +192,7 @@ impl ConvergenceChecker {
         let leader_time = nodes[leader].clock.now(now).wall;
         self.unconverged_keys(nodes, check, core)
             .or_else(|| remaining_pressure(nodes, core))
+            .or_else(|| check.stacks.unsettled_stack(&check.log, core))
             .or_else(|| unfinished_job(core, leader_time))
             .or_else(|| unconverged_service(nodes, now, core))
             .or_else(|| unfinished_drain(nodes, core))

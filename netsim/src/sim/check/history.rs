@@ -11,6 +11,7 @@ use peer_core::io::{Reply, Request, RequestError};
 use peer_model::command_log::{Entry, LogPosition};
 use peer_model::ids::CommandId;
 use peer_model::record::{Key, Value};
+use peer_model::stacks::StackAction;
 use std::collections::BTreeMap;
 
 /// What happened to one request, in all its attempts.
@@ -192,6 +193,12 @@ fn is_fulfilled(request: &Request, log: &LogChecker, index: u64) -> bool {
             value(Key::Admission(candidate.node)).is_some()
                 && value(Key::NodeSpec(candidate.node)).is_some()
         }
+        Request::Stack(request) => match &request.action {
+            StackAction::Submit { submission, .. } => log.records_at(index).any(|record| {
+                matches!(&record.value, Some(Value::Release(it)) if it.id == submission.id)
+            }),
+            _ => true,
+        },
         Request::UpdateNode {
             id,
             availability,

@@ -3,8 +3,8 @@
 //! - W1: a worker never votes or leads.
 //! - W2: a worker never has a cluster key, and receives only the data keys of tasks that were
 //!   assigned to it.
-//! - K1: no secret or environment value reaches a disk as plaintext, and every container gets the
-//!   plaintext.
+//! - K1: no secret, environment value, manifest or variable reaches a disk as plaintext. The only
+//!   message with plaintext forwards a request to a full node. Every container gets the plaintext.
 //! - K2: after convergence, every full node can open every sealed value.
 //! - K3: after convergence, no removed or demoted node has had the current cluster key or has a
 //!   grant of it.
@@ -16,18 +16,22 @@ use super::log::LogChecker;
 use crate::invariants::Violation;
 use crate::sim::context::Context;
 use crate::sim::node::{Node, Nodes};
-use crate::sim::spec::{PLAINTEXT_MARKER, secret_content};
+use crate::sim::spec::{PLAINTEXT_MARKER, is_secret_content};
 use peer_core::Core;
 use peer_core::inspect::{data_keys_in, promise_in};
 use peer_core::io::Request;
 use peer_crypto::data_key_id;
+use peer_model::command_log::LogMessage;
 use peer_model::engine::ContainerPlan;
 use peer_model::ids::{NodeId, ObjectId};
+use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::record::{Key, Record, RevisionId, Value};
 use peer_model::secrets::FileContent;
 use peer_model::spec;
 use peer_model::trust::Role;
 use peer_model::trust::sealed::{DataKeyId, KeyId};
+use peer_model::wire::codec;
+use peer_model::wire::message::Message;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The history of the roles and the keys.
@@ -98,7 +102,7 @@ impl KeyChecker {
                 self.has_plaintext |= spec_json.contains(PLAINTEXT_MARKER)
             }
             Request::CreateObject { data, .. } => self.has_plaintext |= !data.is_empty(),
-            Request::ReportAcme(_) => self.has_plaintext = true,
+            Request::ReportAcme(_) | Request::Stack(_) => self.has_plaintext = true,
             _ => {}
         }
     }
@@ -203,7 +207,7 @@ impl KeyChecker {
         }
     }
 
-    /// Checks W1, W2 and A3 for a message that `sender` sends to `to`.
+    /// Checks K1, W1, W2 and A3 for a message that `sender` sends to `to`.
     pub fn check_message(
         &self,
         ctx: &mut Context,
@@ -213,11 +217,17 @@ impl KeyChecker {
         to: NodeId,
         bytes: &[u8],
     ) {
+        let n = sender.index;
+        if self.has_plaintext && contains_plaintext(bytes) && !self.is_forwarded_request(to, bytes)
+        {
+            ctx.report_violation("K1", || {
+                format!("n{n} sent plaintext to {}", nodes.name(to))
+            });
+        }
         if !self.has_workers {
             return;
         }
 
-        let n = sender.index;
         if self.always_workers.contains(&sender.id) && promise_in(to, bytes).is_some() {
             ctx.report_violation("W1", || format!("the worker n{n} sent a promise"));
         }
@@ -238,6 +248,13 @@ impl KeyChecker {
                 });
             }
         }
+    }
+
+    /// Returns whether a message passes an operator's request to a node that may be the leader.
+    fn is_forwarded_request(&self, to: NodeId, bytes: &[u8]) -> bool {
+        let message = codec::decode(bytes, MAX_MESSAGE_BYTES);
+        matches!(message, Ok(Message::Log(LogMessage::Submit { .. })))
+            && !self.always_workers.contains(&to)
     }
 
     /// Returns whether a data key opens a value of any task that was ever assigned to `node`.
@@ -376,9 +393,14 @@ fn can_open(core: &Core, record: &Record) -> bool {
             data_key_id(&token.server_key.0).is_ok_and(|id| keyring.get(id.key).is_some())
         }
         Some(Value::Revision(revision)) if revision.env.is_none() => true,
-        Some(value @ (Value::Revision(_) | Value::Object(_) | Value::MetricsToken(_))) => {
-            core.inspect().open_value(value.clone()).is_ok()
-        }
+        Some(
+            value @ (Value::Revision(_)
+            | Value::Object(_)
+            | Value::MetricsToken(_)
+            | Value::Stack(_)
+            | Value::Release(_)
+            | Value::ReleasePart(_)),
+        ) => core.inspect().open_value(value.clone()).is_ok(),
         _ => true,
     }
 }
@@ -390,7 +412,7 @@ pub fn check_container(ctx: &mut Context, node: &Node, plan: &ContainerPlan) {
         .iter()
         .all(|entry| entry.contains(PLAINTEXT_MARKER));
     let has_files = plan.files.iter().all(|file| match &file.content {
-        FileContent::Plain(content) => *content == secret_content(&file.file.name),
+        FileContent::Plain(content) => is_secret_content(&file.file.name, content),
         // The secret was removed after the service had stopped using it.
         content => *content == FileContent::Removed,
     });

@@ -10,7 +10,7 @@ use crate::invariants::references::OrderedState;
 use crate::sim::context::Context;
 use crate::sim::node::{Node, Nodes};
 use peer_core::{Core, decode_changes};
-use peer_model::command_log::{Entry, LogPosition};
+use peer_model::command_log::{Entry, LeaderTerm, LogPosition};
 use peer_model::ids::NodeId;
 use peer_model::record::{Key, Record};
 use peer_model::voter_set::VoterSet;
@@ -56,6 +56,23 @@ impl LogChecker {
         version_at(self.versions.get(key)?, index)
     }
 
+    /// Returns the versions of `key` up to the entry `index`, including deletions, oldest first.
+    pub fn versions_until(&self, key: &Key, index: u64) -> &[Record] {
+        let versions = self.versions.get(key).map_or(&[][..], Vec::as_slice);
+        &versions[..versions.partition_point(|record| record.seq <= index)]
+    }
+
+    /// Returns whether the entry `index` decides a request, and is not the leader's own change.
+    pub fn is_decision(&self, index: u64) -> bool {
+        let entry = self.entry(index);
+        entry.is_some_and(|entry| entry.decision.is_some())
+    }
+
+    /// Returns the term of the leader that has appended the entry `index`.
+    pub fn term_of(&self, index: u64) -> Option<LeaderTerm> {
+        Some(self.entry(index)?.position.term)
+    }
+
     /// Returns the records after the latest committed entry.
     pub fn latest_state(&self) -> OrderedState<'_> {
         let records = self
@@ -64,7 +81,8 @@ impl LogChecker {
         OrderedState(records.collect())
     }
 
-    fn records_at(&self, index: u64) -> impl Iterator<Item = &Record> {
+    /// Iterates over the records after the entry `index`, in the order of their keys.
+    pub fn records_at(&self, index: u64) -> impl DoubleEndedIterator<Item = &Record> {
         self.versions
             .values()
             .filter_map(move |versions| version_at(versions, index))

@@ -29,6 +29,7 @@ mod records;
 pub mod releases;
 mod rollout;
 pub mod runs;
+mod stacks;
 mod survivors;
 pub mod tasks;
 mod tokens;
@@ -55,12 +56,15 @@ use peer_model::command_log::Entry;
 use peer_model::https::OrderJob;
 use peer_model::ids::{CommandId, NodeId, ServiceId, TaskId};
 use peer_model::record::{Record, Term, Value};
+use peer_model::stacks::Release;
 use peer_model::tasks::{Task, TaskPhase};
 use rebalance::RebalanceChecker;
 use records::RecordChecker;
 use releases::ReleaseChecker;
 use rollout::BudgetChecker;
 use runs::RunChecker;
+use stacks::StackChecker;
+use std::collections::BTreeMap;
 use survivors::SurvivorChecker;
 use tasks::TaskChecker;
 use tokens::TokenChecker;
@@ -116,6 +120,8 @@ pub struct Checkers {
     pub analysis: AnalysisChecker,
     /// Checks schedules, pre-start hooks and commands.
     pub runs: RunChecker,
+    /// Checks the releases of stacks.
+    pub stacks: StackChecker,
     /// The change counter of each router when its table was last checked.
     checked_tables: Vec<u64>,
     tasks: TaskChecker,
@@ -150,12 +156,18 @@ impl Checkers {
             canaries: CanaryChecker::default(),
             analysis: AnalysisChecker::default(),
             runs: RunChecker::default(),
+            stacks: StackChecker::default(),
             checked_tables: vec![0; nodes],
             tasks: TaskChecker::new(nodes),
             progress: vec![Progress::default(); nodes],
             next_node: 0,
             skip_expensive: false,
         }
+    }
+
+    /// Returns the committed releases of each stack, oldest first, by its name.
+    pub fn stack_releases(&self) -> BTreeMap<String, Vec<Release>> {
+        stacks::releases_by_stack(&self.log)
     }
 
     /// Checks the disk from which a node's agent is about to start.
@@ -283,15 +295,18 @@ impl Checkers {
                 .check_request(ctx, cluster, entry.position, request);
         }
 
-        for record in decode_changes(entry) {
-            ctx.log_verbose(Some(n), || describe_write(nodes, &record));
-            self.records.record_committed(&record);
-            self.releases.record_committed(&record);
-            self.keys.check_record(ctx, n, &record);
-            self.canaries.record_committed(ctx, core, &record);
+        let records = decode_changes(entry);
+        for record in &records {
+            ctx.log_verbose(Some(n), || describe_write(nodes, record));
+            self.records.record_committed(record);
+            self.releases.record_committed(record);
+            self.keys.check_record(ctx, n, record);
+            self.canaries.record_committed(ctx, core, record);
             self.runs
-                .check_committed(ctx, &self.log, entry.position, &record);
+                .check_committed(ctx, &self.log, entry.position, record);
         }
+        self.stacks
+            .check_entry(ctx, &self.log, &self.runs, core, entry, &records);
     }
 
     /// Checks the reply of node `n` to an attempt of the request `id`.
@@ -463,6 +478,7 @@ fn describe_write(nodes: &Nodes, record: &Record) -> String {
             format!("write {}: {value:?}", record.seq)
         }
         Some(Value::JobRuns(runs)) => format!("write {}: {:?}", record.seq, runs.runs.last()),
+        Some(Value::Release(release)) => format!("write {}: {:?}", record.seq, release.steps),
         Some(Value::Rollout(rollout)) if rollout.canary.is_some() => {
             format!("write {}: {rollout:?}", record.seq)
         }

@@ -18,7 +18,7 @@ use crate::sim::node::Node;
 use peer_core::Core;
 use peer_model::command_log::LogPosition;
 use peer_model::ids::{ServiceId, TaskId};
-use peer_model::jobs::{JobRuns, Run, RunCause, RunOutcome};
+use peer_model::jobs::{JobRuns, PreStartRun, Run, RunCause, RunOutcome};
 use peer_model::record::{Key, Record, RevisionId, Value};
 use peer_model::services::Service;
 use peer_model::spec::{self, RestartCondition, Schedule, ServiceSpec};
@@ -127,6 +127,20 @@ impl RunChecker {
         if let Some(run) = self.tasks.get(&task).and_then(RunId::of_task) {
             self.succeeded.insert(run);
         }
+    }
+
+    /// Returns whether a container of the last step of a hook of `owner` has exited with code 0.
+    /// The state after the entry `index` must have that run.
+    pub fn has_succeeded(
+        &self,
+        log: &LogChecker,
+        index: u64,
+        owner: ServiceId,
+        hook: PreStartRun,
+    ) -> bool {
+        let runs = runs_at(log, &Key::JobRuns(owner, hook.job), index);
+        let last_step = runs.and_then(|runs| runs.get(hook.number));
+        last_step.is_some_and(|run| self.succeeded.contains(&RunId::of(run)))
     }
 
     /// Checks a change of the entry at `position`, which has just been committed.

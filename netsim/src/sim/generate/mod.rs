@@ -7,11 +7,13 @@
 
 mod canary;
 mod faults;
+mod jobs;
 mod networks;
 mod operations;
 mod placement;
 mod releases;
 mod routes;
+mod stacks;
 mod trust;
 
 use super::plan::{Conditions, Fault, Plan};
@@ -113,6 +115,8 @@ pub fn generate_plan(seed: u64, profile: Profile, size: RunSize) -> Plan {
     releases::add_mixed_releases(&mut plan, profile);
     trust::add_trust_operations(&mut plan, profile);
     canary::add_canary_releases(&mut plan, profile);
+    jobs::add_jobs(&mut plan);
+    stacks::add_stack(&mut plan, profile);
     faults::add_forced_recovery(&mut plan, profile);
 
     // These come last, because earlier steps select services by their ports.

@@ -5,12 +5,14 @@
 
 mod fault;
 mod op;
+mod stack;
 
 pub use fault::{Fault, PlannedFault, Stall};
 pub use op::{
     CaParams, Change, JobParams, NetworkAttachment, NetworkParams, Op, PlannedOp, ServiceParams,
     UnknownKind, VolumeKind,
 };
+pub use stack::{StackCommand, StackFiles, StackService, StackServiceSpec};
 
 use super::exemptions::Exemption;
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,6 @@
 //! The operator requests of a plan.
 
+use super::stack::StackCommand;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -92,6 +93,13 @@ pub enum Op {
     AttachCommand {
         /// The name of the command's job, such as `web.run-1`.
         job: String,
+    },
+    /// Runs a command for a whole stack.
+    Stack {
+        /// The stack's name.
+        stack: String,
+        /// The command.
+        command: StackCommand,
     },
     /// Sets a node's availability.
     Availability {
