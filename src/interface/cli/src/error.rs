@@ -133,6 +133,14 @@ impl CliError {
         }
     }
 
+    /// Replaces the message, and keeps the hint and the exit code.
+    pub(crate) fn with_message(self, message: String) -> Self {
+        Self {
+            message: escape::message(&message),
+            ..self
+        }
+    }
+
     /// Puts `subject` before the message, unless the message already names it or is empty.
     pub fn about(self, subject: &str) -> Self {
         if self.message.is_empty() || self.message.contains(subject) {

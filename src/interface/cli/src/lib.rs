@@ -19,9 +19,8 @@
 //! - Errors: `error` defines them. `error_paths` translates the agent's field paths to flags and
 //!   Compose keys, and `suggestion` finds the service that the user may have meant.
 //! - Shared by several commands: `progress` waits for a rollout, `tasks` prints tasks, `logs`
-//!   prints their logs, and `session` connects a terminal to one. `spec_diff` compares specs, and
-//!   `transfer` follows the copy of an archive. `local_engine` runs the `docker` program.
-//!   `user_file` reads files up to a size limit.
+//!   prints their logs, and `session` connects a terminal to one. `transfer` follows the copy of an
+//!   archive. `local_engine` runs the `docker` program. `user_file` reads files up to a size limit.
 //!
 //! No two of these modules import each other, directly or through others.
 //!
@@ -50,6 +49,7 @@ mod completer;
 mod completions;
 mod console;
 mod context;
+mod deletion;
 mod dial_stdio;
 mod doctor;
 mod error;
@@ -80,7 +80,6 @@ mod remote;
 mod secrets;
 mod services;
 mod session;
-mod spec_diff;
 mod ssh;
 mod stack;
 mod suggestion;
@@ -161,6 +160,8 @@ enum Command {
     Tls(https::TlsCommand),
     #[command(subcommand)]
     Stack(stack::StackCommand),
+    #[command(subcommand)]
+    Env(stack::env::EnvCommand),
     #[command(subcommand)]
     Secret(secrets::SecretCommand),
     #[command(subcommand)]
@@ -322,6 +323,7 @@ async fn run_client_command(
         Command::Route(command) => https::routes::run(&command, client, console).await,
         Command::Tls(command) => https::run(&command, client, console).await,
         Command::Stack(command) => stack::run(&command, client, console).await,
+        Command::Env(command) => stack::env::run(&command, client, console).await,
         Command::Secret(command) => secrets::secret(&command, client, console).await,
         Command::Config(command) => secrets::config(&command, client, console).await,
         Command::PortForward(args) => ports::forward::run(&args, client, console).await,

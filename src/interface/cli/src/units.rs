@@ -3,7 +3,7 @@
 //! Durations, sizes and CPU counts are in [`peer_model::units`].
 
 use jiff::Timestamp;
-use peer_model::units::Nanos;
+use peer_model::units::{Nanos, UnitError};
 use std::time::Duration;
 
 /// The value of a `--since` or `--until` flag is not a time.
@@ -52,6 +52,17 @@ impl Since {
         };
         let nanos = nanos.max(0);
         format!("{}.{:09}", nanos / 1_000_000_000, nanos % 1_000_000_000)
+    }
+}
+
+/// Parses a duration in Go's syntax, or a number of days such as `7d`.
+pub fn parse_lifetime(text: &str) -> Result<Nanos, UnitError> {
+    let days = text
+        .strip_suffix('d')
+        .and_then(|days| days.parse::<u16>().ok());
+    match days {
+        Some(days) => format!("{}h", u32::from(days) * 24).parse(),
+        None => text.parse(),
     }
 }
 

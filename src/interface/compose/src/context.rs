@@ -3,7 +3,9 @@
 
 use crate::dialect::Dialect;
 use crate::error::ComposeError;
+use crate::files::Files;
 use crate::interpolate::MAX_EXPANDED_BYTES;
+use crate::selection::Selection;
 use crate::variables::Environment;
 use serde_json::Value;
 use std::fmt::Display;
@@ -17,8 +19,12 @@ pub struct Context<'a> {
     pub stack: &'a str,
     /// Absolute directory of the first Compose file.
     pub dir: &'a Path,
-    /// Variables from the process and the environment files.
+    /// Variables from the process, the cluster and the environment files.
     pub variables: &'a Environment,
+    /// The files that the command has selected.
+    pub selection: &'a Selection,
+    /// The access to all files.
+    pub files: &'a Files,
 }
 
 impl Context<'_> {

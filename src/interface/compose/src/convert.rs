@@ -8,9 +8,10 @@ use crate::dialect::Rule;
 use crate::error::{ComposeError, LoadError};
 use crate::field::Field;
 use crate::load::{Stack, is_enabled};
-use crate::resources::{self, BRIDGE_DRIVER, FileKind, Network};
+use crate::resources::{self, BRIDGE_DRIVER, Network};
 use crate::service::{self, DeclaredResources, Service, UsedResources};
 use crate::{addresses, dependencies, deploy, keys, links, volumes};
+use peer_api_types::FileKind;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -92,6 +93,9 @@ pub fn convert(
         secrets,
         configs,
         services,
+        dir: context.dir.to_owned(),
+        file_names: context.selection.names(),
+        source: String::new(),
         files: Vec::new(),
         variable_files: Vec::new(),
         resolved: Value::Null,

@@ -11,36 +11,11 @@ use crate::error::{ComposeError, KeyError, LoadError, Obstacle};
 use crate::field::Field;
 use crate::service::Service;
 use order::sort_after_dependencies;
-use peer_api_types::{ModeKind, RestartCondition, RestartPolicy, ServiceSpec};
+use peer_api_types::{
+    Dependency, DependencyCondition as Condition, ModeKind, RestartCondition, RestartPolicy,
+    ServiceSpec,
+};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The state of a dependency that its dependent waits for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Condition {
-    /// `service_started`
-    Started,
-    /// `service_healthy`
-    Healthy,
-    /// `service_completed_successfully`
-    Completed,
-}
-
-/// One entry of `depends_on`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Dependency {
-    /// The state to wait for.
-    pub condition: Condition,
-    /// If false, the dependent is also deployed if the condition cannot be met.
-    pub required: bool,
-}
-
-impl Dependency {
-    /// An entry in the short syntax.
-    pub const SHORT: Self = Self {
-        condition: Condition::Started,
-        required: false,
-    };
-}
 
 /// Returns the dependencies of `service` by short name.
 pub fn parse(service: &Field<'_>) -> Result<BTreeMap<String, Dependency>, ComposeError> {
@@ -120,6 +95,7 @@ pub fn resolve(
 
 /// Removes the optional dependencies whose condition can never be met. Fails with one error for
 /// each required one. A dependency between two services without replicas is always removed.
+/// `services` must be sorted by name.
 fn remove_impossible(
     services: &mut [Service],
     dialect: Dialect,
@@ -128,8 +104,8 @@ fn remove_impossible(
     let mut errors = Vec::new();
     for index in 0..services.len() {
         for (name, dependency) in services[index].depends_on.clone() {
-            let target = services.iter().find(|other| other.short_name == name);
-            let spec = target.map(|target| &target.spec);
+            let target = services.binary_search_by(|other| other.short_name.cmp(&name));
+            let spec = target.ok().map(|target| &services[target].spec);
 
             // A part of a stack is often turned off by scaling all of its services to 0.
             if has_no_replicas(&services[index].spec) && spec.is_some_and(has_no_replicas) {

@@ -3,8 +3,10 @@
 //! Both commands use one loader. A step that differs asks for a [`Rule`], and never for the command,
 //! so this file lists every difference.
 
+use serde::{Deserialize, Serialize};
+
 /// The program whose reading of the files applies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Dialect {
     /// `peer stack deploy`, which follows `docker stack deploy`.
     Stack,

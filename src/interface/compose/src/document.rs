@@ -2,11 +2,10 @@
 
 use crate::context::{Context, LoadReport};
 use crate::dialect::{Dialect, Rule};
-use crate::error::{ComposeError, ReadError};
+use crate::error::ComposeError;
 use crate::interpolate::{
     InterpolationError, MAX_EXPANDED_BYTES, interpolate, interpolate_like_compose,
 };
-use crate::text::read_text;
 use crate::yaml::{self, Document};
 use serde_json::{Map, Value};
 use std::path::{Path, PathBuf};
@@ -24,11 +23,10 @@ pub struct ComposeFile {
 }
 
 impl ComposeFile {
-    /// Reads the file at `path`. `unreadable` makes the error, because only the caller can name the
-    /// flag or the key that has this path.
-    pub fn read(
+    /// Parses the `text` of the file at `path`.
+    pub fn parse(
         path: &Path,
-        unreadable: impl FnOnce(ReadError) -> ComposeError,
+        text: &str,
         dialect: Dialect,
         report: &mut LoadReport,
     ) -> Result<Self, ComposeError> {
@@ -37,12 +35,11 @@ impl ComposeFile {
             return Err(ComposeError::TooManyFiles(MAX_FILES));
         }
 
-        let text = read_text(path).map_err(unreadable)?;
         let max_documents = match dialect.has(Rule::MergesLikeCompose) {
             true => usize::MAX,
             false => 1,
         };
-        let mut documents = yaml::parse(&text, max_documents)
+        let mut documents = yaml::parse(text, max_documents)
             .map_err(|error| ComposeError::Yaml(path.to_owned(), error))?;
 
         // An override file often has nothing but comments.

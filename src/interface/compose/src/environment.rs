@@ -8,16 +8,10 @@ use crate::dialect::Rule;
 use crate::env_file::{self, Definition, Definitions, EnvFileError};
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
-use crate::text::read_text;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::path::{Path, PathBuf};
-
-/// Returns the `.env` in `dir`, if there is one. It may be a pipe from a password manager.
-pub fn dotenv_in(dir: &Path) -> Option<PathBuf> {
-    Some(dir.join(".env")).filter(|file| file.exists() && !file.is_dir())
-}
+use std::path::Path;
 
 /// Adds the content of the service's `env_file` to its `environment`, and that of its `label_file` to
 /// its `labels`. `path` is the service's key path.
@@ -54,7 +48,14 @@ pub fn resolve(
 
     let mut variables = own;
     for (name, definition) in definitions {
-        if let Entry::Vacant(entry) = variables.entry(name) {
+        let Entry::Vacant(entry) = variables.entry(name) else {
+            continue;
+        };
+
+        // The cluster's variable overrides the file. The next step fills it in.
+        if context.variables.is_in_cluster(entry.key()) {
+            entry.insert(None);
+        } else {
             definition.check().map_err(|error| service.error(error))?;
             entry.insert(Some(definition.value));
         }
@@ -88,7 +89,7 @@ fn read_env_file(
     // The entry is either `{path: FILE, required: BOOL, format: raw}` or only the path.
     let path = context.path(&entry.get("path").as_ref().unwrap_or(entry).text()?);
     let is_required = entry.optional("required", Field::boolean)?.unwrap_or(true);
-    if !is_required && !path.exists() {
+    if !is_required && !context.files.exists(&path) {
         return Ok(());
     }
 
@@ -104,7 +105,10 @@ fn read_env_file(
         context.variables.peek(name).or_else(in_service)
     };
 
-    let text = read_text(&path).map_err(|error| entry.error(error))?;
+    let text = context
+        .files
+        .text(&path)
+        .map_err(|error| entry.error(error))?;
     let parse = if is_raw { parse_raw } else { env_file::parse };
     parse(&text, &path, &outer, definitions).map_err(|error| entry.error(error))
 }
@@ -147,7 +151,10 @@ fn labels(
     let mut definitions = Definitions::new();
     for entry in service.one_or_many("label_file")? {
         let path = context.path(&entry.text()?);
-        let text = read_text(&path).map_err(|error| entry.error(error))?;
+        let text = context
+            .files
+            .text(&path)
+            .map_err(|error| entry.error(error))?;
 
         let earlier = definitions.clone();
         env_file::parse(

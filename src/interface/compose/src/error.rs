@@ -166,6 +166,13 @@ pub enum ReadError {
     /// This file is larger than the given number of bytes.
     #[error("{}: exceeds the size limit of {} bytes", .0.display(), .1)]
     TooLarge(PathBuf, u64),
+    /// The files come from the record of a deploy, which has not read this one.
+    #[error(
+        "{}: the cluster has no copy of this file: deploy from the project's folder with the \
+         variable in the environment",
+        .0.display()
+    )]
+    NotRecorded(PathBuf),
 }
 
 /// The reason why an `extends` key can't be resolved.

@@ -153,7 +153,8 @@ impl Resolver<'_> {
 
         let dialect = self.context.dialect;
         let unreadable = |error| fail(ExtendsError::Read(error));
-        let documents = ComposeFile::read(file, unreadable, dialect, self.report)?
+        let text = self.context.files.text(file).map_err(unreadable)?;
+        let documents = ComposeFile::parse(file, &text, dialect, self.report)?
             .interpolate(self.context, self.report)?;
 
         let mut value = json!({});

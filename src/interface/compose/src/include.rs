@@ -10,7 +10,7 @@ use crate::error::{ComposeError, IncludeError};
 use crate::field::Field;
 use crate::overrides::merge;
 use crate::shape::normalize;
-use crate::{environment, extends, paths, unset};
+use crate::{extends, paths, unset};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
@@ -28,7 +28,7 @@ pub fn value_of_variable<'a>(
     context: &Context<'a>,
 ) -> Option<&'a str> {
     let included = object.value[INCLUDED_VALUE_KEY][name].as_str();
-    included.or_else(|| context.variables.get(name))
+    included.or_else(|| context.variables.get_private(name))
 }
 
 /// Returns the normalized result of merging `files`. `depth` is the number of includes that led to
@@ -144,20 +144,18 @@ fn load(
     let mut files = Vec::new();
     for path in &include.files {
         let unreadable = |error| fail(IncludeError::Read(error));
-        files.push(ComposeFile::read(
-            &absolute(path),
-            unreadable,
-            context.dialect,
-            report,
-        )?);
+        let path = absolute(path);
+        let text = context.files.text(&path).map_err(unreadable)?;
+        files.push(ComposeFile::parse(&path, &text, context.dialect, report)?);
     }
 
     let mut env_files = Vec::from_iter(include.env_files.iter().map(absolute));
-    if env_files.is_empty() {
-        env_files.extend(environment::dotenv_in(&dir));
+    let dotenv = context.selection.dotenv_in(&dir);
+    if env_files.is_empty() && context.files.exists(&dotenv) {
+        env_files.push(dotenv);
     }
     let mut variables = context.variables.clone();
-    variables.read_files(&env_files)?;
+    variables.read_files(&env_files, context.files)?;
     report.variable_files.extend(env_files);
 
     let inner = Context {
@@ -209,7 +207,7 @@ fn apply_own_variables(project: &mut Value, context: &Context<'_>) {
     for section in ["secrets", "configs"] {
         for object in entries_mut(project, section) {
             if let Some(name) = object["environment"].as_str()
-                && let Some(value) = context.variables.get(name)
+                && let Some(value) = context.variables.get_private(name)
             {
                 object[INCLUDED_VALUE_KEY] = json!({ name: value });
             }

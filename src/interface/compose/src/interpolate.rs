@@ -245,7 +245,7 @@ mod tests {
 
     #[test]
     fn value_that_docker_stack_expands_differently_is_refused() {
-        let environment = Environment::new(variables());
+        let environment = Environment::new(variables(), Default::default());
         let result = |text| interpolate(text, &environment, &mut Vec::new());
 
         assert_eq!(result("${A}-${U:-d}$$").unwrap(), "1-d$");
@@ -279,7 +279,12 @@ mod tests {
         }
         let mut unset = Vec::new();
         assert_eq!(
-            interpolate("$U${V}", &Environment::new(variables()), &mut unset).unwrap(),
+            interpolate(
+                "$U${V}",
+                &Environment::new(variables(), Default::default()),
+                &mut unset
+            )
+            .unwrap(),
             ""
         );
         assert_eq!(unset, ["U", "V"]);

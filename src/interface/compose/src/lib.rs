@@ -12,6 +12,8 @@
 //!
 //! - `load` runs the steps below, and `context` holds the state that they share. `dialect` lists
 //!   the differences between the two functions.
+//! - `selection` chooses the files, and `files` provides them. `source` records all that a load has
+//!   read, so that it can run again on another machine.
 //! - `text`, `yaml` and `document` read the files. `variables`, `env_file` and `interpolate` expand
 //!   their variables, and `unset` reports the missing ones.
 //! - `include`, `extends`, `overrides` and `merge` turn them into one untyped tree. `shape` and
@@ -44,6 +46,7 @@ mod environment;
 mod error;
 mod extends;
 mod field;
+mod files;
 mod include;
 mod interpolate;
 mod keys;
@@ -59,8 +62,10 @@ mod pre_start;
 mod project;
 mod resolved;
 mod resources;
+mod selection;
 mod service;
 mod shape;
+mod source;
 pub mod syntax;
 #[cfg(test)]
 mod tests;
@@ -73,27 +78,24 @@ mod yaml;
 pub use addresses::RESERVATION_PREFIX;
 pub use build::{AdditionalContext, Build, BuildError, BuildSecret, DockerfileSource};
 pub use context::clean;
-pub use dependencies::{Condition, Dependency};
 pub use dialect::{Dialect, Rule};
 pub use env_file::EnvFileError;
 pub use error::{
     ComposeError, ExtendsError, IncludeError, KeyError, LoadError, Obstacle, ReadError,
 };
 pub use interpolate::InterpolationError;
-pub use load::{LoadOptions, Stack, load, load_project};
+pub use load::{LoadOptions, Loader, Stack, load, load_project};
 pub use project::{DefaultFiles, FILE_NAMES, find_files};
 pub use resolved::{mask_values, masked_name};
 pub use text::{EncodingError, decode_text};
 pub use variables::Variables;
 
-pub use resources::{Content, FileKind, FileObject, Network, is_predefined_network};
+pub use resources::{Content, FileObject, Network, is_predefined_network};
 pub use service::Service;
+pub use source::Source;
 pub use yaml::YamlError;
 
 /// Label with the name of the stack that owns an object.
 pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
 /// Service label with the image as written in the Compose file, before it is pinned to a digest.
 pub const IMAGE_LABEL: &str = "com.docker.stack.image";
-/// Service label with the timestamp of the deploy that last changed it. A stack rollback reverts
-/// the services with the newest timestamp.
-pub const DEPLOY_STAMP_LABEL: &str = "com.peer.stack.deployed";

@@ -4,19 +4,22 @@
 //! `peer stack deploy`, with those of `docker stack deploy`. [`Rule`] lists the differences.
 
 use crate::build::{self, Build};
-use crate::context::{Context, LoadReport, clean};
+use crate::context::{Context, LoadReport};
 use crate::convert::{convert, deployed_part, section, unknown_key_error, warnings};
 use crate::dialect::{Dialect, Rule};
 use crate::document::ComposeFile;
 use crate::error::{ComposeError, LoadError};
 use crate::field::Field;
+use crate::files::Files;
 use crate::resources::{FileObject, Network};
+use crate::selection::Selection;
 use crate::service::Service;
+use crate::source::Source;
 use crate::variables::{Environment, Variables};
 use crate::{environment, extends, include, merge, project, resolved, unset};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// A stack loaded from Compose files.
 #[derive(Debug)]
@@ -42,6 +45,12 @@ pub struct Stack {
     /// The full names of the services that a deploy leaves alone, because their profiles are not
     /// enabled.
     pub disabled_services: BTreeSet<String>,
+    /// The folder of the first Compose file.
+    pub dir: PathBuf,
+    /// The names of the selected Compose files and variable files, relative to `dir`.
+    pub file_names: Vec<String>,
+    /// The record of this load, for [`Source::parse`]. It has passwords.
+    pub source: String,
     /// The Compose files that were read, starting with those of the command.
     pub files: Vec<PathBuf>,
     /// The files whose variables the Compose files can use, such as `.env`.
@@ -81,7 +90,7 @@ impl Stack {
 pub struct LoadOptions<'a> {
     /// Compose files, or `-` for stdin. Later files override earlier ones.
     pub files: &'a [PathBuf],
-    /// Stack name. If it is empty, [`load_project`] takes it from the files or their folder.
+    /// Stack name. If it is empty, it comes from the files or their folder.
     pub stack: &'a str,
     /// Enabled profiles.
     pub profiles: &'a [String],
@@ -93,82 +102,191 @@ pub struct LoadOptions<'a> {
 
 /// Loads a stack. Fails if a file is unreadable, has unknown keys or has invalid values.
 pub fn load(options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
-    load_as(Dialect::Stack, options)
+    Loader::open(Dialect::Stack, options, None)?.load(&Variables::new())
 }
 
 /// Like [`load`], but reads `name` and `build`. A bind mount of a relative path keeps that path,
 /// which the caller must replace.
 pub fn load_project(options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
-    load_as(Dialect::Project, options)
+    Loader::open(Dialect::Project, options, None)?.load(&Variables::new())
 }
 
-fn load_as(dialect: Dialect, options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
-    let mut report = LoadReport::default();
+/// The files of a stack whose name is known. A caller needs that name to read the variables that
+/// the cluster holds for the stack.
+pub struct Loader {
+    pub(crate) dialect: Dialect,
+    pub(crate) stack: String,
+    pub(crate) profiles: Vec<String>,
+    pub(crate) selection: Selection,
+    pub(crate) process: Variables,
+    pub(crate) files: Files,
+}
 
-    // Relative paths start at `dir`, the folder of the first file.
-    let first = options.files.first().ok_or(ComposeError::NoFile)?;
-    let current_dir = current_dir(&options.environment);
-    let dir = clean(&current_dir.join(first).join(".."));
-    let mut variables = read_variables(dialect, options, &current_dir, &dir, &mut report)?;
-
-    let mut files = Vec::new();
-    for path in options.files {
-        let unreadable = ComposeError::ReadComposeFile;
-        files.push(ComposeFile::read(path, unreadable, dialect, &mut report)?);
-    }
-
-    if files.iter().all(|file| file.documents.is_empty()) {
-        return Err(ComposeError::NotAMapping(first.clone()).into());
-    }
-
-    // The name comes before all other values, because they can use it.
-    let mut name = options.stack.to_owned();
-    let mut profiles = options.profiles.to_vec();
-    if dialect.has(Rule::ReadsProjectSettings) {
-        project::check_file_variable(options.files, &variables)?;
-        if name.is_empty() {
-            name = project::stack_name(&files, &dir, &variables)?;
+impl Loader {
+    /// Selects the files, also those of the environment `env_name`, and determines the stack's name.
+    pub fn open(
+        dialect: Dialect,
+        options: &LoadOptions<'_>,
+        env_name: Option<&str>,
+    ) -> Result<Self, LoadError> {
+        if options.files.is_empty() {
+            return Err(ComposeError::NoFile.into());
         }
-        if profiles.is_empty() {
-            profiles = project::profiles(&variables);
+
+        let files = Files::on_disk();
+        let selection = Selection::new(dialect, options, env_name, &files);
+        for path in &selection.compose_files {
+            files.text(path).map_err(ComposeError::ReadComposeFile)?;
         }
-        variables.set(project::NAME_VARIABLE, &name);
+
+        let mut loader = Self {
+            dialect,
+            stack: options.stack.to_owned(),
+            profiles: options.profiles.to_vec(),
+            selection,
+            process: options.environment.clone(),
+            files,
+        };
+        if loader.stack.is_empty() {
+            loader.stack = loader.find_name()?;
+        }
+        Ok(loader)
     }
 
-    let context = Context {
-        dialect,
-        stack: &name,
-        dir: &dir,
-        variables: &variables,
-    };
-    let mut merged = if dialect.has(Rule::MergesLikeCompose) {
-        include::merge_files(files, 0, &context, &mut report)?
-    } else {
-        merge_stack_files(files, &context, &mut report)?
-    };
-
-    check_variables(&merged, &profiles, &context)?;
-    complete_services(&mut merged, &profiles, &context)?;
-
-    // The errors of the next two checks take precedence over that of the conversion.
-    let converted = convert_with_builds(merged, &profiles, &context, &mut report);
-    variables.check_used().map_err(ComposeError::from)?;
-
-    fail_on_reported_errors(&mut report)?;
-    let mut stack = converted?;
-
-    // `applied` lists the keys that `docker stack deploy` would ignore, for a warning.
-    if !dialect.has(Rule::WarnsAboutDockerStack) {
-        report.applied.clear();
+    /// Returns the stack's name.
+    pub fn stack_name(&self) -> &str {
+        &self.stack
     }
-    if options.env_files.is_empty() {
-        report_dotenv_variables(dialect, &variables, &mut report);
+
+    /// Returns the names of the environment's own files, if none of them exists.
+    pub fn missing_environment_files(&self) -> Option<Vec<String>> {
+        let selection = &self.selection;
+        selection.env_name.as_ref()?;
+
+        let mut own = Vec::from_iter(selection.own_compose_file());
+        own.push(selection.dotenv_in(&selection.dir()));
+        if own.iter().any(|file| self.files.exists(file)) {
+            return None;
+        }
+        Some(own.iter().map(|file| selection.name_of(file)).collect())
     }
-    stack.files = std::mem::take(&mut report.files);
-    stack.variable_files = std::mem::take(&mut report.variable_files);
-    stack.notes = std::mem::take(&mut report.notes);
-    stack.warnings = warnings(report);
-    Ok(stack)
+
+    fn find_name(&self) -> Result<String, ComposeError> {
+        let mut report = LoadReport::default();
+        let variables = self.read_variables(&Variables::new(), &mut report)?;
+        let files = self.read_compose_files(&mut report)?;
+
+        let name = project::stack_name(&files, &self.selection, &variables)?;
+        variables.check_used()?;
+        Ok(name)
+    }
+
+    /// Loads the stack with the variables that the `cluster` holds for it. Fails if a file is
+    /// unreadable, has unknown keys or has invalid values.
+    pub fn load(&self, cluster: &Variables) -> Result<Stack, LoadError> {
+        let dialect = self.dialect;
+        let mut report = LoadReport::default();
+        let mut variables = self.read_variables(cluster, &mut report)?;
+        let files = self.read_compose_files(&mut report)?;
+
+        let mut profiles = self.profiles.clone();
+        if dialect.has(Rule::ReadsProjectSettings) {
+            project::check_file_variable(&self.selection.compose_files, &variables)?;
+            if profiles.is_empty() {
+                profiles = project::profiles(&variables);
+            }
+            variables.set(project::NAME_VARIABLE, &self.stack);
+        }
+
+        let context = Context {
+            dialect,
+            stack: &self.stack,
+            dir: &self.selection.dir(),
+            variables: &variables,
+            selection: &self.selection,
+            files: &self.files,
+        };
+        let mut merged = if dialect.has(Rule::MergesLikeCompose) {
+            include::merge_files(files, 0, &context, &mut report)?
+        } else {
+            merge_stack_files(files, &context, &mut report)?
+        };
+
+        check_variables(&merged, &profiles, &context)?;
+        complete_services(&mut merged, &profiles, &context)?;
+
+        // The errors of the next two checks take precedence over that of the conversion.
+        let converted = convert_with_builds(merged, &profiles, &context, &mut report);
+        variables.check_used().map_err(ComposeError::from)?;
+
+        fail_on_reported_errors(&mut report)?;
+        let mut stack = converted?;
+
+        // `applied` lists the keys that `docker stack deploy` would ignore, for a warning.
+        if !dialect.has(Rule::WarnsAboutDockerStack) {
+            report.applied.clear();
+        }
+        report_variables(&context, &mut report);
+
+        stack.source = json!(self.source(&variables)).to_string();
+        stack.files = std::mem::take(&mut report.files);
+        stack.variable_files = std::mem::take(&mut report.variable_files);
+        stack.notes = std::mem::take(&mut report.notes);
+        stack.warnings = warnings(report);
+        Ok(stack)
+    }
+
+    /// Returns the variables of the process, of the `cluster` and of the selected files.
+    fn read_variables(
+        &self,
+        cluster: &Variables,
+        report: &mut LoadReport,
+    ) -> Result<Environment, ComposeError> {
+        let mut variables = Environment::new(self.process.clone(), cluster.clone());
+
+        // Some shells and most pipelines do not export this variable.
+        if self.dialect.has(Rule::ReadsProjectSettings) && variables.of_process("PWD").is_none() {
+            variables.set("PWD", &self.selection.current_dir.display().to_string());
+        }
+
+        report.variable_files = self.selection.variable_files(&self.files);
+        variables.read_files(&report.variable_files, &self.files)?;
+        Ok(variables)
+    }
+
+    fn read_compose_files(
+        &self,
+        report: &mut LoadReport,
+    ) -> Result<Vec<ComposeFile>, ComposeError> {
+        let paths = &self.selection.compose_files;
+
+        let mut files = Vec::new();
+        for path in paths {
+            let text = self
+                .files
+                .text(path)
+                .map_err(ComposeError::ReadComposeFile)?;
+            files.push(ComposeFile::parse(path, &text, self.dialect, report)?);
+        }
+
+        if files.iter().all(|file| file.documents.is_empty()) {
+            return Err(ComposeError::NotAMapping(paths[0].clone()));
+        }
+        Ok(files)
+    }
+
+    /// Returns the record of a load that has ended with these `variables`.
+    fn source(&self, variables: &Environment) -> Source {
+        Source {
+            dialect: self.dialect,
+            stack: self.stack.clone(),
+            profiles: self.profiles.clone(),
+            selection: self.selection.in_unicode(),
+            texts: self.files.record(),
+            process: variables.used_from_process(),
+            cluster: variables.used_from_cluster(),
+        }
+    }
 }
 
 /// Fails with the errors that did not stop the conversion. Unknown keys come first, because a
@@ -186,31 +304,6 @@ fn fail_on_reported_errors(report: &mut LoadReport) -> Result<(), LoadError> {
         return Err(LoadError(refused));
     }
     Ok(())
-}
-
-/// Returns the variables of the process and of the command's files, or else of the `.env` in `dir`.
-fn read_variables(
-    dialect: Dialect,
-    options: &LoadOptions<'_>,
-    current_dir: &Path,
-    dir: &Path,
-    report: &mut LoadReport,
-) -> Result<Environment, ComposeError> {
-    let mut variables = Environment::new(options.environment.clone());
-
-    let mut files = Some(options.env_files.to_vec()).filter(|files| !files.is_empty());
-    if dialect.has(Rule::ReadsProjectSettings) {
-        files = files.or_else(|| project::selected_env_files(&variables));
-
-        // Some shells and most pipelines do not export this variable.
-        if variables.of_process("PWD").is_none() {
-            variables.set("PWD", &current_dir.display().to_string());
-        }
-    }
-
-    report.variable_files = files.unwrap_or_else(|| Vec::from_iter(environment::dotenv_in(dir)));
-    variables.read_files(&report.variable_files)?;
-    Ok(variables)
 }
 
 /// Merges the files as `docker stack deploy` does.
@@ -311,38 +404,48 @@ fn check_variables(
     Err(LoadError(errors))
 }
 
-/// Names the variables that the stack uses from `.env`, a file that the user did not name.
-fn report_dotenv_variables(dialect: Dialect, variables: &Environment, report: &mut LoadReport) {
-    let names = variables.used_from_files().join(", ");
-    if names.is_empty() {
-        return;
-    }
+/// Names the source of each variable that the stack uses.
+fn report_variables(context: &Context<'_>, report: &mut LoadReport) {
+    let Context {
+        variables,
+        selection,
+        ..
+    } = context;
+    let process = variables.used_from_process();
+    let cluster = variables.used_from_cluster();
 
-    if dialect.has(Rule::WarnsAboutDockerStack) {
+    // These two only locate the paths of the files.
+    let is_reported = |name: &String| !matches!(name.as_str(), "HOME" | "PWD");
+    let from_process = process.keys().cloned().filter(is_reported);
+    let (overriding, from_process): (Vec<String>, Vec<String>) =
+        from_process.partition(|name| cluster.contains_key(name));
+    let from_cluster = cluster.keys().filter(|name| !process.contains_key(*name));
+
+    let mut from_files = variables.used_from_files();
+    let is_dotenv = selection.env_files.is_none() && selection.env_name.is_none();
+    if is_dotenv && context.dialect.has(Rule::WarnsAboutDockerStack) && !from_files.is_empty() {
         let message = format!(
             "using variables that docker stack deploy does not read, so changing tools can \
-             replace tasks: {names}"
+             replace tasks: {}",
+            std::mem::take(&mut from_files).join(", ")
         );
         report.warn(".env", message);
-    } else {
-        let mut files = report.variable_files.iter();
-        let first = files.find_map(|file| file.file_name());
-        let file = first.unwrap_or_default().display().to_string();
-        report.notes.push(format!("variables from {file}: {names}"));
     }
-}
 
-/// Returns the working directory. Like Docker, it prefers `$PWD`, so that the source of a bind
-/// mount keeps the symbolic links through which the user entered the directory.
-fn current_dir(environment: &Variables) -> PathBuf {
-    let physical = std::env::current_dir().unwrap_or_default();
-    let Some(logical) = environment.get("PWD").map(PathBuf::from) else {
-        return physical;
-    };
-
-    let is_same_dir =
-        logical.is_absolute() && logical.canonicalize().is_ok_and(|dir| dir == physical);
-    if is_same_dir { logical } else { physical }
+    let file_names = selection.variable_file_names().join(" and ");
+    for (source, names) in [
+        ("the shell, which override those of the cluster", overriding),
+        ("the shell", from_process),
+        ("the cluster", from_cluster.cloned().collect()),
+        (file_names.as_str(), from_files),
+    ] {
+        if !names.is_empty() {
+            let names = names.join(", ");
+            report
+                .notes
+                .push(format!("variables from {source}: {names}"));
+        }
+    }
 }
 
 /// Returns true if `service` belongs to no profile, or to one of the `enabled` profiles.

@@ -5,7 +5,8 @@ use crate::document::ComposeFile;
 use crate::error::ComposeError;
 use crate::field::Field;
 use crate::interpolate::interpolate_like_compose;
-use crate::variables::Environment;
+use crate::selection::Selection;
+use crate::variables::{Environment, Variables};
 use peer_model::units::parse_bool;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -54,14 +55,12 @@ pub fn find_files(dir: &Path) -> Option<DefaultFiles> {
 
 /// Returns the files that the process's variables select in place of `.env`. The list is empty if
 /// they only disable `.env`, and `None` if `.env` applies.
-pub fn selected_env_files(variables: &Environment) -> Option<Vec<PathBuf>> {
-    let names = variables
-        .of_process("COMPOSE_ENV_FILES")
-        .unwrap_or_default();
+pub fn selected_env_files(process: &Variables) -> Option<Vec<PathBuf>> {
+    let names = process.get("COMPOSE_ENV_FILES").map_or("", String::as_str);
     let files = Vec::from_iter(names.split_terminator(',').map(PathBuf::from));
 
-    let is_disabled = variables
-        .of_process("COMPOSE_DISABLE_ENV_FILE")
+    let is_disabled = process
+        .get("COMPOSE_DISABLE_ENV_FILE")
         .is_some_and(|text| parse_bool(text) == Ok(true));
     (is_disabled || !files.is_empty()).then_some(files)
 }
@@ -96,21 +95,53 @@ pub fn check_file_variable(files: &[PathBuf], variables: &Environment) -> Result
     Ok(())
 }
 
-/// Returns the stack name from `COMPOSE_PROJECT_NAME`, the last `name` in `files`, or else the
-/// project's folder `dir`. It has only lowercase letters, digits, hyphens and underscores.
+/// Returns the stack's name. That of an environment is the project's name with the environment as
+/// a suffix, unless the environment's own files have a name.
 pub fn stack_name(
+    files: &[ComposeFile],
+    selection: &Selection,
+    variables: &Environment,
+) -> Result<String, ComposeError> {
+    let Some(env_name) = &selection.env_name else {
+        return project_name(files, &selection.dir(), variables);
+    };
+
+    if selection.env_files.is_none()
+        && let Some(name) = variables.of_files(NAME_VARIABLE)
+        && !name.is_empty()
+    {
+        return normalize_name(name.to_owned());
+    }
+
+    let own = selection.own_compose_file();
+    if let Some(position) = own.and_then(|own| selection.position_of(&own))
+        && let Some(name) = name_in_files(&files[position..=position], variables)?
+    {
+        return normalize_name(name);
+    }
+
+    let project = project_name(files, &selection.dir(), variables)?;
+    normalize_name(format!("{project}-{env_name}"))
+}
+
+/// Returns the name from `COMPOSE_PROJECT_NAME`, the last `name` in `files`, or else the project's
+/// folder `dir`.
+fn project_name(
     files: &[ComposeFile],
     dir: &Path,
     variables: &Environment,
 ) -> Result<String, ComposeError> {
-    let text = match variables.get(NAME_VARIABLE) {
+    normalize_name(match variables.get(NAME_VARIABLE) {
         Some(name) if !name.is_empty() => name.to_owned(),
         _ => match name_in_files(files, variables)? {
             Some(name) => name,
             None => dir.file_name().unwrap_or_default().display().to_string(),
         },
-    };
+    })
+}
 
+/// Returns `text` with only lowercase letters, digits, hyphens and underscores.
+fn normalize_name(text: String) -> Result<String, ComposeError> {
     let mut name = text.to_ascii_lowercase();
     name.retain(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_');
     let name = name.trim_matches(['-', '_']);

@@ -4,7 +4,7 @@
 mod files;
 mod networks;
 
-pub use files::{Content, FileKind, FileObject, file_objects};
+pub use files::{Content, FileObject, default_target, file_objects};
 pub use networks::{BRIDGE_DRIVER, Network, implicit_network, is_predefined_network, networks};
 
 use crate::NAMESPACE_LABEL;

@@ -12,16 +12,16 @@ pub mod restrictions;
 pub use container::host_entries;
 
 use crate::context::{Context, LoadReport};
-use crate::dependencies::{self, Dependency};
+use crate::dependencies;
 use crate::dialect::Rule;
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
-use crate::resources::{FileKind, FileObject, Network, labels_with_namespace};
+use crate::resources::{FileObject, Network, labels_with_namespace};
 use crate::syntax::{Port, PortError, store_restrictions};
 use crate::volumes::Volume;
 use crate::{IMAGE_LABEL, deploy, devices, ports, pre_start};
 use container::container;
-use peer_api_types::{Driver, ServiceSpec, omit_empty};
+use peer_api_types::{Dependency, Driver, ServiceSpec, omit_empty};
 use peer_model::images::{DOCKER_HUB, ImageRef};
 use peer_model::spec::{HOST_NETWORK, PortOptions, Route};
 use serde_json::Value;
@@ -34,7 +34,7 @@ pub struct Service {
     pub short_name: String,
     /// Name in the cluster, which includes the stack prefix.
     pub name: String,
-    /// The spec. It refers to secrets and configs by name only; the deploy adds their ids.
+    /// The spec. It refers to secrets and configs by name only; the cluster adds their ids.
     pub spec: ServiceSpec,
     /// The services that this one waits for, by short name.
     pub depends_on: BTreeMap<String, Dependency>,
@@ -52,47 +52,6 @@ impl Service {
             self.spec.container_mut().image = Some(reference.to_owned());
         }
         pre_start::replace_image(&mut self.spec, image, reference);
-    }
-
-    /// Returns the spec with the references to secrets and configs completed. `version` returns the
-    /// id and the full name of the current version of a secret or config.
-    pub fn spec_with_ids<'a>(
-        &self,
-        version: impl Fn(FileKind, &str) -> Option<(&'a str, &'a str)>,
-    ) -> ServiceSpec {
-        let mut spec = self.spec.clone();
-        let container = spec.container_mut();
-
-        let secrets = container
-            .secrets
-            .iter_mut()
-            .flatten()
-            .map(|entry| (FileKind::Secret, &mut entry.id, &mut entry.name));
-        let configs = container
-            .configs
-            .iter_mut()
-            .flatten()
-            .map(|entry| (FileKind::Config, &mut entry.id, &mut entry.name));
-
-        for (kind, id, name) in secrets.chain(configs) {
-            if let Some(base_name) = name
-                && let Some((current_id, full_name)) = version(kind, base_name)
-            {
-                *id = Some(current_id.to_owned());
-                *name = Some(full_name.to_owned());
-            }
-        }
-
-        // A credential spec refers to its config by id only.
-        if let Some(privileges) = &mut container.privileges
-            && let Some(credentials) = &mut privileges.credential_spec
-            && let Some(config) = credentials.get_mut("Config")
-            && let Some((id, _)) = version(FileKind::Config, config)
-        {
-            id.clone_into(config);
-        }
-
-        spec
     }
 }
 

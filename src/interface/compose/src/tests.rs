@@ -1,5 +1,6 @@
 //! Tests of the Compose file loader.
 
+mod environments;
 mod keys;
 
 use crate::{LoadError, LoadOptions, Stack, Variables, load, load_project};

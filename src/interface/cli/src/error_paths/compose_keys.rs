@@ -2,10 +2,8 @@
 
 use super::table::ComposeKey;
 use super::{label_key, last_field_name, look_up};
-use crate::client::ApiError;
-use crate::console::Console;
 use crate::error::CliError;
-use peer_api_types::{NetworkCreateResponse, Warnings};
+use peer_api_types::{PlanError, PlanWarning};
 use peer_model::spec::SpecError;
 
 const INVALID_TEMPLATE: &str =
@@ -53,71 +51,44 @@ fn long_syntax_key(part: &str, subpath: &str) -> String {
     }
 }
 
-/// Converts an API error about a service, using Compose keys where possible.
-pub fn service_error(error: ApiError, service: &str) -> CliError {
-    let ApiError::Rejected {
-        status: 400 | 409 | 500 | 501,
-        body,
-    } = &error
-    else {
-        return error.into();
-    };
-
-    match body
-        .field_and_reason()
-        .and_then(|parts| message_with_key(parts, service))
-    {
-        Some(message) => CliError::new(message),
-        None => error.into(),
-    }
-}
-
 /// Converts an error of the spec parser, using Compose keys where possible.
 pub fn spec_error(error: &SpecError, service: &str) -> CliError {
     let message = message_with_key((error.field.as_str(), error.reason.as_str()), service);
     CliError::new(message.unwrap_or_else(|| format!("services.{service}: {error}")))
 }
 
-/// Converts an API error about a network, secret or config. `key_path` is its key, such as
-/// `networks.front`.
-pub fn resource_error(error: ApiError, key_path: &str) -> CliError {
-    let ApiError::Rejected {
-        status: 400 | 501,
-        body,
-    } = &error
-    else {
-        return error.into();
+/// Converts a reason to refuse a release, using Compose keys where possible.
+pub fn plan_error(PlanError { part, error, hint }: &PlanError) -> CliError {
+    let translated = match (part.strip_prefix("services."), error.field_and_reason()) {
+        (Some(service), Some(parts)) => message_with_key(parts, service),
+        (None, Some(("Driver", reason))) => Some(format!("{part}.driver: {reason}")),
+        _ => None,
     };
 
-    match body.field_and_reason() {
-        Some(("Driver", reason)) => CliError::new(format!("{key_path}.driver: {reason}")),
-        _ => CliError::new(format!("{key_path}: {}", body.message)),
+    let error = CliError::new(match translated {
+        Some(message) => message,
+        None if part.is_empty() => error.plain_message().to_owned(),
+        None => format!("{part}: {}", error.plain_message()),
+    });
+    if hint.is_empty() {
+        return error;
     }
+    error.hint(hint)
 }
 
-/// Prints the warnings about a service with Compose keys.
-pub fn print_warnings(warnings: &Warnings, service: &str, console: &mut Console) {
-    for warning in warnings.to_vec() {
-        let translated = warning
-            .field_and_reason()
-            .and_then(|parts| message_with_key(parts, service));
-        console.warn(&translated.unwrap_or(warning.message));
-    }
-}
-
-/// Prints the warnings about a new network. A warning that the agent repeats for every network is
-/// printed once.
-pub fn print_network_warnings(response: &NetworkCreateResponse, console: &mut Console) {
-    for warning in &response.peer_warnings {
-        console.warn_once(&warning.message);
-    }
+/// Returns the text of a warning about a release, with Compose keys where possible.
+pub fn plan_warning(PlanWarning { part, warning }: &PlanWarning) -> String {
+    let service = part.strip_prefix("services.");
+    let translated = warning
+        .field_and_reason()
+        .and_then(|parts| message_with_key(parts, service?));
+    translated.unwrap_or_else(|| warning.message.clone())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::error_paths::table::ROWS;
-    use crate::testing::console;
     use peer_api_types::{ErrorBody, ErrorCode, Warning, WarningCode};
     use peer_compose::{LoadOptions, Variables, load};
     use serde_json::{Value, json};
@@ -208,61 +179,38 @@ mod tests {
         ] {
             assert_eq!(translate_message(message, "web"), None, "{message}");
         }
-        let rejection = |status: u16, message: &str| {
-            let code = ErrorCode::from_status(status);
-            let body = match message.split_once(": ") {
-                Some((field, reason)) => ErrorBody::for_field(code, field, reason),
-                None => ErrorBody::new(code, message),
-            };
-            ApiError::rejected(status, body)
-        };
-        assert_eq!(
-            service_error(rejection(400, "Mode: no"), "web").message(),
-            "services.web.deploy.mode: no"
-        );
-        assert_eq!(
-            service_error(rejection(503, "Mode: no"), "web").message(),
-            "Mode: no"
-        );
-        let driver = rejection(501, "Driver: \"x\" networks are not supported");
-        assert_eq!(
-            resource_error(driver, "networks.front").message(),
-            "networks.front.driver: \"x\" networks are not supported"
-        );
-        assert_eq!(
-            resource_error(rejection(400, "too large"), "secrets.s").message(),
-            "secrets.s: too large"
-        );
     }
 
     #[test]
-    fn warning_about_every_network_is_printed_once() {
-        let (mut console, _, err) = console(false);
-        let response = NetworkCreateResponse {
-            peer_warnings: vec![Warning::new(
-                WarningCode::NetworksAreLocal,
-                "unavailable on node1",
-            )],
-            ..NetworkCreateResponse::default()
-        };
-        print_network_warnings(&response, &mut console);
-        print_network_warnings(&response, &mut console);
-        assert_eq!(err.text(), "warning: unavailable on node1\n");
+    fn plan_errors_name_their_part() {
+        for (part, field, expected) in [
+            ("services.web", "Mode", "services.web.deploy.mode: no"),
+            ("services.web", "Other", "services.web: Other: no"),
+            ("networks.front", "Driver", "networks.front.driver: no"),
+            ("secrets.s", "Data", "secrets.s: Data: no"),
+            ("", "Cause", "Cause: no"),
+        ] {
+            let error = PlanError {
+                part: part.to_owned(),
+                error: ErrorBody::for_field(ErrorCode::InvalidArgument, field, "no"),
+                hint: String::new(),
+            };
+
+            assert_eq!(plan_error(&error).message(), expected);
+        }
     }
 
     #[test]
     fn service_warnings_name_compose_keys() {
-        let (mut console, _, err) = console(false);
-        let ignored = Warning::for_field(
-            WarningCode::NoEffect,
-            "TaskTemplate.Placement.MaxReplicas",
-            "has no effect",
-        );
-        let general = Warning::new(WarningCode::General, "x");
-        print_warnings(&Warnings::new(vec![ignored, general]), "web", &mut console);
+        let field = "TaskTemplate.Placement.MaxReplicas";
+        let warning = PlanWarning {
+            part: "services.web".to_owned(),
+            warning: Warning::for_field(WarningCode::NoEffect, field, "has no effect"),
+        };
+
         assert_eq!(
-            err.text(),
-            "warning: services.web.deploy.placement.max_replicas_per_node: has no effect\nwarning: x\n"
+            plan_warning(&warning),
+            "services.web.deploy.placement.max_replicas_per_node: has no effect"
         );
     }
 }

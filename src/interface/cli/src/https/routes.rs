@@ -178,17 +178,13 @@ async fn print_urls(
 fn url(route: &HttpRoute, settings: &TlsSettings) -> String {
     let HttpRoute { host, path, .. } = route;
 
-    if route.tls == TlsMode::Off.as_str() {
-        return match settings.http_port {
-            80 => format!("http://{host}{path}"),
-            port => format!("http://{host}:{port}{path}"),
-        };
-    }
-
-    match settings.https_port {
-        443 => format!("https://{host}{path}"),
-        port => format!("https://{host}:{port}{path}"),
-    }
+    // The source of the certificate does not affect the URL.
+    let mode = if route.tls == TlsMode::Off.as_str() {
+        TlsMode::Off
+    } else {
+        TlsMode::Auto
+    };
+    mode.url(host, path, settings.http_port, settings.https_port)
 }
 
 /// Returns the route's state as the end of a sentence that starts with its URL.

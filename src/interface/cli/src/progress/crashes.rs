@@ -6,16 +6,13 @@ use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
 use crate::logs::FrameDecoder;
-use crate::tasks::error;
 use peer_api_types::{Task, TaskState, percent_encode};
 use peer_model::masking::Masker;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// A replica keeps crashing once it has crashed this many times.
 const REPEATED_CRASHES: usize = 3;
-/// How long a replica may keep crashing. It may need another service that is still starting.
-const CRASH_TIMEOUT: Duration = Duration::from_secs(120);
 /// The number of lines that are printed for each service.
 const LINES: usize = 20;
 /// The amount of a task's log after which reading stops.
@@ -31,30 +28,20 @@ pub enum CrashPolicy {
     Ignore,
     /// Prints the log of one crashed task.
     ShowLog,
-    /// Like `ShowLog`, and fails at the first crash after [`CRASH_TIMEOUT`].
-    ShowLogAndFail,
 }
 
 /// The crashes of one service.
 #[derive(Default)]
 pub struct CrashHistory {
-    replicas: BTreeMap<String, ReplicaCrashes>,
+    /// The timestamps of the crashes, by replica.
+    replicas: BTreeMap<String, BTreeSet<String>>,
     /// The latest crashed task of a replica that keeps crashing.
     pub crashed_task: Option<Task>,
-    /// True once a replica has kept crashing for [`CRASH_TIMEOUT`].
-    is_overdue: bool,
-}
-
-struct ReplicaCrashes {
-    first_seen: Instant,
-    /// The timestamps of the crashes.
-    times: BTreeSet<String>,
 }
 
 impl CrashHistory {
-    /// Records the crashes among `tasks`. Only a new crash can exceed the time limit, so a replica
-    /// that has recovered never does.
-    pub fn observe(&mut self, tasks: &[Task], now: Instant) {
+    /// Records the crashes among `tasks`.
+    pub fn observe(&mut self, tasks: &[Task]) {
         for task in tasks {
             // A node retries a rejected task just as indefinitely.
             if !matches!(task.status.state, TaskState::Failed | TaskState::Rejected) {
@@ -62,43 +49,18 @@ impl CrashHistory {
             }
 
             let (replica, time) = failure_key(task);
-            let crashes = self.replicas.entry(replica).or_insert(ReplicaCrashes {
-                first_seen: now,
-                times: BTreeSet::new(),
-            });
-            let is_new = crashes.times.insert(time);
+            let times = self.replicas.entry(replica).or_default();
+            let is_new = times.insert(time);
 
-            if is_new && crashes.times.len() >= REPEATED_CRASHES {
+            if is_new && times.len() >= REPEATED_CRASHES {
                 self.crashed_task = Some(task.clone());
-                self.is_overdue |= now.duration_since(crashes.first_seen) >= CRASH_TIMEOUT;
             }
         }
-    }
-
-    /// Returns the error for the service `name`, if a replica has kept crashing for too long.
-    pub fn error(&self, name: &str) -> Option<CliError> {
-        let task = self.crashed_task.as_ref().filter(|_| self.is_overdue)?;
-
-        let mut message = format!(
-            "the tasks of service {name} have kept failing for {} minutes: {}",
-            CRASH_TIMEOUT.as_secs() / 60,
-            task.status.plain_error()
-        );
-        if let Some(fix) = error::advice(&task.status.err) {
-            message.push_str(&format!("; {fix}"));
-        }
-
-        // A rejected task never had a container, so it has no log.
-        let advice = match task.status.state {
-            TaskState::Rejected => "see the tasks with: peer service ps --no-trunc",
-            _ => "see the logs with: peer service logs",
-        };
-        Some(CliError::new(message).hint(format!("{advice} {name}; to wait longer, set --timeout")))
     }
 }
 
 /// Identifies a failure by its replica and its time. The task's id changes when it is restarted.
-pub fn failure_key(task: &Task) -> (String, String) {
+fn failure_key(task: &Task) -> (String, String) {
     let replica = match task.slot {
         Some(slot) => slot.to_string(),
         None => task.node_id.clone(),
@@ -176,21 +138,15 @@ mod tests {
     }
 
     #[test]
-    fn replica_is_overdue_only_at_new_crash_after_timeout() {
-        let start = Instant::now();
+    fn replica_keeps_crashing_after_three_distinct_crashes() {
         let mut history = CrashHistory::default();
 
-        history.observe(&crash(1), start);
-        history.observe(&crash(2), start);
-        history.observe(&crash(2), start);
+        for second in [1, 2, 2] {
+            history.observe(&crash(second));
+        }
         assert!(history.crashed_task.is_none());
 
-        history.observe(&crash(3), start);
-        history.observe(&crash(3), start + CRASH_TIMEOUT);
+        history.observe(&crash(3));
         assert!(history.crashed_task.is_some());
-        assert!(history.error("web").is_none());
-
-        history.observe(&crash(4), start + CRASH_TIMEOUT);
-        assert!(history.error("web").is_some());
     }
 }

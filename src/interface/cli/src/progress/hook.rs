@@ -3,7 +3,6 @@
 //! A *pre-start hook* runs before the tasks of a new revision start. It consists of *steps*, each
 //! of which is one run of a job.
 
-use super::WaitTarget;
 use super::counts::MAX_ERROR_CHARS;
 use super::crashes::mask_environment;
 use super::display::{HOOK_LINE, ProgressDisplay};
@@ -45,22 +44,6 @@ impl HookProgress {
     /// because the hook has its own.
     pub fn elapsed(&self) -> Duration {
         self.steps.values().map(|step| step.elapsed).sum()
-    }
-
-    /// Polls the hook of `target` without a display. Returns how much [`Self::elapsed`] has grown.
-    pub async fn measure(&mut self, target: &WaitTarget<'_>, client: &Client) -> Duration {
-        if self.has_ended {
-            return Duration::ZERO;
-        }
-
-        // Errors are ignored here. If one persists, the wait for the service reports it.
-        let before = self.elapsed();
-        if let Ok(poll) = ServicePoll::read(target, target.revision, client).await {
-            let mut display = ProgressDisplay::new(true);
-            let _ = self.observe(&poll, &mut display, client).await;
-        }
-
-        self.elapsed().saturating_sub(before)
     }
 
     /// Reads the state of the hook, and displays it.
@@ -150,7 +133,7 @@ pub async fn with_hook_output(error: CliError, poll: &ServicePoll, client: &Clie
 
     let mut message = error.message().to_owned();
     if let Some(task) = step.tasks.first() {
-        message.push_str(&output_section(task, client).await);
+        message.push_str(&hook_output(task, client).await);
     }
 
     CliError::new(message).hint(format!(
@@ -159,8 +142,8 @@ pub async fn with_hook_output(error: CliError, poll: &ServicePoll, client: &Clie
     ))
 }
 
-/// Returns the lines that follow the error message. Each starts with a line break.
-async fn output_section(task: &str, client: &Client) -> String {
+/// Returns the last lines of a hook's task, to follow an error message. Each starts with a line break.
+pub async fn hook_output(task: &str, client: &Client) -> String {
     let output = tokio::time::timeout(OUTPUT_TIMEOUT, last_output(task, client)).await;
     let Ok(Ok(output)) = output else {
         return "\nthe output of the hook is not available".to_owned();

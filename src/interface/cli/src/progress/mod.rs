@@ -9,8 +9,8 @@
 //! a few polls. Keep the progress lines within 80 columns, because the terminal cuts off longer
 //! lines.
 //!
-//! This file has the options of a wait. `watcher` runs the wait for one service, and `group` for
-//! several.
+//! This file has the options of a wait. `watcher` runs the wait for one service, and `group` displays
+//! the services of a release.
 
 mod canary;
 mod countdown;
@@ -24,11 +24,11 @@ mod problems;
 mod verdict;
 mod watcher;
 
-pub use crashes::{CrashPolicy, failure_key, print_task_log};
+pub use crashes::{CrashPolicy, print_task_log};
 pub use display::ProgressDisplay;
-pub use group::wait_all;
-pub use hook::HookProgress;
-pub use verdict::{Milestone, has_reached};
+pub use group::ServiceGroup;
+pub use hook::hook_output;
+pub use verdict::explain_verdict;
 
 use super::client::Client;
 use super::console::Console;
@@ -38,6 +38,7 @@ use std::time::{Duration, Instant};
 use watcher::ServiceWatcher;
 
 /// A service to wait for, and how to wait for it.
+#[derive(Clone, Copy)]
 pub struct WaitTarget<'a> {
     /// The service's id.
     pub id: &'a str,
@@ -59,7 +60,7 @@ pub struct WaitTarget<'a> {
 pub struct WaitOptions {
     /// Suppresses the progress output.
     pub quiet: bool,
-    /// What the wait does about tasks that keep crashing. Only [`wait_all`] prints their log.
+    /// What the wait does about tasks that keep crashing. Only a [`ServiceGroup`] prints their log.
     pub crash_policy: CrashPolicy,
     /// Words a failed update as the docker CLI does. That text repeats the update's state.
     pub has_swarm_wording: bool,
@@ -77,13 +78,6 @@ impl WaitOptions {
             deadline: timeout
                 .and_then(|Nanos(nanos)| Instant::now().checked_add(Duration::from_nanos(nanos))),
         }
-    }
-
-    /// Makes the timeout expire later by `extension`.
-    pub fn extend(&mut self, extension: Duration) {
-        self.deadline = self
-            .deadline
-            .and_then(|deadline| deadline.checked_add(extension));
     }
 
     /// Returns true if the timeout has expired.

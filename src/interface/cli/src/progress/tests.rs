@@ -305,19 +305,14 @@ async fn timeout_reports_task_error() {
         options,
         poll_interval: Duration::from_millis(1),
     };
-    for error in [
-        super::wait(&target, &agent.client(), &mut console)
-            .await
-            .unwrap_err(),
-        super::wait_all(&[target], &agent.client(), &mut console)
-            .await
-            .unwrap_err(),
-    ] {
-        let message = "timed out waiting for service web to converge: 1 out of 2 tasks; 2/2: No such image: web:9";
-        assert_eq!((error.message(), error.code()), (message, 1));
-        let hint = "the operation continues in the background; see task errors with: peer service ps --no-trunc web";
-        assert_eq!(error.hint_text(), Some(hint));
-    }
+    let error = super::wait(&target, &agent.client(), &mut console)
+        .await
+        .unwrap_err();
+
+    let message = "timed out waiting for service web to converge: 1 out of 2 tasks; 2/2: No such image: web:9";
+    assert_eq!((error.message(), error.code()), (message, 1));
+    let hint = "the operation continues in the background; see task errors with: peer service ps --no-trunc web";
+    assert_eq!(error.hint_text(), Some(hint));
     assert_eq!(out.text(), "", "quiet mode must print nothing");
 }
 

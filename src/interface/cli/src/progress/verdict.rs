@@ -3,7 +3,7 @@
 //! A *verdict* is the outcome of one revision of a service: in progress, converged, or a kind of
 //! failure with its cause.
 
-use super::hook::with_hook_output;
+use super::canary::CanaryProgress;
 use super::{Operation, WaitTarget};
 use crate::client::{ApiError, Client, service_path, with_query};
 use crate::error::CliError;
@@ -11,59 +11,15 @@ use peer_api_types::{
     Revision, Service, ServiceProgress, UpdateState, VerdictState, VerdictStatus, percent_encode,
 };
 
-/// A state of a service that another service can depend on.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Milestone {
-    /// The container of an up-to-date task has started. It need not be ready.
-    Started,
-    /// The service has converged: its tasks are healthy and stable, or have completed.
-    Converged,
-    /// All tasks have exited successfully.
-    Completed,
-}
-
-/// Returns whether the service has reached `milestone`. Polls once, and displays nothing.
-///
-/// Fails if the service will never reach it, because its change has failed or was superseded, or
-/// because it has no tasks.
-pub async fn has_reached(
+/// Returns the error for a `verdict` that is a failure, and that the cluster has reported earlier.
+pub async fn explain_verdict(
     target: &WaitTarget<'_>,
-    milestone: Milestone,
+    verdict: &VerdictStatus,
     client: &Client,
-) -> Result<bool, CliError> {
-    let poll = ServicePoll::read(target, target.revision, client).await?;
-    let has_converged = match poll.verdict.state {
-        VerdictState::Converged => true,
-        VerdictState::InProgress => false,
-        _ => return Err(poll.error(target, client).await),
-    };
-
-    // A change of a scheduled job starts no task.
-    if crate::jobs::is_scheduled(&poll.service.spec) {
-        if milestone == Milestone::Completed {
-            return Err(CliError::new(
-                "it has a schedule, so a deploy does not run it",
-            ));
-        }
-        return Ok(has_converged);
-    }
-
-    // A global service that no node satisfies converges without running anything.
-    if has_converged && poll.progress.desired_tasks == 0 {
-        let name = target.display_name;
-        return Err(
-            CliError::new("no node meets its placement rules").hint(format!(
-                "compare `peer service inspect --pretty {name}` with `peer node ls`"
-            )),
-        );
-    }
-
-    Ok(match milestone {
-        Milestone::Started => has_converged || poll.progress.has_started,
-        // A canary release that waits for an operator does not converge by itself.
-        Milestone::Converged => has_converged || poll.waits_for_promotion(),
-        Milestone::Completed => has_converged && poll.progress.is_complete,
-    })
+) -> Result<CliError, ApiError> {
+    let mut poll = ServicePoll::read(target, None, client).await?;
+    poll.verdict = verdict.clone();
+    Ok(poll.error(target, client).await)
 }
 
 /// A service at one poll.
@@ -122,6 +78,15 @@ impl ServicePoll {
     pub async fn error(&self, target: &WaitTarget<'_>, client: &Client) -> CliError {
         let name = target.display_name;
         let mut cause = self.verdict.cause.as_str();
+
+        let mut canary = CanaryProgress::default();
+        canary.observe(&self.service);
+        if self.verdict.state == VerdictState::RolledBack
+            && let Some(error) = canary.failure(name, cause)
+        {
+            return error;
+        }
+
         let mut paused = "paused";
 
         // The error may be printed after a rollback, when the update is no longer paused.
@@ -171,7 +136,7 @@ impl ServicePoll {
             ),
         };
 
-        with_hook_output(CliError::new(message).hint(hint), self, client).await
+        CliError::new(message).hint(hint)
     }
 }
 

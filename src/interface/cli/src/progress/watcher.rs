@@ -9,10 +9,10 @@ use super::counts::{MAX_ERROR_CHARS, RolloutState, TaskCounts, awaited_node};
 use super::crashes::CrashHistory;
 use super::display::{OVERALL_LINE, ROLLBACK_LINE, VERIFY_LINE};
 use super::hints::{FIX_LINE, HINT_LINE, RECOVERY_LINE, interrupt_hint, show_advice};
-use super::hook::with_hook_output;
+use super::hook::{HookProgress, with_hook_output};
 use super::problems::TaskProblems;
 use super::verdict::{ServicePoll, recovery_command};
-use super::{CrashPolicy, HookProgress, Operation, ProgressDisplay, WaitTarget};
+use super::{CrashPolicy, Operation, ProgressDisplay, WaitTarget};
 use crate::client::{ApiError, Client, UNREACHABLE_TIMEOUT, with_query};
 use crate::console::Console;
 use crate::error::CliError;
@@ -21,7 +21,9 @@ use crate::list::encode_filters;
 use crate::ports::blocked_port_warnings;
 use crate::tasks::error;
 use jiff::Timestamp;
-use peer_api_types::{CanaryStatus, Node, Service, Task, TaskState, UpdateState, VerdictState};
+use peer_api_types::{
+    CanaryStatus, Node, Service, ServiceProgress, Task, TaskState, UpdateState, VerdictState,
+};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -31,11 +33,11 @@ pub(super) const STALLED_ROLLBACK_POLLS: usize = 200;
 
 /// The state of the wait for one service.
 pub(super) struct ServiceWatcher<'a> {
-    pub(super) target: &'a WaitTarget<'a>,
+    pub(super) target: WaitTarget<'a>,
     pub(super) client: &'a Client,
     display: ProgressDisplay,
     /// The number of the awaited revision, once it is known.
-    revision: Option<u16>,
+    pub(super) revision: Option<u16>,
     countdown: Countdown,
     /// The number of polls that have counted the tasks.
     poll_count: usize,
@@ -56,12 +58,12 @@ pub(super) struct ServiceWatcher<'a> {
 
 impl<'a> ServiceWatcher<'a> {
     pub(super) fn new(
-        target: &'a WaitTarget<'a>,
+        target: &WaitTarget<'a>,
         display: ProgressDisplay,
         client: &'a Client,
     ) -> Self {
         Self {
-            target,
+            target: *target,
             client,
             display,
             revision: target.revision,
@@ -101,12 +103,6 @@ impl<'a> ServiceWatcher<'a> {
             Err(PollError::Fatal(error)) => return Some(Err(error)),
         }
 
-        if self.target.options.crash_policy == CrashPolicy::ShowLogAndFail
-            && let Some(error) = self.crashes.error(self.target.display_name)
-        {
-            return Some(Err(error));
-        }
-
         // A pre-start hook has its own timeout, so its time does not count.
         if self.target.options.is_overdue_by(self.hook.elapsed()) {
             return Some(Err(self.timeout_error()));
@@ -116,12 +112,12 @@ impl<'a> ServiceWatcher<'a> {
 
     /// Reads the verdict, and displays either the service's canary release or its tasks.
     async fn poll_once(&mut self, console: &mut Console) -> Result<PollOutcome, PollError> {
-        let poll = ServicePoll::read(self.target, self.revision, self.client).await?;
+        let poll = ServicePoll::read(&self.target, self.revision, self.client).await?;
         self.revision.get_or_insert(poll.progress.revision);
 
         // The service's tasks belong to the other update.
         if poll.verdict.state == VerdictState::Superseded {
-            return Err(poll.error(self.target, self.client).await.into());
+            return Err(poll.error(&self.target, self.client).await.into());
         }
 
         self.hook
@@ -199,15 +195,8 @@ impl<'a> ServiceWatcher<'a> {
 
     /// Returns the error for a verdict that is a failure.
     async fn failure(&self, poll: &ServicePoll) -> CliError {
-        if poll.verdict.state == VerdictState::RolledBack
-            && let Some(error) = self
-                .canary
-                .failure(self.target.display_name, &poll.verdict.cause)
-        {
-            return with_hook_output(error, poll, self.client).await;
-        }
-
-        poll.error(self.target, self.client).await
+        let error = poll.error(&self.target, self.client).await;
+        with_hook_output(error, poll, self.client).await
     }
 
     /// Fails if this command aborts a canary release that was promoted first.
@@ -256,7 +245,7 @@ impl<'a> ServiceWatcher<'a> {
         let counts = TaskCounts::new(service, progress, &tasks, &nodes);
 
         if self.target.options.crash_policy != CrashPolicy::Ignore {
-            self.crashes.observe(&tasks, Instant::now());
+            self.crashes.observe(&tasks);
         }
 
         self.poll_count += 1;
@@ -267,12 +256,7 @@ impl<'a> ServiceWatcher<'a> {
             self.show_countdown(&counts, monitor_period(service), time);
         }
 
-        self.warnings = blocked_port_warnings(service, &nodes);
-        if !progress.warning.is_empty() {
-            let name = self.target.display_name;
-            self.warnings
-                .push(format!("service {name}: {}", progress.warning));
-        }
+        self.warnings = service_warnings(self.target.display_name, service, progress, &nodes);
         Ok(())
     }
 
@@ -312,7 +296,7 @@ impl<'a> ServiceWatcher<'a> {
             // A rollback would wait for the same volume.
             let can_roll_back = in_progress && self.problems.volume_advice.is_none();
             if can_roll_back
-                && let Some(command) = recovery_command(self.target, &state, self.client).await
+                && let Some(command) = recovery_command(&self.target, &state, self.client).await
             {
                 self.display.set(RECOVERY_LINE, &command);
             }
@@ -451,10 +435,24 @@ impl<'a> ServiceWatcher<'a> {
         self.display.draw(console)?;
 
         for warning in &self.warnings {
-            console.warn(warning);
+            console.warn_once(warning);
         }
         Ok(())
     }
+}
+
+/// Returns the warnings about a service that has converged.
+pub(super) fn service_warnings(
+    name: &str,
+    service: &Service,
+    progress: &ServiceProgress,
+    nodes: &[Node],
+) -> Vec<String> {
+    let mut warnings = blocked_port_warnings(service, nodes);
+    if !progress.warning.is_empty() {
+        warnings.push(format!("service {name}: {}", progress.warning));
+    }
+    warnings
 }
 
 /// The result of a successful poll.

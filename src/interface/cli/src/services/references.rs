@@ -214,7 +214,7 @@ async fn edit_networks(
         return Ok(());
     }
 
-    crate::spec_diff::migrate_networks(spec);
+    peer_model::spec::migrate_networks(spec);
     edit_list(&mut spec.task_mut().networks, |list| {
         list.retain(|entry| !removed.iter().any(|rm| entry.target.as_ref() == Some(rm)));
         list.retain(|entry| !added.iter().any(|new| new.target == entry.target));

@@ -3,8 +3,8 @@
 
 use crate::error_paths::flags::short_name;
 use crate::images::reference::familiar_name;
-use crate::spec_diff::{Difference, differences};
-use peer_api_types::ServiceSpec;
+use peer_api_types::{Difference, ServiceSpec};
+use peer_model::spec::differences;
 use std::collections::BTreeMap;
 
 /// Returns a summary such as `image, replicas 3->5, constraint +node.labels.zone==east`, or "none"

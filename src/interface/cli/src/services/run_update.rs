@@ -13,8 +13,8 @@ use crate::console::Console;
 use crate::error::CliError;
 use crate::error_paths::flags::{SpecCommand, translate_error, translate_warnings};
 use crate::progress::Operation;
-use crate::spec_diff;
 use peer_api_types::{Service, ServiceSpec, UpdateResponse};
+use peer_model::spec::equal_ignoring_empty;
 
 pub(super) async fn update(
     args: &Update,
@@ -119,7 +119,7 @@ async fn send_update(args: &Update, client: &Client) -> Result<SentUpdate, CliEr
         let path = update_path(&service, send_auth);
 
         // An equivalent spec is sent exactly as it was read, so that the agent finds no change.
-        let is_same_spec = spec_diff::equal_ignoring_empty(&service.spec, &spec);
+        let is_same_spec = equal_ignoring_empty(&service.spec, &spec);
         let body = if is_same_spec { &service.spec } else { &spec };
 
         let result = client

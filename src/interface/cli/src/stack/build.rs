@@ -29,7 +29,7 @@ use run::Runner;
 use std::collections::BTreeMap;
 
 /// The flags of `peer deploy` that concern the images.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub struct BuildArgs {
     /// Set a build argument for all images
     #[arg(long, value_name = "KEY=VALUE", value_parser = NonEmptyStringValueParser::new())]

@@ -8,20 +8,77 @@
 //!
 //! A failed lookup changes no service that already has the image.
 
-use super::ResolveImage;
-use crate::client::{ApiError, Client, service_path, with_query};
+use super::DeployedServices;
+use crate::client::{ApiError, Client};
 use crate::console::Console;
-use crate::images::reference;
-use crate::images::reference::Registries;
-use crate::spec_diff::BUILT_LABEL;
-use peer_api_types::{Service, ServiceSpec, VerdictState, VolumeList, VolumeState};
-use peer_compose::IMAGE_LABEL;
+use crate::error::CliError;
+use crate::images::reference::{self, CredentialPolicy, Registries};
+use clap::ValueEnum;
+use peer_api_types::{ManifestService, Service, ServiceSpec, VolumeList, VolumeState};
+use peer_compose::{Dialect, IMAGE_LABEL, Rule};
 use std::collections::BTreeSet;
+
+/// The value of `--resolve-image`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum ResolveImage {
+    Auto,
+    Always,
+    Changed,
+    Never,
+}
+
+/// Gives the services of one release their digests and their registry credentials.
+pub struct ImagePinner {
+    resolve: ResolveImage,
+    registries: Registries,
+    bound: BoundServices,
+}
+
+impl ImagePinner {
+    pub fn new(resolve: ResolveImage, dialect: Dialect, with_registry_auth: bool) -> Self {
+        let policy = if dialect.has(Rule::SendsNeededCredentials) && !with_registry_auth {
+            CredentialPolicy::WhenNeeded
+        } else {
+            CredentialPolicy::of_flag(with_registry_auth)
+        };
+
+        Self {
+            resolve,
+            registries: Registries::new(policy),
+            bound: BoundServices::default(),
+        }
+    }
+
+    /// Completes one service. Returns a note for the plan if it does not follow a moved tag.
+    pub async fn complete(
+        &mut self,
+        service: &mut ManifestService,
+        deployed: &DeployedServices,
+        client: &Client,
+        console: &mut Console,
+    ) -> Result<Option<String>, CliError> {
+        let image = service.spec.image().to_owned();
+
+        // A built image is already pinned to the result of its push.
+        let mut note = None;
+        if !service.is_built {
+            let old = deployed.get(service.name());
+            note = pin(&mut service.spec, old, self, client, console).await?;
+
+            if let Some(warning) = self.registries.missing_credentials(&image) {
+                console.warn_once(&warning);
+            }
+        }
+
+        service.registry_auth = self.registries.auth_to_send(&image)?;
+        Ok(note)
+    }
+}
 
 /// The services that have a bound volume. A spec does not show this, because an image can declare
 /// a volume. The list is read at its first use, which queries every node.
 #[derive(Default)]
-pub struct BoundServices(Option<BTreeSet<String>>);
+struct BoundServices(Option<BTreeSet<String>>);
 
 impl BoundServices {
     async fn contains(&mut self, service: &Service, client: &Client) -> Result<bool, ApiError> {
@@ -44,15 +101,14 @@ impl BoundServices {
 
 /// Pins the image to a digest according to `--resolve-image`. Returns a note for the plan if the
 /// service does not follow a tag that has moved.
-pub async fn pin(
+async fn pin(
     spec: &mut ServiceSpec,
     old: Option<&Service>,
-    resolve: ResolveImage,
-    registries: &mut Registries,
-    bound: &mut BoundServices,
+    pinner: &mut ImagePinner,
     client: &Client,
     console: &mut Console,
 ) -> Result<Option<String>, ApiError> {
+    let resolve = pinner.resolve;
     let tag = spec.image().to_owned();
 
     // The label has the image as the Compose file names it, without a resolved digest.
@@ -71,7 +127,7 @@ pub async fn pin(
 
     // The remaining cases query the registry.
     let old_with_same_tag = old.filter(|old| reference::is_same_or_pinned(old.spec.image(), &tag));
-    if let Err(error) = registries.pin(spec, client).await {
+    if let Err(error) = pinner.registries.pin(spec, client).await {
         if let Some(old) = old_with_same_tag {
             keep_image(spec, old);
             console.warn_once(&format!(
@@ -91,7 +147,7 @@ pub async fn pin(
     if !has_tag_moved {
         return Ok(None);
     }
-    if resolve == ResolveImage::Always || !bound.contains(old, client).await? {
+    if resolve == ResolveImage::Always || !pinner.bound.contains(old, client).await? {
         return Ok(None);
     }
 
@@ -111,71 +167,73 @@ fn keep_image(spec: &mut ServiceSpec, old: &Service) {
     placement.platforms = old.spec.placement().and_then(|old| old.platforms.clone());
 }
 
-/// Returns true if a rollback would start an earlier image on data that the current image may have
-/// upgraded. An image whose update has failed counts as not having done so: that is how a database
-/// refuses files that it cannot upgrade.
-pub async fn may_have_upgraded_data(
-    service: &Service,
-    bound: &mut BoundServices,
-    client: &Client,
-) -> Result<bool, ApiError> {
-    let has_new_image = service
-        .rollback_spec()
-        .is_some_and(|previous| previous.image() != service.spec.image());
-    if !has_new_image || service.spec.label(BUILT_LABEL).is_some() {
-        return Ok(false);
-    }
-    if !bound.contains(service, client).await? {
-        return Ok(false);
-    }
-
-    let path = with_query(&service_path(&service.id), &[("status", "true")]);
-    let current: Service = client.get(&path).await?;
-    let progress = current.peer_progress.unwrap_or_default();
-
-    Ok(match progress.rollout.state {
-        VerdictState::Converged => true,
-        VerdictState::InProgress => progress.has_started,
-        _ => false,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{FakeAgent, from_json};
+    use crate::stack::files::tests::load;
+    use crate::stack::manifest::manifest_of;
+    use crate::testing::{FakeAgent, console};
     use serde_json::json;
 
+    /// Returns the image for a service that runs the digest `1`, if the tag now has `digest`. Its
+    /// volume has the state `volume`.
+    async fn image_for(
+        digest: &'static str,
+        resolve: ResolveImage,
+        volume: &'static str,
+    ) -> String {
+        let stack = load("services: {a: {image: 'shop:1'}}").unwrap();
+        let mut service = manifest_of(&stack).services.remove(0);
+
+        let mut old = Service {
+            spec: service.spec.clone(),
+            ..Service::default()
+        };
+        old.spec.container_mut().image = Some("shop:1@sha256:1".to_owned());
+        let deployed = DeployedServices::from([("st_a".to_owned(), old)]);
+
+        let agent = FakeAgent::start(move |request| {
+            if request.path.starts_with("/distribution") {
+                return (200, json!({ "Descriptor": { "digest": digest } }));
+            }
+            let volume = json!({ "State": volume, "Services": ["st_a"] });
+            (200, json!({ "Volumes": [volume] }))
+        });
+
+        ImagePinner::new(resolve, Dialect::Stack, false)
+            .complete(
+                &mut service,
+                &deployed,
+                &agent.client(),
+                &mut console(false).0,
+            )
+            .await
+            .unwrap();
+        service.spec.image().to_owned()
+    }
+
     #[tokio::test]
-    async fn only_started_image_that_was_not_built_may_have_upgraded_data() {
-        for (label, state, has_started, expected) in [
-            ("other", "converged", true, true),
-            ("other", "in_progress", true, true),
-            ("other", "in_progress", false, false),
-            ("other", "paused", true, false),
-            (BUILT_LABEL, "converged", true, false),
+    async fn moved_tag_is_followed_unless_a_volume_or_the_flag_keeps_the_image() {
+        // An empty digest stands for a failed lookup.
+        for (digest, resolve, volume, expected) in [
+            ("sha256:2", ResolveImage::Always, "bound", 2),
+            ("sha256:2", ResolveImage::Auto, "unbound", 2),
+            ("sha256:1", ResolveImage::Always, "unbound", 1),
+            ("sha256:2", ResolveImage::Changed, "unbound", 1),
+            ("sha256:2", ResolveImage::Never, "unbound", 1),
+            ("sha256:2", ResolveImage::Auto, "bound", 1),
+            ("sha256:2", ResolveImage::Auto, "unavailable", 1),
+            ("", ResolveImage::Auto, "bound", 1),
+            ("", ResolveImage::Auto, "unbound", 1),
+            ("", ResolveImage::Always, "bound", 1),
         ] {
-            let agent = FakeAgent::start(move |request| {
-                if request.path == "/peer/volumes" {
-                    return (
-                        200,
-                        json!({ "Volumes": [{ "State": "bound", "Services": ["db"] }] }),
-                    );
-                }
+            let image = image_for(digest, resolve, volume).await;
 
-                let progress = json!({ "Rollout": { "State": state }, "HasStarted": has_started });
-                (200, json!({ "PeerProgress": progress }))
-            });
-            let spec = |image: &str| {
-                let task = json!({ "ContainerSpec": { "Image": image } });
-                json!({ "Name": "db", "Labels": { label: "true" }, "TaskTemplate": task })
-            };
-            let service = from_json(json!({ "Spec": spec("db:2"), "PreviousSpec": spec("db:1") }));
-
-            let mut bound = BoundServices::default();
-            let result = may_have_upgraded_data(&service, &mut bound, &agent.client()).await;
-
-            assert_eq!(result.unwrap(), expected, "{label} {state} {has_started}");
+            assert_eq!(
+                image,
+                format!("shop:1@sha256:{expected}"),
+                "{resolve:?} {volume}"
+            );
         }
     }
 }

@@ -3,7 +3,7 @@
 //! Plans end up in the logs of pipelines, and a variable can put a password into any free text of a
 //! spec. A plan therefore shows values only for the fields in [`SHOWN_FIELDS`].
 
-use crate::spec_diff::Difference;
+use peer_api_types::Difference;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,13 +1,13 @@
 //! The results of `peer stack deploy` and `peer stack diff` for `--format`.
 
-use super::applied::AppliedChanges;
-use super::with_stack_filter;
+use super::watch::describe_change;
+use super::{services_with_status, stack_status};
 use crate::canary;
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
 use crate::template::FormatTemplate;
-use peer_api_types::Service;
+use peer_api_types::{ReleaseStatus, Service};
 use serde::Serialize;
 use serde_json::json;
 
@@ -44,10 +44,15 @@ pub struct DeployReport {
     succeeded: bool,
     /// Empty after a success.
     error: String,
+    /// The number of the release, or `None` if the cluster has not accepted one.
+    release: Option<u64>,
     /// The changes that took effect, in order.
     changes: Vec<String>,
     /// The stack's services at the end of the command, or `None` if they could not be read.
     services: Option<Vec<ServiceReport>>,
+    /// The addresses of the stack's routes.
+    #[serde(rename = "URLs")]
+    urls: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -63,13 +68,18 @@ struct ServiceReport {
 impl DeployReport {
     /// Reads the state in which a deploy with this `result` has left `stack`.
     pub async fn read(
-        stack: &str,
+        stack: Option<&str>,
+        release: Option<&ReleaseStatus>,
         result: &Result<(), CliError>,
-        applied: AppliedChanges,
         client: &Client,
     ) -> Self {
-        let path = format!("{}&status=true", with_stack_filter("/services", stack));
-        let services: Option<Vec<Service>> = client.get(&path).await.ok();
+        let mut services = None;
+        let mut status = None;
+        if let Some(stack) = stack {
+            services = services_with_status(stack, client).await.ok();
+            status = stack_status(stack, client).await.unwrap_or_default();
+        }
+        let changes = release.iter().flat_map(|release| &release.changes);
 
         Self {
             succeeded: result.is_ok(),
@@ -77,7 +87,9 @@ impl DeployReport {
                 Ok(()) => String::new(),
                 Err(error) => error.to_string(),
             },
-            changes: applied.descriptions,
+            release: release.map(|release| release.summary.number),
+            changes: changes.map(describe_change).collect(),
+            urls: status.unwrap_or_default().urls,
             services: services.map(|services| services.iter().map(ServiceReport::of).collect()),
         }
     }

@@ -1,42 +1,25 @@
-//! Validation of a stack's services with the agent's parser, before a deploy changes anything.
-//!
-//! A deploy writes one service at a time. Without this check, a mistake in the last service would
-//! be found only after the migrations have run and the other services have been updated.
+//! The checks of a stack's services that need its files, or that should precede a long build.
 
+use super::DeployedServices;
 use crate::error::{CliError, combine_errors};
 use crate::error_paths::compose_keys::spec_error;
-use peer_api_types::{Node, Service, ServiceSpec};
+use peer_api_types::{Node, ServiceSpec};
 use peer_compose::Stack;
 use peer_model::images::normalize_arch;
-use peer_model::spec::{CanonicalSpec, NodeAttribute, SpecError};
-use serde_json::json;
-use std::collections::BTreeMap;
+use peer_model::spec::{NodeAttribute, parse_without_files};
 
-/// Fails with one error for each service whose spec is invalid in any cluster.
-pub fn check_services(stack: &Stack) -> Result<(), CliError> {
-    let mut errors = Vec::new();
-    for service in &stack.services {
-        let is_built = stack.builds_image(service.spec.image());
-        if let Err(error) = check_spec(service.spec.clone(), is_built) {
-            errors.push(spec_error(&error, &service.short_name));
-        }
-    }
-
-    combine_errors(errors)
-}
-
-/// Like [`check_services`], but also fails for a spec that Swarm stores although no task can run.
+/// Fails with one error for each service whose spec is invalid in any cluster, or that Swarm stores
+/// although no task can run.
 pub fn check_project(stack: &Stack) -> Result<(), CliError> {
-    check_services(stack)?;
-
     let mut errors = Vec::new();
+
     for service in &stack.services {
-        let is_built = stack.builds_image(service.spec.image());
-        if let Ok(Some(reason)) = check_spec(service.spec.clone(), is_built) {
-            let name = &service.short_name;
-            errors.push(CliError::new(format!(
-                "services.{name}: no task could start: {reason}"
-            )));
+        let name = &service.short_name;
+        match parse_without_files(service.spec.clone()) {
+            Ok(spec) => errors.extend(spec.task.container.rejection.map(|reason| {
+                CliError::new(format!("services.{name}: no task could start: {reason}"))
+            })),
+            Err(error) => errors.push(spec_error(&error, name)),
         }
     }
 
@@ -51,7 +34,14 @@ pub fn check_architectures(stack: &Stack, nodes: &[Node]) -> Result<(), CliError
     let available = Vec::from_iter(names.map(normalize_arch));
 
     for service in &stack.services {
-        let Ok(spec) = parse(service.spec.clone(), true) else {
+        if service
+            .spec
+            .placement()
+            .is_none_or(|it| it.constraints.is_none())
+        {
+            continue;
+        }
+        let Ok(spec) = parse_without_files(service.spec.clone()) else {
             continue;
         };
 
@@ -70,17 +60,12 @@ pub fn check_architectures(stack: &Stack, nodes: &[Node]) -> Result<(), CliError
     Ok(())
 }
 
-/// Fails with one error for each service whose change the cluster would refuse for its labels, or
-/// that would lose the value of a variable. `deployed` has the current services by name.
-pub fn check_changes(stack: &Stack, deployed: &BTreeMap<String, Service>) -> Result<(), CliError> {
+/// Fails with one error for each service that would lose the value of a variable.
+pub fn check_lost_variables(stack: &Stack, deployed: &DeployedServices) -> Result<(), CliError> {
     let mut errors = Vec::new();
     for service in &stack.services {
         let old = deployed.get(&service.name).map(|old| &old.spec);
-        let is_built = stack.builds_image(service.spec.image());
 
-        if let Err(error) = check_labels(&service.spec, old, is_built) {
-            errors.push(spec_error(&error, &service.short_name));
-        }
         if let Some(name) = old.and_then(|old| lost_variable(&service.spec, old)) {
             let message = format!(
                 "services.{}.environment: the variable {name} is not set, but the deployed service \
@@ -93,21 +78,6 @@ pub fn check_changes(stack: &Stack, deployed: &BTreeMap<String, Service>) -> Res
     }
 
     combine_errors(errors)
-}
-
-fn check_labels(
-    spec: &ServiceSpec,
-    old: Option<&ServiceSpec>,
-    is_built: bool,
-) -> Result<(), SpecError> {
-    // An invalid spec fails when it is written, or in `check_services`.
-    let Ok(new) = parse(spec.clone(), is_built) else {
-        return Ok(());
-    };
-
-    let old = old.and_then(|old| parse(old.clone(), is_built).ok());
-    new.check_label_keys(old.as_ref())?;
-    Ok(())
 }
 
 /// Returns a variable that has a value in `old`, and only its name in `spec`. Such an entry was to
@@ -123,54 +93,16 @@ fn lost_variable<'a>(spec: &ServiceSpec, old: &'a ServiceSpec) -> Option<&'a str
         .map(|(name, _)| name)
 }
 
-/// Returns why the nodes would reject every task of `spec`, if they would. Fails if it is invalid.
-fn check_spec(spec: ServiceSpec, is_built: bool) -> Result<Option<String>, SpecError> {
-    Ok(parse(spec, is_built)?.task.container.rejection)
-}
-
-/// Parses a spec as the agent does, without the parts that a deploy completes later.
-pub fn parse(
-    mut spec: ServiceSpec,
-    is_built: bool,
-) -> Result<peer_model::spec::ServiceSpec, SpecError> {
-    // Secrets and configs have no ids yet. A credential spec can refer to a config.
-    let container = spec.container_mut();
-    container.secrets = None;
-    container.configs = None;
-    container.privileges = None;
-
-    // A built image has its final reference only after a push.
-    if is_built {
-        container.image = Some("image".to_owned());
-    }
-
-    let canonical = CanonicalSpec::parse(&json!(spec).to_string())?;
-    peer_model::spec::parse(&canonical.to_string())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stack::{ComposeArgs, ResolveImage};
 
     fn check(text: &str) -> Result<(), CliError> {
         check_project(&load(text))
     }
 
     fn load(text: &str) -> Stack {
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("c.yml");
-        std::fs::write(&file, text).unwrap();
-
-        let args = ComposeArgs {
-            files: vec![file],
-            profile: Vec::new(),
-            env_file: Vec::new(),
-            resolve_image: ResolveImage::Never,
-            with_registry_auth: false,
-            stack: "st".to_owned(),
-        };
-        args.load(&mut crate::testing::console(false).0).unwrap()
+        crate::stack::files::tests::load(text).unwrap()
     }
 
     #[test]

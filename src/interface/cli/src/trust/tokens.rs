@@ -6,6 +6,7 @@ use crate::error::{CliError, combine_errors};
 use crate::list;
 use crate::list::{ListArgs, Row};
 use crate::units;
+use crate::units::parse_lifetime;
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use peer_api_types::{
@@ -13,7 +14,7 @@ use peer_api_types::{
     RotateTokenResponse, TokenResponse, UpdateResponse, percent_encode,
 };
 use peer_model::trust::DEFAULT_TOKEN_LIFETIME;
-use peer_model::units::{Nanos, UnitError};
+use peer_model::units::Nanos;
 use std::time::Duration;
 
 const EXAMPLES: &str = "\
@@ -70,17 +71,6 @@ enum TokenCommand {
         #[arg(value_name = "ID", required = true)]
         ids: Vec<String>,
     },
-}
-
-/// Parses a duration in Go's syntax, or a number of days such as `7d`.
-fn parse_lifetime(text: &str) -> Result<Nanos, UnitError> {
-    let days = text
-        .strip_suffix('d')
-        .and_then(|days| days.parse::<u16>().ok());
-    match days {
-        Some(days) => format!("{}h", u32::from(days) * 24).parse(),
-        None => text.parse(),
-    }
 }
 
 /// Runs `peer token` or one of its subcommands.

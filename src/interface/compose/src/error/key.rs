@@ -2,8 +2,8 @@
 
 use super::ReadError;
 use crate::env_file::EnvFileError;
-use crate::resources::FileKind;
 use crate::syntax::{PortError, SecurityOptionError, UnclosedQuote};
+use peer_api_types::FileKind;
 use peer_api_types::ModeKind;
 use peer_model::spec::devices::HardwareError;
 use peer_model::spec::{RouteError, SpecError};

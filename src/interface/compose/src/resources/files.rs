@@ -5,43 +5,16 @@ use crate::context::Context;
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use crate::include::value_of_variable;
-use crate::text::read_bytes;
-use peer_api_types::Driver;
+use peer_api_types::{Driver, FileKind};
 use peer_model::limits::{MAX_CONFIG_BYTES, MAX_SECRET_BYTES};
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
-/// The type of a [`FileObject`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FileKind {
-    /// A secret.
-    Secret,
-    /// A config. Unlike a secret, it may have inline `content`.
-    Config,
-}
-
-impl FileKind {
-    /// Returns `secret` or `config`.
-    pub fn noun(self) -> &'static str {
-        match self {
-            Self::Secret => "secret",
-            Self::Config => "config",
-        }
-    }
-
-    /// Returns the path in the container of the object `source` without a `target`.
-    pub(crate) fn default_target(self, source: &str) -> String {
-        match self {
-            Self::Secret => format!("/run/secrets/{source}"),
-            Self::Config => format!("/{source}"),
-        }
-    }
-
-    /// Returns `secrets` or `configs`, which is both the Compose key and the API's path segment.
-    pub fn plural(self) -> &'static str {
-        match self {
-            Self::Secret => "secrets",
-            Self::Config => "configs",
-        }
+/// Returns the path in the container of the object `source` without a `target`.
+pub fn default_target(kind: FileKind, source: &str) -> String {
+    match kind {
+        FileKind::Secret => format!("/run/secrets/{source}"),
+        FileKind::Config => format!("/{source}"),
     }
 }
 
@@ -56,11 +29,14 @@ pub struct FileObject {
 }
 
 /// The data and metadata from which a secret or config is created.
+#[derive(PartialEq)]
 pub struct Content {
     /// Labels, including the stack's namespace label.
     pub labels: BTreeMap<String, String>,
     /// The raw content.
     pub data: Vec<u8>,
+    /// The file that has the content, if one has it.
+    pub file: Option<PathBuf>,
     /// The plugin that provides the content of a secret. `data` is then empty.
     pub driver: Option<Driver>,
     /// The template driver, if the content is a template.
@@ -130,6 +106,7 @@ fn content(
     Ok(Content {
         labels,
         data,
+        file: field.non_empty("file")?.map(|file| context.path(&file)),
         driver,
         template_driver: field.non_empty("template_driver")?,
     })
@@ -147,11 +124,13 @@ fn read_data(
             FileKind::Secret => MAX_SECRET_BYTES,
             FileKind::Config => MAX_CONFIG_BYTES,
         };
-        return read_bytes(&path, max_bytes).map_err(|error| file.error(error));
+        let content = context.files.content(&path, max_bytes);
+        return content.map_err(|error| file.error(error));
     }
 
     if let Some(environment) = field.get("environment") {
         let variable = environment.text()?;
+        context.variables.record(&variable);
         return match value_of_variable(field, &variable, context) {
             Some(value) => Ok(value.as_bytes().to_vec()),
             None => Err(environment.error(KeyError::UnsetVariable(variable))),

@@ -11,7 +11,7 @@ use crate::environment;
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use crate::resources::labels_with_namespace;
-use crate::syntax::{apply_security_option, parse_capability};
+use crate::syntax::{apply_security_option_from, parse_capability};
 use crate::volumes::{mounts, relabel_labels};
 use peer_api_types::{ContainerSpec, DnsConfig, HealthConfig, Privileges, Ulimit, omit_empty};
 use serde_json::Value;
@@ -96,7 +96,8 @@ fn privileges(
 
     let mut privileges = Privileges::default();
     for item in service.optional_items("security_opt")? {
-        apply_security_option(&mut privileges, &item.text()?, |name| context.path(name))
+        let resolve = |name: &str| context.path(name);
+        apply_security_option_from(&mut privileges, &item.text()?, resolve, context.files)
             .map_err(|error| item.error(error))?;
         report.record_applied(&path);
     }

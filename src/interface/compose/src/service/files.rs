@@ -5,8 +5,8 @@ use crate::context::Context;
 use crate::dialect::Rule;
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
-use crate::resources::{FileKind, FileObject};
-use peer_api_types::{ConfigReference, FileTarget, Privileges, SecretReference};
+use crate::resources::{FileObject, default_target};
+use peer_api_types::{ConfigReference, FileKind, FileTarget, Privileges, SecretReference};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -75,7 +75,7 @@ fn mounted_files(
         // `docker compose config` spells out the default path, which must give the same spec.
         let mut path = entry.non_empty("target")?;
         if context.dialect.has(Rule::HasOneSpecForBothSyntaxes)
-            && path == Some(kind.default_target(&source))
+            && path == Some(default_target(kind, &source))
         {
             path = None;
         }

@@ -13,4 +13,5 @@ pub use ports::{
     Port, PortError, Ports, options_label_of, port_label, remove_options, store_restrictions,
 };
 pub use process::{EmptyCapability, UlimitError, parse_capability, parse_ulimit};
+pub(crate) use security::apply_security_option_from;
 pub use security::{SecurityOptionError, apply_security_option};

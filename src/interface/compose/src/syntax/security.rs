@@ -1,7 +1,7 @@
 //! Parser for security options in the syntax of `docker run --security-opt`.
 
 use crate::error::ReadError;
-use crate::text::read_text;
+use crate::files::Files;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{AppArmorOptions, Privileges, SeccompOptions, omit_empty};
@@ -41,6 +41,16 @@ pub fn apply_security_option(
     text: &str,
     resolve: impl FnOnce(&str) -> PathBuf,
 ) -> Result<(), SecurityOptionError> {
+    apply_security_option_from(privileges, text, resolve, &Files::on_disk())
+}
+
+/// Like [`apply_security_option`], but reads the profile from `files`.
+pub(crate) fn apply_security_option_from(
+    privileges: &mut Privileges,
+    text: &str,
+    resolve: impl FnOnce(&str) -> PathBuf,
+    files: &Files,
+) -> Result<(), SecurityOptionError> {
     let unknown = || SecurityOptionError::Unknown(text.to_owned());
 
     // Compose files often use the older separator, a colon.
@@ -59,7 +69,7 @@ pub fn apply_security_option(
         ("seccomp", Some("default")) => privileges.seccomp = None,
         ("seccomp", Some("unconfined")) => privileges.seccomp = Some(seccomp("unconfined", None)),
         ("seccomp", Some(file)) => {
-            let profile = read_profile(&resolve(file))?;
+            let profile = read_profile(&resolve(file), files)?;
             privileges.seccomp = Some(seccomp("custom", Some(profile)));
         }
         ("apparmor", Some("default" | "docker-default")) => privileges.app_armor = None,
@@ -106,8 +116,8 @@ fn seccomp(mode: &str, profile: Option<String>) -> SeccompOptions {
 }
 
 /// Returns the profile in `file` as compact JSON in base64.
-fn read_profile(file: &Path) -> Result<String, SecurityOptionError> {
-    let profile: serde_json::Value = serde_json::from_str(&read_text(file)?)
+fn read_profile(file: &Path, files: &Files) -> Result<String, SecurityOptionError> {
+    let profile: serde_json::Value = serde_json::from_str(&files.text(file)?)
         .map_err(|error| SecurityOptionError::InvalidProfile(file.to_owned(), error))?;
     Ok(STANDARD.encode(profile.to_string()))
 }

@@ -228,3 +228,6 @@ fn flatten(value: &Value, path: String, leaves: &mut BTreeMap<String, String>) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

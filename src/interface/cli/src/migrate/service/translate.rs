@@ -6,11 +6,11 @@
 
 use super::{ServicePlan, has_same_number, is_host_port, mounts};
 use crate::migrate::nodes::NodeMap;
-use crate::spec_diff::migrate_networks;
 use peer_api_types::{ModeKind, MountType, Network, NodeRole, PortConfig};
 use peer_model::ids::PublicId;
 use peer_model::networks::OVERLAY;
 use peer_model::spec as model;
+use peer_model::spec::migrate_networks;
 
 impl ServicePlan {
     /// Replaces network ids with names. Returns true if all networks are overlays.

@@ -59,6 +59,39 @@ impl Git {
     }
 }
 
+/// The commit from which a folder is deployed.
+#[derive(Default)]
+pub struct Commit {
+    pub id: String,
+    /// True if the folder has changed or untracked files.
+    pub has_local_changes: bool,
+}
+
+/// Returns the commit of `dir`, if Git tracks a file in it.
+pub fn current_commit(dir: &Path) -> Option<Commit> {
+    let here = Some(OsStr::new("."));
+    let args = [
+        "--no-optional-locks",
+        "status",
+        "--porcelain=v2",
+        "--branch",
+    ];
+    let output = run(dir, &args, here)?;
+    if run(dir, &["ls-files"], here)?.is_empty() {
+        return None;
+    }
+
+    // Lines with `#` describe the branch. Without a commit, the ID is `(initial)`.
+    let text = String::from_utf8_lossy(&output);
+    let id = text
+        .lines()
+        .find_map(|line| line.strip_prefix("# branch.oid "));
+    Some(Commit {
+        id: id.filter(|id| !id.starts_with('('))?.to_owned(),
+        has_local_changes: text.lines().any(|line| !line.starts_with('#')),
+    })
+}
+
 fn parse_paths(dir: &Path, output: &[u8]) -> Vec<PathBuf> {
     output
         .split(|byte| *byte == 0)

@@ -77,12 +77,10 @@ pub fn check_builds(
     project: &Project,
     mounted: &PrivatePaths,
 ) -> Result<(), CliError> {
-    let mut variable_files =
-        Vec::from_iter(stack.variable_files.iter().flat_map(std::path::absolute));
-    variable_files.push(project.dir.join(".env"));
-
     for (image, build) in &mut stack.builds {
-        build.private_files.extend(variable_files.iter().cloned());
+        build
+            .private_files
+            .extend(project.variable_files.iter().cloned());
 
         let additional = BuildContext::additional(build);
         for context in project.contexts.get(image).into_iter().chain(&additional) {

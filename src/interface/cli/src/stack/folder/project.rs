@@ -20,6 +20,8 @@ pub struct Project {
     pub git: Option<Git>,
     /// The main contexts of the builds, by image name.
     pub contexts: BTreeMap<String, BuildContext>,
+    /// The files of variables that the deploy reads, and those of all environments.
+    pub variable_files: Vec<PathBuf>,
     /// The Compose files as they are written, before variables are expanded.
     text: String,
 }
@@ -48,6 +50,7 @@ impl Project {
 
         Ok(Self {
             git: Git::open(&dir),
+            variable_files: variable_files(&dir, stack),
             dir,
             contexts,
             text,
@@ -122,6 +125,36 @@ impl Project {
 
         relative.display().to_string()
     }
+}
+
+/// Returns the files with the variables of the project in `dir`. They need not exist.
+fn variable_files(dir: &Path, stack: &Stack) -> Vec<PathBuf> {
+    let mut files = vec![dir.join(".env")];
+    for file in stack.variable_files.iter().flat_map(std::path::absolute) {
+        // The folder may be reached through a symbolic link, and the file itself may be one.
+        let folder = resolve(file.parent().unwrap_or(&file));
+        files.push(folder.join(file.file_name().unwrap_or_default()));
+    }
+
+    // An image for staging must not have the passwords of production. A name such as `.env.example`
+    // is that of an environment only if it also has a Compose file.
+    let Some(base) = stack.files.first() else {
+        return files;
+    };
+    let stem = base.file_stem().unwrap_or_default().display();
+    let extension = base.extension().unwrap_or_default().display();
+
+    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+        let name = entry.file_name().display().to_string();
+        if let Some(environment) = name.strip_prefix(".env.")
+            && dir
+                .join(format!("{stem}.{environment}.{extension}"))
+                .exists()
+        {
+            files.push(entry.path());
+        }
+    }
+    files
 }
 
 /// Returns a name for `text` that is valid for a volume and an image. The hash at its end keeps it

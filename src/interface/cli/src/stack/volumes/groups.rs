@@ -6,9 +6,9 @@
 //!
 //! To *bind* a volume is to tie it to one node. A *claim* is one service's use of a volume.
 
-use crate::stack::validate::parse;
+use crate::stack::folder::mounts_of;
 use peer_compose::Stack;
-use peer_model::spec::{Mode, VOLUME_GROUP_LABEL, VolumeClaim};
+use peer_model::spec::{Mode, VOLUME_GROUP_LABEL, VolumeClaim, parse_without_files};
 use std::collections::BTreeSet;
 
 /// Services that are connected by their volumes.
@@ -38,8 +38,13 @@ pub fn label_volume_groups(stack: &mut Stack) {
 fn claims_by_service(stack: &Stack) -> Vec<Vec<VolumeClaim>> {
     let mut claims = Vec::new();
     for service in &stack.services {
+        if mounts_of(&service.spec).is_empty() {
+            claims.push(Vec::new());
+            continue;
+        }
+
         // `check_project` reports an invalid spec. A global service follows no binding.
-        let spec = parse(service.spec.clone(), true).ok();
+        let spec = parse_without_files(service.spec.clone()).ok();
         let spec = spec.filter(|spec| !matches!(spec.mode, Mode::Global | Mode::GlobalJob));
         claims.push(spec.map(|spec| spec.plain_claims()).unwrap_or_default());
     }
@@ -54,6 +59,10 @@ fn find_groups(claims: &[Vec<VolumeClaim>]) -> Vec<Group> {
 
     let mut groups: Vec<Group> = Vec::new();
     for (index, own) in claims.iter().enumerate() {
+        if own.is_empty() {
+            continue;
+        }
+
         let names = own.iter().map(|claim| &claim.name);
         let mut joined = Group {
             services: vec![index],

@@ -207,14 +207,9 @@ impl Route {
 
     /// Returns the URL at which clients reach the route.
     pub fn url(&self, settings: &crate::https::edge::EdgeSettings) -> String {
-        let Self { host, path, .. } = self;
-
-        match (self.tls, settings.http_port, settings.https_port) {
-            (TlsMode::Off, 80, _) => format!("http://{host}{path}"),
-            (TlsMode::Off, port, _) => format!("http://{host}:{port}{path}"),
-            (_, _, 443) => format!("https://{host}{path}"),
-            (_, _, port) => format!("https://{host}:{port}{path}"),
-        }
+        let host = self.host.to_string();
+        self.tls
+            .url(&host, &self.path, settings.http_port, settings.https_port)
     }
 
     /// Returns the settings for forwarding, unless the route is a redirect.
@@ -283,6 +278,16 @@ impl TlsMode {
             Self::Off => "off",
             Self::Custom => "custom",
             Self::Auto => "auto",
+        }
+    }
+
+    /// Returns the URL of a route with this mode, if the nodes listen on these ports.
+    pub fn url(self, host: &str, path: &str, http_port: u16, https_port: u16) -> String {
+        match (self, http_port, https_port) {
+            (Self::Off, 80, _) => format!("http://{host}{path}"),
+            (Self::Off, port, _) => format!("http://{host}:{port}{path}"),
+            (_, _, 443) => format!("https://{host}{path}"),
+            (_, _, port) => format!("https://{host}:{port}{path}"),
         }
     }
 }

@@ -54,7 +54,7 @@ impl Replacer<'_> {
         let mut secrets = Vec::new();
         if self.project.dir.starts_with(&path.real) {
             secrets = self.project.ignored_files(&path.real);
-            secrets.push(self.project.dir.join(".env"));
+            secrets.extend(self.project.variable_files.iter().cloned());
             secrets.retain(|file| is_named_like_key(file) && file.is_file());
         }
 
