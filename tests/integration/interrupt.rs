@@ -1,6 +1,7 @@
 //! Tests of how the CLI handles Ctrl-C.
 #![cfg(target_os = "linux")]
 
+use crate::releases::PROJECT;
 use crate::support::cli::{CliCommand, CliHarness, PEER, RunningCommand, command};
 use crate::support::{TIMEOUT, require_program, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
@@ -15,6 +16,11 @@ const EXIT_INTERRUPTED: i32 = 130;
 async fn exit_code(child: &mut Child) -> Option<i32> {
     let exit = timeout(TIMEOUT, child.wait()).await;
     exit.expect("the command did not exit").unwrap().code()
+}
+
+fn interrupt(child: &Child) {
+    let pid = Pid::from_raw(child.id().unwrap() as i32).unwrap();
+    kill_process(pid, Signal::INT).unwrap();
 }
 
 #[tokio::test]
@@ -65,7 +71,29 @@ async fn ctrl_c_during_scale_ends_the_waits_for_all_services() {
         .wait_for_line("the progress", |line| line.starts_with("overall progress"))
         .await;
 
-    let pid = Pid::from_raw(scale.child.id().unwrap() as i32).unwrap();
-    kill_process(pid, Signal::INT).unwrap();
+    interrupt(&scale.child);
     assert_eq!(exit_code(&mut scale.child).await, Some(EXIT_INTERRUPTED));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ctrl_c_during_deploy_leaves_the_release_running() {
+    let cli = CliHarness::start(PEER, 1).await;
+    cli.write_file("compose.yaml", PROJECT);
+    cli.write_file(".env", "NODE=absent");
+
+    let mut deploy = RunningCommand::spawn(&mut cli.command(0, "deploy"));
+    deploy
+        .wait_for_line("the first write", |line| line.starts_with("Creating"))
+        .await;
+
+    interrupt(&deploy.child);
+    deploy
+        .wait_for_line("the way to cancel", |line| {
+            line.ends_with("peer stack cancel shop --release 1")
+        })
+        .await;
+    assert_eq!(exit_code(&mut deploy.child).await, Some(EXIT_INTERRUPTED));
+
+    let states = cli.run(0, "stack history --format {{.State}} shop").await;
+    assert_eq!(states, "running\n");
 }

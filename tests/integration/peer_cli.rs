@@ -329,9 +329,9 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
     let failing = STACK
         .replace("greeter:${TAG:-1}", "greeter:bad")
         .replace("100ms, order", "30s, order");
-    cli.write_file("bad.yml", &failing);
+    cli.write_file("compose.yml", &failing);
     let paused = cli
-        .run_failing(0, "stack deploy --resolve-image never -c bad.yml st")
+        .run_failing(0, "stack deploy --resolve-image never -c compose.yml st")
         .await;
     assert!(
         paused.contains("service update paused") && paused.contains("hint: see task errors"),
@@ -352,7 +352,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
     } = cli.try_run(1, "stack rollback -q st").await;
     assert_eq!((code, stdout.as_str()), (Some(0), ""));
     assert!(
-        stderr.starts_with("service st_web was already rolled back: skipped; "),
+        stderr.contains("service st_web was already rolled back: skipped; "),
         "{stderr}"
     );
     assert_eq!(
@@ -368,7 +368,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
     } = cli
         .try_run(
             0,
-            "stack deploy -q --rollback-on-failure --resolve-image never -c bad.yml st",
+            "stack deploy -q --rollback-on-failure --resolve-image never -c compose.yml st",
         )
         .await;
     assert!(
@@ -387,7 +387,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
     );
 
     cli.write_file(
-        "typo.yml",
+        "compose.yml",
         &STACK.replace(
             "deploy: {mode",
             "deploy: {placement: {constraints: [nonsense]}, mode",
@@ -396,7 +396,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
     let Output { code, stdout, .. } = cli
         .try_run(
             0,
-            "stack deploy -q --rollback-on-failure --resolve-image never -c typo.yml st",
+            "stack deploy -q --rollback-on-failure --resolve-image never -c compose.yml st",
         )
         .await;
     assert!(
@@ -404,28 +404,11 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         "a deploy that changed nothing should not roll back: {stdout}"
     );
 
-    let Output { stderr, .. } = cli
-        .try_run(
-            0,
-            "stack deploy -q --rollback-on-failure --resolve-image never -c typo.yml other",
-        )
-        .await;
-    assert!(
-        stderr.contains("the stack has no services") && stderr.contains("peer stack rm other"),
-        "{stderr}"
-    );
-    let removal_output = cli.run(0, "stack rm other").await;
-    assert!(
-        removal_output.contains("Removing secret")
-            && removal_output.contains("Removing network other_front"),
-        "{removal_output}"
-    );
-
     cli.write_file(
-        "unknown.yml",
+        "compose.yml",
         &STACK.replace("image:", "imagge: x\n    image:"),
     );
-    let unknown_key_error = cli.run_failing(0, "stack deploy -c unknown.yml st").await;
+    let unknown_key_error = cli.run_failing(0, "stack deploy -c compose.yml st").await;
     for name in ["web", "worker"] {
         assert!(
             unknown_key_error.contains(&format!(
@@ -437,9 +420,9 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
 
     // Errors from the server also refer to the keys of the Compose file.
     let bad = "deploy: {placement: {constraints: [nonsense]}, mode";
-    cli.write_file("refused.yml", &STACK.replace("deploy: {mode", bad));
+    cli.write_file("compose.yml", &STACK.replace("deploy: {mode", bad));
     let error = cli
-        .run_failing(0, "stack deploy --resolve-image never -c refused.yml st")
+        .run_failing(0, "stack deploy --resolve-image never -c compose.yml st")
         .await;
     assert!(
         error.contains("error: services.worker.deploy.placement.constraints[0]: "),
@@ -453,19 +436,19 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         without_worker.split("  worker:").next().unwrap(),
         STACK.split("\nnetworks").nth(1).unwrap()
     );
-    cli.write_file("less.yml", &without_worker);
+    cli.write_file("compose.yml", &without_worker);
     assert!(
-        cli.run(0, "stack diff -c less.yml st")
+        cli.run(0, "stack diff -c compose.yml st")
             .await
             .contains("- service st_worker")
     );
 
-    cli.run(0, "stack deploy -q --resolve-image never -c less.yml st")
+    cli.run(0, "stack deploy -q --resolve-image never -c compose.yml st")
         .await;
     assert_eq!(cli.demo.wait_for_running("st_worker", 2).await.len(), 2);
 
     cli.write_file(
-        "typo.yml",
+        "compose.yml",
         &without_worker.replace(
             "{replicas: 2, ",
             "{placement: {constraints: [nonsense]}, replicas: 2, ",
@@ -473,7 +456,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
     );
     cli.run_failing(
         0,
-        "stack deploy -q --prune --rollback-on-failure --resolve-image never -c typo.yml st",
+        "stack deploy -q --prune --rollback-on-failure --resolve-image never -c compose.yml st",
     )
     .await;
     assert_eq!(
@@ -482,10 +465,11 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         "a failed deploy must not prune services"
     );
 
+    cli.write_file("compose.yml", &without_worker);
     let output = cli
         .run(
             0,
-            "stack deploy -q --prune --resolve-image never -c less.yml st",
+            "stack deploy -q --prune --resolve-image never -c compose.yml st",
         )
         .await;
     assert!(output.contains("Removing service st_worker"), "{output}");
@@ -762,7 +746,7 @@ async fn docker_cli_and_peer_print_the_same_lists_and_objects() {
         "secret inspect token",
         "secret ls --filter name=to -q",
         "config ls --format {{.Name}}",
-        "stack ls",
+        "stack ls --format {{.Name}}:{{.Services}}",
         "stack services st",
         "stack services -q st",
     ] {

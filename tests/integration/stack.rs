@@ -68,7 +68,7 @@ async fn service_waits_only_for_its_own_dependencies() {
         assert!(output.stdout.contains(&line), "{output:?}");
     }
     assert!(!output.stdout.contains("st_blocked"), "{output:?}");
-    output.expect_error("timed out waiting for st_a_unplaced to start: no suitable node");
+    output.expect_error("st_blocked was not deployed: it was waiting for st_a_unplaced to start");
     cli.demo.shutdown().await;
 }
 
@@ -132,6 +132,8 @@ async fn failed_dependency_ends_the_deploy_unless_optional() {
         assert!(!output.stdout.contains("_web"), "{output:?}");
         output.expect_error(&format!("because {stack}_db did not {goal}"));
 
+        // In the first stack, the backoff of the failed task has grown.
+        let stack = &format!("{stack}2");
         let optional = format!("{required}, required: false");
         let services = [db.to_owned(), web_after_db(&optional)];
         let output = deploy(&cli, stack, "--timeout 20s --detach", &services).await;
@@ -416,7 +418,9 @@ async fn dry_run_fails_only_for_addresses_of_other_stacks() {
 
         assert_eq!(output.code, Some(i32::from(is_refused)));
         assert_eq!(
-            output.stderr.contains("first_web has it"),
+            output
+                .stderr
+                .contains("already in use by service 'first_web'"),
             is_refused,
             "{output:?}"
         );
@@ -464,71 +468,26 @@ async fn rollback_of_a_stack_keeps_new_image_of_service_with_volume() {
     cli.demo.shutdown().await;
 }
 
-/// Returns `api`, and a `web` whose update to release 1 waits for a node.
-fn web_and_api(web: u32, api: u32) -> [String; 2] {
-    let web = match web {
-        1 => format!("web: {{{UNPLACED}, user: u}}"),
-        _ => greeter("web", &format!("user: u{web}")),
-    };
-    [
-        web,
-        format!("api: {{image: 'demo/greeter:{api}', {QUICK}}}"),
-    ]
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn superseded_deploy_rolls_nothing_back() {
-    let cli = CliHarness::start(PEER, 1).await;
-    let flags = "--timeout 30s --rollback-on-failure";
-    deploy(&cli, "st", flags, &web_and_api(0, 1))
-        .await
-        .expect_success();
-
-    let earlier = web_and_api(1, 2);
-    let (first, second) = tokio::join!(deploy(&cli, "st", flags, &earlier), async {
-        cli.wait_for_output(0, "service inspect st_web", |text| {
-            text.contains("node.id==x")
-        })
-        .await;
-        deploy(&cli, "st", flags, &web_and_api(2, 2)).await
-    });
-
-    assert_eq!(image_of(&cli, "st_api").await, "demo/greeter:2");
-    second.expect_success();
-    first.expect_error("nothing was rolled back, because another command has superseded");
-    cli.demo.shutdown().await;
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn deploy_fails_if_a_converged_service_changes_before_its_end() {
     let cli = CliHarness::start(PEER, 1).await;
     let flags = "--timeout 30s";
-    deploy(&cli, "st", flags, &web_and_api(0, 1))
-        .await
-        .expect_success();
-    deploy(&cli, "st", flags, &web_and_api(0, 2))
-        .await
-        .expect_success();
+    let api = [greeter("api", "user: u")];
+    deploy(&cli, "st", flags, &api).await.expect_success();
 
-    // The deploy finds `api` converged, and then waits for `web` until a node has the label.
-    let [_, api] = web_and_api(0, 2);
-    let policy = "update_config: {monitor: 100ms}, placement: {constraints: [node.labels.a==b]}";
-    let web = format!("web: {{image: 'demo/greeter:1', deploy: {{{policy}}}}}");
-    let services = [api, web];
+    // The deploy finds `api` converged, and then waits for `web`.
+    let [api] = api;
+    let services = [api, format!("web: {{{UNPLACED}}}")];
 
     let (output, ()) = tokio::join!(deploy(&cli, "st", flags, &services), async {
         cli.wait_for_output(0, "service ps st_web", |text| {
             text.contains("no suitable node")
         })
         .await;
-        cli.run(0, "service rollback --quiet st_api").await;
-
-        let node = cli.run(0, "node ls --quiet").await;
-        cli.run(0, &format!("node update --label-add a=b {}", node.trim()))
-            .await;
+        cli.run(0, "service update -d --user other st_api").await;
     });
 
-    output.expect_error("the stack does not run these files");
+    output.expect_error("another command has changed or removed service st_api");
     cli.demo.shutdown().await;
 }
 

@@ -112,9 +112,6 @@ impl Project {
         let [expected, actual] =
             [&of_docker, &of_peer].map(|recorder| normalize(recorder.objects(), ""));
         find_differences(&expected, &actual, "", &mut differences);
-        differences.retain(|(path, _)| {
-            !(path.ends_with(".Labels.com.peer.stack.deployed") && is_intended("deploy-label"))
-        });
 
         let diff = self
             .run(PEER, &of_docker.socket, "diff")

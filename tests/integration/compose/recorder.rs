@@ -1,9 +1,16 @@
 //! An API server that stores the objects of a deploy exactly as the client sent them.
+//!
+//! It stores the parts of a release like separate requests, so that they can be compared with those
+//! of the docker CLI.
 
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use peer_api_types::{
+    ChangeAction, Manifest, PlannedChange, ReleasePlan, ReleaseRequest, ResourceKind, ServiceSpec,
+};
+use peer_model::spec::differences;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -89,10 +96,7 @@ fn respond(path: &[&str], body: Value, objects: &mut Objects) -> Option<Value> {
             let name = body["Name"].as_str()?.to_owned();
             let id_field = if kind == "networks" { "Id" } else { "ID" };
             let response = json!({ id_field: format!("id-{name}") });
-            objects
-                .entry(kind.to_owned())
-                .or_default()
-                .insert(name, body);
+            store(objects, kind, &name, body);
             response
         }
         [kind] => existing(objects, kind)
@@ -101,14 +105,90 @@ fn respond(path: &[&str], body: Value, objects: &mut Objects) -> Option<Value> {
             .collect(),
         [kind, name] => describe(kind, name, existing(objects, kind).get(name)?),
         ["peer", "network", "settings"] => json!({ "Encrypted": true }),
-        ["peer", "secrets", id, "compare"] => {
-            let name = id.strip_prefix("id-")?;
-            let secret = objects.get("secrets")?.get(name)?;
-            json!({ "Same": secret["Data"] == body["Data"] })
+        ["peer", "stacks", _, "variables"] => json!({}),
+        ["peer", "stacks", _, "plan"] => json!(plan(manifest_in(body), objects)),
+        ["peer", "stacks", _, "releases"] => {
+            store_manifest(manifest_in(body), objects);
+            json!({ "Number": 1 })
         }
+        ["peer", "stacks", _, "releases", _] => json!({ "Number": 1, "State": "applied" }),
         _ => return None,
     };
     Some(response)
+}
+
+fn store(objects: &mut Objects, kind: &str, name: &str, mut spec: Value) {
+    spec["Name"] = json!(name);
+    let collection = objects.entry(kind.to_owned()).or_default();
+    collection.insert(name.to_owned(), spec);
+}
+
+/// Returns the manifest in the body of a request, with the ids that the cluster would add.
+fn manifest_in(body: Value) -> Manifest {
+    let ReleaseRequest { mut manifest, .. } = serde_json::from_value(body).unwrap();
+    for service in &mut manifest.services {
+        add_ids(&mut service.spec);
+    }
+    manifest
+}
+
+/// Makes a spec refer to its secrets and configs by their ids.
+fn add_ids(spec: &mut ServiceSpec) {
+    let container = spec.container_mut();
+    for secret in container.secrets.iter_mut().flatten() {
+        secret.id = secret.name.as_ref().map(|name| format!("id-{name}"));
+    }
+    for config in container.configs.iter_mut().flatten() {
+        config.id = config.name.as_ref().map(|name| format!("id-{name}"));
+    }
+
+    if let Some(privileges) = &mut container.privileges
+        && let Some(credentials) = &mut privileges.credential_spec
+        && let Some(name) = credentials.get_mut("Config")
+        && !name.is_empty()
+    {
+        name.insert_str(0, "id-");
+    }
+}
+
+/// Stores all parts of a manifest that are not external.
+fn store_manifest(manifest: Manifest, objects: &mut Objects) {
+    for network in manifest.networks {
+        if let Some(spec) = network.spec {
+            store(objects, "networks", &network.name, json!(spec));
+        }
+    }
+    for object in manifest.objects {
+        if let Some(spec) = object.spec {
+            store(objects, object.kind.plural(), &object.name, json!(spec));
+        }
+    }
+    for service in manifest.services {
+        store(objects, "services", service.name(), json!(service.spec));
+    }
+}
+
+/// Compares the services of a manifest with the stored ones, with the cluster's own function.
+fn plan(manifest: Manifest, objects: &Objects) -> ReleasePlan {
+    let stored = existing(objects, "services");
+
+    let mut plan = ReleasePlan::default();
+    for service in manifest.services {
+        let old = stored.get(service.name()).cloned().unwrap_or(json!({}));
+        let old = serde_json::from_value(old).unwrap();
+
+        let differences = differences(&old, &service.spec, &BTreeMap::new());
+        if !differences.is_empty() {
+            plan.changes.push(PlannedChange {
+                action: ChangeAction::Update,
+                kind: ResourceKind::Service,
+                name: service.name().to_owned(),
+                differences,
+                ..PlannedChange::default()
+            });
+        }
+    }
+    plan
 }
 
 /// Returns the specs of the created and the external objects of a collection, by name.

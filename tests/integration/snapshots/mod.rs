@@ -45,17 +45,6 @@ async fn transcript(dir: &Path, host: &str, commands: &[&str]) -> String {
 #[tokio::test]
 async fn errors_without_agent_match_snapshot() {
     let dir = tempfile::tempdir().unwrap();
-    std::fs::write(
-        dir.path().join("typo.yml"),
-        "services:\n  web:\n    imag: nginx\n",
-    )
-    .unwrap();
-    std::fs::write(dir.path().join("broken.yml"), "services:\n  web: [\n").unwrap();
-    std::fs::write(
-        dir.path().join("unset.yml"),
-        "services:\n  web:\n    image: ${IMAGE:?set it}\n",
-    )
-    .unwrap();
 
     let commands = [
         "status",
@@ -76,9 +65,6 @@ async fn errors_without_agent_match_snapshot() {
         "service scale web",
         "service scale web=many",
         "stack deploy -c missing.yml app",
-        "stack deploy -c typo.yml app",
-        "stack deploy -c broken.yml app",
-        "stack deploy -c unset.yml app",
         "start --join 127.0.0.1 --data-dir data --engine demo",
         "start --join 127.0.0.1 --token nonsense --data-dir data --engine demo",
         "start --log-level loud",
@@ -97,6 +83,17 @@ async fn errors_from_agent_match_snapshot() {
     let host = format!("unix://{}", demo.socket(0).display());
     std::fs::write(dir.path().join("password"), "secret").unwrap();
     std::fs::write(dir.path().join("empty"), "").unwrap();
+    std::fs::write(
+        dir.path().join("typo.yml"),
+        "services:\n  web:\n    imag: nginx\n",
+    )
+    .unwrap();
+    std::fs::write(dir.path().join("broken.yml"), "services:\n  web: [\n").unwrap();
+    std::fs::write(
+        dir.path().join("unset.yml"),
+        "services:\n  web:\n    image: ${IMAGE:?set it}\n",
+    )
+    .unwrap();
 
     let commands = [
         "secret create password password",
@@ -130,6 +127,9 @@ async fn errors_from_agent_match_snapshot() {
         "node inspect missing",
         "node update --availability drain missing",
         "node rm missing",
+        "stack deploy -c typo.yml app",
+        "stack deploy -c broken.yml app",
+        "stack deploy -c unset.yml app",
         "stack rm missing",
         "stack rollback missing",
         "cert revoke missing",

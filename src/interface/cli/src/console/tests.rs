@@ -25,6 +25,7 @@ fn agent() -> FakeAgent {
     FakeAgent::start(move |request| {
         let response = match request.path.split('?').next().unwrap() {
             "/services" => json!([service()]),
+            "/peer/stacks" => json!([{ "Name": HOSTILE }]),
             "/nodes" => json!([node]),
             "/nodes/n1" => node.clone(),
             "/tasks" => json!([task]),
