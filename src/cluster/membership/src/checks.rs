@@ -1,25 +1,24 @@
 //! Direct checks: requests that test whether one specific member responds.
 //!
+//! A check fails if the member itself sends no message within two round trips. The member is then
+//! *unresponsive* until its next message.
+//!
 //! A check starts for one of these reasons:
 //!
 //! - **A sign of failure.** An unanswered probe, a late heartbeat or a broken connection triggers a
-//!   direct check and an indirect probe. The member is suspected if both fail.
+//!   check and an indirect probe, which is a ping through other members. The member is suspected if
+//!   both fail.
 //! - **Verification.** A report that a member is down triggers a direct check first if the member
-//!   was seen recently, had no time to refute a suspicion, or is a neighbor of this node. The two
-//!   sides of a healed partition therefore do not mark live members as down.
+//!   was seen recently, had no time to refute a suspicion, or is a neighbor, which this node probes
+//!   regularly. The two sides of a healed partition therefore do not mark live members as down.
 //! - **Confirmation.** Another node suspects the member. If that node requested the check, it
 //!   receives the result.
 //!
 //! A member has at most one check in progress, which may serve several of these purposes.
 //!
-//! The [crate's documentation](crate#terms) defines *direct message*, *indirect probe*,
-//! *heartbeat*, *suspicion*, *neighbor*, *generation*, *incarnation* and *detector time*.
-//!
-//! foca is the SWIM library. `swim` holds its state, and `table` is this crate's member table. A
-//! member is *live* if it is alive or suspect, *away* if it is expected to return, and
-//! *unresponsive* from a failed check until its next direct message. A *down report* arrives in
-//! foca's gossip, and a *down entry* in another node's member table. Detector time pauses while
-//! this node is stalled.
+//! foca is the SWIM library. `swim` holds its state, and `table` is this crate's member table, in
+//! which *live* means alive or suspect. A member's generation increases when it restarts or
+//! rejoins, and its incarnation when it refutes a suspicion.
 
 use super::identity::{self, Member as FocaMember};
 use super::table::MemberInfo;
@@ -37,7 +36,7 @@ pub(super) struct Check {
     /// The member's state when the check started. A failed check does not apply to a newer
     /// generation, or after the member has refuted with a newer incarnation.
     member_at_start: FocaMember,
-    /// When the check started, in detector time.
+    /// When the check started, on the detector's clock, which pauses while this node is stalled.
     started_at: MonoTime,
     /// True if the member has sent a direct message since then.
     responded: bool,
@@ -238,7 +237,7 @@ impl Membership {
     }
 
     /// Handles a request to confirm a suspicion: checks `suspect` and sends the result to
-    /// `requester`. Responds at once if the suspect is already away or down.
+    /// `requester`. Responds at once if the suspect is no longer live.
     pub(super) fn handle_confirm_request(&mut self, requester: NodeId, suspect: NodeId) {
         if !self.table.is_live(suspect) {
             self.send_check_result(requester, suspect);
@@ -316,8 +315,8 @@ impl Membership {
         }
     }
 
-    /// Returns true if another down entry for `node` would change nothing. The member is already
-    /// suspect, and will either refute or time out.
+    /// Returns true if another table that lists `node` as down would change nothing. The member is
+    /// already suspect, and will either refute or time out.
     pub(super) fn is_down_entry_redundant(&self, node: NodeId) -> bool {
         !self.is_neighbor(node) && self.table.liveness(node) == Some(Liveness::Suspect)
     }

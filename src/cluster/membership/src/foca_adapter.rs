@@ -1,17 +1,15 @@
-//! Adapter around one foca instance.
+//! Adapter around one instance of foca, the library that implements SWIM.
 //!
 //! foca holds the SWIM state of all members, selects the updates to gossip, refutes suspicions,
 //! answers announcements and relays indirect probes. It cannot restrict the members that it probes,
 //! so its timers are dropped, and `neighbors` starts the probes.
 //!
 //! Every call returns its effects, so nothing is buffered between calls. foca does not expose the
-//! local incarnation, so the adapter reads it from the packets that foca produces.
+//! local incarnation (the counter that a node increases to refute a suspicion), so the adapter
+//! reads it from the packets that foca produces.
 //!
-//! foca is the library that implements SWIM. A member is *active* in foca if it is alive or
-//! suspect.
-//!
-//! The [crate's documentation](crate#terms) defines *gossip*, *announcement*, *indirect probe*,
-//! *generation* and *incarnation*.
+//! A member is *active* in foca if it is alive or suspect. An *announcement* introduces this node
+//! to a member, which responds with part of its member list.
 
 use super::identity::{Identity, Member, PacketCodec, Timer, peek_incarnation};
 use foca::{Foca, NoCustomBroadcast, Notification};
@@ -160,8 +158,8 @@ impl FocaAdapter {
         self.call(|foca, effects| foca.handle_timer(timer, effects))
     }
 
-    /// Returns all entries in foca's list, including tombstones and this node's earlier
-    /// generations.
+    /// Returns all entries in foca's list, including removed nodes and this node's own identities
+    /// from before a restart.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
         self.foca.iter_membership_state()
     }

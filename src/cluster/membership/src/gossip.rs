@@ -1,13 +1,12 @@
-//! Gossip: received packets on their way to foca. The module `effects` handles foca's results.
+//! Validation of received gossip packets, before they go to foca, the library that implements SWIM.
+//! The module `effects` handles foca's results.
 //!
 //! foca applies every update in a packet. If this node does not accept some of the updates, foca
 //! therefore gets the packet's header and the accepted updates separately.
 //!
-//! foca is the library that implements SWIM. To *admit* a member here is only to add it to the
-//! member table.
-//!
-//! The [crate's documentation](crate#terms) defines *gossip*, *direct message*, *generation*,
-//! *rejoin*, *suspicion* and *worker*.
+//! A packet names a *generation* of its sender and of its recipient: a number that a node increases
+//! when it restarts or *rejoins* (restarts only this protocol). A *worker* is a node whose reports
+//! about other nodes are not trusted. To *admit* a member is to add it to the member table.
 
 mod effects;
 
@@ -46,13 +45,14 @@ impl Membership {
             return;
         }
 
+        // The sender is running. If this node is a worker, it stops listing the sender as failed.
         self.withdraw_verdict(&header.src, header.src_incarnation);
         if let foca::Message::ForwardedAck { origin, .. } = &header.message {
             self.checks.record_indirect_answer(origin.node);
         }
 
-        // The local disk lost a generation, or the sender's table is corrupt. Jump above that
-        // generation in one step.
+        // If the sender addresses a generation above the current one, the local disk lost that
+        // generation, or the sender's table is corrupt. Jump above it in one step.
         let has_lost_generation = if is_from_worker {
             self.accept_generation_from_worker(from, header.dst.generation)
         } else {

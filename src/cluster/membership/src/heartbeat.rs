@@ -1,17 +1,13 @@
 //! Failure detection from heartbeats instead of probes.
 //!
-//! The leader and the voters exchange lease renewals regularly, and the renewals serve as
-//! heartbeats. A heartbeat peer is checked when its heartbeat is late, and is suspected if it does
-//! not respond.
+//! The leader regularly renews its lease with the voters, and these messages serve as heartbeats. A
+//! *heartbeat peer* is a member from which this node expects them. If a heartbeat is late, this
+//! node *checks* the peer: it sends a request, and suspects the peer if there is no response.
 //!
 //! If heartbeats cover every member and there is no sign of a failure, SWIM probes become rare. Any
 //! open check or suspicion restores the normal probe rate.
 //!
-//! A *heartbeat peer* is a member from which this node expects heartbeats. The *leader* and the
-//! *voters* are the nodes that hold and grant the cluster's lease.
-//!
-//! The [crate's documentation](crate#terms) defines *probe*, *check*, *suspicion*, *stall* and
-//! *detector time*.
+//! Deadlines are in *detector time*, a clock that pauses while this node's process is stalled.
 
 use super::Membership;
 use super::timers::TimerEvent;

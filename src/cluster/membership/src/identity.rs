@@ -1,18 +1,14 @@
-//! Member identities for foca, and the wire encoding of foca's packets.
+//! Member identities for foca, the library that implements SWIM, and the encoding of its packets.
 //!
-//! An identity is one generation of a node: its stable id, address and generation number. foca keys
-//! members by the stable id alone (`Identity::Addr`), so a restart changes a member's identity and
-//! does not add a second member. foca never renews an identity by itself. Only
-//! [`Membership`](super::Membership) raises the generation, because the new value must be
-//! persisted.
+//! An identity is a node's stable id, its address and its *generation*, a number that increases
+//! whenever the node restarts or rejoins the cluster. foca keys members by the stable id alone
+//! (`Identity::Addr`), so a restart changes a member's identity and does not add a second member.
+//! foca never renews an identity by itself. Only [`Membership`](super::Membership) raises the
+//! generation, because the new value must be persisted.
 //!
 //! Decoding is bounded by the packet size. It rejects generations above [`MAX_GENERATION`], which
-//! reserves the higher values for local tombstones of removed nodes.
-//!
-//! foca is the library that implements SWIM. A *tombstone* here is an identity that keeps a removed
-//! node down forever.
-//!
-//! The [crate's documentation](crate#terms) defines *generation*, *incarnation* and *rejoin*.
+//! reserves the higher values for *tombstones*: local identities that keep a removed node down
+//! forever.
 
 use bytes::{Buf, BufMut};
 use peer_model::ids::NodeId;
@@ -85,7 +81,8 @@ impl foca::Identity for Identity {
     }
 }
 
-/// foca's entry for a member: an identity, an incarnation and a state.
+/// foca's entry for a member: an identity, a state and an incarnation, which is the counter that
+/// the member increases to refute a suspicion.
 pub(super) type Member = foca::Member<Identity>;
 /// The start of a foca packet: the sender, the recipient and the kind of message.
 pub(super) type Header = foca::Header<Identity>;

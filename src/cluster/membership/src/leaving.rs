@@ -1,7 +1,8 @@
 //! Graceful leaves, after which a member is expected to return, and permanent removals.
 //!
-//! The [crate's documentation](crate#terms) defines *away*, *neighbor*, *large cluster* and
-//! *full node*.
+//! A member that has left gracefully is *away* for a grace period, and down after it. In a large
+//! cluster, a node has connections to only a few members, its *neighbors*, so the nodes that
+//! receive a leave message relay it. Worker nodes relay nothing, because they are not trusted.
 
 use super::identity::{Identity, Member as FocaMember};
 use super::{Delivery, Membership, Output, SyncScope};
@@ -67,7 +68,7 @@ impl Membership {
         self.apply_effects(effects, SyncScope::Members(vec![from]), None);
     }
 
-    /// Handles the graceful leave of `node`, which a full node has relayed.
+    /// Handles the graceful leave of `node`, which another node has relayed.
     pub fn handle_relayed_leaving(&mut self, node: NodeId, generation: u64, now: MonoTime) {
         let known = self.table.get(node);
         if known.is_some_and(|info| info.generation == generation) {
@@ -75,8 +76,9 @@ impl Membership {
         }
     }
 
-    /// Passes the leave of `node` on to this node's neighbors and dependents. In a large cluster,
-    /// the member's agent may exit before it has connected to all members.
+    /// Passes the leave of `node` on to this node's neighbors and to the workers that it keeps up
+    /// to date. In a large cluster, the member's agent may exit before it has connected to all
+    /// members.
     fn relay_leaving(&mut self, node: NodeId) {
         if !self.is_large_cluster() || self.is_worker(self.me.node) {
             return;
@@ -95,8 +97,8 @@ impl Membership {
         }
     }
 
-    /// Permanently removes a member on an operator's command. The member receives no more
-    /// announcements, and no gossip can add the member again.
+    /// Permanently removes a member on an operator's command. This node stops contacting the
+    /// member, and no gossip can add the member again.
     pub fn remove(&mut self, node: NodeId) {
         if !self.is_valid_peer(node) {
             return;

@@ -1,18 +1,20 @@
 //! Cluster membership and failure detection, based on SWIM (the foca crate) and Lifeguard.
 //!
-//! This crate owns the member table, failure detection, joining from a list of members, push-pull,
-//! announcements to down members, graceful leaves, and rejoining after being declared down. It is
-//! independent of records, the lease, connections and disks. The caller authenticates senders,
-//! executes each [`Output`], and persists [`Output::NewGeneration`].
+//! This crate owns the member table. It detects failures, repairs the table after lost gossip or a
+//! partition, and handles joins and graceful leaves. It is independent of records, the lease,
+//! connections and disks. The caller authenticates senders, executes each [`Output`], and persists
+//! [`Output::NewGeneration`].
 //!
 //! Invariants:
 //!
 //! - A member is keyed by its stable id and not by foca's identity, so a quick restart does not
 //!   mark the member as down.
-//! - A node never accepts gossip about itself. A suspected node refutes the suspicion. A node
-//!   rejoins if a report marks the node as down or contains a newer generation of the node.
-//! - A report that a live member is down is normally verified by a direct check or a suspicion
-//!   first. The two sides of a healed partition therefore do not mark each other's members as down.
+//! - A node never accepts gossip about itself. A suspected node refutes the suspicion. A node that
+//!   is reported as down, or with a generation (a restart counter) above its own, rejoins under a
+//!   higher generation.
+//! - A report that a live member is down is normally verified first, by a request to that member or
+//!   by a suspicion that it can refute. The two sides of a healed partition therefore do not mark
+//!   each other's members as down.
 //!
 //! # Modules
 //!
@@ -227,7 +229,7 @@ enum SyncScope {
 }
 
 impl SyncScope {
-    /// Returns the members in this scope and those in `changed`, or `None` for all members.
+    /// Returns the members in this scope and those in `changed`. `None` stands for all members.
     fn including(self, mut changed: Vec<NodeId>) -> Option<Vec<NodeId>> {
         match self {
             Self::NoMembers => Some(changed),
@@ -461,6 +463,7 @@ impl Membership {
             return;
         }
 
+        // Detect failures first, so that the messages below carry the results.
         while let Some(event) = self.timers.pop_due(now) {
             match event {
                 TimerEvent::Probe => self.probe_next_neighbor(),
@@ -475,6 +478,7 @@ impl Membership {
         }
         self.check_late_heartbeats();
 
+        // These members were away, and have not returned within their grace period.
         while let Some(node) = self.table.overdue(now) {
             if let Some(change) = self.table.set_down(node, now) {
                 self.report_change(change, None);

@@ -3,8 +3,8 @@
 //! As in Lifeguard, a node probes more slowly if its probes fail while it receives nothing, or if
 //! it has to refute suspicions.
 //!
-//! The [crate's documentation](crate#terms) defines *probe*, *check*, *direct message* and
-//! *detector time*.
+//! A *probe* is the periodic ping of one member, and a *check* is the extra request that follows an
+//! unanswered probe.
 
 use peer_model::time::MonoTime;
 use std::time::Duration;
@@ -12,7 +12,8 @@ use std::time::Duration;
 /// The upper limit of the local health score. The probe period is multiplied by the score plus one.
 const MAX_SCORE: u32 = 4;
 
-/// Lifeguard's local health score, and the time of the last message. Times are in detector time.
+/// Lifeguard's local health score, and the time of the last message. Times are on the failure
+/// detector's clock, which pauses while this node is stalled.
 #[derive(Debug)]
 pub(super) struct LocalHealth {
     /// Zero is healthy, and higher is worse.

@@ -3,9 +3,10 @@
 //! Every message needs a QUIC connection. If probes and gossip went to random members, each node
 //! would need a connection to every member, or a TLS handshake for every probe.
 //!
-//! In a small cluster, all live members are neighbors. In a large cluster, the alive members are
-//! placed on [`RINGS`] hash rings, as in Rapid (Suresh et al., 2018). A node's neighbors are its
-//! predecessor and its successor on each ring. This has three results:
+//! In a small cluster (up to `MAX_DIRECT_PUSH_NODES` other members), all members that are *live*,
+//! which means alive or suspect, are neighbors. In a large cluster, the alive members are placed on
+//! [`RINGS`] hash rings, as in Rapid (Suresh et al., 2018). A node's neighbors are its predecessor
+//! and its successor on each ring. This has three results:
 //!
 //! - Nodes with the same member table select each other, so both directions share a connection.
 //! - Each ring connects all members, so a message that every node relays reaches every node.
@@ -13,10 +14,7 @@
 //!   member on its ring replaces it, so the failure of many members is detected too.
 //!
 //! foca, the SWIM library, cannot restrict its choice of members. This file therefore redirects
-//! foca's gossip, and the module `probing` sends the probes.
-//!
-//! The [crate's documentation](crate#terms) defines *live*, *small cluster*, *large cluster*,
-//! *probe*, *indirect probe*, *gossip*, *isolated*, *worker* and *detector time*.
+//! foca's gossip, and the module `probing` sends the probes, which are SWIM's periodic pings.
 
 mod probing;
 
@@ -188,7 +186,8 @@ impl Membership {
         let alive: Vec<NodeId> = self.table.nodes_with(Liveness::Alive).collect();
         let mut selected = ring_neighbors(me, &alive);
 
-        // Workers relay nothing, so the full nodes need their own rings.
+        // Workers are not trusted and relay nothing, so the other (full) nodes need their own
+        // rings. Each worker also selects two full nodes, its uplinks.
         if self.is_worker(me) {
             selected.extend(workers::uplinks(me, &self.alive_full_nodes()));
         } else if self.worker_count() > 0 {

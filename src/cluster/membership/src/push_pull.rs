@@ -2,17 +2,13 @@
 //! that gossip missed.
 //!
 //! Sending whole tables would cost each node traffic proportional to the cluster size. A node
-//! therefore sends one short hash per bucket of its table, and only the buckets that differ are
-//! exchanged. Nodes send whole tables only on first contact.
+//! therefore divides its members into *buckets* by a hash of their ids. It sends one short hash per
+//! bucket, and only the buckets that differ are exchanged. Nodes send whole tables only on first
+//! contact.
 //!
 //! This file exchanges the buckets. `entry_lists` handles the messages that carry plain lists of
-//! entries, and `merge` applies received entries to the table.
-//!
-//! A *bucket* is a group of members whose ids share a hash. foca is the library that implements
-//! SWIM.
-//!
-//! The [crate's documentation](crate#terms) defines *entry*, *gossip*, *away*, *presumed alive*,
-//! *generation*, *incarnation*, *rejoin* and *worker*.
+//! entries, and `merge` applies received entries to the table. An *entry* is one member's id,
+//! address and state.
 
 mod entry_lists;
 mod merge;
@@ -154,7 +150,8 @@ fn fingerprint(entry: &MemberEntry) -> u64 {
         IpAddr::V6(ip) => u128::from(ip),
     };
 
-    // Down is final for a generation, and nodes may record different incarnations for it.
+    // Down is final until the member restarts or rejoins. Nodes may record different incarnations
+    // (SWIM's refutation counter) for it, so the hash omits the incarnation.
     let (state, incarnation) = match entry.state {
         MemberState::Alive => (1, entry.incarnation),
         MemberState::Suspect => (2, entry.incarnation),

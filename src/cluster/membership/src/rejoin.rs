@@ -1,23 +1,19 @@
-//! Periodic repair of the member list, and rejoining after a partition. foca does neither.
+//! Periodic repair of the member list, and rejoining after a partition. foca, the library that
+//! implements SWIM, does neither.
 //!
 //! - **Announcements.** foca stops when it has no live members and never contacts down members.
-//!   This node announces itself to some of the down or away members every few seconds,
-//!   forever. Announcements are more frequent while a recently started node is alone.
+//!   This node announces itself to some of the down or away (temporarily absent) members every few
+//!   seconds, forever. Announcements are more frequent while a recently started node is alone.
 //! - **Push-pull.** Gossip can miss some nodes. Every few seconds this node compares its table with
 //!   a random neighbor (see `push_pull`). A member that becomes alive receives the whole table
 //!   at once.
 //! - **Rejoin.** If all members appear to be down, or a member reports this node as down, then this
 //!   node was probably partitioned or stalled. This node's list of down members is then unreliable,
 //!   and gossiping that list would force each listed member to rejoin too. This node therefore
-//!   starts a new foca instance with a higher generation, keeps the live members, and announces
-//!   itself to the other members.
+//!   starts a new foca instance with a higher generation (its restart counter), keeps the live
+//!   members, and announces itself to the other members.
 //!
 //! This file has the schedule and the rejoin. `announcements` and `table_sync` have the other two.
-//!
-//! foca is the library that implements SWIM.
-//!
-//! The [crate's documentation](crate#terms) defines *live*, *away*, *presumed alive*, *generation*,
-//! *neighbor*, *suspicion* and *full node*.
 
 mod announcements;
 mod table_sync;
@@ -58,9 +54,9 @@ pub(super) struct Schedule {
     push_pull_at: MonoTime,
     /// The end of the startup phase. A rejoin without any live member starts a new one.
     startup_until: MonoTime,
-    /// If true, the next announcements go first to members with the `presumed_alive` flag, which
-    /// are the most likely to respond. The value alternates, so that the other down members also
-    /// get announcements.
+    /// If true, the next announcements go first to members with the `presumed_alive` flag. They
+    /// were alive before this node restarted or lost contact, so they are the most likely to
+    /// respond. The value alternates, so that the other down members also get announcements.
     presumed_alive_first: bool,
 }
 

@@ -1,7 +1,8 @@
 //! The list of members that a node persists or sends in a join response, and its restoration.
 //!
-//! The [crate's documentation](crate#terms) defines *entry*, *away*, *presumed alive* and
-//! *generation*.
+//! In this list, the state `Down` means that a member had failed, and any other state that it was
+//! probably running. A restored member of the second kind is *presumed alive*. It is *away* for a
+//! grace period, in which it can respond before it counts as down.
 
 use super::identity::Identity;
 use super::table::MemberInfo;
@@ -17,7 +18,8 @@ impl Membership {
     /// Returns all known members, with this node first, for persisting or for a join response.
     ///
     /// The result is only suitable for [`Membership::restore`], which treats the entries as a list
-    /// of addresses. The result includes members that have not been seen in this generation.
+    /// of addresses. The result includes members that have not been seen since this node started or
+    /// rejoined.
     pub fn snapshot(&self) -> Vec<MemberEntry> {
         let mut entries = self.shared_entries();
 
@@ -36,8 +38,8 @@ impl Membership {
         }
         entries.truncate(MAX_MEMBERS);
 
-        // foca's list has a random order. Sort it, so that an unchanged table is not persisted
-        // again.
+        // The list of foca, the SWIM library, has a random order. Sort it, so that an unchanged
+        // table is not persisted again.
         if let Some((_own_entry, others)) = entries.split_first_mut() {
             others.sort_by_key(|entry| entry.node);
         }

@@ -1,25 +1,22 @@
-//! Suspicion handling: Lifeguard (Dadgar, Phillips and Currey, 2018) on top of foca.
+//! Suspicions: the time that a silent member gets to show that it is running, before it is marked
+//! as down. They follow Lifeguard (Dadgar, Phillips and Currey, 2018), on top of foca, the SWIM
+//! library.
 //!
-//! Additional rules prevent a partitioned node from marking healthy members as down.
+//! 1. This node suspects a member that answers neither directly nor through other members.
+//! 2. It notifies the suspect repeatedly. A running suspect *refutes* the suspicion by gossiping a
+//!    higher incarnation number.
+//! 3. It requests a few other members, the *confirmers*, to check the suspect. Each one that gets
+//!    no response shortens the timeout, down to a third.
+//! 4. At the timeout, the module `expiry` marks the suspect as down or gives it more time.
 //!
-//! - **Suspicion.** A member is suspected if a direct check and an indirect probe both fail (see
-//!   `checks`). The suspect is notified repeatedly over a stream. A few other members, the
-//!   confirmers, check the suspect themselves and report the result.
-//! - **Dynamic timeout.** An unconfirmed suspicion lasts three times as long as a fully confirmed
-//!   suspicion. In between, the timeout falls with the logarithm of the number of confirmations.
-//!   The timeout restarts if the suspect has sent a message since the suspicion began.
-//! - **Reference round trip.** A suspicion expires only after another member has answered a probe
-//!   that was sent during the suspicion. If all answers are slow, the timeout grows. The suspect's
-//!   answer could otherwise still be waiting in a queue of this node or of the network.
-//! - **Isolation.** A node that receives no messages at all may be partitioned itself, so it defers
-//!   expired suspicions. When messages arrive again, the node resends each suspicion and allows
-//!   time for a refutation. If the suspicions of all members expire, or the isolation lasts too
-//!   long, the node marks all members as down together and rejoins.
+//! The fault may be this node's own, so this file also collects two kinds of evidence for `expiry`:
 //!
-//! This file raises suspicions, and the module `expiry` ends those that time out.
+//! - A *reference round trip* is any member's answer to a probe that was sent during the suspicion.
+//!   Without one, the suspect's answer could still be waiting in a queue.
+//! - This node is *isolated* if it receives no messages at all. When messages arrive again, it
+//!   resends and extends its suspicions.
 //!
-//! The [crate's documentation](crate#terms) defines *direct check*, *indirect probe*, *refute*,
-//! *incarnation*, *neighbor*, *rejoin* and *detector time*.
+//! Finally, this file follows up on other nodes' suspicions whose outcome never arrives.
 
 mod expiry;
 
@@ -43,10 +40,12 @@ const UNRESOLVED_SUSPICION_MULTIPLIER: u32 = 2;
 /// A node is isolated after this many probe periods without a message from any member.
 const ISOLATION_PERIODS: u32 = 3;
 
-/// This node's suspicion of one member. All times are in detector time.
+/// This node's suspicion of one member. All times are in detector time, a clock that pauses while
+/// this node is stalled.
 #[derive(Debug)]
 struct Suspicion {
-    /// The suspected generation and incarnation. The suspicion ends when foca's entry changes.
+    /// foca's entry for the suspect. The suspicion ends when the entry changes, for example because
+    /// the suspect has refuted it or restarted.
     member: FocaMember,
     /// When the suspicion began or was last restarted.
     since: MonoTime,
@@ -56,7 +55,8 @@ struct Suspicion {
     confirmers: BTreeSet<NodeId>,
     /// The confirmers that could not reach the suspect either.
     confirmed: BTreeSet<NodeId>,
-    /// The slowdown that the fastest reference round trip requires, or `None` until the first one.
+    /// The factor by which the timeout must grow, judging by the fastest reference round trip.
+    /// `None` until the first one, and 1 if it was fast enough.
     reference_slowdown: Option<u32>,
 }
 
@@ -120,8 +120,9 @@ impl Suspicions {
         self.open.clear();
     }
 
-    /// Records the answer to a probe that was sent at `sent_at` and that requires `slowdown`. It is
-    /// a reference round trip for every suspicion that had begun by then.
+    /// Records the answer to a probe that was sent at `sent_at` and that was slow enough to
+    /// multiply timeouts by `slowdown`. It is a reference round trip for every suspicion that had
+    /// begun by then.
     pub fn record_answer(&mut self, sent_at: MonoTime, slowdown: u32) {
         for suspicion in self.open.values_mut() {
             if suspicion.since <= sent_at {
@@ -152,7 +153,7 @@ impl Suspicions {
     }
 
     /// Records that `confirmer` could not reach `node` either. Returns the new deadline of the
-    /// suspicion if it has become earlier.
+    /// suspicion, or `None` if it has not become earlier.
     fn confirm(
         &mut self,
         node: NodeId,
@@ -220,7 +221,7 @@ impl Membership {
 // Suspicions that any node has raised.
 impl Membership {
     /// Reacts to a member becoming suspect: schedules [`TimerEvent::UnresolvedSuspicionTimeout`],
-    /// and checks the member if it is a neighbor.
+    /// and checks the member if it is a neighbor (one that this node probes).
     pub(super) fn on_member_suspected(&mut self, node: NodeId) {
         self.timers.schedule(
             TimerEvent::UnresolvedSuspicionTimeout(node),
@@ -233,7 +234,8 @@ impl Membership {
         }
     }
 
-    /// Starts a push-pull if another node's suspicion of `node` is still unresolved.
+    /// Starts a push-pull (a comparison of member tables with a neighbor) if another node's
+    /// suspicion of `node` is still unresolved.
     ///
     /// Either the suspicion has not timed out yet, or the gossip that resolved the suspicion did
     /// not reach this node. Gossip can miss nodes, and the regular push-pull is infrequent.
@@ -301,7 +303,7 @@ impl Membership {
         self.request_confirmations(node);
     }
 
-    /// Selects the confirmers at random among the neighbors that are full nodes. Skips neighbors
+    /// Selects the confirmers at random among the neighbors that are not workers. Skips neighbors
     /// that may have failed themselves.
     fn select_confirmers(&mut self, suspect: NodeId) -> BTreeSet<NodeId> {
         let candidates = self

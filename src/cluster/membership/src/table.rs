@@ -1,12 +1,11 @@
 //! The member table: the address and liveness of every other node, by stable id.
 //!
-//! The table combines foca's list with graceful leaves, members restored from disk and removals by
-//! an operator. The table has at most `MAX_MEMBERS` entries.
+//! The table combines the list of foca, the SWIM library, with graceful leaves, members restored
+//! from disk and removals by an operator. The table has at most `MAX_MEMBERS` entries.
 //!
-//! foca is the library that implements SWIM.
-//!
-//! The [crate's documentation](crate#terms) defines *liveness*, *live*, *away*, *presumed alive*,
-//! *seen*, *unresponsive*, *generation* and *detector time*.
+//! A member's *liveness* is alive, suspect, away or down, and the first two count as *live*. An
+//! *away* member is expected to return within a grace period, because it left gracefully or this
+//! node has just started. A member's *generation* increases whenever it restarts or rejoins.
 
 use super::identity::{Identity, Member, to_entry};
 use peer_model::ids::NodeId;
@@ -29,9 +28,9 @@ pub(super) struct MemberInfo {
     /// When `liveness` last changed, or when the member was added.
     pub since: MonoTime,
     /// True if the member was probably alive when this node restarted or lost contact, and has not
-    /// been seen since. Announcements prefer such members.
+    /// been seen since. This node tries to contact such members first.
     pub presumed_alive: bool,
-    /// When the member last sent a direct message, in detector time.
+    /// When the member last sent a message to this node, on the failure detector's clock.
     pub last_seen: Option<MonoTime>,
     /// True if the member failed a direct check and has sent nothing since.
     pub unresponsive: bool,
@@ -165,9 +164,9 @@ impl MemberTable {
         Some(Identity::new(node, info.addr, info.generation))
     }
 
-    /// Adds a member as a recipient of announcements. The member counts as down until it is seen.
-    /// A known member that is not live only takes over a newer generation. Returns false if the
-    /// table is full.
+    /// Adds a member that this node should try to contact. It counts as down until it responds. If
+    /// the member is known but not live, only a newer generation and its address are stored.
+    /// Returns false if the table is full.
     pub fn add_candidate(
         &mut self,
         identity: &Identity,

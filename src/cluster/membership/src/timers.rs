@@ -10,8 +10,6 @@
 //! socket are read before any member is suspected. Later stalls cause no additional delay until a
 //! timer has fired. A node that is always late therefore still makes progress and is only slower to
 //! suspect others, as in Lifeguard.
-//!
-//! The [crate's documentation](crate#terms) defines *probe*, *check*, *suspicion* and *push-pull*.
 
 use peer_model::ids::NodeId;
 use peer_model::time::{MonoTime, earlier_deadline};
@@ -21,9 +19,9 @@ use std::time::Duration;
 /// The action to take when a timer fires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TimerEvent {
-    /// Probe the next neighbor.
+    /// Send the periodic ping to the next member in turn.
     Probe,
-    /// Check this member, which has not answered a probe.
+    /// Start a direct check: one more request to this member, which has not answered a probe.
     ProbeTimeout(NodeId),
     /// End the direct check of this member. The check fails if the member has not responded.
     CheckTimeout(NodeId),
@@ -31,7 +29,8 @@ pub(super) enum TimerEvent {
     SuspicionTimeout(NodeId),
     /// Notify this member of the suspicion again, so that the member can refute it.
     RenotifySuspect(NodeId),
-    /// Start a push-pull if another node's suspicion of this member is still unresolved.
+    /// Compare member tables with a neighbor if another node's suspicion of this member is still
+    /// unresolved.
     UnresolvedSuspicionTimeout(NodeId),
 }
 

@@ -1,4 +1,5 @@
-//! Membership with workers, whose reports about other nodes are not trusted.
+//! Membership with *workers*, the nodes whose reports about other nodes are not trusted. All other
+//! nodes are *full nodes*.
 //!
 //! - **Hints.** A worker is the authority only on its own entry. Its report that another member has
 //!   failed starts the receiver's own check, and everything else that it reports is dropped. Only
@@ -6,20 +7,15 @@
 //! - **Uplinks.** Gossip does not spread through workers. Each worker therefore has two full nodes
 //!   as *uplinks*, selected by rendezvous hashing, and is a *dependent* of both. A full node sends
 //!   every change of its table to its dependents.
-//! - **Local verdicts.** A worker still probes its neighbors, and requests confirmations from full
-//!   nodes, so failures are detected as fast in a large cluster as in a small one. No node refutes
-//!   a worker's suspicion or rejoins because of it. The worker instead withdraws its verdict when
-//!   the member responds.
-//! - **Lost generations.** A restored disk may have lost generations that only a worker has seen.
-//!   That worker ignores the node until it rejoins above them. Each worker can therefore cause one
-//!   rejoin in each run of an agent, and only before it has addressed the current generation.
+//! - **Local verdicts.** A worker still detects failures itself, but its *verdict* that a member is
+//!   suspect or down stays local. The member therefore never refutes it. Instead, the worker
+//!   withdraws the verdict when the member responds.
+//! - **Lost generations.** A node's generation increases with every restart. After a restore of its
+//!   disk, a node may run a lower generation than a worker has seen, and that worker ignores it.
+//!   The node then rejoins above the generation that the worker reports. To limit abuse, it accepts
+//!   one such report per worker and run, and none after the worker has used the current generation.
 //!
 //! In a cluster without workers, this module has no effect.
-//!
-//! A *verdict* is this node's own conclusion that a member is suspect or down.
-//!
-//! The [crate's documentation](crate#terms) defines *worker*, *full node*, *entry*, *check*,
-//! *indirect probe*, *neighbor* and *large cluster*.
 
 use super::Membership;
 use super::identity::{self, Identity, Member as FocaMember};
@@ -40,7 +36,8 @@ const UPLINKS: usize = 2;
 const MAX_CHECKS: usize = 32;
 /// How long changes are batched before they are sent to the dependents.
 const FORWARD_DELAY: Duration = Duration::from_millis(100);
-/// The maximum number of changes in one batch. Push-pull delivers the others.
+/// The maximum number of changes in one batch. The periodic comparison of tables delivers the
+/// others.
 const MAX_FORWARDED_CHANGES: usize = 128;
 /// The number of updates that always fit in one packet.
 const UPDATES_PER_PACKET: usize = 16;
@@ -297,7 +294,8 @@ impl Membership {
 
         self.stop_investigating(node);
 
-        // foca accepts a lower state only for a member that it has forgotten. The effects of these
+        // foca, the SWIM library, makes a member alive again without a refutation only after it has
+        // forgotten the member, and it forgets only members that are down. The effects of these
         // intermediate steps must not be applied.
         self.swim
             .apply_without_gossip(vec![FocaMember::down(sender.clone())]);
@@ -317,8 +315,8 @@ impl Membership {
         match info.liveness {
             Liveness::Alive => false,
             Liveness::Suspect => self.suspicions.contains(node),
-            // The leave of an earlier process has arrived late. Soon after a real leave, a message
-            // may have been overtaken instead.
+            // Soon after a leave, the message may have been sent before the leave. Later, it shows
+            // that the leave came from an earlier process.
             Liveness::Away => self.now.since(info.since) > self.config.suspect_to_down,
             Liveness::Down => true,
         }

@@ -1,7 +1,8 @@
 //! Calls to foca, the SWIM library, and their effects on the member table and the caller.
 //!
-//! The [crate's documentation](crate#terms) defines *gossip*, *announcement*, *direct message*
-//! and *rejoin*. A *dependent* is a worker to which this node forwards the changes of its table.
+//! A *dependent* is a worker node to which this node forwards the changes of its table. To *rejoin*
+//! is to restart the protocol under a higher generation number, which overrides all earlier reports
+//! about this node.
 
 use crate::foca_adapter::FocaEffects;
 use crate::identity::{Identity, Member as FocaMember};
@@ -20,8 +21,9 @@ const GOSSIP_DELAY: Duration = Duration::from_millis(10);
 const GOSSIP_PERIOD: Duration = Duration::from_millis(200);
 
 impl Membership {
-    /// Executes foca's effects and updates the table. `sender` is the member whose direct message
-    /// caused the effects, if any.
+    /// Executes foca's effects and updates the table. `scope` lists the members that may have
+    /// changed without a notification from foca. `sender` is the member whose message caused the
+    /// effects, if any.
     pub(crate) fn apply_effects(
         &mut self,
         effects: FocaEffects,
@@ -36,6 +38,7 @@ impl Membership {
             self.send_foca_packet(to, packet);
         }
 
+        // `None` stands for all members, and an empty list for none.
         let subset = scope.including(effects.changed);
         let has_nothing_to_sync = subset.as_ref().is_some_and(Vec::is_empty);
         if !has_nothing_to_sync {
@@ -143,7 +146,7 @@ impl Membership {
         }
     }
 
-    /// Announces this node to `member`.
+    /// Introduces this node to `member`, which responds with part of its member list.
     pub(crate) fn announce_to(&mut self, member: Identity) {
         let effects = self.swim.announce(member);
         self.apply_effects(effects, SyncScope::NoMembers, None);

@@ -1,10 +1,7 @@
-//! Probes of the neighbors, and their answers.
+//! Probes of the neighbors, the members that this node monitors, and their answers.
 //!
 //! A *ping* only shows that a member is reachable. A *probe* is a ping with a timestamp, so its
 //! answer also yields a round-trip time.
-//!
-//! The [crate's documentation](crate#terms) defines *neighbor*, *indirect probe*, *isolated* and
-//! *detector time*.
 
 use crate::identity::{self, Identity};
 use crate::timers::TimerEvent;
@@ -32,8 +29,8 @@ const TIMESTAMP_UNIT: Duration = Duration::from_millis(10);
 impl Membership {
     /// Probes the next neighbor. Earlier probes may still be unanswered.
     pub(crate) fn probe_next_neighbor(&mut self) {
-        // The members that are next in turn may all have failed. Without a message from another
-        // member, this node would mark all members as down.
+        // No member has sent anything for a while, and those next in turn may all have failed.
+        // Without a message from another member, this node would mark all members as down.
         if self.is_isolated() {
             let members = self.live_members().into_iter();
             for node in members.sample(&mut self.rng, MAX_EXTRA_PINGS) {
@@ -41,6 +38,7 @@ impl Membership {
             }
         }
 
+        // Timeouts that load has extended have no timer, so each probe tests them again.
         self.handle_extended_timeouts();
         self.refresh_neighbors();
         self.load.record_probe();
@@ -67,14 +65,14 @@ impl Membership {
         self.send_packet(node, vec![PING]);
     }
 
-    /// Returns the timestamp for a probe. It uses detector time, so that a pause of this node does
-    /// not count as a slow answer.
+    /// Returns the timestamp for a probe. It uses the detector's clock, which stops while this node
+    /// is stalled, so that a stall does not count as a slow answer.
     pub(super) fn timestamp(&self) -> u16 {
         let elapsed = self.detector_now().since(MonoTime(0));
         (elapsed.as_micros() / TIMESTAMP_UNIT.as_micros()) as u16
     }
 
-    /// Probes `target` through other neighbors that are full nodes.
+    /// Probes `target` through other neighbors that are not workers.
     pub(crate) fn probe_indirectly(&mut self, target: &Identity) {
         let relays = self
             .full_neighbors()
@@ -113,7 +111,7 @@ impl Membership {
 
     /// Records the round-trip time of the probe that this node sent with `probe_timestamp`.
     fn handle_probe_answer(&mut self, from: NodeId, probe_timestamp: u16) {
-        // The difference is negative if a stall has set the detector time back.
+        // The difference is negative if a stall has set the detector's clock back.
         let elapsed_units = self.timestamp().wrapping_sub(probe_timestamp).cast_signed();
         let rtt = TIMESTAMP_UNIT * u32::from(elapsed_units.max(0).unsigned_abs());
 

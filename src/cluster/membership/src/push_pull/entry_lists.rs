@@ -1,8 +1,11 @@
-//! The message that carries a list of member entries. It serves several purposes, which its shape
-//! identifies: a whole table, a direct check, a confirmation, or a query about a missing member.
+//! The message that carries a list of entries, each with one member's id, address and state.
 //!
-//! The [crate's documentation](crate#terms) defines *entry*, *direct check*, *suspicion*, *away*
-//! and *presumed alive*.
+//! The shape of the list identifies the purpose of the message:
+//!
+//! - The recipient's entry, then the sender's: a direct check of whether the recipient responds.
+//! - One entry of a third member: a request to check that suspect, or the result of the check.
+//! - One down entry of a third member, in a request: a query whether that member has failed.
+//! - Anything else: the sender's table, or only its own entry.
 
 use crate::{Membership, Reply};
 use peer_model::ids::NodeId;
@@ -11,8 +14,8 @@ use peer_model::nodes::Liveness;
 use peer_model::time::MonoTime;
 use peer_model::wire::message::{MemberEntry, MemberState};
 
-/// The maximum number of queries per push-pull about missing members: those that are away and
-/// presumed alive.
+/// The maximum number of queries per push-pull about missing members: those that have not been seen
+/// since this node restarted.
 const MAX_MISSING_QUERIES: usize = 8;
 
 impl Membership {
@@ -114,8 +117,8 @@ impl Membership {
         }
     }
 
-    /// Notifies `node` if the local table lists `node` as down or away. Only `node` can correct
-    /// that state, by rejoining.
+    /// Notifies `node` if the local table lists `node` as down or as away (temporarily absent).
+    /// Only `node` can correct that state, by rejoining.
     pub(crate) fn notify_if_marked_down(&mut self, node: NodeId) {
         if let Some(Liveness::Away | Liveness::Down) = self.table.liveness(node) {
             self.send_member_its_entry(node, Reply::NotRequested);

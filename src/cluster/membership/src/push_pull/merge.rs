@@ -1,7 +1,12 @@
 //! The merge of another node's member entries into this node's table.
 //!
-//! The [crate's documentation](crate#terms) defines *entry*, *generation*, *rejoin*, *refute* and
-//! *worker*. foca is the library that implements SWIM.
+//! An *entry* is one member's id, address, state and *generation*, a number that the member
+//! increases when it restarts or *rejoins* (restarts only this protocol). The merge has four steps:
+//!
+//! 1. If the sender is a worker, which is not trusted, keep only its own entry.
+//! 2. Handle the entries about this node, which may have to rejoin or refute a suspicion.
+//! 3. Pass the other new entries to foca, the library that implements SWIM.
+//! 4. Verify the entries that list a live member as down, instead of applying them.
 
 use crate::identity::{self, Member as FocaMember};
 use crate::{Membership, SyncScope};
@@ -22,6 +27,7 @@ const MAX_GOSSIPED_UPDATES: usize = 32;
 impl Membership {
     /// Merges entries that `from` has sent into the local table.
     pub(super) fn merge_members(&mut self, from: NodeId, members: &[MemberEntry]) {
+        // The sender is running. If this node is a worker, it stops listing the sender as failed.
         let sender_entry = members.iter().find(|entry| entry.node == from);
         if let Some(entry) = sender_entry
             && entry.state == MemberState::Alive

@@ -1,7 +1,8 @@
-//! The periodic push-pull with a neighbor and the repairs that accompany it, and the whole table
-//! for a member that has become alive.
+//! Synchronization of the member table with other nodes.
 //!
-//! The [crate's documentation](crate#terms) defines *push-pull*, *neighbor* and *suspicion*.
+//! In a periodic *push-pull*, this node and a neighbor compare their tables and exchange the
+//! entries that differ. The same timer takes over stale suspicions and pings unresponsive members.
+//! A member that has just become alive receives the whole table instead.
 
 use super::{PUSH_PULL_PERIOD, PUSH_PULL_PERIOD_IDLE, PUSH_PULL_PERIOD_STARTUP, jittered};
 use crate::{Membership, Reply};
@@ -22,7 +23,7 @@ impl Membership {
         let period = self.push_pull_period() * self.load.slowdown();
         self.schedule.push_pull_at = self.now + jittered(period, &mut self.rng);
 
-        // Also repair any difference between foca's list and the table that was missed.
+        // Also repair any difference between the SWIM library's list and the table that was missed.
         self.sync_table(None, None);
         self.take_over_stale_suspicions();
         self.ping_unresponsive_members();

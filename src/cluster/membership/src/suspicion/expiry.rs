@@ -1,6 +1,13 @@
 //! The end of a suspicion that has timed out: the suspect is marked as down, or gets more time.
 //!
-//! See [`super`] for *reference round trip* and *isolation*.
+//! The suspect gets more time in these cases:
+//!
+//! - It has sent a message since the suspicion began.
+//! - Load has extended the timeout.
+//! - This node is *isolated*: it receives no messages at all, and may be partitioned itself. If
+//!   that lasts, it marks all members as down together and rejoins.
+//! - There is no *reference round trip* yet: no member has answered a probe that was sent during
+//!   the suspicion. The suspect's answer could then still be waiting in a queue.
 
 use crate::identity;
 use crate::timers::TimerEvent;
@@ -12,8 +19,8 @@ use std::time::Duration;
 const MAX_ISOLATION: Duration = Duration::from_secs(6);
 
 impl Membership {
-    /// Marks the suspect as down if the suspicion has timed out, unless the suspect has sent a
-    /// message since the suspicion began or this node is isolated.
+    /// Marks the suspect as down if the suspicion has timed out, unless one of the cases in the
+    /// module's documentation applies.
     pub(crate) fn handle_suspicion_timeout(&mut self, node: NodeId) {
         let now = self.detector_now();
         let Some(suspicion) = self.suspicions.open.get(&node) else {
@@ -115,8 +122,8 @@ impl Membership {
         self.send_member_its_entry(node, Reply::NotRequested);
     }
 
-    /// Marks all members as down after a long isolation. foca then reports that it is idle, which
-    /// triggers a rejoin.
+    /// Marks all members as down after a long isolation. foca, the SWIM library, then reports that
+    /// no member is left, which triggers a rejoin.
     fn mark_all_down(&mut self) {
         let updates = self
             .swim
