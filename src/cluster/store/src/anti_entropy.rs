@@ -1,33 +1,28 @@
-//! Anti-entropy and push replication between two nodes.
+//! Anti-entropy: two nodes compare their records and send each other the missing ones.
 //!
-//! Two nodes first compare one hash of their version vectors. If the hashes differ, they compare
-//! the hashes of buckets of logs. They then exchange version vectors and deltas for the buckets
-//! that differ. A delta contains every current record above the requester's version vector, and the
-//! versions up to which it is complete. A number that is missing in between was superseded by a
-//! record that is in the delta or that the requester already has. [`super::delta`] merges a delta
-//! atomically.
+//! Each run of an agent numbers its writes in its own *log*. A node's *version vector* has, for
+//! each log, the number up to which the node lacks no record. A round has these steps:
 //!
-//! Invariant: the store contains exactly the records that its version vector covers. A push
-//! advances the version vector only if it leaves no gap. Records after a gap wait briefly in
-//! [`super::early_records`], and are then dropped and requested again. If they were stored and the
-//! missing record was lost with its author, they could never be replicated further.
+//! 1. The nodes compare one hash of their version vectors, and stop if it is equal.
+//! 2. If there are many logs, they group them into *buckets*, and compare one hash per bucket.
+//! 3. One node requests a *delta*: the current records above its version vector. The request's
+//!    *scope* is all logs, or the buckets that differ.
+//! 4. The other node responds in pages, which `pages` builds and the module `delta` merges. If it
+//!    lacks records itself, it also sends a *reverse request*.
 //!
-//! Each node collects tombstones independently. It then removes a log with no remaining records
-//! from its version vector, but remembers how far it had that log (`VersionTracker::highest_ever`).
-//! It therefore does not accept the tombstone again from a node that still has it, and responds
-//! with [`Message::TombstonesCollected`]. That message proves that every member received the
-//! tombstone. Without it, a restarted node could wait forever for an acknowledgement from a member
-//! that has since failed. As a result, the number of full nodes that have the tombstone only
-//! decreases. A worker's message proves nothing, so a worker accepts the tombstone again.
+//! New records do not wait for a round: their author pushes them, and `push` merges them.
 //!
-//! A *bucket* is a group of logs that share a hash. A request's *scope* is either all logs or some
-//! buckets. A *gap* is a missing number in a log. A node that receives a request and lacks records
-//! itself sends a *reverse request*. An *early* record is a pushed record that follows a gap.
+//! Invariant: the store contains exactly the records that its version vector covers. A record
+//! outside the vector would be in no delta, so this node could not pass it on.
 //!
-//! The [crate's documentation](crate#terms) defines *log*, *emptied*, *version vector*, *push*,
-//! *delta*, *tombstone* and *disk rollback*.
+//! This file also serves two other purposes:
 //!
-//! This module handles the messages of a round. `pages` builds a delta, and `push` merges pushes.
+//! - It detects that this node's disk was restored to an earlier state, because a peer has writes
+//!   of this node that the disk lacks.
+//! - It helps to *collect* tombstones (deletion markers), which a node may drop once every member
+//!   has acknowledged them. A node that is sent a tombstone that it has already collected responds
+//!   with [`Message::TombstonesCollected`]. The sender then stops waiting for acknowledgements,
+//!   which could otherwise take forever if a member has since failed.
 
 mod pages;
 mod push;
@@ -158,8 +153,8 @@ impl Store {
             return;
         }
 
-        // The response would restart the paged delta. A later round finds the records that are
-        // still missing.
+        // The response would restart the delta whose pages are arriving. A later round finds the
+        // records that are still missing.
         if self.is_receiving_delta(now) {
             return;
         }
@@ -190,7 +185,8 @@ impl Store {
     fn send_reverse_request(&mut self, to: NodeId, scope: Scope, listed: &VersionVector) {
         let mut versions = self.versions.in_scope(&scope);
 
-        // For emptied logs, request only the records after the last one that this node had.
+        // A log leaves the version vector when none of its records is current any more. Request
+        // only the records after the last one that this node had, and not the whole log again.
         for &log in listed.keys() {
             let highest_ever = self.versions.highest_ever(log);
             if self.versions.get(log) < highest_ever {
@@ -256,7 +252,8 @@ impl Store {
         }
     }
 
-    /// Sets the voters. The store tracks their acknowledgements for all logs.
+    /// Sets the voters, which elect the leader. The store tracks their acknowledgements for all
+    /// logs.
     pub fn set_voters(&mut self, voters: BTreeSet<NodeId>) {
         self.peer_progress.set_voters(voters);
     }

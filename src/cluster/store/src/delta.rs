@@ -1,17 +1,18 @@
-//! Validation and merging of a delta, whose pages `reassembly` collects.
+//! Validation and merging of a *delta*: the records that this node lacks, sent by another node.
 //!
-//! A delta states that no record is missing up to its end versions. This only holds for the
-//! complete delta: a record that is missing from one log may have been superseded by a record of
-//! another log on a later page. The store therefore buffers the pages in memory and merges them
-//! together when the last one arrives. An incomplete delta changes nothing, and the next
-//! anti-entropy round requests it again.
+//! Each run of an agent numbers its writes in its own *log*, and the *version vector* has the
+//! number up to which this node lacks nothing in each log. For each log, a delta covers the numbers
+//! after its *base*, up to `up_to`. It omits *superseded* records, whose key has a newer version.
 //!
-//! A delta's *base* is the part of the receiver's version vector that its records extend. A record
-//! is *superseded* if its key has a newer version, so a delta omits it. A record is *too far ahead*
-//! if its timestamp exceeds the local clock by more than the allowed drift.
+//! That newer version may be on a later page, so the pages are merged together, in these steps:
 //!
-//! The [crate's documentation](crate#terms) defines *delta*, *page*, *log*, *position*, *emptied*
-//! and *tombstone*.
+//! 1. `reassembly` collects the pages in memory. An incomplete delta changes nothing.
+//! 2. `check_delta` finds what cannot be merged: logs whose base this node lacks, and records that
+//!    are *too far ahead*, because their timestamp exceeds the local clock by more than the allowed
+//!    drift.
+//! 3. `merge_records` stores the rest, except for tombstones (deletion markers) that this node has
+//!    already *collected*, which means dropped for good.
+//! 4. The version vector advances, and everything is written to disk at once and acknowledged.
 
 mod reassembly;
 
@@ -104,10 +105,9 @@ impl Store {
     /// Handles one page of the response to [`Store::request_delta`]. Requests the next page, or
     /// merges the delta if it is complete.
     ///
-    /// Returns true if the complete delta was merged, so that this node has everything that `from`
-    /// has. Records that `from` itself wrote with a timestamp too far ahead are an exception: they
-    /// are refused, but the result is still true. If such a record has another author, then `from`
-    /// accepted it, which indicates that the local clock is wrong. The result is then false.
+    /// Returns true if this node now has everything that `from` has, except for records that `from`
+    /// itself wrote too far ahead. If another node wrote such a record, the result is false: `from`
+    /// has accepted it, so the local clock is probably the wrong one.
     pub fn handle_delta(&mut self, from: NodeId, page: Delta, now: Now) -> bool {
         self.detect_disk_rollback(&page.up_to);
         self.peer_progress.record_ack(from, &page.up_to);
@@ -128,8 +128,8 @@ impl Store {
         let merged = self.merge_records(delta.records, &delta.up_to, &check);
         let changed_logs = self.advance_versions(&delta.up_to, &check, &merged.reached);
 
-        // The commit removes emptied logs from the version vector, so read the versions first. The
-        // messages follow the write, so they are sent only once it is durable.
+        // The commit removes the logs without a current record from the version vector, so read the
+        // versions first. The messages follow the write, so they are sent only once it is durable.
         let acked = self.versions_to_ack(&delta.up_to, &check, &changed_logs);
         self.commit(&merged.stored, changed_logs);
         if !merged.collected.is_empty() {
@@ -154,9 +154,9 @@ impl Store {
     /// Determines what can be merged, and reports the records that are too far ahead.
     fn check_delta(&mut self, delta: &Delta, now: Now) -> DeltaCheck {
         // `has_base` is false in two cases. The delta lists no base for a log that the requester
-        // already had completely. Or this node lacks the listed base, because the log was emptied,
-        // or because a previous generation sent the request and the disk was then restored from a
-        // snapshot.
+        // already had completely. Or this node lacks the listed base, because it has dropped the
+        // log as obsolete, or because a previous run of this agent sent the request and the disk
+        // was then restored from a snapshot.
         let has_base = |log: &LogId| {
             let start = delta.base.get(log);
             start.is_some_and(|start| self.versions.highest_ever(*log) >= *start)

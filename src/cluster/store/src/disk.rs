@@ -1,9 +1,8 @@
 //! The disk format: loading the store, and queuing its disk writes.
 //!
-//! The disk has one entry for each record, and one for each log of the version vector.
-//!
-//! The [crate's documentation](crate#terms) defines *log*, *generation*, *version vector* and *disk
-//! rollback*.
+//! The disk has one entry for each record, and one for each *log*: the numbered writes of one
+//! *generation*, which is one run of an agent. A log's entry is the number up to which this node
+//! has its records. Together, these numbers are the *version vector*.
 
 use crate::{DiskWrite, MAX_TIMESTAMP, Output, RecordAllocator, Store, hide_mismatched_value};
 use peer_model::ids::NodeId;
@@ -60,6 +59,7 @@ impl Store {
             match key.split_first() {
                 Some((&RECORD_PREFIX, _)) => {
                     let record = decode_disk_record(key, bytes)?;
+                    // Ordered records come from the command log, and are in no version vector.
                     if record.key.is_ordered() {
                         store.insert_ordered(record);
                     } else {
@@ -136,8 +136,8 @@ impl Store {
             *highest = (*highest).max(number);
         }
 
-        // The entries of this node's own logs stay on disk, even if a log is empty. They are
-        // needed to detect a disk rollback.
+        // The entries of this node's own logs stay on disk, even if a log is empty. They are needed
+        // to detect that the disk was restored to an earlier state.
         if !is_own && self.versions.get(log) == 0 {
             writes.push((disk_log_key(log), None));
         } else if number > 0 {

@@ -1,13 +1,13 @@
 //! Buffer for pushed records that have overtaken an earlier record of their log.
 //!
+//! A *log* is the numbered writes of one run of an agent, and a *push* sends new writes
+//! unrequested. The store merges a log in order, so a record cannot be merged after a *gap*, a
+//! missing number.
+//!
 //! Each message has its own stream, so a small push often arrives before an earlier large one.
-//! Requesting a delta for every such gap would send the records in transit again and again. The
-//! store therefore waits briefly for the missing records. To the rest of the store, a buffered
-//! record is simply a delayed push.
-//!
-//! A *gap* is a missing number in a log. A *run* is a sequence of records with consecutive numbers.
-//!
-//! The [crate's documentation](crate#terms) defines *push*, *log* and *delta*.
+//! Requesting the missing records at every such gap would send the records in transit again and
+//! again. The store therefore waits briefly for the missing records. To the rest of the store, a
+//! buffered record is simply a delayed push.
 
 use super::anti_entropy::estimated_size;
 use super::version_vector::VersionTracker;
@@ -19,7 +19,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long records wait for a gap to close before the store requests a delta.
+/// How long records wait for a gap to close before the store requests the missing ones.
 const MAX_WAIT: Duration = Duration::from_millis(200);
 
 /// The waiting records.
@@ -71,7 +71,7 @@ impl EarlyRecords {
         }
     }
 
-    /// Removes and returns a run of records from one sender that no longer follows a gap.
+    /// Removes and returns consecutive records from one sender that no longer follow a gap.
     pub fn pop_ready(&mut self, versions: &VersionTracker) -> Option<ReadyRun> {
         let (log, sender) = self.first_ready(versions)?;
         let waiting = self.logs.get_mut(&log)?;

@@ -2,9 +2,10 @@
 //!
 //! The store keeps one version of each key, and defines the disk format. The records of *ordered*
 //! keys come from the command log, and the `ordered` module applies them. The rest of this crate is
-//! about all other records. It merges their versions by stamp (last writer wins) and maintains this
-//! node's version vector. It does not interpret them, except for two rules: which node may write a
-//! key, and how far ahead a timestamp may be. The `tombstones` module collects deletions.
+//! about all other records. It merges their versions (last writer wins) and maintains this node's
+//! version vector, which summarizes the writes that it has. It does not interpret them, except for
+//! two rules: which node may write a key, and how far ahead a timestamp may be. A deletion leaves a
+//! marker, a tombstone, which the `tombstones` module later collects.
 //!
 //! Invariants:
 //!
@@ -18,7 +19,7 @@
 //! and `lookups` reads them by type. `own_writes` and `merge` add records, and `disk` loads and
 //! persists them.
 //!
-//! Each generation of an agent numbers its writes from 1 in its own log ([`LogId`]). Only one
+//! Each generation (run) of an agent numbers its writes from 1 in its own log ([`LogId`]). Only one
 //! process assigns the numbers of a log, so a disk that was restored from a snapshot cannot produce
 //! two records with the same number. A log with no current record is removed from the version
 //! vector. Its entry covers no record that another node needs, and old generations would otherwise

@@ -1,8 +1,5 @@
 //! Typed lookups of records. A value that this build cannot read counts as absent.
 //!
-//! The [model's documentation](peer_model#terms) defines the kinds of records, such as *revision*,
-//! *rollout*, *binding* and *admission*.
-//!
 //! Each larger subject has a module of its own. This one has the remaining lookups.
 
 mod certificates;
@@ -24,7 +21,7 @@ use peer_model::record::{Key, Value};
 use peer_model::secrets::{Object, ObjectKind};
 
 impl Store {
-    /// Iterates over all objects of one kind in id order.
+    /// Iterates over all objects of one kind, such as secrets, in id order.
     pub fn objects(&self, kind: ObjectKind) -> impl Iterator<Item = &Object> {
         let all = Key::Object(kind, ObjectId::from_u128(0))
             ..=Key::Object(kind, ObjectId::from_u128(u128::MAX));
@@ -142,7 +139,8 @@ impl Store {
             })
     }
 
-    /// Returns the sorted ids of all nodes that have an admission, a description or a spec.
+    /// Returns the sorted ids of all nodes that have an admission (the record of their join), a
+    /// description or a spec.
     pub fn nodes(&self) -> Vec<NodeId> {
         let mut nodes = Vec::new();
         for key in self.records.keys(KeyKind::Node) {

@@ -1,6 +1,10 @@
 //! Validation of a received record, and the choice between two versions of a key.
 //!
-//! The [crate's documentation](crate#terms) defines *stamp*, *position*, *rejected* and *refused*.
+//! An invalid record is *rejected* for good. A record that cannot be accepted yet, for example
+//! because of its timestamp, is *refused*, and the sender sends it again later.
+//!
+//! Of two versions, the one from the higher leader term wins, and then the later one. The last
+//! tie-breaker is the *position*: the record's number in the log of its author's writes.
 
 use crate::{Output, Position, Store};
 use peer_model::ids::NodeId;
@@ -37,9 +41,9 @@ impl Store {
     /// Returns true, and reports the refusal, if the record's timestamp is too far ahead of the
     /// local clock.
     ///
-    /// The version vector advances past an invalid record, but not past this one, because the local
-    /// clock may be the wrong one. Until the clock is fixed, this node neither stores nor
-    /// acknowledges this record or any later record of its log.
+    /// Replication skips an invalid record, but stops at this one, because the local clock may be
+    /// the wrong one. Until the clock is fixed, this node neither stores nor acknowledges this
+    /// record or any later record of its log.
     pub(super) fn check_too_far_ahead(&mut self, record: &Record, now: Now) -> bool {
         if !is_too_far_ahead(record, now) {
             return false;
@@ -112,7 +116,7 @@ impl Store {
 struct VersionOrder {
     term: Term,
     hlc: Hlc,
-    /// Two generations that started from the same disk snapshot can issue the same stamp. The
+    /// Two runs of an agent that started from the same disk snapshot can issue the same stamp. The
     /// position then breaks the tie in the same way on all nodes.
     position: Position,
 }
@@ -154,8 +158,8 @@ pub(super) fn rejection_reason(record: &Record) -> Option<&'static str> {
     None
 }
 
-/// Returns true if a record has a term exactly if the leader owns its key. A provisional task
-/// is exempt, because a node writes it without a leader.
+/// Returns true if the record has a term and the leader owns its key, or if neither is the case. A
+/// provisional task is exempt, because a node writes it without a leader.
 pub(super) fn has_valid_term(record: &Record) -> bool {
     let has_term = record.stamp.term != Term::ZERO;
     record.key.is_leader_owned() == has_term || record.is_provisional_task()

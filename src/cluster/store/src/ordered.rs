@@ -1,12 +1,12 @@
 //! The records of ordered keys, which change only through the command log.
 //!
 //! The caller passes the changes of committed entries in log order, so there is nothing to merge.
-//! These records share the index and the lookups with all others, but they are in no version
-//! vector, and a deletion leaves no tombstone.
+//! These records share the index and the lookups with all others, but gossip does not replicate
+//! them, and a deletion leaves no marker behind.
 //!
-//! Their timestamps come from a clock of their own. A committed record cannot be refused, so one
-//! from a leader whose wall clock was far ahead must not advance the clock of the merged records:
-//! other nodes would reject everything that this node writes.
+//! Their timestamps, which the API shows as *versions*, come from a separate clock. A leader whose
+//! wall clock is far ahead can commit a record, and no node can refuse it. If that advanced the
+//! clock of this node's own writes, other nodes would refuse all of them as too far in the future.
 
 use super::{DiskWrite, MAX_TIMESTAMP, Output, Store, disk_record_key, hide_mismatched_value};
 use peer_model::record::{Hlc, Key, Record};

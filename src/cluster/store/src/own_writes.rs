@@ -1,7 +1,7 @@
 //! This node's own writes, which get a timestamp and the next number of its log.
 //!
-//! The [crate's documentation](crate#terms) defines *log*, *generation*, *stamp*, *tombstone* and
-//! *push*.
+//! Each *generation* (run of the agent) numbers its writes in a *log* of its own. A write is
+//! stored, queued for the disk, and then *pushed*: sent to the other nodes without a request.
 
 use crate::merge::has_valid_term;
 use crate::{Output, Store};
@@ -16,11 +16,12 @@ const STARTUP_CLOCK_JUMP_MASK: u32 = 0xf_ffff;
 
 impl Store {
     /// Writes `changes` atomically with this node as the author, and returns their stamps. A `None`
-    /// value writes a tombstone. The records to persist and push are queued as outputs.
+    /// value deletes the key by writing a tombstone. The records to persist and push are queued as
+    /// outputs.
     ///
-    /// No key may be ordered, and each value must match its key. `term` must be the leader's term
-    /// for leader-owned keys, and [`Term::ZERO`] for other keys and for a new provisional task.
-    /// Debug builds assert all of this.
+    /// No key may belong to the command log, and each value must match its key. `term` must be the
+    /// leader's term for leader-owned keys, and [`Term::ZERO`] for other keys and for a new
+    /// provisional task (one that a node starts without a leader). Debug builds assert all of this.
     pub fn write(
         &mut self,
         changes: Vec<(Key, Option<Value>)>,

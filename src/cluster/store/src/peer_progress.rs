@@ -1,11 +1,11 @@
 //! Replication progress of other nodes: the versions that each has acknowledged as durable.
 //!
-//! For voters, all logs are tracked. For other nodes, only this node's own log and the logs with
-//! expired tombstones are tracked. This avoids storing a full version vector for every member of a
-//! large cluster.
+//! A *log* is the numbered writes of one run of an agent, and a node's *version* of it is the
+//! number up to which the node has them. A *version vector* has the versions of all logs.
 //!
-//! The [crate's documentation](crate#terms) defines *log*, *version vector*, *voter* and
-//! *tombstone*.
+//! Storing that vector for every member of a large cluster would be expensive, so it is stored only
+//! for the voters, which elect the leader. For other nodes, only this node's own log is tracked,
+//! and the logs with tombstones (deletion markers) that are old enough to be dropped.
 
 use peer_model::ids::NodeId;
 use peer_model::record::LogId;

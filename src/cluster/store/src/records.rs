@@ -2,12 +2,10 @@
 //!
 //! It makes these operations cheap: looking up one key, iterating over the values of one kind,
 //! finding the tasks of a service, a slot or a node, and finding the services that publish a port.
-//! Tombstones are kept for a day and can far outnumber the values, so they are indexed separately.
-//! The caller decides which version of a key wins.
+//! Tombstones, the records that mark a key as deleted, are kept for a day and can far outnumber the
+//! values, so they are indexed separately. The caller decides which version of a key wins.
 //!
 //! Invariant: iteration is always in key order. The hash table is only used to look up single keys.
-//!
-//! The [crate's documentation](crate#terms) defines *record* and *tombstone*.
 
 mod key_kind;
 

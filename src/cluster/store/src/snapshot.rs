@@ -1,14 +1,15 @@
-//! Snapshots, with which a worker reverts records that no full node has.
+//! Snapshots: copies of all records of another node, to which this node can revert its own.
 //!
-//! Other nodes accept only a worker's own records from it. If the author of another record is lost
-//! before a full node has that record, the worker's replica would differ forever. The worker then
-//! fetches all records of the leader, and replaces its own version with the leader's.
+//! Normally, the version of a key never moves backward. There are two exceptions:
 //!
-//! A node whose disk is older than the tombstones does the same with all of its records. These are
-//! the only cases in which the version of a key, or of a log, moves backward.
+//! - A worker is trusted only with its own records, so it cannot pass on those of other authors. If
+//!   only the worker has such a record and the author is lost, its replica would differ forever. It
+//!   therefore replaces its version with the leader's.
+//! - A node whose disk is older than the retention of tombstones may have missed deletions. It does
+//!   the same with all of its records.
 //!
-//! The [crate's documentation](crate#terms) defines *worker*, *full node*, *log*, *version vector*
-//! and *delta*.
+//! A snapshot travels as a *delta*, the usual response with the records that a node lacks. Its
+//! *version vector* has the last number of each *log*, the numbered writes of one run of an agent.
 
 use super::merge::{is_too_far_ahead, rejection_reason};
 use super::{Delta, Output, Store, disk_record_key};
@@ -18,7 +19,7 @@ use peer_model::time::Now;
 use peer_model::wire::message::{Message, Scope, VersionVector};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// All current merged records of another node.
+/// All current records of another node, except for those of the command log.
 #[derive(Debug)]
 pub struct Snapshot {
     /// The records, including tombstones.
@@ -82,8 +83,9 @@ impl Store {
         self.snapshot_request == Some((from, nonce))
     }
 
-    /// Handles one page of a snapshot. Merges and returns the snapshot when it is complete,
-    /// unless it has a record whose timestamp is too far ahead.
+    /// Handles one page of a snapshot. Merges and returns the snapshot when it is complete. `None`
+    /// means that more pages follow, or that the snapshot is unusable: pages are missing, or a
+    /// timestamp is too far ahead of the local clock.
     pub fn handle_snapshot_page(
         &mut self,
         from: NodeId,
@@ -122,8 +124,8 @@ impl Store {
         is_complete.then_some(snapshot)
     }
 
-    /// Returns the logs of which this node covers a write that the snapshot lacks and that another
-    /// record has superseded. Reverting that record would not bring the write back.
+    /// Returns the logs in which a write is both missing from the snapshot and already overwritten
+    /// on this node. Reverting the newer record would not bring that write back.
     pub fn logs_with_superseded_tail(&self, snapshot: &Snapshot) -> BTreeSet<LogId> {
         let mut logs = BTreeSet::new();
 

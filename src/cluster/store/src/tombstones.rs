@@ -1,14 +1,13 @@
-//! Collection of tombstones.
+//! Collection of tombstones: the final removal of the records that mark a key as deleted.
 //!
-//! A tombstone is *settled* when it is older than the retention period and every member has had it
-//! for [`MAX_MESSAGE_DELAY`]. No member can then bring back the deleted value, and no message with
-//! that value is still in flight. The retention period covers disks that are restored from a
-//! snapshot, because such a node has acknowledged a tombstone that it no longer has.
+//! A tombstone is *expired* once it is older than the retention period. It is *settled* when, in
+//! addition, every member has had it for [`MAX_MESSAGE_DELAY`]. No member can then bring back the
+//! deleted value, and no message with that value is still in flight. The retention period covers
+//! disks that are restored from a snapshot, because such a node has acknowledged a tombstone that
+//! it no longer has.
 //!
-//! Each node deletes its settled tombstones by itself. To *collect* a tombstone is to delete it
-//! without leaving another. It is *expired* once it is older than the retention period.
-//!
-//! The [crate's documentation](crate#terms) defines *tombstone*, *log* and *position*.
+//! Each node deletes its settled tombstones by itself. A tombstone has a number in a *log*, the
+//! writes of one run of an agent. A member has it once it has acknowledged that log up to there.
 
 use super::{Output, Store, disk_record_key};
 use peer_model::ids::NodeId;
@@ -40,9 +39,9 @@ impl Store {
             .retain(|position| self.by_log.contains_key(position));
         self.delete_records(&collectable);
 
-        // Acknowledgements of an emptied log are no longer needed. A worker stores a collected
-        // tombstone again if a full node sends it. With the old acknowledgements, it would collect
-        // and store that tombstone in an endless cycle.
+        // Acknowledgements of a log without records are no longer needed. A worker stores a
+        // collected tombstone again if a full node sends it. With the old acknowledgements, it
+        // would collect and store that tombstone in an endless cycle.
         self.peer_progress
             .retain_logs(|log| log == self.own_log || self.versions.get(log) > 0);
         collectable.len()

@@ -1,9 +1,11 @@
 //! The local version vector and its hashes.
 //!
+//! A *log* is the numbered writes of one run of an agent. The *version vector* has, for each log,
+//! the number up to which this node lacks no record. A log is *emptied*, and leaves the vector,
+//! when none of its records is the current version of a key.
+//!
 //! The hashes let two nodes find their differences without sending the whole vector. The hash of
 //! the whole vector is updated incrementally. The hashes of buckets of logs are computed on demand.
-//!
-//! The [crate's documentation](crate#terms) defines *version vector*, *log* and *emptied*.
 
 use peer_model::limits;
 use peer_model::record::LogId;

@@ -1,7 +1,8 @@
 //! Construction of the pages of a delta, within the size limits of a message.
 //!
-//! The [crate's documentation](crate#terms) defines *delta*, *page* and *log*. [`crate::delta`]
-//! receives the pages.
+//! A *delta* is the set of records that another node lacks. It is described per *log*, the numbered
+//! writes of one run of an agent: the other node sends the last number that it has of each.
+//! [`crate::delta`] receives the pages.
 
 use crate::Store;
 use peer_model::limits::{MAX_DELTA_BYTES, MAX_DELTA_RECORDS};

@@ -1,7 +1,11 @@
-//! The receipt of pushed records.
+//! The receipt of pushes: new records that another node sends without a request.
 //!
-//! A record is merged only if it directly follows this node's version of its log. The [parent
-//! module](super) explains why, and defines *gap*, *early* and *reverse request*.
+//! Each run of an agent numbers its writes in its own *log*. This node's *version* of a log is the
+//! number up to which it lacks no record. A pushed record is merged only if it has the next number,
+//! because the store could not pass on a record beyond its version.
+//!
+//! A record that follows a *gap* waits briefly in `early_records`. If the gap stays open, the
+//! record is dropped, and this node requests everything that it lacks from the sender.
 
 use crate::Store;
 use peer_model::ids::NodeId;
@@ -84,7 +88,8 @@ impl Store {
                 continue;
             }
 
-            // The rest of the log would follow a gap that cannot close yet.
+            // This reports a record whose timestamp is too far in the future. The rest of its log
+            // would follow a gap that cannot close yet.
             if self.check_too_far_ahead(&record, now) {
                 blocked_logs.insert(log);
                 continue;
@@ -96,7 +101,8 @@ impl Store {
                 continue;
             }
 
-            // A record of an emptied log is not new. Nodes would otherwise relay it forever.
+            // This node may have had the record, and dropped its log when all of it was obsolete.
+            // Such a record is not new. Nodes would otherwise relay it forever.
             let record = (self.allocator)(record);
             if number > self.versions.highest_ever(log) {
                 merged.unseen.push(record.clone());

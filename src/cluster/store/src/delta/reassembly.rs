@@ -1,7 +1,8 @@
 //! Buffering of a delta's pages until the last one has arrived.
 //!
-//! The store buffers one delta at a time. The [parent module](super) explains why pages are not
-//! merged separately, and defines *base*.
+//! A *delta* has the records that this node lacks. For each log of numbered writes, a page covers
+//! the numbers after its `base`, up to `up_to`. A page cannot be merged alone, because it may omit
+//! a record whose newer version is on a later page. The store buffers one delta at a time.
 
 use super::Delta;
 use crate::Store;
@@ -85,8 +86,8 @@ impl PartialDelta {
 }
 
 impl Store {
-    /// Adds a page to the buffered delta. Returns the delta if it is complete, and otherwise
-    /// requests the next page.
+    /// Adds a page to the buffered delta. Returns the delta if it is complete. `None` means that
+    /// the next page was requested, or that this page was dropped.
     pub(crate) fn reassemble_delta(
         &mut self,
         from: NodeId,
@@ -137,8 +138,8 @@ impl Store {
             return;
         }
 
-        // The next page omits what is stored or buffered. A snapshot must be complete, so its next
-        // page omits only what is buffered.
+        // The next page omits what is stored or buffered. A snapshot (a request for all records)
+        // must be complete, so its next page omits only what is buffered.
         if !self.is_snapshot(partial.from, partial.combined.nonce) {
             partial.received = self.versions.in_scope(&partial.combined.scope);
         }

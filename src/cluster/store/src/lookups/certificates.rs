@@ -1,6 +1,6 @@
 //! Lookups of the certificates for routes, and of the ACME accounts and orders that obtain them.
 //!
-//! The [model's documentation](peer_model#terms) defines the kinds of records.
+//! A *route* sends the HTTP requests for a host and a path to a service.
 
 use crate::Store;
 use crate::records::KeyKind;

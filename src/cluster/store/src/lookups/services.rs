@@ -1,10 +1,9 @@
 //! Lookups of services, and of their revisions, rollouts, job runs and canary releases.
 //!
-//! A *migrated* service is stored in an earlier format, and lookups return its [converted
-//! form](MigratedService). A *hook* is a job that must succeed before the tasks of a revision
-//! start.
-//!
-//! The [model's documentation](peer_model#terms) defines the kinds of records.
+//! A *revision* is one immutable version of a service's spec, and a *rollout* replaces the tasks
+//! with those of another revision. A *migrated* service is stored in an earlier format, and lookups
+//! return its [converted form](MigratedService). A *hook* is a job that must succeed before the
+//! tasks of a revision start.
 
 use crate::records::KeyKind;
 use crate::{MigratedService, Store};
@@ -161,7 +160,8 @@ impl Store {
         })
     }
 
-    /// Returns the leader's verdicts on `service`. They may be about an earlier change.
+    /// Returns the leader's verdicts on `service`: in progress, converged or failed. They may be
+    /// about an earlier change.
     pub fn progress(&self, service: ServiceId) -> Option<&Progress> {
         match self.get(&Key::Progress(service))? {
             Value::Progress(progress) => Some(&**progress),

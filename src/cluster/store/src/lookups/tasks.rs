@@ -1,6 +1,7 @@
 //! Lookups of tasks and their statuses.
 //!
-//! The [model's documentation](peer_model#terms) defines the kinds of records.
+//! A *task* assigns one *slot* (a replica's position in a service) to a node. Its *status* is a
+//! separate record, which that node writes.
 
 use crate::Store;
 use crate::records::KeyKind;

@@ -1,6 +1,7 @@
 //! Lookups of the records that grant access: admissions, join tokens, cluster keys and API clients.
 //!
-//! The [model's documentation](peer_model#terms) defines the kinds of records.
+//! An *admission* makes a node a member. A *cluster key* encrypts secrets, and a *key grant* is a
+//! copy of such a key, encrypted for one node.
 
 use crate::Store;
 use crate::records::KeyKind;

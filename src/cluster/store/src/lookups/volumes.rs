@@ -1,6 +1,7 @@
 //! Lookups of the bindings of volumes, and of the repositories and states of backups.
 //!
-//! The [model's documentation](peer_model#terms) defines the kinds of records.
+//! A *binding* records which node has a volume's data. A *repository* stores backups, and a
+//! *target* is what is backed up.
 
 use crate::Store;
 use crate::records::KeyKind;
