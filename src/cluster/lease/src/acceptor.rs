@@ -1,16 +1,13 @@
-//! The Paxos acceptor: a voter's handling of `Prepare`, `Propose` and `Release` (R1, R2).
+//! The Paxos acceptor: a voter's handling of `Prepare`, `Propose` and `Release`.
 //!
-//! Accepting a proposal creates a grant. While the grant is unexpired, the voter makes no promise
-//! to any other node.
+//! A candidate first requests a *promise* for its *ballot* (a round number and its id). A voter
+//! that promises accepts no lower ballot. The candidate then *proposes* itself as the leader.
+//! Accepting that proposal creates a *grant*, a time-limited vote for the lease. Until the grant
+//! expires or the leader *releases* it, the voter makes no promise to any other node.
 //!
 //! Promises are persisted, so they also bind the voter after a restart. Grants are not persisted. A
 //! restarted voter therefore assumes that it has just granted the lease to the node that has its
 //! last promise.
-//!
-//! R1, R2 and R4 are lease rules in `docs/internals/consensus.md`.
-//!
-//! The [crate's documentation](crate#terms) defines *ballot*, *promise*, *proposal*, *grant*,
-//! *release* and *generation*.
 
 use super::{DurableState, Lease, MAX_ROUND, Timing, is_valid_voter_set};
 use peer_model::command_log::LogPosition;
@@ -35,8 +32,8 @@ impl Grant {
     /// Returns the grant that a restarted voter must assume (the boot wait), or `None` if it has
     /// never made a promise.
     ///
-    /// The previous generation may have issued a grant just before it ended, so the assumed grant
-    /// has the full duration. Only the node that has the last durable promise can depend on it:
+    /// The previous process may have issued a grant just before it ended, so the assumed grant has
+    /// the full duration. Only the node that has the last durable promise can depend on it:
     ///
     /// - A voter promises only while it has no unexpired grant to another node. Right after a
     ///   promise, any unexpired grant therefore belongs to the promised node.
@@ -47,7 +44,7 @@ impl Grant {
     ///
     /// After a restart, all other candidates must wait for one grant duration, but that node need
     /// not. A voter whose last promise was to itself can lead again immediately, in a higher round,
-    /// because its previous generation can no longer act. Single-voter clusters rely on this.
+    /// because its previous process can no longer act. Single-voter clusters rely on this.
     pub fn assumed_after_restart(
         durable: &DurableState,
         timing: Timing,
@@ -100,7 +97,7 @@ impl Acceptor {
 
 impl Lease {
     /// Promises `ballot` unless the ballot is too low, the candidate's voter set is outdated,
-    /// another node has an unexpired grant, or the candidate's log is behind (R1).
+    /// another node has an unexpired grant, or the candidate's log is behind.
     pub(super) fn on_prepare(
         &mut self,
         from: NodeId,
@@ -206,7 +203,7 @@ impl Lease {
     }
 
     /// Accepts a proposal and starts a new grant, unless the ballot is too low or released, or the
-    /// voter set is outdated (R2).
+    /// voter set is outdated.
     fn accept(
         &mut self,
         from: NodeId,
@@ -242,7 +239,7 @@ impl Lease {
             self.adopt(voter_set);
         }
 
-        // An ordinary renewal changes nothing that is persisted, so it needs no write (R4).
+        // An ordinary renewal changes nothing that is persisted, so it needs no write.
         let is_new_ballot = ballot != self.durable.promised;
         self.durable.promised = ballot;
         self.acceptor
@@ -277,8 +274,9 @@ impl Lease {
         }
     }
 
-    /// Adopts the sender's voter set if it is from a later epoch, even if the request is then
-    /// refused. That ends a leadership in the older epoch, whatever its ballot is (R7).
+    /// Adopts the sender's voter set if it is from a later epoch (an operator has forced a new
+    /// set), even if the request is then refused. That ends a leadership in the older epoch,
+    /// whatever its ballot is.
     fn join_newer_epoch(&mut self, voter_set: &VoterSet, now: MonoTime) {
         if voter_set.id.epoch > self.durable.voter_set.id.epoch {
             self.learn_voter_set(voter_set.clone(), now);

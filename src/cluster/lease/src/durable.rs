@@ -1,7 +1,8 @@
 //! The part of a node's lease state that is stored on its disk.
 //!
-//! The [crate's documentation](crate#terms) defines *ballot*, *round*, *promise*, *grant* and
-//! *recovery*.
+//! As in Paxos, a candidate's *ballot* is a *round* number and its id, and a voter that *promises*
+//! a ballot accepts no lower one. *Recovery* follows every restart: the node queries the other
+//! voters, in case its disk was restored from a snapshot and has lost promises.
 
 use peer_model::command_log::LogPosition;
 use peer_model::record::Term;
@@ -20,7 +21,8 @@ pub struct DurableState {
     /// The highest ballot that other voters reported during recovery. This voter promises and
     /// accepts no lower ballot.
     ///
-    /// It is separate from `promised`, which also identifies the node that may have a grant.
+    /// It is separate from `promised`, which also identifies the node whose lease this voter may
+    /// still be supporting.
     pub promise_floor: Term,
     /// The log position that other nodes reported during recovery. This voter promises no candidate
     /// whose log is behind it.

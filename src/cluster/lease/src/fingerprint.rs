@@ -8,10 +8,7 @@
 //! until it is hashed or explicitly ignored.
 //!
 //! The *model checker* is `netsim model`, which explores all orders of the messages and timers of a
-//! few nodes.
-//!
-//! The [crate's documentation](crate#terms) defines *ballot*, *grant*, *campaign*, *spare* and
-//! *recovery*.
+//! few nodes. Each hashed field is documented where its struct is defined.
 
 use super::acceptor::Acceptor;
 use super::members::{MemberState, Members};

@@ -1,7 +1,7 @@
 //! Forced recovery: an operator's replacement of a voter set that has lost its majority.
 //!
-//! R8 is a lease rule in `docs/internals/consensus.md`. The [crate's documentation](crate#terms)
-//! defines *epoch*, *round* and *voter set*.
+//! The *voter set* lists the nodes that elect the leader. Each forced recovery starts a new
+//! *epoch*, whose sets supersede all earlier ones. *Rounds* number the attempts to be elected.
 
 use super::proposer::CampaignSchedule;
 use super::{Lease, MAX_ROUND};
@@ -16,7 +16,7 @@ const FORCED_RECOVERY_ROUND_GAP: u64 = 1_000;
 impl Lease {
     /// Makes this node the sole voter, on an operator's command, after a majority of the voters is
     /// permanently lost. The new set's higher epoch supersedes any set that the lost voters still
-    /// have. R8 then adds voters.
+    /// have. As the leader, this node then adds voters automatically.
     ///
     /// Forced recoveries on two nodes produce different epochs, and the higher one wins when the
     /// two sides communicate. If the old majority is still running behind a partition, there are

@@ -1,9 +1,16 @@
 //! Leader election with a lease that a small set of voters grants.
 //!
-//! The protocol is PaxosLease with five changes: promises are durable, a voter makes no promise
-//! while it has an unexpired grant to another node, it refuses a candidate whose command log is
-//! behind its own, renewals reuse one ballot, and the leader changes the voter set one voter at a
-//! time. `docs/internals/consensus.md` lists its rules, R1 to R10.
+//! A candidate collects *promises* for its *ballot* (a round number and its id), and then proposes
+//! itself. Each voter that accepts gives it a time-limited *grant*, and the grants of a majority
+//! are the lease. This is PaxosLease with five changes:
+//!
+//! - Promises are durable.
+//! - A voter makes no promise while it has an unexpired grant to another node.
+//! - A voter refuses a candidate whose command log is behind its own.
+//! - Renewals reuse one ballot, which is the leader's *term*.
+//! - The leader changes the voter set, one voter at a time.
+//!
+//! `docs/internals/consensus.md` has the full rules.
 //!
 //! Invariants: at any instant [`Lease::held_term`] returns `Some` on at most one node, and the
 //! terms of successive leaders increase. Both depend on bounded clock drift. The command log relies
@@ -164,8 +171,8 @@ impl Lease {
     /// Creates the state machine from the persisted state. `seed` seeds the jitter.
     ///
     /// Set `is_first_start` only if this node has never made a promise, so that no grant from an
-    /// earlier generation can exist. Otherwise the node starts with the boot wait (R1) and recovery
-    /// (R10).
+    /// earlier generation can exist. Otherwise the node assumes that its last grant has just
+    /// started, and queries the other voters for promises that its disk may have lost.
     pub fn new(
         me: NodeId,
         timing: Timing,
@@ -344,7 +351,7 @@ impl Lease {
     /// Adopts a voter set from the command log or from a message, if it is newer than the local
     /// one.
     ///
-    /// Adopting it ends this node's campaign or leadership (R7).
+    /// Adopting it ends this node's campaign or leadership.
     pub fn learn_voter_set(&mut self, voter_set: VoterSet, now: MonoTime) {
         if voter_set.id <= self.durable.voter_set.id || !is_valid_voter_set(&voter_set) {
             return;
@@ -462,7 +469,7 @@ impl Lease {
         self.hand_over(now);
     }
 
-    /// Releases the lease because this node cannot do the leader's work (R9).
+    /// Releases the lease because this node cannot do the leader's work.
     ///
     /// For the next ten minutes, the node campaigns two grant durations later than the other
     /// voters. It therefore leads again only if no other voter can.
@@ -472,7 +479,7 @@ impl Lease {
         self.hand_over(now);
     }
 
-    /// Steps down. A leader also releases its lease, so that the voters drop their grants (R4).
+    /// Steps down. A leader also releases its lease, so that the voters drop their grants.
     fn hand_over(&mut self, now: MonoTime) {
         if let Role::Leading(leading) = &self.role {
             let ballot = leading.ballot;

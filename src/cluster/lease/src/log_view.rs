@@ -1,17 +1,17 @@
-//! The lease's view of the command log.
+//! The lease's view of the command log, which decides whether a candidate can be elected.
 //!
-//! A voter refuses a candidate whose log is behind its own (R1). A committed entry is on a majority
+//! A voter refuses a candidate whose log is behind its own. A committed entry is on a majority
 //! of the voters, so every later leader has it (Ongaro, "Consensus: Bridging Theory and Practice",
 //! section 3.6.1).
 //!
 //! A refused candidate lets the other voters go first: it stops sending, yields to any other
-//! candidate, and starts its later campaigns late. Promises that are already on their way still
-//! count, because the voter that is ahead may be unable to campaign. The voter with the most
-//! up-to-date log is never delayed, so two voters cannot wait for each other.
+//! candidate, and starts its later campaigns (attempts to be elected) late. Votes that are already
+//! on their way still count, because the voter that is ahead may be unable to campaign. The voter
+//! with the most up-to-date log is never delayed, so two voters cannot wait for each other.
 //!
-//! R1 and R10 are lease rules in `docs/internals/consensus.md`.
-//!
-//! The [crate's documentation](crate#terms) defines *ballot*, *campaign*, *promise* and *recovery*.
+//! A restarted voter's disk may have lost entries. In its *recovery*, it therefore queries the
+//! other voters for their log positions. The result is its *log floor*: it also refuses a candidate
+//! whose log is behind that position, even itself.
 
 use super::Lease;
 use super::proposer::Role;
@@ -103,7 +103,7 @@ impl Lease {
     }
 
     /// Records that the command log has seen a leader of `term`, and steps down if this node's own
-    /// term is lower (R7).
+    /// term is lower.
     pub fn observe_log_term(&mut self, term: LeaderTerm, now: MonoTime) {
         if term <= self.log.term {
             return;
@@ -148,7 +148,7 @@ impl Lease {
         preparing.resend_at = now + self.jitter.optional_delay(delay);
         self.log.required = Some(required);
 
-        // This node refuses itself only because of its log floor (R10).
+        // This node refuses itself only because of its log floor.
         self.log.fetch_from = if from == self.me {
             self.log.floor_source
         } else {

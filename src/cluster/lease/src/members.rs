@@ -1,10 +1,8 @@
 //! The lease's view of the cluster's members.
 //!
-//! A node is *removed* if an operator's removal is known. To *demote* a node is to make it a
-//! worker. A voter is retired before either happens, so only an outdated voter set lists such a
-//! node.
-//!
-//! The [crate's documentation](crate#terms) defines *voter*, *worker* and *generation*.
+//! Any member may become one of the *voters*, which elect the leader. The exceptions are nodes that
+//! an operator has *removed*, or *demoted* to a *worker*, which only runs tasks. A voter leaves the
+//! voter set before either happens, so only an outdated set lists such a node.
 
 use peer_model::ids::NodeId;
 use peer_model::nodes::Liveness;
@@ -75,7 +73,8 @@ impl Members {
         self.states.keys().copied()
     }
 
-    /// Returns true once any member has been reported in this generation, even if only this node.
+    /// Returns true once any member has been reported since the agent started, even if only this
+    /// node.
     pub fn are_known(&self) -> bool {
         !self.states.is_empty()
     }

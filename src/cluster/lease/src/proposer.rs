@@ -1,4 +1,9 @@
-//! The Paxos proposer: campaigning (R3), renewing the lease (R4) and stepping down (R7).
+//! The Paxos proposer: a node's way from follower to candidate to leader, and back.
+//!
+//! In a *campaign*, a candidate picks a *ballot* (a round number and its id), and collects the
+//! voters' *promises* to accept no lower one. It then sends a *proposal*. Each voter that accepts
+//! gives it a time-limited *grant*, and the grants of a majority are the lease. The leader *renews*
+//! the lease with further proposals under the same ballot, which is its *term*.
 //!
 //! This file has the roles and the transitions back to a follower. `scheduling` decides when to
 //! campaign, `promises` is Paxos phase 1, `proposals` is phase 2, and `voter_changes` stores and
@@ -11,11 +16,6 @@
 //! partitioned voter therefore does not promise ballots that no other node has seen, and it can
 //! still accept the leader's renewals after the partition heals. For the same reason, a candidate
 //! retries with the same ballot until a voter reports a higher promise.
-//!
-//! R3 and the like are lease rules in `docs/internals/consensus.md`.
-//!
-//! The [crate's documentation](crate#terms) defines *ballot*, *term*, *campaign*, *promise*,
-//! *proposal*, *grant*, *renewal*, *committed* and *spare*.
 
 mod promises;
 mod proposals;
@@ -47,7 +47,8 @@ pub(super) struct CampaignSchedule {
     pub is_disabled: bool,
     /// Until this time the node campaigns late, because it resigned.
     pub resigned_until: MonoTime,
-    /// True from a retiring leader's handover until the next election. The node campaigns late.
+    /// True from the handover of a leader that is to leave the voter set until the next election.
+    /// The node campaigns late.
     pub awaits_successor: bool,
 }
 
@@ -121,12 +122,13 @@ pub(super) struct Leading {
     pub retirement: Option<Retirement>,
     /// The change of the voter set that is not committed yet.
     pub change: Option<PendingChange>,
-    /// The voters from before the latest change, if that change is committed and has added a voter
-    /// to an odd-sized set. They are restored if the lease expires.
+    /// The voters to restore if the lease expires. Set while the latest committed change has left
+    /// an even number of voters by adding one, which needs a larger majority but tolerates no more
+    /// failures.
     pub fallback: Option<BTreeSet<NodeId>>,
     /// The earliest time for the next change. Set after a change is reverted.
     pub no_change_before: MonoTime,
-    /// When each voter or spare last accepted a proposal in this term.
+    /// When each voter, or candidate for the voter set, last accepted a proposal in this term.
     pub last_accepted: BTreeMap<NodeId, MonoTime>,
     /// The nodes that have promised a higher ballot. They refuse every proposal of this term.
     pub promised_higher: BTreeSet<NodeId>,
@@ -145,7 +147,7 @@ pub(super) struct Proposal {
     pub accepted: BTreeSet<NodeId>,
 }
 
-/// A change of the voter set that is proposed but not committed.
+/// A change of the voter set that is proposed, but that no majority of the new set has accepted.
 #[derive(Debug, Clone)]
 pub(super) struct PendingChange {
     /// When the change was proposed.
@@ -246,7 +248,7 @@ impl Leading {
             return None;
         }
 
-        // Acceptances do not count if the lease that they would grant has already ended (R4).
+        // Acceptances do not count if the lease that they would grant has already ended.
         let lease_end = proposal.started_at + timing.lease_duration;
         if now + timing.safety_margin() >= lease_end {
             return None;
@@ -283,7 +285,7 @@ impl Lease {
         self.schedule_campaign(now);
     }
 
-    /// Steps down if the lease is about to end, or was not acquired in time (R4).
+    /// Steps down if the lease is about to end, or was not acquired in time.
     pub(super) fn step_down_if_expired(&mut self, now: MonoTime) {
         let Role::Leading(leading) = &self.role else {
             return;
@@ -300,7 +302,7 @@ impl Lease {
         self.step_down(now);
     }
 
-    /// Abandons a lower ballot of this node after it promised `ballot` to another candidate (R7).
+    /// Abandons a lower ballot of this node after it promised `ballot` to another candidate.
     /// Delays the next campaign so that the other candidate can finish.
     pub(super) fn yield_to(&mut self, ballot: Term, now: MonoTime) {
         if is_injected(Bug::NoStepDown) {
@@ -319,7 +321,7 @@ impl Lease {
         self.step_down(now + wait);
     }
 
-    /// Becomes a follower after accepting another node's proposal (R7). That node has promises from
+    /// Becomes a follower after accepting another node's proposal. That node has promises from
     /// a majority.
     pub(super) fn follow(&mut self, ballot: Term, now: MonoTime) {
         if is_injected(Bug::NoStepDown) {

@@ -1,7 +1,8 @@
 //! Queries about this node's view of the lease: who leads, in which term, and who votes.
 //!
-//! The [crate's documentation](crate#terms) defines *ballot*, *term*, *grant*, *promise*,
-//! *voter set* and *committed*.
+//! A *ballot* is a round number and a candidate's id, and the leader's ballot is its *term*. A
+//! voter first *promises* to accept no lower ballot, and then gives a *grant*, a time-limited vote
+//! for the lease. A set of voters is *committed* once a majority of that set has accepted it.
 
 use super::proposer::Role;
 use super::{Lease, recovery};
@@ -53,7 +54,7 @@ impl Lease {
     fn term_of_grant(&self, now: MonoTime) -> Option<Term> {
         let term = self.acceptor.active_grant(now)?.ballot;
 
-        // Recovery may leave a placeholder grant to `NO_NODE`, which does not identify a leader.
+        // A restart may leave a placeholder grant to `NO_NODE`, which does not identify a leader.
         (term.node != self.me && term.node != recovery::NO_NODE).then_some(term)
     }
 
@@ -124,7 +125,8 @@ impl Lease {
         self.in_own_epoch(self.durable.min_ballot().max(own_ballot))
     }
 
-    /// Returns false on a worker and during recovery, when this node's vote must not count.
+    /// Returns false if this node's vote must not count: on a worker, and after a restart until the
+    /// node has recovered its promises from the other voters.
     pub fn may_vote(&self) -> bool {
         !self.is_worker() && !self.is_recovering()
     }

@@ -1,4 +1,4 @@
-//! Automatic reconfiguration of the voter set by the leader (R6, R8).
+//! The leader's automatic changes of the voter set, the few nodes that elect it.
 //!
 //! `planner` chooses the next step, and this file carries it out.
 //!
@@ -17,19 +17,12 @@
 //!
 //! Each step adds or removes one voter. A step must be committed (accepted by a majority of the new
 //! set) before the next one starts. A step that is not committed soon, or before the lease ends, is
-//! reverted: the leader restores the previous voters under a higher id. Nodes may then have the
-//! previous set, the attempted set or the restored set. The majorities of all three intersect
-//! pairwise, as after any step. A committed step that has raised the majority is reverted too, if
-//! the lease expires before the next step.
+//! reverted: the leader restores the previous voters under a higher id. This is safe, because any
+//! majority of the previous voters overlaps any majority of the attempted ones. A committed step
+//! that has raised the majority is reverted too, if the lease expires before the next step.
 //!
-//! A node is *responsive* if it has recently accepted a proposal, and *silent* for as long as it
-//! has not. A voter is *dead* once it has been both down and silent for a while. A spare is
-//! *verified* if it has accepted a *trial*, which is a proposal whose acceptance does not count as
-//! a vote.
-//!
-//! R6 and the like are lease rules in `docs/internals/consensus.md`.
-//!
-//! The [crate's documentation](crate#terms) defines *voter set*, *proposal*, *term* and *lease*.
+//! The leader renews its lease with *proposals*, which also carry the voter set. Before it adds a
+//! spare, it sends that node a proposal as a *trial*, whose acceptance does not count as a vote.
 
 mod planner;
 
@@ -201,7 +194,7 @@ impl Lease {
             return self.revert_step_if_overdue(now);
         }
 
-        // The set that the term started with must be committed too (R3).
+        // The set that the term started with must be committed too.
         if leading.committed != Some(self.durable.voter_set.id) {
             return false;
         }

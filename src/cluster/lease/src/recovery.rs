@@ -1,13 +1,14 @@
-//! Recovery of a voter's promises after a restart (R10).
+//! Recovery of a voter's promises after a restart.
 //!
-//! Promises are persisted, but the disk may have been restored from a snapshot, which a node cannot
-//! detect locally. A restarted node therefore queries the other voters for their highest promises.
-//! It promises and accepts nothing until one of these conditions holds:
+//! A voter's *promise* is never to accept a lower *ballot* (a candidate's round number and id), and
+//! its *grant* is a time-limited vote for the lease. Promises are persisted, but the disk may have
+//! been restored from a snapshot, which a node cannot detect locally. A restarted node therefore
+//! queries the other voters for their highest promises. It does not vote until one of these
+//! conditions holds:
 //!
-//! - Enough voters that are not recovering themselves have responded. "Enough" means that they
-//!   intersect every majority that this voter may have been part of, in its known voter set or in
-//!   the next one (with five voters, three of the other four). For any ballot that this voter
-//!   forgot, one of them has promised that ballot or a higher one.
+//! - Enough voters that are not recovering themselves have responded. They must overlap every
+//!   majority that this voter may have been part of, so that one of them has any promise that it
+//!   forgot, or a higher one. With five voters, three are enough.
 //! - All other voters that were not removed have responded, even if they are recovering too. A
 //!   ballot that still matters is in use by its candidate, and that candidate is among them.
 //! - A majority, including this node, has responded, and no peer has shown within one further grant
@@ -25,22 +26,16 @@
 //!
 //! A restored disk may also lack log entries that this voter acknowledged. The voter therefore
 //! keeps a *log floor*, and promises no candidate whose log is behind it, including itself. The
-//! floor is the highest reported applied position. That entry is committed, so every majority has a
-//! voter that reaches the floor, and an ordinary restart cannot prevent an election. If the disk is
-//! known to be restored, the floor also covers the other voters' uncommitted entries, because they
-//! may have been committed with this voter's lost copy.
+//! floor is the last entry that any responder has applied. That entry is committed, so some voter
+//! of every majority has it and can be elected. If the disk is known to be restored, the floor also
+//! covers the other voters' uncommitted entries, because this voter's lost copy may have completed
+//! their majority.
 //!
 //! A change of the voter set needs only a majority of the new set. A sole voter, or one of two that
 //! has removed the other, can therefore have changed the set without any other voter that the disk
 //! lists. With such a *small* set, the node queries all members.
 //!
 //! This file handles the messages. `responses` evaluates what the other nodes have reported.
-//!
-//! R10 is a lease rule in `docs/internals/consensus.md`.
-//!
-//! The [crate's documentation](crate#terms) defines *promise*, *ballot*, *grant*, *voter set* and
-//! *generation*. In short, a grant is a voter's time-limited vote for the lease, and a generation
-//! is one run of the agent.
 
 mod responses;
 
@@ -66,7 +61,7 @@ pub(super) struct Recovery {
     pub nonce: u64,
     /// The latest response from each node.
     pub responses: BTreeMap<NodeId, RecoveryResponse>,
-    /// The time by which all grants of earlier generations have expired.
+    /// The time by which all grants from before the restart have expired.
     pub old_grants_expire_at: MonoTime,
     /// When the node falls back to trusting its disk. Set once a majority has responded.
     pub trust_disk_at: Option<MonoTime>,
@@ -250,7 +245,8 @@ impl Lease {
             return;
         }
 
-        // A forced recovery has given up the entries that only the older epoch has.
+        // An operator has forced a new voter set (a new epoch), and so given up the entries that
+        // only nodes of the older epoch have.
         if voter_set.id.epoch < self.durable.voter_set.id.epoch {
             response.log = LogState::EMPTY;
         }
@@ -279,6 +275,8 @@ impl Lease {
             return;
         }
 
+        // `None` means that the nodes to query are not known yet, and an empty set that there are
+        // none.
         let known_peers = self
             .are_recovery_peers_known()
             .then(|| self.recovery_peers());

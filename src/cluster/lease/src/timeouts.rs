@@ -1,6 +1,8 @@
 //! The durations of the lease protocol, and the timeouts for changes of the voter set.
 //!
-//! The [crate's documentation](crate#terms) defines *grant*, *lease*, *proposal* and *renewal*.
+//! The leader acquires and renews its lease by sending a *proposal* to the voters. Each voter that
+//! accepts gives a *grant*: for a fixed time, it supports no other candidate. The lease is slightly
+//! shorter, so that it ends before the grants do.
 
 use peer_model::injected_bugs::{Bug, is_injected};
 use std::time::Duration;
@@ -69,7 +71,7 @@ impl Timing {
         self.lease_duration / 4
     }
 
-    /// Returns how long a change of the voter set may stay uncommitted before it is reverted (R6).
+    /// Returns how long a change of the voter set may stay uncommitted before it is reverted.
     pub(super) fn commit_timeout(self) -> Duration {
         self.lease_duration / 3
     }

@@ -1,7 +1,12 @@
 //! Paxos phase 1: a candidate collects promises for its ballot from a majority of the voters.
 //!
-//! R3 and the like are lease rules in `docs/internals/consensus.md`. The
-//! [crate's documentation](crate#terms) defines the terms.
+//! A *ballot* is a round number and the candidate's id. A voter that *promises* it accepts no lower
+//! one. A voter refuses if it has promised a higher ballot, or while it has a *grant* (a
+//! time-limited vote for the lease) to another node. In the first case the candidate needs a new
+//! ballot, and in the second it waits. With a majority, it starts phase 2 and proposes itself.
+//!
+//! The candidate requests its own promise last, so that a partitioned voter does not promise
+//! ballots that would make it refuse the real leader later.
 
 use super::{Leading, Preparing, Role};
 use crate::{LeaderHint, Lease, MAX_ROUND};
@@ -18,7 +23,7 @@ use std::time::Duration;
 const MAX_PREPARE_BACKOFF_EXPONENT: u32 = 3;
 
 impl Lease {
-    /// Becomes a candidate with a new ballot (R3), unless this voter has a grant to another node.
+    /// Becomes a candidate with a new ballot, unless this voter has a grant to another node.
     pub(crate) fn start_campaign(&mut self, now: MonoTime) {
         if !self.may_campaign() {
             self.campaign.next_at = None;
@@ -113,7 +118,7 @@ impl Lease {
         }
     }
 
-    /// Sends the first proposal of a term (R3).
+    /// Sends the first proposal of a term.
     ///
     /// It carries the voter set with a new id that contains this term. Committing that id first
     /// prevents an earlier leader's uncommitted change from taking effect later.

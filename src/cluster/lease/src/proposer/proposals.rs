@@ -1,7 +1,11 @@
 //! Paxos phase 2: the proposals with which a node acquires and renews the lease.
 //!
-//! R3 and the like are lease rules in `docs/internals/consensus.md`. The
-//! [crate's documentation](crate#terms) defines the terms.
+//! The voters have promised to accept no *ballot* (round number and node id) below this node's.
+//! Each voter that accepts a proposal gives a time-limited *grant*, and the grants of a majority
+//! are the lease.
+//!
+//! A proposal also carries the voter set, which is *committed* once a majority of that set has
+//! accepted it. *Spares*, the nodes that could become voters, receive proposals as a test.
 
 use super::Role;
 use crate::{Lease, Output};
@@ -61,7 +65,7 @@ impl Lease {
         is_term_established && !leading.promised_higher.is_empty()
     }
 
-    /// Sends a new proposal with the same ballot and the next sequence number (R4). The lease that
+    /// Sends a new proposal with the same ballot and the next sequence number. The lease that
     /// it can win is measured from `now`.
     pub(crate) fn propose(&mut self, now: MonoTime) {
         let renew_interval = self.jitter.optional_delay(self.timing.renew_interval);

@@ -1,7 +1,8 @@
-//! The time of this node's next campaign. The voters take turns, so that they rarely compete.
+//! The time of this node's next *campaign*, its attempt to become the leader.
 //!
-//! R3 and the like are lease rules in `docs/internals/consensus.md`. The
-//! [crate's documentation](crate#terms) defines the terms.
+//! A voter first waits for the end of its *grant*, its time-limited vote for another node's lease.
+//! The voters then take turns, so that they rarely compete. A node waits longer if it has resigned,
+//! is handing over to a successor, or has a log that is behind.
 
 use super::Role;
 use crate::Lease;
@@ -27,7 +28,7 @@ impl Lease {
         let grant_expiry = self.acceptor.conflicting_grant_expiry(self.me, from);
         let mut at = grant_expiry.unwrap_or(from) + self.candidate_delay();
 
-        // A node that has resigned leads again only if no other voter can (R9).
+        // A node that has resigned leads again only if no other voter can.
         if from < self.campaign.resigned_until {
             at = at + self.timing.grant_duration * 2;
         }
@@ -61,7 +62,7 @@ impl Lease {
     }
 
     pub(super) fn may_campaign(&self) -> bool {
-        // The log can learn of a forced recovery before the lease does.
+        // An operator has forced a new voter set (a new epoch), which only the log has seen so far.
         if self.log.term.epoch > self.durable.voter_set.id.epoch {
             return false;
         }

@@ -1,4 +1,4 @@
-//! Changes of the voter set (rule R6 in `docs/internals/consensus.md`), and their reverts.
+//! The leader's changes of the voter set (the nodes that elect it), and their reverts.
 //!
 //! A change is persisted locally and proposed immediately. It is committed when a majority of the
 //! new set accepts it. `reconfiguration` decides which change to make.

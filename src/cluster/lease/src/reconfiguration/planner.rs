@@ -1,7 +1,12 @@
 //! The choice of the next change of the voter set, and of the spares to try. It changes no state.
 //!
-//! See [`super`] for the rules, and for *spare*, *retired*, *responsive*, *silent*, *dead*,
-//! *verified* and *trial*.
+//! The leader regularly sends proposals to renew its lease, and judges nodes by their responses:
+//!
+//! - A node is *responsive* if it has recently accepted a proposal, and *silent* otherwise.
+//! - A voter is *dead* once it has been both down and silent for a while.
+//! - A *spare* is a live node that could become a voter. It is *verified* once it has accepted a
+//!   *trial*, a proposal whose acceptance does not count as a vote.
+//! - A *retiring* node must leave the set, because an operator is removing or demoting it.
 
 use super::{Retirement, Step};
 use crate::ReconfigTimeouts;
@@ -43,6 +48,8 @@ impl ReconfigPlanner<'_> {
             return None;
         }
 
+        // An operator is waiting for a retirement, so it comes first. The other steps are in order
+        // of urgency, and only the first that applies is considered.
         let step = match self.pending_retirement() {
             Some(retirement) => self.retire_voter(retirement),
             None => self

@@ -1,6 +1,8 @@
 //! The evaluation of a recovery's responses, and the schedule of its queries.
 //!
-//! See [`super`] for the conditions that end a recovery, the *fallback* and *small* voter sets.
+//! In a *recovery*, a restarted voter queries the others for the promises and log entries that its
+//! disk may have lost. It ends when all of them have responded, or enough that are not recovering
+//! themselves. As a *fallback*, the voter trusts its disk some time after a majority has responded.
 
 use super::{MAX_SMALL_SET, Recovery, required_responses};
 use crate::DurableState;
@@ -101,6 +103,7 @@ impl Recovery {
     /// voter may have been part of.
     pub(super) fn has_enough_recovered_voters(&self, voter_set: &VoterSet) -> bool {
         let voters = &voter_set.voters;
+        // One voter can change so small a set alone, so the listed voters prove nothing.
         if voters.len() <= MAX_SMALL_SET {
             return false;
         }
