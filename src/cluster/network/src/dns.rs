@@ -1,9 +1,10 @@
 //! Answers to the DNS queries of containers.
 //!
 //! The engine's resolver forwards a container's query from the container's own address. That
-//! address determines which networks' names the container can resolve, and in which [`Scope`]s.
+//! address determines which networks' names the container can resolve, and in which [`Scope`]s:
+//! those for everyone, for its stack and for its own service.
 //!
-//! The [crate's documentation](crate#terms) defines *standalone container*.
+//! A *standalone* container is one that is not a task of a service.
 
 mod ambiguous_names;
 

@@ -15,9 +15,11 @@
 //!
 //! - No address belongs to two live tasks once the leader has seen both.
 //! - A virtual IP and a service's DNS names never lead to a stopping task.
-//! - While a service has a ready task, they lead its clients only to ready tasks, and to the first
-//!   replicas that wait for their ports. The service's own tasks also find its starting tasks.
-//! - A virtual IP leads to a task that waits for its health check only for its peer group.
+//! - While a service has a ready task, they lead its clients only to ready tasks, and to the tasks
+//!   of its initial start that wait for their ports. The service's own tasks also find its starting
+//!   tasks.
+//! - A virtual IP leads to a task that waits for its health check only for the services of the same
+//!   stack and image.
 //! - A canary task whose share is 0 % is not a backend of a virtual IP, and is not listed under its
 //!   service's names.
 //! - A container resolves only the names of its own networks.

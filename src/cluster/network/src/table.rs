@@ -3,10 +3,10 @@
 //! The core sends [`Change`]s, so the cost of an update does not depend on the size of the table,
 //! or on the number of a service's tasks.
 //!
-//! The *router* is the network namespace that connects a node's bridges to other nodes.
-//!
-//! The [crate's documentation](crate#terms) defines *tunnel*, *peer*, *ingress network*, *virtual
-//! IP*, *backend*, *block* and *split*.
+//! The *router* is the network namespace that connects a node's bridges to other nodes, through a
+//! WireGuard or VXLAN *tunnel*. The *ingress network* carries published ports between nodes. A
+//! *virtual IP* is a service's stable address, which is balanced over its *backends*. A *block* is
+//! a part of a subnet that belongs to one node.
 
 mod changes;
 mod events;
@@ -175,8 +175,8 @@ pub enum Scope {
     /// The tasks of this service that are not ready. The entry has the service's starting tasks,
     /// which are added to a name that lists its tasks.
     Members(ServiceId),
-    /// The ready tasks of this service. The entry has only those first replicas that wait for their
-    /// health check. A task that an update adds would fail a ready task's requests.
+    /// The ready tasks of this service. The entry has only those tasks of its initial start that
+    /// wait for their health check. A task that an update adds would fail a ready task's requests.
     ReadyMembers(ServiceId),
 }
 

@@ -1,7 +1,9 @@
 //! The second half of an allocator run: it hands out the missing virtual IPs, task addresses and
 //! blocks, and records shortages.
 //!
-//! See [`super`] for *claim*, *clash*, *shortage*, *reserve* and *fixed*.
+//! A *virtual IP* is a service's stable address on one network. A *block* is a part of a subnet
+//! that one node may use without the leader. A network has a *shortage* while a task waits for an
+//! address on it. The *ingress* network is the built-in one that carries published ports.
 
 use super::pool::AddressPool;
 use super::{AllocatorInput, AllocatorRun, PlannedTask, shortage_reason};
@@ -25,7 +27,8 @@ impl AllocatorRun<'_> {
             for network in self.virtual_ip_networks(needs) {
                 let addresses = virtual_ips.entry(*service).or_default();
 
-                // A service has an ordinary address for as long as another one has the fixed one.
+                // The service may request a fixed address, one that the network has reserved. While
+                // another service has that address, this one keeps an ordinary one.
                 if let Some(fixed) = self.usage.fixed_address(needs, network)
                     && addresses.get(&network) != Some(&fixed)
                 {
@@ -84,6 +87,7 @@ impl AllocatorRun<'_> {
 
     /// Gives the task an ingress address if its service publishes a port.
     fn allocate_ingress_address(&mut self, planned: &mut PlannedTask<'_>) {
+        // The outer `None` is a removed service, and the inner one a service whose spec is missing.
         let Some(Some(needs)) = self.services.get(&planned.task.service) else {
             return;
         };

@@ -1,7 +1,10 @@
-//! The first half of an allocator run: it claims the addresses that records already have, and
-//! repairs clashes.
+//! The first half of an allocator run: it *claims* (marks as used) the addresses that records
+//! already have.
 //!
-//! See [`super`] for *claim*, *clash*, *shortage*, *reserve* and *fixed*.
+//! Two records can have the same address after a change of the leader. The first claim wins, so the
+//! order sets the precedence: nodes' address blocks, services' virtual IPs, tasks, and then
+//! standalone containers. A virtual IP or block that loses is allocated again. A *live* task (one
+//! that should run) is replaced if it loses, unless the address is on the ingress network.
 
 use super::{AllocatorInput, AllocatorRun, PlannedTask, ServiceNeeds};
 use peer_model::ids::{ObjectId, ServiceId, TaskId};
@@ -78,8 +81,9 @@ impl AllocatorRun<'_> {
         kept
     }
 
-    /// Returns true if `address` is the reserved address that a service requests on `network`.
-    /// While the service's spec is missing, every reserved address counts as requested.
+    /// Returns true if `address` is one that `network` excludes from allocation (reserves), and
+    /// that the service requests as its virtual IP. While the service's spec is missing, every
+    /// reserved address counts as requested.
     fn is_fixed_address(
         &self,
         needs: Option<&ServiceNeeds>,

@@ -1,13 +1,17 @@
 //! The leader's allocation of subnets, virtual IPs, address blocks and task addresses.
 //!
-//! The allocator runs after the orchestrator in each plan, and completes its task assignments. A
-//! task thus gets its node and its addresses in one write. If a network has no free address, the
-//! task stays pending with that reason.
+//! A *virtual IP* is a service's stable address on one network. A *block* is a part of a subnet
+//! that one node may use without the leader, for example for containers that are not tasks.
+//!
+//! In each *plan*, which is one round of the leader's decisions, the allocator runs after the
+//! orchestrator and completes its task assignments. A task thus gets its node and its addresses in
+//! one write. If a network has no free address, the task stays pending with that reason.
 //!
 //! The records are the only state: an address is in use while a record refers to it. A deposed
 //! leader may have allocated an address that its successor never saw. Each leader therefore starts
-//! at a random position, which makes a clash unlikely. The allocator also repairs clashes: a block
-//! wins over a virtual IP, a virtual IP over a task, and an older task over a newer one.
+//! at a random position, which makes a *clash* (one address in two records) unlikely. The allocator
+//! also repairs clashes: a block wins over a virtual IP, a virtual IP over a task, and an older
+//! task over a newer one.
 //!
 //! [`Allocator::allocate`] rebuilds the address pools from all records. [`Allocator::update`] keeps
 //! the pools and visits only the changed tasks and services. It declines any change that could
@@ -15,16 +19,6 @@
 //!
 //! A run first marks the existing addresses as used (`claims`), and then hands out the missing ones
 //! (`allocation`). `usage` holds the result.
-//!
-//! A *plan* is one round of the leader's decisions. To *claim* an address is to mark it as used
-//! because a record already has it. A *clash* is an address in two records. A network has a
-//! *shortage* while a task waits for an address on it.
-//!
-//! A network can *reserve* addresses, which are never allocated. A service can request one of them
-//! as its *fixed* virtual IP.
-//!
-//! The [crate's documentation](crate#terms) defines *virtual IP*, *block*, *standalone container*,
-//! *ingress network*, *live* and *finished*.
 
 mod allocation;
 mod claims;
@@ -52,7 +46,7 @@ use usage::Usage;
 
 /// The records about networks and nodes that the allocator reads.
 pub struct AllocatorInput<'a> {
-    /// The id of the ingress network.
+    /// The id of the ingress network, which carries published ports between nodes.
     pub ingress: ObjectId,
     /// The subnet that the operator chose for the ingress network.
     pub ingress_subnet: Option<Ipv4Net>,
@@ -91,7 +85,7 @@ pub struct ServiceNeeds {
     /// True if the service publishes a port through the routing mesh.
     pub publishes: bool,
     /// The addresses that the service requests as virtual IPs. Each applies to the network that
-    /// reserves it.
+    /// reserves it, which excludes it from ordinary allocation.
     pub fixed_addresses: Vec<Ipv4Addr>,
 }
 
@@ -115,6 +109,7 @@ impl PlannedTask<'_> {
 /// What has changed since the allocator last ran, apart from the tasks that still exist.
 pub struct Changes<'a> {
     /// The stored virtual IPs of each service that has changed, was removed or has a changed task.
+    /// `None` means that the service has no such record.
     pub services: BTreeMap<ServiceId, Option<&'a VirtualIps>>,
     /// The tasks whose records were deleted.
     pub deleted_tasks: Vec<TaskId>,
@@ -179,7 +174,8 @@ impl Allocator {
             usage,
         };
 
-        // Claim everything that exists, in order of precedence, before allocating anything.
+        // Claim (mark as used) everything that exists, in order of precedence, before allocating
+        // anything.
         run.claim_blocks(input);
         let mut virtual_ips = run.claim_virtual_ips(&input.virtual_ips, tasks);
         run.claim_tasks(tasks, now);
@@ -226,12 +222,13 @@ impl Allocator {
         // `self.usage` stays empty after each early return, until the next `allocate`.
         let mut usage = self.usage.take()?;
 
-        // A shortage ends when no task is waiting any more.
+        // A network's shortage of addresses ends when no task is waiting any more, which only a
+        // full run checks.
         if !self.shortages.is_empty() && usage.has_task_stopped_waiting(changes, tasks) {
             return None;
         }
 
-        // Release the addresses of everything that has changed, and then claim them again.
+        // Release the addresses of everything that has changed, and then mark them as used again.
         usage.touched.clear();
         usage.release_changed(changes, tasks);
         let stored = changes

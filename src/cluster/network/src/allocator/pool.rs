@@ -1,13 +1,13 @@
 //! The addresses of one subnet, and which of them are in use.
 //!
-//! Blocks are allocated downwards in the upper half of the range. Single addresses are allocated by
-//! next fit, so a freed address is reused as late as possible: another node may still have a stale
-//! route or connection to it.
+//! A *block* is a range that one node may use without the leader, mostly for *standalone*
+//! containers, which are not tasks. Blocks are allocated downwards in the upper half of the range.
 //!
-//! To *claim* an address is to mark it as used because a record already has it. *Next fit*
-//! continues each search where the previous one ended, at the *cursor*.
+//! The search for a single address continues where the previous one ended, at the *cursor*. A freed
+//! address is thus reused as late as possible: another node may still have a stale route or
+//! connection to it.
 //!
-//! The [crate's documentation](crate#terms) defines *block*, *standalone container* and *finished*.
+//! To *claim* an address is to mark it as used because a record already has it.
 
 use ipnet::Ipv4Net;
 use peer_model::networks::Subnet;
@@ -31,7 +31,7 @@ pub struct AddressPool {
     preferred: Range<u32>,
     /// The single addresses in use.
     used: BTreeSet<u32>,
-    /// The subnet's reserved addresses, each with true if a virtual IP has it.
+    /// The addresses that a service gets only on request, each with true if a service has it.
     reserved: BTreeMap<Ipv4Addr, bool>,
     /// The end of each block, by its start. The end is exclusive.
     blocks: BTreeMap<u32, u32>,

@@ -1,6 +1,11 @@
 //! The allocator's record of the addresses that are in use, which it keeps between runs.
 //!
-//! See [`super`] for *claim*, *clash*, *shortage*, *reserve* and *fixed*.
+//! It lets a run visit only the changed tasks and services. That is not enough on a *constrained*
+//! network, where one change can affect other records, so a run also notes the networks it touches.
+//!
+//! A task is *live* if it should run. A *block* is a part of a subnet that one node may use without
+//! the leader. A *fixed* address is a virtual IP that a service requests. It must be one that the
+//! network *reserves*, which excludes it from ordinary allocation.
 
 use super::pool::AddressPool;
 use super::{AllocatorInput, Changes, PlannedTask, ServiceNeeds, SubnetPlan, Writes, writes_for};
@@ -31,8 +36,8 @@ pub(super) struct Usage {
     live_tasks: BTreeSet<LiveTask>,
     /// The live tasks that have no node.
     waiting: BTreeSet<TaskId>,
-    /// The networks on which one change can affect other records: those that are full, that had a
-    /// clash, or that were removed.
+    /// The networks on which one change can affect other records: those that are full, that had one
+    /// address in two records, or that were removed.
     pub(super) constrained: BTreeSet<ObjectId>,
     /// The networks that the current run has used.
     pub(super) touched: BTreeSet<ObjectId>,

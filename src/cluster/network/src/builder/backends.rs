@@ -1,15 +1,15 @@
-//! The backends of one virtual IP.
+//! The backends of one virtual IP: the replicas that receive its connections.
 //!
-//! They are the ready replicas on the nodes with the best liveness. Doubt about a node therefore
-//! never leaves a virtual IP without backends. While no replica is ready, the stable replicas that
-//! wait for their ports are the backends, so that a closed port does not block the open ones.
+//! They are the ready replicas on the nodes with the best *liveness* (alive, suspect, away or down,
+//! in that order). Doubt about a node therefore never leaves a virtual IP without backends. While
+//! no replica is ready, those that wait for their ports to open are the backends, so that a closed
+//! port does not block the open ones.
 //!
-//! During a canary release, that rule applies within the stable and the canary group. The canary
-//! group is not used while its nodes are less healthy than the stable group's. The reverse does not
-//! hold, so doubt never increases the canary's share. Published ports follow the same rules.
-//!
-//! The [crate's documentation](crate#terms) defines *backend*, *liveness*, *canary release*,
-//! *stable* and *split*.
+//! In a canary release, the *canary* group runs the new revision and gets a percentage of the
+//! connections (the *split*). The *stable* group gets the rest. Each group selects its backends
+//! separately, but a canary replica must be ready. The canary group is not used while its nodes are
+//! less healthy than the stable group's. The reverse does not hold, so doubt never increases the
+//! canary's share. Published ports follow the same rules.
 
 use super::ranked_set::RankedSet;
 use crate::table::Split;

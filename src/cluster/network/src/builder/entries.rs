@@ -1,6 +1,7 @@
 //! The addresses and names that one service, task or node contributes to the table.
 //!
-//! See [`super`] for *claim* and *rank*.
+//! Each entry is only a *claim*, because several contributors may have the same address or name. It
+//! has a *rank*, and `merge` puts the claim with the lowest rank into the table.
 
 use super::names::NameRank;
 use super::replicas::{Readiness, Replica, Seniority};
@@ -181,7 +182,7 @@ impl TaskInput<'_> {
         self.canary_percent == Some(0)
     }
 
-    /// Returns `None` if the task is neither ready nor starting.
+    /// Returns what the task still waits for, or `None` if it is neither ready nor starting.
     fn readiness(&self) -> Option<Readiness> {
         if self.is_routable {
             Some(Readiness::Ready)

@@ -1,6 +1,9 @@
-//! The merge of all contributors' claims into the table, which has only the winner of each key.
+//! The merge of the entries of all services, tasks and nodes into the network table.
 //!
-//! See [`super`] for *contributor*, *claim*, *rank* and *dirty*.
+//! Each of these *contributors* has *claims*: its entries for addresses and names. If several claim
+//! one key, the table gets the claim with the lowest *rank*. `replace` stores a contributor's
+//! claims and marks the changed keys as *dirty*, and `merge_claims` later updates the table for
+//! those keys.
 
 use super::{AddressClaim, Contribution, Contributor, Entries, TableBuilder};
 use crate::table::{Address, Change, Target};

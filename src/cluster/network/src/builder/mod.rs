@@ -1,18 +1,12 @@
 //! Incremental construction of a node's [`NetworkTable`].
 //!
-//! Each service, each task and each node contributes entries to the table. An update recomputes the
-//! entries of one contributor, and merges only the keys that changed. `replicas` maintains the
-//! lists to which all tasks of a service contribute, one address at a time. The resulting table
-//! does not depend on the order of the updates.
+//! Each service, task and node is a *contributor*, and its entry for one address or name is a
+//! *claim*. If several claim the same key, the lowest *rank* wins. An update recomputes the claims
+//! of one contributor. It marks the keys that changed as *dirty*, and only those are merged.
+//! `replicas` maintains the lists to which all tasks of a service contribute, one address at a
+//! time. The resulting table does not depend on the order of the updates.
 //!
 //! `entries` computes a contributor's entries, and `merge` applies the winning ones to the table.
-//!
-//! A *contributor* is such a service, task or node, and a *claim* is its entry for one address or
-//! name. If several claim the same key, the lowest *rank* wins. A key is *dirty* until its claims
-//! have been merged into the table.
-//!
-//! The [crate's documentation](crate#terms) defines *virtual IP*, *backend*, *block*, *standalone
-//! container*, *ingress network*, *liveness* and *canary*.
 
 mod backends;
 mod entries;
@@ -44,7 +38,8 @@ pub struct ServiceInput<'a> {
     pub virtual_ips: Option<&'a Addresses>,
     /// The service's stack.
     pub stack: Option<&'a str>,
-    /// The service's peer group. See [`crate::table::StartingTasks`].
+    /// Identifies the services of one stack that run the same image, whose tasks may reach each
+    /// other before they are ready. See [`crate::table::StartingTasks`].
     pub peer_group: String,
 }
 
@@ -250,7 +245,8 @@ impl TableBuilder {
         self.dirty_services.insert(service);
     }
 
-    /// Replaces the entries of a node's blocks and standalone containers.
+    /// Replaces the entries of a node's blocks (its own parts of subnets) and standalone containers
+    /// (those that are not tasks).
     pub fn update_node(
         &mut self,
         node: NodeId,

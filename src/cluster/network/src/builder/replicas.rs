@@ -1,23 +1,22 @@
 //! The replicas behind one service's virtual IPs and names.
 //!
 //! A *list name* is a DNS name that resolves to the replicas and not to a virtual IP, such as
-//! `tasks.web`. A *first replica* is a starting task that belongs to the service's initial start:
-//! see [`Replicas::first_replica_limit`]. The *winners* of a [`RankedSet`] are its values with the
-//! lowest rank. The module `on_network` has the lists of one network.
+//! `tasks.web`. A task is *starting* while it waits for its ports or its health check. It is a
+//! *first replica* if it belongs to the service's initial start, and not to an update or a
+//! scale-up.
 //!
-//! DNS lists all ready replicas, because clients use it to find their peers. It omits those on
-//! suspect nodes if there are others. An agent that restarts does not change the list.
+//! A list name resolves to:
 //!
-//! The replicas of a clustered application may look for each other before they listen. So DNS also
-//! lists the service's *first replicas* while their ports are closed. A task that an update or a
-//! scale-up adds beside ready tasks is not listed, because it would fail their clients' requests.
+//! - All ready replicas, except for those on suspect or down nodes if there are others.
+//! - The first replicas whose ports are still closed, because the members of a clustered
+//!   application may look for each other before they listen. Later tasks would fail clients'
+//!   requests.
+//! - Any starting task, but only while the name has no other address.
 //!
-//! Every *starting* task, which waits for its ports or its health check, has a *weak claim* on the
-//! list names: they resolve to that task only while they list no other. The task is also listed for
-//! the other starting tasks of its service. The ready ones find it only if it is a first replica.
+//! The service's own tasks find more. A starting task finds all other starting tasks, and a ready
+//! task finds all first replicas.
 //!
-//! The [crate's documentation](crate#terms) defines *virtual IP*, *backend*, *liveness* and
-//! *canary*.
+//! The module `on_network` has the lists of one network.
 
 mod on_network;
 
@@ -133,8 +132,8 @@ impl Replicas {
         self.tasks.insert(task, new);
     }
 
-    /// Lists the starting tasks between the two limits if the limit has risen, and withdraws them
-    /// if it has fallen.
+    /// Adds the starting tasks between the two limits to the first replicas if the limit has risen,
+    /// and removes them if it has fallen.
     fn move_limit(&mut self, old_limit: Seniority, limit: Seniority, names: &mut NameClaims) {
         // With the highest id, each bound lies after all tasks of that seniority.
         let last_id = TaskId::from_u128(u128::MAX);

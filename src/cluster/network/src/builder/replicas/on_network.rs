@@ -1,6 +1,8 @@
-//! One service's replicas on one network, and their claims on the service's list names.
+//! One service's replicas on one network, and the DNS names that list them, such as `tasks.web`.
 //!
-//! See [`super`] for *list name*, *first replica*, *starting*, *weak claim* and *winners*.
+//! A replica is *starting* until it is ready. It is a *first replica* if it belongs to the
+//! service's initial start, and not to an update or a scale-up. The *winners* of a `RankedSet` are
+//! its values with the lowest rank, or all values if the rank is `()`.
 
 use crate::builder::backends::Backends;
 use crate::builder::names::{NameClaims, NameRank};
@@ -15,7 +17,7 @@ use std::net::Ipv4Addr;
 pub struct NetworkReplicas {
     /// The service's virtual IP.
     pub virtual_ip: Option<Ipv4Addr>,
-    /// The service's peer group.
+    /// Identifies the services of one stack that run the same image.
     pub peer_group: String,
     /// The backends of the virtual IP.
     pub backends: Backends,
@@ -94,7 +96,8 @@ impl NetworkReplicas {
     }
 }
 
-/// Starting replicas, and the names on which they have a weak claim.
+/// Starting replicas, and the names that resolve to them only while those names have no other
+/// address.
 #[derive(Debug, Default)]
 pub(super) struct StartingList {
     names: BTreeSet<Name>,
