@@ -3,6 +3,9 @@
 //! Each connection passes the connection limiter and then the TLS handshake. The negotiated ALPN
 //! protocol then selects the next step: the hello exchange for a member, or the join server for a
 //! joining node. No application data is read before that step.
+//!
+//! A *hello* is the first data from each side, and identifies its process and protocol versions.
+//! After the exchange, the connection is a *link*, which carries messages and streams.
 
 use super::close_reason::{self, close};
 use super::dial::Hello;
@@ -188,8 +191,8 @@ async fn respond(
     }
 }
 
-/// Closes the connection of a node that is not authorized. A banned node first receives its removal
-/// record.
+/// Closes the connection of a node that is not authorized. A removed node first receives the record
+/// of its removal.
 async fn reject_non_member(state: &NetState, conn: &Connection, node: NodeId, reason: Untrusted) {
     let record = state.roster().removal_record(node).map(<[u8]>::to_vec);
     match record {

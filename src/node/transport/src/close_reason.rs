@@ -11,7 +11,7 @@ pub const STOPPING: VarInt = VarInt::from_u32(1);
 pub const NO_CERTIFICATE: VarInt = VarInt::from_u32(2);
 /// The remote node was removed from the cluster. It should dial again to get its removal record.
 pub const BANNED: VarInt = VarInt::from_u32(3);
-/// Both nodes have stopped using the link.
+/// Both nodes have stopped using the connection.
 pub const RETIRED: VarInt = VarInt::from_u32(4);
 /// The remote agent restarted and opened a new link.
 pub const SUPERSEDED: VarInt = VarInt::from_u32(5);

@@ -41,7 +41,7 @@ impl NetConfig {
     }
 }
 
-/// Timeouts and intervals of the transport.
+/// Timeouts and intervals of the transport. A *link* is an authenticated connection to a member.
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
     /// Interval between keep-alive packets on an idle link. They also keep NAT mappings alive.
@@ -55,7 +55,8 @@ pub struct Timing {
     /// Time limit for transferring one message. If the limit is too short, large messages never
     /// cross slow networks.
     pub message: Duration,
-    /// Idle time after which a duplicate link is retired, and after which a retired link is closed.
+    /// Idle time after which a duplicate link is retired (gets no new messages), and after which a
+    /// retired link is closed.
     pub linger: Duration,
     /// Idle time after which a link is retired, unless
     /// [`Net::keep_links`](crate::Net::keep_links) lists its node.

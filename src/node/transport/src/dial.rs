@@ -1,13 +1,15 @@
 //! Outgoing connections to members.
 //!
-//! TLS authenticates the remote node, and then both sides send a hello. The server's hello confirms
-//! that the server accepted the client: the server checks the client's credential only after the
-//! handshake. Each hello also contains the sender's instance id, so that restarts are detected. A
-//! server that has banned the client sends the removal record instead, and a server that has a link
-//! to an older instance of the client's node sends a refusal.
+//! TLS authenticates the remote node, and then both sides send a *hello*. It has the supported
+//! protocol versions, so its encoding can never change. It also has an *instance id*, a random
+//! number for each agent process, so that restarts are detected.
 //!
-//! The hellos also contain the supported protocol versions, so their encoding can never change. A
-//! connection without a common version does not become a link.
+//! The server checks the client's credential only after the handshake, so its hello is the result:
+//!
+//! - It accepts the client. With a common version, the connection becomes a *link*, which carries
+//!   messages and streams.
+//! - It has *banned* the client, which was removed from the cluster, and sends the record of that.
+//! - It *refuses* the client, because an older process runs as the same node.
 
 use super::close_reason::{self, ConnectFailure, classify};
 use super::duplicates::{self, Instance};

@@ -1,4 +1,7 @@
 //! The events that the transport sends to the agent.
+//!
+//! A *link* is an authenticated connection to a member, and a *dial* is an attempt to open one. A
+//! *tunnel* is a bidirectional stream on a link.
 
 use crate::{RecvStream, SendStream};
 use peer_model::ids::NodeId;
@@ -19,7 +22,7 @@ pub enum NetEvent {
         /// The remote node.
         node: NodeId,
     },
-    /// The last link to a node was closed, although it was not retired.
+    /// The last link to a node was closed, for another reason than being no longer needed.
     LinkLost {
         /// The remote node.
         node: NodeId,

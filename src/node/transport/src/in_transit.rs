@@ -1,4 +1,4 @@
-//! The large messages that are in transit on one link.
+//! The large messages that are in transit on one link (a connection to a member).
 //!
 //! The core resends a message if its response is late, and cannot see whether the first copy has
 //! left the node. All streams share the link equally, so each further copy would delay the first

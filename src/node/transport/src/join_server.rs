@@ -2,7 +2,8 @@
 //!
 //! Each connection carries one request and one response. The request size, the duration and the
 //! number of concurrent joins are limited. This module verifies the client's proof of the token.
-//! The agent then decides on the admission, and this module endorses the new node's key.
+//! The agent then decides on the admission, and this module *endorses* the new node's key: it signs
+//! the credential with which that node authenticates as a member.
 
 use super::close_reason::{self, close, printable};
 use super::join_client::{

@@ -1,4 +1,5 @@
-//! QUIC transport for messages and tunnels between members, on one UDP socket.
+//! QUIC transport between members, on one UDP socket. An authenticated connection is a *link*, and
+//! carries messages and *tunnels* (bidirectional streams).
 //!
 //! - The sender of a message is identified only by the credential of its connection.
 //! - Sending is best effort and never blocks. Queues are bounded and drop their oldest messages.

@@ -1,4 +1,4 @@
-//! Table of links and send queues, per peer.
+//! Table of links (authenticated connections) and send queues, for each remote node.
 //!
 //! The table is plain data under one lock, and [`super::NetState`] operates on the table.
 //!
@@ -176,8 +176,8 @@ impl Peer {
         self.changed.send_replace(());
     }
 
-    /// Adds `link`. Returns the links that the caller must close: those to other instances of the
-    /// agent, and the oldest if there are too many.
+    /// Adds `link`. Returns the links that the caller must close: those to other processes of that
+    /// node's agent, and the oldest if there are too many.
     pub fn add(&mut self, link: Arc<Link>) -> Vec<Arc<Link>> {
         let (mut superseded, kept): (Vec<_>, Vec<_>) = std::mem::take(&mut self.links)
             .into_iter()

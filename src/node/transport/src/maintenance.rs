@@ -1,5 +1,7 @@
-//! Periodic link maintenance: closes links that are no longer needed, and sends port probes to
-//! peers that have stopped responding.
+//! Periodic maintenance of the links, the authenticated connections to members.
+//!
+//! A link that is no longer needed is first *retired*, so that it gets no new messages, and later
+//! closed. If a peer has stopped responding, a probe tests whether its port is closed.
 
 use super::links::Link;
 use super::state::NetState;

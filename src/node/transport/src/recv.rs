@@ -1,4 +1,4 @@
-//! Receive loop for one link.
+//! Receive loop for one link, an authenticated connection to a member.
 //!
 //! Datagrams and complete unidirectional streams become messages. A bidirectional stream becomes a
 //! tunnel. A stream that is too large or too slow is stopped, and the link stays open. When the
@@ -31,7 +31,8 @@ async fn read(state: &Arc<NetState>, link: &Arc<Link>) -> ConnectionError {
     loop {
         let event = tokio::select! {
             Ok(bytes) = link.conn.read_datagram() => {
-                // An empty datagram is the peer's request to retire the link.
+                // An empty datagram is the peer's request to retire the link: to send no new
+                // messages on it, so that it can be closed.
                 if bytes.is_empty() {
                     link.retire();
                     continue;
@@ -50,6 +51,7 @@ async fn read(state: &Arc<NetState>, link: &Arc<Link>) -> ConnectionError {
             else => return link.conn.closed().await,
         };
 
+        // The peer has replaced the key of this link, and the grace period is over.
         if !link.accepts_input() {
             continue;
         }

@@ -59,6 +59,7 @@ async fn send_message(
     item: OutgoingMessage,
     in_flight: Arc<Semaphore>,
 ) {
+    // This sends the datagram if it fits. Otherwise the message falls back to a stream.
     if item.datagram && try_datagram(&link, &item.bytes) {
         return;
     }

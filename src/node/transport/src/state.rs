@@ -1,11 +1,12 @@
 //! Shared state of [`super::Net`] and its tasks.
 //!
+//! A *link* is an authenticated connection to a member (a *peer*), and a *dial* is an attempt to
+//! open one. A link is *retired* when it is no longer needed, and then only finishes its streams.
+//! The *roster* lists the key and the role of each member, and the removed (*banned*) nodes.
+//!
 //! This module registers and removes links. `outgoing` selects the link for a message or a tunnel,
 //! `dials` starts and ends dials, and `roster` authorizes members. All decisions about a peer are
 //! made under one lock, and their events are emitted in the same order.
-//!
-//! The *roster* lists the key and the role of each member, and the removed nodes. The [crate's
-//! documentation](crate#terms) defines *peer*, *dial*, *link*, *retired*, *instance* and *banned*.
 
 mod dials;
 mod outgoing;
@@ -46,7 +47,7 @@ const MAX_ADMISSIONS: usize = 16;
 pub struct NetState {
     /// This node's id.
     pub local_id: NodeId,
-    /// This agent process, as every hello describes it.
+    /// This agent process, as it is described to each peer.
     pub instance: Instance,
     /// The QUIC endpoint for incoming and outgoing connections.
     pub endpoint: Endpoint,
@@ -167,8 +168,8 @@ impl NetState {
     }
 
     /// Registers a mutually authenticated connection as a link and starts its receive loop. The
-    /// link replaces those to other instances of the node. Closes the connection instead during
-    /// shutdown, or if the credential has become invalid since it was checked.
+    /// link replaces those to other processes of that node's agent. Closes the connection instead
+    /// during shutdown, or if the credential has become invalid since it was checked.
     pub fn register(
         self: &Arc<Self>,
         conn: Connection,

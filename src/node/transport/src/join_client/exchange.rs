@@ -64,7 +64,8 @@ async fn connect(endpoint: &Endpoint, addr: SocketAddr) -> Result<Connection, Jo
     result.map_err(|failure| to_join_error(addr, failure))
 }
 
-/// Returns the server's response. A grant is returned only if its proof is valid.
+/// Returns the server's response. An acceptance is returned only if it proves that the server
+/// belongs to the token's cluster.
 async fn send_request(
     addr: SocketAddr,
     conn: &Connection,

@@ -1,6 +1,8 @@
 //! One link to a member, and the tracking of its use.
 //!
-//! The parent module describes how a link is *retired*.
+//! A *link* is an authenticated QUIC connection, which carries messages and *tunnels*
+//! (bidirectional streams). A link that is no longer needed is first *retired*: it gets no new
+//! messages or tunnels, and is closed once it is idle.
 
 use crate::duplicates::Instance;
 use crate::in_transit::InTransit;

@@ -1,6 +1,7 @@
-//! The start of a dial, and the handling of one that yields no link. A peer has at most one dial.
+//! Dials: the attempts to open a *link*, an authenticated connection to a member (a *peer*).
 //!
-//! The [crate's documentation](crate#terms) defines *peer*, *dial*, *link* and *removal record*.
+//! This file starts a dial, and handles one that yields no link: the peer is unreachable, rejects
+//! this node, or reports that this node was removed or is a duplicate. A peer has at most one dial.
 
 use super::NetState;
 use crate::close_reason::{self, ConnectFailure};
@@ -22,7 +23,7 @@ const REDIAL_INTERVAL: Duration = Duration::from_secs(5);
 
 impl NetState {
     /// Dials `node`. The returned channel signals when the dial has ended or a link exists. Returns
-    /// `None` during shutdown, or if `node` is banned or is this node.
+    /// `None` during shutdown, or if `node` was removed from the cluster or is this node.
     pub fn connect(
         self: &Arc<Self>,
         node: NodeId,

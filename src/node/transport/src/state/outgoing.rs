@@ -1,6 +1,8 @@
-//! The choice of a link for an outgoing message or tunnel. Without a link, it starts a dial.
+//! The choice of a *link* (an authenticated connection) for an outgoing message or *tunnel* (a
+//! bidirectional stream).
 //!
-//! The [crate's documentation](crate#terms) defines *peer*, *dial*, *link*, *tunnel* and *banned*.
+//! Without a link, it starts a *dial*, an attempt to open one. A node that was removed from the
+//! cluster is *banned*, and gets no link.
 
 use super::NetState;
 use crate::links::{Link, LinkUse, OutgoingMessage};

@@ -1,4 +1,4 @@
-//! The roster, and the end of the links that it no longer permits.
+//! The roster, and the end of the links (connections to members) that it no longer permits.
 //!
 //! The *roster* lists the key and the role of each member, and the removed nodes. A removed node is
 //! *banned*: it gets no link.
@@ -53,8 +53,8 @@ impl NetState {
             .send_modify(|roster| roster.vouch_for(credential));
     }
 
-    /// Ends the links whose credentials are no longer accepted. A link with a replaced key is only
-    /// retired, so that its open tunnels continue.
+    /// Ends the links whose credentials are no longer accepted. A link with a replaced key only
+    /// stops taking new traffic, so that its open streams continue.
     fn end_unauthorized_links(&self) {
         for link in self.all_links() {
             if link.is_key_replaced() {
