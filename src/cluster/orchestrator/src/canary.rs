@@ -1,19 +1,19 @@
 //! Canary releases: the steps with which a rollout begins if its spec has a canary policy.
 //!
-//! `steps` advances a release, `rejection` rolls it back, and `slots` selects its slots.
-//! This file starts it.
+//! A *slot* is one replica's position in a service. The *stable slots* keep running the old
+//! revision, which is the rollout's `from`. Additional *canary slots* run the new revision, `to`,
+//! and receive a share of the traffic. `rolling_update` fills and repairs both kinds in the same
+//! way.
 //!
-//! The *canary slots* receive a share of the traffic. They run the rollout's `to` revision, in
-//! addition to the *stable slots*, which run `from`. `rolling_update` fills and repairs both kinds
-//! of slots in the same way.
+//! A release is *in its steps*, or *active*, until it ends in one of three ways:
 //!
-//! A release is *in its steps*, or *active*, until it ends in one of three ways. It is *promoted*
-//! after its last step, and the rest is a rolling update. It is *rejected*, and rolled back, after
-//! a failure, a bad verdict of the analysis or an operator's abort. It is *superseded* by a later
-//! update.
+//! - It is *promoted* after its last step, and the rest is a rolling update.
+//! - It is *rejected*, and rolled back, after a failure, a bad result of the traffic analysis or an
+//!   operator's abort.
+//! - It is *superseded* by a later update.
 //!
-//! The [crate's documentation](crate#terms) defines *slot*, *rollout*, *live*, *serving* and
-//! *outdated*.
+//! This file starts a release. `steps` advances it, `rejection` rolls it back, and `slots` selects
+//! its slots.
 //!
 //! Invariants:
 //!

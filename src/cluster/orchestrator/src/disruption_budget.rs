@@ -1,26 +1,22 @@
 //! The disruption budget, which limits how many slots of a service are replaced at the same time.
 //!
-//! The budget is the update config's parallelism, and it is checked at two points:
+//! A *slot* is one replica's position in a service, and a *successor* is the new task that replaces
+//! its current one. A task is *serving* if it is running and its node is not down.
 //!
-//! - A successor is created only if few enough slots are *in transition*. Other slots wait in a
-//!   queue. The module `queues` has this check.
-//! - A serving task whose successor is not serving is stopped only if few enough slots are
-//!   *unavailable*. A slot can have become unavailable since the successor was created. This file
-//!   has that check.
+//! The budget is the update config's parallelism. It limits two counts:
 //!
-//! A stop-first replacement that keeps the spec, as in a drain, is prepared in advance. While one
+//! - Slots *in transition*: from the start of a replacement until the new task has served for the
+//!   update delay. A successor is created only while this count is below the budget. Other slots
+//!   wait in a queue. The module `queues` has this check.
+//! - *Unavailable* slots: those in transition that have no serving task, or whose new task is still
+//!   within the update delay. A serving task is stopped before its successor serves only while this
+//!   count is below the budget. The second check is needed because other slots can become
+//!   unavailable after a successor was created. This file marks those slots.
+//!
+//! A stop-first replacement that keeps the spec, as in a drain, is *prepared in advance*: while one
 //! batch of slots is replaced, the successors for the next batch pull their images. They do not
 //! count against the budget, because they do not reduce availability. Spec updates are not prepared
-//! in advance: the preparation time gives a bad release time to fail before it reaches the next
-//! slot.
-//!
-//! A slot is *in transition* from the start of its replacement until the new task has served for
-//! the update delay. It is *unavailable* if it is in transition and none of its tasks is serving,
-//! or if its new task is still within that delay. A *surge* is a start-first move of a service
-//! whose updates are stop-first, and has its own limit.
-//!
-//! The [crate's documentation](crate#terms) defines *slot*, *successor*, *serving*, *prepared* and
-//! *loaded*.
+//! in advance, so that a bad release has time to fail before it reaches the next slot.
 
 mod queues;
 
@@ -50,7 +46,8 @@ impl ServiceReconciler<'_> {
         }
     }
 
-    /// Updates [`Mark::Unplaced`] and [`Mark::Starved`] for the loaded slots.
+    /// Updates [`Mark::Unplaced`] and [`Mark::Starved`] for the slots that this reconciliation has
+    /// read. Both mark a task without a node, and the second also that nothing in the slot serves.
     pub(super) fn mark_unplaced_slots(&mut self) {
         for slot in self.tasks.slots() {
             let is_unplaced = self

@@ -1,4 +1,4 @@
-//! Withdrawal of the tasks that a node cannot start, because its agent cannot write to its disk.
+//! Shutdown of the tasks that a node cannot start, because its agent cannot write to its disk.
 //!
 //! Such a node gets no new tasks, as under disk pressure. It keeps the tasks that it has started.
 //! It creates no container for the others and reports no status, so they would wait forever.

@@ -1,25 +1,26 @@
 //! The leader's side of fencing for at-most-once tasks.
 //!
-//! Nodes send periodic permit requests that list their tasks (see `fencing` in `peer-executor`).
-//! The leader uses them to track which task of each slot may be running.
-//!
 //! An *at-most-once* task belongs to a service with `--stop-after-disconnect`. It runs only while
-//! it has a *permit*: a time-limited permission from the leader. A *slot* is one replica's position
-//! in a service, and a *term* is one period of leadership.
+//! it has a *permit*: a time-limited permission from the leader. Each node periodically sends
+//! permit requests that list its tasks (see `fencing` in `peer-executor`).
 //!
-//! Invariant: while a task may be running, no other task of its slot receives a permit.
+//! Invariant: while a task may be running, no other task of its *slot* (its replica position)
+//! receives a permit.
 //!
-//! A task may be running until its node reports that it is not, or until the fencing timeout has
-//! passed since the node's last request. The timeout covers the permit's lifetime, clock drift and
-//! the stop grace period. If a node has sent no request in this term, its last permit came from a
-//! previous leader before the term began, so the timeout counts from the start of the term. If the
-//! node's machine is up but its agent is not running, nothing can stop the container, so the
-//! timeout restarts.
+//! A task may be running until its node reports that it is not, or until the *fencing timeout* has
+//! passed. That timeout covers the permit's lifetime, clock drift and the stop grace period. It
+//! counts from:
 //!
-//! Requests sent to a previous leader are ignored, even if they arrive late. They may have been
-//! sent before another task received a permit. For this reason each message identifies the leader's
-//! period of leadership. An unexpired permit proves that a task still owns its slot, because no
-//! leader reassigns the slot before the permit expires.
+//! - the node's last request;
+//! - the start of this leader's *term* (its period of leadership), if the node has sent no request
+//!   since then, because its last permit came from an earlier leader;
+//! - the last time that the node's machine was seen up without its agent, if that is later, because
+//!   nothing can stop the container then.
+//!
+//! A request that was addressed to an earlier leader is ignored, because another task may have
+//! received a permit since it was sent. Each message therefore identifies its term. No leader
+//! reassigns a slot before its permit expires, so an unexpired permit proves that a task still owns
+//! its slot.
 
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};

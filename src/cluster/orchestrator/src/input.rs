@@ -1,9 +1,9 @@
 //! The cluster state that the orchestrator reads.
 //!
-//! A volume's *binding* names the node that has its data. It is *committed* once a majority of the
-//! voters has it, so that every later leader does too. The *moves* of a rebalancing name the tasks
-//! to move, each with its new node. The [crate's documentation](crate#terms) defines *slot*,
-//! *revision* and *rollout*.
+//! A *slot* is one replica's position in a service. A *revision* is one version of its spec, and a
+//! *rollout* is an update or a rollback. A volume's *binding* names the node that has its data. The
+//! *moves* of a rebalancing name the tasks to move, each with its new node. A record is *committed*
+//! once a majority of the voters has it, so that every later leader does too.
 
 use peer_model::canary::{Canary, CanaryCommand, Verdict};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
@@ -31,7 +31,7 @@ pub trait Records {
     fn service(&self, id: ServiceId) -> Option<&Service>;
     /// Returns a service's latest rollout.
     fn rollout(&self, service: ServiceId) -> Option<&Rollout>;
-    /// Returns the stored verdicts on a service.
+    /// Returns the stored verdicts on a service: whether it is in progress, converged or failed.
     fn progress(&self, service: ServiceId) -> Option<&Progress>;
     /// Returns the requests of operators for a service's canary release.
     fn canary_command(&self, service: ServiceId) -> Option<&CanaryCommand>;
@@ -152,7 +152,8 @@ impl<'a> ReconcileInput<'a> {
         owned.find(|runs| runs.job == job)
     }
 
-    /// Returns the state of the hook that the service's current revision waits for.
+    /// Returns the state of the hook (the pre-start job) that the service's current revision waits
+    /// for.
     pub(super) fn pre_start_state(&self, service: &Service) -> PreStartState {
         self.hook_state(service, service.pre_start)
     }

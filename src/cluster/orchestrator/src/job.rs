@@ -1,25 +1,26 @@
 //! Reconciliation of jobs, which are services whose tasks run to completion.
 //!
-//! Each revision is a separate run (Docker's `JobIteration`). An update stops the remaining tasks
-//! of the previous run and starts again.
-//! A job with recorded runs differs: see [`crate::runs`].
+//! A *slot* is one replica's position in a job. It is complete when one of its tasks has exited
+//! successfully. It is *open* if it needs a task, and *busy* if it counts against the limit on
+//! concurrent tasks. A node is *lost* if it is down or removed, or its engine stays unreachable.
 //!
-//! A slot is complete when one of its tasks has exited successfully. Each slot runs *at least*
-//! once. It gets a new task if its node was lost, drained or restarted while the task was running,
-//! or if the task must leave its node because of its volumes or because it keeps failing there.
-//! As in Swarm, a slot whose task has exhausted its restarts stays failed until the job is updated.
-//! A task whose restart policy allows no further start is never replaced, so it runs at most once.
+//! Each revision of an ordinary job is a separate run (Docker's `JobIteration`). An update stops
+//! the remaining tasks of the previous run and starts again. A scheduled job, a pre-start hook and
+//! a one-off command instead have *recorded runs*, which [`crate::runs`] manages. Their tasks start
+//! only with a *grant*: a permission that is committed to the command log.
+//!
+//! Each slot runs *at least* once. It gets a new task if its node was lost, drained or restarted
+//! while the task was running, or if the task must leave its node because of its volumes or because
+//! it keeps failing there. As in Swarm, a slot whose task has exhausted its restarts stays failed
+//! until the job is updated. A task whose restart policy allows no further start is never replaced,
+//! so it runs at most once.
 //!
 //! There are two differences from Swarm. Tasks on lost nodes are rescheduled immediately instead of
 //! after a day. A new leader reads the completed slots from the task records, whereas Swarm reruns
 //! jobs after a leader change (moby#53632).
 //!
-//! The [crate's documentation](crate#terms) defines *slot*, *live*, *lost* and *prepared*. A slot
-//! is *open* if it needs a task, and *busy* if it counts against the limit on concurrent tasks. A
-//! *grant* is the committed permission for one task of a recorded run to start.
-//!
-//! A reconciliation usually *loads* only the slots that have changed. The slot index keeps the
-//! marks of the other slots from earlier reconciliations.
+//! A reconciliation usually reads (*loads*) only the slots that have changed. `self.index`
+//! remembers the state of the other slots as `Mark`s.
 
 use super::ServiceReconciler;
 use super::progress::SlotVerdict;
@@ -91,6 +92,7 @@ impl ServiceReconciler<'_> {
         soft_state: &mut SoftState,
         new_id: &mut dyn FnMut() -> TaskId,
     ) {
+        // First stop every task that must not continue, because that opens slots.
         self.end_previous_runs();
         for id in self.tasks_on_lost_nodes(soft_state) {
             self.stop_task_on_lost_node(id, soft_state);
@@ -102,6 +104,7 @@ impl ServiceReconciler<'_> {
         self.evict_repeatedly_failing(spec);
         self.stop_surplus_tasks(soft_state);
 
+        // Then fill the open slots, up to the limit on concurrent tasks.
         self.mark_job_slots(spec, soft_state);
         for slot in self.slots_to_start(spec) {
             let revision = self.target_revision();

@@ -3,34 +3,9 @@
 //! The leader calls [`Orchestrator::reconcile`], which performs no I/O and returns the records to
 //! write.
 //!
-//! | Module | Responsibility |
-//! |---|---|
-//! | `rolling_update` | Fills the slots of long-running services and replaces their tasks |
-//! | `replacement_rules` | Why a task is replaced, and in which update order |
-//! | `disruption_budget` | How many tasks are replaced at the same time |
-//! | `job` | Services that run to completion |
-//! | `runs` | The recorded runs of a job: its schedule, its grants, its timeout and its result |
-//! | `pre_start` | Holds a rollout back until its pre-start hook has succeeded |
-//! | `slots` | Selects the slots that a service should have, and groups their tasks by role |
-//! | `placement` | Assigns tasks to nodes |
-//! | `slot_revisions` | Which revision each slot should run |
-//! | `observed_state` | Queries about the state of tasks and nodes |
-//! | `task_overlay` | Collects the changes of tasks |
-//! | `rollout_status` | Starts, pauses and completes an update |
-//! | `rollback` | Requests the automatic rollback of a failed update, and starts its rollout |
-//! | `served_ports`, `route_targets` | The ports that a release must open |
-//! | `failing_disk` | Withdraws the tasks that a node cannot start |
-//! | `progress` | The verdict on a service: in progress, converged or failed |
-//! | `canary`, `analysis` | The steps of a canary release, and the comparison of its traffic |
-//! | `fencing` | Run permits of at-most-once tasks |
-//! | `volumes`, `volume_groups` | Keep tasks with their data |
-//! | `rebalance` | Evens out a service's tasks over the nodes |
-//! | `task_reaper` | Deletes old tasks |
-//! | `provisional` | Starts replicas while there is no leader. The rest runs on the leader |
-//!
-//! A new spec, a rollback, a drain, a changed constraint, a rebalancing, a lost node and a task
+//! A new spec, a rollback, a drain, a changed constraint, a rebalancing, a failed node and a task
 //! that keeps failing on its node all lead to the same action: replace the task. They share one
-//! disruption budget per service.
+//! *disruption budget* per service, which limits how many tasks are replaced at the same time.
 //!
 //! All state that must survive a leader change is stored in replicated records. [`Orchestrator`]
 //! holds only what a new leader can rebuild from the records or by waiting.
@@ -77,6 +52,33 @@
 //! - A task's node never changes once it is set.
 //! - The last serving task of a slot is stopped only after its successor was observed serving
 //!   (start-first) or ready to start (stop-first).
+//!
+//! # Modules
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `rolling_update` | Fills the slots of long-running services and replaces their tasks |
+//! | `replacement_rules` | Why a task is replaced, and in which update order |
+//! | `disruption_budget` | How many tasks are replaced at the same time |
+//! | `job` | Services that run to completion |
+//! | `runs` | The recorded runs of a job: its schedule, its grants, its timeout and its result |
+//! | `pre_start` | Holds a rollout back until its pre-start hook has succeeded |
+//! | `slots` | Selects the slots that a service should have, and groups their tasks by role |
+//! | `placement` | Assigns tasks to nodes |
+//! | `slot_revisions` | Which revision each slot should run |
+//! | `observed_state` | Queries about the state of tasks and nodes |
+//! | `task_overlay` | Collects the changes of tasks |
+//! | `rollout_status` | Starts, pauses and completes an update |
+//! | `rollback` | Requests the automatic rollback of a failed update, and starts its rollout |
+//! | `served_ports`, `route_targets` | The ports that a release must open |
+//! | `failing_disk` | Withdraws the tasks that a node cannot start |
+//! | `progress` | The verdict on a service: in progress, converged or failed |
+//! | `canary`, `analysis` | The steps of a canary release, and the comparison of its traffic |
+//! | `fencing` | Run permits of at-most-once tasks |
+//! | `volumes`, `volume_groups` | Keep tasks with their data |
+//! | `rebalance` | Evens out a service's tasks over the nodes |
+//! | `task_reaper` | Deletes old tasks |
+//! | `provisional` | Starts replicas while there is no leader. The rest runs on the leader |
 
 pub mod analysis;
 mod canary;
@@ -339,6 +341,7 @@ impl<'a> ServiceReconciler<'a> {
         if self.awaits_rollback(soft_state) {
             return Ok(());
         }
+        // Before any decision, read the result of a requested rollback and the tasks' failures.
         self.take_rollback_result(soft_state);
 
         self.index_failures();
@@ -367,6 +370,7 @@ impl<'a> ServiceReconciler<'a> {
             }
         }
 
+        // The remaining steps delete old tasks, and record what the decisions above have led to.
         self.reap(soft_state);
         self.index_capacity_waits();
         self.index_volumes();
@@ -388,6 +392,8 @@ impl<'a> ServiceReconciler<'a> {
         soft_state: &mut SoftState,
         new_id: &mut dyn FnMut() -> TaskId,
     ) -> Result<Option<RollbackRequest>, NeedsAllSlots> {
+        // Whether a rollout begins depends on the tasks in the desired slots, so select those
+        // first.
         self.settle_canary_tasks();
         self.update_desired_slots(spec)?;
         self.begin_rollout(spec, soft_state);

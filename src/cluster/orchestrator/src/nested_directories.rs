@@ -4,7 +4,7 @@
 //! therefore also follows the bindings of the directories above and below its own.
 //!
 //! A *claim* is a task's use of a volume or a host directory. A *binding* names the node that has
-//! its data. See [`crate::volumes`].
+//! its data. A task *follows* a binding by running on that node.
 
 use super::{ServiceReconciler, TaskFilter};
 use peer_model::ids::NodeId;

@@ -1,7 +1,9 @@
 //! Queries about the state of a service's tasks and of their nodes. None of them changes a task.
 //!
-//! The [crate's documentation](crate#terms) defines *attempt*, *completed*, *live*, *serving*,
-//! *prepared*, *lost* and *at-most-once*.
+//! An *attempt* is one run of a task's container, and a restart on the same node is a new attempt.
+//! A *slot* is one replica's position in a service. A task is *live* if its desired state is
+//! `Ready` (create the container) or `Running`. An *at-most-once* task runs only while it has a
+//! time-limited permit from the leader.
 
 use super::soft_state::SoftState;
 use super::{ServiceReconciler, accepts_new_tasks};
@@ -59,7 +61,8 @@ impl ServiceReconciler<'_> {
             return false;
         }
 
-        // A previous leader may have started a task that is only prepared according to its record.
+        // A task of a recorded job run may have started once it has its permission (grant), even if
+        // its record does not show that yet.
         if self.is_granted(task) && self.never_restarts(task.revision) {
             return true;
         }
@@ -141,8 +144,8 @@ impl ServiceReconciler<'_> {
             .is_some_and(|info| info.spec.removed || info.liveness == Liveness::Down)
     }
 
-    /// Returns whether the node is down or its engine is lost, so that it cannot start or stop
-    /// tasks.
+    /// Returns whether the node is down or its engine has stayed unreachable, so that it cannot
+    /// start or stop tasks.
     pub(super) fn is_lost(&self, node: NodeId, soft_state: &SoftState) -> bool {
         self.is_down(node) || soft_state.is_engine_lost(node, self.now.mono)
     }

@@ -1,8 +1,9 @@
 //! One-shot tasks, such as a migration, in an update that has failed.
 //!
-//! A pause and an automatic rollback return a slot to the revision from before the rollout. If the
-//! slot has already completed that revision, this would repeat old work on newer data. Such a slot
-//! keeps the task that it has, until an operator changes the service.
+//! A pause and an automatic rollback return a slot (a replica position) to the revision from before
+//! the update. If a task of that revision has already exited successfully in the slot, this would
+//! repeat old work on newer data. Such a slot keeps the task that it has, until an operator changes
+//! the service.
 
 use super::ServiceReconciler;
 use peer_model::jobs::PreStartState;
@@ -37,6 +38,8 @@ impl ServiceReconciler<'_> {
             return Some(current.revision);
         }
 
+        // The slot is empty. It gets the revision that the operator selected last, unless that
+        // revision's pre-start job has not succeeded.
         let hook = self.service.requested_hook();
         let has_passed = self.input.hook_state(self.service, hook) == PreStartState::Passed;
         has_passed.then(|| self.service.requested())

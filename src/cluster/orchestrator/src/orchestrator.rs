@@ -1,14 +1,17 @@
 //! The entry point for a leader: tracks what has changed, and reconciles the affected slots.
 //!
-//! A slot is *due* if it must be reconciled in the next plan. A [`Scope`] names the slots of one
+//! A *slot* is one replica's position in a service. Each call to `reconcile` returns a *plan*: the
+//! records to write. It visits only the slots that are *due*. A [`Scope`] names slots of one
 //! service, and the [`Worklist`] has the due scopes and the timers. A *resync* makes all services
-//! due. A task's *reservation* is what it holds on its node, such as memory and host ports. The
-//! [crate's documentation](crate#terms) defines *slot*, *plan* and *run permit*.
+//! due.
 //!
-//! After a *mass failure*, in which more than a third of the nodes go down within a short window,
-//! the leader briefly *suspends* the replacement of their tasks, because the fault is more likely
-//! its own. A node whose engine is unreachable keeps its tasks for the *engine grace period*. A
-//! slot *awaits capacity* while no node has room for its task.
+//! A task's *reservation* is what it holds on its node, such as memory and host ports. A slot
+//! *awaits capacity* while no node has room for its task.
+//!
+//! Two rules delay the replacement of tasks. A node whose engine is unreachable keeps its tasks for
+//! the *engine grace period*. After a *mass failure*, in which more than a third of the nodes go
+//! down within a short window, the leader briefly *suspends* replacements, because the fault is
+//! more likely its own.
 
 use super::reservations::Reservations;
 use super::rollback::RollbackFailure;
@@ -37,8 +40,9 @@ const MAX_TASKS_PER_PLAN: usize = 5_000;
 /// the `*_changed` methods, including the changes that result from a plan.
 #[derive(Debug, Clone, Default)]
 pub struct Orchestrator {
-    /// The timers of tasks and nodes, and the run permits. The other fields only record which work
-    /// is due, or cache what the records contain.
+    /// State that the leader keeps only in memory: the timers of tasks and nodes, and the permits
+    /// that fenced tasks need to run. The other fields only record which work is due, or cache what
+    /// the records contain.
     soft_state: SoftState,
     changes: InputChanges,
     /// When all services are due again. `None` if they are due now.
@@ -303,9 +307,9 @@ impl Orchestrator {
         }
         self.worklist.expire_timers(now);
 
-        // The table reads these bindings only to end the holds whose coordinating node is gone. A
-        // change of a node causes a resync, so otherwise only a changed binding can have such a
-        // hold. All other lookups use the records.
+        // A hold blocks a volume while a node copies its data. The table needs these bindings only
+        // to end the holds whose node is gone. A change of a node causes a resync, so without one
+        // only the changed bindings must be checked.
         if is_resync {
             VolumeTable::new(records.volumes(), input.nodes)
         } else {

@@ -5,9 +5,9 @@
 //! assigned twice.
 //!
 //! A task's *reservation* is what it holds on its node: CPUs, memory and host ports. A volume is
-//! *bound* if a record names the node that has its data. *Start-first* and *stop-first* are the
-//! update orders of [`crate::rolling_update`]. The [crate's documentation](crate#terms) defines
-//! *slot*, *successor*, *live*, *serving* and *placed*.
+//! *bound* if a record names the node that has its data. A *successor* is a task that replaces
+//! another in its *slot* (its replica position). With *start-first*, both run at once for a while.
+//! With *stop-first*, the successor has the desired state `Ready` until the old task has ended.
 
 mod node_failures;
 mod port_conflicts;
@@ -43,7 +43,8 @@ impl ServiceReconciler<'_> {
     /// Tries again to place the live tasks that have no node.
     pub(super) fn place_pending_tasks(&mut self) {
         for id in self.tasks.live_ids_where(|task| task.node.is_none()) {
-            // A previous leader has placed it, and that version of its record has yet to arrive.
+            // A job's task with a committed permission to start (a grant) already has a node. A
+            // previous leader placed it, and that version of its record has yet to arrive.
             let mut grants = self.active_run.into_iter().flat_map(|run| &run.grants);
             if grants.any(|grant| grant.task == id) {
                 continue;
@@ -90,7 +91,7 @@ impl ServiceReconciler<'_> {
     /// 1. A global service's task runs on the node of its slot.
     /// 2. A task with bound volumes runs on their node.
     /// 3. A task of a rebalancing runs on the planned node.
-    /// 4. A task with unbound data runs on the node that has it.
+    /// 4. A task whose slot has left data without a binding runs on the node that has it.
     /// 5. A task whose volumes are not bound yet joins the services with which it shares data, or
     ///    stays on its slot's previous node, if possible.
     /// 6. The scheduler selects the best node.
@@ -205,6 +206,7 @@ impl ServiceReconciler<'_> {
         request: &PlacementRequest,
     ) -> Result<NodeId, PlacementError> {
         let node = binding.node;
+        // A task that was stopped for a copy of its volume (a hold) only has to fit again.
         if self.resumes_after_hold(task, node) {
             if self.scheduler().fits_new_task(node, request) {
                 return Ok(node);

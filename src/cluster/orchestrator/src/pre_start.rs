@@ -1,11 +1,12 @@
-//! The effect of a service's owned jobs on its own slots.
+//! The effect of a service's pre-start hook and one-off commands on its own tasks.
 //!
-//! The request that updates a service also queues the runs of its pre-start hook, and
-//! [`crate::runs`] executes them. This module only reads their committed results.
+//! A *hook* is a job that must succeed before the tasks of a new revision start. Hooks and one-off
+//! commands run as internal jobs that the service *owns*. The request that updates a service also
+//! queues the runs of its hook, and [`crate::runs`] executes them. This module only reads their
+//! committed results.
 //!
-//! A service *owns* the internal jobs that run its hook and its one-off commands. A volume is
-//! *bound* if a record names the node that has its data. The service *lends* such a volume while a
-//! one-off task must be its only user.
+//! A *slot* is one replica's position in a service. A volume is *bound* if a record names the node
+//! that has its data. The service *lends* such a volume while a one-off task must be its only user.
 //!
 //! # Invariants
 //!
@@ -95,7 +96,7 @@ impl ServiceReconciler<'_> {
         }
     }
 
-    /// Removes the slots that must have no task now, because of a hook or a command.
+    /// Removes from `slots` those that must have no task now, because of a hook or a command.
     pub(super) fn remove_slots_held_by_jobs(&self, spec: &ServiceSpec, slots: &mut BTreeSet<Slot>) {
         // The service has no revision that may run.
         if self.awaits_pre_start() && self.service.previous.is_none() {
@@ -166,7 +167,8 @@ impl ServiceReconciler<'_> {
         volumes
     }
 
-    /// Returns the verdict on the tasks, if a hook or a command decides it.
+    /// Returns the verdict on the service's tasks if a hook or a command decides it, and `None` if
+    /// the tasks themselves do.
     pub(super) fn verdict_of_owned_jobs(&self) -> Option<RolloutVerdict> {
         if self.lends_volumes() {
             return Some(RolloutVerdict::InProgress);

@@ -1,17 +1,15 @@
 //! The verdict on a service: in progress, converged, or failed with a cause.
 //!
-//! Each slot has a verdict of its own, which the slot index keeps between reconciliations. The
-//! service's verdict follows from those and from the state of its rollout. It changes no task.
-//! `slots` judges one slot, this file combines the verdicts, and `history` keeps the outcomes.
+//! Each *slot* (replica position) has a verdict of its own, which `self.index` keeps between
+//! reconciliations. The service's verdict follows from those and from the state of its update or
+//! rollback, the *rollout*. `slots` judges one slot, this file combines the verdicts, and `history`
+//! keeps one verdict for each revision, its *outcome*. None of them changes a task.
 //!
 //! A task that keeps restarting is a failure only if a rollout has given up on it. A new service
 //! stays in progress instead, because its tasks may crash until another service has started.
 //!
 //! The *requested* revision is the one that an operator selected last, even if it was then rolled
-//! back automatically. An *outcome* is the verdict that the history keeps for one revision.
-//!
-//! The [crate's documentation](crate#terms) defines *slot*, *revision*, *serving*, *outdated* and
-//! *completed*, and a slot's *current* task and its *successor*.
+//! back automatically. A task has *completed* if it exited with code 0 and its spec allows that.
 
 mod history;
 mod slots;
@@ -38,7 +36,7 @@ pub(super) enum SlotVerdict {
     Stable,
     /// The slot's task is up to date, and has completed.
     Completed,
-    /// Like `Completed`, but see [`ServiceReconciler::has_exited_in_place_of_server`].
+    /// Like `Completed`, but the task exited soon after it replaced one that had kept running.
     ExitedEarly,
     /// The slot belongs to a node that cannot run the new task now.
     Skipped,
@@ -90,8 +88,8 @@ impl<'a> ServiceReconciler<'a> {
         self.unless_stored(progress)
     }
 
-    /// Like [`Self::judge`], for a job with recorded runs. A change of such a job starts nothing,
-    /// so it has converged at once. Each run has its own result.
+    /// Like [`Self::judge`], for a scheduled job, a pre-start hook or a one-off command. A change
+    /// of such a job starts nothing, so it has converged at once. Each run has its own result.
     fn judge_recorded_job(&self) -> Option<Progress> {
         self.unless_stored(Progress {
             service: self.service.id,

@@ -1,12 +1,13 @@
 //! Rebalancing: plans the moves that even out a service's tasks.
 //!
-//! The moves are stored in a record, and `rolling_update` carries them out like a drain. A move is
-//! dropped when its task has been replaced, or when the new task cannot run. A rebalancing
-//! therefore always ends, and a failure leaves the old task serving.
+//! A *move* names a task and the node of its replacement. The moves are stored in a record, and
+//! `rolling_update` carries them out like a drain. A move is dropped when its task has been
+//! replaced, or when the new task cannot run. A rebalancing therefore always ends, and a failure
+//! leaves the old task serving.
 //!
-//! A *move* names a task and the node of its replacement. A service is *converged* if all of its
-//! tasks are running and up to date. A node's *crowding* is the number of the service's tasks in
-//! each of its spread groups, and then on the node itself. The *rebalancing delay* is how long a
+//! A service is *converged* if all of its tasks are running and up to date. A node's *crowding* is
+//! a list of counts of the service's tasks, compared in order: one for each group of nodes that a
+//! spread preference puts it in, and last the node itself. The *rebalancing delay* is how long a
 //! node must have been ready before it receives tasks without a request.
 
 use super::reservations::{Reservation, Reservations};

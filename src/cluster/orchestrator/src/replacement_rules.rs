@@ -3,12 +3,9 @@
 //! This file decides why a replacement starts, `cancellation` why it is given up, and `order` which
 //! update order it uses.
 //!
-//! With *start-first*, the successor starts before the old task stops. With *stop-first*, it is
-//! only prepared until then. The *monitor period* is how long a new task must run before its
-//! failures stop counting against the update.
-//!
-//! The [crate's documentation](crate#terms) defines *slot*, *successor*, *serving*, *outdated* and
-//! *lost*.
+//! A *slot* is one replica's position in a service. A *rollout* is an update or a rollback, and its
+//! *target* is the revision that it leads to. A task is *outdated* if it does not match its slot's
+//! revision. A node is *lost* if it is down or removed, or its engine stays unreachable.
 
 mod cancellation;
 mod order;
@@ -93,6 +90,8 @@ pub fn moves_at_shutdown(
 
 impl ServiceReconciler<'_> {
     /// Returns the reason why `task` must be replaced, if any.
+    ///
+    /// An update comes first, because it also replaces tasks that must not be moved or restarted.
     pub(super) fn replacement_cause(
         &self,
         spec: &ServiceSpec,
@@ -182,8 +181,8 @@ impl ServiceReconciler<'_> {
         Some(ReplacementCause::NodeUnsuitable(problem.to_string()))
     }
 
-    /// Returns whether the task is outdated, and no pause, hook or canary release holds its
-    /// replacement back.
+    /// Returns whether the task is outdated, and no pause, pre-start job or canary release holds
+    /// its replacement back.
     pub(super) fn awaits_update(&self, task: &Task) -> bool {
         let is_held_back =
             self.is_rollout_paused() || self.awaits_pre_start() || self.active_canary().is_some();

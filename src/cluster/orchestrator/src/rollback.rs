@@ -82,8 +82,9 @@ impl ServiceReconciler<'_> {
         pending.is_some_and(|pending| pending.state(self.service.current) == RollbackState::Awaited)
     }
 
-    /// Removes the service's request from `soft_state`, and keeps the reason of a refusal for
-    /// [`Self::roll_back`]. Call it only if [`Self::awaits_rollback`] is false.
+    /// Removes the service's request from `soft_state`, the leader's in-memory state, and keeps the
+    /// reason of a refusal for [`Self::roll_back`]. Call it only if [`Self::awaits_rollback`] is
+    /// false.
     pub(super) fn take_rollback_result(&mut self, soft_state: &mut SoftState) {
         let Some(pending) = soft_state.rollbacks.remove(&self.service.id) else {
             return;

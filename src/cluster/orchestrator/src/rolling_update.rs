@@ -1,22 +1,24 @@
 //! Rolling updates, and every other kind of task replacement.
 //!
-//! This module fills empty slots, starts replacements within the disruption budget, and advances
-//! each pair of a task and its successor until the successor has taken over. Updates, rollbacks,
-//! drains, rebalancing and evictions all use this code. `replacement_rules` decides which tasks are
-//! replaced and in which update order, and `disruption_budget` decides when.
-//!
-//! `lost_nodes` replaces the tasks of lost nodes, and `occupied_slots` advances the pairs.
-//!
-//! There are two update orders. No other step of a replacement stops a serving task.
+//! A *slot* is one replica's position in a service. To replace its task, the leader creates a
+//! *successor* in the same slot. Updates, rollbacks, drains and rebalancing all work this way, in
+//! one of two orders:
 //!
 //! - **stop-first**: the successor is prepared (image pulled, container created) while the old task
 //!   runs. Then the old task is stopped. The successor starts after the old task has ended.
 //! - **start-first**: the successor starts while the old task runs. The old task is stopped after
-//!   the successor is *observed* running.
+//!   the successor is reported as running.
 //!
-//! The [crate's documentation](crate#terms) defines *slot*, *successor*, *live*, *serving*, *lost*
-//! and *at-most-once*. The *disruption budget* is the number of slots that may be replaced at the
-//! same time. A *provisional* task is one that a node started by itself while there was no leader.
+//! `reconcile_slots` has four stages:
+//!
+//! 1. Stop the tasks that cannot stay, such as those on failed nodes (`lost_nodes`).
+//! 2. Fill the empty slots.
+//! 3. Advance the replacements in progress (`occupied_slots`).
+//! 4. Start new replacements. `replacement_rules` decides which tasks need one. The *disruption
+//!    budget* limits how many slots are replaced at the same time.
+//!
+//! A task is *live* if its desired state is `Ready` (only prepare it) or `Running`. `soft_state`
+//! has what the leader keeps only in memory, such as timers.
 
 mod lost_nodes;
 mod occupied_slots;
@@ -44,6 +46,8 @@ impl ServiceReconciler<'_> {
         soft_state: &mut SoftState,
         new_id: &mut dyn FnMut() -> TaskId,
     ) {
+        // Stop the tasks that cannot stay first, so that their slots are refilled below. These
+        // steps do not wait for the budget.
         self.replace_tasks_on_lost_nodes(soft_state, new_id);
         self.withdraw_from_failing_disks();
         self.stop_tasks_after_leader_change();
@@ -52,11 +56,12 @@ impl ServiceReconciler<'_> {
         self.evict_tasks(spec);
         self.drop_obsolete_moves(spec, soft_state);
 
-        // Fill empty slots first, so that they count against the budget before any other task is
+        // Fill empty slots next, so that they count against the budget before any other task is
         // stopped.
         let mut by_slot = self.slot_tasks(soft_state);
         self.fill_empty_slots(&mut by_slot, soft_state, new_id);
 
+        // Advance the replacements in progress, until no task's desired state changes.
         for _ in 0..MAX_PASSES {
             self.desired_state_changed = false;
             self.advance_slots(spec, &by_slot, soft_state);
@@ -68,18 +73,22 @@ impl ServiceReconciler<'_> {
 
         // A pass empties a slot if it cancels the slot's only task.
         self.fill_empty_slots(&mut by_slot, soft_state, new_id);
+        // The slots are settled now. Tasks that wait for a node get the free capacity before new
+        // successors do.
         self.adopt_provisional_tasks(&by_slot);
         self.place_pending_tasks();
 
         self.mark_unplaced_slots();
+        // New replacements come last, and get the budget that remains.
         self.enqueue_replacements(spec, &by_slot, soft_state);
         self.start_replacements(spec, soft_state, new_id);
 
-        // A move is complete once its old task is shut down.
+        // A move of a rebalancing is complete once its old task is shut down.
         self.moves.retain(|id, _| self.tasks[*id].desired.is_live());
     }
 
-    /// Makes a provisional task an ordinary one if it is its slot's current task.
+    /// Makes a provisional task an ordinary one if it is its slot's current task. A node starts
+    /// such a task by itself while there is no leader.
     fn adopt_provisional_tasks(&mut self, by_slot: &[(Slot, SlotTasks)]) {
         for id in by_slot.iter().filter_map(|(_, tasks)| tasks.current) {
             if self.tasks[id].is_provisional && !is_injected(Bug::NoAdoption) {
@@ -91,7 +100,8 @@ impl ServiceReconciler<'_> {
         }
     }
 
-    /// Ends the tasks that must leave their node, but that no other task may replace.
+    /// Marks as evicted the tasks that must leave their node, but that no other task may replace.
+    /// Their node stops them, and they keep their slot.
     fn evict_tasks(&mut self, spec: &ServiceSpec) {
         let mut evicted = Vec::new();
         for task in self.tasks.live() {
@@ -109,7 +119,8 @@ impl ServiceReconciler<'_> {
         }
     }
 
-    /// Shuts down the live tasks whose records may conflict with a lost write of a previous leader.
+    /// Shuts down the live tasks that a previous leader may have changed in a write that this node
+    /// has not received.
     fn stop_tasks_after_leader_change(&mut self) {
         let conflicting = self
             .tasks
@@ -164,8 +175,9 @@ impl ServiceReconciler<'_> {
         id
     }
 
-    /// Creates a task and tries to place it. The task gets the desired state `Ready` instead of
-    /// `desired` if it must wait for its volumes, its grant or the task that it replaces.
+    /// Creates a task and tries to assign it a node. The task gets the desired state `Ready`
+    /// instead of `desired` if it must wait: for its volumes, for the task that it replaces, or for
+    /// the committed permission (grant) that a job's task needs to start.
     pub(super) fn create_task(
         &mut self,
         id: TaskId,
@@ -177,8 +189,9 @@ impl ServiceReconciler<'_> {
         // The placement depends on the slot's history.
         self.tasks.load(slot);
 
-        // This includes a task that refills a slot after a node failure, because it also runs the
-        // new revision.
+        // Whether the task's failure counts against the update or rollback in progress. That also
+        // holds for a task that refills a slot after a node failure, because it runs the new
+        // revision.
         let in_rollout = self.is_rollout_active() && !self.awaits_pre_start();
         let mut task = Task {
             id,

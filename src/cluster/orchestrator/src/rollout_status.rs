@@ -1,22 +1,15 @@
-//! The status of a rollout. Its stages are in the modules `start`, `failures` and `completion`.
-//!
-//! The rollout record does not store which slots are updated. That is derived from the revisions
-//! that the slots run. The record has only the inputs of the failure ratio, `failed` and `total`.
-//! The tasks themselves are replaced in `rolling_update`.
+//! The status of a rollout, which is an update or a rollback. Its stages are in the modules
+//! `start`, `failures` and `completion`. The tasks themselves are replaced in `rolling_update`.
 //!
 //! A rollout leads `from` the last good revision `to` the service's current one, its *target*. A
 //! task has `in_rollout` set if a rollout created it. Its failure counts against the rollout until
 //! it has run for the *monitor period*.
 //!
+//! The rollout record does not store which replicas are updated. That is derived from the revisions
+//! that they run. The record has only the inputs of the failure ratio, `failed` and `total`.
+//!
 //! `self.stored_rollout` is the record before this reconciliation, and may belong to an earlier
 //! revision. `self.rollout` is the rollout of the current revision, with the changes so far.
-//!
-//! A canary release is *active* while it is in its steps. It stays *in progress* after that, for as
-//! long as it has slots.
-//!
-//! The [crate's documentation](crate#terms) defines *slot*, *revision*, *target*, *outdated* and
-//! *serving*, and a slot's *current* task and its *successor*. `probes::hit` only records that a
-//! test has reached a rare case.
 
 mod completion;
 mod failures;

@@ -1,4 +1,5 @@
-//! The rule that a release must listen on the target ports of its routes.
+//! The rule that a release must listen on the *targets* of its HTTP routes: the container ports to
+//! which they forward.
 //!
 //! A node never ends a task because of a closed port, since a slow start would then become a crash
 //! loop. The leader fails the change instead, which keeps the old tasks.
@@ -61,8 +62,8 @@ impl ServiceReconciler<'_> {
         ))
     }
 
-    /// Returns the verdict on a serving task that has not opened all targets. A change of a route
-    /// replaces no task, so no rollout waits for that.
+    /// Returns the verdict on a serving task that has not opened all targets, or `None` if it has.
+    /// A change of a route replaces no task, so no rollout waits for that.
     pub(super) fn route_target_verdict(
         &mut self,
         task: &Task,

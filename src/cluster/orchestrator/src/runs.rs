@@ -1,23 +1,24 @@
 //! The recorded runs of a job: scheduled runs, the steps of a pre-start hook, and one-off commands.
 //!
-//! [`crate::job`] fills the slots of the active run. This module plans the next version of the
-//! job's [`JobRuns`], and acts only on the committed one. A run passes through these steps:
+//! The job's [`JobRuns`] record lists its runs, and changes through the command log. This module
+//! plans the next version of that record, and acts only on the committed one. A run has these
+//! steps:
 //!
-//! 1. A request or the schedule adds it to the record.
-//! 2. Its tasks are created and prepared, but do not start.
-//! 3. Each prepared task gets a *grant*. Once that is committed, the task starts.
-//! 4. The result is committed, and the tasks become history.
+//! 1. A request or the schedule (module `schedule`) adds it to the record.
+//! 2. [`crate::job`] creates a task in each slot (replica position). Its node prepares the
+//!    container, but does not start it.
+//! 3. Each prepared task gets a *grant*, its permission to start (`grants`). Once that is
+//!    committed, the task starts.
+//! 4. The result is committed (`results`), and the tasks become history.
 //!
-//! `schedule` adds the scheduled runs, `grants` is step 3, and `results` is step 4.
-//!
-//! A grant follows the preparation, because the task's node then has the task's record. A leader
-//! that lacks the record receives it from that node, or finds that the node is lost.
+//! The grant comes after the preparation, so that the task's node certainly has the task's record.
+//! A new leader that lacks the record receives it from that node, or finds that the node is down.
 //!
 //! # Invariants
 //!
 //! - Under the restart condition `none`, a slot gets one grant, so it runs at most once.
-//! - Each instant of a schedule is recorded: as a run, as skipped, or as missed. Only a missed one
-//!   can be due again, after the clock has gone back.
+//! - Each time at which a schedule is due (an *instant*) is recorded: as a run, as skipped, or as
+//!   missed. Only a missed one can be due again, after the clock has gone back.
 
 mod grants;
 mod results;
@@ -33,7 +34,7 @@ use peer_model::tasks::Task;
 /// What a committed grant means for its slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum GrantState {
-    /// The task's record is here, and the task is live.
+    /// This leader has the task's record, and the task is not being stopped.
     Live,
     /// A previous leader wrote the task's record, which has not arrived yet.
     AwaitsRecord,

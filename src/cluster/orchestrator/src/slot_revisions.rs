@@ -1,7 +1,8 @@
 //! The state of a service's rollout, and the revision that each slot should run because of it.
 //!
-//! The [crate's documentation](crate#terms) defines *slot*, *revision*, *rollout*, *target* and
-//! *hook*.
+//! A *slot* is one replica's position in a service, and a *revision* is one version of its spec. A
+//! *rollout* is an update or a rollback. A *hook* is a pre-start job that must succeed before the
+//! tasks of a revision start.
 
 use super::{ServiceReconciler, stable_revision_of_slot};
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -33,8 +34,9 @@ impl ServiceReconciler<'_> {
         }
     }
 
-    /// Returns the revision that a slot should run now. It differs from the target revision only in
-    /// the stable slots of a canary release, and for a [`Self::kept_revision`] after a rollback.
+    /// Returns the revision that a slot should run now. This is the target revision, with two
+    /// exceptions. During a canary release, the ordinary slots keep the old revision. After a
+    /// rollback, a slot whose one-shot task must not run again keeps its [`Self::kept_revision`].
     pub(super) fn slot_revision(&self, slot: Slot) -> RevisionId {
         if !self.is_rollout_paused()
             && let Some(kept) = self.kept_revision(slot)

@@ -5,7 +5,7 @@
 //! the service should have it, and *loaded* if this reconciliation has read its tasks. *Canary
 //! slots* are additional ones for a canary release (see [`crate::canary`]).
 //!
-//! The [crate's documentation](crate#terms) defines *live*, *serving*, *outdated* and *lost*.
+//! A task is *live* until the leader decides to stop it.
 //!
 //! `replicated` and `global` compute the desired slots of each mode, and `roles` assigns the roles.
 
@@ -26,8 +26,9 @@ use std::collections::BTreeSet;
 impl ServiceReconciler<'_> {
     /// Determines the slots that a long-running service should have, and loads them.
     ///
-    /// After a reconciliation, exactly the desired slots have a live task. They stay desired until
-    /// the service or a node changes, or until something else adds or stops a task.
+    /// If only some slots are loaded, it keeps the earlier result. A reconciliation leaves a live
+    /// task in exactly the desired slots, so it returns `NeedsAllSlots` if a loaded slot no longer
+    /// matches that.
     pub(super) fn update_desired_slots(&mut self, spec: &ServiceSpec) -> Result<(), NeedsAllSlots> {
         if self.has_all_slots {
             self.select_slots(spec);

@@ -1,14 +1,13 @@
-//! The leader's soft state: timers and observations measured with its own monotonic clock.
+//! The state that the leader keeps only in memory (*soft state*): timers and observations, measured
+//! with its own monotonic clock.
 //!
-//! This state is not replicated. A new leader starts with only the set of down nodes. In the worst
-//! case it repeats a wait that the previous leader had begun.
+//! This state is not replicated. It lasts for one *term*, which is one period of leadership. A new
+//! leader starts with only the set of down nodes. In the worst case it repeats a wait that the
+//! previous leader had begun.
 //!
-//! A *term* is one period of leadership. To *reschedule* a task is to replace it because its node
-//! is lost. The [crate's documentation](crate#terms) defines *slot*, *attempt*, *live*, *lost* and
-//! *run permit*.
-//!
-//! The *rebalancing delay* is how long a node must have been ready before tasks are moved to it
-//! automatically. The other times of automatic rebalancing are derived from it.
+//! This file has the timers of nodes, canary steps and job runs. `task_timers` has those of tasks,
+//! `rebalancing` those of automatic rebalancing, and `rescheduling` limits how fast the tasks of
+//! failed nodes are replaced.
 
 mod rebalancing;
 mod rescheduling;
@@ -54,7 +53,7 @@ pub(super) struct SoftState {
     rebalanced: BTreeMap<ServiceId, AutomaticRebalance>,
     /// Limits how fast the tasks of lost nodes are replaced.
     pub reschedule_limiter: RescheduleLimiter,
-    /// Run permits of at-most-once tasks.
+    /// The time-limited permits that tasks with `--stop-after-disconnect` need to run.
     pub permits: PermitTable,
     /// The automatic rollbacks whose result no reconciliation has seen yet.
     pub rollbacks: BTreeMap<ServiceId, PendingRollback>,
@@ -69,8 +68,8 @@ struct StepTimer {
     end: MonoTime,
 }
 
-/// The timers of one recorded run. They use the monotonic clock, so that a jump of the wall clock
-/// stops no run.
+/// The timers of one run of a scheduled job, a hook or a one-off command. They use the monotonic
+/// clock, so that a jump of the wall clock stops no run.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RunTimers {
     revision: RevisionId,

@@ -1,8 +1,9 @@
 //! The task reaper, which keeps a limited history of ended tasks and deletes the rest.
 //!
-//! To *reap* a task is to delete its record. A slot's *history* is its latest ended tasks, which
-//! `peer service ps` shows. An *orphan* is a task whose service was removed. The
-//! [crate's documentation](crate#terms) defines *slot*, *live*, *placed* and *at-most-once*.
+//! To *reap* a task is to delete its record. A *slot* is one replica's position in a service. Its
+//! *history* is its latest ended tasks, which `peer service ps` shows. An *orphan* is a task whose
+//! service was removed. An *at-most-once* task has `--stop-after-disconnect`: its slot gets no
+//! other running task until it has certainly stopped.
 
 use super::soft_state::SoftState;
 use super::worklist::Scope;
@@ -148,8 +149,8 @@ impl ServiceReconciler<'_> {
         newest_first.find(|id| self.phase(*id) != TaskPhase::Complete)
     }
 
-    /// Returns whether the task has completed in a job's current run, or has a grant. Such tasks
-    /// are the only record of the job's progress.
+    /// Returns whether the task has completed in a job's current run, or has the committed
+    /// permission to start in it. Such tasks are the only record of the job's progress.
     fn records_job_progress(&self, task: &Task) -> bool {
         if self.is_granted(task) {
             return true;

@@ -1,8 +1,9 @@
 //! Places the services of a volume group on one node.
 //!
 //! A service that mounts the volumes of two others can run only if both are on the same node. A
-//! deploy creates it after them, so it announces the relation in a label that all three have. The
-//! label only guides the first placement: a binding or unbound data takes precedence.
+//! deploy creates that service last, when the other two are already placed. It therefore gives all
+//! three the same *volume group* label. The label only guides the first placement: a task whose
+//! data is already on a node stays with that data.
 
 use super::{ServiceReconciler, TaskFilter};
 use peer_model::ids::NodeId;

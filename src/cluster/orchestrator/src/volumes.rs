@@ -1,12 +1,10 @@
 //! Keeps tasks on the nodes that have their data.
 //!
-//! A task *claims* its named volumes, host directories and anonymous volumes. The first placement
-//! binds those volumes to the selected node, and later tasks are placed only there.
-//! An operation such as a move puts a *hold* on a binding, which keeps the volume's tasks stopped.
-//!
-//! A *binding* is the record that names a volume's node. A stored binding is always *committed*: a
-//! majority of the voters has it. To *release* a volume is to delete its binding. The
-//! [crate's documentation](crate#terms) defines *slot*, *live*, *prepared* and *lost*.
+//! A task *claims* its named volumes, host directories and anonymous volumes. Its first placement
+//! creates a *binding* for each one that it writes to: a record that names the selected node. Later
+//! tasks are placed only there. A stored binding is always *committed*: a majority of the voters
+//! has it. An operation such as a move puts a *hold* on a binding, which keeps the volume's tasks
+//! stopped.
 //!
 //! A service can have data of its own on another node, under the name of a bound volume. The
 //! binding then lists that service as *separate*, and does not apply to it. See

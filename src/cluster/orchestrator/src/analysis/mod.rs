@@ -1,18 +1,21 @@
 //! Canary analysis: decides from counts of traffic whether a new revision is worse than the stable
 //! one.
 //!
+//! The new revision (the *canary*) runs beside the stable one. Each *step* of the release sends it
+//! a given share of the traffic. A test's *z-score* measures the evidence that the canary is worse,
+//! in standard deviations. The test is *significant* if that score is high enough.
+//!
 //! The leader calls [`StepAnalysis::assess`] once per second. Each call tests the whole step, and
 //! also recent windows of doubling length, so that a long good period cannot hide a late
-//! degradation. A window is worse if a test is significant, and stays significant when any few
-//! consecutive seconds are left out. The tests assume independent requests. Without the second
-//! condition, a cold start or one pause of a task would be strong evidence at a high request rate.
+//! degradation. The canary is worse in a window if both conditions hold:
+//!
+//! 1. A test is significant.
+//! 2. It stays significant when any few consecutive seconds are left out. Otherwise a cold start or
+//!    one pause of a task would look like strong evidence, because the tests assume that requests
+//!    fail independently.
 //!
 //! `comparisons` has the tests, and `statistics` their formulas.
 //! `docs/internals/canary-analysis.md` has the thresholds and the measured error rates.
-//!
-//! The new revision (the *canary*) runs beside the stable one. Each *step* of the release sends it
-//! a given share of the traffic. A *z-score* measures the evidence that the canary is worse, in
-//! standard deviations.
 
 mod comparisons;
 mod statistics;

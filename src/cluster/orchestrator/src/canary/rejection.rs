@@ -1,6 +1,7 @@
 //! The rejection of a canary release: the reasons to roll it back, and the request to do so.
 //!
-//! See [`super`] for *canary* and *stable* slots.
+//! During a release, *canary* tasks run the new revision and get a share of the traffic. *Stable*
+//! tasks keep running the old one. A task is *serving* if it is running and its node is not down.
 
 use crate::ServiceReconciler;
 use crate::progress::shorten_error;
@@ -124,8 +125,9 @@ impl ServiceReconciler<'_> {
         closed.find(|port| stable.iter().any(|stable| stable.has_opened(*port)))
     }
 
-    /// Describes the failure of a canary task. Unlike in a rolling update, a failure also counts
-    /// after the monitor period. An outage of the task's node never counts.
+    /// Describes the failure of a canary task, or returns `None` if it has not failed. Unlike in a
+    /// rolling update, a failure also counts after the monitor period. An outage of the task's node
+    /// counts only if the restart policy forbids a replacement.
     fn canary_task_failure(
         &mut self,
         task: &Task,
@@ -169,7 +171,7 @@ impl ServiceReconciler<'_> {
         });
     }
 
-    /// Withdraws the traffic from the release and requests the automatic rollback.
+    /// Stops the traffic to the canary tasks and requests the automatic rollback.
     pub(super) fn reject_canary(&mut self, rejection: &CanaryFailure) {
         let Some(rollout) = &mut self.rollout else {
             return;

@@ -1,6 +1,9 @@
 //! The slots of a canary release: how many a step needs, their numbers, and when they are released.
 //!
-//! The *record* is [`Canary::slots`]. See [`super`] for *canary* and *stable* slots.
+//! A *slot* is one replica's position in a service. *Canary* slots run the new revision, in
+//! addition to the *stable* slots, which keep the old one. The *record* is the list of canary slots
+//! that the rollout stores, [`Canary::slots`]. A task is *live* until the leader decides to stop
+//! it.
 //!
 //! [`Canary::slots`]: peer_model::canary::Canary::slots
 
@@ -98,8 +101,9 @@ impl ServiceReconciler<'_> {
         true
     }
 
-    /// Stops the canary tasks that only a deposed leader knew, and makes those of a promoted release
-    /// ordinary ones.
+    /// Handles the tasks that are marked as canaries but whose slot is not in the record. Stops
+    /// those whose release only a deposed leader had stored. Makes the others, whose release was
+    /// promoted, ordinary tasks.
     pub(crate) fn settle_canary_tasks(&mut self) {
         let without_slot = self
             .tasks

@@ -1,7 +1,9 @@
 //! The steps of a canary release, up to its promotion.
 //!
-//! A step first waits until its canary slots are serving, and then sends them its *share* of the
-//! traffic. It ends after its duration, or on an operator's request. See [`super`] for the terms.
+//! The *canary slots* are additional replicas that run the new revision. A step first waits until
+//! they are running, and then sends them its *share* of the traffic. It ends after its duration, or
+//! on an operator's request. After the last step the release is *promoted*: a rolling update
+//! replaces the remaining old tasks.
 
 use crate::ServiceReconciler;
 use crate::slot_index::Mark;

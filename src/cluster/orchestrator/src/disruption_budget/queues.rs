@@ -1,7 +1,14 @@
-//! The queues in which replacements wait for the disruption budget, and the start of those that it
-//! allows.
+//! The queues in which task replacements wait for the disruption budget, and the start of those
+//! that it allows.
 //!
-//! See [`super`] for *in transition*, *surge* and *prepared in advance*.
+//! The *budget* is the number of a service's slots (replica positions) that may be *in transition*
+//! at once. A slot is in transition from the creation of its new task, the *successor*, until that
+//! task has served for the update delay. Two kinds of replacement may exceed the budget:
+//!
+//! - A successor that is *prepared in advance* only pulls its image and creates its container,
+//!   while the previous batch is still being replaced.
+//! - A *surge* moves a task by starting its successor first, although the service's updates are
+//!   stop-first. Surges have their own limit.
 
 use super::ignores_budget;
 use crate::ServiceReconciler;
@@ -170,8 +177,8 @@ impl ServiceReconciler<'_> {
         }
     }
 
-    /// Creates the successor in a `slot` from `queue`, and keeps it unless it is useless without a
-    /// node.
+    /// Creates the successor in a `slot` from `queue`. Removes it again if it finds no node, and
+    /// was only meant for a rebalancing or to be prepared in advance.
     fn replace_queued_slot(
         &mut self,
         spec: &ServiceSpec,

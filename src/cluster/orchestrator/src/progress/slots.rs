@@ -1,8 +1,9 @@
-//! The verdict on one slot, and the error that explains a failed one.
+//! The verdict on one slot (replica position) of a service, and the error that explains a failed
+//! one.
 //!
-//! The [crate's documentation](crate#terms) defines *slot*, *serving*, *outdated* and
-//! *completed*, and a slot's *current* task and its *successor*. A task's *predecessor* is the task
-//! that it has replaced.
+//! A slot's *current* task is replaced by its *successor*, and is then that task's *predecessor*. A
+//! task is *serving* if it is running and its node is not down. It has *completed* if it exited
+//! with code 0 and its spec allows that. It is *outdated* if it does not match its slot's revision.
 
 use super::{SlotVerdict, shorten_error};
 use crate::ServiceReconciler;
@@ -54,6 +55,9 @@ impl ServiceReconciler<'_> {
     }
 
     /// Returns the verdict on a slot of a long-running service.
+    ///
+    /// The checks follow a replacement from start to end: the newest task must serve or complete,
+    /// the other tasks must stop, and the monitor period must pass.
     fn slot_verdict(
         &mut self,
         slot: Slot,

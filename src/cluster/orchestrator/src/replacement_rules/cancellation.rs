@@ -1,7 +1,8 @@
-//! The reasons to give up a successor before it has taken over its slot.
+//! The reasons to give up a successor: a new task that has not yet replaced its slot's current one.
 //!
-//! The *fallback* is the stop-first replacement of a failing task whose service updates
-//! start-first: see [`super::order`]. [`super`] defines the other terms.
+//! A task is *serving* if it is running and its node is not down. A successor is *superseded* if
+//! its slot now needs another revision. The *fallback* replaces a failing task stop-first although
+//! its service updates start-first, because no node has room for both tasks.
 
 use crate::ServiceReconciler;
 use crate::soft_state::SoftState;

@@ -1,8 +1,9 @@
-//! The update order of a replacement: start-first or stop-first, which [`super`] defines.
+//! The update order of a replacement: whether the new task, the *successor*, starts before the old
+//! task stops (start-first) or after it (stop-first).
 //!
-//! If a service tolerates one extra replica ([`ServiceSpec::tolerates_extra_replica`]), a drain
-//! starts each successor before it stops the old task. This is called a *surge*. Several such tasks
-//! can therefore move at once.
+//! If a service tolerates one extra replica ([`ServiceSpec::tolerates_extra_replica`]), a drain or
+//! a rebalancing is start-first even though updates are not. This is called a *surge*. It costs no
+//! availability, so several tasks can move at once.
 //!
 //! Start-first needs capacity for both tasks. If no node has it, a failing task that is not serving
 //! is replaced stop-first. This is the *fallback*. Without it, failing tasks could occupy the nodes

@@ -1,7 +1,8 @@
 //! The replacement of tasks whose node is lost: down, removed, or without a reachable engine.
 //!
-//! Such a task is shut down and its slot is filled again, unless the task could run nowhere else,
-//! must not run twice, or waits for a restart of its engine.
+//! Such a task is shut down and its slot (its replica position) is filled again, unless the task
+//! could run nowhere else, must not run twice, or waits for a restart of its engine. A task is
+//! *live* until the leader decides to stop it.
 
 use crate::ServiceReconciler;
 use crate::slot_index::Mark;
@@ -86,12 +87,14 @@ impl ServiceReconciler<'_> {
             return;
         }
 
-        // An at-most-once task keeps its slot until its run permit has certainly expired.
+        // A task with `--stop-after-disconnect` keeps its slot until its time-limited permit to run
+        // has certainly expired.
         if let Some(until) = self.may_run_until(task, soft_state) {
             self.wake_at(slot, until);
             return;
         }
 
+        // Replacements are rate limited, and suspended briefly after many nodes failed at once.
         let limiter = &mut soft_state.reschedule_limiter;
         match limiter.take_token(self.input.records, self.now.mono) {
             Ok(()) => self.shut_down(id, "its node is down"),

@@ -1,8 +1,10 @@
-//! One pass over the slots that have a live task. It advances each replacement by one step.
+//! One pass over a service's slots (replica positions). It advances each replacement by one step.
 //!
-//! See [`super`] for the update orders and the *disruption budget*. The
-//! [crate's documentation](crate#terms) defines *serving*, *prepared*, and a slot's *current* task
-//! and its *successor*.
+//! A slot's *current* task is replaced by its *successor*. A stop-first successor is only
+//! *prepared* (its container is created) until the old task has stopped. A start-first one runs
+//! beside the old task. A task is *serving* if it is running and its node is not down. The
+//! *disruption budget* is the number of slots that replacements may make unavailable at the same
+//! time.
 
 use crate::ServiceReconciler;
 use crate::disruption_budget::ignores_budget;
@@ -52,7 +54,8 @@ impl ServiceReconciler<'_> {
             return;
         };
 
-        // A surplus task stays while the current one is not serving, because it may serve first.
+        // A surplus task is a second one for the same slot. It stays while the current one is not
+        // serving, because it may serve first.
         for &id in &tasks.surplus {
             if self.is_serving(&current) || self.is_superseded(&self.tasks[id]) {
                 self.shut_down(id, "another task has its slot");
@@ -108,7 +111,8 @@ impl ServiceReconciler<'_> {
         }
     }
 
-    /// Returns whether a task that is not serving could do so before an order reaches its node.
+    /// Returns whether a task that is not serving could begin to before a request to stop it
+    /// reaches its node.
     fn may_serve_soon(&self, id: TaskId, soft_state: &SoftState) -> bool {
         let Some(status) = self.tasks.status(id).filter(|status| status.has_ended()) else {
             return true;
@@ -117,7 +121,8 @@ impl ServiceReconciler<'_> {
             return false;
         };
 
-        // Both times are from the node's clock. The first half of the delay is safe.
+        // The task waits for a restart. Both times are from the node's clock. In the first half of
+        // the delay, a stop still arrives in time.
         let restart_delay = retry_at.since(status.since);
         let ended = soft_state.ended_since(id).unwrap_or(self.now.mono);
         self.now.mono.since(ended) >= restart_delay / 2
@@ -134,7 +139,7 @@ impl ServiceReconciler<'_> {
     }
 
     /// Stops `current` in favor of a successor that can take over, if the disruption budget allows
-    /// it. In a surge, starts the successor instead.
+    /// it. For a move that may use an extra replica (a surge), starts the successor instead.
     fn hand_over(
         &mut self,
         spec: &ServiceSpec,
@@ -143,8 +148,8 @@ impl ServiceReconciler<'_> {
         remaining_budget: &mut usize,
         soft_state: &SoftState,
     ) {
-        // The fallback may stop only a task that is not serving, and this one has recovered.
-        // `cancellation_reason` ends the replacement if it stays healthy.
+        // A start-first service falls back to stop-first only for a task that is not serving, and
+        // this one has recovered. `cancellation_reason` ends the replacement if it stays healthy.
         if self.is_serving(current) && self.is_stop_first_fallback(spec, successor) {
             return;
         }
@@ -166,7 +171,8 @@ impl ServiceReconciler<'_> {
         let reason = cause.map_or("replaced".to_owned(), |cause| cause.message());
         self.shut_down(current.id, &reason);
 
-        // The other tasks of an overcommitted node may fit now, and then need not leave too.
+        // Stop counting the task against the others on its node. If that node is overcommitted,
+        // they may fit now, and then need not leave too.
         self.reservations.defer(current.id);
     }
 
@@ -195,7 +201,7 @@ impl ServiceReconciler<'_> {
             return;
         }
 
-        // Each of these checks arranges another visit of the slot if the task must wait.
+        // Each of these checks also arranges another visit of the slot if the task must wait.
         if let Some(old) = current.replaces
             && !self.has_stopped(old, soft_state)
         {

@@ -1,8 +1,12 @@
 //! The failures of a rollout: which tasks count as failed, and when it pauses or rolls back.
 //!
-//! A *server* is a task that has kept running for the monitor period, unlike a one-shot task.
+//! A rollout is an update or a rollback. It leads `from` the last good revision `to` the *target*.
+//! A task has `in_rollout` set if a rollout created it. Its failure counts against the rollout
+//! until it has run for the *monitor period*.
 //!
-//! See [`super`] for `from`, `to`, `in_rollout` and the *monitor period*.
+//! A task has *completed* if it exited with code 0 and its spec allows that. A *server* is a task
+//! that has instead kept running for the monitor period. `probes::hit` only records that a test has
+//! reached a rare case.
 
 use super::start_timeout;
 use crate::ServiceReconciler;
@@ -196,6 +200,7 @@ impl ServiceReconciler<'_> {
             return true;
         }
 
+        // The task runs, but has not opened a port that the old tasks served or that a route needs.
         if self.awaits_lost_port(task) && self.is_port_wait_over(task, soft_state) {
             return true;
         }
@@ -207,9 +212,9 @@ impl ServiceReconciler<'_> {
         self.is_overdue(Some(task.slot), starting_since, start_timeout(spec))
     }
 
-    /// Returns whether the task has completed within the monitor period, although what it replaces
-    /// had run for longer. The specs of a broken server and of a one-shot task can be equal, so
-    /// only this tells them apart.
+    /// Returns whether the task has completed within the monitor period, although the task that it
+    /// replaces had run for longer. A broken server and a one-shot task can have equal specs, so
+    /// only this comparison distinguishes them.
     pub(crate) fn has_exited_in_place_of_server(
         &self,
         task: &Task,
@@ -241,8 +246,9 @@ impl ServiceReconciler<'_> {
             && past_attempts.all(|past| past.phase != TaskPhase::Complete)
     }
 
-    /// Returns whether a failure of the rollout would keep or restore an old task. If not, it would
-    /// gain nothing, and could only reject the repair of a one-shot task that was stuck.
+    /// Returns whether the failure action could keep or restore an old server. If it cannot, an
+    /// early exit with code 0 does not count as a failure: that would save nothing, and could
+    /// reject the update that repairs a stuck one-shot task.
     fn can_protect_server(&self, config: &UpdateConfig) -> bool {
         let total = self.rollout.as_ref().map_or(0, |rollout| rollout.total);
 

@@ -1,6 +1,11 @@
 //! The start of a rollout: whether a revision needs one, and to which revision it would roll back.
 //!
-//! See [`super`] for `from`, `to`, `in_rollout` and the *monitor period*.
+//! A rollout is an update or a rollback. It leads `from` the last good revision `to` the service's
+//! current one. A task has `in_rollout` set if a rollout created it. Its failure counts against the
+//! rollout until it has run for the *monitor period*.
+//!
+//! `self.stored_rollout` is the record before this reconciliation, and may belong to an earlier
+//! revision. `self.rollout` is the rollout of the current revision, if it has one yet.
 
 use super::UPDATING;
 use crate::ServiceReconciler;
@@ -88,8 +93,9 @@ impl ServiceReconciler<'_> {
         });
     }
 
-    /// Returns the tasks that the previous rollout created and that have not passed their monitor
-    /// period or have a lost port, if the current revision continues or resumes that rollout.
+    /// Returns the previous rollout's tasks that must still be monitored, if the current revision
+    /// continues or resumes that rollout. They have not passed their monitor period, or have not
+    /// opened a port that the old tasks served.
     fn unproven_tasks(&self, spec: &ServiceSpec, soft_state: &SoftState) -> Vec<Task> {
         let Some(previous) = self.stored_rollout else {
             return Vec::new();
@@ -128,7 +134,7 @@ impl ServiceReconciler<'_> {
                 soft_state.forget_failures(status);
             }
 
-            // This version of the task still has `in_rollout` set.
+            // The caller has just cleared `in_rollout`. This earlier copy of the task restores it.
             self.tasks.put(task);
         }
     }

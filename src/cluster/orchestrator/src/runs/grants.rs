@@ -1,6 +1,9 @@
-//! The grants of a recorded run. A *grant* is the committed permission for one task to start.
+//! The grants of a run of a scheduled job, a pre-start hook or a one-off command.
 //!
-//! The [crate's documentation](crate#terms) defines *slot*, *live*, *prepared* and *lost*.
+//! A *grant* permits one task to start. It is committed to the command log first, so every later
+//! leader has it. A task gets its grant once it is *prepared*: its container exists. A *slot* is
+//! one replica's position in the job, and a task is *live* until the leader decides to stop it. A
+//! node is *lost* if it is down or removed, or its engine stays unreachable.
 
 use super::{GrantState, awaits_placement_record};
 use crate::ServiceReconciler;
@@ -45,8 +48,9 @@ impl ServiceReconciler<'_> {
             return false;
         }
 
-        // If the preparation has failed, there is no container to attach to. The task's node
-        // applies the restart policy only once the task should run.
+        // An interactive run waits until its client has attached, unless the preparation has
+        // failed. There is then no container to attach to, and the node applies the restart policy
+        // only after the grant.
         self.is_terminal(task.id) || run.client.is_none_or(|client| client.is_attached)
     }
 

@@ -1,7 +1,8 @@
-//! The result of a recorded run that has ended, has timed out or was cancelled.
+//! The result of a run that has ended, has timed out or was cancelled. A run is one execution of a
+//! scheduled job, a pre-start hook or a one-off command.
 //!
-//! A *grant* is the committed permission for one task to start. See [`super`] for the steps of a
-//! run.
+//! A *grant* is the committed permission for one task to start, so only granted tasks can have run.
+//! A node is *lost* if it is down or removed, or its engine stays unreachable.
 
 use crate::ServiceReconciler;
 use crate::slot_index::Mark;
@@ -45,8 +46,8 @@ impl ServiceReconciler<'_> {
         None
     }
 
-    /// Combines the results of a run's slots, none of which has a task that is still working.
-    /// Returns `None` while a lost node may still return.
+    /// Combines the results of a run's tasks, none of which is still working. Returns `None` while
+    /// a task still waits for its grant, or a lost node may still return.
     fn result_of_tasks(&mut self, run: &Run, soft_state: &SoftState) -> Option<RunResult> {
         // A task that was rejected at once has ended without a grant.
         for task in self.tasks.live() {

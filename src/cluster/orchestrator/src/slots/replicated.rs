@@ -1,9 +1,9 @@
 //! The desired slots of a replicated service, and the choice of those that a scale-down removes.
 //!
-//! [`crate::volumes`] defines *claim* and *binding*.
-//!
-//! The [parent module](super) defines *slot*, *desired*, *loaded* and *canary slot*, and the
-//! [crate's documentation](crate#terms) defines *live*, *serving* and *lost*.
+//! A *slot* is one replica's position in a service, and is *desired* if the service should have it.
+//! *Canary slots* are additional ones for a canary release. A task is *live* until the leader
+//! decides to stop it. It *claims* the volumes that it mounts, and a volume is *bound* to the node
+//! that has its data.
 
 use crate::ServiceReconciler;
 use peer_model::ids::NodeId;
@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// compared in order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct RemovalRank {
-    /// See [`ServiceReconciler::is_obsolete_after_canary`].
+    /// True if the slot still has only old tasks after a canary release.
     is_obsolete: bool,
     /// True if no task of the slot is on the node that has its bound volumes.
     lacks_data: bool,

@@ -1,7 +1,8 @@
 //! The role of each live task within its slot: current, successor or surplus.
 //!
-//! The [parent module](super) defines *slot*, *desired*, *loaded* and *canary slot*, and the
-//! [crate's documentation](crate#terms) defines *live*, *serving* and *lost*.
+//! A *slot* is one replica's position in a service. A task is *live* until the leader decides to
+//! stop it, and *serving* if it is running and its node is not down. A slot usually has one live
+//! task, and two during a replacement.
 
 use crate::ServiceReconciler;
 use crate::soft_state::SoftState;
@@ -29,13 +30,15 @@ struct TaskRank {
     is_on_lost_node: bool,
     is_only_prepared: bool,
     is_outdated: bool,
+    /// True for a task that a node started by itself while there was no leader.
     is_provisional: bool,
     created: WallTime,
     id: TaskId,
 }
 
 impl ServiceReconciler<'_> {
-    /// Returns each loaded slot that is desired, with its live tasks grouped by role.
+    /// Returns each slot that this reconciliation has read and that the service should have, with
+    /// its live tasks grouped by role.
     pub(crate) fn slot_tasks(&self, soft_state: &SoftState) -> Vec<(Slot, SlotTasks)> {
         self.tasks
             .slots()
@@ -81,11 +84,11 @@ impl ServiceReconciler<'_> {
         }
     }
 
-    /// Returns whether the task is a *standby*: a start-first successor that a later decision has
-    /// superseded, while neither it nor the task that it replaces is serving.
+    /// Returns whether the task is a *standby*: a start-first successor whose revision the slot no
+    /// longer needs, while neither it nor the task that it replaces is serving.
     ///
-    /// It may begin to serve before an order to stop reaches its node, and would then be the slot's
-    /// last serving task. It therefore keeps running, but does not delay the next successor.
+    /// It may begin to serve before a request to stop it reaches its node, and would then be the
+    /// slot's only serving task. It therefore keeps running, but does not delay the next successor.
     pub(crate) fn is_standby(&self, task: &Task) -> bool {
         let Some(old) = task.replaces.and_then(|id| self.tasks.get(id)) else {
             return false;

@@ -1,6 +1,7 @@
 //! The timing of automatic rebalancing: its checks, and the pause after each rebalancing.
 //!
-//! The [parent module](super) defines the *rebalancing delay*.
+//! The *rebalancing delay* is how long a node must have been ready before tasks are moved to it
+//! automatically. The other times here are derived from it.
 
 use super::SoftState;
 use crate::ReconcileInput;

@@ -1,7 +1,5 @@
-//! The limits on rescheduling the tasks of lost nodes: a rate limit, and a delay after a mass
-//! failure.
-//!
-//! The [parent module](super) defines *reschedule*.
+//! The limits on *rescheduling*, which replaces the tasks of failed nodes: a rate limit, and a
+//! delay after many nodes have failed at once.
 
 use super::SoftState;
 use crate::{Records, TaskFilter};

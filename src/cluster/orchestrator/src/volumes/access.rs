@@ -1,11 +1,12 @@
 //! The checks that keep a task from running on a volume that it may not use.
 //!
-//! A placed task is stopped if its volume is on hold or bound to another node. A prepared task
-//! waits until its bindings are committed, and until a stopping task no longer has its exclusive
-//! volumes.
+//! A *claim* is a task's use of a volume. A *binding* is the record that names the volume's node.
+//! It is *committed* once a majority of the voters has it, and *on hold* while the data is copied.
+//! To *release* a volume is to delete its binding.
 //!
-//! The [parent module](super) defines *claim*, *binding*, *committed*, *hold*, *release* and
-//! *separate*.
+//! A task is stopped if its volume is on hold or bound to another node. A *prepared* task, whose
+//! desired state is `Ready`, waits until its bindings are committed, and until no stopping task
+//! uses a volume that it needs to itself.
 
 use crate::ServiceReconciler;
 use crate::slot_index::Mark;
@@ -58,7 +59,7 @@ impl ServiceReconciler<'_> {
             return false;
         }
 
-        // The operator may still select the data that the task runs on.
+        // The binding has no node until an operator selects one, which may be this task's.
         let awaits_selection = binding.node == UNSELECTED_NODE && self.has_run(task);
         !awaits_selection && !self.runs_on_own_copy(task, claim, binding)
     }

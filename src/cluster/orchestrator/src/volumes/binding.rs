@@ -1,7 +1,9 @@
-//! Creation and update of bindings, from the nodes on which the live tasks are placed.
+//! Creation and update of *bindings*, the records that name each volume's node. They follow from
+//! the nodes on which the tasks are placed.
 //!
-//! The [parent module](super) defines *claim*, *binding*, *committed*, *hold*, *release* and
-//! *separate*.
+//! A *claim* is a task's use of a volume. A binding is *on hold* while its data is copied. It lists
+//! a service as *separate* if that service has its own data under the same name on another node. To
+//! *release* a volume is to delete its binding.
 
 use super::is_working;
 use crate::ServiceReconciler;
