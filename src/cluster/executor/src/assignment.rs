@@ -1,6 +1,7 @@
 //! The description of a task that the executor must run.
 //!
-//! The [crate's documentation](crate#terms) defines *slot*, *generation*, *probe* and *sealed*.
+//! An *assignment* combines the leader's task record with the spec, files and networks that it
+//! refers to.
 
 use super::ReadinessPorts;
 use peer_model::ids::{PublicId, ServiceId};
@@ -26,26 +27,27 @@ pub struct Assignment {
     /// Whether the service currently has ports or routes that lead to the task through the routing
     /// mesh. The task's own revision may differ.
     pub ingress: bool,
-    /// The ports to probe.
+    /// The ports that must accept connections before the task counts as ready.
     pub readiness: ReadinessPorts,
     /// The secrets and configs to provide to the container.
     pub files: Vec<ResolvedFile>,
     /// The networks to attach the container to.
     pub networks: Vec<ResolvedNetwork>,
-    /// The node-local volumes that belong to the task's slot alone, and that it writes to.
+    /// The node-local volumes that only this replica may use, and that it writes to.
     pub volumes: Vec<String>,
     /// What becomes of the container's anonymous volumes.
     pub anonymous_volumes: AnonymousVolumes,
     /// For a one-off task that must not share `volumes` with its owner, that service.
     pub volume_owner: Option<ServiceId>,
     /// If set, no image is pulled and no container is created, and the task's status shows this
-    /// reason. The spec, `auth` and `files` may be sealed. An existing container is not affected.
+    /// reason. The spec, `auth` and `files` may then still be encrypted. An existing container is
+    /// not affected.
     pub create_blocked: Option<String>,
     /// If set, no container is started, and the task's status shows this reason. A container that
     /// is already running continues.
     pub start_blocked: Option<String>,
-    /// The status that this node last stored. It is read only when the task is first assigned in
-    /// this generation of the agent.
+    /// The status that this node last stored. It is read only when the task is first assigned after
+    /// the agent's start.
     pub stored_status: Option<TaskStatus>,
 }
 

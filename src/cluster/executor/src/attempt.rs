@@ -1,10 +1,9 @@
 //! The state of a task's current attempt, apart from its [`Step`](crate::state_machine::Step).
 //!
-//! Each concern has its own type, because the concerns change independently of each other. A
-//! restart replaces the whole state.
-//!
-//! The [crate's documentation](crate#terms) defines *attempt*, *generation*, *outage*, *adopt*,
-//! *probe*, *permit* and *fence*.
+//! An *attempt* is one run of a task, with its own container. A restart begins a new attempt, and
+//! replaces this whole state. A *generation* is one run of the agent, which *adopts* the containers
+//! of earlier ones. A task with `--stop-after-disconnect` runs only with a time-limited *permit*
+//! from the leader, and is stopped (*fenced*) when that expires.
 
 use super::container::TrackedContainer;
 use super::probe_schedule::ProbeSchedule;

@@ -2,9 +2,8 @@
 //!
 //! The result is deterministic, so repeating a create operation produces the same container.
 //!
-//! A *named resource* is a unit of a generic resource that has a name, such as one GPU.
-//!
-//! The [crate's documentation](crate#terms) defines *assignment* and *attempt*.
+//! An *attempt* is one run of a task, with its own container. A *named resource* is a unit of a
+//! generic resource that has a name, such as one GPU.
 
 use super::file_templates::expand_file_templates;
 use super::{AnonymousVolumes, Assignment};

@@ -1,6 +1,7 @@
 //! The executor's handling of engine events, and its requests for container listings.
 //!
-//! The [crate's documentation](crate#terms) defines *listing*, *attempt* and *orphan*.
+//! A *listing* is the engine's report of this agent's containers: all of them, or those of the
+//! tasks that have changed. An *attempt* is one run of a task, with its own container.
 
 use super::state_machine::TaskMachine;
 use super::{Executor, Output, PendingList, is_running};

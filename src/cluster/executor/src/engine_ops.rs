@@ -1,13 +1,10 @@
 //! The sending of a task's engine operations, and the handling of their results.
 //!
-//! A lost response never decides the outcome. The task waits for the next container listing and
-//! repeats the operation if it had no effect.
+//! An *attempt* is one run of a task, with its own container. A *try* is one sending of an
+//! operation within an attempt.
 //!
-//! A result is *inconclusive* if the operation may have failed only temporarily, or its outcome is
-//! unknown.
-//!
-//! The [crate's documentation](crate#terms) defines *attempt*, *try*, *listing*, *stale container*
-//! and *probe*.
+//! A lost response never decides the outcome. The task waits for the next *listing*, the engine's
+//! report of its containers, and repeats the operation if it had no effect.
 
 use super::TaskContext;
 use super::attempt::ImageState;

@@ -1,15 +1,13 @@
 //! The executor's side of fencing for at-most-once tasks (`stop-after-disconnect`).
 //!
-//! Such a task starts only with a permit from the leader. The permit's lifetime counts from the
-//! moment the node *sent the request*, on a local clock that keeps running during suspend. The node
-//! renews the permit while the task runs. If the permit expires, the task is stopped immediately,
-//! because another task may soon take its slot.
+//! Such a task must not run beside its replacement, so it starts only with a *permit* from the
+//! leader. The permit's lifetime counts from the moment the node sent the request, on a local clock
+//! that keeps running during suspend. The node renews the permit while the task runs. If the permit
+//! expires, the task is *fenced*: it is stopped immediately, because another task may soon take its
+//! place.
 //!
 //! After an agent restart, a running container continues under the rest of its stored permit. A
 //! stored permit never starts a container.
-//!
-//! The [crate's documentation](crate#terms) defines *at-most-once*, *permit*, *fence*, *slot*,
-//! *generation* and *listing*.
 
 use super::attempt::Origin;
 use super::op_tracker::OpKind;
@@ -110,8 +108,8 @@ impl Executor {
         pending.is_some_and(|op| matches!(op.kind, OpKind::Stop))
     }
 
-    /// Restores a permit from an earlier generation of the agent. The machine must not have
-    /// rebooted since it was granted.
+    /// Restores a permit from an earlier run of the agent. The machine must not have rebooted since
+    /// it was granted.
     pub fn restore_permit(&mut self, task: TaskId, expires_at: MonoTime, now: Now) {
         let Some(machine) = self.tasks.get_mut(&task) else {
             return;
@@ -149,7 +147,8 @@ impl TaskMachine {
         containers: &TaskContainers,
         now: MonoTime,
     ) -> Option<PermitRequest> {
-        // Before the first listing, a container of an earlier generation may be running.
+        // Until the engine has listed its containers, one from an earlier run of the agent may be
+        // running.
         let may_be_running = self.step == Step::AwaitListing || self.may_be_running_in(containers);
         let should_run = self.desired() == DesiredState::Running && !self.has_ended_permanently();
         let is_valid = self.has_valid_permit(now);

@@ -3,7 +3,8 @@
 //! Each task's [`IndexKeys`] are derived from its state machine after every step, so the state
 //! machine itself maintains no index.
 //!
-//! The [crate's documentation](crate#terms) defines *listing*, *permit* and *assignment*.
+//! A *listing* is the engine's report of this agent's containers. A *permit* is the leader's
+//! time-limited permission, which a task with `--stop-after-disconnect` needs to run.
 
 use super::TaskContainers;
 use super::state_machine::TaskMachine;
@@ -21,11 +22,11 @@ pub(super) struct IndexKeys {
     pub address: Option<IpAddr>,
     timer: Option<MonoTime>,
     op: Option<OpId>,
-    /// See [`TaskMachine::needs_listing`].
+    /// The task waits for a new listing.
     needs_listing: bool,
-    /// See [`TaskMachine::watches_listings`].
+    /// A listing can advance the task even if its own containers are unchanged.
     watches_listings: bool,
-    /// See [`TaskMachine::may_need_permit`].
+    /// The task needs a permit, or its spec has not arrived yet.
     may_need_permit: bool,
     disconnect_timeout: Option<Duration>,
     /// The volumes that the task or one of its containers may write to.

@@ -2,14 +2,11 @@
 //!
 //! The scheduler only counts these resources. The executor chooses the names.
 //!
-//! Invariant: two tasks that may be running never share a name. A stop-first successor is created
-//! with its predecessor's names if no others are free. The names are stored in a container label,
-//! so that they survive an agent restart.
+//! Invariant: two tasks that may be running never share a name.
 //!
-//! A *stop-first successor* is a task that replaces another, and starts only after that one has
-//! stopped.
-//!
-//! The [crate's documentation](crate#terms) defines *predecessor* and *generation*.
+//! A task that replaces another, its *predecessor*, may be created with that task's names if no
+//! others are free. This applies only to a stop-first update, where it starts after the predecessor
+//! has stopped. The names are stored in a container label, so that they survive an agent restart.
 
 use super::state_machine::{Step, TaskMachine};
 use super::{Executor, TaskContainers, has_exited};
@@ -117,7 +114,7 @@ impl NamedResources {
 }
 
 impl Executor {
-    /// Restores allocations from container labels, for containers of an earlier agent generation or
+    /// Restores allocations from container labels, for containers from before an agent restart or
     /// of unknown tasks.
     pub(super) fn restore_named_resources(
         &mut self,

@@ -1,9 +1,9 @@
 //! A task's engine operation in flight, and the waits before its next one.
 //!
-//! After an inconclusive result, the next try waits for a new listing and for a backoff. See
-//! [`crate::engine_ops`], which sends the operations and handles their results.
-//!
-//! The [crate's documentation](crate#terms) defines *try*, *listing* and *probe*.
+//! A *try* is one sending of an operation. Its result is *inconclusive* if the failure may be
+//! temporary, or the outcome is unknown. The next try then waits for a backoff and for a new
+//! *listing*, the engine's report of its containers. [`crate::engine_ops`] sends the operations and
+//! handles their results.
 
 use peer_model::backoff::Backoff;
 use peer_model::engine::{OpError, OpId};

@@ -1,6 +1,4 @@
-//! The timing of one attempt's probes.
-//!
-//! The [crate's documentation](crate#terms) defines *attempt* and *probe*.
+//! The timing of a container's *probes*, which test whether its ports accept connections.
 
 use peer_model::time::MonoTime;
 use std::collections::BTreeSet;

@@ -1,21 +1,19 @@
-//! Readiness of a container that has no health check.
+//! Readiness of a container: the ports that it must open before it receives traffic.
 //!
-//! The executor probes the container's published TCP ports and the targets of its HTTP routes, and
-//! lists the open ones in the task's status. Every node routes a port as soon as it is listed. A
-//! closed port never fails the task. It is probed until it opens, and an open port is not probed
-//! again.
+//! The executor *probes* the container's published TCP ports and the targets of its HTTP routes: it
+//! tests whether they accept connections. It lists the open ones in the task's status. Every node
+//! routes a port as soon as it is listed. A closed port never fails the task. It is probed until it
+//! opens, and an open port is not probed again.
 //!
 //! The phase `Running` lets an update stop the next old task, so the task stays in `Starting` until
 //! it can take that task's place: it has opened one port, and every port that the service's other
 //! tasks have open. A port that is closed in all tasks therefore delays no update. The wait ends
 //! after [`PORT_WAIT`](peer_model::limits::PORT_WAIT).
 //!
-//! A health check alone decides whether its task is ready. That task's ports are still probed,
-//! because a check inside the container also passes if the program listens only on 127.0.0.1. The
-//! result decides whether an update or a change of a route's target has succeeded, and whether the
-//! task still receives requests on the previous target.
-//!
-//! The [crate's documentation](crate#terms) defines *probe* and *assignment*.
+//! If a task has a health check, that check alone decides whether it is ready. Its ports are still
+//! probed, because a check inside the container also passes if the program listens only on
+//! 127.0.0.1. The result decides whether an update or a change of a route's target has succeeded,
+//! and whether the task still receives requests on the previous target.
 
 use peer_model::limits::MAX_PROBED_PORTS;
 use peer_model::spec::{Protocol, PublishedPort, probed_ports};

@@ -2,17 +2,18 @@
 //!
 //! Each node applies the policy locally, so restarts need no leader (see ARCHITECTURE.md).
 //!
-//! A *short run* is an attempt that ends within ten seconds. The policy's delay applies to the
-//! first three consecutive short runs. After that the delay doubles up to one minute, but is never
-//! shorter than the policy's delay. A run of ten seconds resets the backoff. An attempt that ended
-//! with its engine restarts immediately, unless the backoff is already active.
+//! An *attempt* is one run of a task's container. A *short run* is an attempt that ends within ten
+//! seconds. The policy's delay applies to the first three consecutive short runs. After that the
+//! delay doubles up to one minute, but is never shorter than the policy's delay. A run of ten
+//! seconds resets the backoff.
 //!
-//! As in Swarm, `max_attempts` counts restarts, but restarts after an engine outage are exempt.
-//! Only a job that has used up its restarts stays down even after an outage.
-//! Without a window, the count is in the task's status, which survives an agent restart. With a
-//! window, only restarts in the current generation of the agent count.
+//! An *outage* is a period in which the engine or the agent was not running. An attempt that ended
+//! during one restarts immediately, unless the backoff is already active.
 //!
-//! The [crate's documentation](crate#terms) defines *attempt*, *outage*, *generation* and *adopt*.
+//! As in Swarm, `max_attempts` counts restarts, but restarts after an outage are exempt. Only a job
+//! that has used up its restarts stays down even after an outage. If the policy has no window, the
+//! count is in the task's status, which survives an agent restart. With a window, only the restarts
+//! since the agent's start count.
 
 use peer_model::backoff::Backoff;
 use peer_model::spec::{RestartCondition, RestartPolicy};
@@ -50,7 +51,7 @@ pub(super) struct AttemptOutcome {
     pub ignores_limit: bool,
 }
 
-/// A task's restart history in the current generation of the agent.
+/// A task's restart history since the agent's start.
 #[derive(Debug, Default)]
 pub(super) struct RestartHistory {
     /// The times of the restarts that count toward `max_attempts`, oldest first.
@@ -59,8 +60,8 @@ pub(super) struct RestartHistory {
 }
 
 impl RestartHistory {
-    /// Records the end of an attempt. `run_time` is `None` for an adopted attempt, which never
-    /// counts as a short run.
+    /// Records the end of an attempt. `run_time` is `None` for an attempt that began before the
+    /// agent's start, which never counts as a short run.
     pub fn record_end(&mut self, run_time: Option<Duration>) {
         match run_time {
             Some(run_time) if run_time < SHORT_RUN => {

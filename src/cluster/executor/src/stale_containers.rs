@@ -1,6 +1,7 @@
 //! Removal of the containers that a task no longer needs.
 //!
-//! The [crate's documentation](crate#terms) defines *attempt*, *listing* and *stale container*.
+//! Each *attempt*, or run, of a task has its own container, so a restart leaves a *stale* one
+//! behind. A *listing* is the engine's report of the containers that exist.
 
 use super::op_tracker::OpKind;
 use super::state_machine::{Step, TaskMachine};

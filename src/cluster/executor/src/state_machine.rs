@@ -1,6 +1,8 @@
 //! The state machine of one task, from assignment through each attempt.
 //!
-//! A task is always in one [`Step`]. An attempt that starts, serves and is stopped takes this path:
+//! An *attempt* is one run of a task, with its own container. A *listing* is the engine's report of
+//! the containers that exist. A task is always in one [`Step`]. An attempt that starts, serves and
+//! is stopped takes this path:
 //!
 //! ```text
 //! AwaitListing -> Pull -> Create -> Prepared -> Start -> Starting -> Probe -> Serve
@@ -21,8 +23,8 @@
 //! That method takes steps until the task must wait for another event. Each step has a method
 //! `step_*` in [`crate::steps`].
 //!
-//! The [crate's documentation](crate#terms) defines *assignment*, *attempt*, *listing*, *stale
-//! container*, *generation*, *outage*, *probe*, *permit*, *fence* and *predecessor*.
+//! A task with `--stop-after-disconnect` runs only while it has a time-limited *permit* from the
+//! leader. It is stopped (*fenced*) when that expires.
 
 use super::attempt::{AttemptState, ImageState};
 use super::op_tracker::OpTracker;
@@ -113,7 +115,8 @@ pub(super) struct TaskMachine {
     record: TaskRecord,
     /// The current status, which may not have been published yet.
     pub(super) status: TaskStatus,
-    /// The last published status, or the status stored by an earlier generation of the agent.
+    /// The status that was last passed on for replication, or the one stored before an agent
+    /// restart.
     pub(super) published_status: Option<TaskStatus>,
     pub(super) step: Step,
     /// The facts about the current attempt that outlast a step.
@@ -394,7 +397,7 @@ impl TaskMachine {
     /// Takes one step. The reasons to stop the attempt override its current step, and the most
     /// urgent one comes first.
     fn take_step(&mut self, ctx: &mut TaskContext<'_>) -> Flow {
-        // The permit has expired, so another task may soon take the slot.
+        // The permit has expired, so another task may soon take this one's place.
         if self.must_fence(ctx) {
             self.fence(ctx);
             return Flow::Continue;

@@ -51,7 +51,8 @@ impl TaskMachine {
         }
     }
 
-    /// Shows the reason in the status, and returns true, if the assignment has this `blocker`.
+    /// If the assignment has this `blocker`, a reason to wait, shows it in the status and returns
+    /// true.
     pub(super) fn show_blocker(&mut self, blocker: fn(&Assignment) -> &Option<String>) -> bool {
         let Some(assignment) = &self.assignment else {
             return false;

@@ -1,8 +1,8 @@
 //! The rule of one writer for a volume, across all services on this node.
 //!
-//! A task does not start while an *earlier writer* of one of its volumes may be running. Every
-//! other writer is an earlier one, unless its service *shares* the volume: it is another service,
-//! and it has a task on that volume that should run.
+//! A task does not start while another writer of one of its volumes may be running. That is an
+//! *earlier writer*. The exception is a volume that is *shared* on purpose: the other writer
+//! belongs to another service, and that service has a task on the volume that should run.
 //!
 //! The containers show which volumes they write to, so the rule also covers a task whose records
 //! are gone. The wait has no timeout, because a second writer can destroy the data.

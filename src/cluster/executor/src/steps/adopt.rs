@@ -1,12 +1,13 @@
 //! Adoption of existing containers after an agent restart.
 //!
-//! A task's first step is derived from its stored status and the engine's containers. A running
-//! container is adopted. A task that should be running but has no running container has failed. The
-//! stored status can lag behind the containers, if the agent died between an operation and storing
-//! its result. It is never ahead of them for long.
+//! A *generation* is one run of the agent, and an *attempt* is one run of a task's container. A
+//! *permit* is the leader's time-limited permission, which a task with `--stop-after-disconnect`
+//! needs to run.
 //!
-//! The [crate's documentation](crate#terms) defines *attempt*, *listing*, *generation* and
-//! *permit*.
+//! A task's first step is derived from its stored status and from the engine's *listing* of its
+//! containers. A running container is adopted. A task that should be running but has no running
+//! container has failed. The stored status can lag behind the containers, if the agent died between
+//! an operation and storing its result. It is never ahead of them for long.
 
 use crate::TaskContext;
 use crate::attempt::Origin;
@@ -32,7 +33,8 @@ impl TaskMachine {
         Flow::Wait
     }
 
-    /// Implements [`Executor::resume_from`](super::Executor::resume_from).
+    /// Replaces the status with `stored` and returns true, if `stored` is later and the containers
+    /// have not been listed yet.
     pub(crate) fn resume_from(&mut self, stored: &TaskStatus) -> bool {
         let is_later =
             stored.node == self.status.node && !status_moves_forward(stored, &self.status);
@@ -78,7 +80,7 @@ impl TaskMachine {
         }
     }
 
-    /// Returns the lifetime of a permit, if only the task's volume makes it at-most-once. An older
+    /// Returns the lifetime of a permit, if the task needs one only because of its volume. An older
     /// agent starts such a task without a permit, so the task gets this time to obtain its first.
     fn implied_timeout(&self) -> Option<Duration> {
         let spec = self.spec()?;

@@ -1,6 +1,8 @@
-//! The end of an attempt (exit, failure or rejection), and the cleanup after it.
+//! The end of an *attempt*, which is one run of a task's container, and the cleanup after it.
 //!
-//! The [crate's documentation](crate#terms) defines *attempt*, *try*, *listing* and *outage*.
+//! An attempt ends when its container exits, fails, or is *rejected* because it cannot be started.
+//! An *outage* is a period in which the engine or the agent was not running. An exit during one is
+//! reported with a special error, so that it does not count against an update.
 
 use crate::TaskContext;
 use crate::state_machine::{Flow, Step, TaskMachine};
@@ -107,7 +109,7 @@ impl TaskMachine {
         self.end_attempt(TaskPhase::Rejected, reason, ctx);
     }
 
-    /// Rejects the attempt and returns `true` if too many of its tries have failed.
+    /// Rejects the attempt and returns `true` if an engine operation has failed too often in a row.
     pub(super) fn reject_if_tries_exhausted(&mut self, ctx: &mut TaskContext<'_>) -> bool {
         let Some(reason) = self.ops.reason_to_give_up() else {
             return false;
@@ -135,6 +137,7 @@ impl TaskMachine {
     /// up.
     pub(crate) fn step_ended(&mut self, ctx: &mut TaskContext<'_>) -> Flow {
         self.cancel_restart_if_stopping();
+        // The container must be certainly stopped before the task restarts or is removed.
         if self.may_start_late(ctx) {
             self.prevent_late_start(ctx);
             return Flow::Wait;

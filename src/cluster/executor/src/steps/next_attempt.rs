@@ -1,6 +1,8 @@
 //! The restart of a task whose attempt has ended. [`crate::restart`] has the policy.
 //!
-//! The [crate's documentation](crate#terms) defines *attempt*, *listing*, *outage* and *fence*.
+//! An *attempt* is one run of a task, with its own container. It is *interrupted* if it ends
+//! because the engine or the agent was down (an *outage*), or because its permit from the leader
+//! has expired (*fencing*). A *listing* is the engine's report of its containers.
 
 use crate::attempt::{AttemptState, ImageState, Interruption};
 use crate::restart::{AttemptOutcome, RestartDecision};

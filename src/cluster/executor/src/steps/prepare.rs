@@ -1,9 +1,8 @@
-//! Preparation of an attempt: pulling the image and creating the container.
+//! Preparation of an *attempt*, which is one run of a task: pulling the image and creating the
+//! container.
 //!
-//! A prepared task waits for the desired state `Running`. A successor can therefore be prepared
-//! while its predecessor still serves.
-//!
-//! The [crate's documentation](crate#terms) defines *attempt*, *assignment* and *predecessor*.
+//! A prepared task waits for the desired state `Running`. A new task can therefore be prepared
+//! while the task that it replaces still serves.
 
 use crate::TaskContext;
 use crate::attempt::ImageState;

@@ -1,8 +1,11 @@
 //! Probes of a container's ports, while it starts and while it serves.
 //!
-//! [`crate::readiness`] selects the ports, and describes how the results are used.
+//! A *probe* tests which ports accept connections. [`crate::readiness`] selects the ports. The
+//! task's status lists the results:
 //!
-//! The [crate's documentation](crate#terms) defines *probe*, *assignment* and *listing*.
+//! - `open_ports`: the open ports of a task without a health check. `None` if it has one.
+//! - `open_route_targets`: the open ports of a task with a health check.
+//! - `closed_ports`: the ports that should be open, but are not.
 
 use crate::TaskContext;
 use crate::op_tracker::OpKind;

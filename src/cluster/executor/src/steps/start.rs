@@ -1,7 +1,9 @@
-//! The start of a prepared container, once nothing holds it back. `startup` has the next step.
+//! The start of a container that has been created, once nothing holds it back. `startup` has the
+//! next step.
 //!
-//! The [crate's documentation](crate#terms) defines *attempt*, *listing*, *permit* and
-//! *predecessor*.
+//! The start waits for the removal of the task's earlier containers, for its volumes, and for the
+//! *predecessor* (the task that it replaces) to stop. A task with `--stop-after-disconnect` also
+//! needs a time-limited *permit* from the leader.
 
 mod startup;
 
@@ -40,11 +42,13 @@ impl TaskMachine {
             return Flow::Wait;
         }
 
+        // The image can add anonymous volumes. Wait until the assignment covers them.
         self.record_anonymous_volumes(ctx);
         if self.has_unknown_volumes() {
             return Flow::Wait;
         }
 
+        // Another container may still write to one of the volumes.
         self.update_writer_wait(ctx);
         if ctx.writer_wait.is_some() {
             return Flow::Wait;
@@ -58,6 +62,7 @@ impl TaskMachine {
             return Flow::Wait;
         }
 
+        // The permit comes last, because enough of its lifetime must remain at the start.
         if !self.has_permit_to_start(ctx) {
             WAITING_FOR_PERMIT.clone_into(&mut self.status.message);
             return Flow::Wait;

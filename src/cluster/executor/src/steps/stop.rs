@@ -1,13 +1,12 @@
 //! Graceful shutdown of a task.
 //!
-//! The order is: deregister the task from routing, drain its open connections, then send SIGTERM
-//! (see ARCHITECTURE.md). Each wait has a timeout. A container that never started is only removed.
+//! The order is: *deregister* the task, so that no node routes new connections to it; *drain*,
+//! which waits for its open connections; then send SIGTERM. Each wait has a timeout. A container
+//! that never started is only removed.
 //!
 //! An *eviction* stops a task without a change of its desired state: either the leader has marked
-//! the task as evicted, or the machine is shutting down.
-//!
-//! The [crate's documentation](crate#terms) defines *deregister*, *drain*, *attempt*, *listing*,
-//! *outage* and *assignment*.
+//! the task as evicted, or the machine is shutting down. An *attempt* is one run of the task's
+//! container. `is_outage` is true for the reason of a machine's shutdown.
 
 use crate::op_tracker::OpKind;
 use crate::state_machine::{Flow, Step, TaskMachine};
@@ -238,7 +237,7 @@ impl TaskMachine {
                 self.set_terminal_phase(TaskPhase::Shutdown, "", ctx);
             }
             // An evicted task is reported as failed. If it were reported as shut down, the leader
-            // would fill its slot.
+            // would replace it.
             Some(reason) => {
                 self.attempt.record_end(is_outage(&reason));
                 self.set_terminal_phase(TaskPhase::Failed, &reason, ctx);

@@ -1,7 +1,14 @@
-//! The wait until a started container is listed as running, and is healthy if it has a health
-//! check.
+//! The step `Starting`: the wait between a container's start and its readiness for traffic.
 //!
-//! The [crate's documentation](crate#terms) defines *attempt* and *listing*.
+//! It has these stages:
+//!
+//! 1. A *listing*, the engine's report of its containers, must show the container as running.
+//! 2. Its health check must pass, if it has one.
+//! 3. With a published UDP port, this node must forward to it (see `route_wait`).
+//!
+//! A healthy container then goes to the step `Serve`. One without a health check goes to `Probe`,
+//! which waits for its ports. This run of the task (the *attempt*) fails if the container exits,
+//! turns unhealthy, or misses the deadline of stage 1 or 2.
 
 use crate::TaskContext;
 use crate::state_machine::{Flow, Step, TaskMachine};
@@ -79,13 +86,17 @@ impl TaskMachine {
             self.step = Step::Starting(startup);
         }
 
-        // After a pause, the engine ignores the check's start period. The deadline still applies.
+        // After a pause, the engine ignores the check's start period, so "unhealthy" only means
+        // "not healthy yet". The deadline still applies. In all other cases, an exited or unhealthy
+        // container ends the attempt here.
         if startup.was_paused && health == Some(Health::Unhealthy) {
             health = Some(Health::Starting);
         } else if self.end_attempt_if_container_failed(ctx) {
             return Flow::Continue;
         }
 
+        // The container passed stage 2, or has no health check. Stage 3 must come before the status
+        // shows it as ready, because other nodes then send it traffic.
         let may_be_ready = matches!(health, Some(Health::Healthy | Health::None));
         if may_be_ready {
             self.start_route_wait(ctx);
@@ -96,6 +107,7 @@ impl TaskMachine {
 
         match health {
             Some(Health::Healthy) => {
+                // The ports count as closed until a probe has found them open.
                 self.await_published_ports();
                 self.enter_serve(ctx);
             }
@@ -135,6 +147,7 @@ impl TaskMachine {
         self.end_attempt(TaskPhase::Failed, &error, ctx);
     }
 
+    /// Requests a listing if the next one is due, in case an event of the engine was lost.
     fn poll_if_due(&mut self, startup: Startup, ctx: &mut TaskContext<'_>) {
         if ctx.now.mono < startup.next_poll_at {
             return;
