@@ -5,9 +5,10 @@
 //!
 //! 1. `filter` rejects unsuitable nodes and records the reason. The user sees, for example, "no
 //!    suitable node (insufficient memory on 2 nodes)".
-//! 2. `score` orders the remaining nodes. It compares, in this order: recent failures of this
-//!    revision on the node, the spread preferences (outermost first), the number of tasks of this
-//!    service, the total load, and a hash that differs per service.
+//! 2. `score` orders the remaining nodes. It compares, in this order: problems that the node
+//!    reports, recent failures of this revision on the node, the spread preferences (outermost
+//!    first), the number of tasks of this service, the total load, and a hash that differs per
+//!    service.
 //!
 //! The scheduler is independent of slots, rollouts and time. A caller that places several tasks
 //! must call [`Scheduler::reserve`] after each placement. `node` describes a candidate node, and

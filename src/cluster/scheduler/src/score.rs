@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 /// fields, and lower is better.
 #[derive(Debug, Clone, Copy)]
 pub struct Score {
-    /// See [`crate::NodeInfo::is_impaired_for`].
+    /// True if the node reports a problem that may keep the task from working.
     pub is_impaired: bool,
     /// Number of recent failures of this revision on the node.
     pub failures: u32,
