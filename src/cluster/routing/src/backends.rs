@@ -1,6 +1,4 @@
-//! The backends of one published port.
-//!
-//! The [crate's documentation](crate#terms) defines *backend*.
+//! The *backends* of one published port or route: the tasks that may receive its new connections.
 
 use crate::Backend;
 use imbl::OrdMap;

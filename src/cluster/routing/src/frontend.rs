@@ -1,6 +1,7 @@
-//! The keys that select a pool of backends.
+//! The *frontends*: the keys that select a set of *backends*, the tasks that receive connections.
 //!
-//! The [crate's documentation](crate#terms) defines *backend*, *frontend* and *target*.
+//! A *route* sends the HTTP requests for a host and a path to a service. Its *target* is a port
+//! inside that service's containers.
 
 use crate::Port;
 use peer_model::ids::ServiceId;

@@ -1,9 +1,10 @@
 //! The routes of each host, and the rule that selects one for a request.
 //!
-//! Invariant: a host and a path lead to one service. The leader refuses a second route for them,
-//! but a rollback of format version 1 can restore one. The oldest service then has them.
+//! A *route* sends the HTTP requests for a host and a path to a service. Each route is that
+//! service's *claim* on the host and the path.
 //!
-//! The [crate's documentation](crate#terms) defines *route* and *frontend*.
+//! Invariant: a host and a path lead to one service. The leader refuses a second claim, but a
+//! service rollback in the old format version 1 can restore one. The oldest service then wins.
 
 use crate::{Frontend, RouteTable, RouteTarget, ServicePorts};
 use imbl::OrdMap;

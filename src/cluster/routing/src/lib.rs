@@ -1,20 +1,5 @@
 //! The route table that each node's data plane applies, computed as a pure function of the records.
 //!
-//! Invariants (see ARCHITECTURE.md):
-//!
-//! - A task receives new connections only while it should run and is ready. Without a health check,
-//!   each probed port is ready once it has accepted a connection. Every other port is ready when
-//!   the task is observed running.
-//! - A task that must stop leaves the table before it is stopped.
-//! - A replica on a suspected node is used only if no replica on a healthier node exists. Suspicion
-//!   alone never leaves a port without backends.
-//! - During a canary release, that preference applies within the stable and the canary group. The
-//!   canary group is not used while its nodes are less healthy than the stable group's. The reverse
-//!   does not hold, so suspicion never increases a canary's share.
-//! - At a share of 0 %, a canary task is a backend only of preview ports.
-//! - All of this holds for the target of a route as it does for a port. But the edge alone forwards
-//!   to such a target, so it appears in no field that the kernel data plane turns into rules.
-//!
 //! This crate does not open sockets, apply tables or track which nodes have applied them.
 //!
 //! # Terms
@@ -38,6 +23,21 @@
 //! - During a **canary release**, the **canary** tasks run a new revision in additional slots,
 //!   beside the **stable** ones. A **split** gives them a fixed share of a port's traffic. A
 //!   **preview port** reaches only them.
+//!
+//! # Invariants
+//!
+//! - A task receives new connections only while it should run and is ready. Without a health check,
+//!   each probed port is ready once it has accepted a connection. Every other port is ready when
+//!   the task is observed running.
+//! - A task that must stop leaves the table before it is stopped.
+//! - A replica on a suspected node is used only if no replica on a healthier node exists. Suspicion
+//!   alone never leaves a port without backends.
+//! - During a canary release, that preference applies within the stable and the canary group. The
+//!   canary group is not used while its nodes are less healthy than the stable group's. The reverse
+//!   does not hold, so suspicion never increases a canary's share.
+//! - At a share of 0 %, a canary task is a backend only of preview ports.
+//! - All of this holds for the target of a route as it does for a port. But the edge alone forwards
+//!   to such a target, so it appears in no field that the kernel data plane turns into rules.
 
 mod backends;
 mod frontend;

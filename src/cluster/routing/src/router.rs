@@ -3,11 +3,14 @@
 //! [`Router`] only computes the table. It is unrelated to the network namespace that the cluster
 //! network calls a router.
 //!
-//! A service's *layout* is the set of its frontends. The *edge* is the proxy that serves HTTP
-//! routes. A port is *private* if it has the option `listen` or `allow`.
-//!
-//! The [crate's documentation](crate#terms) defines *frontend*, *endpoint*, *backend*, *local
-//! target*, *range*, *ingress network*, *liveness*, *split* and *preview port*.
+//! - A *frontend* is a published port, or the destination of HTTP routes. A service's *layout* is
+//!   the set of its frontends.
+//! - An *endpoint* is a task of such a service. It is a *backend* of a frontend while it may
+//!   receive that frontend's new connections.
+//! - A *local target* is a port of a container on this node. After its removal it *drains*: open
+//!   connections may continue.
+//! - An *ingress address* is a task's address on the network that carries published ports between
+//!   nodes. A task *claims* it for each of its ports.
 //!
 //! `layout` and `endpoint` convert the input. `port_owners` decides which service has a port,
 //! `pools` selects its backends, and `ingress_claims` selects the container behind an ingress

@@ -1,7 +1,9 @@
 //! The backend and the local target that one task contributes to a frontend.
 //!
-//! The [crate's documentation](crate#terms) defines *endpoint*, *frontend*, *backend*, *local
-//! target* and *ingress network*.
+//! A *frontend* is a published port, or the destination of HTTP routes. An *endpoint* is a task of
+//! its service, and is a *backend* while it may receive new connections. A *local target* is a port
+//! of a container on this node. Other nodes reach it through the task's address on the *ingress
+//! network*.
 
 use super::ingress_claims::ClaimKey;
 use super::layout::RoutedPort;
@@ -121,7 +123,7 @@ impl Endpoint {
                 task: self.task,
                 published_port,
             }),
-            // The edge reaches other nodes through tunnels, and not over the ingress network.
+            // The HTTP proxy reaches other nodes through their agents, and not over that network.
             Frontend::Route(_) => None,
         };
 

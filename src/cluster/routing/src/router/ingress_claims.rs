@@ -1,8 +1,9 @@
-//! The choice of the container behind each address and port on the ingress network.
+//! The choice of the container behind each address and port on the *ingress network*, which carries
+//! the traffic of published ports between nodes.
 //!
-//! Each published port of a local task *claims* the task's ingress address with the port's target.
-//!
-//! The [crate's documentation](crate#terms) defines *ingress network*, *target* and *range*.
+//! Each published port of a local task *claims* the task's ingress address, together with the port
+//! inside the container (its *target*). A *range* is a run of consecutive ports that is routed as a
+//! whole.
 
 use crate::RouteTable;
 use peer_model::ids::TaskId;

@@ -1,7 +1,8 @@
 //! A service's layout: the set of its frontends, with the settings of each.
 //!
-//! The [crate's documentation](crate#terms) defines *frontend*, *range*, *private*, *local target*
-//! and *preview port*.
+//! A *frontend* is a published port, or the destination of HTTP routes. A *range* is a run of
+//! consecutive ports that is routed as a whole. A *private* port has the option `listen` or
+//! `allow`. A *preview* port reaches only the tasks of a canary release.
 
 use super::endpoint::LocalTarget;
 use super::port_owners::Publisher;
@@ -32,6 +33,7 @@ pub(super) struct RoutedPort {
     /// True if a probe of the target port decides whether a task without a health check is ready.
     pub(super) is_probed: bool,
     pub(super) is_private: bool,
+    /// While the service moves from or to Swarm, the cluster that serves the port.
     pub(super) handover: Option<PortOwner>,
     pub(super) options: PortOptions,
 }

@@ -1,10 +1,11 @@
 //! The backends of one service, and the choice of those that receive a frontend's traffic.
 //!
-//! The ready backends are kept in *pools*, one for each frontend, group and liveness. Within a
-//! group, only the pool with the best liveness is used.
+//! A *frontend* is a published port, or the destination of HTTP routes. Its *backends* are the
+//! tasks that are ready for its connections. During a canary release they form two *groups*, stable
+//! and canary, and a *split* gives each its share. A *preview* port reaches only the canary group.
 //!
-//! The [crate's documentation](crate#terms) defines *frontend*, *backend*, *liveness*, *split* and
-//! *preview port*.
+//! The backends are kept in *pools*, one for each frontend, group and node *liveness* (alive,
+//! suspect, away or down, from best to worst). Within a group, only the best pool is used.
 
 use super::layout::PortLayout;
 use crate::{Backends, CanaryTraffic, Endpoint, Frontend, RouteTable, Split};
