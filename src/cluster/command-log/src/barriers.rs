@@ -1,4 +1,7 @@
-//! The leader's side of read barriers (dissertation, 6.4).
+//! The leader's side of read barriers: Raft's ReadIndex (Ongaro's dissertation, 6.4).
+//!
+//! A node requests the committed position, so that it can wait until it has applied that far. The
+//! leader first checks that it still leads, with one *round* of messages to the voters.
 //!
 //! Invariant: the leader responds to a request only after a majority of the voters has confirmed
 //! its term in a round that started after the request arrived. One round runs at a time, and serves

@@ -1,7 +1,10 @@
 //! Fetching the committed entries, or the snapshot, that this node lacks.
 //!
+//! A *gap* is the committed entries that another node, the *source*, has and this node lacks. If
+//! the source no longer has them in memory, it sends a snapshot in pages instead (a *transfer*).
+//!
 //! One request is outstanding at a time, however many messages reveal the same gap. A source that
-//! does not respond is given up. Anti-entropy then finds another one.
+//! does not respond is given up. The periodic comparison between nodes then finds another one.
 
 use crate::outbox::Outbox;
 use crate::snapshot::Download;

@@ -1,4 +1,4 @@
-//! The barriers and commands that this node has started (dissertation, 6.2 to 6.4).
+//! The barriers and commands that this node has started (Ongaro's Raft dissertation, 6.2 to 6.4).
 //!
 //! A *barrier* waits until this node has applied all committed entries (Raft's ReadIndex). The
 //! caller identifies each request by a *token*. A barrier's *nonce* consists of an id of this run

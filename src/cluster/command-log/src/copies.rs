@@ -1,6 +1,7 @@
 //! The entries that other nodes have reported as applied and durable.
 //!
-//! A sole voter uses this table to wait for a second disk. No invariant depends on it.
+//! A cluster's only voter uses this table to wait until a second disk has an entry. No invariant
+//! depends on it.
 
 use peer_model::ids::NodeId;
 use std::collections::BTreeMap;

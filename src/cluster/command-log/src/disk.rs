@@ -40,6 +40,7 @@ pub enum LoadError {
 pub(crate) struct DurableState {
     pub term: LeaderTerm,
     pub applied: LogPosition,
+    /// The entries after `applied`, which are not known to be committed.
     pub suffix: Vec<Entry>,
     pub replies: Vec<StoredReply>,
 }

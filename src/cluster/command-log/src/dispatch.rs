@@ -1,7 +1,11 @@
 //! The handling of each [`LogMessage`].
 //!
 //! Most messages go to the one module that owns the affected state. The handlers here combine
-//! several modules. The [crate's documentation](crate#terms) defines the terms.
+//! several modules.
+//!
+//! A node *applies* an entry once it learns of its commit. The *tail* is the latest applied
+//! entries, which it keeps in memory for other nodes. The *suffix* is the entries after them. The
+//! *fence* is the lowest term whose leader this node still supports.
 
 use crate::copies::Copies;
 use crate::{Command, Log, batch, follower};
@@ -39,7 +43,8 @@ impl Log {
                 }
             }
             LogMessage::BarrierResponse { nonce, committed } => {
-                // The leader of a superseded epoch lacks the entries of the current one.
+                // A forced recovery starts a new epoch. The leader of an earlier one lacks its
+                // entries.
                 if committed.term.epoch >= self.fence().lowest_term.epoch {
                     self.client.handle_barrier_response(nonce, committed);
                     self.learn_committed(from, committed, now);

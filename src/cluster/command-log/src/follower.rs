@@ -1,4 +1,6 @@
-//! The voter's role: it stores the leader's entries (dissertation, 3.5).
+//! The voter's role: it stores the leader's entries (Ongaro's Raft dissertation, 3.5).
+//!
+//! A voter's *fence* is the lowest term whose leader it still supports.
 //!
 //! Invariant: a voter acknowledges an entry only after its disk has the leader's log up to that
 //! entry, and never for a leader whose term is below its fence.
@@ -14,7 +16,7 @@ use peer_model::injected_bugs::{Bug, is_injected};
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Fence {
     pub lowest_term: LeaderTerm,
-    /// False on a worker, and on a voter that is recovering its promises.
+    /// False on a worker, and on a voter that is still recovering the votes that it has cast.
     pub may_vote: bool,
 }
 
@@ -34,7 +36,8 @@ pub(crate) struct Follower {
 
 impl Follower {
     /// Handles a request of the leader. If this node first needs committed entries, it returns the
-    /// position up to which it must fetch them.
+    /// position up to which it must fetch them. `None` means that the entries were stored or
+    /// ignored.
     pub fn handle_append(
         &mut self,
         append: Append,

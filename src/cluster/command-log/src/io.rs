@@ -16,8 +16,8 @@ pub type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 pub struct Election {
     /// The highest term that this node has promised or used. It rejects leaders of lower terms.
     pub fence: LeaderTerm,
-    /// False on a worker, and on a voter that is recovering its promises. Such a node stores and
-    /// acknowledges no uncommitted entry.
+    /// False on a worker, and on a voter that is still recovering the votes that it has cast. Such
+    /// a node stores and acknowledges no uncommitted entry.
     pub may_vote: bool,
     /// Present while this node is elected.
     pub leadership: Option<Leadership>,

@@ -10,11 +10,30 @@
 //!   the same everywhere, so every node receives them from any full node.
 //! - An idle log sends nothing. The lease has the heartbeats.
 //!
-//! Invariants, within one epoch and while no disk loses a durable write: no two nodes apply
-//! different entries at one index; a committed entry is in the log of every later leader; a command
-//! is decided at most once; a barrier passes only after every entry that was committed before it
-//! has been applied. None of them depends on a clock. They require that the election gives each
-//! term to one node, and only to a node whose log is as up to date as those of a majority.
+//! # Terms
+//!
+//! - An entry is **committed** once a majority has stored it, or a later entry, in that entry's
+//!   term. A node **applies** an entry as soon as it learns of the commit.
+//! - The **suffix** is the entries after the applied position. The **tail** is the latest applied
+//!   entries.
+//! - The **fence** is the lowest term whose leader a voter still supports.
+//! - The **origin** of a command is the node that submitted it.
+//! - A **barrier** waits until this node has applied all committed entries (Raft's ReadIndex).
+//!
+//! # Invariants
+//!
+//! These hold while no disk loses a durable write, and within one *epoch*: the time between two
+//! forced recoveries from a lost majority.
+//!
+//! - No two nodes apply different entries at one index.
+//! - A committed entry is in the log of every later leader.
+//! - A command is decided at most once.
+//! - A barrier passes only after every entry that was committed before it has been applied.
+//!
+//! None of them depends on a clock. They require that the election gives each term to one node, and
+//! only to a node whose log is as up to date as those of a majority.
+//!
+//! # Modules
 //!
 //! [`Log`] is a sans-IO state machine. Commands, changes, replies and snapshots are opaque bytes.
 //! `dispatch` passes each message to the module that owns the affected state:
@@ -25,16 +44,6 @@
 //! - `client`: the commands and barriers that this node has started.
 //! - `catch_up` and `supplier`, with `snapshot` and `copies`: the spread of committed entries.
 //! - `collector`: the preparation of a forced recovery.
-//!
-//! # Terms
-//!
-//! - An entry is **committed** once a majority has stored it, or a later entry, in that entry's
-//!   term. A node **applies** an entry as soon as it learns of the commit.
-//! - The **suffix** is the entries after the applied position. The **tail** is the latest applied
-//!   entries.
-//! - The **fence** is the lowest term whose leader a voter still supports.
-//! - The **origin** of a command is the node that submitted it.
-//! - A **barrier** waits until this node has applied all committed entries (Raft's ReadIndex).
 
 mod barriers;
 mod batch;

@@ -1,4 +1,5 @@
-//! The table of replies, which makes a command take effect at most once (dissertation, 6.3).
+//! The table of replies, which makes a command take effect at most once (Ongaro's Raft
+//! dissertation, 6.3).
 //!
 //! Invariant: the table has the replies of exactly the last [`REPLY_WINDOW`] applied entries. It is
 //! therefore the same on all nodes that have applied the same entries.

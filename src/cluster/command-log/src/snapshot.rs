@@ -1,4 +1,4 @@
-//! Splitting a snapshot into pages, and assembling it again (dissertation, 5.1).
+//! Splitting a snapshot into pages, and assembling it again (Ongaro's Raft dissertation, 5.1).
 //!
 //! A page has one part of the caller's state and one part of the replies, so the snapshot of a
 //! small cluster is a single message.

@@ -1,4 +1,7 @@
-//! Supplying committed entries and snapshots to the nodes that are behind.
+//! Supplying snapshots to the nodes that are too far behind for the entries that this node keeps.
+//!
+//! The log's caller creates the snapshot on request. It stays on *offer* while nodes fetch its
+//! pages.
 
 use crate::outbox::Outbox;
 use crate::snapshot;
