@@ -1,7 +1,7 @@
 //! The agent's connection to the network daemon.
 //!
-//! The [crate's documentation](crate#terms) defines *router*, *network table*, *peer* and
-//! *drained*.
+//! The daemon runs the *router*, a network namespace that connects this node's containers to the
+//! other nodes (*peers*). The *network table* is the router's desired state, which the agent sends.
 
 use crate::protocol::{Call, Reply};
 use peer_io_util::held_sockets::SocketHolder;
@@ -34,8 +34,9 @@ pub struct RouterConfig {
     pub advertise: SocketAddr,
     /// The local node.
     pub node: NodeId,
-    /// True if the node uses the kernel data plane, whose rules filter the traffic between the node
-    /// and the ingress network. Otherwise the node gets no address on that network.
+    /// True if the kernel forwards this node's published ports. Its rules then filter the traffic
+    /// on the ingress network, which carries those ports between nodes. Otherwise the node gets no
+    /// address on that network.
     pub accepts_ingress: bool,
 }
 

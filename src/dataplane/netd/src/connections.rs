@@ -1,18 +1,17 @@
 //! The task that watches the router's connection tracking (conntrack) table.
 //!
-//! - It reports [`NetworkEvent::Applied`] once no SYN to a removed backend is pending.
-//! - It reports [`NetworkEvent::Drained`] once a task has no connection with recent traffic.
-//! - It deletes the entries that would keep a client on a removed backend. The client's next packet
-//!   is then balanced again.
+//! A *backend* is the address of a task behind a virtual IP. Before a task is stopped, every node
+//! removes it from its network table, and confirms that update by its *version*. This task:
 //!
-//! A [`RemovalTracker`] decides when to send the two reports. This task reads the table only while
-//! a task drains or a removed backend has connections. Reading takes long if the table is large, so
-//! it happens on another thread.
+//! - reports a version as [`NetworkEvent::Applied`] once no SYN to a removed backend is pending;
+//! - reports [`NetworkEvent::Drained`] once a task has no connection with recent traffic;
+//! - *reroutes* a removed backend: after a short time in which it may still answer, it deletes the
+//!   entries of its connection attempts and UDP flows. Each client's next packet is then balanced
+//!   again.
 //!
-//! A *backend* is the address of a task behind a virtual IP. A *version* identifies one update of
-//! the network table. Before a task is stopped, every node must report a version without that task
-//! as applied. To *reroute* a removed backend is to delete the entries of its connection attempts
-//! and UDP flows, after a short time in which it may still answer them.
+//! A [`RemovalTracker`] decides when to send the two reports. This task reads the conntrack table
+//! only while a task drains or a removed backend has connections. Reading takes long if that table
+//! is large, so it happens on another thread.
 
 use crate::protocol::Reporter;
 use crate::{SharedTable, probe, read};

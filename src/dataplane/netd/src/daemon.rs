@@ -3,12 +3,8 @@
 //! The daemon runs on one thread. The main loop changes the kernel's state. The DNS server, the
 //! tunnel, the probes and the agent's connection are separate tasks, so they continue meanwhile.
 //!
-//! A new daemon changes nothing and answers no DNS query until it has received a table.
-//!
-//! The *table* is the network table, the desired state that the agent sends. Each update has a
-//! *version*, which the daemon reports as *applied* once the kernel's state matches it and no new
-//! connection can reach an address that it has removed. An address is *withdrawn* if a DNS name no
-//! longer resolves to it.
+//! The agent sends the *table*: the desired addresses, routes and DNS names. A new daemon changes
+//! nothing and answers no DNS query until it has received one.
 //!
 //! `startup` has the entry point, `agent_socket` receives the requests, and `state` handles them.
 

@@ -1,8 +1,8 @@
 //! Keeps the sockets of published ports open while the agent restarts.
 //!
-//! The daemon has a copy of each socket, but never reads from it. It greets each connection to
-//! [`SOCKET_FILE`] with its copies. An agent that serves ports stays connected, and sends all its
-//! sockets after each change.
+//! The daemon has a copy of each socket, but never reads from it. It sends its copies to each agent
+//! that connects to [`SOCKET_FILE`] (the *greeting*). An agent that serves ports stays connected,
+//! and sends all its sockets after each change.
 //!
 //! The format must not change, because an upgraded agent takes the sockets from the old daemon
 //! before it replaces that daemon. A set of sockets is a frame with the `is_split` of each,

@@ -4,14 +4,6 @@
 //! while the agent restarts. The agent starts it through a [`RouterHandle`], and sends it the
 //! changes of the node's network table.
 //!
-//! - `client` and `supervisor` run in the agent. `process` and `protocol` link the processes.
-//! - `scope` moves the daemon out of the agent's systemd unit.
-//! - `daemon` is the main loop. `router` applies the table, and `host` watches the node.
-//! - `connections` reports when a change is in effect and when a task is drained.
-//! - `dns` serves the containers' queries, and `probe` checks the tunnel to each peer.
-//! - `held_ports` keeps the sockets of published ports open between two agents.
-//! - `forwarding` checks that the node itself forwards the containers' packets.
-//!
 //! # Terms
 //!
 //! - The *router* is a network namespace that connects this node's containers to other nodes. The
@@ -22,6 +14,16 @@
 //! - A *virtual IP* is a service's stable address. Its *backends* are the addresses of its tasks.
 //! - The *ingress* network carries the traffic of published ports between nodes.
 //! - A task is *drained* when it has no active connections left, so that it can be stopped.
+//!
+//! # Modules
+//!
+//! - `client` and `supervisor` run in the agent. `process` and `protocol` link the processes.
+//! - `scope` moves the daemon out of the agent's systemd unit.
+//! - `daemon` is the main loop. `router` applies the table, and `host` watches the node.
+//! - `connections` reports when a change is in effect and when a task is drained.
+//! - `dns` serves the containers' queries, and `probe` checks the tunnel to each peer.
+//! - `held_ports` keeps the sockets of published ports open between two agents.
+//! - `forwarding` checks that the node itself forwards the containers' packets.
 
 #![allow(
     clippy::disallowed_methods,

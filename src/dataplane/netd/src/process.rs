@@ -1,15 +1,14 @@
 //! The daemon as a process: its socket, the resources that outlive it, and its start and removal.
 //!
-//! The agent and the daemon both hold the [`Resources`], and each passes them to the other's
-//! successor. The router's namespace thus exists, and DNS queries are queued, while either runs.
+//! The *router* is the network namespace that connects this node's containers to other nodes. The
+//! daemon's [`Resources`] are that namespace, the DNS sockets, and a *lock* that allows only one
+//! router on the node. The agent and the daemon both hold them, and each passes them to the other's
+//! successor. The router thus exists, and DNS queries are queued, while either runs.
 //!
 //! A new daemon receives the resources and its [`Settings`] on standard input, and then listens on
-//! a socket in the data directory. It greets each connection with the resources and its identity.
-//! The format of that greeting must not change, because an upgraded agent reads it.
-//!
-//! The *router* is the network namespace that connects this node's containers to other nodes. The
-//! *lock* ensures that the node's own namespace has only one router. A daemon's *identity*
-//! describes its executable and its settings.
+//! a socket in the data directory. It sends each connection a *greeting* with the resources and its
+//! *identity*, which describes its executable and its settings. The format of that greeting must
+//! not change, because an upgraded agent reads it.
 
 mod resources;
 

@@ -1,8 +1,8 @@
 //! The messages between the agent and the network daemon.
 //!
 //! Each message is a frame: a 32-bit length, followed by that many bytes of bincode. Both processes
-//! run the same executable, so the messages need no versioning. Only the greeting, which
-//! `crate::process` defines, passes between different versions.
+//! run the same executable, so the messages need no versioning. Only a connection's first message,
+//! which `crate::process` defines, passes between different versions.
 //!
 //! The *table* is the network table, which is the router's desired state. The daemon repeats the
 //! `version` of an update when it reports that update as applied.

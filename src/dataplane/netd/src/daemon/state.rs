@@ -1,7 +1,18 @@
 //! The state of the daemon's main loop, and its handling of the agent's requests.
 //!
-//! A request changes only the table. [`Daemon::sync`] then updates the kernel, and reports the
-//! result. The [parent module](super) defines *table*, *version*, *applied* and *withdrawn*.
+//! The agent sends the *table*: the addresses, routes and DNS names that this node's router should
+//! have. Each update of the table has a *version*, and passes through three stages:
+//!
+//! 1. `handle` changes the table in memory, and marks the affected parts of the router.
+//! 2. [`Daemon::sync`] updates the kernel. If that fails, the main loop calls it again later.
+//! 3. The task in `connections` reports the version as *applied*, once no new connection can reach
+//!    an address that the update has removed. Only then may the container behind it be stopped.
+//!
+//! Stage 3 also waits until the cached DNS answers with a *withdrawn* address have expired. That is
+//! an address to which a name no longer resolves.
+//!
+//! This file also answers the agent's calls (connect a network, probe the other nodes, read the
+//! counters), and reports the node's routes and problems to it.
 
 use super::agent_socket::Input;
 use crate::client::CONNECT_TIMEOUT;
@@ -34,23 +45,23 @@ pub(super) struct Daemon {
     dns: Option<dns::Server>,
     pub(super) prober: probe::Prober,
     probe_targets: watch::Sender<probe::Targets>,
-    /// Why the node does not forward its containers' packets.
+    /// Why the node does not forward its containers' packets, or `None` if it does.
     pub(super) forwarding: watch::Receiver<Option<NodeProblem>>,
     /// True if `probe_targets` must be updated.
     peers_changed: bool,
-    /// The queue of the task that reports applied versions and drained tasks.
+    /// The queue of the task that reports applied versions, and tasks without open connections.
     connections: mpsc::UnboundedSender<Job>,
     /// The agent that connected last.
     pub(super) agent: Reporter,
-    /// The version of the table, until the kernel's state matches it.
+    /// The version of the table. `None` once the kernel's state matches it.
     unapplied_version: Option<u64>,
     /// When the last DNS answer with a withdrawn address expires.
     answers_expire_at: Instant,
     /// The requests to connect the router to a network that are still waiting.
     connects: Vec<PendingConnect>,
-    /// The node's routes that were last reported to the agent.
+    /// The node's routes that were last reported. `None` if this agent has received none yet.
     routes: Option<Vec<Ipv4Net>>,
-    /// The ambiguous names that were last reported to the agent.
+    /// Likewise, the DNS names that had several meanings for a container that resolved them.
     ambiguous_names: Option<Vec<AmbiguousName>>,
     /// The error of the last [`Daemon::sync`], if it failed.
     pub(super) failure: Option<String>,
@@ -185,13 +196,14 @@ impl Daemon {
         self.unapplied_version = Some(version);
     }
 
-    /// Applies `changes` to the table, and records them for the router. Returns the addresses that
-    /// were removed from a DNS name, except those of virtual IPs.
+    /// Applies `changes` to the table, and records them for the router. Returns the withdrawn
+    /// addresses: those that were removed from a DNS name, except for virtual IPs that still exist.
     fn apply_changes(&mut self, changes: Vec<Change>) -> BTreeSet<Ipv4Addr> {
         let mut table = self.table.write();
         let mut withdrawn = BTreeSet::new();
 
         for change in changes {
+            // Some changes need the table as it is before them.
             match change {
                 Change::Backend { virtual_ip, .. }
                 | Change::Split(virtual_ip, _)
@@ -208,6 +220,7 @@ impl Daemon {
                 _ => {}
             }
 
+            // `apply` returns the inverse change, which holds the previous value.
             match table.apply(change) {
                 Change::Name(name, previous) => {
                     let current: BTreeSet<_> =
@@ -275,6 +288,7 @@ impl Daemon {
             self.dns = Some(server.context("cannot start the DNS server")?);
         }
 
+        // A network may be connected only after `router.sync` has installed its isolation rules.
         let synced = self.router.sync().await;
         let connected = self.connect_networks().await;
         if self.peers_changed {

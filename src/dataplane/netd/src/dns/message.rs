@@ -148,8 +148,9 @@ impl Request {
         replace_id(&self.bytes, id)
     }
 
-    /// Checks that `bytes` is a response to [`Self::with_id`], and returns its code and its form
-    /// for the client. The records are not parsed, so records of any type pass unchanged.
+    /// Returns the code of the response `bytes` and its form for the client, or `None` if it is not
+    /// a response to [`Self::with_id`]. The records are not parsed, so records of any type pass
+    /// unchanged.
     pub(super) fn relay(&self, id: u16, bytes: &[u8]) -> Option<(ResponseCode, Vec<u8>)> {
         let mut decoder = BinDecoder::new(bytes);
         let Header { metadata, counts } = Header::read(&mut decoder).ok()?;

@@ -1,15 +1,14 @@
 //! The DNS server for a node's containers.
 //!
-//! The server listens inside the router, where the source address identifies the container.
-//! [`peer_network::dns::answer`] decides each response. Queries for outside names are forwarded
-//! from the node's own namespace, where a resolver on a loopback address is reachable.
+//! The server listens inside the *router*, the network namespace that connects this node's
+//! containers to other nodes. There, the source address identifies the container.
+//! [`peer_network::dns::answer`] decides each response from the network *table*, which has the
+//! names of the services and tasks. Queries for outside names go to an *upstream* server: one of
+//! the node's or the container's own. They are sent from the node's namespace, where a resolver on
+//! a loopback address is reachable.
 //!
 //! A cluster name is answered without waiting for anything. Forwarded queries and TCP connections
 //! are limited. A container that exceeds a limit displaces only its own queries or connections.
-//!
-//! The *router* is the network namespace that connects this node's containers to other nodes. The
-//! *table* is the network table, which has the names of the services and tasks. An *upstream*
-//! server is one of the node's or the container's own DNS servers.
 
 mod backlog;
 mod message;
@@ -56,7 +55,8 @@ const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 const RECEIVE_BATCH_LEN: usize = 1_024;
 const ANSWER_BATCH_LEN: usize = 16;
 
-/// How long an ambiguous name is reported after its last query.
+/// How long an ambiguous name, one with several meanings for its client, is reported after its last
+/// query.
 const AMBIGUITY_LIFETIME: Duration = Duration::from_secs(300);
 
 /// The server's sockets. They can outlive a [`Server`], so that queries wait during a restart.

@@ -1,8 +1,10 @@
 //! The part of the DNS server that decides each response, for both UDP and TCP.
 //!
+//! The network *table* has the cluster's names and its containers' addresses. Other names are
+//! forwarded to an *upstream* DNS server.
+//!
 //! [`Resolver::resolve`] never waits. It *defers* a query that must be forwarded, or whose client
-//! is not in the table yet, and [`Resolver::resume`] completes it. The [parent module](super)
-//! defines *table* and *upstream*.
+//! is not in the table yet, and [`Resolver::resume`] completes it.
 
 use super::message::{Protocol, Request};
 use super::upstream::Upstream;
@@ -58,7 +60,7 @@ pub(super) struct Resolver {
     pub(super) table: Arc<RwLock<NetworkTable>>,
     upstream: Upstream,
     recent: Mutex<RecentAnswers>,
-    /// The time of the last query for each ambiguous name.
+    /// The time of the last query for each name that had several meanings for its client.
     ambiguous_names: Mutex<BTreeMap<AmbiguousName, Instant>>,
     pub(super) counters: Counters,
 }

@@ -1,7 +1,7 @@
 //! Forwarding of queries to other DNS servers.
 //!
-//! They are the container's own, or else those of the engine's `dns` setting, or else those in
-//! `resolv.conf`.
+//! These are the container's own servers if it has any, or else those of the engine's `dns`
+//! setting, or else those in `resolv.conf`.
 //!
 //! Every query tries the servers in their configured order, even after a failure, because the
 //! first server may have private names that the others lack. Every exchange uses a random id and a

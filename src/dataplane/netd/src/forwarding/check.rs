@@ -1,6 +1,5 @@
-//! The checks of a node's forwarding, and the problem that is reported if one of them fails.
-//!
-//! The [parent module](super) defines *loop*.
+//! The checks that a node forwards its containers' packets, and the problem that is reported if one
+//! of them fails.
 
 use super::egress;
 use ipnet::Ipv4Net;
@@ -11,13 +10,17 @@ use std::net::Ipv4Addr;
 /// One check. If several fail, the first in this order is reported.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Check {
+    /// The engine's iptables rules have not been removed.
     EngineRules,
+    /// The bridge `docker0` still has its route.
     DefaultBridge,
     /// Forwarding is enabled on this interface, which has the default route.
     Uplink(String),
     /// The node routes the address of this container to its bridge.
     Route(Ipv4Addr),
+    /// A connection to the node's published ports is forwarded. The probe loops back to its sender.
     Loop,
+    /// A connection to this container is forwarded.
     Container(Ipv4Addr),
     /// The node forwards DNS queries on the bridge of this container.
     Dns(Ipv4Addr),

@@ -1,8 +1,9 @@
 //! Detection of a firewall that drops the containers' DNS queries.
 //!
-//! A query crosses its bridge on the way to the router, so the node's rules for forwarded packets
-//! apply to it. The probe is a datagram to the same port in the other direction. A container that
-//! is no DNS server refuses it with an ICMP error.
+//! The DNS server is in the *router*, the network namespace behind the containers' bridges. A query
+//! crosses its bridge on the way there, so the node's rules for forwarded packets apply to it. The
+//! probe is a datagram to port 53 in the other direction. A container that is no DNS server refuses
+//! it with an ICMP error, which shows that the probe has arrived.
 
 use super::probe::PROBE_TIMEOUT;
 use crate::Context;
@@ -43,7 +44,8 @@ async fn fails(socket: &UdpSocket, container: Ipv4Addr) -> bool {
         return false;
     }
 
-    // The container may not have started yet, or may have a DNS server or a firewall.
+    // The container may not have started yet, or may have a DNS server or a firewall. The node is
+    // at fault only if the same probe from its own namespace, which is not forwarded, arrives.
     match open_socket() {
         Ok(control) => is_refused(&control, container).await,
         Err(_) => false,

@@ -2,16 +2,19 @@
 //! restarts.
 //!
 //! No probe can show that containers have lost their way to the outside, because an operator may
-//! block it on purpose. A rule counts as missing only if the engine is configured to install it,
-//! and if it has existed before. A file keeps those rules for the next daemon. They also outlast a
-//! restart of the engine, because a flush may remove its new rules before any listing shows them.
+//! block it on purpose. This module therefore compares *listings*, the outputs of `iptables -S`. A
+//! rule is:
+//!
+//! - *expected* if the engine's settings call for it;
+//! - *known* if it is expected and a listing has shown it;
+//! - *missing* if it is known and the last listing lacks it.
+//!
+//! A file keeps the known rules for the next daemon. They stay known when the engine restarts,
+//! because a flush may remove its new rules before any listing shows them.
 //!
 //! A flush leaves the policy `DROP` of the `FORWARD` chain, which also stops the cluster network
-//! and the published ports. Until the engine's rules are back, the *fallback* rules let those pass.
-//! They are appended, so every rule of the operator comes first.
-//!
-//! A *listing* is one output of `iptables -S`. A rule is *expected* if the engine's settings call
-//! for it, *known* once it has existed, and *missing* if it is known and the last listing lacks it.
+//! and the published ports. Until the engine's rules are back, this module adds *fallback* rules
+//! that let those pass. They are appended, so every rule of the operator comes first.
 
 mod listing;
 
@@ -30,7 +33,8 @@ use tokio::time::Instant;
 
 /// The file in the data directory that has the [`KnownRules`].
 pub const RULES_FILE: &str = "engine-rules";
-/// How long a listing is reused. A change with iptables-legacy does not show in the generation.
+/// How long a listing is reused while nftables' change counter (its *generation*) stays the same. A
+/// change with iptables-legacy does not show in that counter.
 const MAX_LISTING_AGE: Duration = Duration::from_secs(15);
 /// How long a restarted engine may take to install the rules that were missing.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -47,6 +51,7 @@ pub struct Bridge {
 /// One of the engine's rules. Its exact text depends on the engine's version.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum Rule {
+    /// The jump from `FORWARD` to the engine's own chain.
     Jump,
     /// Accepts the packets from this bridge.
     Accept(String),

@@ -85,7 +85,8 @@ fn open_socket() -> io::Result<TcpSocket> {
     Ok(socket)
 }
 
-/// Returns true if the node is known not to forward a probe from the router's `socket`.
+/// Returns true if the node is known not to forward a probe from the router's `socket`. With
+/// `router`, it can also detect that for a container that answers no connection at all.
 pub async fn fails(
     socket: TcpSocket,
     destination: Destination,

@@ -1,6 +1,7 @@
 //! Detection of foreign routes and policy rules that hide containers, as a VPN client adds them.
 //!
-//! The node itself cannot reach such a container either, so its probe proves nothing.
+//! The node itself cannot reach such a container either. A failed probe then looks like a container
+//! that has not started, so this module checks the routes instead.
 
 use super::DEFAULT_BRIDGE;
 use super::engine_rules::Bridge;

@@ -84,7 +84,8 @@ impl Session {
         }
     }
 
-    /// Processes the next reply, which it returns, or the next tick. It is safe to cancel.
+    /// Processes the next reply or the next tick. Returns the reply, or `None` after a tick or a
+    /// reply from the wrong address. It is safe to cancel.
     pub(super) async fn step(&mut self) -> Option<Reply> {
         tokio::select! {
             biased;

@@ -14,11 +14,12 @@
 //! agent sends. It lists the other nodes (*peers*), this node's networks, and the [`Target`] of
 //! each address. The *ingress* network carries the traffic of published ports between nodes.
 //!
-//! There are three sets of nftables [`rules`]. The *router guard* keeps the networks apart inside
-//! the router, and the *host guard* does so in the node's namespace. The *balancer* translates each
-//! virtual IP of a service to the addresses of its tasks (its *backends*). It also holds the *peer
-//! routes*, which let the tasks of a peer group reach each other while they start. These have
-//! nothing to do with peer nodes: see [`NetworkTable::peer_routes`].
+//! There are three sets of nftables [`rules`]:
+//!
+//! - The *router guard* keeps the networks apart inside the router.
+//! - The *host guard* does so in the node's namespace.
+//! - The *balancer* translates each virtual IP of a service to the addresses of its tasks (its
+//!   *backends*).
 //!
 //! The daemon reports each change of the table, and then calls [`Router::sync`]. Each part is
 //! updated incrementally. A part whose state is unknown, as in a new daemon or after an error, is
@@ -54,7 +55,7 @@ use std::io;
 use std::mem::take;
 use std::net::Ipv4Addr;
 
-/// The changed addresses, each with the target that the kernel has for it.
+/// The changed addresses, each with the target that the kernel has for it, or `None` if it is new.
 type PreviousTargets = BTreeMap<Ipv4Net, Option<Target>>;
 
 /// The router's kernel state, and what must be done to make it match the table.
@@ -238,6 +239,7 @@ impl Router {
     /// updated, unless the isolation rules are missing. The next call retries the parts that
     /// failed.
     pub async fn sync(&mut self) -> io::Result<()> {
+        // The isolation rules come first, so that no network is ever connected without them.
         self.host_guard.install(rules::host_guard()).await?;
         if !self.is_router_guard_current {
             let script = {

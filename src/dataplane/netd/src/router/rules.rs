@@ -1,17 +1,12 @@
-//! The router's nftables rules.
+//! The nftables rules of the *router*, the network namespace that connects this node's containers
+//! to other nodes. There are three tables:
 //!
-//! Table `guard` keeps networks apart. It is small, and is replaced whenever a network changes.
-//! Table `balance` translates virtual IPs. A change of a service changes only elements of its maps,
-//! and one chain during a canary release, so the cost does not depend on the number of services.
-//! The table [`HOST_TABLE`] is in the node's own namespace, and keeps the node from forwarding
-//! between networks. It also fits the containers' connections to the node's own MTU.
-//!
-//! A *virtual IP* is a service's stable address, and its *backends* are the addresses of its tasks.
-//! During a canary release, a [`Split`] sends a share of the connections to the *canary* backends,
-//! which run the new revision. The others are the *stable* backends.
-//!
-//! A virtual IP is *waiting* while its service has only starting tasks. A *peer route* lets one
-//! task reach a starting task through a virtual IP: see [`NetworkTable::peer_routes`].
+//! - `guard` keeps networks apart. It is small, and is replaced whenever a network changes.
+//! - `balance` translates each service's virtual IP to the addresses of its tasks. The module
+//!   `balancer` generates it. A change of a service changes only elements of its maps, and one
+//!   chain during a canary release, so the cost does not depend on the number of services.
+//! - [`HOST_TABLE`] is in the node's own namespace, and keeps the node from forwarding between
+//!   networks. It also fits the containers' connections to the node's own MTU.
 
 mod balancer;
 

@@ -1,6 +1,6 @@
 //! The requirements and kernel settings of a router, and its removal from the node.
 //!
-//! The [parent module](super) has a sketch, and defines the terms.
+//! The *router* is the network namespace that connects this node's containers to other nodes.
 
 use super::{links, rules};
 use crate::{Context, Unavailable};

@@ -1,6 +1,8 @@
 //! The step of [`Router::sync`] that updates the tunnel to the other nodes.
 //!
-//! The [parent module](super) has a sketch, and defines the terms.
+//! The network *table* lists the other nodes (*peers*), and gives each address a *target*. The
+//! tunnel has a route for each address whose target is a peer. `previous` has the changed
+//! addresses, each with its old target.
 
 use super::{PreviousTargets, Router, target};
 use crate::read;

@@ -1,6 +1,10 @@
-//! The step of [`Router::sync`] that updates the balancer's rules for the virtual IPs.
+//! The step of [`Router::sync`] that updates the nftables rules of the virtual IPs (the
+//! *balancer*).
 //!
-//! The [parent module](super) has a sketch, and defines the terms.
+//! A *virtual IP* is a service's stable address, and its *backends* are the addresses of its ready
+//! tasks. While it has none, a *peer route* leads a local container to a task that is still
+//! starting. `previous` has the addresses that changed in the network table, each with its old
+//! target.
 
 use super::rules::{Balancer, VirtualIpChange};
 use super::{PreviousTargets, Router, target};

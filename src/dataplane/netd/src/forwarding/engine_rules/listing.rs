@@ -1,6 +1,7 @@
 //! The engine's rules in the output of `iptables -S`, and the commands for the fallback rules.
 //!
-//! The [parent module](super) defines *listing* and *fallback*.
+//! If another program flushes the engine's rules, the *fallback* rules let the cluster network and
+//! the published ports pass until the engine restores its own.
 
 use super::Rule;
 use peer_linux::tool::{ToolError, run};
@@ -76,7 +77,7 @@ impl Listing {
     }
 }
 
-/// Accepts the packets that cross a bridge. The host guard keeps different bridges apart.
+/// Accepts the packets that cross a bridge. Another table keeps different bridges apart.
 fn fallback_rule() -> String {
     let bridges = format!("-i {BRIDGE_PREFIX}+ -o {BRIDGE_PREFIX}+");
     format!(r#"FORWARD {bridges} -m comment --comment "peer network" -j ACCEPT"#)

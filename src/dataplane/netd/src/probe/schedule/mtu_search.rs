@@ -1,6 +1,7 @@
 //! The binary search for the path MTU to one peer.
 //!
-//! The [parent module](super) defines *padded* and *control* probes.
+//! A *padded* probe has the size that is being tested. A small *control* probe follows it. If only
+//! the control probe is answered, the path works but the size is probably too large.
 
 use super::Probe;
 

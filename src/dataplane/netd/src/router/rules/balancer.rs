@@ -1,7 +1,12 @@
-//! The scripts for table `balance`, which translates each virtual IP to one of its backends.
+//! The scripts for the nftables table `balance`, which translates virtual IPs.
 //!
-//! The [parent module](super) defines *virtual IP*, *backend*, *canary*, *stable*, *waiting* and
-//! *peer route*.
+//! A *virtual IP* is a service's stable address, and its *backends* are the addresses of its tasks.
+//! During a canary release, a `Split` sends a share of the connections to the *canary* backends,
+//! which run the new revision. The others are the *stable* backends.
+//!
+//! A virtual IP is *waiting* while its service has only starting tasks, and so no backend. A *peer
+//! route* then leads one local container through that virtual IP to one of the starting tasks. It
+//! has nothing to do with other nodes.
 
 use peer_linux::nft_share::match_share;
 use peer_network::NetworkTable;
