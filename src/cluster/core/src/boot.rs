@@ -86,14 +86,17 @@ struct StartState {
     lease: DurableState,
     /// When this node last ran.
     active_at: Option<WallTime>,
-    /// The boot of the machine in which the volume bindings were last confirmed.
+    /// The machine's boot id when a quorum last confirmed which volumes are on this node.
     confirmed_boot: Option<String>,
-    /// When the run permit of each local task expires, as the value of a [`MonoTime`].
+    /// Until when the leader has permitted each task with `--stop-after-disconnect` to run, as the
+    /// value of a [`MonoTime`].
     permits: BTreeMap<TaskId, u64>,
 }
 
 impl Core {
-    /// Starts a new generation of this node. The caller must then drain [`Core::poll_effect`].
+    /// Starts a new generation of this node: reads the disk, creates the components, issues the
+    /// first disk write, and passes the stored records to the components. The caller must then
+    /// drain [`Core::poll_effect`].
     ///
     /// # Errors
     ///
@@ -132,7 +135,8 @@ impl Core {
         core.cluster.discarded = discarded.unwrap_or_default();
         core.requests.queue = queue;
 
-        // The voter set may change only after a leader has caught up with a majority of the voters.
+        // The voter set may change only after a leader has read the records of a majority of the
+        // voters.
         core.cluster.lease.forbid_changes();
         if boot.durable.contains_key(disk::MEMBERSHIP_ENDED) {
             core.end_membership(now);
@@ -266,7 +270,7 @@ impl Core {
         self.description.write(&mut self.cluster.store, now);
         self.update_role(self.cluster.me(), now);
 
-        // To the other components, every record is new. This includes the tombstone of a task that
+        // To the other components, every record is new. This includes the deletion of a task that
         // may still have a container here.
         let records = self.cluster.store.records();
         let keys: Vec<Key> = records.map(|record| record.key.clone()).collect();

@@ -11,7 +11,8 @@
 //! - The voter set changes only after a majority of the current set has stored an entry of the
 //!   leader's term, and with it all committed entries.
 //!
-//! The core and the model checker both use these functions.
+//! A voter's *promise* is the highest term that it has voted for. The core and the model checker
+//! both use these functions.
 
 use peer_command_log::{Election, Leadership, Log};
 use peer_lease::{Lease, LogState};
@@ -43,7 +44,8 @@ pub fn synchronize(lease: &mut Lease, log: &mut Log, leader: Option<NodeId>, now
     };
     log.set_election(election, now);
 
-    // Without this, a candidate that is behind would have to wait for anti-entropy.
+    // A candidate whose log is behind fetches the missing entries at once, instead of waiting for
+    // the periodic synchronization.
     if let Some(node) = lease.take_log_source() {
         log.synchronize_with(node, now);
     }
@@ -60,8 +62,8 @@ pub fn unrecorded_voter_set<'a>(lease: &'a Lease, log: &Log) -> Option<&'a Voter
     (!is_recorded(voter_set, lease, log)).then_some(voter_set)
 }
 
-/// Returns true if the log permits the next change of the voter set (R6). The caller then calls
-/// [`Lease::allow_changes`].
+/// Returns true if the log permits the next change of the voter set: a majority has stored the
+/// entry that records the current set. The caller then calls [`Lease::allow_changes`].
 pub fn may_change_voters(lease: &Lease, log: &Log) -> bool {
     let Some(voter_set) = lease.committed_voter_set() else {
         return false;
@@ -76,8 +78,8 @@ fn is_recorded(voter_set: &VoterSet, lease: &Lease, log: &Log) -> bool {
         return false;
     }
 
-    // An entry from before the lease committed the set does not record it, even if that set has
-    // committed the entry.
+    // The entry that records the set is appended after the lease has committed that set. An older
+    // entry does not count, even if a majority of this set has stored it.
     lease
         .log_at_voter_set_commit()
         .is_some_and(|position| log.applied() > position)

@@ -1,7 +1,7 @@
 //! The contents of the command log: how records become its opaque bytes.
 //!
-//! An entry's *changes* are a list of records with one stamp. A record without a value deletes its
-//! key. A page of a snapshot is a list of records too.
+//! An entry's *changes* are a list of records with one *stamp*: the term, version and author of the
+//! write. A record without a value deletes its key. A page of a snapshot is a list of records too.
 
 mod replies;
 
@@ -20,8 +20,8 @@ use std::time::Duration;
 
 /// Returns the stamp of the next entry that this node appends as the leader of `term`.
 pub fn next_stamp(term: Term, cluster: &mut ClusterState, now: Now) -> Stamp {
-    // After a forced recovery, a client may have a version that only the lost nodes stored. While
-    // the clock is behind the newest version, this node would count up to the same one.
+    // A forced recovery starts a new epoch. A client may still have a version that only the lost
+    // nodes stored. Skip ahead, so that this node does not issue the same version again.
     let epoch = cluster.lease.voter_set().id.epoch;
     if epoch != recorded_epoch(&cluster.store) {
         cluster.store.skip_versions(recovery_gap(epoch));
@@ -69,18 +69,19 @@ pub fn encode_changes(changes: Changes, stamp: Stamp, index: u64) -> Vec<u8> {
     codec::encode(&records)
 }
 
-/// Returns the records of an entry. An entry that no correct leader writes has none, on every node.
+/// Returns the records of an entry. An entry that cannot be decoded has none, on every node.
 pub fn decode_changes(entry: &Entry) -> Vec<Record> {
     decode_records(&entry.changes)
 }
 
 /// Decodes the changes of an entry or one page of a snapshot.
 pub fn decode_records(bytes: &[u8]) -> Vec<Record> {
-    // The log has bounded what came from the network. Only a founder's own first entry is larger.
+    // No size limit applies here. The log has checked what came from the network, and the first
+    // entry of a new cluster may be larger.
     codec::decode(bytes, bytes.len()).unwrap_or_default()
 }
 
-/// Encodes all ordered records, in pages that each fit into a message.
+/// Encodes all records that come from the command log, in pages that each fit into a message.
 pub fn encode_snapshot(store: &Store) -> Vec<Vec<u8>> {
     let records: Vec<Record> = store.ordered_records().cloned().collect();
 

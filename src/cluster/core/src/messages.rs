@@ -72,7 +72,7 @@ impl Core {
         }
     }
 
-    /// Ends the membership if `bytes` is this node's removal record.
+    /// Makes this node leave the cluster if `bytes` is the record of its removal.
     pub(crate) fn receive_removal(&mut self, from: NodeId, bytes: &[u8], now: Now) {
         // A correct worker sends the record too, but only a full node is trusted with it.
         if self.cluster.is_worker(from) {
@@ -118,6 +118,8 @@ impl Core {
         let Self {
             cluster, outbox, ..
         } = self;
+        // A node whose disk is more than a day old drops most replication messages until it has
+        // fetched the leader's records.
         let flow = self.disk_age.screen(from, &message, cluster, outbox);
         if flow.is_break() {
             return;

@@ -4,8 +4,9 @@
 //! that write is durable. A promise, acknowledgement or version vector therefore never reports
 //! state that a power failure could undo, and the rest of the core need not track this.
 //!
-//! A *promise* is a vote in the election of a leader. A *renewal* is a message that extends the
-//! leader's lease, or the response to one. Rule R9 is in `docs/internals/consensus.md`.
+//! The *driver* is the agent or the simulator, which carries out the effects. A *promise* is a vote
+//! in the election of a leader. A *renewal* is a message that extends the leader's lease, or the
+//! response to one.
 //!
 //! # Invariants
 //!
@@ -35,7 +36,7 @@ use std::time::Duration;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The disk counts as stalled if a write is still unfinished this long after a renewal has seen it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The first write of a generation. It contains the generation number.
+/// The first write after the agent's start. It contains the generation, the number of this run.
 const FIRST_WRITE: PersistId = PersistId(1);
 /// An id below that of every write. An output that waits for it is released at once.
 const NO_WRITE: PersistId = PersistId(0);
@@ -147,7 +148,7 @@ impl Outbox {
     /// Queues a request to renew the lease, or its response.
     ///
     /// It does not wait for unrelated writes, so a busy disk does not cost the lease. It does wait
-    /// if the disk has failed or stalled, so that another voter takes over (rule R9).
+    /// if the disk has failed or stalled, so that another voter takes over.
     pub fn push_renewal(&mut self, output: GatedOutput, now: MonoTime) {
         let watched = self.watch_write(now);
         let is_stalled = now.since(watched.since) >= STALL_TIMEOUT;
@@ -413,8 +414,8 @@ fn bypasses_failing_disk(effect: &Effect) -> bool {
     }
 }
 
-/// Returns true if the output may be dropped from a full queue. Bans and roster entries must stay,
-/// because they are never repeated.
+/// Returns true if the output may be dropped from a full queue. The effects that ban or admit a
+/// node must stay, because they are never repeated.
 fn is_droppable(output: &GatedOutput) -> bool {
     !matches!(
         output,

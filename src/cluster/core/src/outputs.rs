@@ -4,8 +4,7 @@
 //! detector, the lease (the election of the leader), the command log, the executor (this node's
 //! containers) and the store (the replicated records).
 //!
-//! [`log`] handles the outputs of the command log, and [`records`] the changes of records. The
-//! [crate's documentation](crate#terms) defines the terms.
+//! [`log`] handles the outputs of the command log, and [`records`] the changes of records.
 
 mod log;
 mod records;
@@ -111,7 +110,8 @@ impl Core {
         }
     }
 
-    /// Adopts a committed voter set. The leader records it in the log in its next step.
+    /// Adopts a voter set that the lease has committed. The leader records it in the command log in
+    /// its next step.
     fn on_voter_set_committed(&mut self, voter_set: VoterSet) {
         let ClusterState { store, lease, .. } = &mut self.cluster;
         self.changes.lease_changed();
@@ -121,7 +121,8 @@ impl Core {
         store.set_voters(voter_set.voters);
         self.leader.reset_baseline(store, lease);
 
-        // The next change of the voter set waits for these voters.
+        // The voter set may change again only once a majority has the leader's current records, so
+        // synchronize at once with the voters that lack some.
         for voter in self.leader.lagging_voters(&self.cluster) {
             self.cluster.store.start_anti_entropy(voter);
         }
@@ -174,7 +175,8 @@ impl Core {
 
         let ClusterState { store, members, .. } = &self.cluster;
 
-        // Without a record, other nodes have nothing to confirm, so draining starts immediately.
+        // Without a record, other nodes have nothing to confirm, so the task goes straight to
+        // finishing its open connections.
         let Some(record) = store.record(&Key::Task(task)) else {
             self.local
                 .executor

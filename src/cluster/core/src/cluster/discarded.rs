@@ -28,7 +28,8 @@ pub struct DiscardedChanges {
 }
 
 impl DiscardedChanges {
-    /// Reports the changes in `store` that `snapshot` lacks. Returns the write that saves them.
+    /// Logs and keeps the audited changes in `store` that the cluster's `snapshot` lacks. Returns
+    /// the disk write that saves them.
     pub fn compare(
         &mut self,
         store: &Store,
@@ -78,14 +79,16 @@ impl DiscardedChanges {
     }
 }
 
-/// Returns true if the leader may have deleted `entry` from an audit log that now has `kept`.
+/// Returns true if `entry` may be missing from the audit log `kept` only because the leader has
+/// deleted it as too old, or to make room.
 fn may_be_collected(entry: &AuditEntry, kept: &BTreeSet<WriteId>, now: WallTime) -> bool {
     // The leader deletes the oldest entries first.
     if kept.first().is_some_and(|oldest| *oldest < entry.id) {
         return false;
     }
 
-    // The entries of accesses share the limit, but never fill half of a full log.
+    // `kept` omits the entries about accesses to containers. They count towards the limit too, but
+    // never fill half of a full log.
     let is_full = kept.len() >= MAX_AUDIT_ENTRIES / 2;
     is_full || now.since(entry.time) >= AUDIT_RETENTION
 }

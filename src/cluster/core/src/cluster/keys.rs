@@ -1,13 +1,12 @@
-//! The cluster keys as this node sees them: which are granted to it, and which one is current.
-//!
-//! A *grant* is a cluster key that is encrypted to one node's public key. A key's record holds the
-//! grants for the nodes that existed when the key was created. A node that joins or is promoted
-//! later gets its grant in a separate record.
+//! The cluster keys as this node sees them: which ones it has, and which one is current.
 //!
 //! The *cluster key* encrypts (*seals*) secrets, configs and environments. Only *full nodes* get
-//! it, and *workers*, which only run tasks, do not. A key's *generation* increases with each
-//! *rotation*, which replaces the key. It is unrelated to the generation of an agent, and a grant
-//! of a key is unrelated to a grant of the lease.
+//! it, and *workers*, which only run tasks, do not. A *rotation* replaces the key, and increases
+//! its *generation* number.
+//!
+//! A *grant* is a cluster key that is encrypted to one node's public *encryption key*. A key's
+//! record holds the grants for the nodes that existed when the key was created. A node that joins
+//! or is promoted later gets its grant in a separate record.
 //!
 //! Old keys are kept, because old values are not sealed again, and a request in the queue of a node
 //! that is down can still need one. Each takes about 40 bytes in the current key's record, which
@@ -18,8 +17,9 @@
 //! - Every full member has a grant of the current key, and no other node has one. The entry that
 //!   changes a node's membership or role also changes the keys.
 //! - The record of a new key contains all older keys, sealed under the new one.
-//! - A node keeps the encryption keys that it has replaced, so it can open its grant whenever it
-//!   crashes. The leader replaces the cluster key once a full node has a new encryption key.
+//! - A node keeps the encryption keys that it has replaced, so it can still open a grant that was
+//!   made for one of them. The leader replaces the cluster key once a full node has a new
+//!   encryption key.
 //! - A worker has no cluster key in memory.
 
 mod rotation;

@@ -177,7 +177,8 @@ impl Members {
         self.refuted
     }
 
-    /// Records a liveness change that the failure detector has reported.
+    /// Records a liveness change that the failure detector has reported. `from` is `None` for a new
+    /// member.
     pub fn liveness_changed(&mut self, node: NodeId, from: Option<Liveness>, to: Liveness) {
         self.liveness_changed.insert(node);
 
@@ -251,7 +252,7 @@ impl Members {
             .collect()
     }
 
-    /// Returns the encoded removal record of a node, or an equivalent if it has been collected.
+    /// Returns the encoded removal record of a node, or an equivalent if it has been deleted.
     fn removal_record(&self, node: NodeId, store: &Store) -> Vec<u8> {
         let key = Key::NodeSpec(node);
         if let Some(record) = store.record(&key)
@@ -280,8 +281,8 @@ impl Members {
     }
 }
 
-/// Lets a node become a voter only if it has an admission. A node whose join a forced recovery has
-/// discarded can still connect, but gets no new cluster key.
+/// Lets a node become a voter only if it has an `Admission`, the record of its join. A forced
+/// recovery can discard that record. Such a node can still connect, but gets no new cluster key.
 pub(super) fn update_eligibility(node: NodeId, store: &Store, lease: &mut Lease) {
     let is_admitted = store.get(&Key::Admission(node)).is_some();
     lease.set_eligible(node, is_admitted);

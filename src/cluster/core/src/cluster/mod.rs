@@ -60,7 +60,7 @@ pub struct ClusterState {
     pub log: Log,
     /// The changes that this node dropped when it rejoined a recovered cluster.
     pub discarded: DiscardedChanges,
-    /// The member that an operator has named as a full node. See [`seed`].
+    /// The member that an operator has told this worker to trust as a full node. See [`seed`].
     pub vouched_node: Option<NodeId>,
 }
 
@@ -82,7 +82,7 @@ impl ClusterState {
     }
 
     /// Returns a node's role. Another node whose admission has not arrived counts as a full node,
-    /// because the transport gives no link to an unlisted worker.
+    /// because the transport does not connect to a worker before its admission has arrived.
     pub fn role(&self, node: NodeId) -> Role {
         match self.store.admission(node) {
             Some(admission) => admission.role,

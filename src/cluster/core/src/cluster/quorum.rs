@@ -79,13 +79,15 @@ impl ClusterState {
         consensus::synchronize(&mut self.lease, &mut self.log, leader, now);
     }
 
-    /// Passes a message to the lease. Its vote depends on the log.
+    /// Passes a message to the lease. The lease first gets the log's state, because it must not
+    /// vote for a candidate whose log is behind.
     pub fn handle_lease_message(&mut self, from: NodeId, message: LeaseMessage, now: MonoTime) {
         self.synchronize_consensus(now);
         self.lease.handle(from, message, now);
     }
 
-    /// Passes a message to the log. Whether it stores an entry depends on the lease's promise.
+    /// Passes a message to the log. The log first gets the lease's state, because it must refuse
+    /// entries from an older term than this node has voted for.
     pub fn handle_log_message(&mut self, from: NodeId, message: LogMessage, now: MonoTime) {
         self.synchronize_consensus(now);
         if from != self.me() && self.is_worker(from) && !self.is_vouched(from) {

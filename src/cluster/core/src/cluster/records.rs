@@ -59,7 +59,7 @@ pub trait StoreExt {
     /// Returns the network settings, or the defaults if there is no record.
     fn network_settings(&self) -> NetworkSettings;
 
-    /// Returns the settings of the edge, or the defaults if there is no record.
+    /// Returns the settings of the HTTP and HTTPS listeners, or the defaults if there is no record.
     fn edge_settings(&self) -> EdgeSettings;
 
     /// Returns a network's subnet, if the leader has allocated one.
@@ -221,7 +221,7 @@ impl StoreExt for Store {
             return spec.clone();
         }
 
-        // The spec of a removed node is deleted once the node is in a list.
+        // The spec of a removed node is eventually deleted. A `RemovedNodes` record then lists it.
         NodeSpec {
             removed: self.removed_nodes().any(|(_, ids)| ids.contains(&node)),
             ..NodeSpec::new(node)

@@ -58,8 +58,8 @@ pub fn add_fingerprint(
     reply
 }
 
-/// Decodes the reply for the request with the fingerprint `request`. That is a refusal if the
-/// stored reply belongs to another request.
+/// Decodes the reply for the request with the fingerprint `request`. If the stored reply belongs to
+/// another request, the result is the refusal `RequestIdReused`.
 ///
 /// Returns `None` if this node lacks the reply's key, or if the reply is from a later release.
 pub fn decode_reply(

@@ -1,11 +1,8 @@
 //! Detector of wall-clock jumps.
 //!
-//! Tombstones are collected by age. A clock that is briefly days ahead would make them all look
-//! old. They would be collected while messages that can resurrect the deleted records are still in
-//! flight.
-//!
-//! A *tombstone* is the record that marks a key as deleted. To *collect* it is to drop it from the
-//! store.
+//! A *tombstone*, the record that marks a key as deleted, is dropped once it is old enough. A clock
+//! that is briefly days ahead would make all tombstones look old. They would be dropped while
+//! messages that can resurrect the deleted records are still in flight.
 
 use peer_model::time::{MonoTime, Now};
 use std::time::Duration;
@@ -31,7 +28,7 @@ impl ClockJumpDetector {
     }
 
     /// Returns how long the wall clock has run without a jump in either direction, at most since
-    /// this generation started.
+    /// the agent started.
     pub fn stable_for(&mut self, now: Now) -> Duration {
         if now.clock_step_since(self.last) > MAX_STEP {
             self.stable_since = now.mono;

@@ -42,7 +42,7 @@ pub struct Housekeeping {
 }
 
 impl Housekeeping {
-    /// Creates the state of a generation that starts at `now`.
+    /// Creates the state of an agent that starts at `now`.
     pub fn new(tombstone_retention: Duration, now: Now) -> Self {
         Self {
             orphans: OrphanTracker::default(),

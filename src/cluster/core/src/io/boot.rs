@@ -1,6 +1,7 @@
 //! The configuration with which a driver starts the core.
 //!
-//! The [parent module](super#terms) defines the terms.
+//! The *driver* is the agent or the simulator, and a *generation* is one run of it on one node. The
+//! *founder* is the node that creates a cluster.
 
 use super::RecordAllocator;
 use peer_crypto::NodeSecrets;
@@ -23,7 +24,7 @@ pub struct Boot {
     pub cluster: ClusterId,
     /// This node's id.
     pub node: NodeId,
-    /// The role with which this node joined. It applies until the node's admission has arrived.
+    /// The role with which this node joined. It applies until the record of its join has arrived.
     pub role: Role,
     /// The public half of this node's current signing key.
     pub signing_key: PublicKey,
@@ -84,7 +85,7 @@ pub struct Timing {
     pub probe_rtt: Duration,
     /// How long a member stays suspect before it is marked down.
     pub suspect_to_down: Duration,
-    /// How long a voter's grant of the lease lasts.
+    /// How long a voter's *grant* lasts: its promise to support no other leader.
     pub lease_grant_duration: Duration,
     /// How long the leader relies on a grant. Must be shorter than the grant by the margin for
     /// clock drift.
@@ -92,7 +93,7 @@ pub struct Timing {
     /// How often the leader renews its lease. Renewals are most of the idle traffic. A longer
     /// interval also delays detecting a crashed voter.
     pub lease_renew_interval: Duration,
-    /// The minimum time that a tombstone is kept, even if all nodes have received it.
+    /// The minimum time that the record of a deletion is kept, even if all nodes have received it.
     pub tombstone_retention: Duration,
     /// How long a node must have been ready before the leader moves tasks to it by itself.
     pub rebalance_delay: Duration,

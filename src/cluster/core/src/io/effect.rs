@@ -1,6 +1,8 @@
 //! The outputs of the core.
 //!
-//! The [parent module](super#terms) defines the terms.
+//! The *driver*, which is the agent or the simulator, carries them out. A *generation* is one run
+//! of the agent. The *data plane* forwards the traffic of published ports and HTTP routes, and the
+//! *router* that of the cluster networks.
 
 use super::PersistId;
 use super::event::RequestId;
@@ -191,7 +193,7 @@ pub enum Notice {
 /// The reasons for which a node gives up records that it has stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiscardReason {
-    /// The node is a worker, and no full node has the records.
+    /// The node is a worker, which cannot pass the records on, and only workers have them.
     NotReplicated,
     /// The node last ran more than a day ago, so the records may have been deleted since.
     OutdatedDisk,

@@ -1,6 +1,8 @@
 //! The inputs of the core.
 //!
-//! The [parent module](super#terms) defines the terms.
+//! They come from the *driver*, which is the agent or the simulator. The *data plane* forwards the
+//! traffic of published ports and HTTP routes, and the *router* that of the cluster networks. A
+//! *worker* is a node that may only run tasks, and all others are *full nodes*.
 
 use super::request::Request;
 use super::{Fingerprint, MeshEvent, NetworkEvent, PersistId, Ticket};
@@ -65,7 +67,7 @@ pub enum Event {
     Mesh(MeshEvent),
     /// A report from this node's router.
     Network(NetworkEvent),
-    /// This node's standalone containers on cluster networks. Replaces the previous report.
+    /// This node's containers on cluster networks that are not tasks. Replaces the previous report.
     Attachments(Attachments),
     /// A measurement of the engine's file system, or `None` if it cannot be measured.
     DiskSpace(Option<peer_model::nodes::disk::DiskSpace>),
@@ -93,7 +95,7 @@ pub enum Event {
     AddressChanged(SocketAddr),
     /// This node has saved a new signing key, and uses it for new connections.
     SigningKeyChanged(PublicKey),
-    /// This node has saved a new encryption key. The entropy is not used.
+    /// This node has saved a new encryption key. The field `entropy` is ignored.
     EncryptionKeyChanged(NodeSecrets),
     /// This node's router has a new WireGuard key, with this public half.
     WireGuardKeyChanged([u8; 32]),
@@ -123,7 +125,7 @@ pub struct RequestOptions {
     pub queue: bool,
 }
 
-/// Matches a reply to its request. The driver chooses the id, never a client. `u64::MAX` is
-/// reserved.
+/// Matches a reply to its request. The driver chooses the id, never a client. The two highest
+/// values are reserved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);

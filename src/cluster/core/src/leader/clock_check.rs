@@ -1,4 +1,5 @@
-//! Detector of a wrong clock on the leader (lease rule R9).
+//! Detector of a wrong clock on the leader. Such a leader gives up its lease, the right to lead, so
+//! that another voter takes over.
 //!
 //! Nodes reject records whose timestamps are more than a day ([`MAX_CLOCK_DRIFT`]) ahead. A leader
 //! whose clock is ahead, or was ahead when it wrote a record, therefore cannot replicate its
@@ -8,8 +9,7 @@
 //! Neither symptom shows whose clock is wrong, so the leader compares its clock with those of the
 //! voters. It sends nothing while there is no symptom.
 //!
-//! The lease rules are in `docs/internals/consensus.md`. A leader whose clock is wrong gives up the
-//! lease, so that another voter takes over.
+//! This is lease rule R9 in `docs/internals/consensus.md`.
 
 use crate::cluster::ClusterState;
 use crate::outbox::Outbox;
@@ -30,7 +30,7 @@ pub struct ClockCheck {
     next_check: MonoTime,
     /// The number of records that the store had rejected at the previous check.
     rejected_count: u64,
-    /// This node's latest write at the previous check.
+    /// The sequence number of this node's latest write at the previous check.
     own_seq: u64,
     /// How this node's clock compares with that of each voter that has responded.
     offsets: BTreeMap<NodeId, ClockOffset>,
@@ -43,6 +43,7 @@ enum ClockOffset {
     Ahead,
     /// This node's clock is more than [`MAX_CLOCK_DRIFT`] behind.
     Behind,
+    /// The difference is within that limit.
     Tolerable,
 }
 

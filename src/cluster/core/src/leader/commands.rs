@@ -1,4 +1,5 @@
-//! The leader's decision of commands: operators' requests, which any node has forwarded.
+//! The leader's handling of commands: operators' requests, which any node has forwarded. To
+//! *decide* a command is to validate it, and to append the result to the command log as one entry.
 //!
 //! To *retire* a node is to move it out of the voter set, before its removal or demotion. A leader
 //! that retires itself *hands over*: it gives up the lease, and the next leader decides the
@@ -10,8 +11,8 @@
 //!   the state that it changes.
 //! - The records, the audit entry and the reply are one entry. A refusal is an entry too, so a
 //!   repeated command cannot be refused once and applied later.
-//! - A full node is removed or demoted only after it has left the voter set. The command blocks the
-//!   later ones until then, so membership changes run one at a time.
+//! - A full node (any node but a worker) is removed or demoted only after it has left the voter
+//!   set. The command blocks the later ones until then, so membership changes run one at a time.
 
 use crate::cluster::ClusterState;
 use crate::command::Command;
@@ -150,7 +151,7 @@ impl CommandDecider {
         cluster: &mut ClusterState,
         now: MonoTime,
     ) -> Departure {
-        // The wait for an earlier step's retirement has ended, by success or by timeout.
+        // This is the second call for this command: the node has retired, or the wait timed out.
         if self.retirement.is_some() {
             if cluster.lease.is_retired(node) {
                 return Departure::Retired;
@@ -195,7 +196,8 @@ impl Controller for CommandDecider {
         self.retirement.as_ref()?.deadline
     }
 
-    /// Ends the wait for a retirement if its time has passed.
+    /// Ends the wait for a retirement if its time has passed. `append_entry` then decides the
+    /// command, so this returns false for "no progress".
     fn step(&mut self, context: &mut Context<'_>) -> bool {
         if let Some(retirement) = &mut self.retirement
             && retirement.deadline.is_some_and(|at| at <= context.now.mono)

@@ -1,12 +1,14 @@
 //! Garbage collection of records that nothing refers to.
 //!
 //! The records of a service are checked shortly after an operator changes it. A periodic sweep
-//! checks all records.
+//! checks all records. It also removes the nodes that were admitted but never started, and rotates
+//! the cluster key if a node that holds it has a new encryption key.
 //!
-//! # Terms
+//! # Two kinds of deletion
 //!
-//! - An *ordered* record is deleted by an entry of the command log. Any other record is replaced by
-//!   a *tombstone*, which every node collects by itself.
+//! - An *ordered* record changes only through the command log, so an entry of that log deletes it.
+//! - Any other record is replaced by a *tombstone*, a deletion marker that spreads by gossip. Each
+//!   node later drops the tombstone by itself.
 
 mod audit;
 mod nodes;
@@ -79,7 +81,8 @@ struct Collection {
 struct Garbage {
     /// The records to delete.
     keys: BTreeSet<Key>,
-    /// Removed nodes whose ids must be listed before `keys` are deleted.
+    /// Removed nodes whose ids must be added to a `RemovedNodes` record, so that they stay banned
+    /// after `keys` are deleted.
     removed_nodes: BTreeSet<NodeId>,
     /// Admitted nodes that never started, and must be removed.
     unstarted: Vec<NodeId>,
@@ -238,7 +241,8 @@ impl Garbage {
             ordered.push(self.merge_removed_node_lists(cluster, now));
         }
 
-        // Only the leader's own records are deleted under its term.
+        // Only the leader's own records are deleted under its term. Those of other nodes have no
+        // term. Ordered records beyond the entry's limit wait for a later sweep.
         let mut own = Changes::new();
         let mut foreign = Changes::new();
         for key in self.keys {

@@ -1,4 +1,4 @@
-//! Granting of run permits, which fence at-most-once tasks.
+//! Granting of run permits, which keep a task from running at the same time as its replacement.
 //!
 //! A task of a service with `--stop-after-disconnect` runs only while it has a *run permit* from
 //! the leader. Its node renews the permit, and stops the task when the permit expires. The
@@ -84,7 +84,7 @@ impl PermitIssuer {
         }
     }
 
-    /// Returns the response to request `number` that grants permits for `tasks`.
+    /// Returns the response to request `number`. It grants permits for `tasks`, which may be empty.
     pub fn response(&self, number: u64, tasks: Vec<TaskId>) -> Message {
         Message::GrantPermits {
             number,
@@ -234,7 +234,8 @@ fn owns_slot(request: &PermitRequest, rivals: &[Rival], permits: &PermitTable) -
     !maybe_running.any(|rival| permits.is_granted(rival.task.id))
 }
 
-/// Returns when to check again, if a task that does not own its slot cannot get a permit yet.
+/// Checks whether a task that does not own its slot can get a permit. Returns `None` if it can get
+/// one now, and otherwise the time at which to check again.
 fn first_permit_delay(
     task: &Task,
     rivals: &[Rival],

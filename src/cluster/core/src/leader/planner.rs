@@ -4,9 +4,9 @@
 //! # Terms
 //!
 //! - The *cooldown* is the short pause after a plan, in which further changes accumulate.
-//! - A *binding* names the node that has a volume's data. Bindings, rebalancings and the runs of
-//!   jobs are *ordered* records, so a plan's changes of them take effect only once their entry is
-//!   committed.
+//! - An *ordered* record changes only through the command log, so a plan's change of it takes
+//!   effect once that *entry* is committed. A plan changes three kinds: volume bindings (which node
+//!   has a volume's data), rebalancings (which tasks move to even out the nodes), and job runs.
 //! - An *assessment* is the result of the traffic analysis of a canary release.
 //! - A *verdict* is the leader's judgement of a rollout, in the service's `Progress` record.
 //! - A *term* is one period of leadership.
@@ -159,7 +159,8 @@ impl Planner {
         nodes
     }
 
-    /// Returns the run permits of at-most-once tasks.
+    /// Returns the table of run permits, without which tasks with `--stop-after-disconnect` do not
+    /// run.
     pub fn permits(&mut self) -> &mut PermitTable {
         self.orchestrator.permits()
     }
@@ -277,7 +278,7 @@ impl Planner {
         networks.find_map(|network| shortages.get(&resolver.network_id(network)).cloned())
     }
 
-    /// Returns the changes that another plan would make now, unless a plan is already due.
+    /// Describes the changes that another plan would make now. Returns none if a plan is pending.
     pub fn dry_run(&self, cluster: &ClusterState, now: Now) -> Vec<String> {
         if self.is_pending(now.mono) {
             return Vec::new();

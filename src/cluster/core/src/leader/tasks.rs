@@ -1,4 +1,6 @@
-//! The controller of tasks. It prepares the inputs of the [planner](super::planner), and runs it.
+//! The leader's controller of tasks. It runs the [planner](super::planner), which decides the
+//! tasks, after it has prepared two inputs: the analysis of canary releases, and the settings that
+//! new nodes inherit from *former nodes*, which are the nodes in a restored backup.
 
 use super::former_nodes;
 use super::planner::Planner;
@@ -54,8 +56,8 @@ impl Controller for TaskController {
     fn notify(&mut self, notification: &Notification) {
         match notification {
             Notification::LivenessChanged => self.planner.cluster_changed(),
-            // Nothing stops that node's containers when their run permits expire. The wait before
-            // its at-most-once tasks are replaced therefore starts again.
+            // Without an agent, nothing stops that node's containers when their permission to run
+            // expires. The wait before such a task may be replaced therefore starts again.
             Notification::AgentMissing { node, at } => {
                 self.planner.permits().record_agent_missing(*node, *at)
             }

@@ -1,12 +1,13 @@
-//! Synchronization of the leader's unordered records, such as tasks, with the voters.
+//! Synchronization of gossiped records, such as tasks, between the leader and the voters.
 //!
-//! A new leader reads from a majority before it makes decisions. A majority must in turn have the
-//! leader's records before the voter set changes. Together these rules preserve every record that a
-//! majority has stored, on which run permits rely.
+//! These records do not go through the command log, so Raft's rules do not protect them. Yet a
+//! record that a majority of the voters has stored must not be lost: a later leader could otherwise
+//! overlook a task that must not run twice. Two steps prevent that:
 //!
-//! *Unordered* records are those that do not go through the command log. A *delta* is a voter's
-//! response with the records that the leader lacks. A *log* here is the sequence of records that
-//! one node wrote in one run of its agent, and a version vector has a number for each.
+//! 1. *Catching up.* Before a new leader decides anything, it requests the records that it lacks
+//!    from the voters, until a majority has responded. Such a response is a *delta*.
+//! 2. *Reaching the baseline.* Before the voter set changes, a majority of the voters must have the
+//!    leader's records. The *baseline* is the version vector that describes those records.
 
 use crate::cluster::ClusterState;
 use crate::consensus;
@@ -22,8 +23,8 @@ use std::time::Duration;
 /// How long a new leader waits before it repeats its catch-up request to a voter.
 const CATCH_UP_RETRY: Duration = Duration::from_millis(400);
 
-/// How long a new leader waits for complete responses. A leader whose own clock is wrong has given
-/// up the lease by then (R9).
+/// How long a new leader waits for complete responses. If the leader's own clock is the wrong one,
+/// `clock_check` has made it step down by then.
 const COMPLETE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The progress of the synchronization in both directions.
@@ -63,18 +64,20 @@ impl VoterSync {
         self.catch_up_at
     }
 
-    /// Counts a merged response if it belongs to this term's catch-up request.
+    /// Records that the store has merged the whole response of the voter `from`. A response to
+    /// another request than this term's is ignored.
     pub fn delta_merged(&mut self, from: NodeId, nonce: u64) {
         if nonce == self.nonce {
             self.caught_up_with.insert(from);
         }
     }
 
-    /// Handles a response of which the store has rejected a part, because it is too far ahead.
+    /// Handles an incomplete response: the store has rejected some of its records, because their
+    /// timestamps are too far in the future.
     ///
-    /// A voter whose clock was days ahead never sends another kind of response. If the majority
-    /// depends on such a voter, the leader must eventually count it. Otherwise it would decide
-    /// nothing, and could not even remove that voter.
+    /// Every response of a voter whose clock was days ahead is incomplete. After a timeout, the
+    /// leader counts it anyway. Otherwise a leader that needs this voter for a majority would
+    /// decide nothing, and could not even remove that voter.
     pub fn delta_rejected(&mut self, from: NodeId, nonce: u64, now: MonoTime) {
         if !self.is_caught_up() && now.since(self.started_at) >= COMPLETE_RESPONSE_TIMEOUT {
             probes::hit("a leader counted a response with rejected records");
@@ -110,13 +113,13 @@ impl VoterSync {
         }
     }
 
-    /// Makes the current records the baseline.
+    /// Sets the baseline to the records that this node has now.
     pub fn reset_baseline(&mut self, store: &Store) {
         self.baseline = Some(store.version_vector().clone());
     }
 
-    /// Allows changes of the voter set once a majority has reached the baseline, and has committed
-    /// an entry. Returns true if a change was waiting for that.
+    /// Allows the voter set to change once a majority has reached the baseline, and the command log
+    /// has committed the current voter set. Returns true if a change was waiting for that.
     pub fn check_baseline(&mut self, cluster: &mut ClusterState, now: MonoTime) -> bool {
         let store = &cluster.store;
         let Some(baseline) = &mut self.baseline else {
@@ -126,8 +129,9 @@ impl VoterSync {
             return false;
         }
 
-        // A log whose records have all been superseded disappears from every version vector.
-        // Require the current vector instead, which covers the newer records.
+        // A version vector has one counter for each `log`: the writes of one run of one agent. Once
+        // all those writes are overwritten, the counter disappears on every node, so no voter could
+        // reach the baseline. Use the current vector instead, which covers the newer writes.
         let current = store.version_vector();
         if baseline.keys().any(|log| !current.contains_key(log)) {
             baseline.clone_from(current);

@@ -70,13 +70,14 @@ impl Core {
         let is_from_full_node = !self.cluster.is_worker(from);
 
         // A worker sends only its own records. A new leader that has missed this node's demotion
-        // would wrongly count the response as a catch-up.
+        // would take the response for all records of a voter.
         let purpose = DeltaPurpose::of(nonce, is_reverse);
         if is_worker && purpose != DeltaPurpose::AntiEntropy {
             return;
         }
 
-        // The requester of a snapshot reverts what it lacks, so a new leader must catch up first.
+        // The requester discards its records that the snapshot lacks. A new leader therefore sends
+        // none until it has read the records of a majority of the voters.
         let holds_lease = self.cluster.lease.held_term(now.mono).is_some();
         if purpose == DeltaPurpose::Snapshot && holds_lease && !self.leader.is_ready() {
             return;

@@ -1,7 +1,9 @@
-//! The outputs of the command log.
+//! Handling of the command log's outputs: disk writes, messages, committed entries, snapshots, and
+//! the results of barriers and commands.
 //!
-//! The *ordered* records are those that its entries change. A barrier or a command has a *token*,
-//! which identifies the component or the request that has started it.
+//! The *ordered* records are those that its entries change. A *barrier* passes once a quorum has
+//! confirmed that this node has applied all committed entries. A barrier or a command has a
+//! *token*, which identifies the component or the request that has started it.
 
 use crate::cluster::ClusterState;
 use crate::io::RequestId;
@@ -13,8 +15,8 @@ use peer_model::wire::codec;
 use peer_model::wire::message::Message;
 
 impl Core {
-    /// Handles the outputs of the command log, and pushes the entries that this node has applied.
-    /// Returns true if there were any.
+    /// Handles the outputs of the command log, and sends the newly applied entries on to other
+    /// nodes. Returns true if there was any output.
     ///
     /// The other components see the changed records only afterwards, so a node that an entry
     /// removes still receives that entry.

@@ -3,8 +3,8 @@
 //! Invariant: every changed record passes through [`Core::on_record_changed`], and so does every
 //! stored record at startup. The components keep their caches current from these calls alone.
 //!
-//! The [crate's documentation](crate#terms) defines the terms, and R7 is a lease rule in
-//! `docs/internals/consensus.md`.
+//! Most components only note the change. A few records also need an immediate action, such as a
+//! node's removal or its new role. `act_on_record` has those.
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::Notice;
@@ -17,7 +17,8 @@ use peer_model::time::Now;
 impl Core {
     /// Notifies all components that the record of `key` was written or deleted.
     pub(crate) fn on_record_changed(&mut self, key: Key, now: Now) {
-        // The migration needs the spec of a new revision, and the components need its result.
+        // The order matters. `migration` converts a service record of an older format, for which it
+        // needs the parsed spec of a new revision. The components then read the converted service.
         if let Key::Revision(service, revision) = key {
             let ClusterState { store, specs, .. } = &mut self.cluster;
             specs.revision_changed(service, revision, store, &mut self.outbox);
@@ -44,7 +45,7 @@ impl Core {
         self.roster.record_changed(&key);
         self.outbox.announce_change(Change::Record(&key));
 
-        // A decision from a higher term makes this node step down (R7).
+        // A record from a higher term shows that there is a newer leader, so this node steps down.
         if let Some(record) = store.record(&key)
             && record.stamp.term != Term::ZERO
         {
@@ -67,12 +68,12 @@ impl Core {
             Key::NodeDescription(node) if node == members.me() => {
                 self.description.write(store, now)
             }
-            // After the disk was restored, a record of an earlier generation may arrive.
+            // After the disk was restored, a record from an earlier run may arrive.
             Key::Attachments(node) if node == members.me() => {
                 self.description.write_attachments(store, now)
             }
             Key::NodeSpec(node) if store.node_spec(node).removed => self.remove_node(node, now),
-            // The removal records of the listed nodes may have been collected.
+            // This list may be the only trace of these removals, as their own records get deleted.
             Key::RemovedNodes(_) => {
                 if let Some(Value::RemovedNodes(nodes)) = store.get(&key).cloned() {
                     for node in nodes {
@@ -117,8 +118,8 @@ impl Core {
         }
     }
 
-    /// Ends the membership although this node has not applied its removal. A separate disk key
-    /// keeps that state across a restart.
+    /// Makes this node leave the cluster, although no entry of its command log has removed it. A
+    /// separate disk key keeps that state across a restart.
     pub(crate) fn end_membership_without_entry(&mut self, now: Now) {
         self.outbox
             .persist(vec![disk::put(disk::MEMBERSHIP_ENDED, &true)]);

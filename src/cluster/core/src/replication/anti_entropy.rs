@@ -5,8 +5,7 @@
 //!
 //! A *push* sends new records at once, and may be lost. A *delta* is the response with the records
 //! that a round has found missing. This node's *neighbors* are the members that it regularly
-//! replicates to. An *acknowledgement* reports which records a node has. The [crate's
-//! documentation](crate#terms) defines *voter*, *lease* and *generation*.
+//! replicates to. An *acknowledgement* reports which records a node has.
 //!
 //! Invariant: a node is never idle while it waits for an acknowledgement.
 
@@ -40,12 +39,13 @@ pub struct AntiEntropy {
     startup_until: MonoTime,
     /// The time of the last change to a record, a node's liveness or the lease.
     last_activity: MonoTime,
-    /// True if a delta has brought records since the last round. They are not relayed.
+    /// True if a delta has brought records since the last round. Unlike pushed records, they are
+    /// not forwarded to other nodes.
     has_unrelayed_records: bool,
 }
 
 impl AntiEntropy {
-    /// Creates the schedule of a generation that starts at `now`.
+    /// Creates the schedule of an agent that starts at `now`.
     pub fn new(now: MonoTime) -> Self {
         Self {
             next_round: now + INTERVAL,

@@ -1,17 +1,17 @@
 //! Replication of records between members.
 //!
-//! New records are pushed to the voters and to this node's neighbors. In a small cluster, all nodes
-//! are neighbors. In a large cluster, each receiver relays the records to its own neighbors.
-//! Periodic anti-entropy with a random neighbor repairs any gaps. The store implements both
-//! exchanges. This module selects the peers and the times.
+//! New records are pushed to the voters and to this node's *neighbors*, the members that it
+//! regularly probes. In a small cluster, all nodes are neighbors. In a large cluster, each receiver
+//! relays the records to its own neighbors. Periodic anti-entropy with a random neighbor repairs
+//! any gaps. The store implements both exchanges. This module selects the peers and the times.
 //!
-//! Workers relay nothing. A full node therefore also sends to its *dependents*, which are the
-//! workers that have selected it as a source. Every node prefers a full node for anti-entropy.
+//! *Workers*, the nodes that may only run tasks, relay nothing. Each of the other nodes, the *full
+//! nodes*, therefore also sends to its *dependents*, which are the workers that have selected it as
+//! a source. Every node prefers a full node for anti-entropy.
 //!
-//! A node's *neighbors* are the members that it regularly probes and replicates to. A *worker* is a
-//! node that may only run tasks. A *log* is the numbered sequence of records that one node wrote in
-//! one *generation*, which is one run of its agent. A *version vector* has, for each log, the
-//! number up to which a node has all records.
+//! A *log* is the numbered sequence of records that one node wrote in one *generation*, which is
+//! one run of its agent. A *version vector* has, for each log, the number up to which a node has
+//! all records.
 //!
 //! # Invariants
 //!
@@ -35,9 +35,10 @@ use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::record::{LogId, Record};
 use peer_model::wire::message::VersionVector;
 
-/// Drops received records and version vector entries that are forged in this generation's log. Only
-/// this process writes to that log, so an entry beyond its last write must be forged. The logs of
-/// earlier generations cannot be checked, because the disk may have been restored from a snapshot.
+/// Drops received records and version vector entries that falsely claim to be from this
+/// generation's log. Only this process writes to that log, so an entry beyond its last write must
+/// be forged. The logs of earlier generations cannot be checked, because the disk may have been
+/// restored from a snapshot.
 pub fn drop_forged_records(
     from: NodeId,
     records: &mut Vec<Record>,

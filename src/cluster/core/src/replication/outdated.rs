@@ -11,7 +11,9 @@
 //! If the whole cluster was down, every node is outdated. A node therefore keeps its records if it
 //! is elected, or if a new leader needs them to catch up.
 //!
-//! A *generation* is one run of the agent, and a *log* is the sequence of records that it wrote.
+//! A *generation* is one run of the agent. In the code below, a *log* is the numbered sequence of
+//! records that one generation wrote, and a *snapshot* is the leader's response with all its
+//! records.
 //!
 //! Invariant: the records that this generation has written are never reverted.
 
@@ -114,8 +116,8 @@ impl DiskAge {
             return ControlFlow::Continue(());
         }
 
-        // The versions of another node can prove that the disk was restored, which the lease must
-        // know. The store checks that for every acknowledgement.
+        // If another node has more of this node's writes than this disk does, the disk was
+        // restored, and this node may have forgotten its votes. `handle_push_ack` detects that.
         match message {
             Message::DeltaRequest {
                 nonce,
@@ -146,6 +148,7 @@ impl DiskAge {
         ControlFlow::Continue(())
     }
 
+    /// Ends the outdated state without a repair, and warns about the risk.
     fn keep_records(&mut self, outbox: &mut Outbox) {
         self.is_outdated = false;
         outbox.warn(

@@ -1,22 +1,23 @@
 //! Repair of a worker that has records which no full node has.
 //!
-//! A *worker* is a node that may only run tasks. Other nodes accept only its own records from it,
-//! so it cannot pass on a record of another author. It can get ahead of the full nodes in two ways:
+//! A *worker* is a node that may only run tasks, and all others are *full nodes*. They accept only
+//! its own records from it, so it cannot pass on a record of another author. It can get ahead of
+//! the full nodes in two ways:
 //!
 //! - It is the only node that received a write of a leader that was then lost, such as a task that
 //!   no later leader knows.
 //! - It has written a record that the full nodes refuse: the status of such a task, or a write from
-//!   before its demotion. They accept a log only up to the first refused record (see
-//!   [`crate::trust::worker_filter`]), so that record *blocks* all later ones.
+//!   before its demotion. They accept a worker's records in order, and stop at the first refused
+//!   one (see [`crate::trust::worker_filter`]), so that record *blocks* all later ones.
 //!
 //! If the full nodes lack a record for [`PATIENCE`], the worker fetches a *snapshot*: all records
 //! of the leader. It then *reverts* the records in question: it replaces each with the snapshot's
 //! version, or deletes it if the snapshot has none.
 //!
-//! Equal version vectors do not prove that a worker has the same records. Once an author has
-//! reverted a refused record, the full nodes pass its position, but another worker may have
-//! accepted it. A worker therefore also fetches a snapshot while it has a *doubtful* record (see
-//! [`is_doubtful`]) that no snapshot has confirmed. That condition depends only on the stored
+//! A refused record can also survive on a second worker, which accepted it before its author
+//! reverted it. The version vectors are then equal, and show nothing. A worker therefore also
+//! fetches a snapshot while it has a *doubtful* record: one that the full nodes may have refused
+//! (see [`is_doubtful`]), and that no snapshot has confirmed. This check reads only the stored
 //! records, so it survives lost messages and restarts.
 //!
 //! # Terms

@@ -1,7 +1,7 @@
 //! Validation of a batch: several requests that become one entry of the command log.
 //!
 //! Each part is validated against the state before the batch, with two exceptions. It sees the
-//! cluster's settings as the earlier parts have changed them, and it seals its values under a
+//! cluster's settings as the earlier parts have changed them, and it encrypts its values under a
 //! cluster key that an earlier part has created. Only requests that interact in no other way can be
 //! parts.
 
@@ -12,14 +12,15 @@ use crate::command::write::ValidatedWrite;
 use crate::io::{Batch, Request, RequestError};
 use peer_model::record::{Key, Value};
 
-/// Defines a batch. Each part has its own audit entry, and passes the feature gate by itself.
+/// Defines a batch. The audit entry, and the check that all nodes support the features in use,
+/// apply to each part instead of the whole.
 pub fn define(batch: &Batch) -> Definition<'_> {
     Definition::new(Action::Unaudited, move |context| validate(batch, context))
         .pinned_to(pin_targets(batch))
         .without_feature_gate()
 }
 
-/// Returns the pin targets of all parts.
+/// Returns the objects of all parts that must not change between acceptance and decision.
 fn pin_targets(batch: &Batch) -> Vec<PinTarget> {
     let mut targets = Vec::new();
     for part in batch.parts().flatten() {

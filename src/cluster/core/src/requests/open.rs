@@ -2,15 +2,17 @@
 //!
 //! A request that changes the cluster passes three stages:
 //!
-//! 1. A *barrier* shows that there is a leader with a quorum. If it fails, the request was never
-//!    sent, so the refusal is certain. If the client permits it, the request is queued instead.
-//! 2. The log forwards the request as a *command*, and repeats it until a leader has decided it.
-//!    Without a decision in time, the outcome is unknown.
+//! 1. A *barrier* checks that there is a leader with a quorum, and waits until this node has
+//!    applied all committed entries. If it fails, the request was never sent, so the refusal is
+//!    certain. If the client permits it, the request is queued instead.
+//! 2. The command log forwards the request to the leader as a *command*, and repeats it until a
+//!    leader has decided it. Without a decision in time, the outcome is unknown.
 //! 3. This node has applied the decision. If the cluster has a single voter, the reply also waits
 //!    briefly for a second node's disk.
 //!
 //! A *ticket* identifies a command across a client's retries. Its `since` is set once an attempt
-//! may have been sent. A *fingerprint* shows whether a retry is really the same request.
+//! may have been sent: it is the log index after which the decision can appear. A *fingerprint*
+//! shows whether a retry is really the same request.
 //!
 //! [`stage_end`] handles the stages that end by a timeout or by a change of state. [`recovery`] has
 //! the stages of a forced recovery.
@@ -49,7 +51,8 @@ const BARRIER_VALIDITY: Duration = Duration::from_secs(1);
 /// How long the reply to a committed change waits for a second copy.
 const SECOND_COPY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The requests that have no reply yet. A request's id is also its token in the log.
+/// The requests that have no reply yet. The command log reports barriers and decisions under the
+/// request's id.
 #[derive(Default)]
 pub struct OpenRequests {
     requests: BTreeMap<RequestId, OpenRequest>,
@@ -85,7 +88,7 @@ enum Stage {
         index: u64,
         persist: PersistId,
     },
-    /// Waits for this node's disk. The request changes no ordered record.
+    /// Waits for this node's disk. The request does not go through the command log.
     Local {
         persist: PersistId,
         warnings: Vec<Warning>,
@@ -277,8 +280,8 @@ impl OpenRequests {
         cluster: &mut ClusterState,
         now: MonoTime,
     ) {
-        // The log finds a repeated command that this node has applied. Any other entry with the
-        // command must therefore be a later one.
+        // If this node has already applied the command, the log returns the stored reply. Otherwise
+        // the decision can only be in an entry after the last applied one.
         let since = submission.ticket.since;
         let since = since.unwrap_or(cluster.log.applied().index);
         let command = submission.ticket.command;

@@ -1,18 +1,18 @@
 //! The queue of requests that wait on this node for a quorum.
 //!
-//! A client can permit that its request is stored instead of being refused. Nothing else sees a
-//! queued request. When a barrier passes, this node sends the oldest one as an ordinary command,
-//! with its original id and version, and then keeps the outcome.
+//! A client can permit that its request is stored instead of being refused. A queued request has no
+//! effect until it is *replayed*: once a *barrier* has shown that there is a leader with a quorum,
+//! this node sends the oldest request as an ordinary command, with its original id and version. It
+//! then keeps the outcome for the client.
 //!
-//! A *barrier* passes once a leader with a quorum has responded. The *replay* is the sending of the
-//! queued requests. A request *is open* until it has an outcome. That is unrelated to the keyring's
-//! `open`, which decrypts a *sealed* value.
+//! A request *is open* until it has an outcome. That is unrelated to the keyring's `open`, which
+//! decrypts a *sealed* value.
 //!
 //! # Invariants
 //!
 //! - A request is sealed under the cluster key, and is on disk before the client's reply.
-//! - Before a request is first sent, the disk records that, with the index from which the log may
-//!   contain it. A restart therefore cannot apply it twice, or report it as expired.
+//! - Before a request is first sent, the disk records that fact, and the index of the last applied
+//!   log entry. After a restart, the request is thus neither applied twice nor reported as expired.
 //! - At most one request is sent and undecided, so requests take effect in order.
 
 mod item;
@@ -34,7 +34,8 @@ use peer_model::wire::codec;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The queue's token in the log. Drivers count their request ids up from zero.
+/// The id under which the command log reports the queue's barriers and decisions. It cannot collide
+/// with the ids of clients' requests, which count up from zero.
 pub const TOKEN: u64 = u64::MAX;
 /// An item's disk key is this prefix and its number.
 const DISK_PREFIX: &[u8] = b"queue/";
@@ -134,7 +135,8 @@ impl RequestQueue {
         }
         self.check_room_for(&item)?;
 
-        // An outcome makes room: that of an earlier attempt with this id, or else the oldest.
+        // Make room by deleting a finished request: an earlier attempt with this id, or else the
+        // oldest one if the queue is full.
         if let Some(number) = self.number_of(command) {
             self.delete(number, outbox);
         }
@@ -285,7 +287,7 @@ impl RequestQueue {
             return;
         }
 
-        // The machine may have been suspended until a moment ago.
+        // Expire old requests first: the machine may have been suspended until a moment ago.
         self.update_states(cluster, outbox, now.wall);
         let Some((&number, item)) = self.items.iter().find(|(_, item)| item.is_open()) else {
             self.replay = Replay::Idle;
@@ -326,7 +328,7 @@ impl RequestQueue {
                 cluster.log.submit(TOKEN, *command, *since, bytes, now.mono);
                 self.replay = Replay::Submitted { number };
             }
-            // This node was demoted, and an earlier run may have sent the request.
+            // This node was demoted and has lost the key. It may have sent the request before.
             Err(_) => self.set_state(number, State::Unknown, outbox),
         }
     }

@@ -70,7 +70,7 @@ impl Core {
         }
     }
 
-    /// Returns the ticket of a request that writes: the client's, or else a new one.
+    /// Returns the ticket that identifies a write across retries: the client's, or else a new one.
     ///
     /// Fails while the disk is failing. This node could then not send a command, nor record a
     /// local write.

@@ -1,4 +1,5 @@
-//! The garbage among the records of nodes that were removed, or that come from a restored backup.
+//! Garbage collection of the records of nodes that were removed, or that come from a restored
+//! backup.
 //!
 //! A removed node stays banned forever. Its id is in a [`Value::RemovedNodes`] list before its
 //! removal record is deleted, and a list is deleted only after its ids are in another list. Both
@@ -89,8 +90,8 @@ impl Garbage {
         (Key::RemovedNodes(id), Some(Value::RemovedNodes(nodes)))
     }
 
-    /// Finds the nodes from a restored backup that no node can inherit from and that no volume is
-    /// bound to.
+    /// Finds the nodes from a restored backup whose labels and name no new node can inherit any
+    /// more, and that no volume is bound to.
     pub(super) fn find_former_nodes(&mut self, store: &Store, now: Now) {
         let with_volume = LazyCell::new(|| {
             store

@@ -51,8 +51,9 @@ impl Planner {
         }
     }
 
-    /// Returns the changes of the next valid automatic rollback, if there is one. The log must have
-    /// no uncommitted entry.
+    /// Returns the changes of the next valid automatic rollback, or an empty list. The invalid ones
+    /// before it are dropped and reported to the orchestrator. The log must have no uncommitted
+    /// entry.
     pub fn take_rollback(&mut self, cluster: &mut ClusterState, now: Now) -> Changes {
         while let Some((id, request)) = self.rollbacks.pop_first() {
             // A command may have replaced the failed revision since the plan.
@@ -83,7 +84,7 @@ impl Planner {
         while changes.len() < MAX_BINDINGS_PER_ENTRY
             && let Some((key, change)) = self.ordered.pop_first()
         {
-            // The newer version has already scheduled another plan.
+            // The record has changed since the plan read it, which has scheduled another plan.
             if store.index(&key) != change.base {
                 continue;
             }

@@ -23,7 +23,7 @@ pub(super) struct PlanWrites {
     pub(super) decisions: Writes,
     /// Changes of records that operators write too. They go through the command log.
     pub(super) ordered: Vec<(Key, Value)>,
-    /// Requests for automatic rollbacks, which are validated when the log is free.
+    /// Requests for automatic rollbacks. They are validated once all log entries are committed.
     pub(super) rollbacks: Vec<RollbackRequest>,
     /// Deletions of task statuses. Statuses belong to other nodes, so these have no term.
     pub(super) status_deletions: Writes,

@@ -16,9 +16,9 @@ use std::collections::BTreeSet;
 
 /// Returns the logs that must be reverted together with `lost_logs`.
 ///
-/// A reverted record may have superseded a write that the leader lacks too. If the version vector
-/// still covered that write, this worker would never request it again. The writes that `leader` has
-/// made since the snapshot are later than the reverted records.
+/// A reverted record may have overwritten a write from another log, which the leader lacks too. If
+/// the version vector still covered that write, this worker would never request it again. The logs
+/// of `leader` are exempt: what it wrote after the snapshot is newer than the reverted records.
 pub(super) fn dependent_logs(
     lost_logs: &BTreeSet<LogId>,
     snapshot: &Snapshot,
@@ -83,7 +83,7 @@ pub(super) fn revert_refused(snapshot: &Snapshot, cluster: &mut ClusterState) ->
     count
 }
 
-/// Returns the keys of the merged records that satisfy `select` and are not in the snapshot.
+/// Returns the keys of the gossiped records that satisfy `select` and are not in the snapshot.
 fn differing_keys(
     store: &Store,
     snapshot: &Snapshot,

@@ -1,4 +1,5 @@
-//! The end of a request's [`Stage`]: when it has come, and which reply or stage follows.
+//! Detects that a request's [`Stage`] is complete or has timed out, and selects the reply or the
+//! next stage.
 //!
 //! A *barrier* shows that there is a leader with a quorum. A *ticket* identifies a command across a
 //! client's retries. Its `since` is set once an attempt may have been sent. From then on, the reply

@@ -122,7 +122,8 @@ impl Item {
         self.sealed_request().map_or(0, |request| request.0.len())
     }
 
-    /// Returns the state that follows from the log's replies or from the time, if it is a new one.
+    /// Returns the new state if the command log has a reply, or if the request is too old. Returns
+    /// `None` if the state stays the same.
     pub(super) fn next_state(&self, cluster: &mut ClusterState, now: WallTime) -> Option<State> {
         let is_undecided = self.is_open() || matches!(self.state, State::Unknown);
         if !is_undecided {
