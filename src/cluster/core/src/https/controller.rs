@@ -1,4 +1,6 @@
-//! Runs the [planner of certificates](crate::https::planner) whenever its result may have changed.
+//! Runs the [planner of certificates](crate::https::planner) on the leader, whenever its result may
+//! have changed. That result, a *plan*, has changes for the command log, and the *jobs* that the
+//! agent must carry out at the certificate authority.
 
 use crate::controller::{Context, Controller, Notification};
 use crate::https::{WallTimer, planner};

@@ -1,7 +1,7 @@
 //! The nodes that may hold the keys of certificates and of ACME accounts.
 //!
-//! Full nodes hold all of them. A worker holds the keys of certificates if an operator has given it
-//! the label [`peer_model::https::TLS_LABEL`].
+//! *Full nodes*, the default role, hold all of them. A *worker*, which may only run tasks, holds
+//! the keys of certificates if an operator has given it the label [`peer_model::https::TLS_LABEL`].
 //!
 //! Every private key has the *key generation* in which it was created. A key of an earlier
 //! generation is *exposed*, and should be replaced. Certificates (`site`) and accounts count their
@@ -118,14 +118,14 @@ fn has_keys(store: &Store) -> bool {
     store.certificates().next().is_some() || store.acme_accounts().next().is_some()
 }
 
-/// Returns the data keys that open the keys of `certificates`, if `node` may hold them. Only this
-/// node's own records decide that.
+/// Returns the data keys that decrypt the private keys of `certificates`, if `node` may hold them.
+/// Only this node's own records decide that.
 pub fn data_keys_for(
     node: NodeId,
     certificates: &[CertificateId],
     cluster: &ClusterState,
 ) -> Vec<DataKey> {
-    // A node without an admission would count as a full node.
+    // Without its admission record, a node's role is unknown, and would default to a full node.
     let is_admitted = cluster.store.admission(node).is_some();
     let has_access =
         KeyAccess::of(node, cluster) != KeyAccess::None || is_injected(Bug::SendsAnyCertificateKey);

@@ -8,8 +8,9 @@
 //! | [`publisher`] | The table of this node's data plane, and a worker's requests for keys |
 //! | [`key_holders`] | Which nodes may hold keys, and the consequences when one no longer may |
 //!
-//! [`peer_model::https`] defines *added*, *issued*, *attempt*, *issuer*, *key generation* and
-//! *exposed*.
+//! An *attempt* is one try to get a certificate or an account from the certificate authority (CA),
+//! and its *job* is the work that the leader's agent does for it. [`peer_model::https`] has the
+//! records.
 //!
 //! # Invariants
 //!
@@ -18,7 +19,8 @@
 //! - A job runs only in the term that started it. A late result never ends another attempt, unless
 //!   it brings the certificate that this attempt was for.
 //! - A host's certificate is replaced only by one that is at least as useful.
-//! - A worker gets the keys of certificates only while it has the label, and no other key here.
+//! - A worker gets the keys of certificates only while it has the label `peer.tls`, and never the
+//!   key of an account.
 
 pub(crate) mod commands;
 pub(crate) mod conditions;

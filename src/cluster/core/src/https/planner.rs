@@ -1,15 +1,12 @@
 //! The leader's decisions about certificates, as a function of the records and the time.
 //!
-//! A plan starts an attempt by writing it. The next plan finds that record, and lists its job. A
-//! new leader therefore needs no other state, and a job never runs without a committed backoff.
+//! An *attempt* is one try to get a host's certificate (an *order*), or to create or update the
+//! account at the certificate authority (CA). It is *open* until it has a result. A *job* is one
+//! piece of work that the leader's agent carries out at the CA.
 //!
-//! # Terms
-//!
-//! - An *attempt* is one try to get a host's certificate (an *order*), or to create or update the
-//!   account at the certificate authority (CA). It is *open* until it has a result.
-//! - A *job* is one piece of work that the leader's agent carries out at the CA.
-//!
-//! [`peer_model::https`] defines the other terms.
+//! A plan starts an attempt by writing its record, which includes the backoff. The next plan finds
+//! that record, and lists its job. A new leader therefore needs no other state, and a job never
+//! runs without a committed backoff.
 
 mod account;
 mod garbage;
@@ -137,6 +134,8 @@ impl Planner<'_> {
             self.plan_host(host, &mut due);
         }
 
+        // The account is planned after the hosts, because its job must wait for the running orders.
+        // New orders in turn wait for that job.
         let new_orders = self.plan_account(!acme_hosts.is_empty(), due.running);
         if new_orders == NewOrders::MayStart
             && let Some(account) = self.records.usable_account()
@@ -147,7 +146,8 @@ impl Planner<'_> {
         due.all
     }
 
-    /// Returns the state after a running attempt has timed out, or schedules its timeout.
+    /// Returns the failed state if a running attempt has timed out. Otherwise schedules a plan for
+    /// its timeout, and returns `None`.
     fn check_timeout(&mut self, attempts: &Attempts) -> Option<Attempts> {
         if self.records.distance_to(attempts.started) < JOB_TIMEOUT {
             self.plan.wake(attempts.started + JOB_TIMEOUT);
@@ -184,7 +184,7 @@ impl Planner<'_> {
             backoff_until: now + schedule::backoff(count),
             retry_after: AT_ONCE,
             scope: LimitScope::Host,
-            // The condition must not disappear during each retry.
+            // Keep the last error, so that `peer status` still shows it during the retry.
             error: previous.and_then(|previous| previous.error.clone()),
         }
     }

@@ -1,13 +1,15 @@
-//! The certificate table of this node's data plane.
+//! Builds the table of TLS certificates with which this node serves HTTPS, and sends it to the data
+//! plane whenever it changes.
 //!
 //! The certificates' private keys are stored encrypted, and to *open* one is to decrypt it. What a
 //! node does depends on its [`KeyAccess`]:
 //!
-//! - A full node opens them with the cluster key.
-//! - A worker with the label `peer.tls` requests their *data keys* from a full node. Each data key
-//!   opens one private key.
-//! - Any other worker *relays* its TLS streams to the full nodes, which the table lists. So does a
-//!   worker with the label, while it lacks a data key.
+//! - `All`: a full node (any node but a worker) opens them with the cluster key, which only full
+//!   nodes have.
+//! - `Site`: a worker with the label `peer.tls` requests their *data keys* from a full node. Each
+//!   data key opens one private key.
+//! - `None`: any other worker opens nothing. It *relays*: it forwards its TLS streams to the full
+//!   nodes, which the table lists. A `Site` worker also relays while it lacks a data key.
 //!
 //! Invariant: a worker keeps the keys only in memory, and drops them when it loses the label.
 
@@ -49,7 +51,7 @@ pub struct CertificatePublisher {
     is_dirty: bool,
     /// Expires when a certificate becomes valid or invalid.
     timer: WallTimer,
-    /// True if the table lists relays, or would unless all full nodes were down.
+    /// True if this node needs full nodes to handle TLS for it, even if none is up.
     is_relaying: bool,
 
     /// The certificates in the table.
@@ -61,7 +63,8 @@ pub struct CertificatePublisher {
     requests: KeyRequests,
 }
 
-/// A cache of [`ClusterState::route_hosts`], which costs nothing while no service has had a route.
+/// The hosts of all routes with their TLS modes: a cache of [`ClusterState::route_hosts`]. It is
+/// not computed until some service has had a route.
 #[derive(Default)]
 struct RouteHosts {
     modes: BTreeMap<HostName, TlsMode>,
@@ -101,7 +104,7 @@ impl CertificatePublisher {
         earlier_deadline(self.timer.deadline(), request_at)
     }
 
-    /// Returns true on a worker with the label that lacks a key.
+    /// Returns true on a worker with the label `peer.tls` that lacks a data key.
     fn awaits_keys(&self) -> bool {
         self.is_relaying && !self.missing.is_empty()
     }
@@ -118,6 +121,7 @@ impl CertificatePublisher {
                 self.is_dirty = true
             }
             Key::NodeSpec(_) | Key::Admission(_) | Key::RemovedNodes(_) => self.members_changed(),
+            // A deliberate bug, which only tests of the simulator enable.
             _ if is_injected(Bug::IgnoresNewCertificate) && key.is_tls() => {}
             _ => self.is_dirty |= key.is_tls() || cluster.keys.depends_on(key),
         }
@@ -201,7 +205,8 @@ impl CertificatePublisher {
         }
     }
 
-    /// Opens the selected certificates, and forgets all others.
+    /// Opens the selected certificates, and forgets all others. Those that cannot be opened are
+    /// listed in `self.missing`. Returns the certificate to serve for each host.
     fn open_all(
         &mut self,
         selected: Vec<(HostName, &Certificate)>,
@@ -289,8 +294,8 @@ impl CertificatePublisher {
 fn select_relays(members: &Members) -> BTreeMap<NodeId, SocketAddr> {
     let mut nodes: Vec<NodeId> = members.reachable_full_nodes().collect();
 
-    // After a restart, every member is away until its first message arrives. The connections that
-    // have waited for this agent are served before that.
+    // Just after this agent's restart, no member counts as reachable until its first message
+    // arrives. Clients may already be waiting, so use all full nodes that are not known to be down.
     if nodes.is_empty() {
         nodes.extend(members.present_full_nodes());
     }

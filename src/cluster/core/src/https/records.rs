@@ -147,8 +147,8 @@ impl<'a> TlsRecords<'a> {
         hosts
     }
 
-    /// Returns true if an operator has added a certificate for a host. A wildcard's route may serve
-    /// only names that each have their own.
+    /// Returns true if an operator has added a certificate for a host. For a wildcard host, one for
+    /// any name below it counts too.
     pub fn has_added(&self, host: &HostName) -> bool {
         if !self.added_for(host).is_empty() {
             return true;

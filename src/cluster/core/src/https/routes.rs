@@ -32,7 +32,7 @@ impl ClusterState {
     /// Returns every host that has a route in effect, with the strongest mode among its routes. The
     /// time is linear in the number of services and routes.
     pub fn route_hosts(&self) -> BTreeMap<HostName, TlsMode> {
-        // As in the route table, the oldest service has a host and a path.
+        // If several services have the same host and path, the oldest wins, as in the route table.
         let mut routes: Vec<_> = self.specs.all_routes(&self.store).collect();
         routes.sort_by_key(|(service, _)| (service.created, service.id));
 

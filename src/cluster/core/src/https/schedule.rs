@@ -64,14 +64,14 @@ pub fn after_failure(
     random: u128,
     now: WallTime,
 ) -> Attempts {
-    // A clock that jumps ahead makes a running attempt time out. Its start is plausible, so waits
-    // from that clock would still count after the correction, possibly for years.
+    // If the clock has jumped far ahead, the running attempt times out. Cap `now`, or the waits
+    // computed from it would outlast the clock's correction, possibly by years.
     let now = now.min(attempts.started + MAX_CLOCK_DRIFT);
 
     let wait = backoff(attempts.count);
     let retry_after = match failure.retry_after {
         Some(requested) => now + requested.min(MAX_RETRY_AFTER),
-        // The backoff delays only this host.
+        // Other hosts ignore this host's backoff, so a limit that they share needs its own wait.
         None if failure.scope != LimitScope::Host => now + MINUTE,
         None => AT_ONCE,
     };
@@ -125,8 +125,9 @@ pub fn renewal_time(certificate: &Certificate, is_exposed: bool) -> WallTime {
         regular
     };
 
-    // A CA may suggest to renew every certificate at once, and an operator may remove many nodes
-    // in turn. These waits always leave one certificate of the CA's limit for `peer tls renew`.
+    // A CA may suggest to renew every certificate at once, and an operator may remove many nodes in
+    // turn. Repeated early renewals therefore wait longer each time, so that the CA's rate limit
+    // always has room for one `peer tls renew`.
     let wait = match issuance.early_renewals {
         0 => return wanted,
         1 => HOUR,

@@ -1,12 +1,16 @@
-//! Confirmation of this node's volume bindings after the agent has started.
+//! Confirmation, after the agent has started, that this node's volume bindings are current. A
+//! *binding* is the record of which node has a volume's data. Tasks on such volumes wait for this
+//! check.
 //!
 //! The machine may have been restored from a snapshot that predates the move of a volume. Another
-//! node's records prove nothing, because that node may have missed the move too. A barrier does:
-//! when it passes, this node has applied every committed change.
+//! node's records prove nothing, because that node may have missed the move too. A *barrier* of the
+//! command log does: it needs a quorum, and when it passes, this node has applied every committed
+//! change.
 //!
-//! A restored machine boots, so the first agent of each boot waits until a barrier has passed. A
-//! lone survivor gets its quorum from `peer cluster recover`. A later agent of the same boot waits
-//! for at most [`BINDING_CHECK_TIMEOUT`], because a task must not depend on other nodes.
+//! Restoring a machine reboots it. The first agent after each boot therefore waits for the barrier
+//! without a time limit. If the quorum is lost for good, `peer cluster recover` ends that wait. A
+//! later agent of the same boot waits for at most [`BINDING_CHECK_TIMEOUT`], because a task must
+//! not depend on other nodes.
 
 use crate::cluster::ClusterState;
 use crate::disk;
@@ -15,16 +19,17 @@ use peer_model::limits::BINDING_CHECK_TIMEOUT;
 use peer_model::probes;
 use peer_model::time::MonoTime;
 
-/// The barrier's token. Requests count up from zero, and the queue has the highest one.
+/// The id under which the command log reports this barrier. The ids of requests count up from zero,
+/// and the request queue uses the highest one.
 pub const BARRIER_TOKEN: u64 = u64::MAX - 1;
 
-/// The confirmation of one generation.
+/// The confirmation for one run of the agent.
 #[derive(Debug)]
 pub struct BindingCheck {
     state: State,
     /// Identifies the machine's current boot, if the system can.
     machine_boot: Option<String>,
-    /// True if an earlier generation has confirmed the bindings since that boot.
+    /// True if an earlier run of the agent has confirmed the bindings since that boot.
     is_boot_confirmed: bool,
 }
 
@@ -111,7 +116,7 @@ impl BindingCheck {
     }
 }
 
-/// Returns true if this node has a bound volume, and another member could know better.
+/// Returns true if this node has a bound volume, and another member could have moved it.
 fn needs_confirmation(cluster: &ClusterState) -> bool {
     let me = cluster.me();
     let has_volume = cluster.store.volumes().any(|binding| binding.node == me);

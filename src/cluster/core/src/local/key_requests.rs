@@ -1,4 +1,8 @@
 //! The timing and the recipients of a worker's repeated requests for data keys.
+//!
+//! A *worker* is a node that may only run tasks, and lacks the cluster key. To decrypt a secret or
+//! a certificate's key, it requests that value's own *data key* from a *full node*, which is any
+//! node that is not a worker.
 
 use crate::cluster::ClusterState;
 use peer_model::backoff::Backoff;
@@ -17,7 +21,7 @@ const RETRY_BACKOFF: Backoff = Backoff {
 pub struct KeyRequests {
     /// When the next request is due.
     request_at: MonoTime,
-    /// The number of requests since the last restart.
+    /// The number of requests since the last call of `restart`.
     attempts: u32,
 }
 
@@ -33,7 +37,8 @@ impl KeyRequests {
         self.attempts = 0;
     }
 
-    /// Schedules the following request, and returns the full node that gets this one.
+    /// Schedules the following request, and returns the full node that gets this one. Returns
+    /// `None` if none is reachable.
     pub fn next_recipient(&mut self, cluster: &ClusterState, now: MonoTime) -> Option<NodeId> {
         let recipient = self.key_source(cluster, now);
 

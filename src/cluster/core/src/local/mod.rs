@@ -1,4 +1,5 @@
-//! The local node: its tasks, their run permits, its description and its disk pressure.
+//! The state of the local node: its tasks, the permits and keys that they need to run, and the
+//! facts that the node reports about itself, such as its resources and its free disk space.
 
 mod binding_check;
 mod description;

@@ -1,15 +1,14 @@
-//! Requests for run permits, which fence at-most-once tasks.
+//! Requests for *run permits*: the leader's time-limited permission to run a task of a service with
+//! `--stop-after-disconnect`. They keep such a task from running beside its replacement.
 //!
 //! Every node requests permits for its own tasks from the leader. The executor stops a task whose
 //! permit expires. `leader::permits` is the side that grants them.
 //!
 //! Each request lists all local tasks that need a permit, and reports whether each may be running.
-//! The leader relies on that report to give a slot to another task.
+//! The leader relies on that report to let a replacement start.
 //!
-//! A *run permit* is the leader's time-limited permission to run a task of a service with
-//! `--stop-after-disconnect`. The *leadership id* is a random number that identifies one period of
-//! leadership. The leader accepts only requests that repeat it, because those cannot have been sent
-//! before that period.
+//! The *leadership id* is a random number that identifies one period of leadership. The leader
+//! accepts only requests that repeat it, because those cannot have been sent before that period.
 //!
 //! # Invariants
 //!
@@ -129,7 +128,8 @@ impl PermitClient {
 
     /// Gives a new request its number, and keeps what is needed to evaluate its response.
     fn record_request(&mut self, requests: &[PermitRequest], generation: u64, now: MonoTime) {
-        // The upper half is the generation, so the number exceeds those from before a restart.
+        // The upper half is the generation, which counts the agent's starts, so the number exceeds
+        // those from before a restart.
         let number = (self.number + 1).max(generation << 32);
         self.number = number;
 
@@ -208,7 +208,8 @@ impl PermitClient {
         }
     }
 
-    /// Returns when the next request is due, after the first response to the latest one.
+    /// Returns when the next request is due, after the first response to the latest one. Returns
+    /// `None` if there is no permit to renew or to wait for.
     fn next_request_after(
         &self,
         sent_at: MonoTime,

@@ -53,8 +53,8 @@ impl ServedPortsIndex {
             return ReadinessPorts::new(ports, route_targets, std::iter::empty());
         }
 
-        // A replaced task that is stopping needs no protection, so it counts only if it had no open
-        // port.
+        // The task that this one replaces may already be stopping, and is then not among the
+        // others. It is added only if it had no open port.
         let replaced = task
             .replaces
             .and_then(|id| served_by(store.task(id)?, store))

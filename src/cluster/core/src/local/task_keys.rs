@@ -1,11 +1,9 @@
-//! The keys that open the sealed values of this node's tasks.
+//! The keys that decrypt the secrets, configs, environments and registry credentials of this node's
+//! tasks. Such an encrypted value is *sealed*, and to *open* it is to decrypt it. See
+//! [`crate::trust::sealing`].
 //!
-//! A full node uses its cluster keys. A worker has none. It requests *data keys* from a full node,
-//! each of which opens one sealed value.
-//!
-//! A *sealed* value is a secret, a config, an environment or registry credentials in encrypted
-//! form, and to *open* it is to decrypt it. See [`crate::trust::sealing`]. A *worker* is a node
-//! that may only run tasks. All other nodes are *full nodes*.
+//! A *full node*, which is the default role, uses its cluster keys. A *worker*, which may only run
+//! tasks, has none. It requests *data keys* from a full node, each of which opens one sealed value.
 //!
 //! Invariant: data keys are kept only in memory, so a worker's disk opens nothing.
 

@@ -1,12 +1,12 @@
 //! The link between the store and the [`Executor`]: task records become assignments, and
 //! the executor's statuses become records.
 //!
-//! An assignment is derived from several records, its *inputs*. Each assignment is indexed by the
-//! keys of those records, so a changed record updates only the tasks that depend on it.
-//!
 //! An *assignment* is everything that the executor needs to run one task: its spec, its decrypted
-//! files, its networks and its volumes. A volume is *bound* to the node that has its data, and is
-//! *held* while that data is copied. A task is *live* if its desired state is `Ready` or `Running`.
+//! files, its networks and its volumes. It is derived from several records, its *inputs*. A changed
+//! record *marks* the tasks that depend on it, and only those are updated.
+//!
+//! A volume is *bound* to the node that has its data, and is *held* while that data is copied. A
+//! task is *live* if its desired state is `Ready` or `Running`.
 //!
 //! The *sync wait* is the wait for current records after a restart.
 //!
@@ -130,7 +130,8 @@ impl LocalTasks {
         self.assign_changed(store, specs, now);
     }
 
-    /// Records the volumes whose data is missing, and marks the tasks for which that is news.
+    /// Records the volumes whose data is missing, and marks the tasks whose volume has entered or
+    /// left that list.
     pub fn set_missing_volumes(&mut self, problems: &[NodeProblem]) {
         let subjects = problems
             .iter()
@@ -167,7 +168,7 @@ impl LocalTasks {
                 self.served_ports.task_changed(id, store);
                 self.restore_status(id, store);
 
-                // The task claims the anonymous volumes that it reports.
+                // The anonymous volumes in a task's status are part of its assignment.
                 let status = store.status(id).filter(|status| status.node == self.me);
                 if status.is_some_and(|status| !status.anonymous_volumes.is_empty()) {
                     self.changed.push(id);
@@ -178,7 +179,7 @@ impl LocalTasks {
                 self.mark_dependents(key);
             }
             // The tasks of a removed service are not marked. They keep their ports, so that they
-            // are deregistered before they stop.
+            // are removed from every node's routes before they stop.
             Key::Service(_) => {}
             _ => self.mark_dependents(key),
         }

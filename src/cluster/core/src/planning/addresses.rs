@@ -43,8 +43,8 @@ struct Allocation<'a> {
 
 /// Adds addresses to the task assignments in `changes`, and returns the allocator's other writes.
 ///
-/// Without `changed_records`, the allocator visits everything. With them, no other input of the
-/// allocator may have changed since it last ran.
+/// If `changed_records` is `None`, the allocator visits everything. Pass `Some` only if nothing but
+/// those tasks and services has changed since it last ran.
 pub fn allocate(
     allocator: &mut Allocator,
     cluster: &ClusterState,
@@ -64,7 +64,8 @@ pub fn allocate(
     };
 
     for PlannedTask { task, .. } in allocation.tasks {
-        // An owned task was changed, but the allocator may have undone the orchestrator's change.
+        // `Cow::Owned` marks a task that this plan has changed. It is not written if the allocator
+        // has undone that change.
         if let Cow::Owned(task) = task
             && cluster.store.task(task.id) != Some(&task)
         {

@@ -31,7 +31,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 pub struct ProvisionalReplicas {
     /// `None` while there is a leader.
     next_check: Option<MonoTime>,
-    /// The core's change counter at the last check.
+    /// The argument `changes` of `step` at the last check.
     checked_changes: Option<u64>,
 }
 

@@ -5,20 +5,20 @@
 //! routes. Each node has both roles. This module *requests* confirmations for the node's own
 //! tasks, and [`confirmations`] responds to the requests of other nodes.
 //!
-//! Requests and confirmations name a position in a log, which covers all earlier records of that
-//! log. One message per node therefore serves any number of tasks. The tasks that stop at about the
-//! same time form a *round*, and wait for their confirmations together.
+//! The *data plane* forwards the traffic of published ports and cluster networks. Once no data
+//! plane routes to a task, that task *drains*: it finishes its open connections.
 //!
-//! A *log* is the numbered sequence of records that one node wrote in one run of its agent. The
-//! *data plane* forwards the traffic: it consists of the routing mesh and the router (see the
-//! [parent module](super)). A deregistered task then *drains*: it finishes its open connections.
+//! Requests and confirmations name a position in a *log*, the numbered sequence of records that one
+//! node wrote in one run of its agent. A position covers all earlier records, so one message per
+//! node serves any number of tasks. The tasks that stop at about the same time form a *round*, and
+//! wait for their confirmations together.
 //!
 //! # Invariants
 //!
 //! - A task is reported as deregistered only when every awaited node has confirmed, or is down or
-//!   removed, and this node's own data plane has applied the change. If a machine's shutdown stops
-//!   the task, the change ranks it behind the replicas on all other machines. Without such a
-//!   replica, it stays routed until it has exited.
+//!   removed, and this node's own data plane has applied the change. If the task stops because its
+//!   machine shuts down, the change does not remove it from the routes, but makes it the last
+//!   choice. Without another replica, it receives traffic until it has exited.
 //! - Any message may be lost. Requests are repeated until they are confirmed, or until the executor
 //!   has stopped the task after its own timeout.
 

@@ -49,9 +49,9 @@ impl Routes {
     }
 }
 
-/// Returns the status that decides whether a task receives traffic. A task whose process has exited
-/// has none. Neither has a *stray* canary task, which a deposed leader created and which the
-/// service's rollout does not account for.
+/// Returns the status that decides whether a task receives traffic. `None` means no traffic: the
+/// task has no status, its process has exited, or it is a *stray* canary task, which a deposed
+/// leader created and which the service's rollout does not account for.
 pub(super) fn status_for_routing<'a>(task: &Task, store: &'a Store) -> Option<&'a TaskStatus> {
     if task.is_stray_canary(store.rollout(task.service)) {
         return None;

@@ -1,4 +1,5 @@
-//! The host-mode ports of this node's tasks, which the data plane subjects to the firewall.
+//! Tracks the host-mode ports of this node's tasks. The engine publishes these ports itself, and
+//! the route table lists them so that the machine's firewall applies to them too.
 
 use crate::cluster::ClusterState;
 use peer_model::ids::{NodeId, TaskId};

@@ -1,4 +1,6 @@
-//! The check whether a stopping task was the last backend of one of its service's frontends.
+//! Checks whether a stopping task was the last backend of a published port, an HTTP route or a
+//! virtual IP. New clients must then wait for its replacement, so the task gets less time to finish
+//! its connections.
 //!
 //! A *frontend* is a published port, or the destination of an HTTP route. A *deregistered* task was
 //! removed from the tables before it stops.
@@ -58,7 +60,8 @@ impl Routes {
     fn has_emptied(&self, frontend: Frontend, target: u16, task: TaskId, store: &Store) -> bool {
         let table = self.router.table();
 
-        // A preview port is empty while the canary starts, which must not shorten a drain.
+        // A preview port reaches only a canary release's tasks, so it has no backend while they
+        // start. That must not shorten this task's time to finish its connections.
         if table.options(frontend).preview {
             return false;
         }

@@ -1,6 +1,6 @@
-//! Incremental maintenance of the network table: the peers, addresses and DNS names that this
-//! node's router needs. A change marks the tasks, services and nodes that depend on it as *dirty*,
-//! and [`NetworkRoutes::update`] recomputes only those.
+//! Incremental maintenance of the network table: the peers, addresses and DNS names that connect
+//! this node's containers to other nodes. A change marks the tasks, services and nodes that depend
+//! on it as *dirty*, and [`NetworkRoutes::update`] recomputes only those.
 //!
 //! This file tracks what is dirty. `nodes`, `task_entries` and `service_names` recompute it.
 //! `dns_client` decides what a local task may resolve, and `hostnames` expands hostnames.
@@ -13,7 +13,8 @@
 //! - A *standalone* container is one that is not a task. It gets its address from its node's
 //!   *block* of a subnet.
 //! - A *worker* is a node that may only run tasks, and is trusted only about itself. It is
-//!   *shadowed* while another node, its *rival*, has the tunnel key or the address that it claims.
+//!   *shadowed*, and gets no tunnel, while another node uses the tunnel key or the address that it
+//!   reports.
 //! - A task is *live* if its desired state is `Ready` or `Running`.
 //! - An *overlay* network spans the cluster. A *node-local* one exists separately on each engine.
 //!
@@ -22,8 +23,9 @@
 //! - The table has only the networks that a container on this node uses, and the ingress network.
 //!   Their subnets do not overlap.
 //! - A worker cannot attract another node's traffic. Its standalone containers count only with
-//!   addresses in its own blocks, and it is no peer while it claims another node's key or address.
-//! - The three multisets count exactly the entries of `tasks` and `named_networks`.
+//!   addresses in its own blocks, and it is no peer while it reports another node's key or address.
+//! - `local_networks`, `live_revisions` and `network_users` count exactly the entries of `tasks`
+//!   and `named_networks`.
 
 mod dns_client;
 mod hostnames;
@@ -156,7 +158,8 @@ impl NetworkRoutes {
     ) -> NetworkUpdate {
         let peers_dirty = self.networks_dirty || !self.dirty_nodes.is_empty();
 
-        // The order matters, because a step can mark entries for the later steps.
+        // Each step can mark entries for the later ones: a changed network marks its nodes and
+        // services, and a changed service marks its tasks and names.
         if std::mem::take(&mut self.networks_dirty) {
             self.update_networks(cluster);
         }

@@ -1,12 +1,13 @@
-//! The rule that a route moves to a new target port only once a task has opened that port.
+//! The rule that a route moves to a new target only once a task has opened that port. A *route*
+//! forwards the HTTP requests for a host and a path to a container port, its *target*.
 //!
 //! A service's routes change at once, but its tasks are replaced one by one. Until a task has
 //! opened a route's new target, it receives the route's requests on a *previous* target. An update
 //! can therefore move an application to another port, and a wrong target takes no requests away
 //! from the tasks that still run.
 //!
-//! A *route* forwards the HTTP requests for a host and a path to a container port, its *target*. A
-//! revision has *converged* once its rollout has succeeded.
+//! A *revision* is one version of a service's spec. It has *converged* once its rollout has
+//! succeeded.
 //!
 //! # Invariants
 //!
@@ -117,8 +118,8 @@ fn recent_revisions(service: ServiceId, store: &Store) -> Vec<RevisionId> {
         return revisions;
     };
 
-    // A rollback converges on an old revision, so revisions with higher ids can precede it. The
-    // revisions that were selected later are therefore those above all ids in `outcomes`.
+    // After a rollback, the converged revision is older than the failed ones before it. Only a
+    // revision that is newer than all in `outcomes` can therefore have been selected later.
     let newest_ended = outcomes.iter().map(|outcome| outcome.revision).max();
     revisions.retain(|id| Some(*id) > newest_ended || *id == converged.revision);
     revisions

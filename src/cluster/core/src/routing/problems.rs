@@ -1,4 +1,4 @@
-//! The problems of the data planes that operators must see: unreachable nodes, blocked ports,
+//! The problems with forwarding traffic that operators must see: unreachable nodes, blocked ports,
 //! failures of the router, and ports that two services publish.
 //!
 //! The *router* serves the cluster networks. A *direct* connection goes to another node's published
@@ -90,8 +90,9 @@ impl Routes {
         self.network_failure = failure;
     }
 
-    /// Logs new port conflicts. A rollback of format version 1 can restore a port that another
-    /// service has taken meanwhile. The later service is then unreachable on that port.
+    /// Logs new port conflicts. A rollback by an older agent (format version 1) can restore a port
+    /// that another service has taken meanwhile. The later service is then unreachable on that
+    /// port.
     pub(super) fn log_port_conflicts(&mut self, store: &Store, outbox: &mut Outbox) {
         let conflicts = self.router.conflicts();
         for (&(port, later), &first) in conflicts {

@@ -1,8 +1,9 @@
-//! Recomputation of the *dirty* entries of both tables, whose inputs have changed.
+//! Recomputes the *dirty* entries of this node's two tables, whose inputs have changed, and
+//! *publishes* the results: it sends them to the data plane, which forwards the traffic.
 //!
 //! The *route table* has the backends of the published ports and HTTP routes. The *network table*
-//! has the addresses and names on cluster networks. The [parent module](super#terms) defines the
-//! other terms.
+//! has the addresses and names on cluster networks. One of those is the *ingress* network, which
+//! carries published ports between nodes.
 
 use super::network::NetworkUpdate;
 use super::previous_targets::last_converged_revision;
@@ -113,7 +114,8 @@ impl Routes {
             for service in std::mem::take(&mut self.dirty_services) {
                 changed |= self.update_service(service, cluster, executor);
 
-                // A new restriction needs a confirmation even if the table's content is the same.
+                // This node must confirm each change that closes or restricts a port. That takes a
+                // new table version, even if the table's content is the same.
                 changed |= self.restrictions.update_service(service, cluster);
             }
             self.log_port_conflicts(&cluster.store, outbox);

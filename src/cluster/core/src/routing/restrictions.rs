@@ -1,7 +1,9 @@
 //! Tracking of the restrictions of published ports, until every node has applied them.
 //!
-//! [`peer_model::services::Restriction`] defines *restriction*. A node lists a restriction's id in
-//! its description once its routing mesh has applied a route table that includes it.
+//! A *restriction* ([`peer_model::services::Restriction`]) is a change that removes a published
+//! port or limits the access to it. A node lists a restriction's id in its *description*, the
+//! record with the facts that it reports about itself, once it forwards traffic by a route table
+//! that includes the change.
 
 use crate::cluster::{ClusterState, StoreExt};
 use peer_model::ids::{NodeId, ServiceId};

@@ -1,10 +1,12 @@
-//! The cluster's unlock key, with which full nodes encrypt their private keys on disk.
+//! The cluster's unlock key, with which *full nodes* (all but workers) encrypt their private keys
+//! on disk.
 //!
-//! The key is a sealed record, so only a running full node can read it. The agent watches the
-//! record, and encrypts its key file again whenever the unlock key changes.
+//! With *autolock* on, a full node that restarts cannot use its keys without the unlock key. The
+//! agent watches the unlock key's record, and encrypts its key file again whenever that key
+//! changes.
 //!
-//! With *autolock* on, a full node that restarts cannot use its keys without the unlock key. To
-//! *seal* a value is to encrypt it under the cluster key, which only full nodes have.
+//! The record is *sealed*: encrypted under the cluster key, which only full nodes have. Only a
+//! running full node can therefore read it.
 
 use crate::cluster::ClusterState;
 use crate::io::RequestError;

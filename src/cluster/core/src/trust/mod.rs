@@ -1,5 +1,5 @@
-//! The cluster's members and their rights: admission, sealing and roles.
-//! `cluster::keys` holds the cluster keys.
+//! The cluster's members and their rights: joining, the encryption of secrets, and the limits on
+//! workers, which may only run tasks. `cluster::keys` holds the cluster keys.
 
 pub(crate) mod autolock;
 pub mod commands;

@@ -5,9 +5,9 @@
 //! admitted it has signed its key. The transport can then accept it before its admission record has
 //! arrived.
 //!
-//! Invariant: the transport receives this node's own entry only after all earlier bans. That entry
-//! makes the transport of a new node accept unlisted nodes that a member has endorsed, and a
-//! removed node still has such an endorsement.
+//! Invariant: the transport receives this node's own entry only after all earlier bans. Once it has
+//! that entry, the transport starts to accept endorsed nodes that are not in the roster. A removed
+//! node is still endorsed, so only its ban keeps it out.
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::Effect;

@@ -4,13 +4,13 @@
 //! that one value.
 //!
 //! To *open* a sealed value is to decrypt it. A service's environment is sealed apart from its
-//! spec, and the stored spec has a *placeholder* instead of the variables. A worker has no cluster
-//! key, and requests the data keys of its own tasks from a full node.
+//! spec, and the stored spec has a *placeholder* instead of the variables. A *worker*, a node that
+//! may only run tasks, has no cluster key. It requests the data keys of its own tasks from the
+//! other nodes.
 //!
-//! This file has the contexts, and opens single values. `revisions` seals a service's new revision,
-//! `records` converts whole records, and `data_keys` selects the keys that a worker receives.
-//!
-//! The [crate's documentation](crate#terms) defines *leader*, *term* and *provisional replica*.
+//! A value's *context* names the object that it belongs to. This file has the contexts, and opens
+//! single values. `revisions` seals a service's new revision, `records` converts whole records, and
+//! `data_keys` selects the keys that a worker receives.
 //!
 //! # Invariants
 //!

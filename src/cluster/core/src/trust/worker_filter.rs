@@ -1,16 +1,16 @@
-//! The rules for messages and records from workers. Everything that is not listed here is dropped.
+//! The rules for messages and records from *workers*, the nodes that may only run tasks. Everything
+//! that is not listed here is dropped.
 //!
 //! A worker is trusted only about itself. Every node applies [`admit`] to each message from a
-//! worker. Records from full nodes are not checked again, so a record that one full node has
-//! accepted reaches all nodes.
+//! worker. Records from the other nodes, the *full nodes*, are not checked again, so a record that
+//! one full node has accepted reaches all nodes.
 //!
 //! `logs` cuts the records of a message at the first one that `permissions` does not grant.
 //!
-//! A *worker* is a node that may only run tasks. A *log* is the numbered sequence of records that
-//! one node wrote in one run of its agent, and a record's *position* is its log and its number. A
-//! *push* sends new records, and a *delta* sends those that anti-entropy has found missing. A
-//! delta's `up_to` has, for each log, the number up to which the receiver may then consider itself
-//! complete.
+//! A *log* is the numbered sequence of records that one node wrote in one run of its agent, and a
+//! record's *position* is its log and its number. A *push* sends new records, and a *delta* sends
+//! those that anti-entropy has found missing. A delta's `up_to` has, for each log, the number up to
+//! which the receiver may then consider itself complete.
 //!
 //! # Invariants
 //!
@@ -96,7 +96,8 @@ pub fn admit(
             // A paged delta would block the deltas of other nodes. The next round fetches the rest.
             *has_more = false;
 
-            // A nonce identifies a catch-up or a snapshot, which needs all logs.
+            // A nonzero nonce marks the response to a request for all records. A worker has only
+            // its own to offer, so such a response is dropped.
             *nonce == 0
         }
 
@@ -122,9 +123,10 @@ pub fn admit(
 
         // The receiver checks that each task is assigned to the worker.
         Message::DataKeyRequest { .. } => true,
-        // The receiver checks that an operator has given the worker the label.
+        // The receiver checks that an operator has given the worker the label `peer.tls`.
         Message::CertificateKeyRequest { .. } => true,
-        // Listing another node's task, and then omitting it, would release that task's permit.
+        // By listing another node's task and then omitting it, a worker could make the leader
+        // conclude that the task has stopped.
         Message::RequestPermits { requests, .. } => {
             requests.retain(|request| {
                 store
@@ -136,7 +138,7 @@ pub fn admit(
 
         // Even a refusal takes an entry, so a forbidden command would let a worker fill the log.
         Message::Log(LogMessage::Submit { command, .. }) => is_permitted_command(command),
-        // The log believes nothing that a worker reports.
+        // The command log itself does not rely on anything that a worker reports.
         Message::Log(_) => true,
 
         _ => false,

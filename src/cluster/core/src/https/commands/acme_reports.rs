@@ -5,13 +5,13 @@
 //! has a result, and its *ticket* identifies it.
 //!
 //! A report can be late: the leader may have changed, the attempt may have timed out, and the
-//! settings may name another CA. [`peer_model::https`] defines the other terms.
+//! settings may name another CA.
 //!
 //! # Invariants
 //!
 //! - Progress and failures count only for the open attempt whose ticket they carry.
 //! - A certificate is stored whenever it is more useful than the current one, whatever its ticket.
-//! - An account replaces only the key from which its job started.
+//! - An account is stored only if the stored key is still the one with which its attempt started.
 
 mod account;
 mod issued;

@@ -1,4 +1,5 @@
-//! Conditions of the certificates of routes, and of their orders.
+//! The *conditions* (problems that `peer status` shows) of the certificates of routes, and of their
+//! orders at the certificate authority (CA).
 //!
 //! A cause is an error while clients get no valid certificate, and otherwise a warning.
 
@@ -35,7 +36,7 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     conditions.extend(email_missing(&without_email, records));
     conditions.extend(account_failed(&acme_hosts, records));
 
-    // The list drops the repetitions for a certificate that has several hosts.
+    // A certificate with several hosts is reported several times. Duplicates are removed later.
     for (_, certificate) in records.all_served(&routes) {
         conditions.extend(validity(certificate, records.now));
     }
@@ -194,7 +195,8 @@ fn validity(certificate: &Certificate, now: WallTime) -> Option<Condition> {
     None
 }
 
-/// Reports an added certificate whose key is exposed. The leader replaces an issued one by itself.
+/// Reports an added certificate whose key a node that is no longer trusted may have. The leader
+/// replaces an issued one by itself.
 fn key_exposed(certificate: &Certificate, records: &TlsRecords<'_>) -> Option<Condition> {
     let CertificateId::Added(name) = &certificate.id else {
         return None;

@@ -1,4 +1,5 @@
-//! Conditions of HTTP routes. A service has at most one of each cause, which names one route.
+//! The *conditions* (problems that `peer status` shows) of HTTP routes. For each cause, a service
+//! gets at most one, which names its first affected route.
 
 use crate::query::Query;
 use crate::query::view::RouteConflict;
@@ -8,7 +9,8 @@ use peer_model::spec::ServiceSpec;
 use peer_routing::RouteTarget;
 use std::collections::BTreeSet;
 
-/// Adds the conflicts that [unchecked rollbacks](crate::services::migration) have caused.
+/// Adds the conflicts over a route or a listener's port. Validation prevents these, except after an
+/// [unchecked rollback](crate::services::migration) by an older agent.
 pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     conditions.extend(published_edge_port(query));
 
@@ -61,7 +63,7 @@ pub fn unreachable_route(
             continue;
         };
 
-        // A preview route has no backend while a canary starts.
+        // A preview route reaches only a canary release's tasks, so it has none while they start.
         if target.options.preview || !closed_ports.contains(&target.target) {
             continue;
         }

@@ -37,7 +37,7 @@ pub(super) fn collect_garbage(
             continue;
         }
 
-        // The waits must end first, or removing and adding a route would skip them.
+        // Keep the order until its backoff ends, or removing and adding a route would skip it.
         let allowed_at = records.allowed_at(order.attempts.as_ref());
         if plan.reached_or_wake(allowed_at, records.now) {
             garbage.push(Key::CertificateOrder(order.host.clone()));

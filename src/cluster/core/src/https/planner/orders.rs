@@ -52,7 +52,7 @@ impl Planner<'_> {
             return;
         }
 
-        // If a key cannot be opened, the timeout makes the failure visible.
+        // If a key cannot be decrypted, no job is listed. The attempt then fails by its timeout.
         if let Ok(job) = self.order_job(order, attempts) {
             self.plan.jobs.push(AcmeJob::Order(Box::new(job)));
         }

@@ -1,7 +1,7 @@
-//! Queries about the certificates of routes. They open no key, so they also work on a worker.
+//! Queries about the certificates of routes. They decrypt no key, so they also work on a worker.
 //!
 //! An operator *adds* a certificate, or the leader *orders* one from a certificate authority, in
-//! one or more *attempts*. [`peer_model::https`] defines the other terms.
+//! one or more *attempts*.
 
 use crate::cluster::StoreExt;
 use crate::https::key_holders;
@@ -111,8 +111,9 @@ impl<'a> OrderReader<'a> {
 }
 
 impl Query<'_> {
-    /// Returns the jobs that this node's issuer should run. There are none unless the node is the
-    /// leader. The issuer responds with [`Request::ReportAcme`](crate::io::Request::ReportAcme).
+    /// Returns the jobs that this node's *issuer*, its ACME client, should run. There are none
+    /// unless the node is the leader. The issuer responds with
+    /// [`Request::ReportAcme`](crate::io::Request::ReportAcme).
     pub fn acme_jobs(&self) -> Vec<AcmeJob> {
         self.acme_jobs.to_vec()
     }

@@ -1,4 +1,5 @@
-//! Queries for HTTP routes and the settings of the edge, which serves them.
+//! Queries for HTTP routes and the settings of the *edge*: every node's HTTP and HTTPS listeners,
+//! which serve the routes.
 //!
 //! A route's *target* is the port in the container, and its *destination* ([`RouteTarget`]) is that
 //! port of its service. After the target has changed, a task can still serve the previous one.

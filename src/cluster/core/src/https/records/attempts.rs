@@ -19,7 +19,7 @@ use std::time::Duration;
 /// How often an interrupted order is resumed without a backoff. The order may be what crashes the
 /// leaders.
 const MAX_RESUMPTIONS: u32 = 3;
-/// The first attempt that starts when an order has this age is the last one that continues it.
+/// An order at the CA is abandoned once an attempt has continued it at this age or later.
 const MAX_ORDER_AGE: Duration = Duration::from_secs(60 * 60);
 
 impl<'a> TlsRecords<'a> {

@@ -31,8 +31,7 @@ impl<'a> TlsRecords<'a> {
             .collect()
     }
 
-    /// Returns the attempts that have reached the account's or the domain's limit for which a host
-    /// waits longest.
+    /// Returns the attempts that reached the shared limit which delays `host` the longest, if any.
     pub fn shared_limit(&self, host: &HostName) -> Option<&'a Attempts> {
         let limits = self.shared_limits.iter().copied();
         limits
@@ -64,8 +63,9 @@ impl<'a> TlsRecords<'a> {
         !issued.is_some_and(|certificate| self.is_from_current_ca(certificate))
     }
 
-    /// Like [`Self::shared_limit_until`], for the account's job. The replacement of an exposed key
-    /// does not wait, because a former node could reach such a limit with that key.
+    /// Like [`Self::shared_limit_until`], for the account's job. The replacement of a key that a
+    /// removed node may have does not wait, because that node could use the key to exhaust the
+    /// limit.
     pub fn account_limited_until(&self) -> WallTime {
         if let Some(account) = self.account
             && self.is_account_exposed(account)

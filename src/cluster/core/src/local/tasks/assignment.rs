@@ -3,8 +3,9 @@
 //! An assignment is everything that the executor needs to run one task. Its *inputs* are the
 //! records whose change requires a new one.
 //!
-//! A task is *live* if its desired state is `Ready` or `Running`. It *claims* the volumes that
-//! determine its node. A *sealed* value is encrypted, and to *open* it is to decrypt it.
+//! A task is *live* if its desired state is `Ready` or `Running`. Its *claims* are the volumes that
+//! tie it to the node with their data. A *sealed* value is encrypted, and to *open* it is to
+//! decrypt it.
 
 use super::LocalTasks;
 use super::start_blockers::binding_wait;
@@ -90,7 +91,8 @@ impl LocalTasks {
             start_blocked = Some("waiting for the task of a removed service to stop".to_owned());
         }
 
-        // The previous targets of routes are probed until the change has converged.
+        // If an HTTP route has moved to another port, the old port is probed too until the rollout
+        // has succeeded. The service's `Progress` record reports that.
         let moves = target_moves(task, store, specs);
         if task.desired.is_live() && !moves.is_empty() {
             inputs.push(Key::Progress(task.service));
@@ -102,7 +104,8 @@ impl LocalTasks {
             .readiness(task, ports, route_targets, store)
             .with_previous_targets(moves.iter().map(|each| each.from).collect());
 
-        // The engine would create an empty volume together with the container.
+        // A volume whose data is missing also blocks the container's creation, because the engine
+        // would create an empty volume with it.
         let data_wait = claimed_volumes
             .iter()
             .find(|name| self.missing_volumes.contains(*name))

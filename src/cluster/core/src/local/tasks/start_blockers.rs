@@ -88,7 +88,7 @@ impl LocalTasks {
 /// Returns why a task must wait for the binding of an anonymous volume among `volumes`. The leader
 /// may have let the task run before its status showed that volume.
 pub(super) fn binding_wait(task: &Task, volumes: &[String], store: &Store) -> Option<String> {
-    // A restart must not depend on the leader.
+    // A task that has already run does not wait, because its restart must not need a leader.
     if store.status_of(task).is_some_and(TaskStatus::has_run) {
         return None;
     }
@@ -96,7 +96,7 @@ pub(super) fn binding_wait(task: &Task, volumes: &[String], store: &Store) -> Op
     let mut unbound = volumes.iter().filter(|name| !store.is_bound(name));
     let name = unbound.find(|name| is_anonymous_volume(name))?;
 
-    // An older leader would never bind it.
+    // Do not wait if an older agent could be the leader, because it would never bind the volume.
     let full_nodes = store.admissions().filter(|node| node.role == Role::Full);
     let has_older_agent = full_nodes
         .filter(|node| !store.node_spec(node.node).removed)

@@ -1,6 +1,7 @@
 //! The DNS rules of a local task: where it resolves names, and where its other queries go.
 //!
-//! See [`super`] for *router*, *overlay* and *node-local*.
+//! An *overlay* network spans the cluster, and a *node-local* one exists separately on each engine.
+//! The *router* is this node's gateway to the overlays, and runs their DNS server.
 
 use super::{NetworkRoutes, peer_group, stack_of};
 use crate::cluster::ClusterState;
@@ -33,7 +34,8 @@ impl NetworkRoutes {
         let reaches_outside =
             has_external_overlay || has_external_node_local_network(spec, resolver);
 
-        // Only the ports of a container without a health check are probed.
+        // Only a container without a health check has its ports probed, so it alone has
+        // `open_ports`.
         let status = cluster.store.status_of(task);
         let has_health_check = status.is_none_or(|status| status.open_ports.is_none());
 

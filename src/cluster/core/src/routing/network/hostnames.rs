@@ -1,6 +1,7 @@
 //! The hostnames of containers. A spec sets one as fixed text or as a template.
 //!
-//! See [`super`] for *router*, *overlay* and *standalone*.
+//! An *overlay* is a network that spans the cluster. The *router* is this node's gateway to the
+//! overlays, and runs their DNS server. A *standalone* container is one that is not a task.
 
 use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};

@@ -1,4 +1,4 @@
-//! The table's entries for services: their DNS names and virtual IPs on each network.
+//! The network table's entries for services: their DNS names and virtual IPs on each network.
 
 use super::{NetworkRoutes, peer_group, stack_of};
 use crate::cluster::references::Resolver;
@@ -61,7 +61,8 @@ impl NetworkRoutes {
         for reference in specs.flat_map(|spec| &spec.task.container.networks) {
             let network = resolver.network_id(reference);
 
-            // An owned job has no name. Its tasks must still be recomputed with their networks.
+            // A job that belongs to another service, such as a hook, has no DNS name. The empty
+            // entry still makes a change of the network recompute its tasks.
             if service.owner.is_some() {
                 by_network.entry(network).or_default();
                 continue;

@@ -1,4 +1,5 @@
-//! The table's entries for tasks: their addresses, their own names, and whether they get traffic.
+//! The network table's entries for tasks: their addresses on the cluster's networks, their own DNS
+//! names, and whether they get traffic.
 
 use super::hostnames::hostname;
 use super::{NetworkRoutes, stack_of};

@@ -1,4 +1,5 @@
-//! Validation of join tokens, and of the requests that admit nodes.
+//! Validation of join tokens, and of the requests that admit nodes. To *admit* a node is to write
+//! its *admission*, the record that makes it a member.
 //!
 //! This file admits nodes. `token_checks` decides whether a token is valid, and `credentials`
 //! creates, revokes and rotates tokens and keys.
@@ -7,16 +8,15 @@
 //! API shows, is derived from the current cluster key. It does not expire, so a role has one only
 //! after `docker swarm init` or `docker swarm join-token --rotate` has requested it.
 //!
-//! To *admit* a node is to write its *admission*, the record that makes it a member. The cluster's
-//! settings have a token *generation* for each role, and raising it invalidates all tokens of that
-//! role.
+//! The cluster's settings have a token *generation* for each role, and raising it invalidates all
+//! tokens of that role.
 //!
 //! # Invariants
 //!
 //! - The leader checks the token when it decides the admission, so an outdated or partitioned node
 //!   cannot be used to join with an invalid token.
-//! - The admission, the count of the token's use and a full node's grant of the cluster key are one
-//!   write.
+//! - The admission, the count of the token's use and the new node's encrypted copy of the cluster
+//!   key are one write. A worker gets no such copy.
 //! - The id of a removed node is never admitted again.
 
 mod credentials;

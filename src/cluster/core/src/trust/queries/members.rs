@@ -2,7 +2,8 @@
 //!
 //! A node's *admission* is the record that makes it a member. The *roster* has each member's
 //! current key and role. A *worker* is a node that may only run tasks. All other nodes are *full
-//! nodes*. [`admission`] describes the two kinds of token, *issued* and *standing*.
+//! nodes*. An *issued* token has a record and expires, and a *standing* one, which Docker's API
+//! shows, does neither (see [`admission`]).
 
 use crate::cluster::StoreExt;
 use crate::io::RequestError;
@@ -73,8 +74,8 @@ impl Query<'_> {
     ///
     /// # Errors
     ///
-    /// Fails if the token is unknown or invalid in this node's records. A barrier must precede the
-    /// query, because those may be outdated.
+    /// Fails if the token is unknown or invalid in this node's records. Those may be outdated, so
+    /// the caller must first wait until this node has applied all committed entries.
     pub fn check_token(&self, token: &PublicKey, node: NodeId) -> Result<ValidToken, RequestError> {
         admission::check_token(token, node, self.cluster, self.now.wall)
     }

@@ -1,6 +1,8 @@
 //! Sealing of the environment and the registry credentials in a new revision of a service.
 //!
-//! See [`super`] for *seal*, *open*, *context*, *data key* and *placeholder*.
+//! To *seal* a value is to encrypt it with a key derived from the cluster key, and to *open* it is
+//! to decrypt it. Its *context* ties it to one service. The stored spec has a *placeholder* instead
+//! of the environment's variables.
 
 use super::{NO_RANDOMNESS, auth_context, env_context};
 use crate::io::RequestError;

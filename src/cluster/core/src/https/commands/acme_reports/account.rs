@@ -1,4 +1,5 @@
-//! The reports about the ACME account.
+//! Records the results that the leader's agent reports from its *jobs* for the ACME account: a
+//! created or updated account, the key to which it is about to switch, or a failure.
 //!
 //! An *attempt* is one try at the certificate authority (CA). It is *open* until it has a result,
 //! and its *ticket* identifies it. A key's *thumbprint* identifies that key. Its *key generation*
@@ -77,8 +78,8 @@ pub(super) fn store_account(
         changes.push(account_change(account));
     }
 
-    // The backoff stays if another job may follow at once, as with a CA that accepts accounts and
-    // then refuses their orders.
+    // The backoff stays if another job for the account may be due at once. Otherwise a CA that
+    // accepts accounts and then refuses their orders would cause a tight loop.
     let keeps_backoff = !is_successor || !is_up_to_date || was_rejected;
     changes.extend(close_attempt(ticket, keeps_backoff, store));
 

@@ -1,8 +1,8 @@
-//! The reports about issued certificates and their renewal windows.
+//! Records the certificates that the leader's agent has obtained, and their *renewal windows*: the
+//! periods in which the certificate authority (CA) suggests renewing them.
 //!
-//! An *attempt* is one try at the certificate authority (CA). It is *open* until it has a result,
-//! and its *ticket* identifies it. A key is *exposed* if a node that is no longer trusted may have
-//! it.
+//! An *attempt* is one try at the CA. It is *open* until it has a result, and its *ticket*
+//! identifies it. A key is *exposed* if a node that is no longer trusted may have it.
 //!
 //! Invariant: a certificate is stored whenever it is more useful than the current one, even if its
 //! attempt is no longer open.
@@ -58,7 +58,7 @@ pub(super) fn store_issued(
         }),
     };
 
-    // A late report finds no order that awaits it.
+    // `None` if the report is late, so that its attempt is no longer open.
     let awaiting_order = open_order(ticket, host, &cluster.store);
     let is_awaited = awaiting_order.is_some();
     let old = records.issued(host);
@@ -68,7 +68,7 @@ pub(super) fn store_issued(
     }
 
     let order_changes = match (shortcoming(&new, &records), awaiting_order) {
-        // A later attempt has a key that no former node holds, so it must continue.
+        // This late certificate's key is exposed, so a later attempt with a new key must continue.
         (None, None) if records.is_exposed(&new) => Changes::new(),
         // The host is served. This also ends a later attempt, which would get the same again.
         (None, _) => vec![(Key::CertificateOrder(host.clone()), None)],

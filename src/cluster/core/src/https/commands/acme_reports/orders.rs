@@ -76,8 +76,9 @@ pub(super) fn failed_order(
     if let Some(attempts) = &mut order.attempts {
         *attempts = schedule::after_failure(attempts, failure, random, now);
 
-        // The job of the account runs first and removes the cause. Later attempts wait, because a
-        // CA may accept accounts and then refuse their orders.
+        // After a first rejection, the order is retried as soon as the account has been set up
+        // again. Later attempts keep their backoff, because a CA may accept accounts and then
+        // refuse their orders.
         if failure.kind == FailureKind::AccountRejected && attempts.count == 1 {
             attempts.backoff_until = AT_ONCE;
         }

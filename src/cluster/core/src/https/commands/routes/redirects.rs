@@ -20,7 +20,8 @@ impl<'a> RouteCheck<'a> {
         let mut routes = by_address(others);
         routes.extend(by_address(&self.spec.routes));
 
-        // A loop shows only from the route with its longest path, which may be an old one.
+        // Start from every route, not only the new ones: a loop is found only from its route with
+        // the longest path, which may be an old one.
         for &start in routes.values() {
             let Some(chain) = redirect_loop(start, &routes) else {
                 continue;
