@@ -5,14 +5,14 @@
 //!
 //! The *store* holds the replicated records. The values here belong to this node alone. A
 //! *generation* is one run of the agent, and a *run permit* is the leader's time-limited permission
-//! to run an at-most-once task.
+//! to run a task with `--stop-after-disconnect`.
 
 use peer_model::wire::codec;
 use serde::Serialize;
 
 /// The wall time at which this node last ran, to within an hour.
 pub const ACTIVE_AT: &[u8] = b"active-at";
-/// The boot of the machine in which this node's volume bindings were last confirmed.
+/// The machine's boot id when a quorum last confirmed which volumes are on this node.
 pub const CONFIRMED_BOOT: &[u8] = b"confirmed-boot";
 /// The changes that this node dropped when it rejoined a recovered cluster.
 pub const DISCARDED: &[u8] = b"discarded";
@@ -22,7 +22,7 @@ pub const GENERATION: &[u8] = b"generation";
 pub const LEASE: &[u8] = b"lease";
 /// The member table.
 pub const MEMBERS: &[u8] = b"members";
-/// Present if a member has sent this node its removal record.
+/// Present if this node has left the cluster without an entry of its command log that removes it.
 pub const MEMBERSHIP_ENDED: &[u8] = b"membership-ended";
 /// The expiry times of the run permits of the local tasks.
 pub const PERMITS: &[u8] = b"permits";

@@ -1,6 +1,7 @@
 //! The dispatch of each [`Event`] from the driver to the component that is responsible for it.
 //!
-//! The [crate's documentation](crate#terms) defines the terms.
+//! The *driver* is the agent or the simulator, which does the core's I/O. Many events only update
+//! this node's *description*, the record with the facts that it reports about itself.
 
 use crate::controller::Notification;
 use crate::io::{Effect, Event, MeshEvent, NetworkEvent};
@@ -129,8 +130,8 @@ impl Core {
         }
     }
 
-    /// Starts the second phase of a task's drain. The connections to its published ports have
-    /// ended, but it may still have connections on cluster networks.
+    /// Starts the second wait for a stopping task's connections to end. Those to its published
+    /// ports have ended, but it may still have connections on cluster networks.
     fn drain_networks(&mut self, task: TaskId, now: Now) {
         let addresses = self.routes.network_addresses(task, &self.cluster.store);
         if addresses.is_empty() {
@@ -155,7 +156,7 @@ impl Core {
                     .set_routes(routes, &mut self.cluster.store, now)
             }
             NetworkEvent::Forwarding(problem) => {
-                // The daemon reports only its most serious problem, which replaces both kinds.
+                // The router reports only its most serious problem, which replaces both kinds.
                 for kind in [
                     ConditionKind::ForwardingFailed,
                     ConditionKind::EgressMissing,

@@ -1,8 +1,7 @@
 //! Read-only access to the core for invariant checkers, and decoders for its messages and its disk.
 //! Only the simulator and the tests use this module.
 //!
-//! The checks themselves are in `netsim`, and `docs/internals/invariants.md` lists them. The
-//! [crate's documentation](crate#terms) defines the terms.
+//! The checks themselves are in `netsim`, and `docs/internals/invariants.md` lists them.
 
 use crate::routing::MAX_PENDING_CONFIRMATIONS;
 use crate::{Core, disk};
@@ -75,8 +74,8 @@ impl<'a> Inspector<'a> {
         &self.core.cluster.members.detector
     }
 
-    /// Returns true if this node holds the lease and has caught up with a majority of the voters,
-    /// so that it makes decisions.
+    /// Returns true if this node holds the lease and has read the records of a majority of the
+    /// voters, so that it makes decisions.
     pub fn is_active_leader(self, now: MonoTime) -> bool {
         self.core.cluster.lease.held_term(now).is_some() && self.core.leader.is_ready()
     }
@@ -86,12 +85,12 @@ impl<'a> Inspector<'a> {
         self.is_active_leader(self.core.last_now.mono)
     }
 
-    /// Returns the record of the cluster key that seals new values.
+    /// Returns the record of the cluster key that encrypts new values.
     pub fn current_key(self) -> Option<&'a ClusterKey> {
         crate::cluster::keys::current_key(&self.core.cluster.store)
     }
 
-    /// Opens the sealed fields of a stored value with this node's cluster keys.
+    /// Decrypts the encrypted fields of a stored value with this node's cluster keys.
     ///
     /// # Errors
     ///
@@ -216,8 +215,8 @@ pub fn promise_in(to: NodeId, bytes: &[u8]) -> Option<Term> {
     }
 }
 
-/// Decodes a disk's contents as the next generation would. A value that cannot be decoded counts as
-/// absent.
+/// Decodes a disk's contents as the agent's next start would. A value that cannot be decoded counts
+/// as absent.
 pub trait PersistedState {
     /// Returns the raw value of a disk key.
     fn raw_value(&self, disk_key: &[u8]) -> Option<&[u8]>;
@@ -227,12 +226,12 @@ pub trait PersistedState {
         decode(self.raw_value(&peer_store::disk_record_key(key))?)
     }
 
-    /// Returns the number of the last persisted write of a log.
+    /// Returns the number of the last persisted write of `log`, which is one run of one agent.
     fn log(&self, log: LogId) -> Option<u32> {
         decode(self.raw_value(&peer_store::disk_log_key(log))?)
     }
 
-    /// Returns the persisted lease state, including the node's promises.
+    /// Returns the persisted lease state, including the node's votes.
     fn lease(&self) -> Option<peer_lease::DurableState> {
         decode(self.raw_value(disk::LEASE)?)
     }

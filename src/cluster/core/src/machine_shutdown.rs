@@ -1,7 +1,7 @@
 //! The steps before the agent exits, if its whole machine shuts down or reboots.
 //!
-//! 1. The node reports the shutdown in its description. Other replicas then get the traffic, and
-//!    the leader moves the tasks that can run elsewhere.
+//! 1. The node reports the shutdown in its *description*, the record with its facts about itself.
+//!    Other replicas then get the traffic, and the leader moves the tasks that can run elsewhere.
 //! 2. The executor stops the remaining tasks, each with its grace period.
 //!
 //! Both steps have a timeout, so that a machine without a working cluster still shuts down.
@@ -209,7 +209,7 @@ impl PendingMoves {
     }
 }
 
-/// Returns the revision by which the leader places the successor of `task`.
+/// Returns the revision whose constraints the leader uses to place the replacement of `task`.
 ///
 /// The task's own revision can have other constraints, because changing them keeps a task whose
 /// node still fits.

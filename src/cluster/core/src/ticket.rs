@@ -1,11 +1,12 @@
-//! The ticket and the fingerprint with which a client repeats a command safely.
+//! The values with which a client repeats a command safely. The *ticket* has the command's id, and
+//! the *fingerprint* shows that a retry with that id is really the same request.
 
 pub use peer_model::ticket::{InvalidTicket, Ticket};
 use serde::{Deserialize, Serialize};
 
 /// Digests of a client's request. They distinguish a retry from another request with the same id.
 ///
-/// The digest of a secret's content permits guessing it, so a stored fingerprint is sealed.
+/// The digest of a secret's content permits guessing it, so a stored fingerprint is encrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fingerprint {
     /// The digest of the method and the path.

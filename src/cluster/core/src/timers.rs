@@ -1,6 +1,7 @@
 //! The timers of the components, and the periodic work.
 //!
-//! The [crate's documentation](crate#terms) defines the terms.
+//! That work includes *anti-entropy*, in which two nodes compare their records and repair the
+//! differences, and *housekeeping*, the cleanup that runs every few seconds.
 
 use crate::Core;
 use crate::cluster::ClusterState;
@@ -101,7 +102,7 @@ impl Core {
     fn start_anti_entropy_round(&mut self, has_open_requests: bool, now: MonoTime) {
         let awaited = self.leader.lagging_voters(&self.cluster);
 
-        // A worker is ahead if it has a record that the full nodes lack.
+        // `is_ahead` is true on a worker that has a record which the other nodes lack.
         let has_unreplicated_records = has_open_requests || self.resync.is_ahead();
         let ClusterState { store, members, .. } = &mut self.cluster;
         self.anti_entropy.start_round(

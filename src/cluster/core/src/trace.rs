@@ -1,7 +1,8 @@
 //! Trace recorder: logs what a real agent does, so that the invariants can be checked later.
 //!
 //! The simulator inspects its cores directly. The *lab*, which runs real agents, reads their traces
-//! instead. The [crate's documentation](crate#terms) defines the terms.
+//! instead. A *generation* is one run of the agent. The *lease* is the right to lead, and a
+//! *promise* is a vote for a candidate's *ballot*.
 //!
 //! Invariant: a trace contains no content of a secret or config, no environment, no registry
 //! credentials and no cluster key.
@@ -70,8 +71,8 @@ pub enum TraceEvent {
         /// The value, or `None` if it is deleted or confidential.
         value: Option<Box<Value>>,
     },
-    /// A record was dropped from the store without leaving a tombstone. That is how an ordered
-    /// record is deleted.
+    /// A record was dropped from the store without leaving a tombstone. That is how the command log
+    /// deletes a record.
     RecordPurged {
         /// The record's key.
         key: Key,

@@ -41,7 +41,8 @@ pub(crate) enum Change<'a> {
     Record(&'a Key),
     /// A member's liveness has changed.
     Liveness,
-    /// The cluster keys of this node may have changed, and with them the values that it can open.
+    /// The cluster keys of this node may have changed, and with them the values that it can
+    /// decrypt.
     Keyring,
 }
 

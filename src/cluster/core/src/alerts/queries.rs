@@ -78,7 +78,8 @@ impl Query<'_> {
         let may_lead = cluster.lease.is_voter() && cluster.has_quorum();
         let leader = cluster.leader(self.now.mono).map(|(node, _)| node);
 
-        // Any other node needs only its local alerts, and only without a leader or a working disk.
+        // Any other node sends only its local alerts, which arise only if it has no leader or its
+        // disk is failing.
         let conditions = if may_lead {
             self.conditions()
         } else if leader.is_none() || self.outbox.disk_error().is_some() {

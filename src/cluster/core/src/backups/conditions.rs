@@ -51,7 +51,8 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     }
 }
 
-/// Adds the first step to the advice for a lost volume, if its dump cannot be loaded yet.
+/// Extends the advice for a lost volume whose backup is a dump: if the service lacks the labels
+/// that load a dump, the operator must set them first.
 fn complete_restore_advice(query: &Query<'_>, condition: &mut Condition) {
     let is_loss = matches!(
         condition.kind,
@@ -122,7 +123,7 @@ fn late_start(query: &Query<'_>, backup: &ScheduledBackup<'_>, conditions: &mut 
         return;
     }
 
-    // The backup waits for its turn.
+    // A repository runs one operation at a time, so waiting for another one is no fault.
     let work = store.repository_work(backup.repository);
     if let Some((operation, assignment)) = work.and_then(RepositoryWork::running)
         && age(query, assignment.started) < operation.job.timeout()

@@ -1,4 +1,5 @@
-//! Runs the [planner of backups](crate::backups::planner) after a change and when work is due.
+//! Runs the [planner of backups](crate::backups::planner) on the leader, after a change and when
+//! work is due. One such run is a *plan*.
 
 use crate::backups::planner;
 use crate::backups::policies::scheduled_backups;

@@ -24,7 +24,8 @@ use std::time::Duration;
 /// The time between two checks of a repository.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
-/// Collects the changes of one entry. An entry adds at most one operation, whose id is its index.
+/// Collects the changes of one entry. An entry adds at most one operation, which gets the entry's
+/// index as its id.
 pub struct WorkEditor<'a> {
     cluster: &'a ClusterState,
     now: WallTime,
@@ -77,7 +78,8 @@ impl<'a> WorkEditor<'a> {
         operation.assignment = Some(assignment);
 
         match &mut operation.job {
-            // A new snapshot can share damaged data, so an old one may be the last good one.
+            // Remove no snapshots from a damaged repository. A new one can share the damaged data,
+            // so an old one may be the last good one.
             Job::Backup(job) if may_be_damaged => job.keep = Retention::ALL,
             Job::Check { read_data, .. } => *read_data |= needs_data_check,
             Job::Backup(_) | Job::PostCommand(_) => {}

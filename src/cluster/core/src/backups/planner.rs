@@ -1,7 +1,8 @@
 //! The leader's decisions about backups, as a function of the records and the time.
 //!
-//! An operation starts with a committed assignment, so a new leader needs no other state and never
-//! starts an instant's backup again. Instants that were missed lead to one late backup.
+//! An operation, such as a backup, starts only once the choice of its agent is committed. A new
+//! leader therefore needs no other state, and never repeats a scheduled backup. If several
+//! scheduled times were missed, one late backup replaces them all.
 //!
 //! # Terms
 //!
@@ -31,7 +32,8 @@ use std::time::Duration;
 /// How long after an operation's timeout the leader waits for the agent's own report.
 const REPORT_MARGIN: Duration = POST_COMMAND_TIMEOUT.saturating_mul(3);
 
-/// Returns the leader's next entry, which may be empty. The log must have no uncommitted entry.
+/// Returns the leader's next entry, which may be empty. It either updates the schedules, which the
+/// due times depend on, or advances one repository. The log must have no uncommitted entry.
 pub fn plan(cluster: &ClusterState, now: WallTime) -> Changes {
     let backups = scheduled_backups(cluster);
 
@@ -104,7 +106,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns why the agent of a running operation will not report its outcome.
+    /// Returns why the agent of a running operation will not report its outcome, or `None` if it
+    /// still may.
     fn interruption(&self, job: &Job, assignment: Assignment) -> Option<String> {
         let cluster = self.cluster;
         let node = assignment.node;
@@ -187,7 +190,8 @@ impl<'a> Planner<'a> {
             self.editor
                 .add(Job::Backup(Box::new(backup.job.clone())), is_scheduled);
         } else if next_check <= self.now {
-            // Without retention, the storage may be append-only.
+            // Prune only if some backup expires snapshots. Otherwise the storage may be
+            // append-only.
             let prune = self
                 .backups
                 .iter()

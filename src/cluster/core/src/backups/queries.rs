@@ -1,4 +1,7 @@
-//! Queries for restic repositories and their operations.
+//! Queries for restic repositories and their *operations*, such as backups and checks.
+//!
+//! A *target* is what is backed up: a volume or the cluster itself. A *dump* is the output of a
+//! service's dump command, which is stored instead of a volume's files.
 
 use crate::backups::policies;
 use crate::backups::policies::{DumpScope, Snapshots};

@@ -1,7 +1,7 @@
 //! The leader's analysis of canary releases, and the reports that it writes.
 //!
-//! A *release* is a canary release, as the [parent module](super) describes it. Its result takes
-//! three forms:
+//! In a canary *release*, a new revision (the *canary*) runs beside the *stable* one, and gets a
+//! growing share of the traffic, step by step. The result of its analysis takes three forms:
 //!
 //! - A [`Finding`] is the latest result of the statistical tests. Its *verdict* is *bad* if the
 //!   canary is worse than the stable revision.
@@ -98,7 +98,8 @@ impl CanaryMonitor {
     /// Follows the rollouts, runs the analysis if it is due, and writes the reports. Returns the
     /// assessments that the orchestrator must act on. `None` withdraws a service's assessment.
     ///
-    /// The caller must hold the lease in `term` and must have caught up.
+    /// The caller must hold the lease in `term` and must have read the records of a majority of the
+    /// voters.
     pub fn step(
         &mut self,
         term: Term,

@@ -1,7 +1,7 @@
 //! The samples of a canary report, which the dashboard draws.
 //!
-//! A *sample* summarizes the traffic of both revisions in one interval. The [parent module](super)
-//! describes releases and their steps.
+//! In a canary release, a new revision runs beside the stable one, and each *step* gives it another
+//! share of the traffic. A *sample* summarizes the traffic of both revisions in one interval.
 //!
 //! Invariant: a report has at most [`MAX_SAMPLES`] samples, in the order of their times.
 

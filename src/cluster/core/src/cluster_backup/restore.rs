@@ -85,7 +85,8 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
         values.push((key, Value::Repository(Box::new(repository))));
     }
     for (target, success) in backup.last_backups {
-        // The new series keeps this cluster from removing the snapshots of the original one.
+        // A new status starts a new series of snapshots, so this cluster does not expire those of
+        // the original one.
         let status = BackupStatus {
             success: Some(success),
             ..BackupStatus::new(target.clone(), backup.created)

@@ -42,7 +42,7 @@ fn revision_to_restore(service: &Service, cluster: &ClusterState) -> RevisionId 
         return previous;
     }
 
-    // During a canary release, that is the stable revision. The restored service would otherwise
+    // During a canary release, restore the stable revision. The restored service would otherwise
     // run the new one without the remaining steps.
     if let Some(rollout) = cluster.store.rollout(service.id)
         && rollout.to == service.current
@@ -121,7 +121,8 @@ fn service_to_restore(
         service.current = current;
     }
 
-    // A backup has no hook's job. Only a service that has never run keeps waiting for its hook.
+    // A backup does not contain the hook's job. Only a service that has never run keeps waiting for
+    // its hook.
     if current != stored_current || cluster.store.pre_start_state(&service) == PreStartState::Passed
     {
         service.pre_start = None;
@@ -165,7 +166,8 @@ fn capture_run(service: &Service, cluster: &ClusterState, now: WallTime) -> Opti
             continue;
         }
 
-        // A server must start again, whatever its restart policy is.
+        // Only a job's slot counts as failed. Any other task must start again, whatever its restart
+        // policy is.
         let is_in_job = spec.mode.is_job() && task.revision == service.current;
         if is_in_job
             && task.desired.is_live()

@@ -16,8 +16,8 @@ use std::time::Duration;
 
 /// How long events wait for a change. It may never arrive, for example after a forced recovery.
 const MAX_DELAY: Duration = Duration::from_secs(5);
-/// The number of one service's events that ends their wait. A much larger burst would overflow the
-/// API's buffer of events.
+/// Once this many events of one service are waiting, they are released. A much larger burst would
+/// overflow the API's buffer of events.
 const MAX_QUEUE_LEN: usize = 256;
 
 /// The events that wait for a change of their service.

@@ -1,10 +1,11 @@
-//! The definition of a command: its validation, and every property that general code needs.
+//! The definition of a *command*, a request that changes the cluster and that the leader decides.
+//! It has the command's validation, and every property that general code needs.
 //!
 //! A feature's `commands` module has one `define_*` function for each of its commands.
 //! [`crate::requests::dispatch`] maps a request to that function.
 //!
-//! Invariant: the defaults permit the least. Only a full node may send the command, and it can be
-//! neither queued nor a part of a batch.
+//! Invariant: the defaults permit the least. A worker (a node that may only run tasks) may not send
+//! the command, and it can be neither queued nor a part of a batch.
 
 use super::pins::PinTarget;
 use super::write::ValidatedWrite;
@@ -152,13 +153,14 @@ impl<'a> Definition<'a> {
         self
     }
 
-    /// Seals the stored reply, because an error or a warning may quote a service's environment.
+    /// Encrypts the stored reply, because an error or a warning may quote a service's environment.
     pub fn confidential(mut self) -> Self {
         self.is_confidential = true;
         self
     }
 
-    /// Exempts the command's write from the [feature gate](super::versions).
+    /// Exempts the command's write from the [feature gate](super::versions), which checks that all
+    /// agents can read it.
     pub fn without_feature_gate(mut self) -> Self {
         self.skips_feature_gate = true;
         self

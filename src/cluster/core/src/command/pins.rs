@@ -1,8 +1,9 @@
 //! Pins, which tie a command to the objects that its request named when a node accepted it.
 //!
 //! The id of a service, secret, config or network derives from its name. While a command waits for
-//! the leader or in the queue, its object can be replaced by another one with the same id. A version
-//! detects that. A request without a version gets the creation time of each object instead.
+//! the leader or in the queue, its object can be replaced by another one with the same id. A
+//! version detects that. For a request without a version, a *pin* records the object's creation
+//! time, which the leader compares.
 //!
 //! The moves of a rebalancing are planned on the accepting node, so they are also tied to the tasks
 //! that this node had.

@@ -17,7 +17,8 @@ pub struct ValidatedWrite {
     pub changes: Changes,
     /// Warnings for the client.
     pub warnings: Vec<Warning>,
-    /// A node that stops being a full member. It must leave the voter set before the write.
+    /// A node that the write removes, or demotes to a worker. It must leave the voter set before
+    /// the write.
     pub departing: Option<NodeId>,
 }
 

@@ -1,4 +1,8 @@
-//! Conditions of the cluster as a whole: its quorum and its members.
+//! The *conditions* (problems that `peer status` shows) of the cluster as a whole: its quorum, its
+//! members and their versions, and join tokens that should be revoked.
+//!
+//! A *full node* is any node but a *worker*, which may only run tasks and cannot vote. A node's
+//! *admission* is the record of its join.
 
 mod networks;
 
@@ -135,7 +139,7 @@ fn mixed_versions(query: &Query<'_>) -> Option<Condition> {
 fn discarded_joins(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     let cluster = query.cluster;
 
-    // A node that is catching up can have a description before the admission.
+    // Until this node has applied the current leader's entries, an admission may only be late.
     let Some((_, term)) = cluster.leader(query.now.mono) else {
         return;
     };
@@ -170,8 +174,8 @@ fn lacks_admission(query: &Query<'_>, node: NodeId) -> bool {
         .is_some_and(|description| query.now.wall.since(description.joined) >= START_GRACE)
 }
 
-/// Adds the issued tokens with which a removed node could join again. A node counts until its
-/// admission is collected. Docker's standing tokens do not count, as on Swarm.
+/// Adds the tokens with which a removed node could join again. A node counts until its admission is
+/// deleted as garbage. Docker's permanent join tokens do not count, as on Swarm.
 fn tokens_of_removed_nodes(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     let cluster = query.cluster;
 

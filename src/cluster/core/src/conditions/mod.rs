@@ -40,6 +40,7 @@ impl Query<'_> {
         crate::networks::conditions::collect(self, &mut conditions);
         cluster::held_addresses(self, &mut conditions);
         crate::volumes::conditions::collect(self, &mut conditions);
+        // This must follow the nodes and the volumes, because it extends their advice.
         crate::backups::conditions::collect(self, &mut conditions);
         crate::services::conditions::collect(self, &mut conditions);
         crate::jobs::conditions::collect(self, &mut conditions);

@@ -1,4 +1,7 @@
 //! Validation of the requests that start or change the [runs](peer_model::jobs) of jobs.
+//!
+//! A *run* is one execution of a scheduled job, a pre-start hook or a one-off command. A hook or a
+//! command runs in an internal job, which its service *owns*.
 
 use crate::cluster::{Changes, ClusterState};
 use crate::command::definition::{Action, Definition};
@@ -70,7 +73,8 @@ fn trigger(
     ))
 }
 
-/// Defines a signal. It only continues a one-off command that has its audit entry.
+/// Defines a signal with which a one-off command's client reports that it has attached, or is still
+/// there. It is not audited, because the command itself was.
 pub fn define_signal(id: ServiceId, run_signal: RunSignal) -> Definition<'static> {
     Definition::new(Action::Unaudited, move |context| {
         signal(id, run_signal, &context.cluster.store)
@@ -150,7 +154,8 @@ pub fn is_command(runs: &JobRuns) -> bool {
 
 /// Returns the change of a job's runs when its spec changes from `old` to `new`.
 ///
-/// A schedule that is new, different or resumed starts now, so that it has missed no instant.
+/// A schedule that is new, different or resumed starts now, so that no earlier time counts as a
+/// missed run.
 pub fn schedule_changes(
     job: &Service,
     old: Option<&ServiceSpec>,

@@ -41,7 +41,8 @@ pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     }
 }
 
-/// Returns the name of the owned job to which the service's tasks must leave a volume.
+/// Returns the name of a hook's or a command's job that is using one of the service's volumes
+/// exclusively, so that the service's own tasks must wait.
 pub fn volume_borrower<'a>(query: &Query<'a>, service: &Service) -> Option<&'a str> {
     let ClusterState { store, specs, .. } = query.cluster;
 

@@ -88,7 +88,7 @@ impl ServiceValidator<'_> {
         let job = match self.store.service(id) {
             Some(job) if job.owner == Some(owner.id) => job.clone(),
             Some(_) => return Err(RunError::NameTaken(name).into()),
-            // The first step replaces `current`.
+            // `owner.current` is a placeholder, which `add_revision` replaces.
             None => Service {
                 owner: Some(owner.id),
                 ..Service::new(id, name, owner.current, self.creation_time(id, now))

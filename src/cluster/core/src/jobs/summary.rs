@@ -21,7 +21,7 @@ pub struct RunSummary {
     pub name: String,
     /// The schedule, if the service is a scheduled job.
     pub schedule: Option<Schedule>,
-    /// The next instant of the schedule, unless it is suspended.
+    /// When the schedule starts the next run, unless it is suspended.
     pub next: Option<WallTime>,
     /// When the latest successful run in a scheduled job's history ended.
     pub last_success: Option<WallTime>,

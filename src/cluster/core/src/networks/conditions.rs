@@ -1,4 +1,5 @@
-//! Conditions of subnets that overlap the nodes' own routes.
+//! The *conditions* (problems that `peer status` shows) of subnets that overlap the IP routes of
+//! the nodes' machines.
 
 use crate::query::Query;
 use crate::query::describe::list;
@@ -8,8 +9,8 @@ use peer_network::allocator::AllocatorInput;
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Adds a condition for each subnet that contains a route, and for each that the leader has chosen
-/// and that is inside one.
+/// Adds a condition for each subnet that contains a route. Also adds one for a subnet inside a
+/// broader route, unless an operator has chosen that subnet.
 pub fn collect(query: &Query<'_>, conditions: &mut Vec<Condition>) {
     let input = query.cluster.allocator_input();
     let routes = describe_routes(&input);

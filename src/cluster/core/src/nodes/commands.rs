@@ -8,7 +8,7 @@
 //!
 //! - A demotion is refused if the remaining nodes could not elect a leader.
 //! - The write that demotes a full node also replaces the cluster key. The write that promotes a
-//!   worker also grants it the key.
+//!   worker also gives it that key.
 
 mod cluster_settings;
 mod removal;
@@ -57,7 +57,8 @@ pub fn define_update<'a>(
         with_role(write, id, role, cluster)
     });
 
-    // See `Request::remove_unchanged_node`.
+    // An update that sets nothing only checks the version. `Request::remove_unchanged_node` batches
+    // it with a removal.
     let only_checks_version =
         availability.is_none() && labels.is_none() && name.is_none() && role.is_none();
     if only_checks_version {

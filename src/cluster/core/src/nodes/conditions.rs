@@ -96,7 +96,7 @@ fn duplicate_hostnames(nodes: &[NodeView], conditions: &mut Vec<Condition>) {
 
 /// Returns true if a problem in the description of `node` becomes a condition of that node.
 fn is_reported_from_record(problem: &NodeProblem, node: &NodeView) -> bool {
-    // See `unmatched_everywhere`.
+    // An unmatched port is reported only if all nodes share it: see `unmatched_everywhere`.
     if problem.kind == ConditionKind::ListenUnmatched {
         return false;
     }

@@ -15,7 +15,8 @@ use peer_model::services::Service;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How long pushed content is kept for the deploy that has not yet written its services.
+/// How long a *content* image, which carries a project's files, is kept for a deploy that has not
+/// yet written its services.
 const CONTENT_GRACE: Duration = Duration::from_secs(6 * 60 * 60);
 
 impl Query<'_> {
@@ -92,8 +93,9 @@ impl Query<'_> {
         tasks.any(|task| task.desired.is_live() && task.revision == revision)
     }
 
-    /// Returns whether this node keeps the image of a revision. The nodes that run a service keep
-    /// all of them for a rollback. Other nodes would otherwise collect a spare copy of each.
+    /// Returns whether this node keeps the image of a revision. A node that runs the service keeps
+    /// those of all revisions, for a rollback. If only other nodes run it, this node keeps just the
+    /// essential ones, so that its spare copies do not pile up.
     fn keeps_image_of(&self, service: &Service, revision: RevisionId) -> bool {
         if self.is_essential(service, revision) {
             return true;

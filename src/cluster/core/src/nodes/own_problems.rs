@@ -1,7 +1,7 @@
 //! The problems that follow from this node's own state, which no record of another node shows.
 //!
-//! This node lists them at once. The housekeeping timer copies them to its description for the
-//! other nodes, which also limits the writes that a flapping problem causes.
+//! This node lists them at once. The housekeeping timer copies them to its description, the record
+//! that other nodes read. The timer also limits the writes that a flapping problem causes.
 
 use crate::query::Query;
 use crate::query::describe::list;
@@ -77,11 +77,12 @@ pub fn unconfirmed_volumes(query: &Query<'_>) -> Option<NodeProblem> {
     ))
 }
 
-/// Reports a restarted voter that cannot vote before nodes that are down have responded (R10).
+/// Reports a restarted voter that waits for nodes that are down. It may have lost its votes with a
+/// restored disk, so it does not vote until those nodes have responded.
 fn waiting_voter(query: &Query<'_>) -> Option<NodeProblem> {
     let cluster = query.cluster;
 
-    // Without a quorum, that condition names the missing nodes.
+    // Without a quorum, the `QuorumLost` condition already names the missing nodes.
     if !cluster.lease.is_voter() || !cluster.has_quorum() {
         return None;
     }

@@ -114,7 +114,7 @@ fn check_port_is_free(
     id: ServiceId,
     users: &PortUsers,
 ) -> Result<(), RequestError> {
-    // An ingress user conflicts with every mode, so it is preferred.
+    // If several services have the port, pick one in ingress mode, which always conflicts.
     let others = users.others_on((port.protocol, port.published), id);
     let Some((other, mode)) = others.min_by_key(|(_, mode)| *mode != PublishMode::Ingress) else {
         return Ok(());

@@ -1,7 +1,8 @@
 //! Checks that an update or a rollback does not leave a port open unnoticed.
 //!
-//! A port's restrictions are labels, so they belong to a revision. A rollback restores those of its
-//! target, and a client that does not know the labels can drop them.
+//! A port is *private* if its options `listen` or `allow` restrict who can reach it. These
+//! restrictions are labels, so they belong to a revision. A rollback restores those of its target,
+//! and a client that does not know the labels can drop them.
 
 use crate::canary::commands::replaced_specs;
 use crate::cluster::{Members, SpecCache, StoreExt};
@@ -76,8 +77,8 @@ pub fn opening_warning(
     ))
 }
 
-/// Returns a warning if some nodes cannot apply a change that restricts or removes `ports`. It
-/// reaches clients that do not wait for the verdict.
+/// Returns a warning if some nodes cannot apply a change that restricts or removes `ports`. It is
+/// for clients that do not wait until every node has applied the change.
 pub fn absent_nodes_warning(ports: &[Port], members: &Members, store: &Store) -> Option<Warning> {
     if ports.is_empty() {
         return None;

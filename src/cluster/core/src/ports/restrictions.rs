@@ -1,7 +1,8 @@
 //! Detection of the changes that restrict a service's published ports.
 //!
-//! [`Restriction`] defines *restriction*. Only the ports of the routing mesh count. A port in
-//! host mode changes together with its task.
+//! A [`Restriction`] is a change that removes a port, or that limits who can reach it with the
+//! options `listen` and `allow`. Only the ports of the routing mesh, which every node opens, count.
+//! A port in host mode changes together with its task.
 
 use crate::cluster::SpecCache;
 use peer_model::record::RevisionId;

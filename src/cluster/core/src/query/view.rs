@@ -124,8 +124,9 @@ pub struct SpareImage {
     pub has_disk_pressure: bool,
 }
 
-/// The run permit of one of this node's at-most-once tasks. The watchdog of an earlier release may
-/// decode this type, so its fields must stay.
+/// The leader's time-limited permission to run one of this node's tasks with
+/// `--stop-after-disconnect`. The watchdog of an earlier release may decode this type, so its
+/// fields must stay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct RunPermit {
     /// The task.
@@ -197,8 +198,8 @@ pub struct NodeView {
     /// True if the node is away only because the local agent has just started, and has had no
     /// contact with it yet.
     pub awaits_contact: bool,
-    /// When the last direct message from the node arrived, by the local wall clock. `None` if this
-    /// generation has received none.
+    /// When the last direct message from the node arrived, by the local wall clock. `None` if none
+    /// has arrived since the local agent started.
     pub last_seen: Option<WallTime>,
     /// True for the local node.
     pub is_self: bool,
@@ -235,7 +236,7 @@ pub struct VolumeView {
     /// The names of the services whose tasks claim the volume, or would claim it if scaled up.
     pub services: BTreeSet<String>,
     /// The assigned tasks that claim the volume and have not finished. A copy may begin once the
-    /// volume's own node has the hold and lists no such task.
+    /// volume's own node has received the *hold*, which stops them, and lists no such task.
     pub tasks: Vec<TaskId>,
     /// The name of a job that runs on the volume, and whose restart policy allows no further start.
     pub uninterruptible_job: Option<String>,
@@ -285,8 +286,8 @@ pub struct HealthView {
     /// The factor by which this node slows its probes because its own health is poor (Lifeguard's
     /// local health multiplier).
     pub local_health_multiplier: u32,
-    /// For each of [`crate::Query::regular_peers`] that is not down, the number of this
-    /// generation's writes that the node has not acknowledged.
+    /// For each of [`crate::Query::regular_peers`] that is not down, the number of writes since
+    /// this agent's start that the node has not acknowledged.
     pub replication_lags: Vec<(NodeId, u32)>,
 }
 
@@ -361,7 +362,7 @@ pub struct RouteView {
     pub previous_target: Option<u16>,
     /// The service that keeps requests from the route.
     pub conflict: Option<RouteConflict>,
-    /// The nodes that cannot open a port of the edge. It is the same for all routes.
+    /// The nodes that cannot open the HTTP or HTTPS port. It is the same for all routes.
     pub blocked_nodes: Arc<[BlockedNode]>,
 }
 
@@ -378,7 +379,7 @@ pub struct LocalRouteTarget {
     pub address: SocketAddr,
 }
 
-/// A conflict that a rollback of format version 1 has caused. It is displayed as a clause.
+/// A conflict that an older agent's unchecked rollback has caused. It is displayed as a clause.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RouteConflict {
     /// An older service has a route for the same host and path.
@@ -386,7 +387,7 @@ pub enum RouteConflict {
         /// The name of that service.
         service: String,
     },
-    /// A service publishes a port of the edge.
+    /// A service publishes the port of the HTTP or HTTPS listener.
     Port {
         /// The TCP port.
         port: u16,
@@ -404,7 +405,7 @@ impl std::fmt::Display for RouteConflict {
     }
 }
 
-/// A port of the edge that one node cannot open.
+/// An HTTP or HTTPS port that one node cannot open.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlockedNode {
     /// The node's hostname.

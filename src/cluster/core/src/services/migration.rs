@@ -1,7 +1,8 @@
 //! Migration of the automatic rollbacks of format version 1.
 //!
-//! A leader of that version does not write the service. It only changes the state of the failed
-//! update's rollout, whose `from` is then the revision to run.
+//! The current leader writes a rollback into the service's record. A leader of version 1 does not.
+//! It only changes the state of the failed update's rollout, whose `from` is then the revision to
+//! run.
 //!
 //! Every node converts such a pair of records when it loads or receives them, and reads the result
 //! in their place. The records keep their format until an operator changes the service, so agents
@@ -11,7 +12,7 @@
 //! taken, or a reference to a removed secret. The conversion keeps that state, because its tasks
 //! already run.
 //!
-//! Invariant: the result has the ports and the restriction that an agent of version 1 derives.
+//! Invariant: the result has the same ports and `Restriction` that an agent of version 1 derives.
 
 use crate::cluster::{ClusterState, SpecCache};
 use peer_model::ids::ServiceId;
@@ -33,7 +34,8 @@ pub fn refresh(key: &Key, cluster: &mut ClusterState) -> Option<ServiceId> {
     has_changed.then_some(id)
 }
 
-/// Returns the form in which the leader stores a new version of a rollout.
+/// Undoes the conversion for a rollout that the leader is about to store, so that the record keeps
+/// the format of version 1.
 pub fn stored_form(mut rollout: Rollout, store: &Store) -> Rollout {
     if let Some(migrated) = store.migrated_service(rollout.service) {
         rollout.to = migrated.service.requested();
@@ -92,7 +94,8 @@ fn convert(id: ServiceId, store: &Store, specs: &SpecCache) -> Option<MigratedSe
     Some(MigratedService { service, rollout })
 }
 
-/// Returns the revision to which `rollout` returns the service, unless the record names it.
+/// Returns the revision to which `rollout` rolls the service back. Returns `None` if it is no
+/// rollback, or if the service's record already shows it.
 fn restored_revision(service: &Service, rollout: &Rollout) -> Option<RevisionId> {
     if rollout.to != service.current || !rollout.state.is_rollback() {
         return None;

@@ -8,7 +8,7 @@
 //! # Invariants
 //!
 //! - Every change of a binding names the version that it is based on.
-//! - A binding moves to another node only out of a hold. Together with the version check, this
+//! - A binding moves to another node only while it is held. Together with the version check, this
 //!   ensures that no task has written to the volume since the copy began.
 //! - A held volume is neither held again nor released.
 
@@ -59,8 +59,8 @@ pub fn define_update_volumes(
     })
 }
 
-/// Validates the same change of several bindings. It is applied to all of them or to none.
-/// The node `origin` coordinates a hold.
+/// Validates the same change of several bindings. It is applied to all of them or to none. A new
+/// hold belongs to the node `origin`, which runs the copy.
 fn update_volumes(
     volumes: Vec<(String, Option<Hlc>)>,
     change: VolumeChange,
@@ -121,7 +121,7 @@ fn update_volume(
         VolumeChange::Hold(purpose) => {
             let old = find_binding(&name, version, cluster)?;
 
-            // A move may take over the hold of its own pre-copy.
+            // A move may take over the hold of its own first copy, made while the tasks ran.
             let continues_move = purpose == HoldPurpose::Move
                 && old.hold == Some(new_hold(HoldPurpose::PreCopy, origin, cluster));
             if !continues_move {

@@ -93,7 +93,7 @@ pub fn release_disowned(
         names = &names - &written_volumes(other, store, specs);
     }
 
-    // The coordinator of a hold relies on the binding.
+    // A held volume stays bound, because the copy in progress relies on its binding.
     names.retain(|name| {
         store
             .volume(name)

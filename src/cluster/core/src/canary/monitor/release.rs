@@ -90,7 +90,8 @@ impl Release {
         let since = MonoTime(previous.map_or(traffic.started_us, |old| old.sent_us));
         let is_recent = MonoTime(traffic.sent_us).since(since) <= MAX_RECENT;
 
-        // The sender may be a worker, whose input must be bounded.
+        // The sender may be an untrusted worker, so drop impossible shares, which would grow
+        // `totals`.
         traffic.counts.retain(|percent, _| *percent <= 100);
 
         for (percent, counts) in &traffic.counts {
@@ -196,7 +197,7 @@ impl Release {
             self.analyzed_percents.insert(self.percent);
         }
 
-        // The first seconds of a term have too little traffic to replace the step's verdict.
+        // A new leader at first has too little traffic. Keep the step's verdict until it has more.
         if self.analyzed_percents.contains(&self.percent) && finding.lacks_traffic() {
             return;
         }
@@ -243,7 +244,7 @@ impl Release {
         Some(new)
     }
 
-    /// Returns only what the orchestrator acts on, because every change of it causes a plan: a bad
+    /// Returns only what the orchestrator acts on, because every change makes it run again: a bad
     /// verdict, and whether the step has had enough traffic.
     fn assessment(&self, policy: Option<&CanaryPolicy>) -> Assessment {
         let mut assessment = Assessment::default();

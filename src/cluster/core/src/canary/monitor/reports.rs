@@ -12,8 +12,8 @@ use peer_model::record::{Key, Term, Value};
 use peer_model::time::Now;
 use peer_store::Store;
 
-/// Returns the completed reports of the service's releases that have ended but lack their outcome.
-/// `ended` has the last measurements of one of them.
+/// Completes and returns the reports of the service's releases that have ended, but whose stored
+/// report has no outcome yet. `ended` has the last measurements of one of them.
 pub(super) fn final_reports(
     service: ServiceId,
     mut ended: Option<Release>,
@@ -33,7 +33,7 @@ pub(super) fn final_reports(
             release.finish(report, now);
         }
 
-        // If a task has failed, the traffic does not explain the rollback.
+        // The traffic was not the cause of the rollback, so report the rollout's own reason.
         if report.outcome == Some(CanaryOutcome::RolledBack)
             && !report.verdict.is_worse()
             && let Some(rollout) = store.rollout(service)

@@ -1,4 +1,4 @@
-//! The events of the lease: changes of the leader and of the voters.
+//! The events of the *lease*, the right to lead: changes of the leader and of the voters.
 //!
 //! A *generation* is one run of this agent. A *term* identifies one period of leadership.
 
@@ -60,7 +60,7 @@ impl EventRecorder {
             is_new = match self.election_time(cluster, term) {
                 ElectionTime::SinceStart => true,
                 ElectionTime::PossiblyEarlier => false,
-                // A later call decides.
+                // `self.leader` stays unchanged, so a later call decides.
                 ElectionTime::NotReplicated => return None,
             };
             self.leader_known = term != self.boot_term;

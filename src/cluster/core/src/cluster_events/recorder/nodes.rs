@@ -1,7 +1,6 @@
 //! The events of nodes.
 //!
 //! A *snapshot* is the last reported state of a node. An event describes how it has changed.
-//! A *generation* is one run of this agent.
 
 use super::{AVAILABILITY, DISK_PRESSURE, EventRecorder, ROLE, STATE};
 use crate::cluster::{ClusterState, StoreExt};
@@ -17,7 +16,7 @@ pub(super) struct NodeSnapshot {
     availability: Availability,
     /// The role, under Docker's name.
     role: &'static str,
-    /// `None` until this generation has seen the node up.
+    /// `None` while the node has only been down or unknown since this agent started.
     state: Option<&'static str>,
     has_disk_pressure: bool,
     labels: BTreeMap<String, String>,

@@ -72,7 +72,8 @@ fn has_new_failure(old: Option<&Rollout>, rollout: &Rollout) -> bool {
     // of state must count as a failure.
     let has_started_rollback = rollout.state.is_rollback() && !old.state.is_rollback();
 
-    // A verdict or an abort rolls a canary release back although no task has failed.
+    // The traffic analysis or an operator can roll a canary release back although no task has
+    // failed.
     let is_due_to_task = old.active_canary().is_none() || rollout.failed_task().is_some();
     has_started_rollback && is_due_to_task
 }

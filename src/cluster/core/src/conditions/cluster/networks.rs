@@ -1,4 +1,5 @@
-//! Conditions of networks that lack a subnet or free addresses.
+//! The *conditions* (problems that `peer status` shows) of networks that lack a subnet or free
+//! addresses.
 
 use crate::query::Query;
 use crate::query::describe::list;

@@ -45,9 +45,8 @@ struct HolderRank {
 impl Query<'_> {
     /// Returns the images of which this node must hold a spare copy.
     ///
-    /// Every image in use must be on `MIN_COPIES` nodes. One of them must be a full node,
-    /// because only those are trusted as sources. All nodes select the same holders from the same
-    /// records.
+    /// Every image in use must be on `MIN_COPIES` nodes. One of them must not be a worker, because
+    /// workers are not trusted as sources. All nodes select the same holders from the same records.
     pub fn spare_images(&self) -> Vec<SpareImage> {
         let me = self.cluster.me();
         if self.cluster.is_worker(me) {
@@ -97,7 +96,7 @@ impl Query<'_> {
             .filter(|node| self.is_working_full_node(node) && node.supports_platform(&platforms))
             .collect();
 
-        // The nodes of a push probably have the image already.
+        // The nodes to which the image was pushed probably still have it, so they rank first.
         let key = ServiceId::from_name(cluster.id, image);
         candidates.sort_by_cached_key(|node| HolderRank {
             needs_download: pushed.is_none_or(|version| !version.nodes.contains(&node.id)),

@@ -136,7 +136,7 @@ impl ServiceValidator<'_> {
             return Err(RunError::TooManyCommands(owner.name.clone()).into());
         }
 
-        // The version is the time of the result, because a finished run no longer changes.
+        // Sort by the time of finishing. That is the record's version, as it no longer changes.
         finished.sort_by_key(|runs| self.store.index(&runs.key()));
         let expired = finished.into_iter().rev().skip(COMMAND_HISTORY);
 

@@ -82,7 +82,8 @@ fn validate_removal(
         return Ok(ValidatedWrite::put(id, key, removal_record(id, cluster)));
     }
 
-    // A node that leaves erases its keys, and a full node that is down may have none.
+    // Another full node must be reachable, or the cluster key could be lost: a node that leaves
+    // erases its keys, and one that is down may have none.
     let mut reachable = cluster.members.reachable_full_nodes().chain([cluster.me()]);
     if !reachable.any(|node| node != id) {
         return Err(RequestError::RemovesLastFullNode {

@@ -1,8 +1,8 @@
 //! The check that the cluster keeps its quorum without one of its nodes.
 //!
-//! The *voters* are the full nodes that elect the leader, and a *quorum* is a majority of them. A
-//! node is *reachable* if the failure detector considers it alive or suspect. R8 is a lease rule in
-//! `docs/internals/consensus.md`.
+//! The *voters* are the nodes that elect the leader, and a *quorum* is a majority of them. A node
+//! is *reachable* if the failure detector considers it alive or suspect. Only a *full node*, which
+//! is any node but a worker, can be a voter.
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::RequestError;
@@ -23,9 +23,9 @@ impl VoterCount {
 /// Counts the voters once `id` has left them, and a reachable full node has taken its place if
 /// there is one.
 ///
-/// Of three voters with one down and no replacement, only that one can therefore leave. The leader
-/// does not drop it by itself, because it may return, and fewer than three voters tolerate no
-/// failure (R8).
+/// For example, if one of three voters is down and there is no replacement, only that one can
+/// leave. The leader does not drop it by itself, because it may return, and fewer than three voters
+/// tolerate no failure.
 pub(super) fn remaining_voters(id: NodeId, cluster: &ClusterState) -> VoterCount {
     let mut voters = cluster.lease.voter_set().voters.clone();
     if voters.contains(&id) {
@@ -45,7 +45,8 @@ pub(super) fn remaining_voters(id: NodeId, cluster: &ClusterState) -> VoterCount
     }
 }
 
-/// Returns the error for a voter that cannot leave the voter set.
+/// Returns the error for a voter that cannot leave the voter set. If enough voters would remain,
+/// the cause can only be that the change timed out.
 pub fn quorum_at_risk(id: NodeId, cluster: &ClusterState) -> RequestError {
     let count = remaining_voters(id, cluster);
     if count.is_majority() {

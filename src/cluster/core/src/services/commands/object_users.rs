@@ -1,7 +1,9 @@
 //! The services that use an *object* (a secret, a config or a network), and their switch to a new
 //! version of a secret or config.
 //!
-//! See [`super`] for *stable*, *hook* and *owns*.
+//! A *revision* is one version of a service's spec. During a canary release, the *stable* revision
+//! keeps running beside the new one. A service *owns* the internal jobs that run its pre-start
+//! *hook* and its one-off commands.
 
 use super::ServiceValidator;
 use crate::cluster::Changes;

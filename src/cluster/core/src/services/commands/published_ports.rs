@@ -1,6 +1,9 @@
 //! The published ports of a changed service: their numbers, and who may reach them.
 //!
-//! See [`super`] for *restriction*, *dynamic* and *retired*.
+//! A *dynamic* port has no number in its spec, and gets a free one. If an update drops such a port,
+//! it is *retired*: its number stays *reserved* for a rollback until the update has succeeded. A
+//! *restriction* records a change that closes a port or limits the access to it, so that each node
+//! can confirm that it has applied the change.
 
 use super::ServiceValidator;
 use crate::https::commands::routes::RouteCheck;
@@ -74,8 +77,9 @@ impl ServiceValidator<'_> {
         retired
     }
 
-    /// Sets the restriction of the otherwise unchanged `service` for a change to `new` and its
-    /// `ports`. Returns the warnings about ports that the change opens or cannot close everywhere.
+    /// Records a restriction in `service` if the change to `new` and its `ports` needs one.
+    /// `service` must still have its old revision and ports. Returns the warnings about ports that
+    /// the change opens or cannot close everywhere.
     pub(in crate::services) fn change_access(
         &self,
         service: &mut Service,

@@ -13,7 +13,8 @@ impl ServiceValidator<'_> {
     /// `new_object` is an object that the same write creates.
     ///
     /// The id of a removed object does not refer to a new object of the same name. The exception is
-    /// an id that the `old` spec already has: see [`crate::services::migration`].
+    /// an id that the `old` spec already has, which an older agent's rollback can have left there:
+    /// see [`crate::services::migration`].
     pub(in crate::services) fn check_references(
         &self,
         spec: &ServiceSpec,

@@ -1,6 +1,8 @@
 //! The revisions of a service: the target of a rollback, and the ids of new revisions.
 //!
-//! See [`super`] for *revision*, *stable*, *hook* and *predecessor*.
+//! A *revision* is one version of a service's spec. During a canary release, the *stable* revision
+//! keeps running beside the new one. A service's *predecessor* is a removed service that had the
+//! same name, and therefore the same id.
 
 use super::ServiceValidator;
 use peer_model::ids::ServiceId;
@@ -14,6 +16,7 @@ impl ServiceValidator<'_> {
     ///
     /// `is_same_spec` is true if the update repeats the current spec.
     pub(crate) fn rollback_target(&self, service: &Service, is_same_spec: bool) -> RevisionId {
+        // The current revision has never run, because its pre-start hook has not succeeded.
         if self.awaits_pre_start(service) {
             return service.previous.unwrap_or(service.current);
         }

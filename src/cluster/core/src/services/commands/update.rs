@@ -1,6 +1,12 @@
 //! Validation of a service update, and the decision whether it needs a new revision.
 //!
-//! See [`super`] for *revision*, *hook*, *sealed* and *retired*.
+//! A *revision* is one version of a service's spec, and a *hook* is a job that must succeed before
+//! a revision's tasks start. `update` has four stages:
+//!
+//! 1. Check the spec by itself, and against other services, objects, volumes and ports.
+//! 2. *Seal* it (encrypt its environment), and compare it with the revisions that still run.
+//! 3. Collect the warnings, and update the service's ports.
+//! 4. Write the service, with a new revision only if one is needed.
 
 use super::{ServiceValidator, StoredSpec, label_warnings, write_service};
 use crate::canary::commands::{check_running_tasks, check_stable_ports};
@@ -61,7 +67,7 @@ impl ServiceValidator<'_> {
         warnings.extend(old_spec.and_then(|old| changed_target_warning(old, &spec)));
         let ports = self.assign_ports(id, &spec, &self.own_ports(&service))?;
 
-        // The remaining checks compare the spec with stored revisions, so it needs their form.
+        // The remaining checks compare the spec with stored revisions, so it is sealed like them.
         let new = self.seal(id, spec, spec_json, auth)?;
         self.check_against_revisions(&service, &new.parsed, &ports)?;
 

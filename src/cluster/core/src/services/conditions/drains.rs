@@ -1,6 +1,8 @@
-//! The condition of a node whose drain waits for a service.
+//! The *condition* (a problem that `peer status` shows) of a node whose drain waits for a service.
 //!
-//! See [`super`] for *obstacle*, *slot*, *successor* and *hook*.
+//! An *obstacle* is what keeps one task from running, and a task's *successor* is its replacement.
+//! The causes are tried from the most specific to the least: this node's own tasks, then other
+//! tasks of the service, and then a plain lack of progress.
 
 use super::{ServiceSurvey, with_obstacle};
 use crate::cluster::StoreExt;
@@ -35,7 +37,7 @@ impl ServiceSurvey<'_> {
             return None;
         }
 
-        // Other slots may use up the service's disruption budget.
+        // Only a limited number of tasks is replaced at a time, so other stuck ones can block this.
         let obstacle = self.blocked_successors.values().next();
         let obstacle = obstacle
             .or(self.missing.example.as_ref())
@@ -87,7 +89,7 @@ impl ServiceSurvey<'_> {
     }
 }
 
-/// Returns the nodes whose drain did not begin just now.
+/// Returns the nodes whose drain began at least `BLOCKED_GRACE` ago.
 pub(super) fn drained_nodes(query: &Query<'_>) -> BTreeSet<NodeId> {
     let store = &query.cluster.store;
     let mut drained = BTreeSet::new();

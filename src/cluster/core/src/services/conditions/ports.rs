@@ -1,4 +1,5 @@
-//! Conditions of a service whose ports are closed, or conflict with those of another service.
+//! The *conditions* (problems that `peer status` shows) of a service whose ports are closed, or
+//! conflict with those of another service.
 
 use super::ServiceSurvey;
 use crate::https::conditions::routes::unreachable_route;

@@ -1,6 +1,8 @@
-//! Conditions of a service whose tasks crash, have failed, are missing or are provisional.
+//! The *conditions* (problems that `peer status` shows) of a service whose tasks crash, have
+//! failed, are missing or are *provisional*: started by a node itself while there was no leader.
 //!
-//! See [`super`] for *obstacle*, *slot*, *successor* and *hook*.
+//! A *slot* is one replica's position in a service. A *hook* is a job that must succeed before the
+//! tasks of a new revision start.
 
 use super::ServiceSurvey;
 use crate::query::describe::age;

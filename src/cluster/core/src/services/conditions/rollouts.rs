@@ -1,6 +1,9 @@
-//! Conditions of a rollout that is paused, stuck, waiting, incomplete or rolled back.
+//! The *conditions* (problems that `peer status` shows) of a rollout that is paused, stuck,
+//! waiting, incomplete or rolled back.
 //!
-//! See [`super`] for *obstacle*, *slot*, *successor* and *hook*.
+//! A *rollout* replaces a service's tasks with those of another *revision*, which is one version of
+//! its spec. A *hook* is a job that must succeed first. An *obstacle* is what keeps one task from
+//! running, and a task's *successor* is its replacement.
 
 use super::{ServiceSurvey, with_obstacle};
 use crate::cluster::ClusterState;
@@ -77,7 +80,7 @@ impl<'a> ServiceSurvey<'a> {
             return None;
         }
 
-        // The rollout waits for a run, which has a timeout.
+        // The rollout waits for a hook or a one-off command, which has its own timeout.
         if self.hook != PreStartState::Passed || self.volume_borrower.is_some() {
             return None;
         }
@@ -154,8 +157,8 @@ impl<'a> ServiceSurvey<'a> {
         Some(rejection.cause.clone())
     }
 
-    /// Returns the failure from which a stack's service was rolled back on request. A failed deploy
-    /// makes that request by itself, often in a pipeline.
+    /// Returns why the last update of a stack's service failed, if a client then rolled it back. A
+    /// failed deploy makes that request by itself, often in a pipeline.
     fn failed_deploy_cause(&self) -> Option<String> {
         if !self.service.is_manual_rollback() || !self.spec.labels.contains_key(STACK_LABEL) {
             return None;

@@ -1,7 +1,8 @@
 //! The query for a service's history: its revisions, and the part that each one plays now.
 //!
-//! See [`super`] for *revision*, *rollout* and *predecessor*. A *hook* is a pre-start job that must
-//! succeed before the tasks of a revision start.
+//! A *revision* is one version of a service's spec, and a *rollout* replaces the tasks with those
+//! of another revision. A *predecessor* is a removed service of the same name. A *hook* is a
+//! pre-start job that must succeed before the tasks of a revision start.
 
 use crate::cluster::ClusterState;
 use crate::query::Query;

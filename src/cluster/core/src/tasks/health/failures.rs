@@ -1,6 +1,7 @@
 //! The recent failures in a task's slot, and the detection of a crash loop.
 //!
-//! See [`super`] for *attempt* and *slot*.
+//! A *slot* is one replica's position in a service, which successive tasks fill. An *attempt* is
+//! one run of a task's container.
 
 use super::{Failure, LiveTask, Obstacle};
 use crate::query::describe::phase_age;
@@ -13,8 +14,8 @@ const CRASH_LOOP_EXITS: usize = 3;
 
 const FAILURE_WINDOW: Duration = Duration::from_secs(10 * 60);
 
-/// A crash loop has ended once the task has run for twice the time between its last two exits, but
-/// at least and at most for these times.
+/// A crash loop has ended once the task has run for twice the time between its last two exits,
+/// clamped to these bounds.
 const MIN_STABLE_RUN: Duration = Duration::from_secs(30);
 
 const MAX_STABLE_RUN: Duration = Duration::from_secs(3 * 60);

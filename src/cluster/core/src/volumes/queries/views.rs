@@ -1,6 +1,7 @@
 //! The list of bound volumes, each with the services and tasks that use it.
 //!
-//! See [`super`] for *bound*, *binding* and *claim*.
+//! A volume is *bound* if a record, its *binding*, names the node that has its data. A task
+//! *claims* the volumes that tie it to that node.
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::query::Query;

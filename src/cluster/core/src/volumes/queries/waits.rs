@@ -1,6 +1,7 @@
 //! The reason why a task waits for the node that has its data.
 //!
-//! See [`super`] for *bound*, *binding* and *claim*.
+//! A volume's *binding* is the record that names the node with its data. A task *claims* the
+//! volumes that tie it to that node.
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::query::Query;
